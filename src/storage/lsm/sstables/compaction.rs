@@ -20,7 +20,7 @@ use bytes::Bytes;
 
 use super::merge::Merge;
 use super::policy::{self, RunSize};
-use super::table::Entries;
+use super::table::{Entries, Tier};
 use super::tree::{RUNS_PAUSED_MAX, RunWriter, SsTables};
 use super::version::{Partition, Run, Version};
 
@@ -35,6 +35,9 @@ const IDLE: Duration = Duration::from_secs(10);
 
 /// So much stays free, whatever a merge needs.
 const SPARE_BYTES: u64 = 32 << 20;
+
+/// A run is small that has less than one in so many of its partition's bytes.
+const SMALL_SHARE: u64 = 16;
 
 /// After so many entries a merge looks whether it is to end.
 const ENTRIES_A_LOOK: u64 = 1000;
@@ -210,7 +213,12 @@ impl Worker {
             Ok(Box::new(read.collect::<Result<Vec<_>, _>>()?.into_iter().flatten()))
         };
         let merge = Merge::new(runs.iter().map(entries).collect::<Result<_, _>>()?);
-        let mut writer = RunWriter::new(&self.tree, self.tree.settings.table_bytes, is_oldest);
+        let tier = match bytes(count) {
+            _ if is_oldest => Tier::Oldest,
+            bytes if bytes < partition.bytes() / SMALL_SHARE => Tier::Small,
+            _ => Tier::Large,
+        };
+        let mut writer = RunWriter::new(&self.tree, self.tree.settings.table_bytes, tier);
         let mut size = RunSize::default();
         let (mut looked, mut told_bytes) = (Instant::now(), 0);
         for entry in merge {

@@ -1,8 +1,8 @@
 //! Tiered compaction: which runs of a partition are merged next. Plain numbers in, a decision out.
 //!
 //! A read looks through at most [`RUNS_MAX`] runs. When there are more, the newest are merged, and with them each older one that is
-//! no larger than all those together: so sizes grow by steps, and a byte is written again only when the data has about doubled since.
-//! With random keys that is 2 to 3 times for each byte that comes, beside the log and the first run, where levels of a
+//! clearly smaller than all those together: so sizes grow by steps, and a byte is written again only when the data has more than doubled
+//! since. With random keys that is about twice for each byte that comes, beside the log and the first run, where levels of a
 //! tenth each would take ten.
 //!
 //! # Contract
@@ -58,11 +58,12 @@ pub(super) fn choose(runs: &[RunSize]) -> Option<usize> {
     (runs.len() > RUNS_MAX).then(|| grown(runs))
 }
 
-/// How many of the newest runs make one that is smaller than the next.
+/// How many of the newest runs make one that is smaller than the next, or hardly larger. Without that margin two merged runs of nearly
+/// one size would meet by chance, and take all older ones along.
 fn grown(runs: &[RunSize]) -> usize {
     let mut bytes = 0;
     let next = runs.iter().enumerate().position(|(at, run)| {
-        let is_larger = at > 1 && run.bytes > bytes;
+        let is_larger = at > 1 && run.bytes + run.bytes / 4 > bytes;
         bytes += run.bytes;
         is_larger
     });
@@ -84,6 +85,13 @@ mod tests {
         assert_eq!(choose(&[run(1); RUNS_MAX]), None);
         assert_eq!(choose(&[run(1); RUNS_MAX + 1]), Some(RUNS_MAX + 1));
         let sizes = [[1; RUNS_MAX - 1].as_slice(), &[500, 900]].concat();
+        let runs: Vec<RunSize> = sizes.into_iter().map(run).collect();
+        assert_eq!(choose(&runs), Some(RUNS_MAX - 1));
+    }
+
+    #[test]
+    fn a_run_of_about_the_size_of_all_newer_ones_is_left_alone() {
+        let sizes = [[100; RUNS_MAX - 1].as_slice(), &[100 * RUNS_MAX as u64 - 150; 2]].concat();
         let runs: Vec<RunSize> = sizes.into_iter().map(run).collect();
         assert_eq!(choose(&runs), Some(RUNS_MAX - 1));
     }

@@ -28,6 +28,24 @@ const MERGE_CACHE_BYTES: u64 = 1 << 20;
 /// A key and its value; `None` if the key is removed.
 pub(super) type Entry = (UserKey, Option<UserValue>);
 
+/// Where a run stands among those of its partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Tier {
+    /// It has few of the partition's keys.
+    Small,
+    /// It has many, and others lie under it.
+    Large,
+    /// Nothing lies under it.
+    Oldest,
+}
+
+impl Tier {
+    /// A Bloom filter that errs costs a read from the disk, however small its run. Most runs are small, and there more bits take little memory.
+    fn filter_bits(self) -> f32 {
+        if self == Tier::Small { 15.0 } else { 10.0 }
+    }
+}
+
 /// An SSTable that is open.
 pub(in crate::storage) struct SsTable {
     table: Table,
@@ -153,13 +171,13 @@ impl TableFolder {
     }
 
     /// Begins a table of about so many bytes. The oldest data is compressed: it is read least and lies longest.
-    pub(super) fn begin(&self, bytes: u64, is_oldest: bool) -> Result<TableWriter<'_>, lsm_tree::Error> {
+    pub(super) fn begin(&self, bytes: u64, tier: Tier) -> Result<TableWriter<'_>, lsm_tree::Error> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let path = self.table_path(id);
-        let compression = if is_oldest { self.compression.next() } else { CompressionType::None };
+        let compression = if tier == Tier::Oldest { self.compression.next() } else { CompressionType::None };
         let mut writer = Writer::new(path.clone(), id, 0)?
             .use_data_block_compression(compression)
-            .use_bloom_policy(BloomConstructionPolicy::BitsPerKey(10.0));
+            .use_bloom_policy(BloomConstructionPolicy::BitsPerKey(tier.filter_bits()));
         if bytes > WHOLE_INDEX_BYTES {
             writer = writer.use_partitioned_index();
         }

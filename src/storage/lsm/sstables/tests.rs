@@ -223,7 +223,7 @@ fn what_does_not_shrink_is_not_compressed_again_and_again() {
     let tables = TableFolder::new(folder.path().to_path_buf(), 1 << 20, 10);
     let mut chance = StdRng::seed_from_u64(1);
     let mut ratio = |is_random: bool| {
-        let mut writer = tables.begin(1 << 20, true).unwrap();
+        let mut writer = tables.begin(1 << 20, super::table::Tier::Oldest).unwrap();
         for key in 0u32..100 {
             let mut value = [7; 1000];
             if is_random {

@@ -12,7 +12,7 @@ use parking_lot::{Condvar, Mutex};
 
 use super::manifest::{self, ManifestError};
 use super::policy::{self, RunSize};
-use super::table::{Adopted, SsTable, TableFolder, TableWriter};
+use super::table::{Adopted, SsTable, TableFolder, TableWriter, Tier};
 use super::version::{Partition, Run, Version};
 use crate::storage::engine::Background;
 use crate::storage::error::StorageError;
@@ -140,7 +140,7 @@ impl SsTables {
         // Partitions may be cut meanwhile: then this says too little of some, and they are looked through all the same.
         let seen = self.current();
         let mut shares = vec![RunSize::default(); seen.partitions.len()];
-        let (mut writer, mut at) = (RunWriter::new(self, self.settings.table_bytes, false), 0);
+        let (mut writer, mut at) = (RunWriter::new(self, self.settings.table_bytes, Tier::Small), 0);
         for entry in entries {
             let (key, value) = read(&entry);
             while seen.end_of(at).is_some_and(|end| key >= end) {
@@ -295,14 +295,14 @@ impl TableSnapshot {
 pub(super) struct RunWriter<'a> {
     tree: &'a SsTables,
     table_bytes: u64,
-    is_oldest: bool,
+    tier: Tier,
     writing: Option<TableWriter<'a>>,
     written: Vec<Arc<SsTable>>,
 }
 
 impl<'a> RunWriter<'a> {
-    pub(super) fn new(tree: &'a SsTables, table_bytes: u64, is_oldest: bool) -> RunWriter<'a> {
-        RunWriter { tree, table_bytes, is_oldest, writing: None, written: Vec::new() }
+    pub(super) fn new(tree: &'a SsTables, table_bytes: u64, tier: Tier) -> RunWriter<'a> {
+        RunWriter { tree, table_bytes, tier, writing: None, written: Vec::new() }
     }
 
     /// Adds an entry; keys must rise.
@@ -312,7 +312,7 @@ impl<'a> RunWriter<'a> {
         }
         let writing = match &mut self.writing {
             Some(writing) => writing,
-            none => none.insert(self.tree.folder.begin(self.table_bytes, self.is_oldest)?),
+            none => none.insert(self.tree.folder.begin(self.table_bytes, self.tier)?),
         };
         writing.add(key, value)
     }
