@@ -146,7 +146,8 @@ fn lies_behind(key: &[u8]) -> bool {
 
 fn hash_of_key(head: u64, key: &[u8]) -> u64 {
     match key.last_chunk() {
-        Some(end) if lies_behind(key) => hash(head ^ u64::from_le_bytes(*end)),
+        // They differ in their last bytes, and a product carries differences only upwards.
+        Some(end) if lies_behind(key) => hash(head ^ u64::from_be_bytes(*end)),
         _ => hash(head),
     }
 }
@@ -234,8 +235,9 @@ mod tests {
             let key = [record.as_bytes(), &7u64.to_be_bytes(), &number.to_be_bytes()].concat();
             MemtableEntry::new(KeyValue::copied(&key, b"a block"), CLEAN, false)
         };
-        let hashes: HashSet<u64> = (0..5000).map(|number| entry(number).hash()).collect();
-        assert_eq!(hashes.len(), 5000);
+        // A table takes the lowest bits for the place.
+        let places: HashSet<u64> = (0..5000).map(|number| entry(number).hash() % 8192).collect();
+        assert!(places.len() > 3000, "{}", places.len());
         let whole = MemtableEntry::new(KeyValue::copied(record.as_bytes(), b"the record"), CLEAN, false);
         assert_eq!(whole.hash(), hash(whole.head), "found by its head alone, too");
     }
