@@ -26,6 +26,11 @@ fn check_list(connection: &mut Connection, model: &VecDeque<String>) {
     assert!(texts(&connection.run("LRANGE l 0 -1")).iter().eq(model), "the whole list");
     assert!(texts(&connection.run("LRANGE l 0 99")).iter().eq(model.iter().take(100)));
     assert!(texts(&connection.run("LRANGE l -100 -1")).iter().eq(model.iter().skip(model.len() - 100)));
+    assert!(texts(&connection.run("LRANGE l 5 9")).iter().eq(model.range(5..10)));
+    assert!(texts(&connection.run("LRANGE l -9 -5")).iter().eq(model.range(model.len() - 9..model.len() - 4)));
+    assert!(texts(&connection.run("LRANGE l 9000 9009")).iter().eq(model.range(9000..9010)));
+    assert!(texts(&connection.run("LRANGE l 9 5")).is_empty());
+    assert!(connection.run("ZRANGE l 9000 9009").is_error());
     assert_eq!(connection.run("LINDEX l 7").text(), model[7]);
 }
 

@@ -191,7 +191,7 @@ impl Needs {
 /// A command of one key, as it travels to where the key is kept: there it is judged by what lies there, and carried out, in one step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// The request's words, the command's name first.
+    /// The request's words, the command's name first. Slices of a read buffer: copy what is to be kept.
     pub words: Vec<Bytes>,
     /// Whether the client speaks RESP3.
     pub resp3: bool,
@@ -202,8 +202,37 @@ pub struct Request {
     /// What it has to see. Whoever gets it from another node asks [`Judge::needs`] anew.
     #[serde(serialize_with = "Needs::told")]
     pub needs: Needs,
-    /// How many members count that it is not shown: all others, if it does not need less. For a [page](Needs::Page) where the next one begins.
+    /// Always 0: nodes of earlier releases read a number here.
+    pub reserved: usize,
+}
+
+impl Request {
+    /// The names of the members that it has to see; `None` if it does not go by names.
+    pub fn names(&self) -> Option<impl ExactSizeIterator<Item = &Bytes> + Clone> {
+        let (skipped, step) = match self.needs {
+            Needs::Named => (0, 1),
+            Needs::Paired { is_second } => (usize::from(!is_second), 2),
+            _ => return None,
+        };
+        Some(self.words.get(2..)?.iter().rev().skip(skipped).step_by(step))
+    }
+}
+
+/// What a request is shown of its key: at least what it [needs](Needs).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Selection {
+    /// What the key holds, perhaps without some members.
+    pub held: Held,
+    /// How many of those count for it. For a [page](Needs::Page) where the next one begins.
     pub beside: usize,
+    /// The words that ask for the same among the members that are shown, if those are not its own.
+    pub words: Option<Vec<Bytes>>,
+}
+
+impl From<Held> for Selection {
+    fn from(held: Held) -> Selection {
+        Selection { held, beside: 0, words: None }
+    }
 }
 
 /// What a request of one key comes to.
@@ -222,7 +251,9 @@ pub type Told = Result<Bytes, String>;
 #[derive(Clone, Copy, Debug)]
 pub struct Judge {
     /// Judges a request by what its key holds at a time, in Unix milliseconds.
-    pub judge: fn(&Request, &Held, u64) -> Judgement,
+    pub judge: fn(&Request, &Selection, u64) -> Judgement,
+    /// The reply to a request that needs these elements of a list, if all it does is tell them.
+    pub tell: fn(&Request, &[&[u8]]) -> Option<Bytes>,
     /// What a request with these words has to see.
     pub needs: fn(&[Bytes]) -> Needs,
 }

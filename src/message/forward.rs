@@ -44,6 +44,9 @@ const AMOUNT_BYTES: usize = 8;
 const NUMBER_BYTES_MIN: usize = 1;
 const TOLD_BYTES_MIN: usize = 5;
 
+/// Room for an outcome with a context of three actors.
+const OUTCOME_BYTES: usize = 96;
+
 /// What a node knows that operations are forwarded to.
 #[derive(Clone, Copy, Debug)]
 pub struct Knows {
@@ -72,7 +75,11 @@ pub fn read_request(body: &Bytes) -> Result<Vec<Operation>, Damaged> {
 
 /// The body that answers.
 pub fn answer_body(outcomes: &[Outcome]) -> Vec<u8> {
-    let mut out = Vec::new();
+    let told_bytes = |outcome: &Outcome| match outcome {
+        Outcome::Edited(edited) => edited.told.iter().flatten().map(|reply| TOLD_BYTES_MIN + reply.len()).sum(),
+        _ => 0,
+    };
+    let mut out = Vec::with_capacity(outcomes.iter().map(|outcome| OUTCOME_BYTES + told_bytes(outcome)).sum());
     for outcome in outcomes {
         match outcome {
             Outcome::Got(object) => {
@@ -344,7 +351,7 @@ mod tests {
 
     fn request(needs: Needs) -> Request {
         let words = vec![Bytes::from_static(b"hset"), Bytes::from_static(b"key")];
-        Request { words, resp3: true, seed: 7, makes_room: false, needs, beside: 0 }
+        Request { words, resp3: true, seed: 7, makes_room: false, needs, reserved: 0 }
     }
 
     #[test]

@@ -187,7 +187,7 @@ impl Node {
         let events = config.notify_keyspace_events;
         let server = Server::new(coordinator.clone(), config, file, tls.clone(), apply);
         keyspace_events::setting::take(&server, events);
-        coordinator.replica().judge_by(Judge { judge: members::judge, needs: members::needs });
+        coordinator.replica().judge_by(Judge { judge: members::judge, tell: members::tell, needs: members::needs });
         coordinator.set_subscribers(Box::new(LocalSubscribers::new(&server)));
         acl::follow(&server);
         let watched = server.clone();

@@ -130,7 +130,7 @@ fn words(line: &str) -> Vec<Bytes> {
     line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
 }
 
-/// Read buffers as they are: all GETs, all SETs, or anything.
+/// Read buffers as they are: all GETs, all SETs, all one change of collections, or anything.
 fn batch() -> impl Strategy<Value = Vec<Vec<Bytes>>> {
     let too_long = "k".repeat(KEY_BYTES_MAX + 1);
     let key = || prop_oneof![8 => proptest::sample::select(keys()), 1 => Just("missing".to_owned())];
@@ -150,7 +150,11 @@ fn batch() -> impl Strategy<Value = Vec<Vec<Bytes>>> {
     let any = prop_oneof![get.clone(), set.clone(), other];
     let several = 1..6_usize;
     let lapses = key().prop_map(|key| vec![format!("PEXPIRE {key} 1")]);
+    let edits = proptest::sample::select(&["HSET", "HDEL", "HINCRBY", "SADD", "ZADD"][..]);
+    let edits = (edits, proptest::collection::vec((key(), " [12x]( [12x]){0,2}"), several.clone()))
+        .prop_map(|(name, rests)| rests.iter().map(|(key, rest)| format!("{name} {key}{rest}")).collect());
     let lines = prop_oneof![
+        3 => edits,
         1 => lapses,
         3 => proptest::collection::vec(get, several.clone()),
         3 => proptest::collection::vec(set, several.clone()),

@@ -40,6 +40,9 @@ const VERSION: u8 = 3;
 const HEADER_BYTES: usize = 9;
 const DOT_BYTES: usize = 24;
 
+/// Room for the summary of what three actors have written.
+const SUMMARY_BYTES: usize = 128;
+
 /// Where more than this part of the siblings has changed, the whole object is not much longer.
 const CHANGED_PART_MIN: usize = 4;
 
@@ -81,7 +84,8 @@ fn read_dot(reader: &mut Reader<'_>) -> Result<Dot, Damaged> {
 
 /// Changes of one key as other replicas get them, with a summary of what they were made to.
 pub fn encode_changes(before: &Summary, changes: &[Delta]) -> Bytes {
-    let mut out = Vec::new();
+    let bytes = |delta: &Delta| delta.written.encoded_bytes() + 2 * DOT_BYTES * delta.removed.len();
+    let mut out = Vec::with_capacity(changes.iter().map(bytes).sum::<usize>() + SUMMARY_BYTES);
     before.encode(&mut out);
     for Delta { removed, written, .. } in changes {
         put_count(&mut out, removed.len());
@@ -178,9 +182,15 @@ impl Block {
 
     /// The block as it is stored.
     pub fn sealed(&self) -> Vec<u8> {
-        let mut sealed = Vec::with_capacity(self.body.len() + 4);
+        self.sealed_behind(&[])
+    }
+
+    /// The same bytes behind others, which the seal does not cover.
+    pub fn sealed_behind(&self, head: &[u8]) -> Vec<u8> {
+        let mut sealed = Vec::with_capacity(head.len() + self.body.len() + 4);
+        sealed.extend_from_slice(head);
         sealed.extend_from_slice(&self.body);
-        codec::seal_behind(&mut sealed, 0);
+        codec::seal_behind(&mut sealed, head.len());
         sealed
     }
 }

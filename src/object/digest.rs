@@ -2,6 +2,7 @@
 
 use super::lifetime::Register;
 use super::{Object, Sibling};
+use crate::causality::{Actor, Dot, Hlc};
 use crate::key::StorageKey;
 use bytes::BufMut;
 use serde::{Deserialize, Serialize};
@@ -41,7 +42,7 @@ impl<V> Object<V> {
             }
         };
         let mut rest = &mut *whole;
-        self.siblings.iter().for_each(|sibling| sibling.put_words(&mut rest));
+        self.siblings.iter().for_each(|sibling| put_words(sibling.dot, sibling.expiry, &sibling.increments, &mut rest));
         rest.put_slice(key);
         Digest(xxh3_128(whole))
     }
@@ -55,30 +56,30 @@ impl<V> Object<V> {
 impl<V> Sibling<V> {
     /// A hash of its dot, expiry and increments.
     pub(super) fn digest(&self) -> u128 {
-        if self.increments.is_empty() {
-            let mut words = [0; SIBLING_BYTES];
-            self.put_words(&mut &mut words[..]);
-            return xxh3_128(&words);
-        }
-        let mut words = Vec::with_capacity(SIBLING_BYTES + self.increments.len() * INCREMENT_BYTES);
-        self.put_words(&mut words);
-        xxh3_128(&words)
+        of_sibling(self.dot, self.expiry, &self.increments)
     }
+}
 
-    fn put_words(&self, out: &mut impl BufMut) {
-        let words = [
-            self.dot.actor.node.0,
-            self.dot.actor.actor_epoch.0,
-            self.dot.hlc.0,
-            self.expiry.0.0,
-            self.expiry.1.map_or(0, |at| at.wrapping_add(1)),
-            self.increments.len() as u64,
-        ];
+/// The digest of a sibling that has these.
+pub(super) fn of_sibling(dot: Dot, expiry: Register, increments: &[(Actor, Hlc, i64)]) -> u128 {
+    if increments.is_empty() {
+        let mut words = [0; SIBLING_BYTES];
+        put_words(dot, expiry, increments, &mut &mut words[..]);
+        return xxh3_128(&words);
+    }
+    let mut words = Vec::with_capacity(SIBLING_BYTES + increments.len() * INCREMENT_BYTES);
+    put_words(dot, expiry, increments, &mut words);
+    xxh3_128(&words)
+}
+
+#[inline]
+fn put_words(dot: Dot, (set, at): Register, increments: &[(Actor, Hlc, i64)], out: &mut impl BufMut) {
+    let at = at.map_or(0, |at| at.wrapping_add(1));
+    let words = [dot.actor.node.0, dot.actor.actor_epoch.0, dot.hlc.0, set.0, at, increments.len() as u64];
+    out.put_slice(words.map(u64::to_le_bytes).as_flattened());
+    for (actor, hlc, sum) in increments {
+        let words = [actor.node.0, actor.actor_epoch.0, hlc.0, *sum as u64];
         out.put_slice(words.map(u64::to_le_bytes).as_flattened());
-        for (actor, hlc, sum) in &self.increments {
-            let words = [actor.node.0, actor.actor_epoch.0, hlc.0, *sum as u64];
-            out.put_slice(words.map(u64::to_le_bytes).as_flattened());
-        }
     }
 }
 

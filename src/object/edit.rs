@@ -24,7 +24,7 @@ use super::{Object, Sibling};
 use crate::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::codec::integer::parse_integer;
 use crate::collection::{self, Change, Held, Kind, Member, Write, score_bytes};
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use std::collections::HashMap;
 
 /// The longest position of a list's element, in bytes.
@@ -34,7 +34,7 @@ pub const POSITION_BYTES_MAX: usize = 4096;
 const STEP_BYTES: usize = 16;
 
 /// Where positions begin: what is pushed at the end lies above it, at the head below.
-const MIDDLE: u64 = 1 << 63;
+pub(super) const MIDDLE: u64 = 1 << 63;
 
 /// So few names are compared one by one.
 const FEW: usize = 8;
@@ -240,7 +240,7 @@ impl<V: Value> Session<'_, '_, V> {
 
     fn push(&mut self, value: &Bytes, moment: impl Fn(Hlc) -> u64) -> Result<bool, NotEdited> {
         let dot = self.dot()?;
-        let name = step(Vec::with_capacity(STEP_BYTES), moment(dot.hlc), self.editor.writer);
+        let name = Bytes::copy_from_slice(&step(moment(dot.hlc), self.editor.writer));
         self.put_at(dot, Name { kind: Kind::List, name }, value.clone());
         Ok(true)
     }
@@ -258,7 +258,7 @@ impl<V: Value> Session<'_, '_, V> {
         if prefix.len() + STEP_BYTES > POSITION_BYTES_MAX {
             return Err(NotEdited::PositionFull);
         }
-        let name = step(prefix.to_vec(), moment, self.editor.writer);
+        let name = Bytes::from([prefix, &step(moment, self.editor.writer)].concat());
         self.put_at(dot, Name { kind: Kind::List, name }, value.clone());
         Ok(true)
     }
@@ -304,11 +304,9 @@ fn plus(kind: Kind, value: &[u8], amount: i64) -> Bytes {
     }
 }
 
-/// A position that continues `prefix`.
-fn step(mut prefix: Vec<u8>, moment: u64, node: NodeTag) -> Bytes {
-    prefix.put_u64(moment);
-    prefix.put_u64(node.0);
-    Bytes::from(prefix)
+/// One step of a position.
+pub(super) fn step(moment: u64, node: NodeTag) -> [u8; STEP_BYTES] {
+    (u128::from(moment) << 64 | u128::from(node.0)).to_be_bytes()
 }
 
 /// The names whose siblings go, each with the place of its last change.

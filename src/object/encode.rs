@@ -133,8 +133,11 @@ impl<V: Value> Object<V> {
 impl<V: Value> Sibling<V> {
     /// A guess at its length.
     pub(super) fn encoded_bytes(&self) -> usize {
-        let head = self.name.as_ref().map_or(32, |name| 22 + name.name.len());
-        head + self.increments.len() * INCREMENT_BYTES + self.value.as_ref().map_or(0, V::encoded_bytes)
+        let value = self.value.as_ref().map_or(0, V::encoded_bytes);
+        match &self.name {
+            Some(name) => member_bytes(name.name.len() + value, self.increments.len()),
+            None => 32 + self.increments.len() * INCREMENT_BYTES + value,
+        }
     }
 
     /// `before`: the register of the sibling before, where that may be referred to.
@@ -219,6 +222,11 @@ impl<V: Value> Sibling<V> {
         let value = if flags & VALUE != 0 { Some(V::read(reader, flags & KINDS)?) } else { None };
         Ok(Sibling { dot, writer, value, name, expiry, increments, counter: flags & COUNTER != 0 })
     }
+}
+
+/// A guess at the length of a member whose name and value have so many bytes.
+pub(super) fn member_bytes(bytes: usize, increments: usize) -> usize {
+    22 + bytes + increments * INCREMENT_BYTES
 }
 
 /// What only the second version has.

@@ -2,7 +2,8 @@
 //!
 //! # Contract
 //! - It says the same as the [`Record`] it was made of, and goes on to with every [change](Indexed::take).
-//! - Commands are carried out by [`Object::edit`], as everywhere, on a [part](Indexed::part) of the object that has the same outcome as the whole.
+//! - Commands are carried out by [`Object::edit`], as everywhere, on a [part](Indexed::part) of the object that has the same outcome as the whole. The
+//!   most common ones have a [fast path](in_place).
 //! - A change that another replica sends alone is [applied](Indexed::apply) only where merging its whole object would have come to the same.
 //!
 //! # What it refuses to do
@@ -12,18 +13,17 @@
 use super::delta::{Delta, Removed};
 use super::digest::of_members;
 use super::lifetime::{Deadlines, Register};
-use super::members::Name;
 use super::record::Record;
 use super::summary::Summary;
-use super::value::{Held, Value};
+use super::value::Held;
 use super::{Object, Sibling};
-use crate::causality::{Actor, Context, Dot, Hlc, NodeTag};
+use crate::causality::{Context, Dot, Hlc};
 use crate::collection::{self, Change, Collection, Kind, Member, Write};
 use crate::key::StorageKey;
-use crate::ranked_map::RankedMap;
+use crate::ranked_map::{Named, RankedMap};
 use bytes::Bytes;
+use entry::IndexEntry;
 use std::collections::BTreeSet;
-use xxhash_rust::xxh3::xxh3_64;
 
 /// So many siblings may share their names with newer ones.
 const RIVALS_MAX: usize = 64;
@@ -41,63 +41,18 @@ pub struct Indexed {
     newest: Register,
     /// No sibling has a lower stamp.
     lowest: Hlc,
-    /// The newest sibling of each name, in the order of names, which is that of a list.
-    members: RankedMap<Bytes, Entry>,
+    /// The newest sibling of each name, by its [key](entry::key).
+    members: RankedMap<IndexEntry>,
     /// Older siblings of some of these names.
     rivals: Vec<Sibling<Held>>,
-    /// Once somebody has asked for it: the members of a sorted set by score, then name.
-    scores: Option<RankedMap<(u64, Bytes), ()>>,
-    /// The same: all members by a hash of their names.
-    places: Option<RankedMap<(u64, Bytes), ()>>,
+    /// Once somebody has asked for it: the names of a sorted set by score.
+    scores: Option<RankedMap<Bytes>>,
     tombstones: Vec<Sibling<Held>>,
     /// Of all siblings' digests.
     digests: u128,
     bytes: usize,
     /// How often something was changed.
     changes: u64,
-}
-
-/// A sibling without its name, and with little room for what few have.
-#[derive(Clone, Debug)]
-struct Entry {
-    dot: Dot,
-    writer: NodeTag,
-    expiry: Register,
-    value: Bytes,
-    added: Option<Box<Added>>,
-}
-
-#[derive(Clone, Debug)]
-struct Added {
-    increments: Vec<(Actor, Hlc, i64)>,
-    counter: bool,
-}
-
-impl Entry {
-    fn sibling(&self, kind: Kind, name: &Bytes) -> Sibling<Held> {
-        let added = self.added.as_deref();
-        Sibling {
-            dot: self.dot,
-            writer: self.writer,
-            value: Some(Held::Here(self.value.clone())),
-            name: Some(Name { kind, name: name.clone() }),
-            expiry: self.expiry,
-            increments: added.map_or(Vec::new(), |added| added.increments.clone()),
-            counter: added.is_some_and(|added| added.counter),
-        }
-    }
-
-    fn of(sibling: Sibling<Held>) -> Entry {
-        let Sibling { dot, writer, value, expiry, increments, counter, .. } = sibling;
-        let added = counter || !increments.is_empty();
-        Entry {
-            dot,
-            writer,
-            expiry,
-            value: value.as_ref().and_then(Held::shared).unwrap_or_default(),
-            added: added.then(|| Box::new(Added { increments, counter })),
-        }
-    }
 }
 
 impl Indexed {
@@ -116,17 +71,17 @@ impl Indexed {
             members: RankedMap::default(),
             rivals: Vec::new(),
             scores: None,
-            places: None,
             tombstones: Vec::new(),
             digests: 0,
             changes: 0,
             bytes: Object::<Held> { context: object.context.clone(), ..Object::default() }.encoded_bytes(),
             context: object.context,
         };
-        let mut siblings = object.siblings;
+        let key = |sibling| entry::key(kind, name_of(sibling).unwrap_or_default());
+        let mut siblings: Vec<_> = object.siblings.iter().map(|sibling| (key(sibling), sibling)).collect();
         // In their order they take little time, and little room.
-        siblings.sort_by(|a, b| a.name.as_ref().map(|name| &name.name).cmp(&b.name.as_ref().map(|name| &name.name)));
-        for sibling in siblings {
+        siblings.sort_unstable_by_key(|(key, _)| *key);
+        for (_, sibling) in siblings {
             indexed.put(sibling)?;
         }
         Some(indexed)
@@ -134,7 +89,7 @@ impl Indexed {
 
     /// The record that says the same.
     pub fn record(&self) -> Record {
-        let members = self.members.iter().map(|(name, entry)| entry.sibling(self.kind, name));
+        let members = self.members.iter().map(|entry| entry.sibling(self.kind));
         let mut siblings: Vec<_> = members.chain(self.rivals.iter().chain(&self.tombstones).cloned()).collect();
         siblings.sort_unstable_by_key(|sibling| sibling.dot);
         Record {
@@ -206,19 +161,17 @@ impl Indexed {
 
     /// A member as readers see it.
     pub fn member(&self, name: &[u8]) -> Option<Member> {
-        let (name, entry) = self.members.entry(name)?;
-        Some(self.shown(name, entry))
+        self.entry(name).map(|entry| self.shown(entry))
     }
 
-    /// The members of some ranks, in the order of names.
+    /// The members of some ranks: of a list in its order, of others in one that is the same on every node.
     pub fn members(&self, ranks: std::ops::Range<usize>) -> impl Iterator<Item = Member> {
-        self.members.range(ranks).map(|(name, entry)| self.shown(name, entry))
+        self.members.range(ranks).map(|(_, entry)| self.shown(entry))
     }
 
     /// All that readers see, in the order in which they see it.
     pub fn held(&self) -> collection::Held {
-        let mut members: Vec<(Dot, Member)> =
-            self.members.iter().map(|(name, entry)| (entry.dot, self.shown(name, entry))).collect();
+        let mut members: Vec<(Dot, Member)> = self.members.iter().map(|entry| (entry.dot, self.shown(entry))).collect();
         if self.kind != Kind::List {
             members.sort_unstable_by_key(|(dot, _)| *dot);
         }
@@ -227,40 +180,39 @@ impl Indexed {
     }
 
     /// The names of a sorted set's members by their scores ([`score_order`](crate::collection::score_order)), then by themselves.
-    pub fn by_score(&mut self) -> &RankedMap<(u64, Bytes), ()> {
+    pub fn by_score(&mut self) -> &RankedMap<Bytes> {
         if self.scores.is_none() {
-            let mut all: Vec<(u64, Bytes)> = self.members(0..self.len()).map(|member| order(&member)).collect();
+            let mut all: Vec<(u64, Bytes)> =
+                self.members(0..self.len()).map(|member| (order(&member), member.name)).collect();
             all.sort_unstable();
-            self.scores = Some(all.into_iter().map(|place| (place, ())).collect());
+            self.scores = Some(all.into_iter().collect());
         }
         self.scores.get_or_insert_default()
     }
 
-    /// All names by a hash of theirs, which is the same on every node.
-    fn by_place(&mut self) -> &RankedMap<(u64, Bytes), ()> {
-        if self.places.is_none() {
-            let mut all: Vec<(u64, Bytes)> = self.members.iter().map(|(name, _)| place(name)).collect();
-            all.sort_unstable();
-            self.places = Some(all.into_iter().map(|place| (place, ())).collect());
-        }
-        self.places.get_or_insert_default()
+    fn entry(&self, name: &[u8]) -> Option<&IndexEntry> {
+        self.members.get(entry::key(self.kind, name))
     }
 
-    fn shown(&self, name: &Bytes, entry: &Entry) -> Member {
-        let has_rival = || self.rivals.iter().any(|rival| rival.is_named(self.kind, name));
-        if entry.added.is_none() && !has_rival() {
-            return Member { name: name.clone(), value: entry.value.clone() };
+    fn has_rival(&self, name: &[u8]) -> bool {
+        self.rivals.iter().any(|rival| rival.is_named(self.kind, name))
+    }
+
+    fn shown(&self, entry: &IndexEntry) -> Member {
+        let name = entry.name();
+        if entry.is_plain() && !self.has_rival(name) {
+            return entry.member();
         }
         let object = Object { context: Context::new(), siblings: self.siblings_of(name), lifetime: self.newest };
         // None of them has expired, or nobody would ask.
         let value = object.siblings_of(self.kind, name, 0).pop().map(|(_, value)| value);
-        Member { name: name.clone(), value: value.unwrap_or_default() }
+        Member { value: value.unwrap_or_default(), ..entry.member() }
     }
 
     /// All siblings of a name, sorted by dot.
-    fn siblings_of(&self, name: &Bytes) -> Vec<Sibling<Held>> {
+    fn siblings_of(&self, name: &[u8]) -> Vec<Sibling<Held>> {
         let rivals = self.rivals.iter().filter(|rival| rival.is_named(self.kind, name)).cloned();
-        let newest = self.members.get(name).map(|entry| entry.sibling(self.kind, name));
+        let newest = self.entry(name).map(|entry| entry.sibling(self.kind));
         let mut siblings: Vec<_> = rivals.chain(newest).collect();
         siblings.sort_unstable_by_key(|sibling| sibling.dot);
         siblings
@@ -278,15 +230,15 @@ impl Indexed {
             for change in changes {
                 match change {
                     Change::Put(Member { name, .. }) | Change::Remove(name) | Change::Add(name, _) => {
-                        names.insert(name);
+                        names.insert(&name[..]);
                     }
                     Change::PushHead(_) | Change::PushTail(_) | Change::Insert { .. } => {}
                 }
             }
         }
-        let (name, stays) = self.members.iter().find(|(name, _)| !names.contains(name))?;
+        let stays = self.members.iter().find(|entry| !names.contains(entry.name()))?;
         let named = names.into_iter().flat_map(|name| self.siblings_of(name));
-        let mut siblings: Vec<_> = named.chain([stays.sibling(self.kind, name)]).collect();
+        let mut siblings: Vec<_> = named.chain([stays.sibling(self.kind)]).collect();
         siblings.extend(self.tombstones.iter().cloned());
         siblings.sort_unstable_by_key(|sibling| sibling.dot);
         Some(Object { context: self.context.clone(), siblings, lifetime: self.newest })
@@ -306,13 +258,7 @@ impl Indexed {
         siblings.retain(|sibling| same(before, &sibling.dot) != Some(sibling));
         self.actor_epoch = Some(actor_epoch);
         self.see(&context, &siblings);
-        let is_replaced = matches!((&removed[..], &siblings[..]), ([one], [sibling]) if self.replace(one, sibling));
-        if !is_replaced {
-            removed.iter().for_each(|one| drop(self.take_out(one)));
-            for sibling in &siblings {
-                self.put(sibling.clone())?;
-            }
-        }
+        let removed = self.exchange(removed, &siblings)?;
         Some(Delta { actor_epoch, removed, written: Object { context, siblings, lifetime: self.lifetime } })
     }
 
@@ -332,40 +278,29 @@ impl Indexed {
         changes.into_iter().map(apply).collect()
     }
 
-    fn apply_one(&mut self, Delta { removed, written, .. }: Delta) -> Option<Delta> {
-        let Object { context, siblings, lifetime } = written;
+    fn apply_one(&mut self, Delta { mut removed, written, .. }: Delta) -> Option<Delta> {
+        let Object { context, siblings: mut new, lifetime } = written;
         if lifetime != self.lifetime {
             return None;
         }
-        let (mut gone, mut new) = (Vec::new(), Vec::new());
-        let is_written = |dot: &Dot| siblings.binary_search_by_key(dot, |sibling| sibling.dot).is_ok();
         // Each change takes the tombstones away that its writer has seen, also those that it has forgotten.
-        let is_seen = |own: &&Sibling<Held>| context.covers(&own.dot);
-        let tombstones: Vec<Removed> = self.tombstones.iter().filter(is_seen).map(Removed::of).collect();
-        for one in removed.into_iter().chain(tombstones).filter(|one| !is_written(&one.dot)) {
-            if self.take_out(&one).is_some() {
-                gone.push(one);
+        removed.extend(self.tombstones.iter().filter(|own| context.covers(&own.dot)).map(Removed::of));
+        removed.retain(|one| new.binary_search_by_key(&one.dot, |sibling| sibling.dot).is_err());
+        new.retain_mut(|sibling| {
+            if !self.context.covers(&sibling.dot) {
+                return true;
             }
-        }
-        for sibling in siblings {
-            let one = Removed::of(&sibling);
-            match self.take_out(&one) {
-                // Something was added to it.
-                Some(own) => {
-                    gone.push(one);
-                    new.push(own.merge(sibling));
-                }
-                None if self.context.covers(&sibling.dot) => {}
-                None => new.push(sibling),
-            }
-        }
+            // It was removed here, or something was added to it.
+            let held = name_of(sibling).map_or_else(|| self.tombstones.clone(), |name| self.siblings_of(name));
+            let Some(own) = held.into_iter().find(|own| own.dot == sibling.dot) else { return false };
+            removed.push(Removed::of(&own));
+            *sibling = own.merge(sibling.clone());
+            true
+        });
         self.context.join(&context);
         let context = self.context.clone();
         self.see(&context, &new);
-        for sibling in &new {
-            self.put(sibling.clone())?;
-        }
-        new.sort_unstable_by_key(|sibling| sibling.dot);
+        let gone = self.exchange(removed, &new)?;
         // Whoever has no member left begins anew with the next one.
         let written = Object { context, siblings: new, lifetime };
         (!self.is_empty()).then(|| Delta { actor_epoch: self.actor_epoch.unwrap_or_default(), removed: gone, written })
@@ -386,117 +321,132 @@ impl Indexed {
             && Deadlines::by(self.newest).register(sibling) == self.newest
     }
 
-    /// Puts a sibling in the place of the only one of its name, where no other member has to move. Whether it has.
-    fn replace(&mut self, one: &Removed, sibling: &Sibling<Held>) -> bool {
-        let Some(name) = one.name.as_ref().filter(|name| sibling.name.as_ref().is_some_and(|new| new.name == **name))
-        else {
-            return false;
-        };
-        if !self.rivals.is_empty() || !self.fits(sibling) {
-            return false;
+    /// Takes siblings out and puts others in. Gives those that were there to be taken out; `None` if this cannot be indexed any more.
+    fn exchange(&mut self, mut removed: Vec<Removed>, written: &[Sibling<Held>]) -> Option<Vec<Removed>> {
+        removed.sort_unstable_by_key(|one| one.dot);
+        removed.dedup_by_key(|one| one.dot);
+        let (mut is_replaced, mut others) = (vec![false; removed.len()], Vec::with_capacity(written.len()));
+        for sibling in written {
+            // In the place of the only one of its name no other member has to move.
+            let may_replace = |name: &&[u8]| !removed.is_empty() && self.fits(sibling) && !self.has_rival(name);
+            let old = name_of(sibling).filter(may_replace).and_then(|name| Some((name, self.entry(name)?.dot)));
+            let old = old.and_then(|(name, dot)| Some((name, removed.binary_search_by_key(&dot, |one| one.dot).ok()?)));
+            match old {
+                Some((name, at)) if !is_replaced[at] => {
+                    is_replaced[at] = true;
+                    self.rescored(name, |index| index.put_entry(IndexEntry::of(sibling)));
+                }
+                _ => others.push(sibling),
+            }
         }
-        let replaced = self.rescored(name, |index| {
-            let entry = index.members.get_mut(name).filter(|entry| entry.dot == one.dot)?;
-            Some(std::mem::replace(entry, Entry::of(sibling.clone())).sibling(index.kind, name))
-        });
-        let Some(old) = replaced else { return false };
-        self.lowest = self.lowest.min(sibling.dot.hlc);
-        self.digests = self.digests.wrapping_sub(old.digest()).wrapping_add(sibling.digest());
-        self.bytes = self.bytes.saturating_sub(old.encoded_bytes()) + sibling.encoded_bytes();
-        true
+        let mut is_replaced = is_replaced.into_iter();
+        removed.retain(|one| is_replaced.next() == Some(true) || self.take_out(one));
+        others.into_iter().try_for_each(|sibling| self.put(sibling))?;
+        Some(removed)
     }
 
     /// Adds a sibling. `None` if this cannot be indexed any more.
-    fn put(&mut self, sibling: Sibling<Held>) -> Option<()> {
-        let (digest, bytes) = (sibling.digest(), sibling.encoded_bytes());
-        self.lowest = self.lowest.min(sibling.dot.hlc);
-        match (&sibling.name, &sibling.value) {
-            (None, None) => self.tombstones.push(sibling),
-            (Some(name), _) if self.fits(&sibling) => {
-                let name = name.name.clone();
-                self.rescored(&name.clone(), |index| match index.members.get_mut(&name) {
-                    Some(other) if other.dot > sibling.dot => index.rivals.push(sibling),
-                    Some(other) => {
-                        let older = std::mem::replace(other, Entry::of(sibling));
-                        index.rivals.push(older.sibling(index.kind, &name));
-                    }
-                    None => drop(index.members.insert(name, Entry::of(sibling))),
-                });
-            }
+    fn put(&mut self, sibling: &Sibling<Held>) -> Option<()> {
+        match (name_of(sibling), &sibling.value) {
+            (None, None) => self.put_tombstone(sibling.clone()),
+            (Some(name), _) if self.fits(sibling) => self.rescored(name, |index| {
+                let other = index.put_entry(IndexEntry::of(sibling));
+                let older =
+                    other.and_then(|other| if other.dot > sibling.dot { index.put_entry(other) } else { Some(other) });
+                if let Some(older) = older {
+                    index.count_in(older.dot, older.digest(), older.encoded_bytes());
+                    index.rivals.push(older.sibling(index.kind));
+                }
+            }),
             _ => return None,
         }
-        self.digests = self.digests.wrapping_add(digest);
-        self.bytes += bytes;
         (self.rivals.len() <= RIVALS_MAX).then_some(())
     }
 
-    /// Takes a sibling out, if it is there.
-    fn take_out(&mut self, one: &Removed) -> Option<Sibling<Held>> {
-        let at = |siblings: &[Sibling<Held>]| siblings.iter().position(|own| own.dot == one.dot);
-        let taken = match &one.name {
-            None => at(&self.tombstones).map(|at| self.tombstones.swap_remove(at)),
-            Some(name) => self.rescored(name, |index| {
-                if let Some(at) = at(&index.rivals) {
-                    return Some(index.rivals.swap_remove(at));
-                }
-                index.members.get(name).filter(|entry| entry.dot == one.dot)?;
-                let (name, entry) = index.members.remove(name)?;
-                // Its newest rival takes its place.
-                let of_name = index.rivals.iter().enumerate().filter(|(_, rival)| rival.is_named(index.kind, &name));
-                if let Some(next) = of_name.max_by_key(|(_, rival)| rival.dot).map(|(at, _)| at) {
-                    index.members.insert(name.clone(), Entry::of(index.rivals.swap_remove(next)));
-                }
-                Some(entry.sibling(index.kind, &name))
-            }),
-        }?;
-        self.digests = self.digests.wrapping_sub(taken.digest());
-        self.bytes = self.bytes.saturating_sub(taken.encoded_bytes());
-        Some(taken)
+    fn put_tombstone(&mut self, tombstone: Sibling<Held>) {
+        self.count_in(tombstone.dot, tombstone.digest(), tombstone.encoded_bytes());
+        self.tombstones.push(tombstone);
     }
 
-    /// Changes siblings of one name, and its place in the other orders.
-    fn rescored<T>(&mut self, name: &Bytes, change: impl FnOnce(&mut Indexed) -> T) -> T {
-        if self.scores.is_none() && self.places.is_none() {
-            return change(self);
+    /// Gives the entry that had its name, and counts no more.
+    fn put_entry(&mut self, entry: IndexEntry) -> Option<IndexEntry> {
+        self.count_in(entry.dot, entry.digest(), entry.encoded_bytes());
+        let (number, _) = entry::key(self.kind, entry.name());
+        self.members.insert(number, entry).inspect(|old| self.count_out(old.digest(), old.encoded_bytes()))
+    }
+
+    fn take_entry(&mut self, name: &[u8], is_meant: impl FnOnce(&IndexEntry) -> bool) -> Option<IndexEntry> {
+        let taken = self.members.remove_if(entry::key(self.kind, name), is_meant);
+        taken.inspect(|old| self.count_out(old.digest(), old.encoded_bytes()))
+    }
+
+    /// Takes a sibling out. Whether it was there.
+    fn take_out(&mut self, one: &Removed) -> bool {
+        let take = |siblings: &mut Vec<Sibling<Held>>| {
+            siblings.iter().position(|own| own.dot == one.dot).map(|at| siblings.swap_remove(at))
+        };
+        let Some(name) = &one.name else {
+            return take(&mut self.tombstones)
+                .inspect(|old| self.count_out(old.digest(), old.encoded_bytes()))
+                .is_some();
+        };
+        self.rescored(name, |index| {
+            if let Some(rival) = take(&mut index.rivals) {
+                index.count_out(rival.digest(), rival.encoded_bytes());
+                return true;
+            }
+            if index.take_entry(name, |entry| entry.dot == one.dot).is_none() {
+                return false;
+            }
+            // Its newest rival takes its place.
+            let of_name = index.rivals.iter().enumerate().filter(|(_, rival)| rival.is_named(index.kind, name));
+            if let Some(next) = of_name.max_by_key(|(_, rival)| rival.dot).map(|(at, _)| at) {
+                index.members.insert(entry::key(index.kind, name).0, IndexEntry::of(&index.rivals.swap_remove(next)));
+            }
+            true
+        })
+    }
+
+    fn count_in(&mut self, dot: Dot, digest: u128, bytes: usize) {
+        self.lowest = self.lowest.min(dot.hlc);
+        self.digests = self.digests.wrapping_add(digest);
+        self.bytes += bytes;
+    }
+
+    fn count_out(&mut self, digest: u128, bytes: usize) {
+        self.digests = self.digests.wrapping_sub(digest);
+        self.bytes = self.bytes.saturating_sub(bytes);
+    }
+
+    /// Changes siblings of one name, and its place among the scores.
+    fn rescored<T>(&mut self, name: &[u8], change: impl FnOnce(&mut Indexed) -> T) -> T {
+        let Some(mut scores) = self.scores.take() else { return change(self) };
+        if let Some(member) = self.member(name) {
+            scores.remove((order(&member), name));
         }
-        let before = self.member(name);
         let answer = change(self);
-        let after = self.member(name);
-        if let Some(places) = &mut self.places {
-            match (&before, &after) {
-                (Some(_), None) => drop(places.remove(&place(name))),
-                (None, Some(_)) => {
-                    places.insert(place(name), ());
-                }
-                _ => {}
-            }
+        if let Some(member) = self.member(name) {
+            scores.insert(order(&member), member.name);
         }
-        if let Some(scores) = &mut self.scores {
-            if let Some(member) = before {
-                scores.remove(&order(&member));
-            }
-            if let Some(member) = after {
-                scores.insert(order(&member), ());
-            }
-        }
+        self.scores = Some(scores);
         answer
     }
 }
 
-/// Where a name stands for who looks through all of them.
-fn place(name: &Bytes) -> (u64, Bytes) {
-    (xxh3_64(name), name.clone())
+fn name_of(sibling: &Sibling<Held>) -> Option<&[u8]> {
+    sibling.name.as_ref().map(|name| &name.name[..])
 }
 
-/// Where a member stands in a sorted set.
-fn order(member: &Member) -> (u64, Bytes) {
-    let score = collection::score(&member.value).unwrap_or_default();
-    (collection::score_order(score), member.name.clone())
+/// Where a member's score stands among others.
+fn order(member: &Member) -> u64 {
+    collection::score_order(collection::score(&member.value).unwrap_or_default())
 }
 
 mod copying;
+mod entry;
+pub mod in_place;
 pub mod listing;
-mod view;
+mod selection;
 
 #[cfg(test)]
 mod tests;

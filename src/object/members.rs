@@ -9,9 +9,11 @@
 use super::value::Value;
 use super::{Object, Sibling};
 use crate::codec::integer::parse_integer;
-use crate::collection::{self, Collection, Held, Kind, Member};
+use crate::collection::{self, Collection, Held, Kind, Member, Request, Selection};
 use bytes::Bytes;
+use smallvec::SmallVec;
 use std::collections::HashMap;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// So few are compared one by one.
 const FEW: usize = 8;
@@ -55,16 +57,29 @@ impl<V: Value> Object<V> {
         match self.shown(now_ms).map(Sibling::kind) {
             None => Held::Nothing,
             Some(None) => Held::String(self.string(now_ms).unwrap_or_default()),
-            Some(Some(kind)) => Held::Collection(self.collection(kind, now_ms)),
+            Some(Some(kind)) => Held::Collection(self.collection(kind, now_ms, |sibling| sibling.kind() == Some(kind))),
         }
+    }
+
+    /// What a request is shown of that.
+    pub fn select(&self, request: &Request, now_ms: u64) -> Selection {
+        let names = request.names().filter(|names| names.len() <= FEW);
+        Selection::from(match names.zip(self.shown(now_ms).and_then(Sibling::kind)) {
+            Some((names, kind)) => {
+                let is_named = |sibling: &Sibling<V>| names.clone().any(|name| sibling.is_named(kind, name));
+                Held::Collection(self.collection(kind, now_ms, is_named))
+            }
+            None => self.held(now_ms),
+        })
     }
 
     fn string(&self, now_ms: u64) -> Option<Bytes> {
         self.shown(now_ms).and_then(|sibling| self.value_of(sibling, now_ms))
     }
 
-    fn collection(&self, kind: Kind, now_ms: u64) -> Collection {
-        let mut newest: Vec<&Sibling<V>> = self.live(now_ms).filter(|sibling| sibling.kind() == Some(kind)).collect();
+    fn collection(&self, kind: Kind, now_ms: u64, is_wanted: impl Fn(&Sibling<V>) -> bool) -> Collection {
+        let mut newest = Vec::with_capacity(self.siblings.len());
+        newest.extend(self.live(now_ms).filter(|sibling| is_wanted(sibling)));
         keep_last_of_each_name(&mut newest);
         let mut members: Vec<Member> = newest.into_iter().map(|sibling| self.member(sibling, now_ms)).collect();
         if kind == Kind::List {
@@ -127,16 +142,11 @@ fn sum(kind: Kind, base: &Bytes, added: i128) -> Bytes {
 
 /// Of siblings with one name the last stays, at its own place.
 fn keep_last_of_each_name<V>(siblings: &mut Vec<&Sibling<V>>) {
-    if siblings.len() <= FEW {
-        let mut at = 0;
-        while at < siblings.len() {
-            let is_replaced = siblings[at + 1..].iter().any(|later| later.name == siblings[at].name);
-            if is_replaced {
-                siblings.remove(at);
-            } else {
-                at += 1;
-            }
-        }
+    // Nearly always all names differ, and their hashes show that.
+    let hash = |sibling: &&Sibling<V>| sibling.name.as_ref().map_or(0, |name| xxh3_64(&name.name));
+    let mut hashes: SmallVec<[u64; 2 * FEW]> = siblings.iter().map(hash).collect();
+    hashes.sort_unstable();
+    if hashes.is_sorted_by(|one, next| one < next) {
         return;
     }
     let mut last = HashMap::with_capacity(siblings.len());

@@ -12,6 +12,9 @@ use crate::codec::body::{APART_BYTES_MIN, Body};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
+/// Room for what stands before and behind a bulk string, or for any integer.
+const FRAMING_BYTES: usize = 32;
+
 /// The protocol a connection speaks. Every connection starts with RESP2; HELLO changes it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protocol {
@@ -25,7 +28,13 @@ pub enum Protocol {
 impl Reply {
     /// The reply's bytes in one piece.
     pub fn encoded(&self, protocol: Protocol) -> Bytes {
-        let mut out = Body::default();
+        let bytes = match self {
+            Reply::Integer(0) => return Bytes::from_static(b":0\r\n"),
+            Reply::Integer(1) => return Bytes::from_static(b":1\r\n"),
+            Reply::Bulk(value) if value.len() < APART_BYTES_MIN => value.len(),
+            _ => 0,
+        };
+        let mut out = Body::from(Vec::with_capacity(bytes + FRAMING_BYTES));
         self.encode(protocol, &mut out);
         out.into_bytes()
     }
@@ -113,6 +122,15 @@ impl Reply {
     }
 }
 
+/// An array of these bulk strings, which is the same in both protocols.
+pub fn array_of_bulks(items: &[&[u8]]) -> Bytes {
+    let bytes: usize = items.iter().map(|item| item.len() + FRAMING_BYTES / 2).sum();
+    let mut out = Body::from(Vec::with_capacity(bytes + 2 * FRAMING_BYTES));
+    put_length(b'*', items.len(), &mut out);
+    items.iter().for_each(|item| put_bulk(item, &mut out));
+    out.into_bytes()
+}
+
 /// Writes items from a place on until there are so many bytes. Gives the place of the next one.
 fn put_some<T>(
     items: &[T],
@@ -169,7 +187,7 @@ fn put_value(value: &Bytes, out: &mut Body) {
 
 fn put_bulk(bytes: &[u8], out: &mut Body) {
     // One reservation for header, bytes and line end instead of four.
-    out.end().reserve(bytes.len() + 32);
+    out.end().reserve(bytes.len() + FRAMING_BYTES);
     put_length(b'$', bytes.len(), out);
     let out = out.end();
     out.extend_from_slice(bytes);
@@ -177,7 +195,14 @@ fn put_bulk(bytes: &[u8], out: &mut Body) {
 }
 
 pub(super) fn put_length(kind: u8, length: usize, out: &mut Body) {
-    put_digits(kind, itoa::Buffer::new().format(length), out);
+    let digit = |unit: usize| b'0' + (length / unit % 10) as u8;
+    // Most are short, and a line whose length is known here is written without a call.
+    match length {
+        0..10 => out.end().extend_from_slice(&[kind, digit(1), b'\r', b'\n']),
+        10..100 => out.end().extend_from_slice(&[kind, digit(10), digit(1), b'\r', b'\n']),
+        100..1000 => out.end().extend_from_slice(&[kind, digit(100), digit(10), digit(1), b'\r', b'\n']),
+        _ => put_digits(kind, itoa::Buffer::new().format(length), out),
+    }
 }
 
 fn put_header(kind: u8, number: i64, out: &mut Body) {

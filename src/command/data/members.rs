@@ -9,28 +9,30 @@
 //!   first those that gain something, and only once that is acknowledged those that merely lose. So an element that moves is never nowhere.
 //! - While a node of an earlier release is in the cluster they all answer an error that names it.
 
-use crate::collection::{Held, Judgement, Needs, Request, Write};
+use crate::codec::integer::parse_integer;
+use crate::collection::{Held, Judgement, Needs, Request, Selection, Write};
 use crate::command::CommandContext;
 use crate::command::arguments::is;
 use crate::command::arguments::target::{Target, got, or_reply, told};
 use crate::command::collection::evaluators::{evaluator, further_keys};
+use crate::command::collection::held::places;
 use crate::command::collection::listed::listed;
 use crate::command::collection::{Call, Effect, Evaluate, FurtherKeys};
 use crate::command::failure;
 use crate::command::step::{Operations, Outcomes, Step, Then};
-use crate::command::table::{Entry, Found, find, flag};
+use crate::command::table::{Command, Entry, Found, Keys, find, flag};
 use crate::coordinator::Coordinator;
 use crate::coordinator::acks::AckLog;
-use crate::env::random_bytes;
+use crate::env::random_u64;
 use crate::key::StorageKey;
 use crate::message::operation::{Act, Edit, Operation, Outcome, Work};
 use crate::object::indexed::listing::Listing;
 use crate::peer::handshake::KNOWS_MEMBERS;
-use crate::resp::encode::Protocol;
+use crate::resp::encode::{Protocol, array_of_bulks};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use many::{Many, answer};
-use smallvec::smallvec;
+use smallvec::{SmallVec, smallvec};
 use std::sync::Arc;
 use taking::Taking;
 
@@ -46,15 +48,16 @@ pub fn run(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// What a request of one key comes to, by what that key holds.
-pub fn judge(request: &Request, held: &Held, now_ms: u64) -> Judgement {
-    let Request { words, resp3, seed, .. } = request;
+pub fn judge(request: &Request, Selection { held, beside, words }: &Selection, now_ms: u64) -> Judgement {
+    let Request { resp3, seed, .. } = request;
+    let words = words.as_ref().unwrap_or(&request.words);
     let call = Call { words, now_ms, resp3: *resp3, seed: *seed };
     let effect = match evaluated(words) {
         Some((entry, evaluate)) => evaluate(&call, std::slice::from_ref(held)).map(|mut effect| {
             match &mut effect.reply {
-                Reply::Integer(length) if entry.command.tells_length => *length += request.beside as i64,
+                Reply::Integer(length) if entry.command.tells_length => *length += *beside as i64,
                 Reply::Array(parts) if entry.command.tells_length => {
-                    parts.iter_mut().take(1).for_each(|cursor| *cursor = Reply::text(request.beside.to_string()));
+                    parts.iter_mut().take(1).for_each(|cursor| *cursor = Reply::text(beside.to_string()));
                 }
                 _ => {}
             }
@@ -72,6 +75,17 @@ pub fn judge(request: &Request, held: &Held, now_ms: u64) -> Judgement {
         Err(Reply::Error(line)) => Judgement { told: Err(line), writes: Vec::new() },
         Err(reply) => Judgement { told: Ok(reply.encoded(protocol)), writes: Vec::new() },
     }
+}
+
+/// The fast path of LRANGE: elements are encoded from where they lie.
+pub fn tell(request: &Request, elements: &[&[u8]]) -> Option<Bytes> {
+    let [name, _, start, end] = &request.words[..] else { return None };
+    let told = match request.needs {
+        _ if !is(name, "LRANGE") => return None,
+        Needs::Ranks { .. } => 0..elements.len(),
+        _ => places(parse_integer(start)?, parse_integer(end)?, elements.len()),
+    };
+    Some(array_of_bulks(&elements[told]))
 }
 
 /// What a request with these words has to see of its key.
@@ -102,21 +116,37 @@ fn evaluated(words: &[Bytes]) -> Option<(&'static Entry, Evaluate)> {
     }
 }
 
+/// A command as it travels.
+pub fn request(entry: &Entry, words: &[Bytes], needs: Needs, protocol: Protocol) -> Request {
+    Request {
+        words: words.to_vec(),
+        resp3: protocol == Protocol::Resp3,
+        seed: random_u64(),
+        makes_room: !entry.command.is(flag::DENYOOM),
+        needs,
+        reserved: 0,
+    }
+}
+
+/// Whether a command, whatever its words, is judged and carried out where the key lies that its second word names.
+pub fn edits_one_key(entry: &Entry) -> bool {
+    let Command { keys, .. } = entry.command;
+    entry.command.is(flag::WRITE)
+        && evaluator(entry).is_some()
+        && Keys::range(keys) == (1, 1, 1)
+        && !keys.iter().flatten().any(Keys::move_about)
+}
+
 fn begin(context: &mut CommandContext, words: &[Bytes]) -> Result<Step, Reply> {
     let (entry, evaluate) = evaluated(words).ok_or_else(failure::out_of_step)?;
     let command = entry.command;
     let further_keys = further_keys(entry);
     let writes = command.is(flag::WRITE);
     refusal(&context.server.coordinator)?;
-    let request = Request {
-        words: words.iter().map(|word| Bytes::copy_from_slice(word)).collect(),
-        resp3: context.session.protocol == Protocol::Resp3,
-        seed: u64::from_le_bytes(random_bytes()),
-        makes_room: !command.is(flag::DENYOOM),
-        needs: needs(words),
-        beside: 0,
-    };
-    let places: Vec<usize> = command.key_places(words).collect();
+    let mut places = SmallVec::<[usize; 2]>::new();
+    command.key_places(words).for_each(|place| places.push(place));
+    let needs = if places.len() == 1 { (command.needs)(words) } else { Needs::All };
+    let request = request(entry, words, needs, context.session.protocol);
     match (writes, &places[..]) {
         (true, [place]) if further_keys.is_none() || !has_pattern(words) => {
             let work = Work::Run(vec![request]);
@@ -163,7 +193,7 @@ fn begin(context: &mut CommandContext, words: &[Bytes]) -> Result<Step, Reply> {
 }
 
 /// Whether only one of several clients may be told the same: who takes a member, and who adds a field that was not there.
-fn is_exclusive(entry: &Entry) -> bool {
+pub fn is_exclusive(entry: &Entry) -> bool {
     !entry.command.is(flag::DENYOOM) || entry.name == "hsetnx"
 }
 

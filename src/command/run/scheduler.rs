@@ -33,12 +33,13 @@
 
 use crate::causality::Context;
 use crate::command::step::{Operations, Outcomes, Step, Then, Waiting};
-use crate::key::{StorageKey, Token};
+use crate::key::Token;
 use crate::message::operation::{Act, Counted, Edited, Failure, Operation, Outcome, Work};
 use crate::resp::reply::Reply;
-use smallvec::{SmallVec, smallvec};
+use bytes::Bytes;
+use foldhash::{HashMap, HashMapExt, HashSet};
+use smallvec::SmallVec;
 use std::collections::hash_map::Entry;
-use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 
 /// How often one command begins before it gives up.
@@ -139,8 +140,8 @@ enum Access {
 
 /// Where a task's outcomes are among those of its round.
 enum Share {
-    /// So many, the next ones.
-    Own(usize),
+    /// Those of these operations.
+    Own(Range<usize>),
     /// Some amounts, or requests, of an operation that several tasks share.
     Amounts { operation: usize, amounts: Range<usize> },
 }
@@ -262,19 +263,16 @@ async fn finish<H: Host + Send>(host: &mut H, mut tasks: Vec<Task>, started: &mu
         let (mut going, staying) = part(tasks);
         let (operations, shares) = gather(&mut going);
         let asked = operations.len();
-        let outcomes = host.run(operations).await;
+        let mut outcomes = host.run(operations).await;
         debug_assert_eq!(outcomes.len(), asked, "one outcome for each operation");
         let now_ms = host.now_ms();
-        let mut counts: HashMap<usize, Outcome> = HashMap::new();
-        for at in shared(&shares) {
-            counts.entry(at).or_insert_with(|| outcomes[at].clone());
-        }
-        let mut own = outcomes.into_iter().enumerate().filter(|(at, _)| !counts.contains_key(at));
         tasks = Vec::with_capacity(staying.len());
         for (task, share) in going.into_iter().zip(shares) {
             let outcomes: Outcomes = match share {
-                Share::Own(count) => own.by_ref().take(count).map(|(_, outcome)| outcome).collect(),
-                Share::Amounts { operation, amounts } => smallvec![of_amounts(counts.get(&operation), amounts)],
+                Share::Own(own) => outcomes.get_mut(own).into_iter().flatten().map(take_outcome).collect(),
+                Share::Amounts { operation, amounts } => {
+                    Outcomes::from_buf([of_amounts(outcomes.get_mut(operation), amounts)])
+                }
             };
             if let Some((number, barrier)) = advance(host, &mut tasks, task, outcomes, now_ms)
                 && !pass(host, number, barrier, started).await
@@ -292,35 +290,37 @@ async fn finish<H: Host + Send>(host: &mut H, mut tasks: Vec<Task>, started: &mu
 fn gather(going: &mut [Task]) -> (Vec<Operation>, Vec<Share>) {
     let mut operations: Vec<Operation> = Vec::with_capacity(going.len());
     let mut shares = Vec::with_capacity(going.len());
-    let mut adding: HashMap<StorageKey, usize> = HashMap::new();
+    let mut adding: HashMap<Place, usize> = HashMap::new();
+    let tasks = going.len();
     for task in going {
         if !matches!(task.access, Access::Adds | Access::Edits) {
-            shares.push(Share::Own(task.operations.len()));
+            shares.push(Share::Own(behind(operations.len(), task.operations.len())));
             operations.extend(task.operations.drain(..));
             continue;
         }
-        for operation in task.operations.drain(..) {
-            let at = adding.get(&operation.key).copied().filter(|at| {
+        for mut operation in task.operations.drain(..) {
+            let at = adding.get(&Place::of(&operation)).copied().filter(|at| {
                 let other = &operations[*at];
-                (other.r, other.w) == (operation.r, operation.w)
+                (&other.key, other.r, other.w) == (&operation.key, operation.r, operation.w)
             });
             let at = at.unwrap_or(operations.len());
-            match (operations.get_mut(at).map(|other| &mut other.act), &operation.act) {
+            match (operations.get_mut(at).map(|other| &mut other.act), &mut operation.act) {
                 (Some(Act::Increment(amounts)), Act::Increment(more)) => {
                     shares.push(Share::Amounts { operation: at, amounts: behind(amounts.len(), more.len()) });
                     amounts.extend_from_slice(more);
                 }
-                (Some(Act::Edit(edit)), Act::Edit(more)) => match (&mut edit.work, &more.work) {
+                (Some(Act::Edit(edit)), Act::Edit(more)) => match (&mut edit.work, &mut more.work) {
                     (Work::Run(requests), Work::Run(others)) => {
                         shares.push(Share::Amounts { operation: at, amounts: behind(requests.len(), others.len()) });
-                        requests.extend_from_slice(others);
+                        requests.append(others);
                         edit.is_exclusive |= more.is_exclusive;
                     }
                     _ => debug_assert!(false, "only commands of one key answer after an edit"),
                 },
                 _ => {
                     shares.push(Share::Amounts { operation: at, amounts: 0..amounts_of(&operation.act) });
-                    adding.insert(operation.key.clone(), at);
+                    adding.reserve(tasks - adding.len());
+                    adding.insert(Place::of(&operation), at);
                     operations.push(operation);
                 }
             }
@@ -346,23 +346,24 @@ fn amounts_of(act: &Act) -> usize {
     }
 }
 
-/// The operations whose outcomes are shared.
-fn shared(shares: &[Share]) -> impl Iterator<Item = usize> {
-    shares.iter().filter_map(|share| match share {
-        Share::Amounts { operation, .. } => Some(*operation),
-        Share::Own(_) => None,
-    })
+/// Takes an outcome that nobody else will look at.
+fn take_outcome(outcome: &mut Outcome) -> Outcome {
+    std::mem::replace(outcome, Outcome::Raced)
 }
 
 /// What an operation that several tasks share came to for one of them.
-fn of_amounts(outcome: Option<&Outcome>, amounts: Range<usize>) -> Outcome {
+fn of_amounts(outcome: Option<&mut Outcome>, amounts: Range<usize>) -> Outcome {
     match outcome {
         Some(Outcome::Counted(counted)) => {
             let numbers = counted.numbers.get(amounts).into_iter().flatten().copied().collect();
             Outcome::Counted(Box::new(Counted { numbers, context: counted.context.clone(), entry: counted.entry }))
         }
+        Some(whole) if matches!(&*whole, Outcome::Edited(edited) if edited.told.len() == amounts.len()) => {
+            take_outcome(whole)
+        }
         Some(Outcome::Edited(edited)) => {
-            let told = edited.told.get(amounts).into_iter().flatten().cloned().collect();
+            let own = edited.told.get_mut(amounts).unwrap_or_default();
+            let told = own.iter_mut().map(|told| std::mem::replace(told, Ok(Bytes::new()))).collect();
             Outcome::Edited(Box::new(Edited { told, context: Context::new(), entry: None }))
         }
         Some(outcome) => outcome.clone(),
@@ -416,13 +417,14 @@ fn part(tasks: Vec<Task>) -> (Vec<Task>, Vec<Task>) {
     tasks.into_iter().partition(|_| waits.next() == Some(false))
 }
 
-/// Whether no task can wait for another, whatever their keys: no number of writes, nor of reads behind them, does.
+/// Whether no task can wait for another, whatever their keys: no number of writes, nor of reads behind them, does; nor do edits among themselves.
 fn go_together(tasks: &[Task]) -> bool {
     let mut has_read = false;
-    tasks.iter().all(|task| {
-        has_read |= task.reads_only;
-        task.access == Access::SurelyDone && (task.reads_only || !has_read)
-    })
+    tasks.iter().all(|task| task.access == Access::Edits && task.declared.is_empty())
+        || tasks.iter().all(|task| {
+            has_read |= task.reads_only;
+            task.access == Access::SurelyDone && (task.reads_only || !has_read)
+        })
 }
 
 /// Which tasks wait for an earlier one's key.

@@ -5,7 +5,7 @@
 //! | [`read`] | batches of reads that all need only this node's own copies | no batch in flight |
 //! | [`write`] | batches of puts of which only this node keeps a copy (N = 1) | half as much for a single key |
 //!
-//! `command::batch` has one more above them, for read buffers of nothing but GET, or nothing but SET.
+//! `command::batch` has one more above them, for read buffers of one command alone: GET, SET, or a change of a collection.
 //!
 //! # Contract
 //! Outcomes, counters, what WAIT is told and what is under way are those that [`InFlightBatch`](super::in_flight_batch::InFlightBatch) would

@@ -3,7 +3,7 @@
 //! Nothing is copied for it: it shares the index's members, and keeps those that are changed meanwhile.
 
 use super::Indexed;
-use super::view::{SHOWN_MAX, between};
+use super::selection::{SHOWN_MAX, between};
 use crate::collection::{Kind, Member, Needs, Request};
 use bytes::Bytes;
 use std::ops::Range;
@@ -85,7 +85,7 @@ impl Listing {
         let ranks = if self.is_reverse { end - to..end - from } else { start + from..start + to };
         let mut members: Vec<Member> = match &self.indexed.scores {
             Some(scores) if self.by_score => {
-                scores.range(ranks).filter_map(|((_, name), ())| self.indexed.member(name)).collect()
+                scores.range(ranks).filter_map(|(_, name)| self.indexed.member(name)).collect()
             }
             _ => self.indexed.members(ranks).collect(),
         };

@@ -1,10 +1,13 @@
 //! An index and its deltas held against the whole object.
 
+use super::in_place::Unlogged;
 use super::*;
-use crate::collection::Needs;
+use crate::causality::{Actor, NodeTag};
+use crate::collection::{Needs, Request};
 use crate::object::delta::{Block, encode_changes, hash, read_changes, replay};
 use crate::object::edit::Editor;
 use crate::object::gc::GcBounds;
+use crate::object::members::Name;
 use crate::policy::Conflict;
 use proptest::prelude::*;
 
@@ -73,7 +76,7 @@ proptest! {
         let (mut indexed, mut base) = index(&whole).unwrap();
         let (mut full, mut block) = (Vec::new(), Block::behind(hash(&base)));
         for step in &steps {
-            let names: Vec<Bytes> = indexed.members.iter().map(|(name, _)| name.clone()).collect();
+            let names: Vec<Bytes> = names(&indexed);
             let write = write(kind, &names, step);
             edit(&mut whole.object, &write);
             let Some(before) = indexed.part(std::slice::from_ref(&write)) else {
@@ -136,7 +139,7 @@ fn a_name_that_two_nodes_wrote_shows_the_newer_value_and_counts_once() {
     let mut indexed = Indexed::of(record.clone()).unwrap();
     assert_eq!((indexed.len(), indexed.record()), (1, record));
     assert_eq!(indexed.member(&bytes(1)).unwrap().value, bytes(6));
-    assert!(indexed.take_out(&Removed::of(&indexed.record().object.siblings[1])).is_some());
+    assert!(indexed.take_out(&Removed::of(&indexed.record().object.siblings[1])));
     assert_eq!(indexed.member(&bytes(1)).unwrap().value, bytes(5), "the older one is still there");
 }
 
@@ -273,14 +276,6 @@ fn a_listing_shows_one_moment_whatever_is_changed_meanwhile() {
     let mut object = Object::default();
     edit(&mut object, &put(0..5000));
     let mut indexed = Indexed::of(Record { actor_epoch: Some(ACTOR.actor_epoch), object }).unwrap();
-    let request = |needs| crate::collection::Request {
-        words: Vec::new(),
-        resp3: false,
-        seed: 0,
-        makes_room: false,
-        needs,
-        beside: 0,
-    };
     let ranks = |start, end, is_reverse| request(Needs::Ranks { start, end, is_reverse, words: 2 });
     assert!(indexed.listing(&ranks(0, 99, false)).is_none(), "few are told at once");
     let mut list = |request| indexed.listing(&request).unwrap();
@@ -300,7 +295,9 @@ fn a_listing_shows_one_moment_whatever_is_changed_meanwhile() {
             .collect()
     };
     assert_eq!((each.len(), rising.len(), falling.len()), (5000, 5000, 4999));
-    assert_eq!(numbers(&each, 4990, 100), (4990..5000).collect::<Vec<_>>());
+    let mut all = [numbers(&each, 0, 4990), numbers(&each, 4990, 100)].concat();
+    all.sort_unstable();
+    assert_eq!(all, (0..5000).collect::<Vec<_>>());
     assert_eq!(numbers(&rising, 0, 3), [4999, 4998, 4997]);
     assert_eq!(numbers(&falling, 0, 3), [1, 2, 3]);
     assert_eq!(numbers(&falling, 4996, 9), [4997, 4998, 4999]);
@@ -311,4 +308,92 @@ fn edit_indexed(indexed: &mut Indexed, write: &Write) {
     let mut after = before.clone();
     edit(&mut after, write);
     indexed.take(ACTOR.actor_epoch, &before, after).unwrap();
+}
+
+fn names(indexed: &Indexed) -> Vec<Bytes> {
+    indexed.members(0..indexed.len()).map(|member| member.name).collect()
+}
+
+fn request(needs: Needs) -> Request {
+    Request { words: Vec::new(), resp3: false, seed: 0, makes_room: false, needs, reserved: 0 }
+}
+
+/// A collection of so many members.
+fn filled(kind: Kind, members: u8) -> Record {
+    let put = |at| match kind {
+        Kind::List => Change::PushTail(bytes(at)),
+        _ => Change::Put(Member { name: bytes(at), value: collection::score_bytes(f64::from(at % 7)) }),
+    };
+    let mut object = Object::default();
+    edit(&mut object, &Write::Change(kind, (0..members).map(put).collect()));
+    Record { actor_epoch: Some(ACTOR.actor_epoch), object }
+}
+
+proptest! {
+    /// Here, on the disk, and at another home that gets each batch twice.
+    #[test]
+    fn a_batch_in_place_comes_to_the_same_as_its_writes_on_the_whole(
+        is_list: bool,
+        expires: bool,
+        members in 2u8..40,
+        batch in 1usize..12,
+        steps in steps(),
+    ) {
+        let (kind, key) = (if is_list { Kind::List } else { Kind::SortedSet }, StorageKey::new(0, b"key").unwrap());
+        let mut whole = filled(kind, members);
+        if expires {
+            whole.object.expire(5, Hlc(100), Some(1000));
+        }
+        let [mut writer, mut reader] = [(); 2].map(|()| Indexed::of(whole.clone()).unwrap());
+        writer.by_score();
+        reader.by_score();
+        let base = whole.encode();
+        let mut block = Block::behind(hash(&base));
+        let mut stamp = |above: Hlc| Some(Hlc(above.0 + 1));
+        let mut editor = Editor { actor: ACTOR, writer: ACTOR.node, now_ms: 5, stamp: &mut stamp, doubtful: &|_| false };
+        for steps in steps.chunks(batch) {
+            let (before, mut unlogged, mut is_changed) = (writer.summary(&key), Unlogged::default(), false);
+            for step in steps {
+                let write = write(kind, &names(&writer), step);
+                match writer.edit_in_place(&write, &mut editor, &mut unlogged).unwrap() {
+                    true => is_changed |= edit(&mut whole.object, &write),
+                    false => prop_assert!(writer.len() <= 3, "only the last members are left to the general way"),
+                }
+            }
+            let delta = writer.delta_of(unlogged);
+            prop_assert_eq!(delta.is_some(), is_changed);
+            delta.iter().for_each(|delta| block.push(delta));
+            prop_assert_eq!(&replay(&base, &[block.sealed().into()]).unwrap(), &whole);
+            let (before, deltas) = read_changes(&encode_changes(&before, delta.as_slice())).unwrap();
+            prop_assert!(reader.apply(&key, &before, deltas.clone()).and(reader.apply(&key, &before, deltas)).is_some());
+            let mut fresh = Indexed::of(whole.clone()).unwrap();
+            for indexed in [&mut writer, &mut reader] {
+                prop_assert_eq!(&indexed.record(), &whole);
+                prop_assert_eq!((indexed.summary(&key), indexed.bytes()), (Summary::of(&whole.object, &key), whole.object.encoded_bytes()));
+                prop_assert!(indexed.by_score().iter().eq(fresh.by_score().iter()));
+            }
+        }
+    }
+}
+
+#[test]
+fn a_client_that_keeps_cursors_in_a_double_is_told_each_member_once() {
+    let mut indexed = Indexed::of(filled(Kind::Hash, 250)).unwrap();
+    let (mut from, mut told) = (0, Vec::new());
+    while from != 0 || told.is_empty() {
+        let selection = indexed.select(&request(Needs::Page { from, count: 3 })).unwrap();
+        let collection::Held::Collection(page) = selection.held else { panic!("a hash") };
+        told.extend(page.members.into_iter().map(|member| member.name));
+        from = selection.beside as f64 as u64;
+    }
+    assert_eq!(told, names(&indexed));
+}
+
+#[test]
+fn a_member_does_not_keep_the_frame_in_memory_that_it_came_in() {
+    let mut indexed = Indexed::of(filled(Kind::Hash, 2)).unwrap();
+    let frame = Bytes::from(vec![9; 1 << 16]);
+    let member = Member { name: frame.slice(..4), value: frame.slice(4..8) };
+    edit_indexed(&mut indexed, &Write::Change(Kind::Hash, vec![Change::Put(member)]));
+    assert_eq!((indexed.len(), frame.is_unique()), (3, true));
 }

@@ -204,7 +204,7 @@ enum Full {
 impl Table<'_> {
     /// Judges a command by what is here now, and carries it out.
     fn run(&mut self, request: &Request, judge: Judge) -> Result<Told, Failure> {
-        let Judgement { told, writes } = (judge.judge)(request, &self.object.held(self.now_ms), self.now_ms);
+        let Judgement { told, writes } = (judge.judge)(request, &self.object.select(request, self.now_ms), self.now_ms);
         Ok(match self.write(&writes, None)? {
             Ok(()) => told,
             Err(Full::Collection) => Err(too_long(self.bytes_max).to_owned()),

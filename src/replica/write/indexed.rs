@@ -18,6 +18,7 @@ use crate::object::counter::Entry;
 use crate::object::delta::{Delta, encode_changes, read_changes};
 use crate::object::edit::{Editor, NotEdited};
 use crate::object::indexed::Indexed;
+use crate::object::indexed::in_place::Unlogged;
 use crate::object::indexed::listing::Listing;
 use crate::object::record::{LONG_BYTES, Record};
 use crate::object::summary::Summary;
@@ -38,6 +39,15 @@ enum Stop {
     ClockSpent,
 }
 
+impl From<NotEdited> for Stop {
+    fn from(why: NotEdited) -> Stop {
+        match why {
+            NotEdited::ClockSpent => Stop::ClockSpent,
+            NotEdited::PositionFull => Stop::NeedsAll,
+        }
+    }
+}
+
 /// An index while commands change it.
 struct Table<'a> {
     replica: &'a Replica,
@@ -47,6 +57,8 @@ struct Table<'a> {
     /// The first stamp that was given.
     first: Option<Hlc>,
     deltas: Vec<Delta>,
+    /// What comes behind those.
+    unlogged: Unlogged,
     entry: Option<Entry>,
 }
 
@@ -72,7 +84,10 @@ impl Replica {
         if matches!(request.needs, Needs::All | Needs::Each) {
             return None;
         }
-        self.read_indexed(key, now_ms, |indexed| judged(judge, request, indexed, now_ms).map(|judged| judged.told))?
+        self.read_indexed(key, now_ms, |indexed| {
+            let told = indexed.elements(request.needs).and_then(|elements| (judge.tell)(request, &elements));
+            told.map(Ok).or_else(|| Some((judge.judge)(request, &indexed.select(request)?, now_ms).told))
+        })?
     }
 
     /// What a command that changes nothing is told one after the other. `None` if that is short, or has to be judged by the whole.
@@ -139,14 +154,25 @@ impl Replica {
                 return None;
             }
             let before = indexed.summary(key);
-            let mut table =
-                Table { replica: self, indexed, now_ms, bytes_max, first: None, deltas: Vec::new(), entry: None };
+            let unlogged =
+                Unlogged::with_capacity(if let Work::Run(requests) = &edit.work { requests.len() } else { 1 });
+            let mut table = Table {
+                replica: self,
+                indexed,
+                now_ms,
+                bytes_max,
+                first: None,
+                deltas: Vec::new(),
+                unlogged,
+                entry: None,
+            };
             let told: Result<Vec<Told>, Stop> = match &edit.work {
                 Work::Run(requests) => requests.iter().map(|request| table.run(request, judge)).collect(),
                 Work::Write { writes, .. } => table.write(writes).map(|()| Vec::new()),
                 Work::Settle { .. } => Err(Stop::NeedsAll),
             };
-            let Table { indexed, first, deltas, entry, .. } = table;
+            let Table { indexed, first, mut deltas, unlogged, entry, .. } = table;
+            deltas.extend(indexed.delta_of(unlogged));
             let told = told.map_err(|stop| is_spent = matches!(stop, Stop::ClockSpent)).ok()?;
             let changed = deltas.last().map(|delta| {
                 let changes = encode_changes(&before, &deltas);
@@ -270,17 +296,10 @@ impl Replica {
     }
 }
 
-/// What a command comes to. `None` if it has to see more than the index shows.
-fn judged(judge: Judge, request: &Request, indexed: &mut Indexed, now_ms: u64) -> Option<Judgement> {
-    let (request, held) = indexed.view(request)?;
-    Some((judge.judge)(&request, &held, now_ms))
-}
-
 impl Table<'_> {
     fn run(&mut self, request: &Request, judge: Judge) -> Result<Told, Stop> {
-        let judged = judged(judge, request, self.indexed, self.now_ms);
-        let by_all = || (judge.judge)(request, &self.indexed.held(), self.now_ms);
-        let Judgement { told, writes } = judged.unwrap_or_else(by_all);
+        let selection = self.indexed.select(request).unwrap_or_else(|| self.indexed.held().into());
+        let Judgement { told, writes } = (judge.judge)(request, &selection, self.now_ms);
         if writes.is_empty() {
             return Ok(told);
         }
@@ -293,7 +312,6 @@ impl Table<'_> {
 
     fn write(&mut self, writes: &[Write]) -> Result<(), Stop> {
         let (replica, now_ms, first) = (self.replica, self.now_ms, &mut self.first);
-        let before = self.indexed.part(writes).ok_or(Stop::NeedsAll)?;
         let highest = self.indexed.highest();
         let valid_from = replica.actor_epochs_valid_from();
         let actor_epoch = match self.indexed.actor_epoch().filter(|actor_epoch| *actor_epoch >= valid_from) {
@@ -307,13 +325,18 @@ impl Table<'_> {
         };
         let actor = Actor { node: replica.tag, actor_epoch };
         let mut editor = Editor { actor, writer: replica.tag, now_ms, stamp: &mut stamp, doubtful: &|_| false };
+        if let [write] = writes
+            && self.indexed.bytes() + write.bytes() <= self.bytes_max
+            && self.indexed.edit_in_place(write, &mut editor, &mut self.unlogged)?
+        {
+            return Ok(());
+        }
+        self.deltas.extend(self.indexed.delta_of(std::mem::take(&mut self.unlogged)));
+        let before = self.indexed.part(writes).ok_or(Stop::NeedsAll)?;
         let mut after: Object<Held> = before.clone();
         let (mut is_changed, mut entry) = (false, self.entry);
         for write in writes {
-            let edited = after.edit(write, None, &mut editor).map_err(|why| match why {
-                NotEdited::ClockSpent => Stop::ClockSpent,
-                NotEdited::PositionFull => Stop::NeedsAll,
-            })?;
+            let edited = after.edit(write, None, &mut editor)?;
             is_changed |= edited.is_changed;
             entry = edited.entry.or(entry);
         }

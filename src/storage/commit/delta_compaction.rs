@@ -1,6 +1,6 @@
 //! Incremental compaction of a delta chain: a long collection is written anew in pieces, a few with each change, so that no change waits for the whole.
 //!
-//! The new record holds the first members; the blocks behind it hold the others. Members are copied in the order of their names while the collection goes on
+//! The new record holds the first members; the blocks behind it hold the others. Members are copied in the order of the index while the collection goes on
 //! changing, and each change is added behind what has been copied (a fuzzy checkpoint). Nobody reads any of it before the record is there, which comes last.
 
 use crate::object::delta::{self, Block, Delta};

@@ -97,7 +97,8 @@ impl Open {
         }
         self.compact(key, deltas, changed, is_settled, &mut written);
         let (hash, number) = self.place();
-        written.behind.push(KeyValue::copied(block_key(key, hash, number), self.tail.block.sealed()));
+        let name = block_key(key, hash, number);
+        written.behind.push(KeyValue::new(self.tail.block.sealed_behind(&name).into(), name.len()));
         written.below.push((hash, number));
         written
     }

@@ -3,8 +3,8 @@
 use super::delta_chain::INDEXED_BYTES_MAX;
 use super::delta_writer::Open;
 use bytes::Bytes;
+use foldhash::HashMap;
 use parking_lot::Mutex;
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// All indexes together are of records with at most so many bytes.
@@ -25,6 +25,12 @@ pub(super) enum Slot {
     Unfit(u8),
 }
 
+impl Slot {
+    fn bytes(&self) -> usize {
+        if let Slot::Open(open) = self { open.indexed.bytes() } else { 0 }
+    }
+}
+
 /// The indexes.
 #[derive(Default)]
 pub(super) struct Indexes {
@@ -40,26 +46,23 @@ pub(super) struct Slots {
 }
 
 impl Slots {
-    pub(super) fn put(&mut self, key: &[u8], slot: Slot) {
+    /// Gives what the key had.
+    pub(super) fn put(&mut self, key: &[u8], slot: Slot) -> Option<Slot> {
+        self.bytes += slot.bytes();
+        if let Some(own) = self.slots.get_mut(key) {
+            self.bytes -= own.bytes();
+            return Some(std::mem::replace(own, slot));
+        }
         if self.slots.len() >= KEYS_MAX
-            && !self.slots.contains_key(key)
             && let Some(other) = self.slots.keys().next().cloned()
         {
             self.remove(&other);
         }
-        self.remove(key);
-        if let Slot::Open(open) = &slot {
-            self.bytes += open.indexed.bytes();
-        }
-        self.slots.insert(Bytes::copy_from_slice(key), slot);
+        self.slots.insert(Bytes::copy_from_slice(key), slot)
     }
 
     pub(super) fn remove(&mut self, key: &[u8]) -> Option<Slot> {
-        let slot = self.slots.remove(key)?;
-        if let Slot::Open(open) = &slot {
-            self.bytes -= open.indexed.bytes();
-        }
-        Some(slot)
+        self.slots.remove(key).inspect(|slot| self.bytes -= slot.bytes())
     }
 }
 
@@ -98,10 +101,10 @@ impl Indexes {
         let index = self.change(|slots| {
             let before = slots.remove(key);
             match (is_long, &before) {
-                (false, _) => {}
+                (false, _) => None,
                 (true, Some(Slot::Unfit(changes @ 1..))) => slots.put(key, Slot::Unfit(changes - 1)),
                 (true, _) => slots.put(key, Slot::Known),
-            }
+            };
             before
         });
         // Let go of without the lock.
@@ -111,11 +114,7 @@ impl Indexes {
     /// Takes an index out to work with it. Under the key's lock.
     pub(super) fn take(&self, key: &[u8]) -> Option<Slot> {
         self.change(|slots| match slots.slots.get(key) {
-            Some(Slot::Open(_)) => {
-                let open = slots.remove(key);
-                slots.put(key, Slot::Known);
-                open
-            }
+            Some(Slot::Open(_)) => slots.put(key, Slot::Known),
             Some(Slot::Known) => Some(Slot::Known),
             Some(Slot::Unfit(changes)) => Some(Slot::Unfit(*changes)),
             None => None,
@@ -130,8 +129,7 @@ impl Indexes {
             while slots.bytes > INDEXES_BYTES_MAX {
                 let is_other = |(other, slot): &(&Bytes, &Slot)| matches!(slot, Slot::Open(_)) && other[..] != *key;
                 let Some(other) = slots.slots.iter().find(is_other).map(|(other, _)| other.clone()) else { break };
-                dropped.push(slots.remove(&other));
-                slots.put(&other, Slot::Known);
+                dropped.push(slots.put(&other, Slot::Known));
             }
             dropped
         });

@@ -182,7 +182,7 @@ mod tests {
         let words = words(line);
         let Found::Command(entry) = find(&words) else { panic!("{line}") };
         let evaluate = evaluator(entry).unwrap();
-        let request = Request { words, resp3: false, seed: 0, makes_room: false, needs: Needs::All, beside: 0 };
+        let request = Request { words, resp3: false, seed: 0, makes_room: false, needs: Needs::All, reserved: 0 };
         Taking {
             many: Many { request, evaluate, targets: keys.iter().map(|key| target_named(key)).collect() },
             attempts: 1,

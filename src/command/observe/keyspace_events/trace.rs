@@ -282,7 +282,7 @@ fn surround(requests: &mut Vec<Request>) -> What {
         resp3: request.resp3,
         seed: request.seed,
         makes_room: true,
-        beside: 0,
+        reserved: 0,
     };
     let counts = || asks(vec![Bytes::from_static(counting.as_bytes()), key.clone()]);
     let tells_score = name == "zincrby" || (name == "zadd" && words.iter().skip(2).any(|word| is(word, "INCR")));
@@ -392,7 +392,7 @@ mod tests {
 
     fn request(line: &str) -> Request {
         let words = words(line);
-        Request { needs: members::needs(&words), words, resp3: false, seed: 0, makes_room: false, beside: 0 }
+        Request { needs: members::needs(&words), words, resp3: false, seed: 0, makes_room: false, reserved: 0 }
     }
 
     /// What a command that is judged where its key lies asks for, what its client is told when that is answered so, and what is known then.

@@ -1,9 +1,12 @@
-//! The fast path for read buffers that hold nothing but `GET key`, or nothing but `SET key value`.
+//! The fast path for read buffers that hold nothing but `GET key`, nothing but `SET key value`, or nothing but one command that
+//! [changes a collection](edits).
 //!
 //! # Contract
 //! [`run`] answers, counts and notes what the general way would ([`super::run`]); what could need any of the rest, a
 //! transaction, a pause, a subscription, replies that are off, the cluster view, it leaves to that. A single GET costs two
 //! thirds of what it does there.
+
+mod edits;
 
 use super::pending_reply::Answer;
 use crate::command::arguments::target::{got, written};
@@ -12,7 +15,7 @@ use crate::command::observe::executed::Executed;
 use crate::command::observers;
 use crate::command::strings::value_or_null;
 use crate::command::table::{self, Entry, Found, flag};
-use crate::command::{CommandContext, Server};
+use crate::command::{CommandContext, Server, members};
 use crate::coordinator::waits::{Times, Waits};
 use crate::coordinator::{Asker, fast_path};
 use crate::key::KEY_BYTES_MAX;
@@ -28,27 +31,29 @@ use tokio::time::Instant;
 pub fn only(server: &Server, session: &Session, requests: &[Request]) -> Option<&'static Entry> {
     let is_plain = fast_path::is_open() && is_plain_session(session) && !server.pause.is_on() && !server.is_loading();
     let entry = if is_plain { common(requests) } else { None };
-    entry.filter(|entry| !server.keyspace_events.concerns(entry))
+    let is_refused = |entry: &Entry| !is_of_strings(entry) && members::refusal(&server.coordinator).is_err();
+    entry.filter(|entry| !server.keyspace_events.concerns(entry) && !is_refused(entry))
 }
 
 /// The plain command that all requests are.
 fn common(requests: &[Request]) -> Option<&'static Entry> {
     let first = &requests.first()?.words;
-    let is_plain = match first.len() {
-        2 => first[0].eq_ignore_ascii_case(b"get"),
-        3 => first[0].eq_ignore_ascii_case(b"set"),
-        _ => false,
+    let Found::Command(entry) = table::find(first) else { return None };
+    let plain_words = match &entry.name[..] {
+        "get" => Some(2),
+        "set" => Some(3),
+        _ if members::edits_one_key(entry) => None,
+        _ => return None,
     };
+    let takes = |words: usize| plain_words.map_or_else(|| entry.command.takes(words), |plain| words == plain);
     let alike = |Request { words }: &Request| {
-        words.len() == first.len() && words[0].eq_ignore_ascii_case(&first[0]) && words[1].len() <= KEY_BYTES_MAX
+        takes(words.len()) && words[0].eq_ignore_ascii_case(&first[0]) && words[1].len() <= KEY_BYTES_MAX
     };
-    if !is_plain || !requests.iter().all(alike) {
-        return None;
-    }
-    match table::find(first) {
-        Found::Command(entry) => Some(entry),
-        _ => None,
-    }
+    requests.iter().all(alike).then_some(entry)
+}
+
+fn is_of_strings(entry: &Entry) -> bool {
+    matches!(&entry.name[..], "get" | "set")
 }
 
 fn is_plain_session(session: &Session) -> bool {
@@ -73,6 +78,13 @@ pub async fn run(
     session.take_reply();
     session.client.last_command.store(entry.number, Relaxed);
     session.client.database.store(session.database, Relaxed);
+    if !is_of_strings(entry) {
+        let (replies, waits) = edits::run(server, session, requests, entry).await;
+        let answers: Vec<_> =
+            replies.into_iter().map(|reply| Answer { reply, protocol: session.protocol, after: 0 }).collect();
+        count(server, session, entry, requests, &answers, (started.elapsed().as_micros() as u64, waits));
+        return answers;
+    }
     let reads = entry.command.is(flag::READONLY);
     // Only values that are shown may have expired.
     let now_ms = if reads { server.coordinator.now_ms() } else { 0 };
@@ -137,7 +149,7 @@ fn count(
             Reply::Null => misses += 1,
             Reply::Error(line) => {
                 // What a key holds was found, if of another kind than the command's.
-                hits += u64::from(line == WRONG_TYPE);
+                hits += u64::from(line == WRONG_TYPE && entry.command.is(flag::READONLY));
                 stats.error(line);
                 command.failed.add(1);
             }
@@ -177,6 +189,7 @@ mod tests {
         assert_eq!(name(&["GET a"]), Some("get"));
         assert_eq!(name(&["get a", "GET b", "Get a"]), Some("get"));
         assert_eq!(name(&["set a get", "SET b v"]), Some("set"));
+        assert_eq!(name(&["lpop a", "LPOP b 2"]), Some("lpop"));
         let long = format!("get {}", "k".repeat(KEY_BYTES_MAX + 1));
         for others in [
             &["set a v", "get a"][..],
@@ -186,6 +199,12 @@ mod tests {
             &["set a v", "set a v ex 1"],
             &["get a", &long],
             &["mget a"],
+            &["sadd a m", "sadd a"],
+            &["sadd a m", "srem a m"],
+            &["smove a b m"],
+            &["sort a"],
+            &["zunionstore a 1 b"],
+            &["scard a"],
             &["ping"],
             &[],
         ] {

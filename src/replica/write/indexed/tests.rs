@@ -16,12 +16,12 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 /// `push value` at the end, `pop` at the head, `rush value` as push but by looking at everything, `length`.
-fn judge(request: &Request, held: &crate::collection::Held, _: u64) -> Judgement {
-    let members = match held {
+fn judge(request: &Request, selection: &crate::collection::Selection, _: u64) -> Judgement {
+    let members = match &selection.held {
         crate::collection::Held::Collection(collection) => &collection.members[..],
         _ => &[],
     };
-    let length = members.len() + request.beside;
+    let length = members.len() + selection.beside;
     let (told, changes) = match (&request.words[0][..], members.first()) {
         (b"push" | b"rush", _) => ((length + 1).to_string().into(), vec![Change::PushTail(request.words[1].clone())]),
         (b"pop", Some(first)) => (first.value.clone(), vec![Change::Remove(first.name.clone())]),
@@ -30,6 +30,8 @@ fn judge(request: &Request, held: &crate::collection::Held, _: u64) -> Judgement
     let writes = if changes.is_empty() { Vec::new() } else { vec![Write::Change(Kind::List, changes)] };
     Judgement { told: Ok(told), writes }
 }
+
+const JUDGE: Judge = Judge { judge, tell: |_, _| None, needs: |words| request_of(words).needs };
 
 fn request(line: &str) -> Request {
     request_of(&line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect::<Vec<Bytes>>())
@@ -41,7 +43,7 @@ fn request_of(words: &[Bytes]) -> Request {
         b"rush" => Needs::All,
         _ => Needs::First(1),
     };
-    Request { words: words.to_vec(), resp3: false, seed: 0, makes_room: false, needs, beside: 0 }
+    Request { words: words.to_vec(), resp3: false, seed: 0, makes_room: false, needs, reserved: 0 }
 }
 
 /// Runs a command as a home does that has read the others; whether that was done by index.
@@ -82,7 +84,7 @@ fn sum(replica: &Replica) -> Sum {
 #[test]
 fn a_long_list_is_changed_by_index_and_adds_up_as_if_it_were_not() {
     let replica = replica();
-    replica.judge_by(Judge { judge, needs: |words| request_of(words).needs });
+    replica.judge_by(JUDGE);
     let (mut model, mut indexed) = (VecDeque::new(), 0);
     for number in 0..3000 {
         let (told, expected, is_indexed) = match number % 7 {
@@ -116,7 +118,7 @@ fn a_long_list_is_changed_by_index_and_adds_up_as_if_it_were_not() {
 #[test]
 fn nothing_that_was_flushed_is_seen_by_index() {
     let replica = replica();
-    replica.judge_by(Judge { judge, needs: |words| request_of(words).needs });
+    replica.judge_by(JUDGE);
     (0..600).for_each(|number| drop(run(&replica, &format!("push {number}"))));
     assert!(run(&replica, "length").1);
     let line = FlushVector::from_iter([(replica.tag, replica.clock.last())]);
@@ -128,7 +130,7 @@ fn nothing_that_was_flushed_is_seen_by_index() {
 #[test]
 fn another_home_applies_changes_in_their_order_and_adds_up_alike() {
     let [writer, reader] = [replica(), replica()];
-    writer.judge_by(Judge { judge, needs: |words| request_of(words).needs });
+    writer.judge_by(JUDGE);
     (0..600).for_each(|number| drop(run(&writer, &format!("push {number}"))));
     let take = |changes: &Bytes| {
         let mut batch = Batch::new();

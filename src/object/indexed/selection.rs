@@ -1,8 +1,8 @@
 //! What a command is shown of a long collection, and how it is to be judged by that.
 
 use super::Indexed;
-use crate::collection::{Collection, Held, Kind, Member, Needs, Request};
-use crate::ranked_map::RankedMap;
+use super::entry::HASH_BITS;
+use crate::collection::{Collection, Held, Kind, Member, Needs, Request, Selection};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -11,19 +11,15 @@ use std::ops::Range;
 pub(super) const SHOWN_MAX: usize = 4096;
 
 impl Indexed {
-    /// What a command has to see, and the request as it is to be judged by that. `None` if it has to see more.
-    pub fn view(&mut self, request: &Request) -> Option<(Request, Held)> {
+    /// What a command has to see. `None` if it has to see more.
+    pub fn select(&mut self, request: &Request) -> Option<Selection> {
         let (mut members, mut beside, mut words) = (Vec::new(), None, None);
         let is_scored = self.kind == Kind::SortedSet;
         let length = self.len();
         match request.needs {
             Needs::All | Needs::Each => return None,
             Needs::Number => {}
-            Needs::Named => members = self.named(request.words.iter().skip(2)),
-            Needs::Paired { is_second } => {
-                let names = request.words.iter().skip(2).rev().skip(usize::from(!is_second)).step_by(2);
-                members = self.named(names);
-            }
+            Needs::Named | Needs::Paired { .. } => members = self.named(request.names()?),
             Needs::First(count) => members.extend(self.members(0..count.min(length))),
             Needs::Last(count) => members.extend(self.members(length.saturating_sub(count)..length)),
             Needs::Ranks { start, end, is_reverse, words: naming } => {
@@ -65,30 +61,46 @@ impl Indexed {
             Needs::Between(from, below) if is_scored => beside = Some(self.ranks((from, below)).len()),
             Needs::Place { is_reverse } if is_scored => {
                 let member = request.words.get(2).and_then(|name| self.member(name));
-                let rank = member.as_ref().map_or(0, |member| self.by_score().rank(&super::order(member)));
+                let rank =
+                    member.as_ref().map_or(0, |member| self.by_score().rank((super::order(member), &member.name)));
                 beside = Some(if is_reverse && member.is_some() { length - 1 - rank } else { rank });
                 members.extend(member);
             }
             Needs::Page { from, count } => {
-                let places = self.by_place();
-                let start = places.rank(&(from, Bytes::new()));
-                let hash = |rank: usize| places.at(rank).map(|((hash, _), ())| *hash);
-                let mut end = start + count.clamp(1, SHOWN_MAX);
-                // Names of one place are told together.
-                while hash(end).is_some() && hash(end) == hash(end - 1) {
-                    end += 1;
+                // A cursor with all bits of the hash comes from a node of an earlier release.
+                let from = if from >> HASH_BITS == 0 { from } else { from >> (u64::BITS - HASH_BITS) };
+                let (mut rest, mut last) = (self.members.from((from, &[])).peekable(), None);
+                // Names of one hash are told together.
+                while let Some((hash, entry)) =
+                    rest.next_if(|(hash, _)| members.len() < count.clamp(1, SHOWN_MAX) || last == Some(*hash))
+                {
+                    last = Some(hash);
+                    members.push(self.shown(entry));
                 }
-                beside = Some(hash(end).unwrap_or_default() as usize);
-                let names: Vec<Bytes> = places.range(start..end).map(|((_, name), ())| name.clone()).collect();
-                members.extend(names.iter().filter_map(|name| self.member(name)));
+                beside = Some(rest.peek().map_or(0, |(hash, _)| *hash as usize));
             }
             // It is told that this is no sorted set, or wants too much.
             Needs::Drawn(_) | Needs::Least(_) | Needs::Greatest(_) => return None,
             Needs::Scores { .. } | Needs::Between(..) | Needs::Place { .. } => return None,
         }
         let beside = beside.unwrap_or(length - members.len());
-        let words = words.unwrap_or_else(|| request.words.clone());
-        Some((Request { words, beside, ..*request }, Held::Collection(Collection { kind: self.kind, members })))
+        Some(Selection { held: Held::Collection(Collection { kind: self.kind, members }), beside, words })
+    }
+
+    /// The elements of a list that a command needs, as they lie here. `None` if they do not lie side by side, or are many.
+    pub fn elements(&self, needs: Needs) -> Option<Vec<&[u8]>> {
+        let length = self.len();
+        let ranks = match needs {
+            Needs::First(count) => 0..count.min(length),
+            Needs::Last(count) => length.saturating_sub(count)..length,
+            Needs::Ranks { start, end, is_reverse: false, .. } => between(start, end, length),
+            _ => return None,
+        };
+        (self.kind == Kind::List && ranks.len() <= SHOWN_MAX).then(|| {
+            let mut elements = Vec::with_capacity(ranks.len());
+            elements.extend(self.members.range(ranks).map(|(_, entry)| entry.value()));
+            elements
+        })
     }
 
     /// The members of these names, each once.
@@ -101,16 +113,15 @@ impl Indexed {
 
     /// The members of some ranks by score.
     fn scored(&mut self, ranks: Range<usize>) -> Vec<Member> {
-        let names: Vec<Bytes> = self.by_score().range(ranks).map(|((_, name), ())| name.clone()).collect();
+        let names: Vec<Bytes> = self.by_score().range(ranks).map(|(_, name)| name.clone()).collect();
         names.iter().filter_map(|name| self.member(name)).collect()
     }
 
     /// The ranks of the scores of a range.
     pub(super) fn ranks(&mut self, (from, below): (u64, u64)) -> Range<usize> {
-        let rank = |scores: &RankedMap<(u64, Bytes), ()>, score| scores.rank(&(score, Bytes::new()));
         let scores = self.by_score();
-        let from = rank(scores, from);
-        from..rank(scores, below).max(from)
+        let from = scores.rank((from, &[]));
+        from..scores.rank((below, &[])).max(from)
     }
 }
 

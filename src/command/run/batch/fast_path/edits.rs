@@ -1,0 +1,77 @@
+//! Read buffers of one command that changes a collection: all requests of a key are one operation from the start.
+
+use crate::command::run::scheduler::{ATTEMPTS_MAX, RACED_OUT};
+use crate::command::table::Entry;
+use crate::command::{Server, failure, members};
+use crate::coordinator::waits::Waits;
+use crate::key::StorageKey;
+use crate::message::operation::{Act, Edit, Operation, Outcome, Work};
+use crate::resp::reply::Reply;
+use crate::resp::request::Request;
+use crate::session::Session;
+use foldhash::{HashMap, HashMapExt};
+use smallvec::SmallVec;
+
+/// The places of the requests of one key, in order.
+type Group = SmallVec<[u32; 4]>;
+
+/// The replies to the requests, and what was waited for.
+pub async fn run(server: &Server, session: &Session, requests: &[Request], entry: &Entry) -> (Vec<Reply>, Waits) {
+    let (mut replies, mut waits) = (vec![Reply::Null; requests.len()], Waits::default());
+    let (mut groups, mut attempts) = (by_key(requests), 0);
+    while !groups.is_empty() {
+        attempts += 1;
+        let operations = groups.iter().map(|group| operation(session, requests, entry, group)).collect();
+        let (outcomes, times) = server.coordinator.run_timed(operations, &session.acks, &session.ration).await;
+        waits = waits.and(times.waits);
+        let mut raced = Vec::new();
+        for (group, outcome) in groups.into_iter().zip(outcomes) {
+            let error = match outcome {
+                Outcome::Edited(edited) if edited.told.len() == group.len() => {
+                    for (at, told) in group.into_iter().zip(edited.told) {
+                        replies[at as usize] = told.map_or_else(Reply::Error, Reply::Encoded);
+                    }
+                    continue;
+                }
+                Outcome::Raced | Outcome::Crowded if attempts < ATTEMPTS_MAX => {
+                    server.stats.races.add(group.len() as u64);
+                    raced.push(group);
+                    continue;
+                }
+                Outcome::Raced | Outcome::Crowded => Reply::error(RACED_OUT),
+                Outcome::Failed(failure) => failure::reply(failure),
+                _ => failure::out_of_step(),
+            };
+            group.into_iter().for_each(|at| replies[at as usize] = error.clone());
+        }
+        groups = raced;
+    }
+    (replies, waits)
+}
+
+fn by_key(requests: &[Request]) -> Vec<Group> {
+    if requests.iter().all(|request| request.words[1] == requests[0].words[1]) {
+        return vec![(0..requests.len() as u32).collect()];
+    }
+    let (mut groups, mut places) = (Vec::with_capacity(requests.len()), HashMap::with_capacity(requests.len()));
+    for (at, request) in (0..).zip(requests) {
+        let place = *places.entry(&request.words[1]).or_insert(groups.len());
+        if place == groups.len() {
+            groups.push(Group::new());
+        }
+        groups[place].push(at);
+    }
+    groups
+}
+
+fn operation(session: &Session, requests: &[Request], entry: &Entry, group: &Group) -> Operation {
+    let words = |at: &u32| &requests[*at as usize].words[..];
+    let request = |words| members::request(entry, words, (entry.command.needs)(words), session.protocol);
+    let work = Work::Run(group.iter().map(words).map(request).collect());
+    Operation {
+        key: StorageKey::any(session.stored(), &words(&group[0])[1]),
+        act: Act::Edit(Box::new(Edit { work, seen: None, is_exclusive: members::is_exclusive(entry) })),
+        r: session.r,
+        w: session.w,
+    }
+}
