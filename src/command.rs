@@ -101,7 +101,7 @@ pub struct Server {
     pub events: Mutex<Events>,
     /// When the process started.
     pub started: Instant,
-    /// Bytes of memory in RAM when the door opened.
+    /// Bytes of memory in RAM when clients were first served.
     pub startup_bytes: u64,
     /// How much is happening just now.
     pub rates: Rates,

@@ -9,8 +9,8 @@
 //! - A [`Configuration`] follows from the one before by a vote ([`crate::gossip::vote`]); which one comes next says
 //!   [`crate::gossip::change`].
 //! - Reads go by [`Configuration::ring`] alone, writes to that and to [`Configuration::other`].
-//! - A [`Seat`] outlives who sits on it: a node that takes a dead one's seat moves nothing else. History is never rewritten:
-//!   another weight or zone is a seat left and a seat taken.
+//! - A [`RingPosition`] outlives who holds it: a node that takes a dead one's position moves nothing else. History is never rewritten:
+//!   another weight or zone is a position left and a position taken.
 //! - [`MemberList::with`] is a pure function of the list and of what operators [wish](wishes): whoever proposes a change
 //!   proposes the same.
 
@@ -26,7 +26,7 @@ use crate::policy::Policy;
 use crate::ring::{Ring, RingMember};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use wishes::{SeatWish, Wishes};
+use wishes::{PositionWish, Wishes};
 
 /// How far the change to another ring is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -42,14 +42,14 @@ pub enum Phase {
 
 /// A place in the ring.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Seat {
+pub struct RingPosition {
     /// Its place in the order of all joins and leaves, from 1.
     pub joined: u64,
     /// What its partitions are drawn by; the id of the node that took it first, as a rule.
     pub id: NodeId,
     /// Its place in that order when it was left.
     pub left: Option<u64>,
-    /// Who sits there.
+    /// Who holds it.
     pub node: NodeId,
     /// What that node shares with others that fail together; empty: nothing.
     pub zone: String,
@@ -83,8 +83,8 @@ impl Quorums {
 /// All that a ring follows from, and the quorums that go with it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberList {
-    /// All seats there ever were, in the order in which they were taken.
-    pub seats: Vec<Seat>,
+    /// All positions there ever were, in the order in which they were taken.
+    pub positions: Vec<RingPosition>,
     /// The places, in the order of joins and leaves, at which the number of partitions was doubled.
     pub splits: Vec<u64>,
     /// The quorums of the databases, as set.
@@ -111,19 +111,19 @@ pub struct Configuration {
 }
 
 impl MemberList {
-    /// The seats that are taken.
-    pub fn taken(&self) -> impl Iterator<Item = &Seat> {
-        self.seats.iter().filter(|seat| seat.left.is_none())
+    /// The positions that are taken.
+    pub fn taken(&self) -> impl Iterator<Item = &RingPosition> {
+        self.positions.iter().filter(|position| position.left.is_none())
     }
 
-    /// The seat of a node, if it has one.
-    pub fn seat_of(&self, node: &NodeId) -> Option<&Seat> {
-        self.taken().find(|seat| seat.node == *node)
+    /// The position of a node, if it has one.
+    pub fn position_of(&self, node: &NodeId) -> Option<&RingPosition> {
+        self.taken().find(|position| position.node == *node)
     }
 
-    /// Who has a seat.
+    /// Who has a position.
     pub fn nodes(&self) -> BTreeSet<NodeId> {
-        self.taken().map(|seat| seat.node).collect()
+        self.taken().map(|position| position.node).collect()
     }
 
     /// How many partitions there are in a cluster that was founded with so many.
@@ -131,38 +131,40 @@ impl MemberList {
         self.splits.iter().fold(founded, |partitions, _| partitions.doubled())
     }
 
-    /// The ring of this list. `nodes`: the members, sorted by id, that its indexes are to mean; all that have a seat must be
+    /// The ring of this list. `nodes`: the members, sorted by id, that its indexes are to mean; all that have a position must be
     /// among them. `partitions`: how many the cluster was founded with.
     pub fn ring(&self, founded: Partitions, nodes: &[NodeId]) -> Ring {
-        let member = |seat: &Seat| RingMember {
-            id: seat.id,
-            zone: seat.zone.clone(),
-            weight: seat.weight,
-            joined: seat.joined,
-            left: seat.left,
+        let member = |position: &RingPosition| RingMember {
+            id: position.id,
+            zone: position.zone.clone(),
+            weight: position.weight,
+            joined: position.joined,
+            left: position.left,
         };
-        let members: Vec<RingMember> = self.seats.iter().map(member).collect();
-        let sitting: BTreeMap<NodeId, NodeId> = self.taken().map(|seat| (seat.id, seat.node)).collect();
-        let index = |seat: &NodeId| sitting.get(seat).and_then(|node| nodes.binary_search(node).ok());
-        Ring::with_splits(&members, founded, &self.splits).indexed(nodes, |seat| index(seat).unwrap_or(usize::MAX))
+        let members: Vec<RingMember> = self.positions.iter().map(member).collect();
+        let holders: BTreeMap<NodeId, NodeId> = self.taken().map(|position| (position.id, position.node)).collect();
+        let index = |position: &NodeId| holders.get(position).and_then(|node| nodes.binary_search(node).ok());
+        Ring::with_splits(&members, founded, &self.splits)
+            .indexed(nodes, |position| index(position).unwrap_or(usize::MAX))
     }
 
     /// The last place in the order of joins and leaves that is taken.
     fn last_place(&self) -> u64 {
-        let seats = self.seats.iter().map(|seat| seat.joined.max(seat.left.unwrap_or_default()));
-        seats.chain(self.splits.iter().copied()).max().unwrap_or_default()
+        let positions = self.positions.iter().map(|position| position.joined.max(position.left.unwrap_or_default()));
+        positions.chain(self.splits.iter().copied()).max().unwrap_or_default()
     }
 
-    /// This list once all wishes are fulfilled; the same list when they are. `removed`: whose seats are to be left in any
+    /// This list once all wishes are fulfilled; the same list when they are. `removed`: whose positions are to be left in any
     /// case. `planned`: the target so far; what it has done already is done in the same order again, so that no more moves
     /// than must.
     pub fn with(&self, wishes: &Wishes, removed: &BTreeSet<NodeId>, planned: Option<&MemberList>) -> MemberList {
         let mut list = self.clone();
         for (id, wish) in &wishes.members {
-            let SeatWish::InsteadOf { dead, .. } = &wish.wanted else { continue };
-            if removed.contains(dead) && !removed.contains(id) && list.seat_of(id).is_none() {
-                let seat = list.seats.iter_mut().find(|seat| seat.left.is_none() && seat.node == *dead);
-                seat.into_iter().for_each(|seat| seat.node = *id);
+            let PositionWish::InsteadOf { dead, .. } = &wish.wanted else { continue };
+            if removed.contains(dead) && !removed.contains(id) && list.position_of(id).is_none() {
+                let position =
+                    list.positions.iter_mut().find(|position| position.left.is_none() && position.node == *dead);
+                position.into_iter().for_each(|position| position.node = *id);
             }
         }
         let mut steps = list.steps(wishes, removed);
@@ -182,25 +184,25 @@ impl MemberList {
     /// What has to be done for the members' wishes, in no order.
     fn steps(&self, wishes: &Wishes, removed: &BTreeSet<NodeId>) -> Vec<ListChange> {
         let mut steps = Vec::new();
-        for seat in self.taken() {
-            let wanted = wishes.members.get(&seat.node).map(|wish| &wish.wanted);
+        for position in self.taken() {
+            let wanted = wishes.members.get(&position.node).map(|wish| &wish.wanted);
             match wanted {
-                _ if removed.contains(&seat.node) => steps.push(ListChange::Leave(seat.id)),
-                Some(SeatWish::None) => steps.push(ListChange::Leave(seat.id)),
-                Some(SeatWish::Own { zone, weight }) if (zone, weight) != (&seat.zone, &seat.weight) => {
-                    steps.push(ListChange::Leave(seat.id));
-                    steps.push(ListChange::Join(seat.node, zone.clone(), *weight));
+                _ if removed.contains(&position.node) => steps.push(ListChange::Leave(position.id)),
+                Some(PositionWish::None) => steps.push(ListChange::Leave(position.id)),
+                Some(PositionWish::Own { zone, weight }) if (zone, weight) != (&position.zone, &position.weight) => {
+                    steps.push(ListChange::Leave(position.id));
+                    steps.push(ListChange::Join(position.node, zone.clone(), *weight));
                 }
                 _ => {}
             }
         }
         for (id, wish) in &wishes.members {
             let (zone, weight) = match &wish.wanted {
-                SeatWish::Own { zone, weight } => (zone, weight),
-                SeatWish::InsteadOf { dead, zone, weight } if removed.contains(dead) => (zone, weight),
+                PositionWish::Own { zone, weight } => (zone, weight),
+                PositionWish::InsteadOf { dead, zone, weight } if removed.contains(dead) => (zone, weight),
                 _ => continue,
             };
-            if self.seat_of(id).is_none() && !removed.contains(id) {
+            if self.position_of(id).is_none() && !removed.contains(id) {
                 steps.push(ListChange::Join(*id, zone.clone(), *weight));
             }
         }
@@ -212,10 +214,10 @@ impl MemberList {
     /// At which place this list, a target, has taken a step.
     fn place_of(&self, step: &ListChange) -> Option<u64> {
         match step {
-            ListChange::Leave(seat) => self.seats.iter().find(|known| known.id == *seat)?.left,
+            ListChange::Leave(position) => self.positions.iter().find(|known| known.id == *position)?.left,
             ListChange::Join(node, zone, weight) => {
-                let seat = self.seat_of(node)?;
-                ((&seat.zone, seat.weight) == (zone, *weight)).then_some(seat.joined)
+                let position = self.position_of(node)?;
+                ((&position.zone, position.weight) == (zone, *weight)).then_some(position.joined)
             }
             ListChange::Split(number) => self.splits.get(usize::from(*number)).copied(),
         }
@@ -225,20 +227,20 @@ impl MemberList {
         let place = self.last_place() + 1;
         match step {
             ListChange::Leave(id) => {
-                let seat = self.seats.iter_mut().find(|seat| seat.id == id && seat.left.is_none());
-                seat.into_iter().for_each(|seat| seat.left = Some(place));
+                let position = self.positions.iter_mut().find(|position| position.id == id && position.left.is_none());
+                position.into_iter().for_each(|position| position.left = Some(place));
             }
             ListChange::Join(node, zone, weight) => {
                 let id = self.free_id(node);
-                self.seats.push(Seat { joined: place, id, left: None, node, zone, weight });
+                self.positions.push(RingPosition { joined: place, id, left: None, node, zone, weight });
             }
             ListChange::Split(_) => self.splits.push(place),
         }
     }
 
-    /// The id of a new seat: the node's own, unless a seat had it before.
+    /// The id of a new position: the node's own, unless a position had it before.
     fn free_id(&self, node: NodeId) -> NodeId {
-        let is_taken = |id: &NodeId| self.seats.iter().any(|seat| seat.id == *id);
+        let is_taken = |id: &NodeId| self.positions.iter().any(|position| position.id == *id);
         let mut id = node;
         let mut number = 0;
         while is_taken(&id) {
@@ -253,9 +255,9 @@ impl MemberList {
 /// One thing that is done to a member list.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum ListChange {
-    /// A node takes a seat with this zone and weight.
+    /// A node takes a position with this zone and weight.
     Join(NodeId, String, u32),
-    /// A seat is left.
+    /// A position is left.
     Leave(NodeId),
     /// The number of partitions is doubled.
     Split(u8),
@@ -285,14 +287,14 @@ impl Configuration {
     }
 
     /// Who has a place in one of the rings, the dead included.
-    pub fn seated(&self) -> BTreeSet<NodeId> {
+    pub fn in_ring(&self) -> BTreeSet<NodeId> {
         let other = self.other.iter().flat_map(MemberList::nodes);
         self.ring.nodes().into_iter().chain(other).collect()
     }
 
-    /// The seat of a node in the ring read by, or else in the other.
-    pub fn seat_of(&self, node: &NodeId) -> Option<&Seat> {
-        self.ring.seat_of(node).or_else(|| self.other.as_ref()?.seat_of(node))
+    /// The position of a node in the ring read by, or else in the other.
+    pub fn position_of(&self, node: &NodeId) -> Option<&RingPosition> {
+        self.ring.position_of(node).or_else(|| self.other.as_ref()?.position_of(node))
     }
 
     /// The list that the cluster is on its way to.
@@ -316,11 +318,13 @@ impl MemberList {
     /// What no cluster could have agreed on, if anything: nobody could read it back.
     pub fn check(&self) -> Result<(), &'static str> {
         let (mut nodes, mut ids) = (BTreeSet::new(), BTreeSet::new());
-        if !self.seats.iter().all(|seat| ids.insert(seat.id)) || !self.taken().all(|seat| nodes.insert(seat.node)) {
-            return Err("a seat is taken twice");
+        if !self.positions.iter().all(|position| ids.insert(position.id))
+            || !self.taken().all(|position| nodes.insert(position.node))
+        {
+            return Err("a position is taken twice");
         }
-        if nodes.is_empty() || self.seats.len() > SEATS_MAX || self.splits.len() > SPLITS_MAX {
-            return Err("a ring has too many seats, or none");
+        if nodes.is_empty() || self.positions.len() > POSITIONS_MAX || self.splits.len() > SPLITS_MAX {
+            return Err("a ring has too many positions, or none");
         }
         let possible = |quorums: &Quorums| quorums.put_into(Policy { dw: 0, ..Policy::default() }).check().is_ok();
         if !self.quorums.iter().all(possible) {
@@ -330,8 +334,8 @@ impl MemberList {
     }
 }
 
-/// The most seats there may ever have been: each costs a step whenever the ring is computed.
-pub const SEATS_MAX: usize = 10_000;
+/// The most positions there may ever have been: each costs a step whenever the ring is computed.
+pub const POSITIONS_MAX: usize = 10_000;
 
 /// How often the number of partitions can be doubled: from 1 to 16384.
 const SPLITS_MAX: usize = 14;

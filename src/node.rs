@@ -106,11 +106,11 @@ impl Node {
     /// Closes to clients once this node has no place in the ring any more; never returns.
     async fn retire(&self) {
         #[cfg(feature = "simulation")]
-        if is_broken(Mutation::UnseatedServes) {
+        if is_broken(Mutation::UnplacedServes) {
             return pending().await;
         }
         let mut versions = self.membership.versions();
-        let has_place = |view: &View| view.phase != Phase::Stable || view.is_seated(view.me);
+        let has_place = |view: &View| view.phase != Phase::Stable || view.is_in_ring(view.me);
         while has_place(&self.membership.view()) {
             if versions.changed().await.is_err() {
                 return pending().await;

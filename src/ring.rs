@@ -16,10 +16,10 @@
 //! Only the first [`RANKS`] ranks of a list are replayed. A step works on one *prefix* of all lists at a time:
 //!
 //! 1. the *anchor*, the first three ranks (N = 3 is what databases use; two ranks when there are just two zones): the
-//!    joiner takes seats from whoever has too many until it has its share, or the leaver's seats go to whoever has too
+//!    joiner takes positions from whoever has too many until it has its share, or the leaver's positions go to whoever has too
 //!    few; what remains uneven is evened by shortest augmenting paths (`balance`), a flow problem solved exactly;
 //! 2. *inwards*, two ranks, then one: only the order inside a list changes, so for N = 3 no data moves;
-//! 3. *outwards*, four ranks, then five: only the last seat of a list changes.
+//! 3. *outwards*, four ranks, then five: only the last position of a list changes.
 //!
 //! What is even is fixed by `shares`: loads proportional to weight, as far as zones allow. Everyone else follows in
 //! the order of a weighted hash, unseen zones first (`fallback`): the load of a failed node spreads over all.
@@ -34,7 +34,7 @@
 //! - **Movement.** See [`Ring::new`].
 //!
 //! # What it refuses to do
-//! It does not know who is up: a node that is down keeps its seats (§4.8.1). It does not plan transfers. It keeps no
+//! It does not know who is up: a node that is down keeps its positions (§4.8.1). It does not plan transfers. It keeps no
 //! state: a ring is thrown away and computed anew when the members change. And it knows history only from the list:
 //! **changing the zone, weight or `joined` of an entry rewrites the past** and may move half of all homes. To change
 //! them, let the node leave and join under a new id; one that left does not come back under its old one.

@@ -36,7 +36,7 @@ pub fn unsettled(machines: &[Rc<Machine>], keys: &[StorageKey]) -> Option<String
         if node.replica().is_rebuilding() || node.replica().is_backfilling() {
             return Some(format!("n{number} is still filling up or counting"));
         }
-        if view.nodes.len() != members || !(0..members).all(|node| view.is_seated(node)) {
+        if view.nodes.len() != members || !(0..members).all(|node| view.is_in_ring(node)) {
             return Some(format!("n{number} knows {} members", view.nodes.len()));
         }
         nodes.push(node);

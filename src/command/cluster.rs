@@ -108,8 +108,8 @@ pub fn links(context: &mut CommandContext, _words: &[Bytes]) -> Step {
         if link.is_up() {
             links.push(described("to", node, node.health.link_since_ms(), link.queued_bytes()));
         }
-        if let Some(seated) = link.incoming() {
-            links.push(described("from", node, seated.since_ms, seated.unsent_bytes));
+        if let Some(inbound) = link.incoming() {
+            links.push(described("from", node, inbound.since_ms, inbound.unsent_bytes));
         }
     }
     done(Reply::Array(links))

@@ -13,13 +13,23 @@ fn id(n: u8) -> NodeId {
 }
 
 fn list(nodes: std::ops::Range<u8>) -> MemberList {
-    let seat =
-        |n: u8| Seat { joined: u64::from(n) + 1, id: id(n), left: None, node: id(n), zone: String::new(), weight: 1 };
-    MemberList { seats: nodes.map(seat).collect(), splits: Vec::new(), quorums: [Quorums { n: 3, r: 2, w: 2 }; 16] }
+    let position = |n: u8| RingPosition {
+        joined: u64::from(n) + 1,
+        id: id(n),
+        left: None,
+        node: id(n),
+        zone: String::new(),
+        weight: 1,
+    };
+    MemberList {
+        positions: nodes.map(position).collect(),
+        splits: Vec::new(),
+        quorums: [Quorums { n: 3, r: 2, w: 2 }; 16],
+    }
 }
 
-fn own(weight: u32) -> SeatWish {
-    SeatWish::Own { zone: String::new(), weight }
+fn own(weight: u32) -> PositionWish {
+    PositionWish::Own { zone: String::new(), weight }
 }
 
 fn founded() -> Partitions {
@@ -46,30 +56,30 @@ fn what_is_wished_for_already_changes_nothing() {
 }
 
 #[test]
-fn who_takes_a_dead_members_seat_moves_nothing_else() {
+fn who_takes_a_dead_members_position_moves_nothing_else() {
     let list = list(0..6);
     let mut wishes = Wishes::default();
-    wishes.place(id(9), SeatWish::InsteadOf { dead: id(2), zone: "elsewhere".to_owned(), weight: 7 });
+    wishes.place(id(9), PositionWish::InsteadOf { dead: id(2), zone: "elsewhere".to_owned(), weight: 7 });
     assert_eq!(list.with(&wishes, &BTreeSet::new(), None), list, "not before it is declared dead");
     let replaced = list.with(&wishes, &[id(2)].into(), None);
     assert_eq!(moved(&list, &replaced), 128, "its 128 homes and no other");
-    assert_eq!(replaced.seat_of(&id(9)).map(|seat| seat.id), Some(id(2)));
-    // A second one comes too late for that seat, and gets one of its own.
-    wishes.place(id(8), SeatWish::InsteadOf { dead: id(2), zone: String::new(), weight: 1 });
+    assert_eq!(replaced.position_of(&id(9)).map(|position| position.id), Some(id(2)));
+    // A second one comes too late for that position, and gets one of its own.
+    wishes.place(id(8), PositionWish::InsteadOf { dead: id(2), zone: String::new(), weight: 1 });
     let both = replaced.with(&wishes, &[id(2)].into(), None);
-    assert_eq!(both.seat_of(&id(8)).map(|seat| seat.id), Some(id(8)));
+    assert_eq!(both.position_of(&id(8)).map(|position| position.id), Some(id(8)));
 }
 
 #[test]
-fn another_weight_is_a_seat_left_and_a_seat_taken() {
+fn another_weight_is_a_position_left_and_a_position_taken() {
     let list = list(0..4);
     let mut wishes = Wishes::default();
     wishes.place(id(1), own(2));
     let heavier = list.with(&wishes, &BTreeSet::new(), None);
     assert_eq!(heavier.check(), Ok(()));
-    assert_eq!(heavier.seats.len(), 5);
-    let seat = heavier.seat_of(&id(1)).unwrap();
-    assert!(seat.weight == 2 && seat.id != id(1));
+    assert_eq!(heavier.positions.len(), 5);
+    let position = heavier.position_of(&id(1)).unwrap();
+    assert!(position.weight == 2 && position.id != id(1));
     let nodes: Vec<NodeId> = heavier.nodes().into_iter().collect();
     let ring = heavier.ring(founded(), &nodes);
     let at = nodes.binary_search(&id(1)).unwrap() as u16;
@@ -94,7 +104,7 @@ fn a_split_moves_nothing_and_later_joins_go_on_in_the_finer_ring() {
 fn cancelling_wishes_for_what_there_is() {
     let configuration = Configuration::first(list(0..4));
     let mut wishes = Wishes::default();
-    wishes.place(id(1), SeatWish::None);
+    wishes.place(id(1), PositionWish::None);
     wishes.place(id(7), own(1));
     wishes.quorums(0, Quorums { n: 1, r: 1, w: 1 });
     wishes.splits(1);
@@ -105,10 +115,10 @@ fn cancelling_wishes_for_what_there_is() {
 
 fn any_wishes() -> impl Strategy<Value = Wishes> {
     let place = prop_oneof![
-        Just(SeatWish::None),
+        Just(PositionWish::None),
         (1u32..4).prop_map(own),
-        (0u8..8).prop_map(|n| SeatWish::InsteadOf { dead: id(n), zone: String::new(), weight: 1 }),
-        Just(SeatWish::Dead),
+        (0u8..8).prop_map(|n| PositionWish::InsteadOf { dead: id(n), zone: String::new(), weight: 1 }),
+        Just(PositionWish::Dead),
     ];
     let members = proptest::collection::vec((0u8..8, place), 0..8);
     (members, 0u8..3, proptest::option::of((0u8..16, 1u8..4))).prop_map(|(members, splits, quorums)| {
@@ -132,7 +142,7 @@ proptest! {
         }
         prop_assert_eq!(&list.with(&wishes, &removed, Some(&target)), &target, "whoever knows the target computes the same");
         prop_assert_eq!(&target.with(&wishes, &removed, None), &target, "and once there, nothing is left to do");
-        prop_assert!(target.seat_of(&id(dead)).is_none());
+        prop_assert!(target.position_of(&id(dead)).is_none());
         let mut joined = wishes.clone();
         joined.join(&more);
         let wider = list.with(&joined, &removed, Some(&target));

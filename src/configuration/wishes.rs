@@ -23,7 +23,7 @@ pub struct Wish<T> {
 
 /// A member's place in the ring.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum SeatWish {
+pub enum PositionWish {
     /// It has none: it was asked to leave, or its join was cancelled.
     None,
     /// One with this zone and weight.
@@ -50,7 +50,7 @@ pub enum SeatWish {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wishes {
     /// The members' places in the ring.
-    pub members: BTreeMap<NodeId, Wish<SeatWish>>,
+    pub members: BTreeMap<NodeId, Wish<PositionWish>>,
     /// The quorums of databases.
     pub quorums: BTreeMap<u8, Wish<Quorums>>,
     /// How often the number of partitions is to have been doubled.
@@ -69,7 +69,7 @@ impl Wishes {
     }
 
     /// Wishes for a member's place.
-    pub fn place(&mut self, id: NodeId, wanted: SeatWish) {
+    pub fn place(&mut self, id: NodeId, wanted: PositionWish) {
         wish(&mut self.members, id, wanted);
     }
 
@@ -95,8 +95,8 @@ impl Wishes {
 
     fn dead(&self) -> impl Iterator<Item = NodeId> {
         self.members.iter().filter_map(|(id, wish)| match &wish.wanted {
-            SeatWish::Dead => Some(*id),
-            SeatWish::InsteadOf { dead, .. } => Some(*dead),
+            PositionWish::Dead => Some(*id),
+            PositionWish::InsteadOf { dead, .. } => Some(*dead),
             _ => None,
         })
     }
@@ -105,9 +105,9 @@ impl Wishes {
     pub fn cancel(&mut self, configuration: &Configuration) {
         let members: Vec<NodeId> = self.members.keys().copied().collect();
         for id in members {
-            let place = configuration.ring.seat_of(&id).map_or(SeatWish::None, |seat| {
-                let (zone, weight) = (seat.zone.clone(), seat.weight);
-                SeatWish::Own { zone, weight }
+            let place = configuration.ring.position_of(&id).map_or(PositionWish::None, |position| {
+                let (zone, weight) = (position.zone.clone(), position.weight);
+                PositionWish::Own { zone, weight }
             });
             if !configuration.removed.contains(&id) {
                 self.place(id, place);

@@ -11,7 +11,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
-/// Nodes asked beyond the homes: fallbacks that may hold a copy on loan.
+/// Nodes asked beyond the homes: fallbacks that may hold a copy for one of them.
 const FALLBACKS_ASKED: usize = 8;
 
 /// Where a key lies, and what each node of its preference list holds.

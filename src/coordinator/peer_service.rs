@@ -128,7 +128,7 @@ fn serve(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_puts:
     };
     let terms = Terms {
         policies: &view.policies,
-        takes_hints: view.is_seated(view.me),
+        takes_hints: view.is_in_ring(view.me),
         is_copying: (view.phase == Phase::Transfer).then_some(&is_copying),
     };
     let served = coordinator.clone();

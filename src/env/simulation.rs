@@ -147,7 +147,7 @@ pub enum Mutation {
     /// Copies that were given away go though the ring may be an old one (16).
     DeletesUnasked,
     /// Who is in no ring coordinates writes (17).
-    UnseatedServes,
+    UnplacedServes,
     /// What a dead member sends is taken (18).
     DeadMayReturn,
     /// A second member is declared dead before all know of the first (19).
@@ -193,7 +193,7 @@ impl Mutation {
         Mutation::StableBeforeAllKnow,
         Mutation::HandsOverToOne,
         Mutation::DeletesUnasked,
-        Mutation::UnseatedServes,
+        Mutation::UnplacedServes,
         Mutation::DeadMayReturn,
         Mutation::TwoDeadAtOnce,
         Mutation::WatermarksRiseInChange,

@@ -13,7 +13,7 @@
 //! of them would otherwise wait for the other.
 
 use crate::causality::NodeId;
-use crate::configuration::wishes::{SeatWish, Wish};
+use crate::configuration::wishes::{PositionWish, Wish};
 use crate::gossip::state::{ClusterState, MEMBERS_MAX, Member, MemberState};
 use crate::message::control::{JoinRequest, PlaceRequest, Refusal};
 
@@ -67,7 +67,7 @@ impl ClusterState {
             Some(_) => Admitted::Updated,
         };
         self.members.insert(line.id, line);
-        self.seat_latecomers();
+        self.place_latecomers();
         Ok(admitted)
     }
 
@@ -80,7 +80,7 @@ impl ClusterState {
         let mut state = self.clone();
         state.fix_configuration();
         if let Some(dead) = request.instead_of {
-            state.wishes.place(*id, SeatWish::InsteadOf { dead, zone: zone.clone(), weight: *weight });
+            state.wishes.place(*id, PositionWish::InsteadOf { dead, zone: zone.clone(), weight: *weight });
         }
         let admitted = state.enter(&request.joiner, false)?;
         *self = state;
@@ -90,13 +90,13 @@ impl ClusterState {
     /// Whether a node can take the place of a dead one.
     pub fn check_replaceable(&self, id: NodeId, dead: NodeId) -> Result<(), Refusal> {
         let impossible = |why: String| Err(Refusal::Impossible(why));
-        let taken_by = |(other, wish): (&NodeId, &Wish<SeatWish>)| {
-            let takes = matches!(&wish.wanted, SeatWish::InsteadOf { dead: wanted, .. } if *wanted == dead);
+        let taken_by = |(other, wish): (&NodeId, &Wish<PositionWish>)| {
+            let takes = matches!(&wish.wanted, PositionWish::InsteadOf { dead: wanted, .. } if *wanted == dead);
             (takes && *other != id).then_some(*other)
         };
         match self.members.get(&dead) {
             None => impossible(format!("{dead} is no member that could be replaced")),
-            Some(_) if self.configuration().ring.seat_of(&id).is_some() => impossible(format!(
+            Some(_) if self.configuration().ring.position_of(&id).is_some() => impossible(format!(
                 "node {id} has a place in the ring already; only a fresh node takes that of a dead one"
             )),
             Some(_) => match self.wishes.members.iter().find_map(taken_by) {

@@ -24,7 +24,7 @@
 //!   accepted one more write.
 
 use crate::causality::NodeId;
-use crate::configuration::wishes::{SeatWish, Wishes};
+use crate::configuration::wishes::{PositionWish, Wishes};
 use crate::configuration::{Configuration, MemberList, Phase};
 use crate::key::{Partition, Partitions};
 use crate::message::change::ChangeReport;
@@ -148,10 +148,10 @@ impl Facts<'_> {
 
     /// From stable: who has no place and holds nothing is let go.
     fn let_go(&self, mut following: Configuration) -> Result<Configuration, Waiting> {
-        let seated = following.ring.nodes();
+        let in_ring = following.ring.nodes();
         let wants_none = |id: &&NodeId| {
             let wish = self.wishes.members.get(id).map(|wish| &wish.wanted);
-            !seated.contains(id) && !following.removed.contains(id) && wish == Some(&SeatWish::None)
+            !in_ring.contains(id) && !following.removed.contains(id) && wish == Some(&PositionWish::None)
         };
         let going: BTreeSet<NodeId> = self.members.iter().filter(wants_none).copied().collect();
         let holding = self.not_yet(&BTreeSet::new(), |report| report.progress.knows && report.progress.empty);

@@ -26,8 +26,8 @@
 //! nobody could have made.
 
 use crate::causality::{Hlc, NodeId, NodeTag};
-use crate::configuration::wishes::{SeatWish, Wishes};
-use crate::configuration::{Configuration, MemberList, Quorums, Seat};
+use crate::configuration::wishes::{PositionWish, Wishes};
+use crate::configuration::{Configuration, MemberList, Quorums, RingPosition};
 use crate::gossip::swaps::{Full, PROMISE_EVERY, Swaps};
 use crate::key::{DATABASES, Partitions};
 use crate::message::control::{Announced, Summary};
@@ -211,7 +211,7 @@ impl ClusterState {
         let Some(theirs) = other else { return Ok(false) };
         let order = |configuration: &Configuration| {
             // Of the first there may be several, from when members that are let in by two others were not known to all.
-            (configuration.version, configuration.ring.seats.len(), configuration.digest())
+            (configuration.version, configuration.ring.positions.len(), configuration.digest())
         };
         let is_later = match &self.configuration {
             None => true,
@@ -228,16 +228,16 @@ impl ClusterState {
 
     /// Wishes for a place for whoever was let in while the cluster formed, and was unknown to whoever fixed its first
     /// configuration.
-    pub fn seat_latecomers(&mut self) {
+    pub fn place_latecomers(&mut self) {
         let Some(configuration) = &self.configuration else { return };
-        let seated = configuration.seated();
+        let in_ring = configuration.in_ring();
         let is_late = |member: &&Member| {
             let is_known = configuration.removed.contains(&member.id) || self.wishes.members.contains_key(&member.id);
-            member.is_up() && !seated.contains(&member.id) && !is_known
+            member.is_up() && !in_ring.contains(&member.id) && !is_known
         };
         let late: Vec<Member> = self.members.values().filter(is_late).cloned().collect();
         for member in late {
-            self.wishes.place(member.id, SeatWish::Own { zone: member.zone, weight: member.weight });
+            self.wishes.place(member.id, PositionWish::Own { zone: member.zone, weight: member.weight });
         }
     }
 
@@ -265,7 +265,7 @@ impl ClusterState {
     }
 
     fn founding_list(&self) -> MemberList {
-        let seat = |member: &Member| Seat {
+        let position = |member: &Member| RingPosition {
             joined: member.joined,
             id: member.id,
             left: member.left,
@@ -273,10 +273,10 @@ impl ClusterState {
             zone: member.zone.clone(),
             weight: member.weight,
         };
-        let mut seats: Vec<Seat> = self.members.values().map(seat).collect();
-        seats.sort_unstable();
+        let mut positions: Vec<RingPosition> = self.members.values().map(position).collect();
+        positions.sort_unstable();
         let quorums = std::array::from_fn(|index| Quorums::of(&self.own_policy(index as u8)));
-        MemberList { seats, splits: Vec::new(), quorums }
+        MemberList { positions, splits: Vec::new(), quorums }
     }
 
     /// How many partitions the cluster was founded with.
@@ -440,7 +440,7 @@ impl ClusterState {
         self.swaps.check().map_err(StateError::Contradiction)?;
         if let Some(configuration) = &self.configuration {
             configuration.check().map_err(StateError::Contradiction)?;
-            if !configuration.seated().iter().all(|node| self.members.contains_key(node)) {
+            if !configuration.in_ring().iter().all(|node| self.members.contains_key(node)) {
                 return wrong("a place in the ring is nobody's");
             }
         }

@@ -69,7 +69,7 @@ fn a_page_that_broke_off_is_carried_again_after_a_pause_that_doubles() {
         assert!(handoff.next(now + pause - 1, all).is_empty(), "a pause of {pause} ms");
         now += pause;
     }
-    assert!(handoff.next(now - 1, |_| false).is_empty(), "the lamp goes out");
+    assert!(handoff.next(now - 1, |_| false).is_empty(), "the home is away");
     assert_eq!(handoff.next(now - 1, all), [page(A, Some("k"))], "and on: at once");
     handoff.page_ended(A, End::BrokeOff, now);
     assert_eq!(handoff.next(now + 100, all).len(), 1, "and the pauses are short again");

@@ -230,7 +230,7 @@ impl Driver {
         membership.change.send_if_modified(is_news);
         // Who is read from may serve at any time; a newcomer once everybody writes to it.
         let view = membership.view();
-        let may_serve = view.is_read_from(view.me) || view.is_seated(view.me) && all_know;
+        let may_serve = view.is_read_from(view.me) || view.is_in_ring(view.me) && all_know;
         if may_serve && view.cluster_id != 0 {
             membership.formed.send_if_modified(|formed| !std::mem::replace(formed, true));
         }

@@ -373,7 +373,7 @@ impl Driver {
             state.wishes = super::fault_injection::merged_wishes(&known.wishes, state.wishes);
         }
         if changed {
-            state.seat_latecomers();
+            state.place_latecomers();
             state.admit(&self.me, true)?;
             self.adopt(state).await?;
         }

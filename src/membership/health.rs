@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn three_late_answers_in_a_row_put_the_lamp_out_and_one_answer_lights_it() {
+    fn three_late_answers_in_a_row_make_it_unreachable_and_one_answer_reachable() {
         let health = Health::default();
         health.link(true, 0);
         for _ in 0..5 {

@@ -55,8 +55,8 @@ impl PeerTable {
         for (id, member) in &wanted {
             self.all.entry(*id).or_insert_with(|| start(member));
         }
-        let seated = state.configuration.iter().flat_map(Configuration::seated);
-        let dead: BTreeSet<NodeId> = seated.filter(|id| *id != self.me && !wanted.contains_key(id)).collect();
+        let in_ring = state.configuration.iter().flat_map(Configuration::in_ring);
+        let dead: BTreeSet<NodeId> = in_ring.filter(|id| *id != self.me && !wanted.contains_key(id)).collect();
         self.dead.retain(|id, _| dead.contains(id));
         for member in dead.iter().filter_map(|id| state.members.get(id)) {
             self.dead.entry(member.id).or_insert_with(|| start(member)).link.stop();

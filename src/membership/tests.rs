@@ -35,7 +35,7 @@ struct Disk {
 
 struct TestNode {
     membership: Arc<Membership>,
-    door: JoinHandle<()>,
+    serving: JoinHandle<()>,
     disk: Arc<Disk>,
     id: NodeId,
     port: u16,
@@ -63,8 +63,8 @@ impl Service for TestService {
     }
 }
 
-/// A door on a free port, not answered yet.
-async fn door() -> (TcpListener, u16) {
+/// A socket on a free port, not answered yet.
+async fn listen() -> (TcpListener, u16) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     (listener, port)
@@ -86,7 +86,7 @@ fn request(n: u8, start_number: u64, port: u16) -> JoinRequest {
 }
 
 fn hooks(disk: &Arc<Disk>) -> Hooks {
-    let (writer, reader, clock, board) = (disk.clone(), disk.clone(), disk.clone(), disk.clone());
+    let (writer, reader, clock, flushed) = (disk.clone(), disk.clone(), disk.clone(), disk.clone());
     let voter = disk.clone();
     Hooks {
         save: Box::new(move |bytes| {
@@ -107,7 +107,7 @@ fn hooks(disk: &Arc<Disk>) -> Hooks {
         now_ms: Box::new(|| 1_000_000),
         clock: Arc::new(NodeClock::new(Hlc(0), Hlc(0), 500)),
         reached: Box::new(move |_| clock.reached.lock().clone()),
-        apply_flush: Box::new(move |lines| *board.lines.lock() = lines.clone()),
+        apply_flush: Box::new(move |lines| *flushed.lines.lock() = lines.clone()),
     }
 }
 
@@ -146,12 +146,12 @@ fn settings(me: JoinRequest, seeds: &[u16]) -> Settings {
 
 async fn try_open(
     (n, start_number): (u8, u64),
-    door: (TcpListener, u16),
+    socket: (TcpListener, u16),
     seeds: &[u16],
     disk: Arc<Disk>,
 ) -> Result<TestNode, StartError> {
-    let settings = Settings { vote: disk.vote.lock().clone(), ..settings(request(n, start_number, door.1), seeds) };
-    open_with(settings, door, disk).await
+    let settings = Settings { vote: disk.vote.lock().clone(), ..settings(request(n, start_number, socket.1), seeds) };
+    open_with(settings, socket, disk).await
 }
 
 async fn open_with(
@@ -160,22 +160,22 @@ async fn open_with(
     disk: Arc<Disk>,
 ) -> Result<TestNode, StartError> {
     let service = Arc::new(TestService(Mutex::new(None)));
-    let door = tokio::spawn(serve(listener, settings.peers.clone(), service.clone()));
+    let serving = tokio::spawn(serve(listener, settings.peers.clone(), service.clone()));
     let saved = disk.saved.lock().clone();
     let id = settings.me.id;
     let membership = Membership::start(settings, hooks(&disk), saved).await?;
     *service.0.lock() = Some(membership.clone());
-    Ok(TestNode { membership, door, disk, id, port })
+    Ok(TestNode { membership, serving, disk, id, port })
 }
 
-async fn open(n: u8, door: (TcpListener, u16), seeds: &[u16]) -> TestNode {
-    try_open((n, 1), door, seeds, Arc::default()).await.unwrap()
+async fn open(n: u8, socket: (TcpListener, u16), seeds: &[u16]) -> TestNode {
+    try_open((n, 1), socket, seeds, Arc::default()).await.unwrap()
 }
 
 impl TestNode {
     /// Stops without a goodbye: the listener is gone, and so are the links.
     async fn close(&self) {
-        self.door.abort();
+        self.serving.abort();
         self.membership.stop().await;
     }
 
@@ -195,9 +195,9 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
 
 /// Three nodes that have found each other.
 async fn three_nodes() -> [TestNode; 3] {
-    let doors = [door().await, door().await, door().await];
-    let seeds: Vec<u16> = doors.iter().map(|door| door.1).collect();
-    let [one, two, three] = doors;
+    let sockets = [listen().await, listen().await, listen().await];
+    let seeds: Vec<u16> = sockets.iter().map(|socket| socket.1).collect();
+    let [one, two, three] = sockets;
     let test_nodes = [open(1, one, &seeds).await, open(2, two, &seeds).await, open(3, three, &seeds).await];
     until("three find each other", || test_nodes.iter().all(|test_node| test_node.reachable() == 3)).await;
     test_nodes
@@ -213,7 +213,7 @@ fn same_view(test_nodes: &[TestNode]) -> bool {
 
 #[tokio::test]
 async fn without_seeds_a_node_is_a_cluster_of_one() {
-    let test_node = open(1, door().await, &[]).await;
+    let test_node = open(1, listen().await, &[]).await;
     test_node.membership.formed().await;
     let view = test_node.membership.view();
     assert!(test_node.membership.is_formed() && view.cluster_id != 0 && view.epoch == 1);
@@ -292,7 +292,7 @@ async fn a_member_that_announced_where_nobody_is_can_say_something_better() {
         announced: Announced::default(),
         is_found_out: false,
     };
-    let (nobody, port) = door().await;
+    let (nobody, port) = listen().await;
     drop(nobody);
     test_nodes[1].membership.announce(AnnouncedAddress { cluster_port: port, ..right.clone() }).await.unwrap();
     until("the others miss it", || [0, 2].iter().all(|at| test_nodes[*at].reachable() == 2)).await;
@@ -333,7 +333,7 @@ async fn a_flush_strikes_out_what_anyone_reachable_wrote_or_has_of_others() {
         (16, Hlc(51), Hlc(9))
     );
     let disk = test_nodes[2].disk.clone();
-    test_nodes[2] = try_open((3, 2), door().await, &[], disk).await.unwrap();
+    test_nodes[2] = try_open((3, 2), listen().await, &[], disk).await.unwrap();
     test_nodes[2].membership.caught_up(SOON).await;
     assert_eq!(*test_nodes[2].disk.lines.lock(), lines, "whoever was away learns it before anything else");
 }
@@ -365,7 +365,7 @@ async fn swaps_are_in_effect_everywhere_once_they_are_answered_and_come_to_who_w
     test_nodes[1].membership.swap_databases(1, 2).await.unwrap();
     test_nodes[..2].iter().for_each(|test_node| assert_eq!(stored(test_node), [1, 2, 0]));
     let disk = test_nodes[2].disk.clone();
-    test_nodes[2] = try_open((3, 2), door().await, &[], disk).await.unwrap();
+    test_nodes[2] = try_open((3, 2), listen().await, &[], disk).await.unwrap();
     test_nodes[2].membership.caught_up(SOON).await;
     assert_eq!(stored(&test_nodes[2]), [1, 2, 0], "whoever was away learns it before anything else");
     assert_eq!(test_nodes[2].membership.view().places.databases(), test_nodes[2].membership.databases());
@@ -413,7 +413,7 @@ async fn swaps_are_forgotten_by_those_who_all_know_them_and_kept_for_who_is_away
     let before = test_nodes[0].membership.databases();
     assert!(matches!(&why, NotDone::NothingChanged(why) if why.contains(&test_nodes[2].id.to_string())), "{why}");
     let disk = test_nodes[2].disk.clone();
-    test_nodes[2] = try_open((3, 2), door().await, &[], disk).await.unwrap();
+    test_nodes[2] = try_open((3, 2), listen().await, &[], disk).await.unwrap();
     test_nodes[2].membership.caught_up(SOON).await;
     assert_eq!(test_nodes[2].membership.databases(), before);
     wait_until_swapped(&test_nodes[0]).await;
@@ -443,7 +443,7 @@ async fn a_member_that_stops_is_away_and_returns_with_what_it_saved() {
         test_node.disk.holds_data.store(true, Ordering::Relaxed);
     }
     let disk = test_nodes[2].disk.clone();
-    test_nodes[2] = try_open((3, 2), door().await, &[], disk).await.unwrap();
+    test_nodes[2] = try_open((3, 2), listen().await, &[], disk).await.unwrap();
     assert!(test_nodes[2].membership.is_formed(), "it needs nobody");
     until("all see all", || test_nodes.iter().all(|test_node| test_node.reachable() == 3) && same_view(&test_nodes))
         .await;
@@ -462,7 +462,7 @@ async fn a_member_that_was_late_three_times_is_avoided_until_it_answers_a_ping()
 
 #[tokio::test]
 async fn nobody_but_the_first_seed_founds_a_cluster() {
-    let (first, second) = (door().await, door().await);
+    let (first, second) = (listen().await, listen().await);
     let seeds = [first.1, second.1];
     let two = open(2, second, &seeds).await;
     sleep(Duration::from_millis(500)).await;
@@ -477,12 +477,12 @@ async fn nobody_but_the_first_seed_founds_a_cluster() {
 
 #[tokio::test]
 async fn two_clusters_do_not_merge() {
-    let one = open(1, door().await, &[]).await;
+    let one = open(1, listen().await, &[]).await;
     one.membership.formed().await;
-    let two = open(2, door().await, &[]).await;
+    let two = open(2, listen().await, &[]).await;
     two.membership.formed().await;
     two.close().await;
-    let two = try_open((2, 2), door().await, &[one.port], two.disk.clone()).await.unwrap();
+    let two = try_open((2, 2), listen().await, &[one.port], two.disk.clone()).await.unwrap();
     sleep(Duration::from_millis(300)).await;
     assert_ne!(one.membership.view().cluster_id, two.membership.view().cluster_id);
     assert_eq!((one.reachable(), two.membership.view().nodes.len()), (1, 1));
@@ -495,12 +495,12 @@ async fn two_clusters_do_not_merge() {
 
 #[tokio::test]
 async fn a_directory_that_does_not_fit_is_refused_at_the_start() {
-    let test_node = open(1, door().await, &[]).await;
+    let test_node = open(1, listen().await, &[]).await;
     test_node.membership.formed().await;
     test_node.close().await;
     let start = |n, start_number, saved: Option<Vec<u8>>| async move {
         let disk = Arc::new(Disk { saved: Mutex::new(saved), ..Disk::default() });
-        try_open((n, start_number), door().await, &[], disk).await.err()
+        try_open((n, start_number), listen().await, &[], disk).await.err()
     };
     let saved = test_node.disk.saved.lock().clone();
     assert!(matches!(start(2, 2, saved.clone()).await, Some(StartError::NotAMember(_))));

@@ -6,7 +6,7 @@
 //! - A view never changes, except for the health ([`Health`]) of its members.
 
 use crate::causality::{NodeId, NodeTag};
-use crate::configuration::{Configuration, MemberList, Phase, Quorums, Seat};
+use crate::configuration::{Configuration, MemberList, Phase, Quorums, RingPosition};
 use crate::gossip::state::{ClusterState, Member, address};
 use crate::gossip::swaps::Places;
 use crate::key::{DATABASES, Partition, Partitions};
@@ -121,9 +121,10 @@ impl Node {
 impl View {
     /// What a node sees that is in no cluster yet: itself.
     pub fn alone(me: &JoinRequest, partitions: Partitions, policies: &Policies) -> View {
-        let seat = Seat { joined: 1, id: me.id, left: None, node: me.id, zone: me.zone.clone(), weight: me.weight };
+        let position =
+            RingPosition { joined: 1, id: me.id, left: None, node: me.id, zone: me.zone.clone(), weight: me.weight };
         let quorums = policies.map(|policy| Quorums::of(&policy));
-        let list = MemberList { seats: vec![seat], splits: Vec::new(), quorums };
+        let list = MemberList { positions: vec![position], splits: Vec::new(), quorums };
         let node = Node {
             id: me.id,
             incarnation: me.start_number,
@@ -174,9 +175,9 @@ impl View {
             .collect();
         for node in &mut nodes {
             // Of who has a place its zone and weight say what it has, not what the node was started with.
-            let target = rings.configuration.target().seat_of(&node.id);
-            if let Some(seat) = target.or_else(|| rings.configuration.seat_of(&node.id)) {
-                (node.zone, node.weight) = (seat.zone.clone(), seat.weight);
+            let target = rings.configuration.target().position_of(&node.id);
+            if let Some(position) = target.or_else(|| rings.configuration.position_of(&node.id)) {
+                (node.zone, node.weight) = (position.zone.clone(), position.weight);
             }
         }
         let configured: Policies = std::array::from_fn(|index| state.policy(index as u8));
@@ -213,7 +214,7 @@ impl View {
     }
 
     /// Whether a member has a place in one of the rings. Who has none runs no requests and takes no copies.
-    pub fn is_seated(&self, node: usize) -> bool {
+    pub fn is_in_ring(&self, node: usize) -> bool {
         let rings = [Some(&self.ring), self.other.as_ref().map(|other| &other.ring)];
         rings.into_iter().flatten().any(|ring| is_in(ring, node))
     }
@@ -259,7 +260,7 @@ impl Rings {
     /// far as they follow from the same. `None` if the state has no possible number of partitions.
     pub(super) fn of(state: &ClusterState, known: Option<Rings>) -> Option<Rings> {
         let configuration = state.configuration();
-        let mut nodes = configuration.seated();
+        let mut nodes = configuration.in_ring();
         nodes.extend(state.present().map(|member| member.id));
         let nodes: Vec<NodeId> = nodes.into_iter().collect();
         let founded = state.founded()?;
@@ -274,11 +275,11 @@ impl Rings {
         Some(Rings { configuration: Arc::new(configuration), founded, nodes, read, other })
     }
 
-    /// The ring that follows from the seats of a list, if it is one of these.
+    /// The ring that follows from the positions of a list, if it is one of these.
     fn ring_of(&self, list: &MemberList) -> Option<&Arc<Ring>> {
         let other = self.configuration.other.as_ref().zip(self.other.as_ref());
         let mut rings = [(&self.configuration.ring, &self.read)].into_iter().chain(other);
-        let is_same = |known: &MemberList| (&known.seats, &known.splits) == (&list.seats, &list.splits);
+        let is_same = |known: &MemberList| (&known.positions, &known.splits) == (&list.positions, &list.splits);
         rings.find(|(known, _)| is_same(known)).map(|(_, ring)| ring)
     }
 }
@@ -319,9 +320,10 @@ impl View {
     /// Five members, N=3, seen from the first; no links, so that all can be reached.
     pub(crate) fn five() -> View {
         let ids: Vec<NodeId> = (1..=5).map(|n| NodeId([n; 20])).collect();
-        let seat = |id: &NodeId| Seat { joined: 1, id: *id, left: None, node: *id, zone: String::new(), weight: 1 };
+        let position =
+            |id: &NodeId| RingPosition { joined: 1, id: *id, left: None, node: *id, zone: String::new(), weight: 1 };
         let quorums = [Quorums { n: 3, r: 2, w: 2 }; 16];
-        let list = MemberList { seats: ids.iter().map(seat).collect(), splits: Vec::new(), quorums };
+        let list = MemberList { positions: ids.iter().map(position).collect(), splits: Vec::new(), quorums };
         let founded = Partitions::new(16).unwrap();
         let node = |id: NodeId| Node {
             id,
@@ -361,7 +363,7 @@ impl View {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::configuration::wishes::SeatWish;
+    use crate::configuration::wishes::PositionWish;
     use crate::gossip::state::tests::state_of;
     use std::collections::BTreeSet;
 
@@ -371,7 +373,7 @@ mod tests {
         state.fix_configuration();
         let rings = Rings::of(&state, None).unwrap();
         let before = rings.read.clone();
-        state.wishes.place(NodeId([1; 20]), SeatWish::Own { zone: String::new(), weight: 3 });
+        state.wishes.place(NodeId([1; 20]), PositionWish::Own { zone: String::new(), weight: 3 });
         let mut known = state.configuration();
         known.other = Some(known.ring.with(&state.wishes, &BTreeSet::new(), None));
         known.phase = Phase::Transfer;

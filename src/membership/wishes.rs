@@ -7,7 +7,7 @@
 use super::driver::Driver;
 use super::{Answer, Command, Membership, broadcast};
 use crate::causality::NodeId;
-use crate::configuration::wishes::{SeatWish, Wishes};
+use crate::configuration::wishes::{PositionWish, Wishes};
 use crate::configuration::{Configuration, Phase, Quorums};
 use crate::gossip::change::Waiting;
 use crate::gossip::state::ClusterState;
@@ -185,9 +185,10 @@ impl Driver {
             return false;
         }
         let (configuration, me) = (state.configuration(), self.me.id);
-        let seat = configuration.seat_of(&me);
-        let seat = seat.map(|seat| SeatWish::Own { zone: seat.zone.clone(), weight: seat.weight });
-        let known = state.wishes.members.get(&me).map(|wish| wish.wanted.clone()).or(seat);
+        let position = configuration.position_of(&me);
+        let position =
+            position.map(|position| PositionWish::Own { zone: position.zone.clone(), weight: position.weight });
+        let known = state.wishes.members.get(&me).map(|wish| wish.wanted.clone()).or(position);
         let mut wishes = state.wishes.clone();
         apply(&mut wishes, &configuration, me, request.clone());
         wishes.members.get(&me).map(|wish| &wish.wanted) == known.as_ref()
@@ -219,7 +220,7 @@ impl Driver {
             )),
             RingRequest::Leave(id) => {
                 let mut wishes = state.wishes.clone();
-                wishes.place(*id, SeatWish::None);
+                wishes.place(*id, PositionWish::None);
                 let target = configuration.ring.with(&wishes, &configuration.removed, configuration.other.as_ref());
                 if target.taken().next().is_none() {
                     return impossible(format!("{id} is the last member; to end the cluster, stop the node"));
@@ -299,28 +300,28 @@ impl Driver {
 /// The zone and weight that a member is to have by all that was asked for; `None` if it is to have no place.
 fn place_wanted(wishes: &Wishes, configuration: &Configuration, id: NodeId) -> Option<(String, u32)> {
     match wishes.members.get(&id).map(|wish| &wish.wanted) {
-        Some(SeatWish::Own { zone, weight } | SeatWish::InsteadOf { zone, weight, .. }) => {
+        Some(PositionWish::Own { zone, weight } | PositionWish::InsteadOf { zone, weight, .. }) => {
             Some((zone.clone(), *weight))
         }
-        Some(SeatWish::None | SeatWish::Dead) => None,
-        None => configuration.seat_of(&id).map(|seat| (seat.zone.clone(), seat.weight)),
+        Some(PositionWish::None | PositionWish::Dead) => None,
+        None => configuration.position_of(&id).map(|position| (position.zone.clone(), position.weight)),
     }
 }
 
 /// Writes a request down.
 pub(super) fn apply(wishes: &mut Wishes, configuration: &Configuration, me: NodeId, request: RingRequest) {
     match request {
-        RingRequest::Leave(id) => wishes.place(id, SeatWish::None),
-        RingRequest::Forget { id, .. } => wishes.place(id, SeatWish::Dead),
+        RingRequest::Leave(id) => wishes.place(id, PositionWish::None),
+        RingRequest::Forget { id, .. } => wishes.place(id, PositionWish::Dead),
         RingRequest::Replace(dead) => {
-            let known = configuration.seat_of(&me).map(|seat| (seat.zone.clone(), seat.weight));
+            let known = configuration.position_of(&me).map(|position| (position.zone.clone(), position.weight));
             let (zone, weight) = known.unwrap_or((String::new(), 1));
-            wishes.place(me, SeatWish::InsteadOf { dead, zone, weight });
+            wishes.place(me, PositionWish::InsteadOf { dead, zone, weight });
         }
         RingRequest::Weigh { zone, weight } => {
             let (known_zone, known_weight) = place_wanted(wishes, configuration, me).unwrap_or((String::new(), 1));
             let (zone, weight) = (zone.unwrap_or(known_zone), weight.unwrap_or(known_weight));
-            wishes.place(me, SeatWish::Own { zone, weight });
+            wishes.place(me, PositionWish::Own { zone, weight });
         }
         RingRequest::Quorums(index, quorums) => wishes.quorums(index, quorums),
         RingRequest::Split => wishes.splits(configuration.target().splits.len() as u8 + 1),

@@ -267,7 +267,7 @@ pub struct Edited {
     pub entry: Option<Entry>,
 }
 
-/// Why an operation failed, and whether state changed. The door turns it into Redis's words.
+/// Why an operation failed, and whether state changed. `command` turns it into Redis's words.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Failure {
     /// Too few replicas can be reached; nothing was applied anywhere.

@@ -1,7 +1,5 @@
 //! Delta records: changes of a long collection, kept behind its record so that this need not be written anew for each.
 //!
-//! A ledger is not copied out for every entry: entries go onto slips behind the page, until there are enough of them for a new page.
-//!
 //! # Contract
 //! - A record and the blocks of deltas behind it say together what the record would say, had it been written anew ([`replay`]).
 //! - Each block names what is before it by a hash. One that was written behind something else does not count, nor does any after it.

@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_ripe_from_the_floor_on_at_which_something_goes() {
+    fn it_is_collectable_from_the_floor_on_at_which_something_goes() {
         let expiring = |node, at| {
             let mut value = sibling(node, 5 + node, Some("x"));
             value.expiry = (Hlc(5 + node), Some(at));
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_for_another_reason_does_not_hide_what_is_ripe_later() {
+    fn what_is_kept_for_another_reason_does_not_hide_what_is_collectable_later() {
         let mut object = overwritten(&[(777, 5, Some("x")), (2, 9, Some("y"))]);
         object.siblings[0].expiry.1 = Some(1000);
         assert_eq!((object.collectable_from(500), object.collectable_after(Hlc(8), 500)), (Hlc(9), Some(Hlc(9))));

@@ -154,7 +154,7 @@ async fn many_calls_share_one_link_small_and_large() {
 }
 
 #[tokio::test]
-async fn only_the_hasty_overtake_a_long_body() {
+async fn only_unordered_bodies_overtake_a_long_body() {
     let (_house, link, _changes) = pair(settings(identity(1))).await;
     let (sender, mut answered) = mpsc::unbounded_channel();
     let call = |name: &'static str, body: Body| {
@@ -168,8 +168,8 @@ async fn only_the_hasty_overtake_a_long_body() {
     call("in order", vec![1].into());
     // Some of its pieces are on their way.
     until(|| link.queued_bytes() < 99 * CHUNK_BYTES).await;
-    call("hasty", Body::from(vec![2]).unordered());
-    for name in ["hasty", "long", "in order"] {
+    call("unordered", Body::from(vec![2]).unordered());
+    for name in ["unordered", "long", "in order"] {
         assert_eq!(timeout(SOON, answered.recv()).await.expect("in time"), Some((name, true)));
     }
     assert_eq!(link.queued_bytes(), 0);

@@ -79,8 +79,8 @@ async fn rescan(
             }
             sleep(ROOM_PAUSE).await;
         }
-        let (seeker, board) = (replica.clone(), view.clone());
-        let page = spawn_blocking(move || seeker.rescan(after.as_ref(), wall_ms(), |key| wanted(&board, key, home)));
+        let (seeker, members) = (replica.clone(), view.clone());
+        let page = spawn_blocking(move || seeker.rescan(after.as_ref(), wall_ms(), |key| wanted(&members, key, home)));
         let page = page.await.unwrap_or(Err(StorageError::Stopped))?;
         replica.throttle.take(Task::Handoff, page.bytes).await;
         if membership.view().epoch != view.epoch {

@@ -229,14 +229,14 @@ impl Replica {
             let damaged =
                 read.as_ref().map_err(|damage| self.note_damage(key, damage)).is_err() || self.damaged_values.has(key);
             let mut record = read.ok().flatten().filter(|_| !damaged).unwrap_or_default();
-            let unburied = self.flushes.drop_flushed_keeping(key.database(), &mut record.object);
+            let with_flushed = self.flushes.drop_flushed_keeping(key.database(), &mut record.object);
             let object = match copy {
                 Incoming::Whole(object) => Some(object.into_held()),
                 Incoming::Head(head) => record.object.with_values(head),
             };
             let Some(mut object) = object else { return (Err(Refusal::Lacks), None) };
             self.flushes.drop_flushed(key.database(), &mut object);
-            let (held, stored) = (&record.object, unburied.as_ref().unwrap_or(&record.object));
+            let (held, stored) = (&record.object, with_flushed.as_ref().unwrap_or(&record.object));
             let is_behind = is_put && object.is_stable(self.collectable_up_to()) && held.would_change(&object);
             #[cfg(feature = "simulation")]
             let is_behind = is_behind && !super::fault_injection::takes_settled_stamps();

@@ -1,17 +1,17 @@
 //! The assignment: the balanced ranks of every partition's preference list, and how a join or a leave changes it.
 //!
-//! A row is a partition, its entries are the ranks. See the module above for the picture, in which a rank is a seat, and the three kinds of stages.
+//! A row is a partition, its entries are the ranks. See the module above for the three kinds of stages.
 //!
 //! # Invariants, after every step of the replay
 //! - A row holds `width` = min([`RANKS`], present members) distinct present nodes.
-//! - The first min(`width`, zones) seats of a row lie in distinct zones.
+//! - The first min(`width`, zones) positions of a row lie in distinct zones.
 
 use super::shares::{UNIT, shares};
 use super::{RANKS, RingMember};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// A seat nobody sits in; only inside a step.
+/// A position nobody holds; only inside a step.
 pub(super) const VACANT: u32 = u32::MAX;
 
 /// What the replay knows about a node.
@@ -22,7 +22,7 @@ struct Node {
     is_present: bool,
 }
 
-/// The seating plan after some part of history. Nodes are numbered by order of joining.
+/// The assignment after some part of history. Nodes are numbered by order of joining.
 pub(super) struct Assignment {
     nodes: Vec<Node>,
     present: Vec<u32>,
@@ -35,11 +35,11 @@ pub(super) struct Assignment {
 
 /// One prefix of all rows that is to be balanced, and which moves are allowed.
 pub(super) struct BalanceStage {
-    /// Loads are counted over the first `prefix` seats of each row.
+    /// Loads are counted over the first `prefix` positions of each row.
     pub(super) prefix: usize,
-    /// The seats whose occupant may change, below `prefix`.
+    /// The positions whose occupant may change, below `prefix`.
     pub(super) ranks: Range<usize>,
-    /// Whether only the occupant of the row's next seat may come in (by swapping), or anyone outside the prefix.
+    /// Whether only the occupant of the row's next position may come in (by swapping), or anyone outside the prefix.
     pub(super) next_only: bool,
     /// Load minus share of each node, in [`UNIT`]s; kept up to date by [`Assignment::rank`].
     pub(super) excess: Vec<i64>,
@@ -90,7 +90,7 @@ impl Assignment {
         &self.rows[row][..self.width]
     }
 
-    /// How many seats a row has.
+    /// How many positions a row has.
     pub(super) fn width(&self) -> usize {
         self.width
     }
@@ -125,7 +125,7 @@ impl Assignment {
         self.nodes[node as usize].seed
     }
 
-    /// Begins a step: a node joins. While rows are short it gets the last seat of each.
+    /// Begins a step: a node joins. While rows are short it gets the last position of each.
     pub(super) fn add(&mut self, node: u32) {
         self.former.copy_from_slice(&self.rows);
         self.present.push(node);
@@ -137,7 +137,7 @@ impl Assignment {
         }
     }
 
-    /// Begins a step: a node leaves; its seats are vacant, or go when rows get shorter.
+    /// Begins a step: a node leaves; its positions are vacant, or go when rows get shorter.
     pub(super) fn remove(&mut self, node: u32) {
         self.former.copy_from_slice(&self.rows);
         self.present.retain(|&other| other != node);
@@ -184,7 +184,7 @@ impl Assignment {
         BalanceStage { prefix, ranks, next_only, excess: excess(prefix), inner }
     }
 
-    /// Whether `node` may take that seat: it is not in the prefix yet, and its zone is in none of the other seats that
+    /// Whether `node` may take that position: it is not in the prefix yet, and its zone is in none of the other positions that
     /// must be spread.
     pub(super) fn may_enter(&self, stage: &BalanceStage, row: usize, rank: usize, node: u32) -> bool {
         let prefix = &self.rows[row][..stage.prefix];
@@ -222,7 +222,7 @@ impl Assignment {
         self.former[row][..stage.prefix] != self.rows[row][..stage.prefix]
     }
 
-    /// Puts `node` in a seat. Whoever sat there takes the newcomer's former seat in that row, if it had one.
+    /// Puts `node` in a position. Whoever held it takes the newcomer's former position in that row, if it had one.
     pub(super) fn rank(&mut self, stage: &mut BalanceStage, row: usize, rank: usize, node: u32) {
         let places = &mut self.rows[row][..self.width];
         let former = places[rank];

@@ -3,7 +3,7 @@
 //! Picture: someone has a book too many and someone else one too few, but they do not share a shelf. So the first gives
 //! a book to a neighbour, who gives one to the next, until it reaches the one in need. The shortest such chain is found
 //! by breadth-first search; chains are augmenting paths of a flow problem (rows → zones of a row → nodes), so when no
-//! chain exists, no seating that these moves can reach is more even.
+//! chain exists, no assignment that these moves can reach is more even.
 //!
 //! # Limits
 //! Every chain makes the sum of squared excesses smaller, or its start is given up; the number of chains is bounded
@@ -25,7 +25,7 @@ struct Move {
     enters: u32,
 }
 
-/// The rows in which moves are looked for, and where each node sits in them.
+/// The rows in which moves are looked for, and where each node stands in them.
 struct Reach {
     /// Whether only moves count that move no further data.
     free_only: bool,
@@ -40,7 +40,7 @@ impl Reach {
         let mut rows_of = vec![Vec::new(); stage.excess.len()];
         for &row in &rows {
             for &node in assignment.row(row as usize) {
-                // A seat behind the prefix may be vacant still.
+                // A position behind the prefix may be vacant still.
                 if let Some(rows) = rows_of.get_mut(node as usize) {
                     rows.push(row);
                 }
@@ -141,7 +141,7 @@ impl Assignment {
         Some(chain)
     }
 
-    /// Shows `visit` what may be moves by which `node` leaves a seat, until it has seen enough.
+    /// Shows `visit` what may be moves by which `node` leaves a position, until it has seen enough.
     fn leaving(&self, stage: &BalanceStage, reach: &Reach, node: u32, visit: &mut impl FnMut(Move) -> bool) {
         for row in reach.rows_of[node as usize].iter().map(|&row| row as usize) {
             let places = self.row(row);
@@ -163,7 +163,7 @@ impl Assignment {
         }
     }
 
-    /// Shows `visit` what may be moves by which `node` enters a seat, until it has seen enough.
+    /// Shows `visit` what may be moves by which `node` enters a position, until it has seen enough.
     fn entering(&self, stage: &BalanceStage, reach: &Reach, node: u32, visit: &mut impl FnMut(Move) -> bool) {
         let rows = if stage.next_only { &reach.rows_of[node as usize] } else { &reach.rows };
         for row in rows.iter().map(|&row| row as usize) {

@@ -1,7 +1,7 @@
 //! Replays the history of joins and leaves: what each of them changes in the assignment.
 //!
 //! A step settles one prefix of all rows after the other, the anchor first; see the module above for the picture. In
-//! each, wrong seats are filled, a joiner takes its share, and what is left uneven is evened out.
+//! each, wrong positions are filled, a joiner takes its share, and what is left uneven is evened out.
 
 use super::RingMember;
 use super::assignment::{Assignment, BalanceStage, VACANT, draw};
@@ -83,8 +83,8 @@ impl Assignment {
         }
     }
 
-    /// With two zones, third seats may not suffice to even out three ranks: who shares a row with whom matters then.
-    /// All three seats are evened out together, then the first two again, until both are even. A few rounds do.
+    /// With two zones, third positions may not suffice to even out three ranks: who shares a row with whom matters then.
+    /// All three positions are evened out together, then the first two again, until both are even. A few rounds do.
     fn reconcile(&mut self, anchor: usize) {
         for _ in 0..RECONCILE_ROUNDS {
             let mut whole = self.stage(ANCHOR, 0..ANCHOR, false);
@@ -110,7 +110,7 @@ impl Assignment {
         self.even_out(&mut stage);
     }
 
-    /// The order in which a joiner asks rows for a seat: drawn by lot.
+    /// The order in which a joiner asks rows for a position: drawn by lot.
     fn turns(&self, joiner: u32) -> Vec<u32> {
         let mut rows: Vec<(u64, u32)> =
             (0..self.row_count()).map(|row| (draw(self.seed(joiner), row), row as u32)).collect();
@@ -118,7 +118,7 @@ impl Assignment {
         rows.into_iter().map(|(_, row)| row).collect()
     }
 
-    /// Gives every vacant seat, and every seat whose occupant's zone is already in the row, to whoever has least.
+    /// Gives every vacant position, and every position whose occupant's zone is already in the row, to whoever has least.
     fn fill(&mut self, stage: &mut BalanceStage) {
         for row in 0..self.row_count() {
             for rank in stage.ranks.clone() {
@@ -144,7 +144,7 @@ impl Assignment {
                 || before.map(|&other| self.zone(other)).all(|zone| zone != self.zone(places[rank])))
     }
 
-    /// The joiner takes seats until it has its share: first from nodes that have at least one too many, and there
+    /// The joiner takes positions until it has its share: first from nodes that have at least one too many, and there
     /// first at ranks where it takes no more than its share and they are left with no less than theirs; then from
     /// nodes above their share.
     fn take_share(&mut self, stage: &mut BalanceStage, joiner: u32, turns: &[u32]) {
@@ -167,7 +167,7 @@ impl Assignment {
         }
     }
 
-    /// Swaps seats with the next one wherever that helps a node that is out of balance, until it no longer does: first
+    /// Swaps positions with the next one wherever that helps a node that is out of balance, until it no longer does: first
     /// for the joiner, at ranks where it helps the shorter prefixes too; then where it brings no home that was not one
     /// before; then anywhere.
     fn swap_inside(&mut self, stage: &mut BalanceStage, joiner: Option<u32>) {
@@ -194,7 +194,7 @@ impl Assignment {
         }
     }
 
-    /// The seat that it helps most to swap with the next one.
+    /// The position that it helps most to swap with the next one.
     fn best_swap(&self, stage: &BalanceStage, row: usize, choice: Choice) -> Option<usize> {
         let excess = |rank: usize| stage.excess[self.row(row)[rank] as usize];
         let (enters, incoming) = (self.row(row)[stage.prefix], excess(stage.prefix));

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn who_fails_is_replaced_for_each_stretch_and_loans_are_asked_for_apart() {
+    fn who_fails_is_replaced_for_each_stretch_and_fallback_copies_are_asked_for_apart() {
         let mut survey = RangeQuorum::default();
         survey.add(get([1, 2], &[3]));
         survey.add(get([1, 3], &[4]));

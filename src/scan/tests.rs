@@ -177,11 +177,11 @@ fn what_one_home_lacks_the_other_tells_and_what_differs_is_to_be_read() {
 }
 
 #[test]
-fn a_loan_or_a_copy_under_another_flush_line_counts_only_beside_a_sure_one() {
+fn a_fallback_copy_or_a_copy_under_another_flush_line_counts_only_beside_a_sure_one() {
     let live = || whole(vec![listed("a", 1, u64::MAX)]);
-    let loan = || NodePage { page: live(), from_fallback: true };
+    let fallback = || NodePage { page: live(), from_fallback: true };
     let unflushed = || given(KeysPage { flush_digest: LINE + 1, ..live() });
-    for doubtful in [&loan as &dyn Fn() -> NodePage, &unflushed] {
+    for doubtful in [&fallback as &dyn Fn() -> NodePage, &unflushed] {
         assert_eq!(found(vec![doubtful(), given(whole(vec![]))]), [Found::Unsure]);
         assert_eq!(found(vec![doubtful(), given(live())]), [Found::Live]);
     }

@@ -66,7 +66,7 @@ pub struct Texts {
 /// For how many addresses of this node texts are kept.
 const TEXTS_KEPT: usize = 4;
 
-/// The board the notice hangs on, and how many are inside by the door beside it.
+/// The newest cluster map, and how many clients are connected to the cluster view.
 #[derive(Default)]
 pub struct ClusterMapCache {
     cluster_map: ArcSwapOption<ClusterMap>,

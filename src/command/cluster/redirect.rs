@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! - [`refusal`] is Redis Cluster's: keys of two slots are `CROSSSLOT`; a key whose slot this node does not answer for, or has
-//!   handed back while the guest was here ([`super::returned_slots`]), is `MOVED` to its master. What it lets through may be run here,
+//!   handed back while the client was connected ([`super::returned_slots`]), is `MOVED` to its master. What it lets through may be run here,
 //!   but for commands that would leave database 0 ([`leaves_the_database`]).
 //! - [`in_cluster_words`] changes only the first word, and only where nothing was changed: `CLUSTERDOWN`, which cluster
 //!   libraries repeat. What is in doubt stays `NOQUORUM`, and errors inside other replies (of EXEC) stay as they are: their

@@ -1,7 +1,5 @@
 //! Runs the commands that are functions of what their keys hold ([`collection`](super::collection)).
 //!
-//! A notary reads a will aloud where it lies: nobody carries it home to think it over while others write in it.
-//!
 //! # Contract
 //! - A command that writes and names one key travels to a home of that key, and is judged there and carried out in one step ([`judge`]); so are
 //!   several of one pipeline that name the same key.

@@ -52,7 +52,7 @@ fn append_at(target: Target, tail: Bytes, limit: u64) -> Step {
     let writer = target.clone();
     target.get(move |object, now_ms| {
         let old = string(&object, now_ms)?;
-        // Redis, too, checks the length only of a value that was there: the tail alone has come through the door.
+        // Redis, too, checks the length only of a value that was there: the tail alone was checked by the parser.
         if let Some(old) = &old {
             check_length(old.len() as u64, tail.len(), limit)?;
         }

@@ -29,7 +29,7 @@ pub struct Memory {
     pub used: u64,
     /// The most that ever was.
     pub peak: u64,
-    /// When the door opened.
+    /// When clients were first served.
     pub startup: u64,
     /// Read and reply buffers of the clients.
     pub clients: u64,

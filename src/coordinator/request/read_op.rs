@@ -292,7 +292,7 @@ impl ReadOp {
         }
     }
 
-    /// What its result bears. Homes were asked after the GC watermark was known, so what they said is as good as read at it; a loan
+    /// What its result bears. Homes were asked after the GC watermark was known, so what they said is as good as read at it; a fallback copy
     /// is not.
     fn gc_watermark_of(&self) -> Hlc {
         if self.machine.has_fallback_copies() { Hlc(0) } else { self.gc_watermark.max(Hlc(1)) }

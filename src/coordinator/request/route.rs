@@ -131,9 +131,9 @@ pub fn candidates(
     let listed = view.ring.preference(partition).iter().take(homes + FALLBACKS_MAX).copied().enumerate();
     let candidate = |(at, node)| Candidate { node, home: at < homes, other_home: false, reachable: reachable(node) };
     let mut candidates: Candidates = listed.map(candidate).collect();
-    let takes_part = view.is_seated(view.me);
+    let takes_part = view.is_in_ring(view.me);
     #[cfg(feature = "simulation")]
-    let takes_part = takes_part || is_broken(Mutation::UnseatedServes);
+    let takes_part = takes_part || is_broken(Mutation::UnplacedServes);
     if takes_part && !candidates.iter().any(|candidate| candidate.node == me) {
         candidates.push(Candidate { node: me, home: false, other_home: false, reachable: true });
     }
@@ -240,10 +240,10 @@ mod tests {
     #[test]
     fn rule_17_who_is_in_no_ring_takes_part_in_no_write() {
         let view = changing(Phase::Switched, &[1, 2, 3]);
-        assert!(view.is_seated(0));
+        assert!(view.is_in_ring(0));
         let other = view.other.unwrap();
         let view = View { ring: other.ring, other: None, phase: Phase::Stable, ..View::five() };
-        assert!(!view.is_seated(0) && view.is_seated(1));
+        assert!(!view.is_in_ring(0) && view.is_in_ring(1));
         for key in keys() {
             assert!(matches!(route_of(&view, &key, 3, Forwarding::Once, &[], false), Route::At(_)));
             let Route::Here(candidates) = route_of(&view, &key, 3, Forwarding::Never, &[], false) else { panic!() };

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::causality::NodeId;
-use crate::configuration::{Quorums, Seat};
+use crate::configuration::{Quorums, RingPosition};
 use crate::message::change::Progress;
 use proptest::prelude::*;
 
@@ -11,14 +11,20 @@ fn id(n: u8) -> NodeId {
 }
 
 fn first(nodes: &[u8]) -> Configuration {
-    let seat =
-        |n: &u8| Seat { joined: (*n).into(), id: id(*n), left: None, node: id(*n), zone: String::new(), weight: 1 };
+    let position = |n: &u8| RingPosition {
+        joined: (*n).into(),
+        id: id(*n),
+        left: None,
+        node: id(*n),
+        zone: String::new(),
+        weight: 1,
+    };
     let quorums = [Quorums { n: 3, r: 2, w: 2 }; 16];
-    Configuration::first(MemberList { seats: nodes.iter().map(seat).collect(), splits: Vec::new(), quorums })
+    Configuration::first(MemberList { positions: nodes.iter().map(position).collect(), splits: Vec::new(), quorums })
 }
 
-fn own(weight: u32) -> SeatWish {
-    SeatWish::Own { zone: String::new(), weight }
+fn own(weight: u32) -> PositionWish {
+    PositionWish::Own { zone: String::new(), weight }
 }
 
 /// One node's knowledge, with all that it takes to go on.
@@ -93,7 +99,7 @@ fn a_join_takes_three_steps_and_each_waits_for_what_it_needs() {
     assert_eq!(table.next(), Err(Waiting::ToCopy([id(4)].into())));
     table.says(4, true, true, false);
     assert_eq!(table.go(), Phase::Switched);
-    assert!(table.configuration.ring.seat_of(&id(4)).is_some());
+    assert!(table.configuration.ring.position_of(&id(4)).is_some());
     // Rule 14: one that still reads by the old ring would miss what is written without it.
     table.all_say(true, false);
     table.says(2, false, false, false);
@@ -113,17 +119,17 @@ fn wishes_are_merged_until_the_switch() {
     table.join(5);
     assert_eq!(table.go(), Phase::Transfer);
     let wider = table.configuration.other.clone().unwrap();
-    assert_eq!(wider.seats[..4], target.seats[..], "who copies already copies the same");
+    assert_eq!(wider.positions[..4], target.positions[..], "who copies already copies the same");
     assert_eq!(wider.nodes().len(), 5);
     table.all_say(true, true);
     assert_eq!(table.go(), Phase::Switched);
     table.join(6);
     table.all_say(true, false);
     assert_eq!(table.go(), Phase::Stable);
-    assert!(table.configuration.ring.seat_of(&id(6)).is_none());
+    assert!(table.configuration.ring.position_of(&id(6)).is_none());
     table.all_say(true, false);
     assert_eq!(table.go(), Phase::Transfer);
-    assert!(table.configuration.target().seat_of(&id(6)).is_some());
+    assert!(table.configuration.target().position_of(&id(6)).is_some());
 }
 
 /// Rule 3: a change is taken back from transfer, and only from there.
@@ -131,7 +137,7 @@ fn wishes_are_merged_until_the_switch() {
 fn a_change_is_cancelled_before_the_switch_and_not_after() {
     let mut table = Table::new(&[1, 2, 3]);
     table.join(4);
-    table.wishes.place(id(1), SeatWish::None);
+    table.wishes.place(id(1), PositionWish::None);
     table.go();
     let mut cancelled = table.clone();
     cancelled.wishes.cancel(&table.configuration);
@@ -148,14 +154,14 @@ fn a_change_is_cancelled_before_the_switch_and_not_after() {
     table.wishes.cancel(&table.configuration.clone());
     table.all_say(true, false);
     table.go();
-    assert!(table.configuration.ring.seat_of(&id(4)).is_some(), "the change went through");
+    assert!(table.configuration.ring.position_of(&id(4)).is_some(), "the change went through");
 }
 
 /// Rule 17: a leaver that was empty before it knew that it has no place may have accepted one more write.
 #[test]
 fn a_leaver_goes_when_it_is_empty_by_the_version_that_has_no_place_for_it() {
     let mut table = Table::new(&[1, 2, 3, 4]);
-    table.wishes.place(id(4), SeatWish::None);
+    table.wishes.place(id(4), PositionWish::None);
     table.go();
     table.all_say(true, true);
     table.go();
@@ -179,10 +185,10 @@ fn deaths_are_declared_one_at_a_time_and_never_too_many() {
     table.go();
     table.all_say(true, true);
     table.go();
-    table.wishes.place(id(2), SeatWish::Dead);
+    table.wishes.place(id(2), PositionWish::Dead);
     assert_eq!(table.go(), Phase::Switched, "the change goes on without it");
     assert!(table.configuration.removed.contains(&id(2)) && !table.configuration.voters().contains(&id(2)));
-    table.wishes.place(id(3), SeatWish::Dead);
+    table.wishes.place(id(3), PositionWish::Dead);
     let waiting =
         |behind: &[u8]| Err(Waiting::ForTheLastDeath { dead: id(3), behind: behind.iter().copied().map(id).collect() });
     assert_eq!(table.next(), waiting(&[1, 4, 5, 6]));
@@ -214,17 +220,17 @@ fn what_nobody_could_read_back_is_never_proposed() {
 }
 
 #[test]
-fn who_replaces_a_dead_member_sits_on_its_seat() {
+fn who_replaces_a_dead_member_takes_its_position() {
     let mut table = Table::new(&[1, 2, 3, 4]);
     table.members.insert(id(9));
     table.says(9, true, false, true);
-    table.wishes.place(id(9), SeatWish::InsteadOf { dead: id(2), zone: String::new(), weight: 5 });
+    table.wishes.place(id(9), PositionWish::InsteadOf { dead: id(2), zone: String::new(), weight: 5 });
     table.go();
     assert!(table.configuration.removed.contains(&id(2)));
     let target = table.configuration.target();
-    let moved = target.seats.iter().zip(&table.configuration.ring.seats).filter(|(new, old)| new != old);
-    let seats: Vec<_> = moved.map(|(new, old)| (new.id, new.weight, new.node, old.node)).collect();
-    assert_eq!(seats, [(id(2), 1, id(9), id(2))]);
+    let moved = target.positions.iter().zip(&table.configuration.ring.positions).filter(|(new, old)| new != old);
+    let positions: Vec<_> = moved.map(|(new, old)| (new.id, new.weight, new.node, old.node)).collect();
+    assert_eq!(positions, [(id(2), 1, id(9), id(2))]);
 }
 
 /// The list that grew while the cluster formed is taken for what all agree on only once all say the same.
@@ -237,7 +243,7 @@ fn the_first_vote_waits_until_all_know_the_same_members() {
     table.reports.insert(id(3), ChangeReport { digest: 7, progress: Progress::default() });
     assert_eq!(table.next(), Err(Waiting::ToKnow([id(3)].into())));
     // Unless that one is dead.
-    table.wishes.place(id(3), SeatWish::Dead);
+    table.wishes.place(id(3), PositionWish::Dead);
     assert_eq!(table.go(), Phase::Transfer);
 }
 
@@ -274,12 +280,12 @@ impl Model {
     fn report(&self, of: usize) -> ChangeReport {
         let actor = &self.actors[of];
         let configuration = &self.decided[actor.acts_by];
-        let is_seated = configuration.seated().contains(&id(of as u8));
+        let is_in_ring = configuration.in_ring().contains(&id(of as u8));
         let progress = Progress {
             version: configuration.version,
             knows: actor.runs == actor.acts_by,
             complete: actor.complete == Some(actor.acts_by),
-            empty: !is_seated,
+            empty: !is_in_ring,
             ..Progress::default()
         };
         ChangeReport { digest: configuration.digest(), progress }
@@ -347,8 +353,8 @@ proptest! {
                         model.actors[usize::from(new)].runs = model.decided.len() - 1;
                     }
                 }
-                1 if living.len() > 4 => model.actors[node].wishes.place(id(other as u8), SeatWish::None),
-                2 if living.len() > 4 => model.actors[node].wishes.place(id(other as u8), SeatWish::Dead),
+                1 if living.len() > 4 => model.actors[node].wishes.place(id(other as u8), PositionWish::None),
+                2 if living.len() > 4 => model.actors[node].wishes.place(id(other as u8), PositionWish::Dead),
                 3 => {
                     let configuration = model.decided[model.actors[node].acts_by].clone();
                     if configuration.phase != Phase::Switched {
@@ -387,7 +393,7 @@ proptest! {
             for reader in &living {
                 // Who has no place runs no requests.
                 let version = model.actors[*reader].runs;
-                if !model.decided[version].seated().contains(&id(*reader as u8)) {
+                if !model.decided[version].in_ring().contains(&id(*reader as u8)) {
                     continue;
                 }
                 for writer in &living {

@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::configuration::wishes::Wishes;
-use crate::configuration::{MemberList, Quorums, Seat};
+use crate::configuration::{MemberList, Quorums, RingPosition};
 use proptest::prelude::*;
 
 fn id(n: u8) -> NodeId {
@@ -11,9 +11,10 @@ fn id(n: u8) -> NodeId {
 }
 
 fn known(nodes: u8) -> Configuration {
-    let seat = |n: u8| Seat { joined: n.into(), id: id(n), left: None, node: id(n), zone: String::new(), weight: 1 };
+    let position =
+        |n: u8| RingPosition { joined: n.into(), id: id(n), left: None, node: id(n), zone: String::new(), weight: 1 };
     let quorums = [Quorums { n: 3, r: 2, w: 2 }; 16];
-    Configuration::first(MemberList { seats: (1..=nodes).map(seat).collect(), splits: Vec::new(), quorums })
+    Configuration::first(MemberList { positions: (1..=nodes).map(position).collect(), splits: Vec::new(), quorums })
 }
 
 /// A proposal that can be told from the others.

@@ -1,7 +1,7 @@
 //! What a change costs where there are hundreds of members: everyone knows everyone (§6.6).
 
 use crate::causality::{NodeId, NodeTag};
-use crate::configuration::wishes::SeatWish;
+use crate::configuration::wishes::PositionWish;
 use crate::configuration::{Configuration, Phase};
 use crate::gossip::change::{Facts, next};
 use crate::gossip::state::tests::member;
@@ -26,7 +26,7 @@ fn large() -> ClusterState {
         let id = NodeId(random.random());
         let host = format!("10.0.{}.{}", place / 250, place % 250);
         state.members.insert(id, Member { id, host, joined: place as u64, ..member(1) });
-        state.wishes.place(id, SeatWish::Own { zone: String::new(), weight: 1 });
+        state.wishes.place(id, PositionWish::Own { zone: String::new(), weight: 1 });
     }
     state.fix_configuration();
     state
@@ -55,7 +55,7 @@ fn each_step_of_a_change_takes_a_small_part_of_the_state() {
     let before = state.clone();
     let (id, _) = state.members.first_key_value().unwrap();
     let id = *id;
-    state.wishes.place(id, SeatWish::Own { zone: String::new(), weight: 2 });
+    state.wishes.place(id, PositionWish::Own { zone: String::new(), weight: 2 });
     told(&before, &state, "the wish");
     for phase in [Phase::Transfer, Phase::Switched, Phase::Stable] {
         let before = state.clone();

@@ -18,7 +18,7 @@ fn move_at_once(test_node: &TestNode) {
                 version: view.version,
                 knows: true,
                 complete: change.version == view.version && change.all_know,
-                empty: !view.is_seated(view.me),
+                empty: !view.is_in_ring(view.me),
                 ..Progress::default()
             });
             drop(membership);
@@ -36,7 +36,7 @@ async fn three_with_data() -> Vec<TestNode> {
 
 /// A fresh node that asks one of the others for a place.
 async fn newcomer(n: u8, seed: &TestNode) -> TestNode {
-    let test_node = open(n, door().await, &[seed.port]).await;
+    let test_node = open(n, listen().await, &[seed.port]).await;
     move_at_once(&test_node);
     test_node.disk.holds_data.store(false, Ordering::Relaxed);
     test_node
@@ -97,7 +97,7 @@ async fn a_fresh_node_joins_a_cluster_with_data_and_serves_once_all_know() {
     assert!(test_nodes[0].membership.is_latest(3).await && !test_nodes[0].membership.is_latest(2).await);
     // It is a member like any other: after a restart it needs nobody.
     four.close().await;
-    let four = try_open((4, 2), door().await, &[], four.disk.clone()).await.unwrap();
+    let four = try_open((4, 2), listen().await, &[], four.disk.clone()).await.unwrap();
     assert!(four.membership.is_formed());
 }
 
@@ -131,9 +131,9 @@ async fn a_dead_member_is_replaced_and_nothing_else_moves() {
     let dead = test_nodes.pop().unwrap();
     dead.close().await;
     until("it is missed", || test_nodes.iter().chain([&four]).all(|test_node| test_node.reachable() == 3)).await;
-    let door = door().await;
-    let settings = Settings { instead_of: Some(dead.id), ..settings(request(9, 1, door.1), &[test_nodes[0].port]) };
-    let nine = open_with(settings, door, Arc::default()).await.unwrap();
+    let socket = listen().await;
+    let settings = Settings { instead_of: Some(dead.id), ..settings(request(9, 1, socket.1), &[test_nodes[0].port]) };
+    let nine = open_with(settings, socket, Arc::default()).await.unwrap();
     move_at_once(&nine);
     settled(&[&test_nodes[0], &test_nodes[1], &four, &nine], 4).await;
     let after = nine.membership.view();
@@ -145,7 +145,7 @@ async fn a_dead_member_is_replaced_and_nothing_else_moves() {
         assert_eq!(named(&before), named(&after));
     }
     // The dead one is back: nobody speaks to it, and it finds out.
-    let dead = try_open((3, 2), super::door().await, &[], dead.disk.clone()).await.unwrap();
+    let dead = try_open((3, 2), super::listen().await, &[], dead.disk.clone()).await.unwrap();
     timeout(SOON, dead.membership.gone()).await.expect("it is told that it is no member");
 }
 
@@ -180,25 +180,26 @@ async fn quorums_and_weights_change_by_a_vote() {
     test_nodes[0].membership.wish(weigh(None, Some(3))).await.unwrap();
     until("it weighs more", || {
         let view = test_nodes[2].membership.view();
-        let seat = view.configuration.ring.seat_of(&test_nodes[0].id).cloned();
-        view.phase == Phase::Stable && seat.is_some_and(|seat| seat.weight == 3 && seat.zone == "attic")
+        let position = view.configuration.ring.position_of(&test_nodes[0].id).cloned();
+        view.phase == Phase::Stable && position.is_some_and(|position| position.weight == 3 && position.zone == "attic")
     })
     .await;
     // A default of the next start is nobody's wish; what was chosen for it is.
     for (is_weight_given, weight) in [(false, 3), (true, 1)] {
         let one = test_nodes.remove(0);
         one.close().await;
-        let (door, start_number) = (door().await, 2 + u64::from(is_weight_given));
+        let (socket, start_number) = (listen().await, 2 + u64::from(is_weight_given));
         let vote = one.disk.vote.lock().clone();
-        let settings = Settings { is_weight_given, vote, ..settings(request(1, start_number, door.1), &[]) };
-        let one = open_with(settings, door, one.disk.clone()).await.unwrap();
+        let settings = Settings { is_weight_given, vote, ..settings(request(1, start_number, socket.1), &[]) };
+        let one = open_with(settings, socket, one.disk.clone()).await.unwrap();
         move_at_once(&one);
         test_nodes.insert(0, one);
         sleep(Duration::from_millis(1500)).await;
         until("it weighs what was chosen", || {
             let view = test_nodes[2].membership.view();
-            let seat = view.configuration.ring.seat_of(&test_nodes[0].id).cloned();
-            view.phase == Phase::Stable && seat.is_some_and(|seat| seat.weight == weight && seat.zone == "attic")
+            let position = view.configuration.ring.position_of(&test_nodes[0].id).cloned();
+            view.phase == Phase::Stable
+                && position.is_some_and(|position| position.weight == weight && position.zone == "attic")
         })
         .await;
     }
@@ -206,7 +207,7 @@ async fn quorums_and_weights_change_by_a_vote() {
 
 #[tokio::test]
 async fn two_nodes_that_run_alone_meet() {
-    let (one, two) = (open(1, door().await, &[]).await, open(2, door().await, &[]).await);
+    let (one, two) = (open(1, listen().await, &[]).await, open(2, listen().await, &[]).await);
     one.membership.formed().await;
     two.membership.formed().await;
     move_at_once(&one);
@@ -224,9 +225,9 @@ async fn two_nodes_that_run_alone_meet() {
 
 #[tokio::test]
 async fn of_two_nodes_the_last_one_goes_on_alone_only_by_force() {
-    let doors = [door().await, door().await];
-    let seeds = [doors[0].1, doors[1].1];
-    let [first, second] = doors;
+    let sockets = [listen().await, listen().await];
+    let seeds = [sockets[0].1, sockets[1].1];
+    let [first, second] = sockets;
     let (one, two) = (open(1, first, &seeds).await, open(2, second, &seeds).await);
     until("both are there", || one.reachable() == 2 && two.reachable() == 2).await;
     move_at_once(&one);

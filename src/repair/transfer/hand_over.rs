@@ -57,7 +57,7 @@ pub(super) async fn run(ctx: &Ctx, mut progress: Progress) {
 fn is_empty(ctx: &Ctx) -> bool {
     let view = ctx.view();
     let serves = ctx.membership.is_formed() && !ctx.replica.is_retired();
-    !ctx.replica.keeps_copies() && (view.is_seated(view.me) || !serves)
+    !ctx.replica.keeps_copies() && (view.is_in_ring(view.me) || !serves)
 }
 
 /// One try. An error says what is in the way; what was handed over until then stays so.

@@ -154,14 +154,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slips_come_back_and_older_ones_count_as_new() {
+    fn hints_come_back_and_older_ones_count_as_new() {
         let meta = HintMeta { noted_ms: 1 << 40, bytes: 77 };
         assert_eq!(HintMeta::decode(&meta.encode(), 5), meta);
         assert_eq!(HintMeta::decode(&[], 5), HintMeta { noted_ms: 5, bytes: 0 });
     }
 
     #[test]
-    fn a_full_shelf_takes_nothing_in() {
+    fn at_its_limit_nothing_is_taken_in() {
         let (usage, home) = (HintUsage::default(), NodeTag(3));
         assert!(usage.reserve(home, 10) && usage.reserve(home, 5));
         usage.release(home, 3);

@@ -134,8 +134,8 @@ fn a_fallback_does_not_add_to_what_may_be_forgotten_at_the_homes() {
     let fallback = replica();
     fallback.raise_gc_watermark(Hlc(100));
     let old = settled_counter(5);
-    let on_loan = Reading { object: old.clone(), gc_watermark: Hlc(0), of_home: false };
-    let counted = try_add(&fallback, &[1], on_loan, Some(NodeTag(42))).unwrap();
+    let from_a_fallback = Reading { object: old.clone(), gc_watermark: Hlc(0), of_home: false };
+    let counted = try_add(&fallback, &[1], from_a_fallback, Some(NodeTag(42))).unwrap();
     assert!(counted.entry.sibling.hlc > Hlc(100) && counted.numbers[0] == Some(4));
     let counted = try_add(&fallback, &[1], shown_by_homes(&old), Some(NodeTag(42))).unwrap();
     assert!(counted.numbers[0] == Some(5));
@@ -157,13 +157,13 @@ fn a_home_whose_floor_rose_meanwhile_reads_again() {
 }
 
 /// A node that has lost copies does not know what was forgotten: of what R replicas hold together, it adds to nothing when a
-/// copy on loan may be in it.
+/// fallback copy may be in it.
 #[test]
-fn who_lost_copies_adds_to_no_sibling_that_may_be_on_loan() {
+fn who_lost_copies_adds_to_no_sibling_that_may_be_from_a_fallback() {
     let fallback = replica();
     fallback.gc_watermark_unknown();
-    let on_loan = Reading { gc_watermark: Hlc(0), ..shown_by_homes(&settled_counter(5)) };
-    let counted = try_add(&fallback, &[1], on_loan, Some(NodeTag(42))).unwrap();
+    let from_a_fallback = Reading { gc_watermark: Hlc(0), ..shown_by_homes(&settled_counter(5)) };
+    let counted = try_add(&fallback, &[1], from_a_fallback, Some(NodeTag(42))).unwrap();
     assert!(counted.entry.sibling.hlc > Hlc(5), "it begins anew");
     let fresh = replica_over(Arc::new(MemoryEngine::new()), Hlc(0));
     fresh.gc_watermark_unknown();

@@ -57,7 +57,7 @@ pub struct Change<'a> {
 }
 
 /// A record while it is edited.
-struct Table<'a> {
+struct RecordEdit<'a> {
     replica: &'a Replica,
     object: Object<Held>,
     actor: Actor,
@@ -132,7 +132,7 @@ impl Replica {
         };
         // Others need not be sent the whole of a long collection.
         let before = (object.has_members() && object.encoded_bytes() >= LONG_BYTES).then(|| object.clone());
-        let mut table = Table {
+        let mut editing = RecordEdit {
             replica: self,
             object,
             actor: Actor { node: self.tag, actor_epoch },
@@ -146,13 +146,13 @@ impl Replica {
         let told = match &edit.work {
             Work::Run(requests) => {
                 let judge = self.judge.get().ok_or(NotStored::Raced)?;
-                requests.iter().map(|request| table.run(request, *judge)).collect::<Result<Vec<Told>, Failure>>()?
+                requests.iter().map(|request| editing.run(request, *judge)).collect::<Result<Vec<Told>, Failure>>()?
             }
-            Work::Write { if_absent: true, .. } if table.object.shown(now_ms).is_some() => {
+            Work::Write { if_absent: true, .. } if editing.object.shown(now_ms).is_some() => {
                 return Err(NotStored::Raced);
             }
             Work::Write { writes, expiry, .. } => {
-                table.write(writes, *expiry)?.map_err(|full| full.failure(bytes_max))?;
+                editing.write(writes, *expiry)?.map_err(|full| full.failure(bytes_max))?;
                 Vec::new()
             }
             Work::Settle { kind, member, seen } => {
@@ -163,11 +163,11 @@ impl Replica {
                     object.settle_member((*kind, member), seen, editor)
                 };
                 let bytes = member.name.len() + member.value.len();
-                table.change(bytes, true, settle)?.map_err(|full| full.failure(bytes_max))?;
+                editing.change(bytes, true, settle)?.map_err(|full| full.failure(bytes_max))?;
                 Vec::new()
             }
         };
-        let Table { object, first, is_changed, entry, .. } = table;
+        let RecordEdit { object, first, is_changed, entry, .. } = editing;
         if !is_changed {
             return Err(NotStored::Unchanged(Box::new(operation::Edited {
                 told: edit.work.told_unchanged(told),
@@ -201,7 +201,7 @@ enum Full {
     Position,
 }
 
-impl Table<'_> {
+impl RecordEdit<'_> {
     /// Judges a command by what is here now, and carries it out.
     fn run(&mut self, request: &Request, judge: Judge) -> Result<Told, Failure> {
         let Judgement { told, writes } = (judge.judge)(request, &self.object.select(request, self.now_ms), self.now_ms);

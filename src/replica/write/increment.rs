@@ -26,7 +26,7 @@ use smallvec::SmallVec;
 pub struct Reading {
     /// What they hold together.
     pub object: Object,
-    /// What was settled, here, before they were asked; zero: a copy that is only on loan is in it.
+    /// What was settled, here, before they were asked; zero: a fallback copy is in it.
     pub gc_watermark: Hlc,
     /// Whether a home was among them.
     pub of_home: bool,

@@ -49,7 +49,7 @@ impl From<NotEdited> for Stop {
 }
 
 /// An index while commands change it.
-struct Table<'a> {
+struct IndexEdit<'a> {
     replica: &'a Replica,
     indexed: &'a mut Indexed,
     now_ms: u64,
@@ -156,7 +156,7 @@ impl Replica {
             let before = indexed.summary(key);
             let unlogged =
                 Unlogged::with_capacity(if let Work::Run(requests) = &edit.work { requests.len() } else { 1 });
-            let mut table = Table {
+            let mut editing = IndexEdit {
                 replica: self,
                 indexed,
                 now_ms,
@@ -167,11 +167,11 @@ impl Replica {
                 entry: None,
             };
             let told: Result<Vec<Told>, Stop> = match &edit.work {
-                Work::Run(requests) => requests.iter().map(|request| table.run(request, judge)).collect(),
-                Work::Write { writes, .. } => table.write(writes).map(|()| Vec::new()),
+                Work::Run(requests) => requests.iter().map(|request| editing.run(request, judge)).collect(),
+                Work::Write { writes, .. } => editing.write(writes).map(|()| Vec::new()),
                 Work::Settle { .. } => Err(Stop::NeedsAll),
             };
-            let Table { indexed, first, mut deltas, unlogged, entry, .. } = table;
+            let IndexEdit { indexed, first, mut deltas, unlogged, entry, .. } = editing;
             deltas.extend(indexed.delta_of(unlogged));
             let told = told.map_err(|stop| is_spent = matches!(stop, Stop::ClockSpent)).ok()?;
             let changed = deltas.last().map(|delta| {
@@ -296,7 +296,7 @@ impl Replica {
     }
 }
 
-impl Table<'_> {
+impl IndexEdit<'_> {
     fn run(&mut self, request: &Request, judge: Judge) -> Result<Told, Stop> {
         let selection = self.indexed.select(request).unwrap_or_else(|| self.indexed.held().into());
         let Judgement { told, writes } = (judge.judge)(request, &selection, self.now_ms);

@@ -1,4 +1,4 @@
-//! The gate against Redis's rules, against redis-protocol, and against any cutting of the stream.
+//! The request parser against Redis's rules, against redis-protocol, and against any cutting of the stream.
 
 use super::*;
 use proptest::prelude::*;

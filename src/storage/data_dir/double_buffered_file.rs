@@ -1,6 +1,6 @@
 //! A number that is overwritten in place, often, and survives a torn write.
 //!
-//! Two scoreboards side by side: the new score always goes up on the older board, so that one of them can be read
+//! Picture: two scoreboards side by side: the new score always goes up on the older board, so that one of them can be read
 //! whatever happens to the painter.
 //!
 //! # Layout, byte by byte

@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_errands_ask_nothing() {
+    fn wrong_operations_ask_nothing() {
         assert_eq!(replies(step("GET u8")), syntax_error());
         assert_eq!(replies(step("OVERFLOW")), syntax_error());
         assert_eq!(replies(step("OVERFLOW x")), Reply::error("ERR Invalid OVERFLOW type specified"));

@@ -13,7 +13,7 @@ use crate::command::dynamis::policy;
 use crate::command::step::Step;
 use crate::config::CLUSTER_PORT_OFFSET;
 use crate::configuration::plan::Plan;
-use crate::configuration::wishes::{SeatWish, Wishes};
+use crate::configuration::wishes::{PositionWish, Wishes};
 use crate::configuration::{MemberList, Phase, Quorums};
 use crate::gossip::change::Waiting;
 use crate::gossip::state::address;
@@ -231,8 +231,11 @@ fn planned(context: &CommandContext, view: &View, words: &[Bytes], wishes: &mut 
         _ => Err(Reply::error("ERR weight must be between 1 and 1000")),
     };
     let zone = |word: &[u8]| String::from_utf8_lossy(word).into_owned();
-    let seat = |id: &NodeId| {
-        view.configuration.target().seat_of(id).map_or((String::new(), 1), |seat| (seat.zone.clone(), seat.weight))
+    let position = |id: &NodeId| {
+        view.configuration
+            .target()
+            .position_of(id)
+            .map_or((String::new(), 1), |position| (position.zone.clone(), position.weight))
     };
     match words {
         [word, options @ ..] if is(word, "JOIN") => {
@@ -244,16 +247,16 @@ fn planned(context: &CommandContext, view: &View, words: &[Bytes], wishes: &mut 
                     _ => return Err(syntax_error()),
                 }
             }
-            wishes.place(NEWCOMER, SeatWish::Own { zone: own_zone, weight: own_weight });
+            wishes.place(NEWCOMER, PositionWish::Own { zone: own_zone, weight: own_weight });
         }
-        [word, id] if is(word, "LEAVE") => wishes.place(known_id(context, id)?, SeatWish::None),
+        [word, id] if is(word, "LEAVE") => wishes.place(known_id(context, id)?, PositionWish::None),
         [word, id, value] if is(word, "WEIGHT") => {
             let id = known_id(context, id)?;
-            wishes.place(id, SeatWish::Own { zone: seat(&id).0, weight: weight(value)? });
+            wishes.place(id, PositionWish::Own { zone: position(&id).0, weight: weight(value)? });
         }
         [word, id, value] if is(word, "ZONE") => {
             let id = known_id(context, id)?;
-            wishes.place(id, SeatWish::Own { zone: zone(value), weight: seat(&id).1 });
+            wishes.place(id, PositionWish::Own { zone: zone(value), weight: position(&id).1 });
         }
         [word, value] if is(word, "N") => {
             let n = u8::try_from(integer(value)?).ok().filter(|n| (1..=16).contains(n));
@@ -296,8 +299,8 @@ fn shown_plan(view: &View, wishes: &Wishes, database: u8, (copies, configured): 
     });
     let mut zones: BTreeMap<String, u64> = BTreeMap::new();
     let members = plan.homes.iter().enumerate().filter(|(_, homes)| **homes != (0, 0)).map(|(at, (held, holds))| {
-        let seat = after.seat_of(&nodes[at]).or_else(|| now.seat_of(&nodes[at]));
-        let (zone, weight) = seat.map_or(("", 0), |seat| (seat.zone.as_str(), seat.weight));
+        let position = after.position_of(&nodes[at]).or_else(|| now.position_of(&nodes[at]));
+        let (zone, weight) = position.map_or(("", 0), |position| (position.zone.as_str(), position.weight));
         *zones.entry(zone.to_owned()).or_default() += u64::from(*holds);
         Reply::Map(vec![
             text("address", name(at as u16)),

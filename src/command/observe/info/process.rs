@@ -31,7 +31,7 @@ pub(super) fn server(server: &Server, port_kind: PortKind, out: &mut String) {
         "process_id": std::process::id(),
         "process_supervised": "no",
         "run_id": server.run_id,
-        // Of the face that is asked, as of a Redis that listens there alone.
+        // Of the port that is asked, as of a Redis that listens there alone.
         "tcp_port": if port_kind == PortKind::ClusterView { config.view_port().unwrap_or(config.port) } else { config.port },
         "cluster_port": config.cluster_port(),
         "server_time_usec": now_ms * 1000,

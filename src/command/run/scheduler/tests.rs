@@ -1,4 +1,5 @@
 use super::*;
+use crate::key::StorageKey;
 use crate::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::message::operation::{Basis, Put};
 use crate::object::Object;

@@ -67,9 +67,9 @@ fn light_work_is_the_inline_committer_s_and_all_else_the_thread_s() {
     }
     assert_eq!(by(batch, false), "commit", "it is more than a mebibyte");
 
-    engine.at_leisure.store(false, Ordering::Relaxed);
-    assert_eq!(by(one(&store), false), "commit", "the engine is not at leisure");
-    engine.at_leisure.store(true, Ordering::Relaxed);
+    engine.commits_inline.store(false, Ordering::Relaxed);
+    assert_eq!(by(one(&store), false), "commit", "the engine cannot commit inline");
+    engine.commits_inline.store(true, Ordering::Relaxed);
     wait_for_inline_committer(&engine, &store);
 
     drop(inline_committer);

@@ -28,7 +28,7 @@ pub(in crate::storage) struct GatedEngine {
     commits: Mutex<Vec<Vec<Write>>>,
     /// The name of the thread of each commit.
     pub(in crate::storage) threads: Mutex<Vec<String>>,
-    pub(in crate::storage) at_leisure: AtomicBool,
+    pub(in crate::storage) commits_inline: AtomicBool,
     /// Locked by a test, it holds up syncs.
     pub(in crate::storage) syncing: Mutex<()>,
     /// Locked by a test, it holds up what is done ahead of a commit.
@@ -43,7 +43,7 @@ impl GatedEngine {
             opened: Condvar::new(),
             commits: Mutex::default(),
             threads: Mutex::default(),
-            at_leisure: AtomicBool::new(true),
+            commits_inline: AtomicBool::new(true),
             syncing: Mutex::default(),
             preparing: Mutex::default(),
         })
@@ -76,7 +76,7 @@ impl Engine for GatedEngine {
     }
 
     fn can_commit_inline(&self) -> bool {
-        self.at_leisure.load(Ordering::Relaxed)
+        self.commits_inline.load(Ordering::Relaxed)
     }
 
     fn sync(&self) -> Result<(), StorageError> {
