@@ -163,7 +163,12 @@ impl RequestParser {
 
     /// Makes room at the end of `buffer` for the next read: at least [`USUAL_ROOM`] / 4. When it has to grow, by what is
     /// [`RequestParser::wanted`], but at most by [`LARGEST_ROOM`] or [`ROOM_SHARE`] times what came (and what a vector adds by doubling).
+    /// Where the last read has left no room, more is likely to wait, and the buffer grows to [`KEPT_ROOM`]: each read is a batch, and each batch
+    /// waits for a commit and a quorum.
     pub fn make_room(&self, buffer: &mut BytesMut) {
+        if !buffer.is_empty() && buffer.len() == buffer.capacity() && buffer.len() + self.wanted < KEPT_ROOM / 2 {
+            buffer.reserve(KEPT_ROOM - buffer.len());
+        }
         if buffer.capacity() - buffer.len() < USUAL_ROOM / 4 {
             buffer.reserve(self.wanted.clamp(USUAL_ROOM, LARGEST_ROOM.max(buffer.len() * ROOM_SHARE)));
         }
@@ -371,7 +376,8 @@ impl RequestParser {
         self.advance_to(0);
         // Copying no more than was cut off keeps the work linear.
         if length > KEPT_ROOM && buffer.len() <= length {
-            *buffer = BytesMut::from(&buffer[..]);
+            let rest = std::mem::replace(buffer, BytesMut::with_capacity(buffer.len() + USUAL_ROOM));
+            buffer.extend_from_slice(&rest);
         }
     }
 }

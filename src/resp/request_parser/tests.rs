@@ -292,3 +292,18 @@ proptest! {
         prop_assert!(buffer.is_empty());
     }
 }
+
+#[test]
+fn a_long_pipeline_is_taken_in_few_reads() {
+    let pipeline = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1000\r\n{}\r\n", "v".repeat(1000)).repeat(400);
+    let (mut parser, mut buffer) = (RequestParser::new(Limits::default()), BytesMut::new());
+    let (mut rest, mut batches) = (pipeline.as_bytes(), Vec::new());
+    while !rest.is_empty() {
+        parser.make_room(&mut buffer);
+        assert!(buffer.capacity() <= 2 * KEPT_ROOM);
+        let read = rest.split_off(..rest.len().min(buffer.capacity() - buffer.len())).unwrap();
+        buffer.extend_from_slice(read);
+        batches.push(std::iter::from_fn(|| parser.next(&mut buffer).unwrap()).count());
+    }
+    assert!(batches.len() <= 8 && batches.iter().sum::<usize>() == 400, "{batches:?}");
+}
