@@ -4,11 +4,18 @@ use super::{Actor, Dot, Hlc};
 use serde::{Deserialize, Serialize};
 
 /// For each actor the highest HLC seen of it. Kept sorted by actor; no actor twice.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "Vec<(Actor, Hlc)>", from = "Vec<(Actor, Hlc)>")]
 pub struct Context {
     // One for each of three homes lies in the context itself.
     entries: smallvec::SmallVec<[(Actor, Hlc); 3]>,
+}
+
+impl Clone for Context {
+    // The derived one would copy entry by entry.
+    fn clone(&self) -> Context {
+        Context { entries: smallvec::SmallVec::from_slice(&self.entries) }
+    }
 }
 
 impl Context {

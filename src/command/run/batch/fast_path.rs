@@ -15,14 +15,15 @@ use crate::command::observe::executed::Executed;
 use crate::command::observers;
 use crate::command::strings::value_or_null;
 use crate::command::table::{self, Entry, Found, flag};
-use crate::command::{CommandContext, Server, members};
+use crate::command::{Server, members};
 use crate::coordinator::waits::{Times, Waits};
 use crate::coordinator::{Asker, fast_path};
-use crate::key::KEY_BYTES_MAX;
+use crate::key::{KEY_BYTES_MAX, StorageKey};
 use crate::message::operation::{Act, Basis, Operation, Outcome, Put};
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::session::{PortKind, Replies, Session};
+use std::cell::LazyCell;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::Instant;
@@ -85,12 +86,9 @@ pub async fn run(
         count(server, session, entry, requests, &answers, (started.elapsed().as_micros() as u64, waits));
         return answers;
     }
-    let reads = entry.command.is(flag::READONLY);
-    // Only values that are shown may have expired.
-    let now_ms = if reads { server.coordinator.now_ms() } else { 0 };
     // Not collected: that would not know how many there are.
     let mut operations = Vec::with_capacity(requests.len());
-    operations.extend(requests.iter().filter_map(|request| operation(server, session, request, now_ms)));
+    operations.extend(requests.iter().map(|request| operation(session, request)));
     let asker = Asker { acks: Some(&session.acks), ration: Some(&session.ration) };
     let (mut outcomes, Times { ended, waits, .. }) = server.coordinator.run_from(operations, asker, started).await;
     if session.ration.is_over() {
@@ -98,8 +96,9 @@ pub async fn run(
         outcomes.truncate(left_out.unwrap_or(outcomes.len()));
     }
     let took = ended - started;
-    let now_ms = now_ms + took.as_millis() as u64;
-    let answer = |outcome| Answer { reply: reply(entry, outcome, now_ms), protocol: session.protocol, after: 0 };
+    // Only values that expire need the clock.
+    let now_ms = LazyCell::new(|| server.coordinator.now_ms());
+    let answer = |outcome| Answer { reply: reply(entry, outcome, || *now_ms), protocol: session.protocol, after: 0 };
     // Not collected: that would shrink the outcomes' memory to what answers need.
     let mut answers = Vec::with_capacity(outcomes.len());
     answers.extend(outcomes.into_iter().map(answer));
@@ -107,18 +106,18 @@ pub async fn run(
     answers
 }
 
-/// What a request asks for. Its key is no longer than keys may be, so there always is something.
-fn operation(server: &Arc<Server>, session: &mut Session, request: &Request, now_ms: u64) -> Option<Operation> {
+/// What a request asks for. Its key is no longer than keys may be.
+fn operation(session: &Session, request: &Request) -> Operation {
     let act = match request.words.get(2) {
         None => Act::Get,
         Some(value) => Act::Put(Put { value: Some(value.clone()), expiry: None, basis: Basis::Local, id: None }),
     };
-    CommandContext { session, server, now_ms, may_wait: true }.operation(&request.words[1], act).ok()
+    Operation { key: StorageKey::any(session.stored(), &request.words[1]), act, r: session.r, w: session.w }
 }
 
-fn reply(entry: &Entry, outcome: Outcome, now_ms: u64) -> Reply {
+fn reply(entry: &Entry, outcome: Outcome, now_ms: impl FnOnce() -> u64) -> Reply {
     let reply = match entry.command.is(flag::READONLY) {
-        true => got(outcome).map(|object| value_or_null(&object, now_ms)),
+        true => got(outcome).map(|object| value_or_null(&object, if object.has_expiry() { now_ms() } else { 0 })),
         false => written(outcome).map(|_| Reply::Ok),
     };
     reply.unwrap_or_else(|error| error)

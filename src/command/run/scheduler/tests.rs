@@ -1,6 +1,6 @@
 use super::*;
-use crate::key::StorageKey;
 use crate::causality::{Actor, Context, Dot, Hlc, NodeTag};
+use crate::key::StorageKey;
 use crate::message::operation::{Basis, Put};
 use crate::object::Object;
 use crate::object::counter::{Entry, Numbers};
