@@ -8,8 +8,10 @@
 //! - **The newest register holds for every member that was alive when it was set**, seen or not: a member's deadline is that of the newest
 //!   register of the key and of all its members; unless its own had passed by then, or that one had passed before the member was
 //!   written and was set before. Then its own counts.
+//! - Whoever sets a register writes it into the live members that it has read ([`Object::expire`]): under an expiry that is put off again and again their own
+//!   would pass.
 //! - A register that has passed is written into the members it has ended: when a copy is taken in ([`Object::end_expired`]), and when copies are
-//!   merged of which one has a later register. One that has not passed never is: an old copy of a member would take on the expiry of the key's
+//!   merged of which one has a later register. One that has not passed is not written then: an old copy of a member would take on the expiry of the key's
 //!   next life.
 //! - A new member takes over the register of those that are alive. Where none is, the key begins anew: [`Object::begin`].
 //! - A string has its own register, and this one means nothing to it.

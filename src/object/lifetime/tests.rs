@@ -7,6 +7,8 @@ use crate::key::StorageKey;
 use crate::object::gc::GcBounds;
 use crate::object::trial::{Home, put, remove};
 use crate::policy::Conflict;
+use proptest::prelude::*;
+use std::collections::BTreeSet;
 
 const DRIFT_MS: u64 = 5;
 
@@ -100,6 +102,58 @@ fn the_newest_expiry_holds_for_members_it_has_not_seen() {
     a.take(&b.object, 21);
     assert_eq!(a.fields(60), ["f", "g"], "half of it would vanish at the old time");
     assert_eq!(a.fields(90), nobody());
+}
+
+/// A session: g is written under the first expiry, which is put off until long after it would have passed. C hears none of that.
+#[test]
+fn an_expiry_that_is_put_off_again_and_again_holds_for_all() {
+    let [mut a, mut c, _] = homes();
+    a.edit(&[], &put("f", "1"), 10);
+    a.expire(Some(50), 11);
+    a.edit(&[], &put("g", "1"), 12);
+    c.take(&a.object, 13);
+    a.expire(Some(80), 40);
+    a.expire(Some(110), 70);
+    assert_eq!(a.fields(71), ["f", "g"]);
+    a.take(&c.object, 72);
+    assert_eq!(a.fields(109), ["f", "g"], "whatever has expired in an old copy");
+    assert_eq!(a.fields(110), nobody());
+}
+
+proptest! {
+    /// Each command is run at one home after reading another, and stored at two, while time passes: R + W > N.
+    #[test]
+    fn commands_one_after_the_other_expire_as_in_redis(
+        steps in proptest::collection::vec((0u8..8, 0u8..4, 1u64..30, 0usize..3, 1usize..3, 1usize..3), 1..60),
+    ) {
+        let (mut homes, mut now_ms) = (homes(), 0);
+        let (mut fields, mut until) = (BTreeSet::new(), None);
+        for (command, number, passed, at, read, written) in steps {
+            now_ms += passed;
+            if fields.is_empty() || until.is_some_and(|until| until <= now_ms) {
+                (fields, until) = (BTreeSet::new(), None);
+            }
+            let read = homes[(at + read) % 3].object.clone();
+            let (home, name) = (&mut homes[at], number.to_string());
+            home.take(&read, now_ms);
+            prop_assert_eq!(&BTreeSet::from_iter(home.fields(now_ms)), &fields);
+            prop_assert_eq!(home.object.expiry(now_ms), until);
+            match command {
+                0..3 => {
+                    home.edit(&[], &put(&name, "1"), now_ms);
+                    fields.insert(name);
+                }
+                3 => prop_assert_eq!(home.edit(&[], &remove(&name), now_ms).is_changed, fields.remove(&name)),
+                _ if fields.is_empty() => {}
+                _ => {
+                    until = (number > 0).then_some(now_ms + 25 * u64::from(number));
+                    home.expire(until, now_ms);
+                }
+            }
+            let copy = home.object.clone();
+            homes[(at + written) % 3].take(&copy, now_ms);
+        }
+    }
 }
 
 /// What an expiry had ended before a later one was set stays ended.
