@@ -108,6 +108,11 @@ impl<V: Value> Object<V> {
         self.siblings.is_empty() && self.context.is_empty()
     }
 
+    /// The sibling with this dot.
+    pub fn sibling(&self, dot: &Dot) -> Option<&Sibling<V>> {
+        self.siblings.binary_search_by_key(dot, |sibling| sibling.dot).ok().map(|at| &self.siblings[at])
+    }
+
     /// The siblings a reader at `now_ms` sees, sorted by dot.
     pub fn live(&self, now_ms: u64) -> impl Iterator<Item = &Sibling<V>> {
         let deadlines = self.deadlines();

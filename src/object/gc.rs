@@ -134,14 +134,14 @@ impl<V: Value> Object<V> {
     /// Takes out the expired siblings that were not in `held`, if all is settled: the reaper of this home took them, or would; and so
     /// with tombstones beside members. Homes that reap by turns would otherwise hand them to each other for ever. Their context
     /// entries stay.
-    pub fn drop_reaped<W>(&mut self, gc_watermark: Hlc, drift_ms_max: u64, held: &Object<W>) {
+    pub fn drop_reaped<W: Value>(&mut self, gc_watermark: Hlc, drift_ms_max: u64, held: &Object<W>) {
         let (deadlines, has_members) = (self.deadlines(), self.has_members());
         let reaped = |sibling: &Sibling<V>| {
             let is_garbage = match sibling.value {
                 Some(_) => has_expired(deadlines.of(sibling), gc_watermark, drift_ms_max),
                 None => has_members,
             };
-            is_garbage && held.siblings.iter().all(|known| known.dot != sibling.dot)
+            is_garbage && held.sibling(&sibling.dot).is_none()
         };
         if self.siblings.iter().any(reaped) && self.is_stable(gc_watermark) {
             self.siblings.retain(|sibling| !reaped(sibling));

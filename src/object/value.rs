@@ -235,7 +235,7 @@ impl Object<Held> {
     pub fn with_values(&self, head: Head) -> Option<Object<Held>> {
         let mut siblings = Vec::with_capacity(head.siblings.len());
         for sibling in head.siblings {
-            let own = self.siblings.iter().find(|own| own.dot == sibling.dot).and_then(|own| own.value.as_ref());
+            let own = self.sibling(&sibling.dot).and_then(|own| own.value.as_ref());
             match own {
                 None if sibling.value.is_some() && self.context.covers(&sibling.dot) => {}
                 None if sibling.value.is_some() => return None,

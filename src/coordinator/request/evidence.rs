@@ -40,7 +40,7 @@ impl Evidence {
         // A sibling that is not there has been replaced: the context is.
         let deadlines = object.deadlines();
         let is_set = |(dot, before): &(Dot, Hlc)| {
-            let sibling = object.siblings.iter().find(|sibling| sibling.dot == *dot);
+            let sibling = object.sibling(dot);
             sibling.is_none_or(|sibling| deadlines.register(sibling).0 > *before)
         };
         object.context.descends(&self.context)

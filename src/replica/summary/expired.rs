@@ -83,7 +83,7 @@ impl ExpiredKeys {
             return;
         }
         // Where a value is still there, it has been given more time, or something else has changed.
-        let stays = |dot| after.siblings.iter().any(|sibling| sibling.dot == dot && sibling.value.is_some());
+        let stays = |dot| after.sibling(&dot).is_some_and(|sibling| sibling.value.is_some());
         let mut values = before.siblings.iter().filter(|sibling| sibling.value.is_some());
         if values.all(|sibling| !stays(sibling.dot)) {
             self.found(key.clone(), at_ms, true);
