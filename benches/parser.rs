@@ -1,6 +1,6 @@
-//! What a request costs at the door, beside redis-protocol doing the same: requests in, replies out.
+//! What parsing and encoding cost, beside redis-protocol doing the same: requests in, replies out.
 //!
-//! The batches are those of a client that pipelines sixteen commands. The gate stays hand-written, and so do the
+//! The batches are those of a client that pipelines sixteen commands. The parser stays hand-written, and so do the
 //! replies, for as long as these numbers say that it is worth it.
 
 mod inputs;
@@ -22,10 +22,10 @@ fn requests(c: &mut Criterion) {
         let mut group = c.benchmark_group(format!("request/{name}"));
         group.throughput(Throughput::Elements(PIPELINE as u64));
         let fresh = || BytesMut::from(stream.as_str());
-        group.bench_function("gate", |bench| {
+        group.bench_function("parser", |bench| {
             let mut parser = RequestParser::new(Limits::default());
             parser.set_authenticated(true);
-            bench.iter_batched_ref(fresh, |buffer| through_gate(&mut parser, buffer), BatchSize::SmallInput);
+            bench.iter_batched_ref(fresh, |buffer| through_parser(&mut parser, buffer), BatchSize::SmallInput);
         });
         group.bench_function("redis-protocol", |bench| {
             bench.iter_batched_ref(fresh, through_redis_protocol, BatchSize::SmallInput);
@@ -34,7 +34,7 @@ fn requests(c: &mut Criterion) {
     }
 }
 
-fn through_gate(parser: &mut RequestParser, buffer: &mut BytesMut) {
+fn through_parser(parser: &mut RequestParser, buffer: &mut BytesMut) {
     let mut taken = 0;
     while let Some(request) = parser.next(buffer).expect("sound") {
         black_box(&request.words);
