@@ -140,7 +140,7 @@ impl Worker {
         let mut due: Vec<(usize, usize, usize)> = Vec::new();
         for (at, partition) in version.partitions.iter().enumerate() {
             let sizes: Vec<RunSize> = partition.runs.iter().map(|run| run.size).collect();
-            due.extend(policy::choose(&sizes).map(|runs| (sizes.len(), at, runs)));
+            due.extend(policy::choose(&partition.from, &sizes).map(|runs| (sizes.len(), at, runs)));
         }
         let able = due.iter().filter(|(_, at, _)| !rests(&version.partitions[*at])).max();
         if let Some(&(_, partition, runs)) = able {

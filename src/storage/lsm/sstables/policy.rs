@@ -6,11 +6,14 @@
 //! tenth each would take ten.
 //!
 //! # Contract
-//! - With at most [`RUNS_MAX`] runs, and few removed keys, nothing is merged.
+//! - With at most [`runs_max`] runs, and few removed keys, nothing is merged.
 //! - [`choose`] gives at least two runs, or one that only has removed keys to lose; merging what it gives again and again ends.
 
 /// The most runs of a partition that are left alone.
-pub(super) const RUNS_MAX: usize = 14;
+pub(super) const RUNS_MAX: usize = 20;
+
+/// Some partitions are merged with up to so many runs fewer.
+const STAGGER_RUNS: usize = 5;
 
 /// All runs are merged when as many keys are removed as one in so many of the oldest run's entries: that gives space back.
 const REMOVED_SHARE: u64 = 4;
@@ -48,14 +51,20 @@ impl RunSize {
     }
 }
 
+/// The most runs that are left alone in the partition with this least key. Partitions fill at one pace: with one limit all would be merged whole at one
+/// moment, and writes would have to wait for that.
+fn runs_max(from: &[u8]) -> usize {
+    RUNS_MAX - from.iter().map(|byte| usize::from(*byte)).sum::<usize>() % (STAGGER_RUNS + 1)
+}
+
 /// How many of a partition's runs, from the newest on, are to be merged into one; `None` if it is well as it is.
-pub(super) fn choose(runs: &[RunSize]) -> Option<usize> {
+pub(super) fn choose(from: &[u8], runs: &[RunSize]) -> Option<usize> {
     let oldest = runs.last()?;
     let removed: u64 = runs.iter().map(|run| run.removed).sum();
     if removed > 0 && removed >= oldest.entries / REMOVED_SHARE {
         return Some(runs.len());
     }
-    (runs.len() > RUNS_MAX).then(|| grown(runs))
+    (runs.len() > runs_max(from)).then(|| grown(runs))
 }
 
 /// How many of the newest runs make one that is smaller than the next, or hardly larger. Without that margin two merged runs of nearly
@@ -74,6 +83,16 @@ fn grown(runs: &[RunSize]) -> usize {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    fn choose(runs: &[RunSize]) -> Option<usize> {
+        super::choose(&[], runs)
+    }
+
+    #[test]
+    fn partitions_that_fill_at_one_pace_are_not_all_due_at_once() {
+        let due = |runs| (0..60).filter_map(|from| super::choose(&[from], &vec![run(1); runs])).count();
+        assert_eq!((RUNS_MAX - STAGGER_RUNS..=RUNS_MAX + 1).map(due).collect::<Vec<_>>(), [0, 10, 20, 30, 40, 50, 60]);
+    }
 
     fn run(bytes: u64) -> RunSize {
         RunSize { bytes, entries: bytes, removed: 0 }

@@ -150,7 +150,7 @@ fn a_disk_with_little_room_is_merged_in_small_parts() {
 fn a_merge_that_fails_costs_nothing_and_is_tried_again() {
     let folder = tempfile::tempdir().unwrap();
     let (tree, mut model) = (create(folder.path()), Model::new());
-    for round in 0..20 {
+    for round in 0..25 {
         ingest(&tree, &mut model, &numbered(round, 50, Some(50)));
     }
     let stored = files(folder.path());
@@ -160,7 +160,7 @@ fn a_merge_that_fails_costs_nothing_and_is_tried_again() {
     let _compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
     wait_until("it failed", || tree.background().compaction_failures > 0);
     assert_eq!(listing(&tree, &[], None), model.clone().into_iter().collect::<Vec<_>>());
-    wait_until("it was merged all the same", || tree.background().compactions > 0 && tree.background().runs_most <= 14);
+    wait_until("it was merged all the same", || tree.background().compactions > 0 && tree.background().runs_most <= 20);
     wait_until("old files are gone", || files(folder.path()) < stored);
     assert_eq!(listing(&tree, &[], None), model.into_iter().collect::<Vec<_>>());
 }

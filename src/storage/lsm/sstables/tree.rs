@@ -18,10 +18,10 @@ use crate::storage::engine::Background;
 use crate::storage::error::StorageError;
 
 /// With so many runs in a partition memtables wait before they are written out: compaction is behind.
-const RUNS_BEHIND: usize = 3 * policy::RUNS_MAX;
+const RUNS_BEHIND: usize = RUNS_PAUSED_MAX + policy::RUNS_MAX;
 
 /// With more runs in a partition it is merged even if compaction is paused, and as fast as that goes.
-pub(super) const RUNS_PAUSED_MAX: usize = 2 * policy::RUNS_MAX;
+pub(super) const RUNS_PAUSED_MAX: usize = 3 * policy::RUNS_MAX / 2;
 
 /// How large things become.
 #[derive(Clone, Copy, Debug)]
@@ -242,7 +242,7 @@ impl SsTables {
         let version = self.current.load();
         let due = |partition: &Arc<Partition>| {
             let sizes: Vec<RunSize> = partition.runs.iter().map(|run| run.size).collect();
-            let runs = policy::choose(&sizes).unwrap_or(0);
+            let runs = policy::choose(&partition.from, &sizes).unwrap_or(0);
             sizes[..runs].iter().map(|size| size.bytes).sum::<u64>()
         };
         Background {
