@@ -31,7 +31,7 @@ groups:
         annotations:
           summary: "Deleted keys keep their place on disk: bring back the member that INFO of {{ $labels.instance }} names in cluster_watermark_held_by"
       - alert: DynamisClockWrong
-        expr: dynamis_clock_drift_max_seconds > 0.5
+        expr: dynamis_clocks_wrong > 0
         for: 5m
         labels: { severity: warning }
         annotations:

@@ -319,7 +319,7 @@ impl Replica {
             tracing::warn!(
                 writer,
                 ahead_ms,
-                "a write is stamped further ahead than max-clock-drift-ms, by the node whose id begins so; its clock is not followed; check its NTP"
+                "a write is stamped further ahead than max-clock-drift-ms, by the node whose id begins so; its clock is not followed; normal for some seconds after that node has crashed, otherwise check its NTP"
             );
         }
     }

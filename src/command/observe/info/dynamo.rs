@@ -73,6 +73,7 @@ pub(super) fn dynamo(server: &Arc<Server>, out: &mut String) {
         "mark_held_by": holder,
         "stability_round": u8::from(stable.in_round),
         "settling_round": u8::from(stable.in_round),
+        "clocks_wrong": replica.clock.time.wrong_clocks().len(),
         "clock_drift_ms_max": replica.clock.drift_ms_seen(),
         "clock_correction_ms": replica.clock.time.correction_ms(),
         "rebuilding": u8::from(replica.is_rebuilding()),

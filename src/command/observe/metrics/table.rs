@@ -201,6 +201,7 @@ pub const METRICS: &[Metric] = &[
     .per(1_000.0),
     gauge("stability_round", "dynamis_stability_round", "1 while every two homes compare once."),
     // Clocks.
+    gauge("clocks_wrong", "dynamis_clocks_wrong", "Members whose clocks are further off than allowed now."),
     gauge("clock_drift_ms_max", "dynamis_clock_drift_max_seconds", "The furthest that any member's clock was off.")
         .per(1_000.0),
     gauge(
