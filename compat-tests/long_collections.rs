@@ -2,7 +2,7 @@
 
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};
-use crate::harness::wait;
+use crate::harness::{info, wait};
 use std::collections::VecDeque;
 
 /// So many are far beyond the length from which on a collection has an index.
@@ -223,6 +223,48 @@ fn three_nodes_keep_a_long_list_alike_while_one_of_them_dies_and_comes_back() {
             1 => cluster.nodes[2].restart(),
             _ => {}
         }
+    }
+}
+
+#[test]
+fn a_home_that_was_away_is_sent_what_it_has_missed_and_not_the_whole() {
+    let mut cluster = Cluster::start(3, &[]);
+    cluster.set_policy(0, 0, "R 1 W 3");
+    let mut connection = cluster.connect(0);
+    fill(&mut connection, "HSET h", |number| vec![format!("f{number}"), format!("{number:0100}")]);
+    cluster.set_policy(0, 0, "R 1 W 2");
+    assert_eq!(cluster.nodes[2].sigterm().code(), Some(0));
+    for line in ["HSET h f1 other new one", "HDEL h f2 f3", "HINCRBY h count 7"] {
+        connection.done(line);
+    }
+    let moved =
+        |cluster: &Cluster, nodes| (0..nodes).map(|at| info::number(cluster, at, "exchange_bytes")).sum::<i64>();
+    let before = moved(&cluster, 2);
+    cluster.nodes[2].restart();
+    let (line, mut returned) = ("HMGET h f1 f2 f3 f4 new count", cluster.connect(2));
+    let wanted = connection.done(line);
+    wait::until("its own copy is right", 60, || returned.run(line) == wanted);
+    let bytes = moved(&cluster, 3) - before;
+    assert!((1..FIRST as i64 * 50).contains(&bytes), "{bytes} bytes");
+}
+
+#[test]
+fn every_node_finds_a_long_collection_of_which_nobody_has_an_index_yet() {
+    // Generous: nodes that are no homes do not know how long loading takes.
+    let mut cluster = Cluster::start(4, &[("request-timeout-ms", "5000")]);
+    fill(&mut cluster.connect(0), "SADD s", |number| vec![number.to_string()]);
+    cluster.connect(0).done("PEXPIREAT s 99999999999999");
+    for at in 0..4 {
+        assert_eq!(cluster.nodes[at].sigterm().code(), Some(0));
+        cluster.nodes[at].restart();
+        (0..4).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2, 3]));
+    }
+    for at in 0..4 {
+        let mut connection = cluster.connect(at);
+        assert_eq!(texts(&connection.done("KEYS *")), ["s"], "node {at}");
+        let told =
+            ["TYPE s", "EXISTS s t", "PEXPIRETIME s", "SISMEMBER s 7"].map(|line| connection.run(line).to_string());
+        assert_eq!(told, ["+set", ":1", ":99999999999999", ":1"], "node {at}");
     }
 }
 

@@ -11,6 +11,7 @@ pub mod data;
 pub mod data_plane;
 pub mod exchange;
 pub mod rebuild;
+pub mod reconcile;
 pub mod forward;
 pub mod keys;
 pub mod operation;

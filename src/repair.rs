@@ -9,6 +9,8 @@
 //!
 //! [`exchange`] is what goes on all the time besides: two homes find out where they differ, and make that equal.
 //!
+//! [`reconcile`] does that within a long collection.
+//!
 //! [`flush_purge`] frees what was flushed.
 //!
 //! [`backfill`] counts the records after an unclean stop, while the node serves.
@@ -21,6 +23,7 @@
 
 pub mod backfill;
 pub mod stability;
+pub mod reconcile;
 pub mod exchange;
 pub mod rebuild;
 pub mod handoff;

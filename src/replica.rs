@@ -19,6 +19,7 @@ pub mod flush;
 pub mod hints;
 #[cfg(feature = "simulation")]
 mod fault_injection;
+mod index_loader;
 pub mod serve;
 pub mod repair_lock;
 pub mod strays;
@@ -49,6 +50,7 @@ use flush::Flushes;
 use gc::candidates::GcCandidates;
 use gc::in_flight::InFlightEpochs;
 use hints::Hints;
+use index_loader::IndexLoader;
 use merkle_trees::Trees;
 use rebuild::Rebuild;
 use repair_lock::RepairLock;
@@ -118,6 +120,7 @@ pub struct Replica {
     strays_gone: AtomicU64,
     is_retired: AtomicBool,
     damaged_values: DamagedValues,
+    index_loader: IndexLoader,
     /// What the copies add up to.
     pub trees: Trees,
     /// Who compares with this node now.
@@ -147,6 +150,7 @@ impl Replica {
     ) -> Replica {
         Replica {
             store,
+            index_loader: IndexLoader::default(),
             tag,
             clock: Arc::new(clock),
             actor_epochs_valid_from: AtomicU64::new(actor_epochs_valid_from.0),

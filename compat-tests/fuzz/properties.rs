@@ -12,7 +12,7 @@ use dynamis::command::dump::payload;
 use dynamis::gossip::registers::Registers;
 use dynamis::gossip::state::ClusterState;
 use dynamis::message::control::Control;
-use dynamis::message::{data, forward};
+use dynamis::message::{data, forward, reconcile};
 use dynamis::object::Object;
 use dynamis::object::record::Record;
 use dynamis::peer::frame::FrameReader;
@@ -68,6 +68,8 @@ fn message(bytes: &Bytes) {
     }
     let _ = data::read_requests(bytes);
     let _ = data::read_answers(bytes, 3);
+    let _ = reconcile::ReconcileRequest::read(bytes);
+    let _ = reconcile::read_difference(bytes);
     let _ = forward::read_request(bytes);
     let _ = forward::read_answer(bytes, 3);
 }

@@ -188,7 +188,8 @@ settings! {
         request_timeout_ms("request-timeout-ms"): u64 = "1000", "ms", Range::Between(10, 600_000), mutable,
             "How long a coordinator waits for R or W replicas before it answers NOQUORUM. Lower fails sooner when \
              replicas stall, and gives up writes that would have succeeded; higher makes clients wait longer for the \
-             same news. A write has a second more for each 16 MB.";
+             same news. A request has a second more for each 16 MB that it writes or finds in its coordinator's \
+             copy, and for each 4 MB of a collection that it finds there.";
         hedge_percentile("hedge-percentile"): u8 = "99", "%", Range::Between(0, 99), mutable,
             "A read that waits for another home longer than this share of the answers of the last seconds took also \
              asks the next one, and takes the first that comes. 0: never. 99 costs one read in a hundred twice and \

@@ -19,11 +19,13 @@ use crate::message::keys::{Count, KeysPage, KeysRequest, counts_body};
 use crate::message::operation::{Failure, Outcome};
 use crate::message::publish::{Published, Survey, surveyed_body};
 use crate::message::rebuild::RebuildRequest;
+use crate::message::reconcile::ReconcileRequest;
 use crate::peer::handshake::Hello;
 use crate::peer::listener::{Answer, Service};
 use crate::repair::exchange::serve;
-use crate::repair::rebuild;
+use crate::repair::{rebuild, reconcile};
 use crate::replica::serve::Terms;
+use crate::storage::deltas::IndexState;
 use bytes::Bytes;
 use std::sync::{Arc, OnceLock};
 
@@ -88,8 +90,8 @@ fn not_yet(body: &Bytes, answer: Answer) {
                 answer.send(forward::answer_body(&refused));
             }
         }
-        // There is nothing to count or list yet.
-        Some(Question::Count | Question::Keys) => answer.send(Vec::new()),
+        // There is nothing to count, list or compare yet.
+        Some(Question::Count | Question::Keys | Question::Reconcile) => answer.send(Vec::new()),
         _ => {}
     }
 }
@@ -108,15 +110,30 @@ fn control(coordinator: &Coordinator, from: NodeId, body: &[u8], answer: crate::
 }
 
 fn replicate(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_puts: bool, answer: Answer) {
-    let Some(reading) = coordinator.replica.fetch_ahead(requests.iter().map(data::Request::key)) else {
+    let replica = &coordinator.replica;
+    let reading = replica.fetch_ahead(requests.iter().map(data::Request::key));
+    if reading.is_none() && indexed_keys(&requests).all(|key| replica.index_state(key) != IndexState::Cold) {
         return serve(coordinator, requests, are_puts, answer);
-    };
-    let (epoch, coordinator) = (coordinator.replica.in_flight.enter(), coordinator.clone());
+    }
+    let (epoch, coordinator) = (replica.in_flight.enter(), coordinator.clone());
     tokio::spawn(async move {
         let _epoch = epoch;
-        let _ = reading.await;
+        if let Some(reading) = reading {
+            let _ = reading.await;
+        }
+        for key in indexed_keys(&requests) {
+            coordinator.replica.load_index(key).await;
+        }
         serve(&coordinator, requests, are_puts, answer);
     });
+}
+
+/// The keys of the requests that are served by an index.
+fn indexed_keys(requests: &[data::Request]) -> impl Iterator<Item = &StorageKey> + Send {
+    requests.iter().filter_map(|request| match request {
+        data::Request::Compare { key, .. } | data::Request::WriteChanges { key, .. } => Some(key),
+        _ => None,
+    })
 }
 
 fn serve(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_puts: bool, answer: Answer) {
@@ -187,6 +204,12 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Answer
                 if let Some(body) = serve::serve(coordinator.replica.clone(), from, request).await {
                     answer.send(body);
                 }
+            });
+        }),
+        Some(Question::Reconcile) => ReconcileRequest::read(&rest).map(|request| {
+            tokio::spawn(async move {
+                let body = reconcile::serve(&coordinator.replica, &coordinator.view(), from, request).await;
+                answer.send(body.unwrap_or_default());
             });
         }),
         Some(Question::Durable) => {

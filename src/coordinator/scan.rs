@@ -138,7 +138,7 @@ impl Scan {
         let ration = Ration::new(self.coordinator.memory.holder(Lane::Client));
         while !unsure.is_empty() {
             let read = unsure.split_off(unsure.len().saturating_sub(READS_MAX));
-            let operation = |key: &StorageKey| Operation { key: key.clone(), act: Act::Look, r: self.r, w: None };
+            let operation = |key: &StorageKey| Operation { key: key.clone(), act: Act::Probe, r: self.r, w: None };
             let operations = read.iter().map(|(_, key)| operation(key)).collect();
             let asker = Asker { acks: None, ration: Some(&ration) };
             let deadline = Instant::now() + self.coordinator.request_timeout();

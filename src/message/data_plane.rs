@@ -32,9 +32,11 @@ pub enum Question {
     /// As [`Question::Replicate`], but every write is a coordinator's put: [`super::data`]. Only to members that say in their
     /// greeting that they know it ([`crate::peer::handshake::KNOWS_PUTS`]).
     Put = 9,
+    /// What differs of a long collection: [`super::reconcile`].
+    Reconcile = 10,
 }
 
-const ALL: [Question; 10] = [
+const ALL: [Question; 11] = [
     Question::Replicate,
     Question::Forward,
     Question::Count,
@@ -45,6 +47,7 @@ const ALL: [Question; 10] = [
     Question::Subscriptions,
     Question::Keys,
     Question::Put,
+    Question::Reconcile,
 ];
 
 impl Question {

@@ -13,6 +13,7 @@
 //!               5 expire      as 2, with a head for the object
 //!               6 edit        piece (postcard)
 //!               7 ask         piece (postcard): as get, but answered as an edit where that is less
+//!               8 probe       as look, but one member may stand for all
 //! answers   one for each operation, in order:
 //!             0 got object piece · 1 written object piece (its context) · 2 raced · 3 failed piece (postcard) ·
 //!             4 counted object piece (its context), list of numbers (flag, [i64]), then the entry: sibling's actor, u64
@@ -22,6 +23,7 @@
 //!               entry, if there is one, as in 4
 //! ```
 //!
+//! Act 8 goes only to nodes that [know](crate::peer::handshake::KNOWS_DIFFERENCES) it.
 //! Act 7 goes only to nodes that [know](crate::peer::handshake::KNOWS_DELTAS) changes of long collections, act 6 only to nodes that [know](crate::peer::handshake::KNOWS_MEMBERS) members of collections, acts 4 and 5 only to nodes that [know](crate::peer::handshake::KNOWS_HEADS) them. A context travels as an object without siblings.
 
 use super::data::read_key;
@@ -54,6 +56,8 @@ pub struct Knows {
     pub heads: bool,
     /// Changes of long collections. Else it is asked for whole ones.
     pub changes: bool,
+    /// [`Act::Probe`]. Else it is asked for whole heads.
+    pub probes: bool,
 }
 
 /// The body that forwards these operations to a node that knows so much.
@@ -151,7 +155,8 @@ fn put_operation(out: &mut Vec<u8>, operation: &Operation, knows: Knows) {
         }
         // There it is read, and judged here.
         Act::Get | Act::Ask(_) => put_u8(out, 0),
-        Act::Look => put_u8(out, if knows.heads { 4 } else { 0 }),
+        Act::Probe if knows.probes => put_u8(out, 8),
+        Act::Look | Act::Probe => put_u8(out, if knows.heads { 4 } else { 0 }),
         Act::Put(put) => {
             put_u8(out, 1);
             put_put(out, put);
@@ -263,6 +268,7 @@ fn read_operation(reader: &mut Reader<'_>) -> Result<Operation, Damaged> {
             Act::Expire { at, seen: Box::new(seen) }
         }
         4 => Act::Look,
+        8 => Act::Probe,
         6 => {
             let edit = postcard::from_bytes::<Edit>(reader.bytes()?);
             Act::Edit(Box::new(edit.map_err(|_| Damaged::Malformed("edit"))?))
@@ -369,6 +375,7 @@ mod tests {
         let acts = [
             Act::Get,
             Act::Look,
+            Act::Probe,
             put(Basis::Local, true),
             put(Basis::given(object().context), false),
             put(Basis::Nothing, true),
@@ -395,7 +402,7 @@ mod tests {
         let key = StorageKey::new(1, b"key").unwrap();
         let operations: Vec<Operation> =
             acts.into_iter().map(|act| Operation { key: key.clone(), act, r: None, w: Some(2) }).collect();
-        let knows = Knows { heads: true, changes: true };
+        let knows = Knows { heads: true, changes: true, probes: true };
         let body = Bytes::from(request_body(operations.iter(), knows));
         let read = read_request(&body.slice(2..)).unwrap();
         assert_eq!(format!("{read:?}"), format!("{operations:?}"));

@@ -35,6 +35,8 @@ pub enum Act {
     Ask(Box<Request>),
     /// The same without values, which nobody reads or sends: [`Outcome::Looked`].
     Look,
+    /// The same for who only asks whether a key holds anything, of what type and until when: one member may stand for all of a long collection.
+    Probe,
     /// Write at W: [`Outcome::Written`].
     Put(Put),
     /// Set the expiry register of every live sibling of `seen`, at W: [`Outcome::Written`].
@@ -143,7 +145,7 @@ impl Act {
             Act::Put(put) => put.value.is_none(),
             Act::Expire { at, .. } => at.is_some(),
             Act::Edit(edit) => edit.makes_room(),
-            Act::Get | Act::Ask(_) | Act::Look | Act::Increment(_) => false,
+            Act::Get | Act::Ask(_) | Act::Look | Act::Probe | Act::Increment(_) => false,
         }
     }
 
@@ -171,7 +173,7 @@ impl Act {
 
     /// Whether it changes nothing.
     pub fn is_read(&self) -> bool {
-        matches!(self, Act::Get | Act::Ask(_) | Act::Look)
+        matches!(self, Act::Get | Act::Ask(_) | Act::Look | Act::Probe)
     }
 }
 

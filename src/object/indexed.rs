@@ -133,6 +133,13 @@ impl Indexed {
         !self.tombstones.is_empty() || self.newest.1.is_some() || self.lifetime.1.is_some()
     }
 
+    /// Its context, lifetime and tombstones: all but the members.
+    pub fn past(&self) -> Object<Held> {
+        let mut siblings = self.tombstones.clone();
+        siblings.sort_unstable_by_key(|sibling| sibling.dot);
+        Object { context: self.context.clone(), siblings, lifetime: self.lifetime }
+    }
+
     /// What other replicas compare.
     pub fn summary(&self, key: &StorageKey) -> Summary {
         let digest = of_members(self.digests, self.lifetime, key);
@@ -247,15 +254,11 @@ impl Indexed {
     /// Takes over what an edit has made of a [part](Indexed::part), in the name born at `actor_epoch`. Gives the change; `None` if it cannot be indexed any
     /// more.
     pub fn take(&mut self, actor_epoch: Hlc, before: &Object<Held>, after: Object<Held>) -> Option<Delta> {
-        fn same<'a>(object: &'a Object<Held>, dot: &Dot) -> Option<&'a Sibling<Held>> {
-            let at = object.siblings.binary_search_by_key(dot, |own| own.dot).ok()?;
-            object.siblings.get(at)
-        }
         self.changes += 1;
-        let is_gone = |sibling: &&Sibling<Held>| same(&after, &sibling.dot) != Some(sibling);
+        let is_gone = |sibling: &&Sibling<Held>| after.sibling(&sibling.dot) != Some(sibling);
         let removed: Vec<Removed> = before.siblings.iter().filter(is_gone).map(Removed::of).collect();
         let Object { context, mut siblings, .. } = after;
-        siblings.retain(|sibling| same(before, &sibling.dot) != Some(sibling));
+        siblings.retain(|sibling| before.sibling(&sibling.dot) != Some(sibling));
         self.actor_epoch = Some(actor_epoch);
         self.see(&context, &siblings);
         let removed = self.exchange(removed, &siblings)?;
@@ -443,6 +446,7 @@ fn order(member: &Member) -> u64 {
 }
 
 mod copying;
+pub mod difference;
 mod entry;
 pub mod in_place;
 pub mod listing;

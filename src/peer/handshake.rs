@@ -55,6 +55,9 @@ const KNOWS_SEALS: u32 = 128;
 /// The same: questions told as what differs from the cluster state ([`Control::Patched`](crate::message::control::Control::Patched)).
 pub const KNOWS_PATCHES: u32 = 256;
 
+/// The same: differences of long collections ([`crate::message::reconcile`]), and [probes](crate::message::operation::Act::Probe).
+pub const KNOWS_DIFFERENCES: u32 = 512;
+
 /// All that this program knows beyond it.
 const KNOWS: u32 = KNOWS_PUTS
     | KNOWS_HEADS
@@ -64,7 +67,8 @@ const KNOWS: u32 = KNOWS_PUTS
     | KNOWS_DELTAS
     | KNOWS_REGISTERS
     | KNOWS_SEALS
-    | KNOWS_PATCHES;
+    | KNOWS_PATCHES
+    | KNOWS_DIFFERENCES;
 
 type Seal = [u8; 32];
 

@@ -6,11 +6,12 @@ pub mod page;
 use super::separated_values::Copied;
 use super::{Replica, refusal};
 use crate::key::StorageKey;
-use crate::message::data::{Answer, LONG_BYTES, ONE_OF_SEVERAL, Refusal, Request, looks_for};
+use crate::message::data::{Answer, LONG_BYTES, ONE_OF_SEVERAL, Refusal, Request, looking, looks_for};
 use crate::object::Object;
 use crate::object::digest::Digest;
 use crate::policy::Policy;
 use crate::storage::batch::Batch;
+use crate::storage::deltas::IndexState;
 use std::sync::Arc;
 
 /// A write that was not made because its copy may be older than something forgotten here ([`Refusal::Old`]).
@@ -109,6 +110,8 @@ impl Replica {
             {
                 Answer::Refused(Refusal::Unwritable)
             }
+            Request::Read { key, known } if self.is_too_long(key, *known) => Answer::Refused(Refusal::Long),
+            Request::Read { key, known } if self.is_same_by_index(key, *known) => Answer::Same,
             Request::Read { key, known } => {
                 self.peek_as_home(key).map_or_else(Answer::Refused, |copy| self.tell(key, copy, *known))
             }
@@ -144,6 +147,20 @@ impl Replica {
                 }
             }
         }
+    }
+
+    /// Whether who has no copy asks for a long collection: that is refused without a look at its members.
+    fn is_too_long(&self, key: &StorageKey, known: Digest) -> bool {
+        (known == ONE_OF_SEVERAL || known == looking(ONE_OF_SEVERAL))
+            && !self.is_rebuilding()
+            && matches!(self.index_state(key), IndexState::Cold | IndexState::Warm(LONG_BYTES..))
+    }
+
+    /// Whether an index that is at hand shows that the asker has the same.
+    fn is_same_by_index(&self, key: &StorageKey, known: Digest) -> bool {
+        let is_warm = self.has_index(key) && self.index_state(key) != IndexState::Cold;
+        let own = is_warm.then(|| self.summary_indexed(key, self.clock.now_ms())).flatten();
+        own.is_some_and(|own| looks_for(known, own.digest).unwrap_or(own.digest == known))
     }
 
     /// What to answer whoever has what bears the digest `known`.

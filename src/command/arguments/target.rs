@@ -67,11 +67,20 @@ impl Target {
 
     /// As [`Target::get`], without the values: those are not read anywhere.
     pub fn look(self, then: impl FnOnce(Head, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
+        self.read_head(Act::Look, then)
+    }
+
+    /// The same by an [`Act::Probe`]: nothing can be written on what that shows.
+    pub fn probe(self, then: impl FnOnce(Head, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
+        self.read_head(Act::Probe, then)
+    }
+
+    fn read_head(self, act: Act, then: impl FnOnce(Head, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
         let then = move |mut outcomes: Outcomes, now_ms| {
             let head = outcomes.pop().map_or_else(|| Err(failure::out_of_step()), looked);
             or_reply(head.and_then(|head| then(head, now_ms)))
         };
-        Step::Ask(smallvec![self.operation(Act::Look)], Then::With(Box::new(then)))
+        Step::Ask(smallvec![self.operation(act)], Then::With(Box::new(then)))
     }
 
     /// Changes the key, then answers `reply`.
@@ -244,7 +253,7 @@ pub mod trial {
     pub fn shown(operation: &Operation, object: Object) -> Outcome {
         match operation.act {
             Act::Get => Outcome::Got(object),
-            Act::Look => Outcome::Looked(object.into_head()),
+            Act::Look | Act::Probe => Outcome::Looked(object.into_head()),
             _ => panic!("{operation:?}"),
         }
     }

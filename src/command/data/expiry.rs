@@ -68,7 +68,7 @@ fn show(context: &mut CommandContext, words: &[Bytes], number: fn(u64, u64) -> u
 }
 
 fn show_at(target: Target, number: fn(u64, u64) -> u64) -> Step {
-    target.look(move |object, now_ms| {
+    target.probe(move |object, now_ms| {
         let shown = object.shown(now_ms).map(|_| object.expiry(now_ms));
         Ok(Step::Reply(Reply::Integer(match shown {
             None => -2,

@@ -38,7 +38,7 @@ pub fn unlink(context: &mut CommandContext, words: &[Bytes]) -> Step {
 /// `EXISTS key [key …]`: how many of the named keys hold a value; a key named twice counts twice.
 pub fn exists(context: &mut CommandContext, words: &[Bytes]) -> Step {
     let operations: Result<Operations, Reply> =
-        words[1..].iter().map(|key| context.operation(key, Act::Look)).collect();
+        words[1..].iter().map(|key| context.operation(key, Act::Probe)).collect();
     match operations {
         Ok(operations) => Step::Ask(operations, Then::Plain(count_live)),
         Err(reply) => Step::Reply(reply),
@@ -52,7 +52,7 @@ pub fn touch(context: &mut CommandContext, words: &[Bytes]) -> Step {
 
 /// `TYPE key`: `string`, `hash`, `set`, `zset`, `list`, or `none`.
 pub fn type_of(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    match context.operation(&words[1], Act::Look) {
+    match context.operation(&words[1], Act::Probe) {
         Ok(operation) => Step::Ask(smallvec![operation], Then::Plain(name_type)),
         Err(reply) => Step::Reply(reply),
     }

@@ -178,7 +178,7 @@ impl OfType {
             let some: Vec<Reply> = rest.by_ref().take(LOOKS_AT_ONCE).collect();
             let look = |key: &Reply| match key {
                 Reply::Bulk(key) => {
-                    Some(Operation { key: StorageKey::any(self.database, key), act: Act::Look, r: self.r, w: None })
+                    Some(Operation { key: StorageKey::any(self.database, key), act: Act::Probe, r: self.r, w: None })
                 }
                 _ => None,
             };

@@ -1,5 +1,5 @@
-//! Catching up on long collections: fetches one from a home that knows more, or sends it to one that has missed something, for all operations that
-//! need it, once.
+//! Catching up on long collections: this node with a home that knows more, or one that has missed something with this node, for all operations that
+//! need it, once. What travels is their [difference](reconcile), or else the whole.
 //!
 //! # Contract
 //! - What one lacks is nearly always on its way: writes of one key may overtake each other. So it is given a moment first, three times.
@@ -13,13 +13,16 @@ use crate::key::StorageKey;
 use crate::membership::view::{Node, View};
 use crate::message::data::{Answer, Requests, read_answers};
 use crate::object::digest::Digest;
+use crate::repair::reconcile;
+use crate::replica::write::edit::COLLECTION_BYTES_MAX;
 use crate::storage::batch::Batch;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 
-/// So many whole collections are on their way at a time.
+/// So many collections, or differences, are on their way at a time.
 const TRANSFERS_MAX: usize = 2;
 
 /// How long what is on its way is waited for, each time.
@@ -64,7 +67,8 @@ type Transfer = (NodeTag, StorageKey, Lagging);
 
 /// The transfers under way.
 pub struct CatchUps {
-    under_way: Mutex<BTreeMap<Transfer, watch::Receiver<()>>>,
+    /// Each has no permits, and is closed at the end: so those who wait go on in the order in which they came, which is that of their changes.
+    under_way: Mutex<BTreeMap<Transfer, Arc<Semaphore>>>,
     permits: Semaphore,
 }
 
@@ -78,25 +82,24 @@ impl Default for CatchUps {
 struct Leader<'a> {
     catch_ups: &'a CatchUps,
     transfer: Transfer,
-    _ended: watch::Sender<()>,
 }
 
 impl Drop for Leader<'_> {
     fn drop(&mut self) {
-        self.catch_ups.under_way.lock().remove(&self.transfer);
+        let ended = self.catch_ups.under_way.lock().remove(&self.transfer);
+        ended.inspect(|ended| ended.close());
     }
 }
 
 impl CatchUps {
     /// The right to make a transfer, or what to wait for where somebody makes it already.
-    fn join(&self, transfer: Transfer) -> Result<Leader<'_>, watch::Receiver<()>> {
+    fn join(&self, transfer: Transfer) -> Result<Leader<'_>, Arc<Semaphore>> {
         let mut under_way = self.under_way.lock();
         if let Some(ended) = under_way.get(&transfer) {
             return Err(ended.clone());
         }
-        let (ended, told) = watch::channel(());
-        under_way.insert(transfer.clone(), told);
-        Ok(Leader { catch_ups: self, transfer, _ended: ended })
+        under_way.insert(transfer.clone(), Arc::new(Semaphore::new(0)));
+        Ok(Leader { catch_ups: self, transfer })
     }
 }
 
@@ -110,9 +113,9 @@ impl Coordinator {
         let node = &view.nodes[usize::from(waiting.node)];
         let leader = match self.catch_ups.join((node.tag, waiting.key.clone(), waiting.lagging)) {
             Ok(leader) => leader,
-            Err(mut ended) => {
+            Err(ended) => {
                 // An error says that it has ended.
-                let _ = ended.changed().await;
+                let _ = ended.acquire().await;
                 return CaughtUp::Perhaps;
             }
         };
@@ -127,11 +130,16 @@ impl Coordinator {
 
     /// Merges what a home holds into this node's copy.
     async fn fetch(&self, view: &View, node: &Node, key: &StorageKey) -> Option<()> {
+        if reconcile::pull(&self.replica, node.link.as_ref()?, key).await.ok()?.is_some() {
+            return Some(());
+        }
         // From before the home is asked: what it says is as good as read at it.
         let gc_watermark = self.replica.gc_watermark().max(Hlc(1));
         let mut requests = Requests::default();
         requests.read(key, Digest::default());
-        let Some(Answer::Object(mut object)) = ask(node, requests, self.request_timeout()).await else { return None };
+        let Some(Answer::Object(mut object)) = ask(node, requests, self.time_for(COLLECTION_BYTES_MAX)).await else {
+            return None;
+        };
         let conflict = view.policies[usize::from(key.database())].conflict;
         let (replica, key) = (self.replica.clone(), key.clone());
         let merged = spawn_blocking(move || {
@@ -144,8 +152,11 @@ impl Coordinator {
         merged.await.ok()?.ok()
     }
 
-    /// Sends a node the whole of what this one holds.
+    /// Has a node take in what this one holds.
     async fn push(&self, node: &Node, key: &StorageKey, home: Option<NodeTag>) -> Option<()> {
+        if home.is_none() && reconcile::push(node.link.as_ref()?, key).await.ok()? {
+            return Some(());
+        }
         let gc_watermark = self.replica.gc_watermark_sent();
         let (replica, read) = (self.replica.clone(), key.clone());
         let object = spawn_blocking(move || replica.object_now(&read)).await.ok()??;
@@ -173,10 +184,10 @@ mod tests {
         let transfer = |node| (NodeTag(node), StorageKey::new(0, b"key").unwrap(), Lagging::Own);
         let leader = catch_ups.join(transfer(1)).ok().unwrap();
         let waiting = catch_ups.join(transfer(1)).err().unwrap();
-        assert!(waiting.has_changed().is_ok());
+        assert!(!waiting.is_closed());
         assert!(catch_ups.join(transfer(2)).is_ok(), "of another home");
         drop(leader);
-        assert!(waiting.has_changed().is_err(), "it has ended");
+        assert!(waiting.is_closed(), "it has ended");
         assert!(catch_ups.join(transfer(1)).is_ok());
     }
 }

@@ -11,7 +11,7 @@ use crate::membership::view::{Node, View};
 use crate::memory::LARGE_BYTES;
 use crate::message::operation::{Act, Edited, Operation, Outcome};
 use crate::object::Object;
-use crate::peer::handshake::{KNOWS_DELTAS, KNOWS_HEADS, KNOWS_MEMBERS};
+use crate::peer::handshake::{KNOWS_DELTAS, KNOWS_DIFFERENCES, KNOWS_HEADS, KNOWS_MEMBERS};
 use crate::quorum::get;
 use crate::replica::write::edit::{COLLECTION_BYTES_MAX, COLLECTION_BYTES_WHOLE_MAX};
 use bytes::Bytes;
@@ -45,7 +45,12 @@ impl Ctx<'_> {
         if !get::needs_only(me, homes(self.view, key, policy.n), policy.r) {
             return None;
         }
-        if matches!(act, Act::Look) {
+        if matches!(act, Act::Probe)
+            && let Some(head) = self.coordinator.replica.probe_indexed(key)
+        {
+            return Some(Outcome::Looked(head));
+        }
+        if matches!(act, Act::Look | Act::Probe) {
             let copy = self.coordinator.replica.peek_as_home(key).ok()?;
             return Some(Outcome::Looked(copy.into_head()));
         }
@@ -121,6 +126,11 @@ impl Ctx<'_> {
     /// Whether a node knows changes of long collections; else it is sent these whole.
     pub fn knows_changes(&self, node: u16) -> bool {
         self.view.nodes[usize::from(node)].link.as_ref().is_none_or(|link| link.knows(KNOWS_DELTAS))
+    }
+
+    /// Whether a node knows probes; else it is asked for whole heads.
+    pub fn knows_probes(&self, node: u16) -> bool {
+        self.view.nodes[usize::from(node)].link.as_ref().is_none_or(|link| link.knows(KNOWS_DIFFERENCES))
     }
 
     /// The most bytes that a collection may come to which is kept `n` times.

@@ -158,6 +158,10 @@ impl<'a> Dispatch<'a> {
                 Act::Ask(request) => {
                     self.begin_get::<Bytes>(at, operation.key, Purpose::Ask(request), policy, candidates, own)
                 }
+                Act::Probe if self.known(&operation.key, &Purpose::Probe, policy.n).is_some() => {
+                    self.begin_get::<Bytes>(at, operation.key, Purpose::Probe, policy, candidates, Digest::default())
+                }
+                Act::Probe => self.begin_get::<Length>(at, operation.key, Purpose::Probe, policy, candidates, own),
                 Act::Look => {
                     // Heads are short: whoever is asked sends its own.
                     self.begin_get::<Length>(at, operation.key, Purpose::Show, policy, candidates, Digest::default())
@@ -207,6 +211,7 @@ impl<'a> Dispatch<'a> {
         let replica = &self.ctx.coordinator.replica;
         let is_indexed = match &operation.act {
             Act::Edit(edit) => edit.changes_members(),
+            Act::Probe => true,
             // What is told one after the other is told where the client is.
             Act::Ask(request) => {
                 !matches!(request.needs, Needs::All | Needs::Each)
@@ -248,7 +253,7 @@ impl<'a> Dispatch<'a> {
     /// Coordinates here a read that another coordinator is slow to answer; `None` if nothing is gained by it.
     pub fn take_over(&mut self, at: u32, op: &Op) -> Option<Op> {
         let (operation, slow) = op.away_read()?;
-        if matches!(operation.act, Act::Ask(_)) {
+        if matches!(operation.act, Act::Ask(_) | Act::Probe) {
             // What it is asked about is long: it would have to come here.
             return None;
         }
@@ -305,7 +310,8 @@ impl<'a> Dispatch<'a> {
         let known = if V::MAY_COMPARE { self.known(&key, &purpose, policy.n) } else { None };
         let own = match &known {
             Some(known) => known.digest,
-            None if policy.r == 1 => Digest::default(),
+            // What is shown has to come here in any case.
+            None if policy.r == 1 && matches!(purpose, Purpose::Show) => Digest::default(),
             None => own,
         };
         let mut read_op =
@@ -332,7 +338,7 @@ impl<'a> Dispatch<'a> {
     fn known(&self, key: &StorageKey, purpose: &Purpose, n: u8) -> Option<Box<Summary>> {
         let is_indexed = match purpose {
             Purpose::Add(operation) => self.is_long(operation, n),
-            Purpose::Ask(_) | Purpose::Show => self.ctx.coordinator.replica.has_index(key),
+            Purpose::Ask(_) | Purpose::Show | Purpose::Probe => self.ctx.coordinator.replica.has_index(key),
         };
         let me = self.ctx.view.me as u16;
         let reads_here = is_indexed && !self.reads_whole && homes(self.ctx.view, key, n).any(|home| home == me);
@@ -403,7 +409,7 @@ impl<'a> Dispatch<'a> {
                         .unwrap_or(Err(NotStored::Lacks)),
                 }
             }
-            Act::Get | Act::Ask(_) | Act::Look => Err(NotStored::Raced),
+            Act::Get | Act::Ask(_) | Act::Look | Act::Probe => Err(NotStored::Raced),
         };
         let stored = match stored {
             Ok(stored) => stored,

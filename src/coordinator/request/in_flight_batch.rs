@@ -10,7 +10,7 @@ use super::ctx::Ctx;
 use super::dispatch::Dispatch;
 use super::op::{Ended, Op, OpState};
 use super::outbound::{Behind, Frame, Outbound, Ready, UNPLACED};
-use super::ration::Ration;
+use super::ration::{Ration, time_to_move};
 use super::route::Forwarding;
 use super::waits::{Cause, WaitLog, Waits};
 use crate::causality::Hlc;
@@ -35,6 +35,9 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
+
+/// The bytes of a collection take so many times as long as those of a string.
+const MEMBERS_COST: u64 = 4;
 
 /// The operations of a batch. See the module.
 pub struct InFlightBatch {
@@ -89,13 +92,25 @@ impl InFlightBatch {
         let epoch = Arc::new(coordinator.replica.in_flight.enter());
         let view = coordinator.view();
         let mut dispatch = Dispatch::new(Ctx { coordinator, view: &view, ration: asker.ration });
-        let begin = |(at, operation)| dispatch.begin(at as u32, operation, forwarding, avoid);
+        let mut longest = 0;
+        let begin = |(at, operation): (usize, Operation)| {
+            // Before, for it may be deleted; and after, for it may not have been read yet.
+            let before = coordinator.replica.long_bytes(&operation.key);
+            let op = dispatch.begin(at as u32, operation, forwarding, avoid);
+            longest = longest.max(if before > 0 { before } else { coordinator.replica.long_bytes(op.key()) });
+            op
+        };
         let mut ops: Vec<Op> = operations.into_iter().enumerate().map(begin).collect();
         if dispatch.asks_nobody() && ops.iter().all(Op::is_decided) {
             return Started::Over(ops.iter_mut().map(Op::take).collect());
         }
         let Dispatch { outbound, batch, own_puts, sync, hedge_after, .. } = dispatch;
         let undecided = ops.iter().filter(|op| !op.is_decided()).count();
+        // Large values were read here, and may have to come from another home. That may have to index a collection, or to catch up.
+        let deadline = match asker.ration.map_or(0, |ration| ration.kept_bytes()).max(MEMBERS_COST * longest as u64) {
+            0 => deadline,
+            bytes => deadline + time_to_move(bytes),
+        };
         let in_flight = Arc::new(InFlightBatch {
             coordinator: coordinator.clone(),
             view,
@@ -463,7 +478,11 @@ impl InFlightBatch {
                 _ => None,
             });
             let ctx = self.ctx();
-            let knows = forward::Knows { heads: ctx.knows_heads(node), changes: ctx.knows_changes(node) };
+            let knows = forward::Knows {
+                heads: ctx.knows_heads(node),
+                changes: ctx.knows_changes(node),
+                probes: ctx.knows_probes(node),
+            };
             forward::request_body(operations, knows)
         };
         let health = self.view.nodes[usize::from(node)].health.clone();

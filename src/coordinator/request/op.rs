@@ -8,6 +8,7 @@ use super::ctx::Ctx;
 use super::evidence::Evidence;
 use super::outbound::{Behind, Outbound, UNPLACED};
 use super::read_op::{Purpose, ReadOp};
+use super::route::first_home;
 use crate::causality::Hlc;
 use crate::key::StorageKey;
 use crate::message::data::{Answer, Refusal};
@@ -128,6 +129,11 @@ impl Op {
             OpState::Continued(at) => Some(at),
             _ => None,
         }
+    }
+
+    /// Its key.
+    pub fn key(&self) -> &StorageKey {
+        &self.key
     }
 
     /// Whether it is won or lost.
@@ -331,20 +337,33 @@ impl Op {
                 self.decided = true;
             }
             (OpState::Get(read_op), Answer::Refused(Refusal::Long)) if !self.decided => {
-                let (key, r) = (self.key.clone(), Some(read_op.machine.needed()));
-                let act = match std::mem::replace(&mut read_op.purpose, Purpose::Show) {
-                    Purpose::Ask(request) => Act::Ask(request),
-                    _ => Act::Get,
-                };
-                let operation = Some(Box::new(Operation { key, act, r, w: None }));
-                self.state = OpState::Away { operation, node, w: 0, written: None };
-                outbound.hand_on(node, at);
+                let read = (std::mem::replace(&mut read_op.purpose, Purpose::Show), read_op.machine.needed());
+                self.hand_on(read, node, at, ctx, outbound);
+            }
+            (OpState::Look(read_op), Answer::Refused(Refusal::Long)) if !self.decided => {
+                let read = (Purpose::Probe, read_op.machine.needed());
+                self.hand_on(read, node, at, ctx, outbound);
             }
             (OpState::Put { .. }, Answer::Behind(settled)) => self.fell_behind(node, settled, at, ctx, outbound),
             // Its store failed: the copy may be there after a restart.
             (OpState::Put { .. }, Answer::Refused(Refusal::Storage)) => self.failed(node, true, at, ctx, outbound),
             _ => self.failed(node, false, at, ctx, outbound),
         }
+    }
+
+    /// Has a home coordinate a read of what `refuser` finds too long to send. Of a collection the first home is never behind.
+    fn hand_on(&mut self, (purpose, r): (Purpose, u8), refuser: u16, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
+        let n = ctx.view.policies[usize::from(self.key.database())].n;
+        let first = first_home(ctx.view, &self.key, n, &[])
+            .filter(|first| usize::from(*first) != ctx.view.me && ctx.view.nodes[usize::from(*first)].is_in_service());
+        let (act, node) = match purpose {
+            Purpose::Ask(request) => (Act::Ask(request), first.unwrap_or(refuser)),
+            Purpose::Probe => (Act::Probe, first.unwrap_or(refuser)),
+            Purpose::Show | Purpose::Add(_) => (Act::Get, refuser),
+        };
+        let operation = Some(Box::new(Operation { key: self.key.clone(), act, r: Some(r), w: None }));
+        self.state = OpState::Away { operation, node, w: 0, written: None };
+        outbound.hand_on(node, at);
     }
 
     /// A home and this node were to know the same of a long collection.
@@ -413,7 +432,7 @@ impl Op {
         }
         // An older release sends whole objects.
         let looks = match &self.state {
-            OpState::Away { operation: Some(operation), .. } => matches!(operation.act, Act::Look),
+            OpState::Away { operation: Some(operation), .. } => matches!(operation.act, Act::Look | Act::Probe),
             state => matches!(state, OpState::Look(_)),
         };
         outcome = match outcome {

@@ -52,7 +52,7 @@ fn outcome(view: &View, operation: &Operation) -> Option<Outcome> {
     match operation.act {
         _ if !is_long(operation) => None,
         Act::Get | Act::Ask(_) => Some(Outcome::Got(Object::default())),
-        Act::Look => Some(Outcome::Looked(Head::default())),
+        Act::Look | Act::Probe => Some(Outcome::Looked(Head::default())),
         _ if !operation.key.is_storable() => Some(Outcome::Failed(Failure::KeyTooLong)),
         // Who keeps the only copy need not send it.
         _ => (policy(view, operation).n > 1).then_some(Outcome::Failed(Failure::ValueTooLong)),

@@ -14,6 +14,7 @@ use crate::object::indexed::listing::Listing;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
 /// What is kept at a time to begin with.
 const FIRST_BYTES: u64 = 8 << 20;
@@ -23,6 +24,14 @@ const GROWTH: u64 = 8;
 
 /// As much a single request may have, even if the node allows less for all: the largest request, and the largest value beside it.
 const ALONE_BYTES_MIN: u64 = (1024 + 512) << 20;
+
+/// What even a slow network and disk take in a millisecond (16 MB/s).
+const BYTES_PER_MS_MIN: u64 = 16 << 10;
+
+/// How much more time a request has that reads or writes so many bytes.
+pub(super) fn time_to_move(bytes: u64) -> Duration {
+    Duration::from_millis(bytes / BYTES_PER_MS_MIN)
+}
 
 /// A ration. See the module.
 pub struct Ration {
@@ -49,6 +58,11 @@ impl Ration {
     /// Whether something was left out: whatever is asked for now would only be in the way of that.
     pub fn is_over(&self) -> bool {
         self.wanted_bytes.load(Relaxed) > 0
+    }
+
+    /// The bytes of the large values that are kept.
+    pub(super) fn kept_bytes(&self) -> u64 {
+        self.kept_bytes.load(Relaxed)
     }
 
     /// Keeps what was read; `None` if it is left out.

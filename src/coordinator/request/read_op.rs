@@ -44,6 +44,8 @@ pub enum Purpose {
     Show,
     /// To be shown to a command; whoever can answers that.
     Ask(Box<Request>),
+    /// For an [`Act::Probe`].
+    Probe,
     /// To be added to, or written on.
     Add(Box<Operation>),
 }
@@ -88,6 +90,7 @@ impl ReadValue for Bytes {
                 read_op.repair(key, ctx, outbound);
                 Some(Outcome::Got(ctx.shown(read_op.machine.take_merged())))
             }
+            Purpose::Probe => Some(Outcome::Looked(read_op.machine.take_merged().into_head())),
             Purpose::Add(operation) => {
                 if matches!(operation.act, Act::Edit(_)) {
                     // It may find that there is nothing to change.
@@ -224,15 +227,22 @@ impl ReadOp {
             gc_watermark: self.gc_watermark_of(),
             of_home: self.machine.home_answered(),
         });
+        let is_probe = matches!(self.purpose, Purpose::Probe);
         let request = match std::mem::replace(&mut self.purpose, Purpose::Show) {
             Purpose::Add(operation) => {
                 outbound.ready.push(Ready { at: UNPLACED, operation: *operation, reading });
                 return None;
             }
             Purpose::Ask(request) => Some(request),
-            Purpose::Show => None,
+            Purpose::Show | Purpose::Probe => None,
         };
         let replica = &ctx.coordinator.replica;
+        if is_probe
+            && reading.is_none()
+            && let Some(head) = replica.probe_indexed(key)
+        {
+            return Some(Outcome::Looked(head));
+        }
         if let (Some(request), None) = (&request, &reading)
             && let Some(told) = replica.answer_indexed(key, request, ctx.coordinator.now_ms())
         {
@@ -246,6 +256,9 @@ impl ReadOp {
         let Ok(mut object) = replica.read_as_home(key) else { return Some(Outcome::Failed(Failure::Damaged)) };
         if let Some(reading) = reading {
             object = object.merge(reading.object, ctx.view.policies[usize::from(key.database())].conflict);
+        }
+        if is_probe {
+            return Some(Outcome::Looked(object.into_head()));
         }
         Some(ctx.keep(object).map_or(Outcome::Crowded, |object| Outcome::Got(ctx.shown(object))))
     }

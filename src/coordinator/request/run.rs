@@ -6,13 +6,14 @@ use super::in_flight_batch::{InFlightBatch, Started};
 use super::large_write_limiter;
 use super::op::Ended;
 use super::oversized;
-use super::ration::Ration;
+use super::ration::{Ration, time_to_move};
 use super::route::Forwarding;
 use super::waits::{Times, Waits};
 use crate::admission::Lane;
 use crate::coordinator::{Asker, Coordinator};
-use crate::message::operation::{Failure, Operation, Outcome};
+use crate::message::operation::{Act, Failure, Operation, Outcome};
 use crate::peer::outbox::Size;
+use crate::storage::deltas::IndexState;
 use smallvec::SmallVec;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,8 +23,13 @@ use tokio::time::Instant;
 /// How often operations whose coordinator could not be reached, or could not stamp them, are placed anew.
 const PLACINGS_MAX: usize = 4;
 
-/// What even a slow network and disk take in a millisecond (16 MB/s): larger writes have as much more time.
-const BYTES_PER_MS_MIN: usize = 16 << 10;
+/// Whether an operation goes by an index where its key has one.
+fn uses_index(operation: &Operation) -> bool {
+    match &operation.act {
+        Act::Edit(edit) => edit.changes_members(),
+        act => matches!(act, Act::Ask(_) | Act::Probe),
+    }
+}
 
 impl Coordinator {
     /// Runs a batch. `acks` is the connection's record of what its writes were acknowledged by, for WAIT.
@@ -106,10 +112,14 @@ impl Coordinator {
         operations: Vec<Operation>,
         asker: Asker<'_>,
         forwarding: Forwarding,
-        deadline: Instant,
+        mut deadline: Instant,
     ) -> (Vec<Outcome>, Waits) {
         if let Some(reading) = self.replica.fetch_ahead(operations.iter().map(|operation| &operation.key)) {
             let _ = reading.await;
+        }
+        if operations.iter().any(|operation| self.needs_loading(operation)) {
+            // Another home may need as long again.
+            deadline += 2 * Box::pin(self.load_indexes(&operations)).await;
         }
         if let Some(outcomes) = fast_path::read(self, &operations, asker.ration) {
             return (outcomes, Waits::default());
@@ -131,6 +141,23 @@ impl Coordinator {
             unplaced = still.into_iter().map(|(at, operation)| (places[at], operation)).collect();
         }
         (outcomes, waits)
+    }
+
+    fn needs_loading(&self, operation: &Operation) -> bool {
+        uses_index(operation)
+            && self.glance().nodes.len() > 1
+            && self.replica.index_state(&operation.key) == IndexState::Cold
+    }
+
+    /// Loads the indexes of long collections. Gives how long that has taken.
+    async fn load_indexes(&self, operations: &[Operation]) -> Duration {
+        let begun = Instant::now();
+        for operation in operations {
+            if self.needs_loading(operation) {
+                self.replica.load_index(&operation.key).await;
+            }
+        }
+        begun.elapsed()
     }
 
     /// One round; the operations that were sent to a coordinator which never got them, or could not be stamped, come back
@@ -179,6 +206,6 @@ impl Coordinator {
 
     /// How long operations that write so much may take: on a slow network large values need more than `request-timeout-ms`.
     pub(in crate::coordinator) fn time_for(&self, written_bytes: usize) -> Duration {
-        self.request_timeout() + Duration::from_millis((written_bytes / BYTES_PER_MS_MIN) as u64)
+        self.request_timeout() + time_to_move(written_bytes as u64)
     }
 }

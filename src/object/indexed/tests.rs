@@ -150,6 +150,10 @@ enum Event {
     Write { at: usize, step: Step, adds: bool },
     /// What one of them has changed comes to another, in whatever order, perhaps more than once.
     Send { change: usize, to: usize },
+    /// One of them outlines what it holds.
+    Outline { at: usize },
+    /// Another one answers its last outline, however old that is.
+    Reconcile { at: usize, with: usize },
     /// All have everything; one of them forgets its past.
     Forget { at: usize },
 }
@@ -160,6 +164,8 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
     let event = prop_oneof![
         3 => (0usize..3, step, any::<bool>()).prop_map(|(at, step, adds)| Event::Write { at, step, adds }),
         5 => (any::<usize>(), 0usize..3).prop_map(|(change, to)| Event::Send { change, to }),
+        1 => (0usize..3).prop_map(|at| Event::Outline { at }),
+        2 => (0usize..3, 0usize..3).prop_map(|(at, with)| Event::Reconcile { at, with }),
         1 => (0usize..3).prop_map(|at| Event::Forget { at }),
     ];
     proptest::collection::vec(event, 1..60)
@@ -167,7 +173,7 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
 
 proptest! {
     /// Rule 7 of collections: wherever changes are applied alone, the outcome is that of merging the whole object that they were made to. Whoever
-    /// cannot do that says so.
+    /// cannot do that says so. The same holds for differences.
     #[test]
     fn changes_that_travel_alone_come_to_the_same_as_the_whole_object(events in events()) {
         let key = StorageKey::new(0, b"key").unwrap();
@@ -177,8 +183,23 @@ proptest! {
         let of = |object: Object<Held>, node: usize| Indexed::of(Record { actor_epoch: Some(Hlc(node as u64 + 2)), object });
         let mut nodes: Vec<Indexed> = (0..3).map(|node| of(first.clone(), node).unwrap()).collect();
         let (mut sent, mut last) = (Vec::<(Bytes, Object<Held>)>::new(), 1000);
+        let mut outlines: Vec<_> = nodes.iter().map(|node| node.outline(&key)).collect();
         for event in events {
             match event {
+                Event::Outline { at } => outlines[at] = nodes[at].outline(&key),
+                Event::Reconcile { at, with } => {
+                    let (held, whole) = (nodes[at].record(), nodes[with].record().object);
+                    let difference = nodes[with].difference(&key, &outlines[at]).unwrap();
+                    let Some(deltas) = nodes[at].merge_difference(&key, &outlines[at], difference) else {
+                        prop_assert!(!nodes[at].summary(&key).includes(&outlines[at].summary), "it has forgotten some");
+                        continue;
+                    };
+                    let base = held.encode();
+                    prop_assert_eq!(nodes[at].record().object, held.object.merge(whole, Conflict::Siblings));
+                    let mut block = Block::behind(hash(&base));
+                    deltas.iter().for_each(|delta| block.push(delta));
+                    prop_assert_eq!(replay(&base, &[block.sealed().into()]).unwrap(), nodes[at].record());
+                }
                 Event::Write { at, step, adds } => {
                     let write = match step {
                         Step::Put(name, value) if adds => Write::Change(Kind::Hash, vec![Change::Add(bytes(name), value.into())]),
@@ -252,6 +273,21 @@ fn who_has_missed_a_change_refuses_the_next_one() {
     assert!(reader.apply(&key, &before_b, vec![b]).is_some());
     assert!(reader.apply(&key, &before_p, vec![p]).is_some());
     assert_eq!(reader.record(), writer.record());
+}
+
+#[test]
+fn a_difference_has_what_is_new_and_a_few_members_for_each_that_is_gone() {
+    let key = StorageKey::new(0, b"key").unwrap();
+    let [mut ahead, mut behind] = [(); 2].map(|()| Indexed::of(filled(Kind::Hash, 250)).unwrap());
+    let outline = behind.outline(&key);
+    let travelling = |ahead: &Indexed| ahead.difference(&key, &outline).unwrap().part.siblings.len();
+    assert_eq!(travelling(&ahead), 0);
+    edit_indexed(&mut ahead, &write(Kind::Hash, &[], &Step::Put(251, 0)));
+    assert_eq!(travelling(&ahead), 1);
+    edit_indexed(&mut ahead, &write(Kind::Hash, &[], &Step::Remove(7)));
+    assert!(travelling(&ahead) < 40);
+    behind.merge_difference(&key, &outline, ahead.difference(&key, &outline).unwrap()).unwrap();
+    assert_eq!(behind.record(), ahead.record());
 }
 
 trait Tap: Sized {

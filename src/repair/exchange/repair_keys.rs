@@ -10,8 +10,10 @@ use crate::object::Object;
 use crate::object::digest::Digest;
 use crate::object::summary::Summary;
 use crate::policy::Conflict;
+use crate::repair::reconcile;
 use crate::replica::Replica;
 use crate::storage::batch::Batch;
+use crate::storage::deltas::IndexState;
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -38,7 +40,32 @@ struct Merged {
 /// Makes the keys equal; how many changed, here or there. Both have stored them when this ends well.
 pub(super) async fn repair_keys(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<u64, Broken> {
     let _epoch = peer.replica.in_flight.enter();
-    let keys = if peer.is_wanted { keys } else { at_rest(peer, keys).await };
+    let replica = peer.replica.clone();
+    let is_short = move |key: &StorageKey| replica.index_state(key) == IndexState::None;
+    let (mut whole, long): (Vec<_>, Vec<_>) = spawn_blocking(move || keys.into_iter().partition(is_short)).await?;
+    let mut repaired = 0;
+    for key in if peer.is_wanted { long } else { at_rest(peer, long).await } {
+        match repair_long(peer, &key).await? {
+            Some(is_changed) => repaired += u64::from(is_changed),
+            None => whole.push(key),
+        }
+    }
+    Ok(repaired + repair_whole(peer, whole).await?)
+}
+
+/// Whether a long collection has changed, here or there; `None` if it has to travel whole.
+async fn repair_long(peer: &Peer<'_>, key: &StorageKey) -> Result<Option<bool>, Broken> {
+    Ok(match reconcile::pull(peer.replica, peer.link, key).await? {
+        Some(pulled) if pulled.is_same || peer.direction == Direction::Take => Some(pulled.is_changed),
+        Some(_) => reconcile::push(peer.link, key).await?.then_some(true),
+        None => None,
+    })
+}
+
+async fn repair_whole(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<u64, Broken> {
+    if keys.is_empty() {
+        return Ok(0);
+    }
     let differing = look_again(peer, keys).await?;
     if differing.is_empty() {
         return Ok(0);
@@ -71,8 +98,11 @@ pub(super) async fn give_keys(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<
 }
 
 /// Leaves out long collections that are being changed. Whoever takes in a change of one has all that its writer had, or asks for it; to compare them
-/// here would move the whole each time.
+/// here would look at every member each time.
 async fn at_rest(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Vec<StorageKey> {
+    for key in &keys {
+        peer.replica.load_index(key).await;
+    }
     let summary = |key: &StorageKey| peer.replica.summary_indexed(key, peer.replica.clock.now_ms());
     let before: Vec<_> = keys.iter().map(summary).collect();
     if before.iter().any(Option::is_some) {

@@ -18,6 +18,7 @@ use crate::object::value::Value;
 use crate::replica::Replica;
 use crate::replica::write::keyed;
 use crate::storage::batch::{Batch, Edit};
+use crate::storage::deltas::Skip;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
@@ -195,7 +196,7 @@ impl Replica {
     ) -> Result<bool, StorageError> {
         let (mut collectable, mut left) = (Vec::new(), false);
         let (from, to) = Run::range_of_leaves(leaf, 1);
-        self.store.scan_objects(&from, to.as_ref().map(|to| to.as_slice()), true, &mut |key, value| {
+        self.store.scan_objects(&from, to.as_ref().map(|to| to.as_slice()), Skip::Indexed, &mut |key, value| {
             reaped.bytes += (key.len() + value.map_or(0, <[u8]>::len)) as u64;
             let key = StorageKey::from_bytes(Bytes::copy_from_slice(key)).filter(|key| key.database() == database);
             let Some(key) = key else { return ControlFlow::Continue(()) };

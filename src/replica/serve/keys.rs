@@ -9,7 +9,7 @@ use crate::message::keys::{KeysPage, KeysRequest, Listed, State};
 use crate::object::record::Record;
 use crate::replica::Replica;
 use crate::scan::page::{PageBuilder, is_of, key_of};
-use crate::storage::engine::Keyspace;
+use crate::storage::deltas::{IndexState, Skip};
 use crate::storage::error::StorageError;
 use bytes::Bytes;
 use std::ops::ControlFlow;
@@ -27,13 +27,14 @@ impl Replica {
         for slots in &request.slots {
             let (first, to) = slots.range();
             let from = request.from.as_ref().max(&first[..]);
-            self.store.scan(Keyspace::Objects, from, to.as_ref().map(|to| to.as_slice()), &mut |key, value| {
-                if let Some(end) = page.ends_before(key, value.len()) {
+            self.store.scan_objects(from, to.as_ref().map(|to| to.as_slice()), Skip::Slow, &mut |key, value| {
+                if let Some(end) = page.ends_before(key, value.map_or(0, <[u8]>::len)) {
                     until = Some(end.as_bytes().clone());
                     return ControlFlow::Break(());
                 }
                 if is_of(key, request.database) {
-                    self.listed(key, value).into_iter().for_each(|listed| page.add(listed));
+                    let listed = value.map_or_else(|| self.listed_by_index(key), |value| self.listed(key, value));
+                    listed.into_iter().for_each(|listed| page.add(listed));
                 }
                 ControlFlow::Continue(())
             })?;
@@ -42,6 +43,15 @@ impl Replica {
             }
         }
         Ok(Some(KeysPage { flush_digest, until, keys: page.into_keys() }))
+    }
+
+    /// How a long collection stands. Where its index cannot say at once, the asker looks closer.
+    fn listed_by_index(&self, key: &[u8]) -> Option<Listed> {
+        let key = key_of(key)?;
+        let is_warm = matches!(self.index_state(&key), IndexState::Warm(_));
+        let summary = is_warm.then(|| self.summary_indexed(&key, self.clock.now_ms())).flatten();
+        let state = summary.map(|own| State { digest: own.digest, until_ms: own.newest.1.unwrap_or(u64::MAX) });
+        Some(Listed { key, state })
     }
 
     /// How a record stands; `None` if its key makes no sense.

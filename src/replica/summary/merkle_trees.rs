@@ -18,6 +18,7 @@ use crate::object::digest::Digest;
 use crate::object::indexed::Indexed;
 use crate::object::record::Record;
 use crate::replica::Replica;
+use crate::storage::deltas::Skip;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -229,7 +230,7 @@ impl Replica {
                 continue;
             }
             let mut broken_off = false;
-            self.store.scan_objects(&from, to.as_ref().map(|to| to.as_slice()), true, &mut |key, value| {
+            self.store.scan_objects(&from, to.as_ref().map(|to| to.as_slice()), Skip::Indexed, &mut |key, value| {
                 let key = StorageKey::from_bytes(Bytes::copy_from_slice(key));
                 let Some(key) = key.filter(|key| key.database() == database) else { return ControlFlow::Continue(()) };
                 match self.digest_of(&key, value).filter(|_| !self.damaged_values.has(&key)) {

@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! - Outcome, stamps, trees and counters are those of [`Replica::edit`], which is left to do whatever needs the whole collection.
-//! - Other homes are not sent the collection but the changes alone. Who has missed something before refuses them ([`Refusal::Lacks`]), and needs the
-//!   whole.
+//! - Other homes are not sent the collection but the changes alone. Who has missed something before refuses them ([`Refusal::Lacks`]), and has to
+//!   [catch up](Replica::merge_difference).
 //! - Nor need they send theirs, so that R are read: they say whether they know more ([`Replica::compare`]).
 
 use super::edit::too_long;
@@ -18,11 +18,12 @@ use crate::object::counter::Entry;
 use crate::object::delta::{Delta, encode_changes, read_changes};
 use crate::object::edit::{Editor, NotEdited};
 use crate::object::indexed::Indexed;
+use crate::object::indexed::difference::{Difference, Outline};
 use crate::object::indexed::in_place::Unlogged;
 use crate::object::indexed::listing::Listing;
 use crate::object::record::{LONG_BYTES, Record};
 use crate::object::summary::Summary;
-use crate::object::value::Held;
+use crate::object::value::{Head, Held};
 use crate::replica::clock::wall_ms;
 use crate::replica::summary::backfill::Share;
 use crate::replica::{Replica, refusal};
@@ -104,6 +105,16 @@ impl Replica {
     /// What this node holds of a long collection, summed up. `None` if it has no index.
     pub fn summary_indexed(&self, key: &StorageKey, now_ms: u64) -> Option<Summary> {
         self.read_indexed(key, now_ms, |indexed| indexed.summary(key))
+    }
+
+    /// A head in which one member stands for all of a long collection. `None` if it has no index.
+    pub fn probe_indexed(&self, key: &StorageKey) -> Option<Head> {
+        self.read_indexed(key, self.clock.now_ms(), |indexed| indexed.part(&[]))?.map(Object::into_head)
+    }
+
+    /// A long collection as it is now, whatever becomes of it. `None` if it has no index.
+    pub fn snapshot_indexed(&self, key: &StorageKey) -> Option<Indexed> {
+        self.read_indexed(key, self.clock.now_ms(), |indexed| indexed.clone())
     }
 
     /// What to do for one who has read a copy, or is about to write on it: nothing, or to read this node's as well.
@@ -272,6 +283,40 @@ impl Replica {
         }
         self.note_hint(batch, key, home, changes.len(), if home.is_some() { wall_ms() } else { 0 });
         Ok(())
+    }
+
+    /// As [`Replica::merge`] at a home, of what another home has answered to an outline. Gives the summary of what is held then; `None` if the whole has to be
+    /// judged, and nothing was changed.
+    pub fn merge_difference(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        (asked, mut difference): (&Outline, Difference),
+        gc_watermark: Hlc,
+    ) -> Option<Summary> {
+        self.hear(&difference.part);
+        let (flushed, now_ms) = (self.flushes.version(), self.clock.now_ms());
+        let oldest = difference.part.siblings.first();
+        let is_flushed = oldest.is_some_and(|oldest| !self.flushes.spares(key.database(), oldest.dot.hlc));
+        if is_flushed || self.is_rebuilding() || !self.can_judge(gc_watermark) {
+            return None;
+        }
+        let merged = self.store.edit_indexed(batch, key.as_bytes(), |indexed| {
+            let (own_gc_watermark, past, before) = (self.gc_watermark(), indexed.past(), indexed.summary(key));
+            let is_old = gc_watermark < own_gc_watermark && difference.part.has_forgotten(own_gc_watermark, &past);
+            if is_old || !self.is_current(key, indexed, now_ms) {
+                return None;
+            }
+            if indexed.highest().max(difference.summary.seen.highest()) <= own_gc_watermark {
+                // As `Object::drop_reaped`: homes that reap by turns would hand tombstones to each other for ever.
+                difference.part.siblings.retain(|sibling| sibling.value.is_some() || past.siblings.contains(sibling));
+            }
+            let deltas = indexed.merge_difference(key, asked, difference)?;
+            self.note_changes(key, (&before, indexed), &deltas);
+            Some((indexed.summary(key), deltas))
+        });
+        self.drop_flushed_since(flushed, batch, key);
+        merged.ok().flatten()
     }
 
     /// Keeps trees and counters in step with a long collection. Under the key's lock.

@@ -12,7 +12,8 @@ use super::batch::Batch;
 pub use super::delta_chain::INDEXED_BYTES_MAX;
 use super::delta_chain::{Chain, SUFFIX_BYTES, Strays, block_key, note_key, record_of};
 use super::delta_writer::{Open, Written};
-use super::indexes::{CHANGES_UNFIT, Slot};
+use super::indexes::{CHANGES_UNFIT, QUICK_BYTES_MAX, Slot};
+pub use super::indexes::{IndexState, Skip};
 use super::shared::Shared;
 use super::store::Store;
 use crate::object::delta::{self, Delta};
@@ -46,20 +47,31 @@ impl Shared {
         match self.indexes.take(key) {
             Some(Slot::Open(open)) if open.losses == losses => return Ok(Some(open)),
             Some(Slot::Unfit(_)) | None => return Ok(None),
-            Some(Slot::Known | Slot::Open(_)) => {}
+            Some(_) => {}
         }
-        let Some(record) = self.newest(key)?.filter(|record| is_long_collection(record)) else {
-            self.indexes.changed(key, false);
-            return Ok(None);
-        };
+        Ok(self.loaded(key, self.load(key, losses)?))
+    }
+
+    /// Reads and indexes a collection; `None` if it is not long. It counts only if nobody has changed the key meanwhile.
+    fn load(&self, key: &[u8], losses: u64) -> Result<Option<Slot>, StorageError> {
+        let Some(record) = self.newest(key)?.filter(|record| is_long_collection(record)) else { return Ok(None) };
         let chain = self.chain(key, &record)?;
         let indexed = chain.replay(&record).ok().and_then(Indexed::of);
         let Some(indexed) = indexed.filter(|indexed| indexed.bytes() <= INDEXED_BYTES_MAX) else {
-            self.indexes.change(|slots| slots.put(key, Slot::Unfit(CHANGES_UNFIT)));
-            return Ok(None);
+            return Ok(Some(Slot::Unfit(CHANGES_UNFIT)));
         };
         let strays = self.strays(key, &chain)?;
-        Ok(Some(Box::new(Open::new(indexed, losses, &record, &chain, strays))))
+        Ok(Some(Slot::Open(Box::new(Open::new(indexed, losses, &record, &chain, strays)))))
+    }
+
+    /// The index that was loaded; or remembers that there is none. Under the key's lock.
+    fn loaded(&self, key: &[u8], slot: Option<Slot>) -> Option<Box<Open>> {
+        match slot {
+            Some(Slot::Open(open)) => return Some(open),
+            Some(slot) => drop(self.indexes.change(|slots| slots.put(key, slot))),
+            None => self.indexes.changed(key, None),
+        }
+        None
     }
 
     /// Has a batch complete only after what is uncommitted under a key. Whether there is something.
@@ -79,6 +91,17 @@ impl Shared {
         if is_ahead {
             self.wait_for(batch, &note_key(key));
         }
+    }
+
+    /// Whether the blocks behind the record with this hash would take long to read.
+    fn has_long_chain(&self, key: &[u8], hash: u64) -> Result<bool, StorageError> {
+        let (mut number, mut bytes) = (0, 0);
+        while bytes <= QUICK_BYTES_MAX
+            && let Some(block) = self.committed(&block_key(key, hash, number))?
+        {
+            (number, bytes) = (number + 1, bytes + block.len());
+        }
+        Ok(bytes > QUICK_BYTES_MAX)
     }
 
     /// A record that is committed, with its blocks; `None` if it is gone.
@@ -101,6 +124,36 @@ impl Store {
     /// Whether [`Store::read_indexed`] and [`Store::edit_indexed`] may be worth a try.
     pub fn has_index(&self, key: &[u8]) -> bool {
         self.shared.indexes.has(key)
+    }
+
+    /// How soon they would be done. Reads the record of a key of which nothing is remembered.
+    pub fn index_state(&self, key: &[u8]) -> IndexState {
+        self.shared.indexes.state(key).unwrap_or_else(|| match self.shared.newest(key) {
+            Ok(Some(record)) if is_long_collection(&record) => IndexState::Cold,
+            _ => IndexState::None,
+        })
+    }
+
+    /// About how many bytes a long collection has that was used lately; zero for all other keys.
+    pub fn long_bytes(&self, key: &[u8]) -> usize {
+        self.shared.indexes.long_bytes(key)
+    }
+
+    /// Makes the index of a long collection without holding any lock meanwhile; in vain if somebody changes the collection.
+    pub fn load_index(&self, key: &[u8]) -> Result<(), StorageError> {
+        let shared = &*self.shared;
+        let losses = shared.counters.losses.load(Ordering::Acquire);
+        let unchanged = shared.pending_writes.lock(key);
+        let Some(ticket) = shared.indexes.begin_loading(key) else { return Ok(()) };
+        drop(unchanged);
+        let slot = shared.load(key, losses)?;
+        let _unchanged = shared.pending_writes.lock(key);
+        if shared.indexes.is_loading(key, ticket)
+            && let Some(open) = shared.loaded(key, slot)
+        {
+            shared.indexes.keep(key, open);
+        }
+        Ok(())
     }
 
     /// Reads a long collection by its index. `None` if there is no such thing.
@@ -158,7 +211,7 @@ impl Store {
                 let Open { indexed, losses, .. } = *open;
                 shared.indexes.keep(key, Box::new(Open::new(indexed, losses, &value, &chain, None)));
             } else {
-                shared.indexes.changed(key, false);
+                shared.indexes.changed(key, None);
             }
             return Ok(Some(answer));
         }
@@ -181,13 +234,12 @@ impl Store {
         Ok(Some(answer))
     }
 
-    /// As [`Store::scan`], of objects. `skips`: no value is shown of long collections that have an index now. Whoever wants that asks the index: then the
-    /// visitor may call the store.
+    /// As [`Store::scan`], of objects. Where no value is shown the visitor may call the store, and ask the index.
     pub fn scan_objects(
         &self,
         from: &[u8],
         to: Option<&[u8]>,
-        skips: bool,
+        skip: Skip,
         visit: &mut VisitSome<'_>,
     ) -> Result<(), StorageError> {
         let mut from = Bytes::copy_from_slice(from);
@@ -198,14 +250,17 @@ impl Store {
                     return ControlFlow::Continue(());
                 }
                 if is_long_collection(value) {
-                    long = Some(Bytes::copy_from_slice(key));
+                    let hash = (skip == Skip::Slow && value.len() <= QUICK_BYTES_MAX).then(|| delta::hash(value));
+                    long = Some((Bytes::copy_from_slice(key), hash));
                     return ControlFlow::Break(());
                 }
                 visit(key, Some(value))
             })?;
             // The engine must not be called while it scans.
-            let Some(key) = long else { return Ok(()) };
-            let flow = if skips && self.shared.indexes.is_open(&key) {
+            let Some((key, hash)) = long else { return Ok(()) };
+            let is_skipped = (skip != Skip::Nothing && self.shared.indexes.is_open(&key))
+                || (skip == Skip::Slow && hash.map_or(Ok(true), |hash| self.shared.has_long_chain(&key, hash))?);
+            let flow = if is_skipped {
                 visit(&key, None)
             } else {
                 self.shared

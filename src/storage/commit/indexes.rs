@@ -16,10 +16,39 @@ const KEYS_MAX: usize = 1024;
 /// How often a collection that cannot be indexed is changed before that is tried again.
 pub(super) const CHANGES_UNFIT: u8 = 64;
 
+/// The index of so many bytes is made in a few milliseconds.
+pub(super) const QUICK_BYTES_MAX: usize = 256 << 10;
+
+/// How soon a key's index can be used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IndexState {
+    /// It is to have none.
+    None,
+    /// To make it may take long.
+    Cold,
+    /// At once, or nearly. The collection has about so many bytes.
+    Warm(usize),
+}
+
+/// Of which long collections a scan shows no value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Skip {
+    /// Of none.
+    Nothing,
+    /// Of those that have an index now.
+    Indexed,
+    /// Also of those that would take long to read.
+    Slow,
+}
+
 /// What is known of a key with a long collection.
 pub(super) enum Slot {
-    /// It may be indexed.
-    Known,
+    /// It may be indexed, and has so many bytes.
+    Known(usize),
+    /// Its index is being made without the key's lock, by who has this ticket. Whoever changes the collection takes this away.
+    Loading(u64),
+    /// Somebody works with its index, which has so many bytes.
+    InUse(usize),
     Open(Box<Open>),
     /// It could not be indexed; how many changes that is believed.
     Unfit(u8),
@@ -43,6 +72,7 @@ pub(super) struct Indexes {
 pub(super) struct Slots {
     pub(super) slots: HashMap<Bytes, Slot>,
     pub(super) bytes: usize,
+    tickets: u64,
 }
 
 impl Slots {
@@ -54,11 +84,17 @@ impl Slots {
             return Some(std::mem::replace(own, slot));
         }
         if self.slots.len() >= KEYS_MAX
-            && let Some(other) = self.slots.keys().next().cloned()
+            && let Some(other) = self.cheap_to_forget()
         {
             self.remove(&other);
         }
         self.slots.insert(Bytes::copy_from_slice(key), slot)
+    }
+
+    /// The shortest of a few: many short collections that come and go leave a long one its index.
+    fn cheap_to_forget(&self) -> Option<Bytes> {
+        let cost = |slot: &Slot| if matches!(slot, Slot::Loading(_)) { usize::MAX } else { slot.bytes() };
+        self.slots.iter().take(8).min_by_key(|(_, slot)| cost(slot)).map(|(key, _)| key.clone())
     }
 
     pub(super) fn remove(&mut self, key: &[u8]) -> Option<Slot> {
@@ -76,7 +112,47 @@ impl Indexes {
 
     pub(super) fn has(&self, key: &[u8]) -> bool {
         self.count.load(Ordering::Acquire) > 0
-            && matches!(self.slots.lock().slots.get(key), Some(Slot::Known | Slot::Open(_)))
+            && !matches!(self.slots.lock().slots.get(key), None | Some(Slot::Unfit(_)))
+    }
+
+    /// `None` if nothing is remembered of the key.
+    pub(super) fn state(&self, key: &[u8]) -> Option<IndexState> {
+        if self.count.load(Ordering::Acquire) == 0 {
+            return None;
+        }
+        Some(match self.slots.lock().slots.get(key)? {
+            Slot::Open(open) => IndexState::Warm(open.indexed.bytes()),
+            Slot::InUse(bytes) | Slot::Known(bytes @ ..=QUICK_BYTES_MAX) => IndexState::Warm(*bytes),
+            Slot::Known(_) | Slot::Loading(_) => IndexState::Cold,
+            Slot::Unfit(_) => IndexState::None,
+        })
+    }
+
+    pub(super) fn long_bytes(&self, key: &[u8]) -> usize {
+        if self.count.load(Ordering::Acquire) == 0 {
+            return 0;
+        }
+        match self.slots.lock().slots.get(key) {
+            Some(Slot::Known(bytes) | Slot::InUse(bytes)) => *bytes,
+            slot => slot.map_or(0, Slot::bytes),
+        }
+    }
+
+    /// The ticket of [`Slot::Loading`]; `None` if there is nothing to load. Under the key's lock.
+    pub(super) fn begin_loading(&self, key: &[u8]) -> Option<u64> {
+        self.change(|slots| {
+            if matches!(slots.slots.get(key), Some(Slot::Open(_) | Slot::Unfit(_))) {
+                return None;
+            }
+            slots.tickets += 1;
+            slots.put(key, Slot::Loading(slots.tickets));
+            Some(slots.tickets)
+        })
+    }
+
+    /// Whether nothing has happened to a collection since this ticket was given. Under the key's lock.
+    pub(super) fn is_loading(&self, key: &[u8], ticket: u64) -> bool {
+        matches!(self.slots.lock().slots.get(key), Some(Slot::Loading(own)) if *own == ticket)
     }
 
     /// Whether a collection has an index now.
@@ -85,25 +161,25 @@ impl Indexes {
     }
 
     /// The record of a long collection was read.
-    pub(super) fn note(&self, key: &[u8]) {
+    pub(super) fn note(&self, key: &[u8], bytes: usize) {
         self.change(|slots| {
             if !slots.slots.contains_key(key) {
-                slots.put(key, Slot::Known);
+                slots.put(key, Slot::Known(bytes));
             }
         });
     }
 
-    /// A record was changed without its index. Under the key's lock.
-    pub(super) fn changed(&self, key: &[u8], is_long: bool) {
-        if self.count.load(Ordering::Acquire) == 0 && !is_long {
+    /// A record was changed without its index; `long_bytes`: to a long collection of so many. Under the key's lock.
+    pub(super) fn changed(&self, key: &[u8], long_bytes: Option<usize>) {
+        if self.count.load(Ordering::Acquire) == 0 && long_bytes.is_none() {
             return;
         }
         let index = self.change(|slots| {
             let before = slots.remove(key);
-            match (is_long, &before) {
-                (false, _) => None,
-                (true, Some(Slot::Unfit(changes @ 1..))) => slots.put(key, Slot::Unfit(changes - 1)),
-                (true, _) => slots.put(key, Slot::Known),
+            match (long_bytes, &before) {
+                (None, _) => None,
+                (Some(_), Some(Slot::Unfit(changes @ 1..))) => slots.put(key, Slot::Unfit(changes - 1)),
+                (Some(bytes), _) => slots.put(key, Slot::Known(bytes)),
             };
             before
         });
@@ -114,8 +190,8 @@ impl Indexes {
     /// Takes an index out to work with it. Under the key's lock.
     pub(super) fn take(&self, key: &[u8]) -> Option<Slot> {
         self.change(|slots| match slots.slots.get(key) {
-            Some(Slot::Open(_)) => slots.put(key, Slot::Known),
-            Some(Slot::Known) => Some(Slot::Known),
+            Some(Slot::Open(open)) => slots.put(key, Slot::InUse(open.indexed.bytes())),
+            Some(Slot::Known(_) | Slot::Loading(_) | Slot::InUse(_)) => slots.put(key, Slot::Known(INDEXED_BYTES_MAX)),
             Some(Slot::Unfit(changes)) => Some(Slot::Unfit(*changes)),
             None => None,
         })
@@ -128,8 +204,8 @@ impl Indexes {
             let mut dropped = Vec::new();
             while slots.bytes > INDEXES_BYTES_MAX {
                 let is_other = |(other, slot): &(&Bytes, &Slot)| matches!(slot, Slot::Open(_)) && other[..] != *key;
-                let Some(other) = slots.slots.iter().find(is_other).map(|(other, _)| other.clone()) else { break };
-                dropped.push(slots.put(&other, Slot::Known));
+                let Some((other, slot)) = slots.slots.iter().find(is_other) else { break };
+                dropped.push(slots.put(&other.clone(), Slot::Known(slot.bytes())));
             }
             dropped
         });

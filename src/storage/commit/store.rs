@@ -33,6 +33,7 @@ use super::batch::{Batch, Edit};
 use super::committer::Committer;
 use super::delta_chain;
 use super::hint_count::HintCount;
+use super::indexes::Skip;
 use super::io_worker::THREADS;
 use super::parts::Parts;
 use super::recovery::OnReopened;
@@ -104,8 +105,9 @@ impl Store {
         let _unchanged = shared.pending_writes.lock(key);
         match shared.newest(key)? {
             Some(record) if record::is_long_collection(&record) => {
-                shared.indexes.note(key);
-                Ok(Some(shared.chain(key, &record)?.whole(record)))
+                let whole = shared.chain(key, &record)?.whole(record);
+                shared.indexes.note(key, whole.len());
+                Ok(Some(whole))
             }
             record => Ok(record),
         }
@@ -195,7 +197,7 @@ impl Store {
             shared.engine.replaced(key, &head, keyed.shared_value().as_ref());
         }
         let bytes = keyed.bytes();
-        shared.indexes.changed(key, keyed.value().is_some_and(record::is_long_collection));
+        shared.indexes.changed(key, keyed.value().filter(|value| record::is_long_collection(value)).map(<[u8]>::len));
         batch.parts.touch(changing.put_with(keyed, blocks), bytes);
         Ok(answer)
     }
@@ -274,7 +276,7 @@ impl Store {
         visit: &mut Visit<'_>,
     ) -> Result<(), StorageError> {
         match space {
-            Keyspace::Objects => self.scan_objects(from, to, false, &mut |key, value| {
+            Keyspace::Objects => self.scan_objects(from, to, Skip::Nothing, &mut |key, value| {
                 value.map_or(ControlFlow::Continue(()), |value| visit(key, value))
             }),
             _ => self.shared.engine.scan(space, from, to, visit),

@@ -248,7 +248,7 @@ impl Plan {
     /// What is to be learnt of an operation, which may be given more to tell.
     fn of(operation: &mut Operation) -> Plan {
         let what = match &mut operation.act {
-            Act::Get | Act::Look | Act::Ask(_) => What::Reads,
+            Act::Get | Act::Look | Act::Probe | Act::Ask(_) => What::Reads,
             Act::Put(put) => What::Puts { is_value: put.value.is_some(), expires: put.expiry.is_some() },
             Act::Expire { at, .. } => What::Sets { expires: at.is_some() },
             Act::Increment(_) => What::Adds,
@@ -359,7 +359,7 @@ fn is_counted(operation: &Operation) -> bool {
 fn look_first(operations: Operations, then: Then, trace: &Arc<Mutex<Trace>>) -> Step {
     let look = |operation: &Operation| Operation {
         key: operation.key.clone(),
-        act: Act::Look,
+        act: Act::Probe,
         r: operation.r,
         w: operation.w,
     };
@@ -452,7 +452,7 @@ mod tests {
         };
         let trace = Arc::new(Mutex::new(Trace::default()));
         let (operation, then) = asks(listen(write(), &trace, true));
-        assert!(matches!(operation.act, Act::Look));
+        assert!(matches!(operation.act, Act::Probe));
         let step = then.run(smallvec![Outcome::Looked(one("v").into_head())], NOW_MS);
         let (operation, then) = asks(step);
         assert!(matches!(operation.act, Act::Put(_)));

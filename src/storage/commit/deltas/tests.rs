@@ -315,3 +315,25 @@ fn a_collection_is_written_anew_in_pieces_and_whole_at_every_moment() {
     put_record(&store, &Record::default());
     assert_eq!(kept(&engine), 1, "nothing is left behind");
 }
+
+#[test]
+fn an_index_is_loaded_ahead_unless_its_collection_changes_meanwhile() {
+    let (engine, key) = (Arc::new(MemoryEngine::new()), key());
+    put_list(&store(&engine));
+    let (store, key) = (store(&engine), key.as_bytes());
+    assert_eq!((store.index_state(key), store.index_state(b"other")), (IndexState::Cold, IndexState::None));
+    store.load_index(key).unwrap();
+    assert!(store.shared.indexes.is_open(key) && matches!(store.index_state(key), IndexState::Warm(_)));
+    let by_index = |store: &Store| {
+        let mut batch = Batch::new();
+        push_indexed(store, &mut batch, FIRST);
+        assert!(submit(store, batch));
+    };
+    for change in [put_list, by_index] {
+        put_list(&store);
+        let ticket = store.shared.indexes.begin_loading(key).unwrap();
+        assert!(store.shared.indexes.is_loading(key, ticket));
+        change(&store);
+        assert!(!store.shared.indexes.is_loading(key, ticket));
+    }
+}

@@ -1,0 +1,93 @@
+//! Reconciles a long collection between two homes, by its [difference](crate::object::indexed::difference).
+//!
+//! # Contract
+//! - When [`pull`] has ended well, this node has committed all that the other held at its beginning; [`push`] is the same the other way.
+//! - Where that cannot be done (an earlier release, no index, another expiry, no complete home), the caller is told, and moves the whole.
+//! - Whatever looks at every member does so on a thread that serves nobody.
+
+use crate::causality::{Hlc, NodeId};
+use crate::env::spawn_blocking;
+use crate::key::StorageKey;
+use crate::membership::view::View;
+use crate::message::reconcile::{ReconcileRequest, TAKEN, difference_body, read_difference, request_body};
+use crate::peer::handshake::KNOWS_DIFFERENCES;
+use crate::peer::link::{CallError, Link};
+use crate::replica::Replica;
+use crate::storage::batch::Batch;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::sync::oneshot;
+
+/// How long an answer may take: the other one may have to read the collection from its disk first.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What a pull has found.
+#[derive(Clone, Copy, Debug)]
+pub struct Pulled {
+    /// This node's copy is another one than before.
+    pub is_changed: bool,
+    /// It is the same as the other one's.
+    pub is_same: bool,
+}
+
+/// Takes in what another home holds. `None`: the whole has to travel.
+pub async fn pull(replica: &Arc<Replica>, link: &Link, key: &StorageKey) -> Result<Option<Pulled>, CallError> {
+    if !link.knows(KNOWS_DIFFERENCES) {
+        return Ok(None);
+    }
+    let _epoch = replica.in_flight.enter();
+    // From before the home is asked: what it says is as good as read at it.
+    let gc_watermark = replica.gc_watermark().max(Hlc(1));
+    replica.load_index(key).await;
+    let outline = aside(replica, key, |replica, key| Some(replica.snapshot_indexed(key)?.outline(key))).await;
+    let Some(outline) = outline else { return Ok(None) };
+    let request = request_body(key, Some(&outline));
+    let asked_bytes = request.len();
+    let answer = link.ask(request, ANSWER_TIMEOUT).await?;
+    replica.stats.exchange_bytes.fetch_add((asked_bytes + answer.len()) as u64, Ordering::Relaxed);
+    replica.writable().await;
+    let (told, hear) = oneshot::channel();
+    let pulled = aside(replica, key, move |replica, key| {
+        let difference = read_difference(&answer).ok()?;
+        let (theirs, mut batch) = (difference.summary.digest, Batch::new());
+        let merged = replica.merge_difference(&mut batch, key, (&outline, difference), gc_watermark);
+        replica.submit(batch, false, move |result| drop(told.send(result)));
+        merged.map(|own| Pulled { is_changed: own.digest != outline.summary.digest, is_same: own.digest == theirs })
+    });
+    let pulled = pulled.await;
+    let is_committed = matches!(hear.await, Ok(Ok(_)));
+    Ok(pulled.filter(|_| is_committed))
+}
+
+/// Has another home take in what this one holds. False: the whole has to travel.
+pub async fn push(link: &Link, key: &StorageKey) -> Result<bool, CallError> {
+    Ok(link.knows(KNOWS_DIFFERENCES) && link.ask(request_body(key, None), 2 * ANSWER_TIMEOUT).await? == TAKEN)
+}
+
+/// The answer to another home; `None`: the whole has to travel.
+pub async fn serve(replica: &Arc<Replica>, view: &View, from: NodeId, request: ReconcileRequest) -> Option<Vec<u8>> {
+    let ReconcileRequest { key, outline } = request;
+    let n = usize::from(view.policies[usize::from(key.database())].n);
+    if !view.ring.homes(view.ring.partitions().of(key.token()), n).contains(&(view.me as u16)) {
+        return None;
+    }
+    let Some(outline) = outline else {
+        let link = view.nodes[view.index_of(&from)?].link.as_ref()?;
+        return pull(replica, link, &key).await.ok()?.map(|_| TAKEN.to_vec());
+    };
+    replica.load_index(&key).await;
+    aside(replica, &key, move |replica, key| {
+        Some(difference_body(&replica.snapshot_indexed(key)?.difference(key, &outline)?))
+    })
+    .await
+}
+
+async fn aside<T: Send + 'static>(
+    replica: &Arc<Replica>,
+    key: &StorageKey,
+    work: impl FnOnce(&Arc<Replica>, &StorageKey) -> Option<T> + Send + 'static,
+) -> Option<T> {
+    let (replica, key) = (replica.clone(), key.clone());
+    spawn_blocking(move || work(&replica, &key)).await.ok()?
+}

@@ -1,0 +1,43 @@
+//! Loads the indexes of long collections ahead of use: that takes up to seconds, and must not hold the thread that serves everybody.
+//!
+//! # Contract
+//! - At most [`LANES`] are loaded at a time, and each once, however many wait for it. Those go on in the order in which they came.
+//! - Nothing depends on it: whoever finds no index makes it on the spot.
+
+use super::Replica;
+use crate::env::spawn_blocking;
+use crate::key::StorageKey;
+use crate::storage::deltas::IndexState;
+use tokio::sync::Mutex;
+
+/// So many queues there are; a key has its own by its token.
+const LANES: usize = 8;
+
+/// Who waits for an index.
+#[derive(Default)]
+pub(super) struct IndexLoader([Mutex<()>; LANES]);
+
+impl Replica {
+    /// Whether a key holds a long collection, and whether that should be [loaded](Replica::load_index). May read its record.
+    pub fn index_state(&self, key: &StorageKey) -> IndexState {
+        self.store.index_state(key.as_bytes())
+    }
+
+    /// About how many bytes a long collection has that was used lately; zero for all other keys.
+    pub fn long_bytes(&self, key: &StorageKey) -> usize {
+        self.store.long_bytes(key.as_bytes())
+    }
+
+    /// Returns when a key's index is at hand, if it is to have one.
+    pub async fn load_index(&self, key: &StorageKey) {
+        if self.index_state(key) != IndexState::Cold {
+            return;
+        }
+        let _turn = self.index_loader.0[key.token().0 as usize % LANES].lock().await;
+        if self.index_state(key) == IndexState::Cold {
+            let (store, key) = (self.store.clone(), key.clone());
+            // Whoever reads the key next meets the same error, and tells it.
+            drop(spawn_blocking(move || store.load_index(key.as_bytes())).await);
+        }
+    }
+}
