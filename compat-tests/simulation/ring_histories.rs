@@ -611,19 +611,20 @@ fn much_is_deleted_while_a_new_home_copies() -> Result<(), String> {
     run.pass(500)?;
     let watermark = |run: &Run| node(run, others[0]).stability().status().cluster_watermark;
     let before = watermark(&run);
-    for round in 0..12 {
+    // For as long as it lasts: homes have to compare before any watermark could rise, and share their budget with the copying.
+    for round in 0..200 {
         let key = format!("deleted{round}");
         run.ask(others[0], &["SET", &key, "v"])?;
         run.ask(others[0], &["DEL", &key])?;
         run.pass(700)?;
+        match is_in(&run, others[0], Phase::Transfer) {
+            false if round < 12 => return Err("the history has not come about: all is copied already".to_owned()),
+            false => break,
+            true if watermark(&run) > before => return Err("watermarks have risen while the ring changed".to_owned()),
+            true => {}
+        }
     }
-    if !is_in(&run, others[0], Phase::Transfer) {
-        return Err("the history has not come about: all is copied already".to_owned());
-    }
-    match watermark(&run) > before {
-        true => Err("watermarks have risen while the ring changed".to_owned()),
-        false => Ok(()),
-    }
+    Ok(())
 }
 
 /// What a newcomer writes first is later than all that is settled, or it would be taken for old.
