@@ -189,6 +189,12 @@ fn seeds_keep_every_promise() {
     assert!(failed.is_empty(), "seeds that broke a promise: {failed:?}\n{}", commands.join("\n"));
 }
 
+/// That is what this seed plans.
+#[test]
+fn a_member_whose_log_is_cut_short_while_it_hands_over_still_leaves() {
+    assert_eq!(hold(880_142, None).err(), None);
+}
+
 /// What `compat-tests/soak --mutations` shows.
 #[test]
 #[ignore = "it takes minutes and shows what every_broken_rule_is_noticed proves: compat-tests/soak --mutations"]

@@ -389,8 +389,8 @@ impl Run {
         }
         self.darkened(node, |run| {
             let (machine, sim) = (&run.machines[node], &mut run.sim);
-            machine.kill(|| sim.crash(name(node)));
-            sim.bounce(name(node));
+            // Unlike a crash, this also ends the tasks that software has left behind which has stopped by itself.
+            machine.kill(|| sim.bounce(name(node)));
         });
     }
 

@@ -20,6 +20,7 @@ use crate::env::{restart_on_panic, spawn_blocking};
 use crate::handoff::hint_limits::HintLimits;
 use crate::membership::Membership;
 use crate::membership::view;
+use crate::membership::view::View;
 use crate::memory::Memory;
 use crate::peer::listener;
 use crate::repair::stability::{self, StabilityDriver};
@@ -175,9 +176,9 @@ impl Node {
         tasks.push(for_ever("comparing shared registers", move || shared.clone().run()));
         if !membership.is_formed() {
             // A member that leaves, and was started anew: it serves nobody, and still hands back what it keeps for others.
-            let (members, copies) = (membership.clone(), replica.clone());
+            let (members, copies, place) = (membership.clone(), replica.clone(), data_dir.clone());
             tasks.push(for_ever("handing back before it serves", move || {
-                hand_back_unserved(members.clone(), copies.clone())
+                hand_back_unserved(members.clone(), copies.clone(), place.clone())
             }));
             tracing::info!(seeds = ?config.seeds, "looking for the cluster; clients are not served until it is found");
         }
@@ -290,15 +291,25 @@ async fn find_cluster(
 }
 
 /// Hands back what is kept for others until this node serves; from then on that is done [anyway](repairs).
-async fn hand_back_unserved(membership: Arc<Membership>, replica: Arc<Replica>) {
+async fn hand_back_unserved(membership: Arc<Membership>, replica: Arc<Replica>, data_dir: Arc<DataDir>) {
+    // Who has left the ring is home of nothing, so a rebuild ends at once; but nothing is handed over until it has.
+    let rebuilding = async {
+        replica.lost().await;
+        let has_left = |view: &View| view.epoch > 0 && !view.is_in_ring(view.me);
+        while !has_left(&membership.view()) {
+            tokio::time::sleep(SHUT).await;
+        }
+        refill(membership.clone(), replica.clone(), data_dir).await;
+    };
     tokio::select! {
         biased;
         () = membership.formed() => {}
+        () = rebuilding => {}
         () = async {
             while membership.view().epoch == 0 {
                 tokio::time::sleep(SHUT).await;
             }
-            handoff::run(membership.clone(), replica).await;
+            handoff::run(membership.clone(), replica.clone()).await;
         } => {}
     }
 }
