@@ -170,14 +170,21 @@ impl EngineState {
         if space != Keyspace::Objects {
             return self.in_memory(space, key).map_or_else(|| self.tables.get(space, key), Ok);
         }
+        self.get_object(key, false)
+    }
+
+    /// The record of an object. `is_ahead`: it is about to be asked for, so it is also worth remembering that there is none.
+    pub(super) fn get_object(&self, key: &[u8], is_ahead: bool) -> Result<Option<Bytes>, StorageError> {
         let sign = match self.memtable.look(key) {
             Ok(record) => return Ok(record),
             Err(sign) => sign,
         };
         let begun = Instant::now();
-        let found = self.tables.get(space, key)?;
+        let found = self.tables.get(Keyspace::Objects, key)?;
         self.read_ahead.note(begun.elapsed());
-        found.iter().for_each(|record| self.memtable.remember(key, record, sign));
+        if found.is_some() || is_ahead {
+            self.memtable.remember(key, found.as_deref(), sign);
+        }
         Ok(found)
     }
 

@@ -154,12 +154,13 @@ impl Memtable {
         self.active.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Keeps a record that was read from fjall's tables.
-    pub(super) fn remember(&self, key: &[u8], record: &[u8], sign: u64) {
+    /// Keeps a record that was read from fjall's tables, or that they have none.
+    pub(super) fn remember(&self, key: &[u8], record: Option<&[u8]>, sign: u64) {
         if self.bytes_max == 0 {
             return;
         }
-        let entry = MemtableEntry::new(KeyValue::copied(key, record), CLEAN, false);
+        let keyed = record.map_or_else(|| KeyValue::removed(key), |record| KeyValue::copied(key, record));
+        let entry = MemtableEntry::new(keyed, CLEAN, false);
         let bytes = entry.bytes();
         let mut buckets = self.shard(entry.head).lock();
         // Who else has read it may have been quicker.
@@ -280,6 +281,18 @@ mod tests {
         entries.apply(std::iter::once(&keyed), &mut |_, _| ());
     }
 
+    #[test]
+    fn that_a_key_is_absent_is_remembered_until_it_is_written_and_never_flushed() {
+        let entries = Memtable::new(1 << 20, 1 << 10);
+        let sign = entries.look(b"key").unwrap_err();
+        entries.remember(b"key", None, sign);
+        assert_eq!((entries.look(b"key"), entries.of_table(u32::MAX).count()), (Ok(None), 0));
+        apply(&entries, b"key", Some(b"record"));
+        entries.remember(b"key", None, sign);
+        assert_eq!(entries.look(b"key"), Ok(Some(Bytes::from_static(b"record"))));
+        assert_eq!(entries.bytes(), held(&entries, |_| true));
+    }
+
     /// Bytes of some entries, counted one by one.
     fn held(entries: &Memtable, which: impl Fn(&MemtableEntry) -> bool) -> u64 {
         let buckets = entries.shards.iter().map(|Shard(buckets)| buckets.lock());
@@ -377,7 +390,7 @@ mod tests {
                         let wanted = model.get(&key[..]).cloned().flatten();
                         let found = entries.look(&key).unwrap_or_else(|sign| {
                             let found = tables.get(&key[..]).cloned();
-                            found.iter().for_each(|record| entries.remember(&key, record, sign));
+                            found.iter().for_each(|record| entries.remember(&key, Some(record), sign));
                             found
                         });
                         prop_assert_eq!(found, wanted);
@@ -397,12 +410,12 @@ mod tests {
         apply(&entries, b"key", Some(b"new"));
         let full = entries.begin_table();
         entries.mark_flushed(full);
-        entries.remember(b"key", b"old", sign);
+        entries.remember(b"key", Some(b"old"), sign);
         assert_eq!(entries.look(b"key"), Ok(Some(Bytes::from_static(b"new"))));
         apply(&entries, b"key", None);
         let full = entries.begin_table();
         entries.mark_flushed(full);
-        entries.remember(b"key", b"old", sign);
+        entries.remember(b"key", Some(b"old"), sign);
         assert!(entries.look(b"key").is_err(), "nothing is kept of what is removed");
     }
 
@@ -431,7 +444,7 @@ mod tests {
         for number in 0..400_000u64 {
             let key = number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes();
             let sign = entries.look(&key).unwrap_err();
-            entries.remember(&key, b"v", sign);
+            entries.remember(&key, Some(b"v"), sign);
         }
         let buckets = || entries.shards.iter().map(|Shard(buckets)| buckets.lock());
         let count: u32 = buckets().map(|buckets| buckets.entries).sum();
@@ -460,11 +473,11 @@ mod tests {
         for number in 0..3_000 {
             (0..30).for_each(|wanted| {
                 if let Err(sign) = entries.look(&key(wanted)) {
-                    entries.remember(&key(wanted), b"old", sign);
+                    entries.remember(&key(wanted), Some(b"old"), sign);
                 }
             });
             let sign = entries.look(&key(number + 100)).unwrap_err();
-            entries.remember(&key(number + 100), b"new", sign);
+            entries.remember(&key(number + 100), Some(b"new"), sign);
         }
         let kept = (0..30).filter(|wanted| entries.look(&key(*wanted)).is_ok()).count();
         assert!(kept >= 25, "{kept}");

@@ -6,7 +6,6 @@ use std::thread::JoinHandle;
 
 use super::flush::EngineState;
 use super::read_ahead::{KEYS_A_TURN, READERS};
-use crate::storage::engine::Keyspace;
 
 /// The threads that read, for as long as the engine is open.
 pub(super) struct Readers {
@@ -39,7 +38,7 @@ fn run(state: &EngineState) {
     while let Some((batch, from)) = state.read_ahead.next() {
         for key in batch.keys[from..].iter().take(KEYS_A_TURN) {
             // Whoever asks for it will hear what is wrong.
-            let _ = catch_unwind(AssertUnwindSafe(|| drop(state.get(Keyspace::Objects, key))));
+            let _ = catch_unwind(AssertUnwindSafe(|| drop(state.get_object(key, true))));
         }
     }
 }
