@@ -1,7 +1,7 @@
 """Applications that keep hashes, sets, sorted sets and lists: structures.py host:port host:port host:port
 
-Celery's result back end with chords, the leaderboard package, django-redis's hashes and sets; and, by redis-py, the keys and commands
-of spring-session and of LangChain's message history. Each works in rounds, in a thread of its own. Once all have done some, they
+Celery's result back end with chords, the leaderboard package, django-redis's hashes and sets, LangChain's message history; and, by
+redis-py, the keys and commands of spring-session. Each works in rounds, in a thread of its own. Once all have done some, they
 pause; prints "ready" and waits for a line on standard input: by the first one the last node was killed a moment ago, by the second it is back.
 In the end everything that was acknowledged must be there. Every failure is printed.
 
@@ -34,6 +34,8 @@ import leaderboard.leaderboard
 import redis
 from celery.contrib.testing.worker import start_worker
 from django.core.cache import cache
+from langchain_community.chat_message_histories import RedisChatMessageHistory
+from langchain_core.messages import AIMessage, HumanMessage
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 
@@ -233,25 +235,21 @@ class MessageHistory:
     """LangChain's RedisChatMessageHistory: a list whose newest message comes first, as JSON, and expires."""
 
     def __init__(self):
-        self.redis = client(second)
-        self.said = collections.defaultdict(list)
+        self.talks = [(RedisChatMessageHistory(str(talk), url=f"redis://{second}/0", ttl=3600), []) for talk in range(2)]
 
     def round(self, number):
-        talk = f"message_store:{number % 5}"
-        for kind in ["human", "ai"]:
-            message = {"type": kind, "data": {"content": f"{number}, said {kind}" * 20, "additional_kwargs": {}}}
-            self.redis.lpush(talk, json.dumps(message))
-            self.redis.expire(talk, 3600)
-            self.said[talk].append(message)
+        history, said = self.talks[number % 2]
+        messages = [kind(f"{number}, it said. " * 150) for kind in [HumanMessage, AIMessage]]
+        history.add_messages(messages)
+        said.extend(messages)
         self.check()
-        if len(self.said[talk]) > 60:
-            same(self.redis.delete(talk), 1)
-            same(self.redis.lrange(talk, 0, -1), [])
-            del self.said[talk]
+        if len(said) > 60:
+            history.clear()
+            said.clear()
 
     def check(self):
-        for talk, said in self.said.items():
-            same([json.loads(message) for message in self.redis.lrange(talk, 0, -1)[::-1]], said)
+        for history, said in self.talks:
+            same(history.messages, said)
 
 
 class DjangoRedis:
