@@ -26,3 +26,26 @@ fn what_makes_room_is_taken_where_there_is_none() {
     wait::until("there is room again", 10, || info(&cluster, 0, "disk_writable") == 1);
     client.done("SET key:1 y");
 }
+
+#[test]
+fn members_are_removed_and_expiries_set_where_all_disks_are_full() {
+    for nodes in [1, 3] {
+        let cluster = if nodes == 1 { Cluster::single(&[]) } else { Cluster::start(nodes, &[]) };
+        let mut client = cluster.connect(0);
+        client.done("SET text value");
+        client.done("RPUSH short a b c");
+        client.done(&format!("RPUSH long{}", " a b c".repeat(1000)));
+        assert_eq!(client.done(&format!("WAIT {} 20000", nodes - 1)).integer(), nodes as i64 - 1);
+        for at in 0..nodes {
+            cluster.connect(at).done("CONFIG SET free-space-min-bytes 1048576gb");
+            wait::until("the node notices", 10, || info(&cluster, at, "disk_writable") == 0);
+        }
+        assert_eq!(client.done("EXPIRE text 1000").integer(), 1);
+        for key in ["short", "long"] {
+            assert_eq!(client.done(&format!("LPOP {key}")).text(), "a");
+            assert_eq!(client.done(&format!("EXPIRE {key} 1000")).integer(), 1);
+            assert!(client.run(&format!("LPUSH {key} more")).is_error());
+            assert_eq!(client.done(&format!("DEL {key}")).integer(), 1);
+        }
+    }
+}

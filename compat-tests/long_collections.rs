@@ -4,6 +4,7 @@ use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};
 use crate::harness::{info, wait};
 use std::collections::VecDeque;
+use std::time::{Duration, Instant};
 
 /// So many are far beyond the length from which on a collection has an index.
 const FIRST: usize = 20_000;
@@ -402,4 +403,89 @@ fn who_reads_a_long_collection_slowly_sees_one_moment() {
         assert!(told.len() == 12_000 && told.iter().all(|value| value.starts_with('1')), "{} fields", told.len());
     }
     assert_eq!(other.run("HLEN h").integer(), 11_999);
+}
+
+#[test]
+fn members_move_between_long_collections_through_any_node() {
+    let cluster = Cluster::start(4, &[]);
+    for at in 0..4 {
+        let mut connection = cluster.connect(at);
+        connection.done(&format!("SELECT {at}"));
+        let numbers = |word: fn(usize) -> String| (0..1000).map(word).collect::<String>();
+        connection.done(&format!("RPUSH l{}", numbers(|number| format!(" {}", number % 400))));
+        connection.done(&format!("SADD s{}", numbers(|number| format!(" {number}"))));
+        connection.done(&format!("ZADD z{}", numbers(|number| format!(" {number} m{number}"))));
+        let wrong = "-WRONGTYPE Operation against a key holding the wrong kind of value";
+        for (line, wanted) in [
+            ("RPOPLPUSH l short", r#""199""#),
+            ("LMOVE l short LEFT RIGHT", r#""0""#),
+            ("LMOVE short l LEFT LEFT", r#""199""#),
+            ("RPOPLPUSH l l", r#""198""#),
+            ("LMPOP 2 none l LEFT COUNT 3", r#"["l", ["198", "199", "1"]]"#),
+            ("LMPOP 1 l RIGHT COUNT 2", r#"["l", ["197", "196"]]"#),
+            ("LMOVE l s LEFT LEFT", wrong),
+            ("LREM l -2 7", ":2"),
+            ("LPOS l 7 COUNT 0", "[:5]"),
+            ("LREM l 2 8", ":2"),
+            ("LPOS l 8 COUNT 0", "[:802]"),
+            ("LREM l 0 9", ":3"),
+            ("LREM l 0 none", ":0"),
+            ("LLEN l", ":987"),
+            ("ZMPOP 2 none z MAX COUNT 2", r#"["z", [["m999", "999"], ["m998", "998"]]]"#),
+            ("ZMPOP 1 z MIN", r#"["z", [["m0", "0"]]]"#),
+            ("SMOVE s few 7", ":1"),
+            ("SMOVE s few 7", ":0"),
+            ("SMOVE s l 7", wrong),
+            ("SMOVE few s 7", ":1"),
+            ("SCARD s", ":1000"),
+            ("WATCH l s", "+OK"),
+            ("MULTI", "+OK"),
+            ("EXPIRE s 1000", "+QUEUED"),
+            ("RPOPLPUSH l short", "+QUEUED"),
+            ("EXEC", r#"[:1, "195"]"#),
+            ("EXPIRE s 500 GT", ":0"),
+            ("PEXPIREAT s 99999999999999 GT", ":1"),
+            ("PEXPIRETIME s", ":99999999999999"),
+        ] {
+            assert_eq!(connection.run(line).to_string(), wanted, "{line}, node {at}");
+        }
+    }
+}
+
+/// A history that several clients add to, each putting its expiry off. One home sleeps through more than a whole time to live.
+#[test]
+fn a_long_list_lives_as_long_as_its_expiry_is_put_off() {
+    const TO_LIVE: Duration = Duration::from_secs(6);
+    // Generous: a home whose copy has expired needs the whole.
+    let mut cluster = Cluster::start(3, &[("request-timeout-ms", "5000")]);
+    fill(&mut cluster.connect(0), "RPUSH l", |number| vec![number.to_string()]);
+    let expire = &format!("EXPIRE l {}", TO_LIVE.as_secs());
+    cluster.connect(0).done(expire);
+    assert_eq!(cluster.nodes[2].sigterm().code(), Some(0));
+    let until = Instant::now() + 2 * TO_LIVE;
+    let add = |mut connection: Connection| {
+        let mut added = 0;
+        while Instant::now() < until {
+            connection.done("LPUSH l new");
+            assert_eq!(connection.done(expire).integer(), 1);
+            added += 1;
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        added
+    };
+    let added: i64 = std::thread::scope(|scope| {
+        let clients = [0, 1, 0, 1].map(|at| cluster.connect(at)).map(|connection| scope.spawn(move || add(connection)));
+        std::thread::sleep(TO_LIVE);
+        cluster.nodes[2].restart();
+        clients.into_iter().map(|client| client.join().unwrap()).sum()
+    });
+    for at in 0..3 {
+        let mut connection = cluster.connect(at);
+        assert_eq!(connection.done(expire).integer(), 1);
+        assert_eq!(connection.done("LLEN l").integer(), FIRST as i64 + added, "node {at}");
+    }
+    let mut connection = cluster.connect(2);
+    connection.done("PEXPIRE l 100");
+    wait::until("it has expired", 30, || connection.done("DBSIZE").integer() == 0);
+    assert_eq!(connection.done("LPUSH l anew").integer(), 1);
 }

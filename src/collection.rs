@@ -176,6 +176,8 @@ pub enum Needs {
         /// Whether the name is the second one of each pair.
         is_second: bool,
     },
+    /// List: so many elements that are equal to its last word; counted from the end where this is negative, all where it is 0.
+    Equal(i64),
 }
 
 impl Needs {

@@ -145,6 +145,15 @@ impl<V: Value> Object<V> {
         self.siblings.iter().any(|sibling| sibling.value.is_some())
     }
 
+    /// Whether its last write removed something, or set an expiry.
+    pub fn has_just_made_room(&self) -> bool {
+        let removing = self.siblings.iter().filter_map(|sibling| match sibling.expiry {
+            _ if sibling.value.is_none() => Some(sibling.dot.hlc),
+            (set, at) => (at.is_some() && set > sibling.dot.hlc).then_some(set),
+        });
+        removing.max().is_some_and(|stamp| stamp == self.newest())
+    }
+
     /// Whether any value will expire.
     pub fn has_expiry(&self) -> bool {
         let deadlines = self.deadlines();

@@ -180,6 +180,10 @@ impl Client {
         self.history.gathered.borrow_mut().push(one);
         let (_, outcome) = self.outcome(&words(&["SADD", &key, &member])).await;
         self.history.gathered.borrow_mut()[at].added = outcome;
+        if at.is_multiple_of(3) {
+            // Longer than any run, and now and then shorter than before.
+            self.ask(&words(&["EXPIRE", &key, if at.is_multiple_of(5) { "100000" } else { "200000" }])).await;
+        }
     }
 
     /// Reads, and answers what it has read.

@@ -15,7 +15,7 @@ pub struct Hlc(pub u64);
 impl Hlc {
     /// The first HLC of a millisecond.
     pub fn from_ms(ms: u64) -> Hlc {
-        Hlc(ms << 16)
+        Hlc(ms.saturating_mul(1 << 16))
     }
 
     /// The milliseconds part.

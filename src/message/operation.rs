@@ -87,6 +87,35 @@ pub enum Work {
         /// What was seen.
         seen: Context,
     },
+    /// Set the expiry of a collection. Where the key holds none the outcome is [`Outcome::Raced`].
+    Expire(NewExpiry),
+}
+
+/// When a collection is to expire.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NewExpiry {
+    /// So many milliseconds after it is set, under the key's lock: of several clients that ask for the same none brings it forward.
+    In(u64),
+    /// At this Unix millisecond.
+    At(u64),
+    /// The same, if nobody has set another meanwhile.
+    Instead {
+        /// The expiry that was read.
+        of: Option<u64>,
+        /// The new one.
+        at: u64,
+    },
+}
+
+impl NewExpiry {
+    /// The Unix millisecond, for a collection that has this expiry now; `None`: somebody was quicker.
+    pub fn at(self, current: Option<u64>, now_ms: u64) -> Option<u64> {
+        match self {
+            NewExpiry::In(ms) => Some(now_ms.saturating_add(ms)),
+            NewExpiry::At(at) => Some(at),
+            NewExpiry::Instead { of, at } => (of == current).then_some(at),
+        }
+    }
 }
 
 impl Work {
@@ -108,11 +137,11 @@ impl Edit {
         Act::Edit(Box::new(Edit { work, seen: None, is_exclusive: true }))
     }
 
-    /// Whether it may be done by the index of a long collection: it changes members, wherever nobody watches the key.
+    /// Whether it may be done by the index of a long collection: it changes members or their expiry, wherever nobody watches the key.
     pub fn changes_members(&self) -> bool {
         self.seen.is_none()
             && match &self.work {
-                Work::Run(_) => true,
+                Work::Run(_) | Work::Expire(_) => true,
                 Work::Write { writes, expiry: None, if_absent: false } => {
                     writes.iter().all(|write| matches!(write, Write::Change(..)))
                 }
@@ -120,11 +149,13 @@ impl Edit {
             }
     }
 
-    fn makes_room(&self) -> bool {
+    /// See [`Act::makes_room`].
+    pub fn makes_room(&self) -> bool {
         match &self.work {
             Work::Run(requests) => requests.iter().all(|request| request.makes_room),
             Work::Write { writes, .. } => writes.iter().all(Write::makes_room),
             Work::Settle { .. } => false,
+            Work::Expire(_) => true,
         }
     }
 
@@ -134,6 +165,7 @@ impl Edit {
             Work::Run(requests) => requests.iter().flat_map(|request| &request.words).map(Bytes::len).sum(),
             Work::Write { writes, .. } => writes.iter().map(Write::bytes).sum(),
             Work::Settle { member, .. } => member.name.len() + member.value.len(),
+            Work::Expire(_) => 0,
         }
     }
 }
@@ -155,7 +187,7 @@ impl Act {
             Act::Ask(request) => std::slice::from_mut(request),
             Act::Edit(edit) => match &mut edit.work {
                 Work::Run(requests) => requests,
-                Work::Write { .. } | Work::Settle { .. } => &mut [],
+                Work::Write { .. } | Work::Settle { .. } | Work::Expire(_) => &mut [],
             },
             _ => &mut [],
         }

@@ -23,6 +23,7 @@ use crate::key::StorageKey;
 use crate::ranked_map::{Named, RankedMap};
 use bytes::Bytes;
 use entry::IndexEntry;
+use expiry::ExpiryBounds;
 use std::collections::BTreeSet;
 
 /// So many siblings may share their names with newer ones.
@@ -39,6 +40,7 @@ pub struct Indexed {
     lifetime: Register,
     /// The newest expiry register: the lifetime's, or a member's. It holds for every member.
     newest: Register,
+    expiry_bounds: ExpiryBounds,
     /// No sibling has a lower stamp.
     lowest: Hlc,
     /// The newest sibling of each name, by its [key](entry::key).
@@ -67,6 +69,7 @@ impl Indexed {
             seen: object.seen(),
             lifetime: object.lifetime,
             newest,
+            expiry_bounds: ExpiryBounds::NONE,
             lowest,
             members: RankedMap::default(),
             rivals: Vec::new(),
@@ -128,9 +131,10 @@ impl Indexed {
         self.newest.1.is_some_and(|at| at <= now_ms)
     }
 
-    /// Whether it has a tombstone, or expires.
-    pub fn has_past(&self) -> bool {
-        !self.tombstones.is_empty() || self.newest.1.is_some() || self.lifetime.1.is_some()
+    /// Below this GC watermark nothing of it is forgotten; `None` if it has no tombstone, and does not expire.
+    pub fn collectable_from(&self) -> Option<Hlc> {
+        let from = if self.tombstones.is_empty() { Hlc::from_ms(self.expiry()?) } else { Hlc(0) };
+        Some(self.highest().max(from))
     }
 
     /// Its context, lifetime and tombstones: all but the members.
@@ -272,20 +276,21 @@ impl Indexed {
     /// that the new context covers.
     pub fn apply(&mut self, key: &StorageKey, before: &Summary, changes: Vec<Delta>) -> Option<Vec<Delta>> {
         let own = self.summary(key);
-        if !own.includes(before) || own.newest != before.newest {
+        if !own.includes(before) || own.newest < before.newest || !self.can_merge(before.newest) {
             return None;
         }
         self.changes += 1;
         self.seen.join(&before.seen);
-        let apply = |delta| self.apply_one(delta);
-        changes.into_iter().map(apply).collect()
+        let mut applied = Vec::with_capacity(changes.len());
+        for delta in changes {
+            self.set_lifetime(delta.written.lifetime, &mut applied)?;
+            applied.push(self.apply_one(delta)?);
+        }
+        Some(applied)
     }
 
     fn apply_one(&mut self, Delta { mut removed, written, .. }: Delta) -> Option<Delta> {
-        let Object { context, siblings: mut new, lifetime } = written;
-        if lifetime != self.lifetime {
-            return None;
-        }
+        let Object { context, siblings: mut new, .. } = written;
         // Each change takes the tombstones away that its writer has seen, also those that it has forgotten.
         removed.extend(self.tombstones.iter().filter(|own| context.covers(&own.dot)).map(Removed::of));
         removed.retain(|one| new.binary_search_by_key(&one.dot, |sibling| sibling.dot).is_err());
@@ -305,7 +310,7 @@ impl Indexed {
         self.see(&context, &new);
         let gone = self.exchange(removed, &new)?;
         // Whoever has no member left begins anew with the next one.
-        let written = Object { context, siblings: new, lifetime };
+        let written = Object { context, siblings: new, lifetime: self.lifetime };
         (!self.is_empty()).then(|| Delta { actor_epoch: self.actor_epoch.unwrap_or_default(), removed: gone, written })
     }
 
@@ -374,6 +379,7 @@ impl Indexed {
     /// Gives the entry that had its name, and counts no more.
     fn put_entry(&mut self, entry: IndexEntry) -> Option<IndexEntry> {
         self.count_in(entry.dot, entry.digest(), entry.encoded_bytes());
+        self.expiry_bounds = self.expiry_bounds.with(entry.expiry);
         let (number, _) = entry::key(self.kind, entry.name());
         self.members.insert(number, entry).inspect(|old| self.count_out(old.digest(), old.encoded_bytes()))
     }
@@ -448,6 +454,7 @@ fn order(member: &Member) -> u64 {
 mod copying;
 pub mod difference;
 mod entry;
+mod expiry;
 pub mod in_place;
 pub mod listing;
 mod selection;

@@ -9,10 +9,10 @@
 //!   register of the key and of all its members; unless its own had passed by then, or that one had passed before the member was
 //!   written and was set before. Then its own counts.
 //! - Whoever sets a register writes it into the live members that it has read ([`Object::expire`]): under an expiry that is put off again and again their own
-//!   would pass.
+//!   would pass. An [index](super::indexed::Indexed::expire) does so only when it is needed.
 //! - A register that has passed is written into the members it has ended: when a copy is taken in ([`Object::end_expired`]), and when copies are
 //!   merged of which one has a later register. One that has not passed is not written then: an old copy of a member would take on the expiry of the key's
-//!   next life.
+//!   next life. But it is where the member's own had passed when the later one was set: else that one would not hold for it.
 //! - A new member takes over the register of those that are alive. Where none is, the key begins anew: [`Object::begin`].
 //! - A string has its own register, and this one means nothing to it.
 
@@ -59,6 +59,16 @@ impl Deadlines {
     pub(super) fn had_passed(&self, later: &Deadlines) -> bool {
         let (set, _) = later.newest;
         self.newest < later.newest && self.newest.1.is_some_and(|at| at <= set.ms())
+    }
+
+    /// A sibling as it goes into a merge with a copy that has the other deadlines. If those are later, it takes the register along by which it has
+    /// ended, or by which alone it lives.
+    #[inline]
+    pub(super) fn handed_over<V>(&self, mut sibling: Sibling<V>, other: &Deadlines) -> Sibling<V> {
+        if self.newest < other.newest && (self.had_passed(other) || Deadlines::by(sibling.expiry).had_passed(other)) {
+            sibling.expiry = self.register(&sibling);
+        }
+        sibling
     }
 
     /// Whether the newest register holds for a member that has another.

@@ -1,6 +1,5 @@
 //! Merges two replicas of one key.
 
-use super::lifetime::Deadlines;
 use super::value::Value;
 use super::{Object, Sibling};
 use crate::causality::{Actor, Hlc};
@@ -24,14 +23,8 @@ impl<V: Value> Object<V> {
             return other;
         }
         let (own, its) = (self.deadlines(), other.deadlines());
-        let ended = |over: bool, deadlines: &Deadlines, mut sibling: Sibling<V>| {
-            if over {
-                sibling.expiry = deadlines.register(&sibling);
-            }
-            sibling
-        };
-        let ours_ended = |sibling: &Sibling<V>| ended(own.had_passed(&its), &own, sibling.clone());
-        let theirs_ended = |sibling: Sibling<V>| ended(its.had_passed(&own), &its, sibling);
+        let ours_ended = |sibling: &Sibling<V>| own.handed_over(sibling.clone(), &its);
+        let theirs_ended = |sibling: Sibling<V>| its.handed_over(sibling, &own);
         let mut siblings = Vec::with_capacity(self.siblings.len().max(other.siblings.len()));
         let mut ours = self.siblings.iter().peekable();
         let mut theirs = other.siblings.into_iter().peekable();

@@ -5,9 +5,9 @@ use super::{Object, Sibling};
 use crate::causality::{Actor, Dot, Hlc, NodeTag};
 
 impl<V: Value> Object<V> {
-    /// The highest stamp that lies in a sibling: that of the last write, as long as nothing has replaced what it wrote.
+    /// The highest stamp in a sibling or in the key's register: that of the last write, as long as nothing has replaced what it wrote.
     pub fn newest(&self) -> Hlc {
-        self.siblings.iter().map(Sibling::highest).max().unwrap_or_default()
+        self.siblings.iter().map(Sibling::highest).fold(self.lifetime.0, Hlc::max)
     }
 
     /// Whether taking in `other` would change this object.

@@ -58,6 +58,9 @@ pub const KNOWS_PATCHES: u32 = 256;
 /// The same: differences of long collections ([`crate::message::reconcile`]), and [probes](crate::message::operation::Act::Probe).
 pub const KNOWS_DIFFERENCES: u32 = 512;
 
+/// The same: [lazy expiries](crate::message::operation::Work::Expire) of collections, and requests for excerpts of them.
+pub const KNOWS_EXCERPTS: u32 = 1024;
+
 /// All that this program knows beyond it.
 const KNOWS: u32 = KNOWS_PUTS
     | KNOWS_HEADS
@@ -68,7 +71,8 @@ const KNOWS: u32 = KNOWS_PUTS
     | KNOWS_REGISTERS
     | KNOWS_SEALS
     | KNOWS_PATCHES
-    | KNOWS_DIFFERENCES;
+    | KNOWS_DIFFERENCES
+    | KNOWS_EXCERPTS;
 
 type Seal = [u8; 32];
 

@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! - When [`pull`] has ended well, this node has committed all that the other held at its beginning; [`push`] is the same the other way.
-//! - Where that cannot be done (an earlier release, no index, another expiry, no complete home), the caller is told, and moves the whole.
+//! - Where that cannot be done (an earlier release, no index, an expiry that has passed, no complete home), the caller is told, and moves the whole.
 //! - Whatever looks at every member does so on a thread that serves nobody.
 
 use crate::causality::{Hlc, NodeId};

@@ -203,14 +203,14 @@ impl Replica {
         conflict: Conflict,
         home: Option<NodeTag>,
     ) -> Result<(), Refusal> {
-        let (bytes, has_value) = match &copy {
+        let (bytes, makes_room) = match &copy {
             Incoming::Whole(object) => {
                 self.hear(object);
-                (object.encoded_bytes(), object.has_value())
+                (object.encoded_bytes(), !object.has_value() || (is_put && object.has_just_made_room()))
             }
             Incoming::Head(head) => {
                 self.hear(head);
-                (head.encoded_bytes() + head.value_bytes(), head.has_value())
+                (head.encoded_bytes() + head.value_bytes(), !head.has_value() || (is_put && head.has_just_made_room()))
             }
         };
         let own_gc_watermark = if home.is_none() { self.gc_watermark() } else { Hlc(0) };
@@ -223,7 +223,7 @@ impl Replica {
         let conflict = super::fault_injection::conflict(conflict);
         let _held = self.hints.hold(key, home);
         let flushed = self.flushes.version();
-        batch.removing(!has_value);
+        batch.removing(makes_room);
         let merged = self.store.update(batch, key.as_bytes(), |old| {
             let read = old.as_ref().map(Record::decode).transpose();
             let damaged =

@@ -70,7 +70,7 @@ impl Target {
         self.read_head(Act::Look, then)
     }
 
-    /// The same by an [`Act::Probe`]: nothing can be written on what that shows.
+    /// The same by an [`Act::Probe`]: nothing can be written on what that shows of a collection.
     pub fn probe(self, then: impl FnOnce(Head, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
         self.read_head(Act::Probe, then)
     }

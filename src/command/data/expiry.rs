@@ -3,13 +3,16 @@
 //! # Contract
 //! - Every command here reads at R first. A new date goes onto every live sibling ([`Act::Expire`]); a date in the past
 //!   is a delete. The dates that commands show and compare are those of the sibling GET shows.
+//! - Of a collection only type and date are read, and the new date is set where it lies ([`Work::Expire`]), whatever members come and go meanwhile.
 //! - Replies, conditions (NX XX GT LT) and overflow errors are those of Redis 7. A wrong form asks nothing.
 
 use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, or_reply, put};
 use crate::command::arguments::{Form, integer, invalid_expire_time, is};
 use crate::command::step::Step;
-use crate::message::operation::{Act, Basis};
+use crate::message::operation::{Act, Basis, Edit, NewExpiry, Work};
+use crate::object::value::Head;
+use crate::peer::handshake::KNOWS_EXCERPTS;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
@@ -80,24 +83,41 @@ fn show_at(target: Target, number: fn(u64, u64) -> u64) -> Step {
 
 fn change(context: &mut CommandContext, words: &[Bytes], form: Form, command: &'static str) -> Step {
     let now_ms = context.now_ms;
-    or_reply(Target::named(context, &words[1]).and_then(|target| change_at(target, words, form, command, now_ms)))
+    let may_edit = context.server.coordinator.nodes_lacking(KNOWS_EXCERPTS).is_empty();
+    let target = Target::named(context, &words[1]);
+    or_reply(target.and_then(|target| change_at(target, words, form, command, now_ms, may_edit)))
 }
 
-fn change_at(target: Target, words: &[Bytes], form: Form, command: &'static str, now_ms: u64) -> Result<Step, Reply> {
+/// `may_edit`: whether all nodes know [`Work::Expire`].
+fn change_at(
+    target: Target,
+    words: &[Bytes],
+    form: Form,
+    command: &'static str,
+    begun_ms: u64,
+    may_edit: bool,
+) -> Result<Step, Reply> {
     let conditions = Conditions::read(&words[3..])?;
-    let at = form.absolute_ms(integer(&words[2])?, now_ms).ok_or_else(|| invalid_expire_time(command))?;
-    let writer = target.clone();
-    Ok(target.look(move |object, now_ms| {
-        if object.shown(now_ms).is_none() || !conditions.hold(at, object.expiry(now_ms)) {
+    let at = form.absolute_ms(integer(&words[2])?, begun_ms).ok_or_else(|| invalid_expire_time(command))?;
+    let after = move |now_ms| u64::try_from(at).ok().filter(|at| *at > now_ms);
+    let (edited, writer) = (after(begun_ms).filter(|_| may_edit), target.clone());
+    let then = move |head: Head, now_ms| {
+        let current = head.expiry(now_ms);
+        let Some(shown) = head.shown(now_ms).filter(|_| conditions.hold(at, current)) else {
             return Ok(Step::Reply(Reply::Integer(0)));
-        }
-        let future = u64::try_from(at).ok().filter(|at| *at > now_ms);
-        let act = match future {
-            Some(at) => Act::Expire { at: Some(at), seen: Box::new(object) },
-            None => put(None, None, Basis::Looked(Box::new(object))),
+        };
+        let act = match (shown.kind().and(edited), after(now_ms)) {
+            (Some(at), _) => Edit::act(Work::Expire(match form {
+                _ if conditions != Conditions::default() => NewExpiry::Instead { of: current, at },
+                Form::Ex | Form::Px => NewExpiry::In(at - begun_ms),
+                Form::ExAt | Form::PxAt => NewExpiry::At(at),
+            })),
+            (None, Some(at)) => Act::Expire { at: Some(at), seen: Box::new(head) },
+            (None, None) => put(None, None, Basis::Looked(Box::new(head))),
         };
         Ok(writer.change(act, Reply::Integer(1)))
-    }))
+    };
+    Ok(if edited.is_some() { target.probe(then) } else { target.look(then) })
 }
 
 fn persist_at(target: Target) -> Step {
@@ -172,7 +192,7 @@ mod tests {
     }
 
     fn expire_step(text: &str) -> Step {
-        or_reply(change_at(target(), &words(text), Form::Ex, "expire", NOW_MS))
+        or_reply(change_at(target(), &words(text), Form::Ex, "expire", NOW_MS, true))
     }
 
     fn sets(step: Step) -> Option<u64> {
@@ -259,7 +279,8 @@ mod tests {
         ] {
             assert_eq!(replies(expire_step(&format!("expire k {text}"))), Reply::error(error), "{text}");
         }
-        let farthest = change_at(target(), &words("pexpireat k 9223372036854775807"), Form::PxAt, "pexpireat", NOW_MS);
+        let farthest =
+            change_at(target(), &words("pexpireat k 9223372036854775807"), Form::PxAt, "pexpireat", NOW_MS, true);
         assert_eq!(sets(after_get(or_reply(farthest), one("v"))), Some(i64::MAX as u64));
     }
 

@@ -25,15 +25,17 @@ use crate::env::random_u64;
 use crate::key::StorageKey;
 use crate::message::operation::{Act, Edit, Operation, Outcome, Work};
 use crate::object::indexed::listing::Listing;
-use crate::peer::handshake::KNOWS_MEMBERS;
+use crate::peer::handshake::{KNOWS_EXCERPTS, KNOWS_MEMBERS};
 use crate::resp::encode::{Protocol, array_of_bulks};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
+use excerpt::Excerpt;
 use many::{Many, answer};
 use smallvec::{SmallVec, smallvec};
 use std::sync::Arc;
 use taking::Taking;
 
+pub mod excerpt;
 mod many;
 mod taking;
 
@@ -46,7 +48,8 @@ pub fn run(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// What a request of one key comes to, by what that key holds.
-pub fn judge(request: &Request, Selection { held, beside, words }: &Selection, now_ms: u64) -> Judgement {
+pub fn judge(request: &Request, selection: &Selection, now_ms: u64) -> Judgement {
+    let Selection { held, beside, words } = selection;
     let Request { resp3, seed, .. } = request;
     let words = words.as_ref().unwrap_or(&request.words);
     let call = Call { words, now_ms, resp3: *resp3, seed: *seed };
@@ -61,6 +64,7 @@ pub fn judge(request: &Request, Selection { held, beside, words }: &Selection, n
             }
             effect
         }),
+        None if excerpt::needs(words).is_some() => Err(Reply::Encoded(Excerpt::told(selection))),
         // Another release sent it.
         None => Err(Reply::error("ERR the node that keeps this key does not know this command; nothing was changed")),
     };
@@ -89,8 +93,10 @@ pub fn tell(request: &Request, elements: &[&[u8]]) -> Option<Bytes> {
 /// What a request with these words has to see of its key.
 pub fn needs(words: &[Bytes]) -> Needs {
     match find(words) {
-        Found::Command(entry) if entry.command.key_places(words).count() == 1 => (entry.command.needs)(words),
-        _ => Needs::All,
+        Found::Command(entry) if entry.command.key_places(words).count() == 1 || moves(entry) => {
+            (entry.command.needs)(words)
+        }
+        _ => excerpt::needs(words).unwrap_or_default(),
     }
 }
 
@@ -143,7 +149,7 @@ fn begin(context: &mut CommandContext, words: &[Bytes]) -> Result<Step, Reply> {
     refusal(&context.server.coordinator)?;
     let mut places = SmallVec::<[usize; 2]>::new();
     command.key_places(words).for_each(|place| places.push(place));
-    let needs = if places.len() == 1 { (command.needs)(words) } else { Needs::All };
+    let needs = if places.len() == 1 || moves(entry) { (command.needs)(words) } else { Needs::All };
     let request = request(entry, words, needs, context.session.protocol);
     match (writes, &places[..]) {
         (true, [place]) if further_keys.is_none() || !has_pattern(words) => {
@@ -173,7 +179,8 @@ fn begin(context: &mut CommandContext, words: &[Bytes]) -> Result<Step, Reply> {
                 Target::named(context, &words[*place])
             });
             let targets = targets.collect::<Result<Vec<Target>, Reply>>()?;
-            let many = Many { request, evaluate, targets };
+            let by_excerpts = moves(entry) && context.server.coordinator.nodes_lacking(KNOWS_EXCERPTS).is_empty();
+            let many = Many { request, evaluate, targets, excerpt: by_excerpts.then_some(needs) };
             match further_keys.filter(|_| has_pattern(words)) {
                 Some(further) => {
                     let others = Others { further, database: context.session.stored(), r: context.session.r };
@@ -198,6 +205,11 @@ pub fn is_exclusive(entry: &Entry) -> bool {
 /// Whether it takes members from one of the keys that it names.
 fn takes(entry: &Entry) -> bool {
     matches!(&entry.name[..], "lmove" | "rpoplpush" | "lmpop" | "zmpop")
+}
+
+/// Whether it may name several keys, and needs the same few members of each.
+fn moves(entry: &Entry) -> bool {
+    takes(entry) || entry.name == "smove"
 }
 
 /// Whether the EXEC being run has changed this key last.
@@ -284,7 +296,7 @@ impl Many {
 }
 
 fn read_all(many: Many, writes: bool, now_ms: u64) -> Result<Step, Reply> {
-    let reads: Operations = many.targets.iter().map(|target| target.clone().operation(Act::Get)).collect();
+    let reads = many.reads();
     if reads.is_empty() {
         return many.evaluate(Outcomes::new(), now_ms).map(|effect| Step::Reply(effect.reply));
     }

@@ -340,7 +340,7 @@ fn amounts_of(act: &Act) -> usize {
         Act::Increment(amounts) => amounts.len(),
         Act::Edit(edit) => match &edit.work {
             Work::Run(requests) => requests.len(),
-            Work::Write { .. } | Work::Settle { .. } => 1,
+            Work::Write { .. } | Work::Settle { .. } | Work::Expire(_) => 1,
         },
         _ => 1,
     }

@@ -11,7 +11,7 @@ use crate::command::step::{Operations, Step, Then};
 use crate::coordinator::Coordinator;
 use crate::coordinator::acks::AckLog;
 use crate::key::StorageKey;
-use crate::message::operation::{Act, Basis, Operation, Outcome};
+use crate::message::operation::{Act, Basis, Operation, Outcome, Work};
 use crate::resp::reply::Reply;
 use crate::session::transaction::Seen;
 use std::sync::Arc;
@@ -111,7 +111,14 @@ where
             return Reply::error(touched);
         }
         match then.run(outcomes.into(), now_ms) {
-            Step::Ask(next, after) => (operations, then) = (next, after),
+            Step::Ask(next, after) => {
+                (operations, then) = (next, after);
+                // Unlike that of a string, the expiry of a collection does not bring along what was read.
+                if matches!(&operations[..], [Operation { act: Act::Edit(edit), .. }] if matches!(edit.work, Work::Expire(_)))
+                {
+                    bind(&mut operations, &seen);
+                }
+            }
             Step::Reply(reply) => return reply,
             Step::Wait(waiting) => return waiting.await,
             Step::Start(start) => return start().await,
@@ -133,9 +140,14 @@ fn touched(keys: &[StorageKey], outcomes: &[Outcome], seen: &[Seen], now_ms: u64
     keys.iter().zip(outcomes).any(is_later).then_some(if wrote { TOUCHED_IN_PART } else { TOUCHED })
 }
 
-/// Makes blind writes of the keys depend on what was seen.
+/// Makes blind writes of the keys depend on what was seen, and has them read whole, to be compared with that.
 fn bind(operations: &mut Operations, seen: &[Seen]) {
     for operation in operations {
+        match operation.act {
+            Act::Probe => operation.act = Act::Look,
+            Act::Ask(_) => operation.act = Act::Get,
+            _ => {}
+        }
         if let Act::Edit(edit) = &mut operation.act {
             edit.seen = seen.iter().find(|seen| seen.key == operation.key).map(|seen| seen.version.clone());
         }

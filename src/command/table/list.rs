@@ -110,11 +110,13 @@ pub(super) const COMMANDS: &[Command] = &[
             string("element"),
         ]),
     command("lrem", 4, WRITE, Group::List)
+        .needs(needs::equal)
         .one_key(&["RW", "delete"])
         .costs(WHOLE)
         .help("1.0.0", "Removes elements that are equal to one and tells how many there were.")
         .takes_arguments(&[KEY, integer("count"), string("element")]),
     command("lmove", 5, WRITE | DENYOOM, Group::List)
+        .needs(needs::moved)
         .one_key(&["RW", "access", "delete"])
         .keys_from(2, 2, 1, &["RW", "insert"])
         .costs(WHOLE)
@@ -126,6 +128,7 @@ pub(super) const COMMANDS: &[Command] = &[
             one_of("whereto", &[token("left", "LEFT"), token("right", "RIGHT")]),
         ]),
     command("rpoplpush", 3, WRITE | DENYOOM, Group::List)
+        .needs(needs::moved)
         .one_key(&["RW", "access", "delete"])
         .keys_from(2, 2, 1, &["RW", "insert"])
         .deprecated("6.2.0", "`LMOVE` with the `RIGHT` and `LEFT` arguments")
@@ -133,6 +136,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.2.0", "Moves the last element of a list before the first of another: two writes.")
         .takes_arguments(&[key("source"), key("destination").of_second_keys()]),
     command("lmpop", -4, WRITE, Group::List)
+        .needs(needs::popped_of_any)
         .counted_keys(1, &["RW", "access", "delete"])
         .costs(JOIN)
         .help("7.0.0", "Removes elements from the first of several lists that has any, and tells them.")

@@ -50,6 +50,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("6.2.0", "Tells which of several members a set has.")
         .takes_arguments(&[KEY, string("member").multiple()]),
     command("smove", 4, WRITE | FAST, Group::Set)
+        .needs(needs::named)
         .one_key(&["RW", "access", "delete"])
         .keys_from(2, 2, 1, &["RW", "insert"])
         .costs(WHOLE)

@@ -90,6 +90,7 @@ pub(super) const COMMANDS: &[Command] = &[
         )
         .takes_arguments(&[KEY, integer("count").optional()]),
     command("zmpop", -4, WRITE, Group::SortedSet)
+        .needs(needs::popped_of_any)
         .counted_keys(1, &["RW", "access", "delete"])
         .costs(RANGE)
         .help("7.0.0", "Removes members from the first of several sorted sets that has any, and tells them.")

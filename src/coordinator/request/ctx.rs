@@ -9,9 +9,9 @@ use crate::coordinator::Coordinator;
 use crate::key::StorageKey;
 use crate::membership::view::{Node, View};
 use crate::memory::LARGE_BYTES;
-use crate::message::operation::{Act, Edited, Operation, Outcome};
+use crate::message::operation::{Act, Edited, Operation, Outcome, Work};
 use crate::object::Object;
-use crate::peer::handshake::{KNOWS_DELTAS, KNOWS_DIFFERENCES, KNOWS_HEADS, KNOWS_MEMBERS};
+use crate::peer::handshake::{KNOWS_DELTAS, KNOWS_DIFFERENCES, KNOWS_EXCERPTS, KNOWS_HEADS, KNOWS_MEMBERS};
 use crate::quorum::get;
 use crate::replica::write::edit::{COLLECTION_BYTES_MAX, COLLECTION_BYTES_WHOLE_MAX};
 use bytes::Bytes;
@@ -144,9 +144,10 @@ impl Ctx<'_> {
     pub fn knows_act(&self, node: u16, act: &Act) -> bool {
         match act {
             Act::Expire { .. } => self.knows_heads(node),
-            Act::Edit(_) => {
+            Act::Edit(edit) => {
+                let needed = if matches!(edit.work, Work::Expire(_)) { KNOWS_EXCERPTS } else { KNOWS_MEMBERS };
                 let link = &self.view.nodes[usize::from(node)].link;
-                link.as_ref().is_none_or(|link| link.knows(KNOWS_MEMBERS))
+                link.as_ref().is_none_or(|link| link.knows(needed))
             }
             _ => true,
         }

@@ -53,9 +53,9 @@ impl Indexed {
         Outline { summary: self.summary(key), context: self.context.clone(), sums }
     }
 
-    /// What to answer; `None` if the two do not expire alike. Looks at every member.
+    /// What to answer; `None` if one had expired when the other was given longer. Looks at every member.
     pub fn difference(&self, key: &StorageKey, asked: &Outline) -> Option<Difference> {
-        if asked.summary.newest != self.newest {
+        if !self.can_merge(asked.summary.newest) {
             return None;
         }
         let sums = self.sums(&asked.context, asked.sums.len());
@@ -76,11 +76,12 @@ impl Indexed {
     ) -> Option<Vec<Delta>> {
         let Difference { summary, differs, mut part } = difference;
         let (own, context) = (self.summary(key), self.context.clone());
-        let expires_alike = summary.newest == self.newest && part.lifetime == self.lifetime;
+        let expires_alike = summary.newest <= self.newest.max(part.lifetime) && self.can_merge(summary.newest);
         // A commit that failed may have taken back some of what was outlined.
         if !expires_alike || !own.includes(&asked.summary) || differs.len() != asked.sums.len() {
             return None;
         }
+        self.merge_lifetime(part.lifetime)?;
         let (mut removed, mut is_news) = (Vec::new(), vec![true; part.siblings.len()]);
         for held in self.disputed(asked, &differs) {
             match part.siblings.binary_search_by_key(&held.dot, |sibling| sibling.dot) {

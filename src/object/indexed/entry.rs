@@ -30,7 +30,7 @@ pub(super) fn key(kind: Kind, name: &[u8]) -> Key<'_> {
 pub(super) struct IndexEntry {
     pub(super) dot: Dot,
     writer: NodeTag,
-    expiry: Register,
+    pub(super) expiry: Register,
     /// Name, then value. A copy: a slice would keep all of the request, frame or block in memory that it came in.
     bytes: Bytes,
     name_bytes: usize,

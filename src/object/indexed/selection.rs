@@ -10,6 +10,9 @@ use std::ops::Range;
 /// Whoever would be shown more members is told them one after the other, by a [listing](super::listing).
 pub(super) const SHOWN_MAX: usize = 4096;
 
+/// So many elements are compared before a search looks whether it has found enough.
+const SEARCHED_AT_ONCE: usize = 256;
+
 impl Indexed {
     /// What a command has to see. `None` if it has to see more.
     pub fn select(&mut self, request: &Request) -> Option<Selection> {
@@ -41,6 +44,7 @@ impl Indexed {
                 // All of them are outside of that.
                 words = Some(renamed(request, &["1", "0"]));
             }
+            Needs::Equal(count) => members = self.equal(request.words.last()?, count),
             Needs::Drawn(count) if count.min(length) <= SHOWN_MAX => {
                 let ranks = drawn(request.seed, count, length);
                 members.extend(ranks.into_iter().flat_map(|rank| self.members(rank..rank + 1)));
@@ -109,6 +113,21 @@ impl Indexed {
         let Some(second) = names.next() else { return self.member(first).into_iter().collect() };
         let names: BTreeSet<&Bytes> = [first, second].into_iter().chain(names).collect();
         names.into_iter().filter_map(|name| self.member(name)).collect()
+    }
+
+    /// At least those of [`Needs::Equal`], in their order. The search goes piece by piece from one end, until there are enough.
+    fn equal(&self, value: &[u8], count: i64) -> Vec<Member> {
+        let (length, mut found) = (self.len(), Vec::new());
+        for from in (0..length).step_by(SEARCHED_AT_ONCE) {
+            let to = length.min(from + SEARCHED_AT_ONCE);
+            let entries = self.members.range(if count < 0 { length - to..length - from } else { from..to });
+            found.extend(entries.filter(|(_, entry)| entry.value() == value).map(|(_, entry)| entry.member()));
+            if count != 0 && found.len() as u64 >= count.unsigned_abs() {
+                break;
+            }
+        }
+        found.sort_unstable_by(|one: &Member, other| one.name.cmp(&other.name));
+        found
     }
 
     /// The members of some ranks by score.

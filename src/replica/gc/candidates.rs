@@ -201,11 +201,11 @@ impl Replica {
             let key = StorageKey::from_bytes(Bytes::copy_from_slice(key)).filter(|key| key.database() == database);
             let Some(key) = key else { return ControlFlow::Continue(()) };
             let Some(value) = value else {
-                match self.newest_in_past(&key) {
-                    // It is being changed, or was a moment ago: nothing of it can be forgotten yet.
-                    Some(newest) if newest > below.gc_watermark => {
+                match self.indexed_collectable_from(&key) {
+                    // It is being changed, or was a moment ago, or has time left: nothing of it can be forgotten yet.
+                    Some(from) if from > below.gc_watermark => {
                         left = true;
-                        self.gc_candidates.expect(newest);
+                        self.gc_candidates.expect(from);
                     }
                     Some(_) if may(&key) => collectable.push(key),
                     Some(_) => left = true,
@@ -238,10 +238,10 @@ impl Replica {
         Ok(left)
     }
 
-    /// The newest stamp in a long collection of which something may be forgotten one day.
-    fn newest_in_past(&self, key: &StorageKey) -> Option<Hlc> {
-        let newest = |indexed: &mut Indexed| indexed.has_past().then(|| indexed.highest());
-        self.store.read_indexed(key.as_bytes(), newest).ok().flatten().flatten()
+    /// [`Indexed::collectable_from`] of a long collection.
+    fn indexed_collectable_from(&self, key: &StorageKey) -> Option<Hlc> {
+        let from = |indexed: &mut Indexed| indexed.collectable_from();
+        self.store.read_indexed(key.as_bytes(), from).ok().flatten().flatten()
     }
 
     /// The keys in a range with siblings that are settled below `gc_watermark` and `may` go. Reads the disk.

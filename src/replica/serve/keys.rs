@@ -55,7 +55,7 @@ impl Replica {
     }
 
     /// How a record stands; `None` if its key makes no sense.
-    pub(in crate::replica) fn listed(&self, key: &[u8], value: &[u8]) -> Option<Listed> {
+    fn listed(&self, key: &[u8], value: &[u8]) -> Option<Listed> {
         let key = key_of(key)?;
         let state = match Record::decode(&Bytes::copy_from_slice(value)) {
             Ok(mut record) => {

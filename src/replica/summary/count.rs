@@ -6,11 +6,12 @@
 use super::slot_counter::{Found, SlotCounter};
 use crate::codec::{self, Damaged, Reader, put_i64};
 use crate::key::{DATABASES, SLOTS, Slots, StorageKey};
-use crate::object::Object;
+use crate::object::indexed::Indexed;
 use crate::object::record::Record;
-use crate::object::value::Held;
+use crate::object::value::Head;
 use crate::replica::Replica;
 use crate::scan::slot_ranges::SlotRanges;
+use crate::storage::deltas::Skip;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
@@ -92,12 +93,11 @@ impl Replica {
         let uncommitted: HashSet<u16> = self.store.uncommitted_keys().into_iter().filter_map(slot_of).collect();
         let mut found = vec![Found::default(); begun.len()];
         let (from, to) = slots.range();
-        self.store.scan(Keyspace::Objects, &from, to.as_ref().map(|to| to.as_slice()), &mut |key, value| {
-            if let Some((key, mut object)) = decode(key, value).filter(|(key, _)| key.database() == database) {
-                self.flushes.drop_flushed(database, &mut object);
-                if let Some(at_ms) = found[usize::from(key.token().slot() - slots.first)].add(&object, now_ms) {
-                    self.expired.found(key, at_ms, false);
-                }
+        self.store.scan_objects(&from, to.as_ref().map(|to| to.as_slice()), Skip::Indexed, &mut |key, value| {
+            if let Some((key, object)) = self.scanned(database, key, value)
+                && let Some(at_ms) = found[usize::from(key.token().slot() - slots.first)].add(&object, now_ms)
+            {
+                self.expired.found(key, at_ms, false);
             }
             ControlFlow::Continue(())
         })?;
@@ -111,6 +111,22 @@ impl Replica {
             }
         }
         Ok(found.iter().map(|found| found.live).sum())
+    }
+
+    /// What a scan has found, if that is of this database. Of a long collection that it has skipped, one member stands for all.
+    pub(super) fn scanned(&self, database: u8, key: &[u8], value: Option<&[u8]>) -> Option<(StorageKey, Head)> {
+        let key = StorageKey::from_bytes(Bytes::copy_from_slice(key)).filter(|key| key.database() == database)?;
+        let part =
+            |indexed: &mut Indexed| indexed.part(&[]).filter(|_| self.flushes.spares(database, indexed.lowest()));
+        let mut head = match value {
+            Some(value) => Record::decode(&Bytes::copy_from_slice(value)).ok()?.object.into_head(),
+            None => match self.store.read_indexed(key.as_bytes(), part).ok()?.flatten() {
+                Some(part) => part.into_head(),
+                None => self.peek(&key).ok()?.into_head(),
+            },
+        };
+        self.flushes.drop_flushed(database, &mut head);
+        Some((key, head))
     }
 
     /// The slot, among those covered, of a key kept here; `dice` says which. `None`: no key is kept here, or they are not counted yet.
@@ -155,15 +171,14 @@ impl Replica {
         self.store.commit_barrier()?;
         let (from, to) = Slots { first: slot, last: slot }.range();
         let (now_ms, mut keys) = (self.clock.now_ms(), Vec::new());
-        self.store.scan(Keyspace::Objects, &from, to.as_ref().map(|to| to.as_slice()), &mut |key, value| {
+        self.store.scan_objects(&from, to.as_ref().map(|to| to.as_slice()), Skip::Indexed, &mut |key, value| {
             if keys.len() >= most {
                 return ControlFlow::Break(());
             }
-            if let Some((key, mut object)) = decode(key, value).filter(|(key, _)| key.database() == database) {
-                self.flushes.drop_flushed(database, &mut object);
-                if object.shown(now_ms).is_some() {
-                    keys.push(Bytes::copy_from_slice(key.user_key()));
-                }
+            if let Some((key, object)) = self.scanned(database, key, value)
+                && object.shown(now_ms).is_some()
+            {
+                keys.push(Bytes::copy_from_slice(key.user_key()));
             }
             ControlFlow::Continue(())
         })?;
@@ -184,8 +199,8 @@ impl Replica {
     /// Whether any record has a value.
     fn find_key(&self) -> Result<bool, StorageError> {
         let mut found = false;
-        self.store.scan(Keyspace::Objects, &[], None, &mut |key, value| {
-            found = decode(key, value).is_some_and(|(_, object)| object.has_value());
+        self.store.scan(Keyspace::Objects, &[], None, &mut |_, value| {
+            found = Record::decode(&Bytes::copy_from_slice(value)).is_ok_and(|record| record.object.has_value());
             if found { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
         Ok(found)
@@ -201,10 +216,4 @@ impl Replica {
 
 fn slot_of(key: Bytes) -> Option<u16> {
     StorageKey::from_bytes(key).map(|key| key.token().slot())
-}
-
-fn decode(key: &[u8], value: &[u8]) -> Option<(StorageKey, Object<Held>)> {
-    let key = StorageKey::from_bytes(Bytes::copy_from_slice(key))?;
-    let record = Record::decode(&Bytes::copy_from_slice(value)).ok()?;
-    Some((key, record.object))
 }

@@ -5,9 +5,9 @@
 
 use super::slot_counter::SlotCounter;
 use crate::key::{SLOTS, Slots, Token};
+use crate::message::keys::State;
 use crate::replica::Replica;
-use crate::scan::page::is_of;
-use crate::storage::engine::Keyspace;
+use crate::storage::deltas::Skip;
 use crate::storage::error::StorageError;
 use std::ops::ControlFlow;
 
@@ -52,10 +52,10 @@ impl Replica {
     ) -> Result<(), StorageError> {
         let (from, to) = (place.from.to_be_bytes(), Slots { first: place.slot, last: place.slot }.range().1);
         let (most, mut looked) = (expiries.len() + place.keys, 0);
-        self.store.scan(Keyspace::Objects, &from, to.as_ref().map(|to| to.as_slice()), &mut |key, value| {
+        self.store.scan_objects(&from, to.as_ref().map(|to| to.as_slice()), Skip::Indexed, &mut |key, value| {
             looked += 1;
-            let state = is_of(key, database).then(|| self.listed(key, value)).flatten().and_then(|listed| listed.state);
-            expiries.extend(state.map(|state| state.until_ms).filter(|at_ms| (now_ms + 1..u64::MAX).contains(at_ms)));
+            let until_ms = self.scanned(database, key, value).map(|(_, head)| State::until_ms_of(&head));
+            expiries.extend(until_ms.filter(|at_ms| (now_ms + 1..u64::MAX).contains(at_ms)));
             match expiries.len() >= most || looked >= LOOKED_MAX {
                 true => ControlFlow::Break(()),
                 false => ControlFlow::Continue(()),

@@ -32,6 +32,11 @@ impl KeyState {
         KeyState { key: object.has_value(), expires: object.has_expiry(), until_ms: State::until_ms_of(object) }
     }
 
+    /// That of a collection all of whose members have this expiry.
+    pub fn until(expiry: Option<u64>) -> KeyState {
+        KeyState { key: true, expires: expiry.is_some(), until_ms: expiry.unwrap_or(u64::MAX) }
+    }
+
     /// Until when it shows a value, in Unix milliseconds; 0: it has none; `u64::MAX`: for ever.
     pub fn until_ms(&self) -> u64 {
         self.until_ms

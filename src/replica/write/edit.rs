@@ -8,10 +8,10 @@
 
 use super::increment::Reading;
 use super::{NotStored, Stored};
-use crate::causality::{Actor, Hlc, NodeTag};
+use crate::causality::{Actor, Dot, Hlc, NodeTag};
 use crate::collection::{Judge, Judgement, Request, Told, Write};
 use crate::key::StorageKey;
-use crate::message::operation::{self, Edit, Failure, Work};
+use crate::message::operation::{self, Edit, Failure, NewExpiry, Work};
 use crate::object::counter::Entry;
 use crate::object::delta::{Delta, encode_changes};
 use crate::object::edit::{Edited, Editor, NotEdited};
@@ -94,6 +94,7 @@ impl Replica {
         now_ms: u64,
     ) -> Result<Stored, NotStored> {
         self.drop_flushed_siblings(key.database(), &mut change.reading.object);
+        batch.removing(change.edit.makes_room());
         let mut made = None;
         let stored = self.change(batch, key, (home, now_ms), |replica, record| {
             let (record, what) = replica.apply_edit((key, record), change, conflict, home.is_none(), now_ms)?;
@@ -166,6 +167,7 @@ impl Replica {
                 editing.change(bytes, true, settle)?.map_err(|full| full.failure(bytes_max))?;
                 Vec::new()
             }
+            Work::Expire(expiry) => editing.expire(*expiry).map(|()| Vec::new())?,
         };
         let RecordEdit { object, first, is_changed, entry, .. } = editing;
         if !is_changed {
@@ -210,6 +212,18 @@ impl RecordEdit<'_> {
             Err(Full::Collection) => Err(too_long(self.bytes_max).to_owned()),
             Err(Full::Position) => Err(TOO_DEEP.to_owned()),
         })
+    }
+
+    fn expire(&mut self, expiry: NewExpiry) -> Result<(), NotStored> {
+        let is_collection = self.object.shown(self.now_ms).is_some_and(|shown| shown.kind().is_some());
+        let at = expiry.at(self.object.expiry(self.now_ms), self.replica.clock.now_ms());
+        let at = at.filter(|_| is_collection).ok_or(NotStored::Raced)?;
+        let hlc = self.replica.stamp(self.now_ms, self.object.highest())?;
+        self.object.expire(self.now_ms, hlc, Some(at));
+        // By the context WAIT knows who has it.
+        self.object.context.add(Dot { hlc, actor: self.actor });
+        (self.first, self.is_changed) = (Some(hlc), true);
+        Ok(())
     }
 
     /// Writes what a command has decided on, all of it or nothing.

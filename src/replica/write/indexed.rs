@@ -8,11 +8,11 @@
 
 use super::edit::too_long;
 use super::{NotStored, Stored, keyed};
-use crate::causality::{Actor, Context, Hlc, NodeTag};
+use crate::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::collection::{Judge, Judgement, Needs, Request, Told, Write};
 use crate::key::StorageKey;
 use crate::message::data::{Answer, Refusal};
-use crate::message::operation::{Edit, Edited, Failure, Work};
+use crate::message::operation::{Edit, Edited, Failure, NewExpiry, Work};
 use crate::object::Object;
 use crate::object::counter::Entry;
 use crate::object::delta::{Delta, encode_changes, read_changes};
@@ -26,6 +26,7 @@ use crate::object::summary::Summary;
 use crate::object::value::{Head, Held};
 use crate::replica::clock::wall_ms;
 use crate::replica::summary::backfill::Share;
+use crate::replica::summary::slot_counter::KeyState;
 use crate::replica::{Replica, refusal};
 use crate::storage::batch::Batch;
 use bytes::Bytes;
@@ -38,6 +39,8 @@ enum Stop {
     Full,
     /// The clock may go no further now.
     ClockSpent,
+    /// Somebody has set another expiry.
+    Raced,
 }
 
 impl From<NotEdited> for Stop {
@@ -159,7 +162,8 @@ impl Replica {
             return None;
         }
         let flushed = self.flushes.version();
-        let mut is_spent = false;
+        batch.removing(edit.makes_room());
+        let mut stop = Stop::NeedsAll;
         let edited = self.store.edit_indexed(batch, key.as_bytes(), |indexed| {
             if !self.is_current(key, indexed, now_ms) {
                 return None;
@@ -180,13 +184,15 @@ impl Replica {
             let told: Result<Vec<Told>, Stop> = match &edit.work {
                 Work::Run(requests) => requests.iter().map(|request| editing.run(request, judge)).collect(),
                 Work::Write { writes, .. } => editing.write(writes).map(|()| Vec::new()),
+                Work::Expire(expiry) => editing.expire(*expiry).map(|()| Vec::new()),
                 Work::Settle { .. } => Err(Stop::NeedsAll),
             };
             let IndexEdit { indexed, first, mut deltas, unlogged, entry, .. } = editing;
             deltas.extend(indexed.delta_of(unlogged));
-            let told = told.map_err(|stop| is_spent = matches!(stop, Stop::ClockSpent)).ok()?;
+            let told = told.map_err(|why| stop = why).ok()?;
             let changed = deltas.last().map(|delta| {
-                let changes = encode_changes(&before, &deltas);
+                let sent = if matches!(edit.work, Work::Expire(_)) { std::slice::from_ref(delta) } else { &deltas };
+                let changes = encode_changes(&before, sent);
                 // Of what has lost nearly all the rest is less.
                 (
                     delta.written.newest(),
@@ -199,8 +205,11 @@ impl Replica {
         self.drop_flushed_since(flushed, batch, key);
         Some(match edited {
             Err(error) => Err(Failure::Storage(error.to_string()).into()),
-            Ok(None) if is_spent => Err(Failure::ClockSpent.into()),
-            Ok(None) => return None,
+            Ok(None) => match stop {
+                Stop::ClockSpent => Err(Failure::ClockSpent.into()),
+                Stop::Raced => Err(NotStored::Raced),
+                Stop::NeedsAll | Stop::Full => return None,
+            },
             Ok(Some(Made { told, context, first, entry, changed })) => {
                 let told = if changed.is_none() { edit.work.told_unchanged(told) } else { told };
                 let edited = Box::new(Edited { told, context: context.clone(), entry });
@@ -244,12 +253,15 @@ impl Replica {
             return Err(Refusal::Behind);
         }
         let is_settled = |sibling: &crate::object::Sibling<Held>| {
-            sibling.dot.hlc <= settled && sibling.increments.iter().all(|(_, hlc, _)| *hlc <= settled)
+            sibling.value.is_some()
+                && sibling.dot.hlc <= settled
+                && sibling.increments.iter().all(|(_, hlc, _)| *hlc <= settled)
         };
         if self.is_rebuilding() || deltas.iter().flat_map(|delta| &delta.written.siblings).any(is_settled) {
             return Err(Refusal::Lacks);
         }
         let now_ms = self.clock.now_ms();
+        batch.removing(!deltas.iter().any(|delta| delta.written.has_value()));
         let apply = |indexed: &mut Indexed| {
             if !self.is_current(key, indexed, now_ms) {
                 return None;
@@ -328,6 +340,9 @@ impl Replica {
         let after = || Share::with(&indexed.part(&[]).unwrap_or_default(), digest);
         if self.backfill.counts_share(key, after) {
             self.trees.replace(key, before.digest, digest);
+            if before.newest.1 != indexed.expiry() {
+                self.counts.change(key, KeyState::until(before.newest.1), KeyState::until(indexed.expiry()));
+            }
         }
         for Delta { written, .. } in deltas {
             self.flushes.seen.note(key.database(), written, self.tag);
@@ -355,20 +370,33 @@ impl IndexEdit<'_> {
         }
     }
 
+    /// In whose name this node writes.
+    fn actor(&self) -> Result<Actor, Stop> {
+        let valid_from = self.replica.actor_epochs_valid_from();
+        let kept = self.indexed.actor_epoch().filter(|actor_epoch| *actor_epoch >= valid_from);
+        Ok(Actor { node: self.replica.tag, actor_epoch: kept.map_or_else(|| self.stamp(), Ok)? })
+    }
+
+    fn stamp(&self) -> Result<Hlc, Stop> {
+        self.replica.stamp(self.now_ms, self.indexed.highest()).map_err(|_| Stop::ClockSpent)
+    }
+
+    fn expire(&mut self, expiry: NewExpiry) -> Result<(), Stop> {
+        let at = expiry.at(self.indexed.expiry(), self.replica.clock.now_ms()).ok_or(Stop::Raced)?;
+        let dot = Dot { actor: self.actor()?, hlc: self.stamp()? };
+        self.deltas = self.indexed.expire(dot, at).ok_or(Stop::NeedsAll)?;
+        self.first = Some(dot.hlc);
+        Ok(())
+    }
+
     fn write(&mut self, writes: &[Write]) -> Result<(), Stop> {
+        let (actor, highest) = (self.actor()?, self.indexed.highest());
         let (replica, now_ms, first) = (self.replica, self.now_ms, &mut self.first);
-        let highest = self.indexed.highest();
-        let valid_from = replica.actor_epochs_valid_from();
-        let actor_epoch = match self.indexed.actor_epoch().filter(|actor_epoch| *actor_epoch >= valid_from) {
-            Some(actor_epoch) => actor_epoch,
-            None => replica.stamp(now_ms, highest).map_err(|_| Stop::ClockSpent)?,
-        };
         let mut stamp = |above: Hlc| {
             let stamp = replica.stamp(now_ms, above.max(highest)).ok()?;
             first.get_or_insert(stamp);
             Some(stamp)
         };
-        let actor = Actor { node: replica.tag, actor_epoch };
         let mut editor = Editor { actor, writer: replica.tag, now_ms, stamp: &mut stamp, doubtful: &|_| false };
         if let [write] = writes
             && self.indexed.bytes() + write.bytes() <= self.bytes_max
@@ -392,7 +420,7 @@ impl IndexEdit<'_> {
         }
         self.entry = entry;
         if is_changed {
-            self.deltas.push(self.indexed.take(actor_epoch, &before, after).ok_or(Stop::NeedsAll)?);
+            self.deltas.push(self.indexed.take(actor.actor_epoch, &before, after).ok_or(Stop::NeedsAll)?);
         }
         Ok(())
     }

@@ -2,9 +2,11 @@
 //!
 //! The rows of the command table name these functions; long collections are read by them ([`crate::object::indexed`]).
 
+use super::many::Pop;
 use crate::codec::integer::parse_integer;
 use crate::collection::{Needs, score_order};
 use crate::command::arguments::double::range_end;
+use crate::command::arguments::is;
 use bytes::Bytes;
 
 /// Whoever wants more elements than these is told by the way that watches how much memory answers take.
@@ -59,6 +61,30 @@ pub fn popped_head(words: &[Bytes]) -> Needs {
 /// What RPOP takes.
 pub fn popped_tail(words: &[Bytes]) -> Needs {
     popped(words).filter(|count| *count <= ELEMENTS_MAX).map_or(Needs::All, Needs::Last)
+}
+
+/// What LMOVE and RPOPLPUSH take.
+pub fn moved(words: &[Bytes]) -> Needs {
+    if words.get(3).is_some_and(|end| is(end, "LEFT")) { Needs::First(1) } else { Needs::Last(1) }
+}
+
+/// What LMPOP and ZMPOP take of their only key; of several keys, whether they hold anything.
+pub fn popped_of_any(words: &[Bytes]) -> Needs {
+    match Pop::read(&words[1..], |end| Some(is(end, "RIGHT") || is(end, "MAX"))) {
+        Ok(Pop { keys: [_], from_end, count }) => match (is(&words[0], "ZMPOP"), from_end) {
+            (true, false) => Needs::Least(count),
+            (true, true) => Needs::Greatest(count),
+            _ if count > ELEMENTS_MAX => Needs::All,
+            (false, false) => Needs::First(count),
+            (false, true) => Needs::Last(count),
+        },
+        _ => Needs::First(1),
+    }
+}
+
+/// What LREM takes.
+pub fn equal(words: &[Bytes]) -> Needs {
+    index(words, 2).map_or(Needs::All, Needs::Equal)
 }
 
 /// The element at the index that its third word is.

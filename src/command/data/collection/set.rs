@@ -60,7 +60,7 @@ pub fn smismember(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 pub fn smove(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let [_, from, to, name] = call.words else { return Effect::reply(Reply::Integer(0)) };
     let source = members(keys, 0, SET)?;
-    if source.is_empty() {
+    if keys.first().is_none_or(|held| *held == Held::Nothing) {
         return Effect::reply(Reply::Integer(0));
     }
     let destination = members(keys, 1, SET)?;

@@ -1,11 +1,12 @@
 //! A command that looks at all its keys before it does anything, and what a request that was judged elsewhere is told.
 
-use crate::collection::{Held, Request};
+use super::excerpt::{self, Excerpt};
+use crate::collection::{Held, Needs, Request};
 use crate::command::arguments::target::{Target, got};
 use crate::command::collection::{Call, Effect, Evaluate};
 use crate::command::failure;
-use crate::command::step::Outcomes;
-use crate::message::operation::Outcome;
+use crate::command::step::{Operations, Outcomes};
+use crate::message::operation::{Act, Outcome};
 use crate::resp::reply::Reply;
 
 /// A command that looks at all its keys before it does anything.
@@ -13,12 +14,28 @@ pub(super) struct Many {
     pub(super) request: Request,
     pub(super) evaluate: Evaluate,
     pub(super) targets: Vec<Target>,
+    /// What it has to see of each key, if an excerpt will do.
+    pub(super) excerpt: Option<Needs>,
 }
 
 impl Many {
+    /// Reads its keys.
+    pub(super) fn reads(&self) -> Operations {
+        let act = || match self.excerpt {
+            Some(needs) => {
+                Act::Ask(Box::new(excerpt::request(needs, self.request.words.last().filter(|_| needs == Needs::Named))))
+            }
+            None => Act::Get,
+        };
+        self.targets.iter().map(|target| target.clone().operation(act())).collect()
+    }
+
     /// What it comes to, by what its keys hold.
     pub(super) fn evaluate(&self, outcomes: Outcomes, now_ms: u64) -> Result<Effect, Reply> {
-        let held = outcomes.into_iter().map(|outcome| got(outcome).map(|object| object.held(now_ms)));
+        let held = outcomes.into_iter().map(|outcome| match outcome {
+            Outcome::Edited(edited) => Excerpt::read(&edited).map(|excerpt| excerpt.held),
+            outcome => got(outcome).map(|object| object.held(now_ms)),
+        });
         let held = held.collect::<Result<Vec<Held>, Reply>>()?;
         let Request { words, resp3, seed, .. } = &self.request;
         (self.evaluate)(&Call { words, now_ms, resp3: *resp3, seed: *seed }, &held)

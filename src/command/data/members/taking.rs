@@ -1,18 +1,18 @@
 //! Commands that name several keys and take members from one of them, so that only one client gets each: LMOVE, RPOPLPUSH, LMPOP, ZMPOP.
 //!
 //! # Contract
-//! - All keys are read first. What is to be taken is then taken where it lies; who finds that somebody else was quicker begins again.
+//! - All keys are read first, of long collections an excerpt. What is to be taken is then taken where it lies; who finds that somebody else was quicker begins again.
 //! - An element that moves is added to its new list before it is taken from the old one, and withdrawn if somebody else has taken it by
 //!   then: for a moment it may be in both lists, but never in neither.
 
 use super::many::{Many, answer};
-use crate::collection::{Change, Needs, Request, Write};
+use crate::collection::{Change, Request, Write};
 use crate::command::arguments::target::{Target, or_reply};
-use crate::command::collection::Effect;
+use crate::command::collection::{Effect, needs};
 use crate::command::failure;
 use crate::command::scheduler::RACED_OUT;
-use crate::command::step::{Operations, Outcomes, Step, Then};
-use crate::message::operation::{Act, Edit, Failure, Outcome, Work};
+use crate::command::step::{Outcomes, Step, Then};
+use crate::message::operation::{Edit, Failure, Outcome, Work};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
@@ -47,7 +47,7 @@ impl Taking {
         if self.attempts > ATTEMPTS_MAX {
             return Step::Reply(Reply::error(RACED_OUT));
         }
-        let reads: Operations = self.many.targets.iter().map(|target| target.clone().operation(Act::Get)).collect();
+        let reads = self.many.reads();
         let then = move |outcomes: Outcomes, now_ms| {
             let effect = self.many.evaluate(outcomes, now_ms);
             or_reply(effect.map(|effect| self.take(effect)))
@@ -72,8 +72,8 @@ impl Taking {
         let words = &self.many.request.words;
         let rest = words.iter().skip(2 + self.many.targets.len());
         let alone = [words[0].clone(), Bytes::from_static(b"1"), words[2 + place].clone()];
-        let words = alone.into_iter().chain(rest.cloned()).collect();
-        let request = Request { words, ..self.many.request.clone() };
+        let words: Vec<Bytes> = alone.into_iter().chain(rest.cloned()).collect();
+        let request = Request { needs: needs::popped_of_any(&words), words, ..self.many.request.clone() };
         let operation = self.many.targets[place].clone().operation(Edit::exclusive_act(Work::Run(vec![request])));
         let then = move |outcomes: Outcomes, now_ms| match &outcomes[..] {
             [Outcome::Edited(edited)] if matches!(edited.told.first(), Some(Ok(told)) if is_null(told)) => self.read(),
@@ -93,7 +93,7 @@ impl Taking {
         };
         let key = self.many.request.words[2].clone();
         let words = vec![Bytes::from_static(b"lrem"), key, Bytes::from_static(count.as_bytes()), value.clone()];
-        Some(Request { words, makes_room: true, needs: Needs::All, ..self.many.request.clone() })
+        Some(Request { needs: needs::equal(&words), words, makes_room: true, ..self.many.request.clone() })
     }
 
     fn add(self, write: Write, added: Added) -> Step {
@@ -172,11 +172,11 @@ fn is_null(told: &[u8]) -> bool {
 mod tests {
     use super::*;
     use crate::causality::Context;
-    use crate::collection::Kind;
+    use crate::collection::{Kind, Needs};
     use crate::command::arguments::target::trial::{asks, asks_many, replies, target_named, words};
     use crate::command::collection::evaluators::evaluator;
     use crate::command::table::{Found, find};
-    use crate::message::operation::Edited;
+    use crate::message::operation::{Act, Edited};
 
     fn taking(line: &str, keys: &[&str]) -> Taking {
         let words = words(line);
@@ -184,7 +184,12 @@ mod tests {
         let evaluate = evaluator(entry).unwrap();
         let request = Request { words, resp3: false, seed: 0, makes_room: false, needs: Needs::All, reserved: 0 };
         Taking {
-            many: Many { request, evaluate, targets: keys.iter().map(|key| target_named(key)).collect() },
+            many: Many {
+                request,
+                evaluate,
+                targets: keys.iter().map(|key| target_named(key)).collect(),
+                excerpt: None,
+            },
             attempts: 1,
         }
     }

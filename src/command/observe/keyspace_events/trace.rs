@@ -7,6 +7,7 @@
 use crate::collection::{Change, Held, Kind, Request, Write};
 use crate::command::arguments::is;
 use crate::command::members;
+use crate::command::members::excerpt::{self, Excerpt};
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::{Found, Group, find};
 use crate::key::StorageKey;
@@ -47,6 +48,8 @@ pub struct Traced {
     pub settled: Option<Kind>,
     /// The members' names, where a command of several keys has read them.
     names: HashSet<Bytes>,
+    /// How many members it has not read.
+    unread: usize,
 }
 
 /// See the module.
@@ -69,6 +72,7 @@ impl Trace {
                 written: None,
                 settled: None,
                 names: HashSet::new(),
+                unread: 0,
             });
             self.keys.len() - 1
         });
@@ -84,6 +88,7 @@ impl Trace {
         self.reads.push((key.clone(), held.is_some()));
         let traced = self.of(key);
         traced.names.clear();
+        traced.unread = 0;
         traced.members = Some(match held {
             None | Some(Held::Nothing) => 0,
             Some(Held::String(_)) => 1,
@@ -99,7 +104,14 @@ impl Trace {
         let holds = |members, expires| Written::Holds { members, expires, is_changed: true };
         let key = &plan.key;
         match (&plan.what, &mut *outcome) {
-            (What::Reads, Outcome::Got(object)) => {
+            (What::ReadsExcerpt, Outcome::Edited(edited)) => {
+                if let Ok(Excerpt { held, beside }) = Excerpt::read(edited) {
+                    self.read(key, Some(&held));
+                    let traced = self.of(key);
+                    (traced.unread, traced.members) = (beside, Some(traced.names.len() + beside));
+                }
+            }
+            (What::Reads | What::ReadsExcerpt, Outcome::Got(object)) => {
                 let held = object.shown(now_ms).map(|shown| match (shown.kind(), self.needs_names) {
                     (Some(_), true) => object.held(now_ms),
                     _ => Held::String(Bytes::new()),
@@ -137,13 +149,13 @@ impl Trace {
                 let traced = self.of(key);
                 (traced.settled, traced.written) = (Some(*kind), Some(holds(1, false)));
             }
-            (What::Sets { expires }, Outcome::Written(_)) => {
+            (What::Sets { expires }, Outcome::Written(_) | Outcome::Edited(_)) => {
                 self.of(key).written = Some(if *expires { Written::Expires } else { Written::Persists });
             }
             // Where it tells anything it has changed nothing.
             (What::Writes(writes), Outcome::Edited(edited)) if edited.told.is_empty() => {
                 let traced = self.of(key);
-                let members = left(&mut traced.names, writes);
+                let members = left(&mut traced.names, writes) + traced.unread;
                 traced.written = Some(holds(members, false));
             }
             _ => {}
@@ -184,6 +196,7 @@ struct Plan {
 
 enum What {
     Reads,
+    ReadsExcerpt,
     /// The command was given others around it.
     Counts {
         /// Whether the first and the last count the members.
@@ -248,6 +261,7 @@ impl Plan {
     /// What is to be learnt of an operation, which may be given more to tell.
     fn of(operation: &mut Operation) -> Plan {
         let what = match &mut operation.act {
+            Act::Ask(request) if excerpt::needs(&request.words).is_some() => What::ReadsExcerpt,
             Act::Get | Act::Look | Act::Probe | Act::Ask(_) => What::Reads,
             Act::Put(put) => What::Puts { is_value: put.value.is_some(), expires: put.expiry.is_some() },
             Act::Expire { at, .. } => What::Sets { expires: at.is_some() },
@@ -256,6 +270,7 @@ impl Plan {
                 Work::Run(requests) => surround(requests),
                 Work::Write { writes, .. } => What::Writes(writes.clone()),
                 Work::Settle { kind, .. } => What::Settles(*kind),
+                Work::Expire(_) => What::Sets { expires: true },
             },
         };
         Plan { key: operation.key.clone(), what }

@@ -33,6 +33,8 @@ impl Lookups {
             Outcome::Got(object) => Some(object.live(now_ms).next().is_some()),
             Outcome::Looked(head) => Some(head.live(now_ms).next().is_some()),
             Outcome::Listed(_) => Some(true),
+            // It was judged by an index.
+            Outcome::Edited(_) if entry.command.is(flag::READONLY) => Some(true),
             _ => None,
         });
         let mut found = found.peekable();

@@ -1,0 +1,134 @@
+//! Sets the expiry of a long collection lazily: in the key's register, and in its members only where that is needed.
+//!
+//! # Invariant
+//! A member's own register ends no later than any that has held for it since, and had not passed when the newest was set. So an old copy, which
+//! [writes a passed register into its members](crate::object::lifetime), ends none whose time was put off. An expiry that slides is written into
+//! the members once in each time to live.
+//!
+//! # Contract
+//! Only the register travels. Replicas that held the same write it into the same members.
+
+use super::Indexed;
+use super::entry::IndexEntry;
+use crate::causality::Dot;
+use crate::object::delta::Delta;
+use crate::object::lifetime::{Deadlines, Register};
+use crate::object::value::Held;
+use crate::object::{Object, Sibling};
+
+/// No member's own register ends before the one or after the other, in Unix milliseconds.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ExpiryBounds {
+    earliest: u64,
+    latest: u64,
+}
+
+impl ExpiryBounds {
+    /// Those of no member.
+    pub(super) const NONE: ExpiryBounds = ExpiryBounds { earliest: u64::MAX, latest: 0 };
+
+    /// With one more.
+    pub(super) fn with(self, register: Register) -> ExpiryBounds {
+        ExpiryBounds { earliest: self.earliest.min(end(register)), latest: self.latest.max(end(register)) }
+    }
+}
+
+fn end((_, at): Register) -> u64 {
+    at.unwrap_or(u64::MAX)
+}
+
+impl Indexed {
+    /// When it expires, in Unix milliseconds.
+    pub fn expiry(&self) -> Option<u64> {
+        self.newest.1
+    }
+
+    /// Sets the expiry, under a dot above [`Indexed::highest`]. Gives what is to be stored, of which other replicas need the last alone; `None` if
+    /// it had expired by then, and nothing was changed.
+    pub fn expire(&mut self, dot: Dot, at: u64) -> Option<Vec<Delta>> {
+        let mut deltas = Vec::new();
+        self.set_lifetime((dot.hlc, Some(at)), &mut deltas)?;
+        self.changes += 1;
+        self.actor_epoch = Some(dot.actor.actor_epoch);
+        self.context.add(dot);
+        self.seen.add(dot);
+        // Whoever applies a change drops the tombstones that it does not name.
+        deltas.push(self.written(self.past().siblings));
+        Some(deltas)
+    }
+
+    /// Takes in a register that a command has set, here or elsewhere. Adds the members that it was written into to `deltas`. `None` as
+    /// [`Indexed::merge_lifetime`].
+    pub(super) fn set_lifetime(&mut self, lifetime: Register, deltas: &mut Vec<Delta>) -> Option<()> {
+        if lifetime > self.newest && self.can_merge(lifetime) {
+            let (is_any_over, latest) = (self.is_any_over(lifetime), end(self.newest).min(end(lifetime)));
+            if is_any_over || self.expiry_bounds.latest > latest {
+                let siblings = self.rewrite(lifetime, |own| is_any_over || end(own) > latest);
+                deltas.push(self.written(siblings));
+            }
+        }
+        self.merge_lifetime(lifetime)
+    }
+
+    /// Takes in the register of another copy, and leaves the members as they are. `None` if the whole has to be merged, and nothing was changed.
+    pub(super) fn merge_lifetime(&mut self, lifetime: Register) -> Option<()> {
+        if lifetime != self.lifetime && (!self.can_merge(lifetime) || self.is_any_over(lifetime)) {
+            return None;
+        }
+        (self.lifetime, self.newest) = (self.lifetime.max(lifetime), self.newest.max(lifetime));
+        Some(())
+    }
+
+    /// Whether neither this register nor the newest had passed when the other was set, and the later one holds for all members.
+    pub(super) fn can_merge(&self, other: Register) -> bool {
+        let (own, its) = (Deadlines::by(self.newest), Deadlines::by(other));
+        if other <= self.newest {
+            return !its.had_passed(&own);
+        }
+        let is_meant_for_all = other.0 > self.highest() || end(other) > self.highest().ms();
+        other.0 > self.newest.0 && is_meant_for_all && !own.had_passed(&its)
+    }
+
+    /// Whether some member's own register had passed when this one was set.
+    fn is_any_over(&mut self, (set, _): Register) -> bool {
+        if self.expiry_bounds.earliest <= set.ms() {
+            // That member may be gone.
+            self.find_expiry_bounds();
+        }
+        self.expiry_bounds.earliest <= set.ms()
+    }
+
+    fn find_expiry_bounds(&mut self) {
+        let members = self.members.iter().map(|entry| entry.expiry);
+        let rivals = self.rivals.iter().map(|rival| rival.expiry);
+        self.expiry_bounds = members.chain(rivals).fold(ExpiryBounds::NONE, ExpiryBounds::with);
+    }
+
+    /// Writes a register into the members whose own is due. Gives those, sorted by dot.
+    fn rewrite(&mut self, register: Register, is_due: impl Fn(Register) -> bool) -> Vec<Sibling<Held>> {
+        let due: Vec<IndexEntry> = self.members.iter().filter(|entry| is_due(entry.expiry)).cloned().collect();
+        let mut siblings = Vec::with_capacity(due.len());
+        for mut entry in due {
+            entry.expiry = register;
+            siblings.push(entry.sibling(self.kind));
+            self.put_entry(entry);
+        }
+        for rival in self.rivals.iter_mut().filter(|rival| is_due(rival.expiry)) {
+            let before = rival.digest();
+            rival.expiry = register;
+            self.digests = self.digests.wrapping_sub(before).wrapping_add(rival.digest());
+            siblings.push(rival.clone());
+        }
+        self.find_expiry_bounds();
+        siblings.sort_by_cached_key(|sibling| sibling.dot);
+        siblings
+    }
+
+    fn written(&self, siblings: Vec<Sibling<Held>>) -> Delta {
+        let written = Object { context: self.context.clone(), siblings, lifetime: self.lifetime };
+        Delta { actor_epoch: self.actor_epoch.unwrap_or_default(), removed: Vec::new(), written }
+    }
+}
+
+#[cfg(test)]
+mod tests;
