@@ -16,6 +16,8 @@
 mod checker;
 #[path = "simulation/clients.rs"]
 mod clients;
+#[path = "simulation/collection_histories.rs"]
+mod collection_histories;
 #[path = "simulation/counting.rs"]
 mod counting;
 #[path = "simulation/disk.rs"]
@@ -37,7 +39,7 @@ mod ring_histories;
 #[path = "simulation/run.rs"]
 mod run;
 
-use dynamis::env::simulation::Mutation;
+use dynamis::mutation::Mutation;
 use faults::Plan;
 use run::Summary;
 use std::collections::BTreeSet;
@@ -236,7 +238,7 @@ fn is_noticed_by_others(mutation: Mutation) -> bool {
 }
 
 fn written_by_hand() -> impl Iterator<Item = &'static (Mutation, histories::History)> {
-    histories::HISTORIES.iter().chain(ring_histories::HISTORIES)
+    histories::HISTORIES.iter().chain(ring_histories::HISTORIES).chain(collection_histories::HISTORIES)
 }
 
 /// The same for rules that random histories hardly ever need. `DYNAMIS_MUTATION` names the only one that is looked at.

@@ -20,8 +20,8 @@
 //! machines  merkle, message, gossip, quorum, scan,      state machines: event + now → effects
 //!           handoff, rate_limit, admission, stability,
 //!           transfer, slot_owners, expiry_events
-//! types     key, causality, policy, collection,         values and their laws
-//!           object, ring, configuration
+//! types     mutation, key, causality, policy,           values and their laws
+//!           collection, object, ring, configuration
 //! base      codec, glob, striped, histogram,            no Dynamo idea in here
 //!           ranked_map, config
 //! ```
@@ -37,6 +37,7 @@ pub mod histogram;
 pub mod ranked_map;
 pub mod config;
 
+pub mod mutation;
 pub mod key;
 pub mod causality;
 pub mod policy;

@@ -22,11 +22,11 @@ pub mod watch;
 use crate::command::Server;
 use crate::configuration::Phase;
 use crate::coordinator::Coordinator;
-#[cfg(feature = "simulation")]
-use crate::env::simulation::{Mutation, is_broken};
 use crate::env::spawn_blocking;
 use crate::membership::Membership;
 use crate::membership::view::View;
+#[cfg(feature = "simulation")]
+use crate::mutation::{Mutation, is_broken};
 use crate::replica::Replica;
 use crate::server::ClientServer;
 use crate::storage::data_dir::DataDir;

@@ -3,7 +3,8 @@
 use crate::faults::{End, Fault, Plan};
 use crate::resp::Reply;
 use crate::run::Run;
-use dynamis::env::simulation::{self, Mutation};
+use dynamis::env::simulation;
+use dynamis::mutation::{Mutation, mutate};
 
 /// A history. An error tells which promise was broken.
 pub type History = fn() -> Result<(), String>;
@@ -17,14 +18,14 @@ pub const HISTORIES: &[(Mutation, History)] = &[
 
 /// Runs a history, with a rule broken or with all of them.
 pub fn hold(history: History, mutation: Option<Mutation>) -> Result<(), String> {
-    simulation::mutate(mutation);
+    mutate(mutation);
     let held = history();
     simulation::leave();
     held
 }
 
 /// Three nodes; nothing goes wrong by itself.
-fn three(settings: &[(&'static str, &'static str)]) -> Result<Run, String> {
+pub fn three(settings: &[(&'static str, &'static str)]) -> Result<Run, String> {
     let plan = Plan {
         nodes: 3,
         appendfsync: "always",

@@ -7,8 +7,9 @@ use crate::machine::{Machine, name};
 use crate::moves::{self, Asked, Move};
 use crate::resp::{Connection, Reply};
 use crate::{counting, gathering};
-use dynamis::env::simulation::{self, Mutation};
+use dynamis::env::simulation;
 use dynamis::key::StorageKey;
+use dynamis::mutation::{Mutation, mutate};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::cell::RefCell;
@@ -48,7 +49,7 @@ pub struct Summary {
 
 /// Carries out the run of a seed. An error tells which promise was broken.
 pub fn run(plan: Plan, mutation: Option<Mutation>) -> Result<Summary, String> {
-    simulation::mutate(mutation);
+    mutate(mutation);
     simulation::double_one_in(plan.doubled);
     let result = Run::new(plan).and_then(Run::carry_out);
     simulation::leave();

@@ -7,8 +7,6 @@ use super::request::route;
 use crate::causality::NodeId;
 use crate::codec::Damaged;
 use crate::configuration::Phase;
-#[cfg(feature = "simulation")]
-use crate::env::simulation::{Mutation, is_broken};
 use crate::key::StorageKey;
 use crate::message::control::{Control, Refusal};
 use crate::message::data::{self, read_requests};
@@ -20,6 +18,8 @@ use crate::message::operation::{Failure, Outcome};
 use crate::message::publish::{Published, Survey, surveyed_body};
 use crate::message::rebuild::RebuildRequest;
 use crate::message::reconcile::ReconcileRequest;
+#[cfg(feature = "simulation")]
+use crate::mutation::{Mutation, is_broken};
 use crate::peer::handshake::Hello;
 use crate::peer::listener::{Answer, Service};
 use crate::repair::exchange::serve;

@@ -8,6 +8,7 @@
 
 use super::random_u64;
 use crate::causality::{Context, Dot};
+use crate::mutation::mutate;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
@@ -62,7 +63,7 @@ pub fn enter(host: &Arc<Host>) {
 pub fn leave() {
     HOSTS.with_borrow_mut(Vec::clear);
     MINTED.with_borrow_mut(Vec::clear);
-    MUTATION.set(None);
+    mutate(None);
     DOUBLED.set(0);
 }
 
@@ -83,139 +84,9 @@ pub struct Minted {
     pub given: Option<Context>,
 }
 
-/// A rule to be broken on purpose, to see that the simulation notices.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mutation {
-    /// Merging keeps only the newest of concurrent siblings.
-    MergeDropsSibling,
-    /// A put with a context is computed as a merge.
-    PutIsMerge,
-    /// An actor is continued after an unclean stop.
-    ActorSurvivesCrash,
-    /// A hint goes whatever became of the copy on its way to the home.
-    HintGoesUnacknowledged,
-    /// No hint is noted for a copy kept for a home that is away.
-    HintForgotten,
-    /// A comparison overlooks some leaves of the trees.
-    ExchangeSkipsLeaves,
-    /// The past is forgotten after some time, whoever has missed it.
-    ReapsByTimer,
-    /// Copies older than something forgotten are taken for news.
-    OldCopiesTaken,
-    /// A word is given as soon as the clock is read: whoever missed something, whatever is under way or not fsynced.
-    WatermarkWithoutWaiting,
-    /// Words go on after a change of lives without the homes having compared.
-    RoundSkipped,
-    /// Adding goes on in the name of before an unclean stop.
-    CountsUnderOldName,
-    /// A copy that arrives replaces what was added to the one that is here.
-    CountsReplaced,
-    /// A new write may be stamped in a past that is settled: nobody refuses it, and no clock passes what others have settled.
-    SettledStampsTaken,
-    /// A member confirms that it has everything on disk while requests run there that may not have seen it.
-    ConfirmedTooEarly,
-    /// Whoever sees wishes takes the next configuration for decided (rule 1).
-    ChangeWithoutVote,
-    /// A wish is not told to others (2).
-    ForgetWishes,
-    /// A change is cancelled after the switch, too (3).
-    CancelLate,
-    /// While the ring changes W of the ring that is read are enough (4).
-    WriteToOneRing,
-    /// Whoever hears that all new homes are complete reads by the next ring (5).
-    ReadOnceCopied,
-    /// A ring is said to be known while requests by an older one run (6).
-    KnowsTooEarly,
-    /// A new home answers reads before it has copied (7).
-    ReadWhileCopying,
-    /// New homes copy before all members write to them (8).
-    CopyBeforeAllKnow,
-    /// A new home takes what a single old home holds (9).
-    CopyFromOne,
-    /// A new home is complete before its copies are on its disk (10).
-    CompleteBeforeSync,
-    /// Who was complete by one version of the ring is so by every later one (11).
-    CompleteForEver,
-    /// Homes that stay are complete whatever the quorums were (12).
-    StaysWithoutComparing,
-    /// What a new home held of old, and others have forgotten, stays (13).
-    StaleCopiesStay,
-    /// Writes to the old ring end while some still read by it (14).
-    StableBeforeAllKnow,
-    /// A former home deletes once a single home has its copies (15).
-    HandsOverToOne,
-    /// Copies that were given away go though the ring may be an old one (16).
-    DeletesUnasked,
-    /// Who is in no ring coordinates writes (17).
-    UnplacedServes,
-    /// What a dead member sends is taken (18).
-    DeadMayReturn,
-    /// A second member is declared dead before all know of the first (19).
-    TwoDeadAtOnce,
-    /// Watermarks rise while the ring changes (20).
-    WatermarksRiseInChange,
-    /// A newcomer stamps by its own clock alone (21).
-    NewcomerStampsLow,
-    /// Changes of a long collection are applied by a replica that has not seen what they were made to.
-    ChangesAppliedUnseen,
-}
-
-impl Mutation {
-    /// All of them.
-    pub const ALL: [Mutation; 36] = [
-        Mutation::MergeDropsSibling,
-        Mutation::PutIsMerge,
-        Mutation::ActorSurvivesCrash,
-        Mutation::HintGoesUnacknowledged,
-        Mutation::HintForgotten,
-        Mutation::ExchangeSkipsLeaves,
-        Mutation::ReapsByTimer,
-        Mutation::OldCopiesTaken,
-        Mutation::WatermarkWithoutWaiting,
-        Mutation::RoundSkipped,
-        Mutation::CountsUnderOldName,
-        Mutation::CountsReplaced,
-        Mutation::SettledStampsTaken,
-        Mutation::ConfirmedTooEarly,
-        Mutation::ChangeWithoutVote,
-        Mutation::ForgetWishes,
-        Mutation::CancelLate,
-        Mutation::WriteToOneRing,
-        Mutation::ReadOnceCopied,
-        Mutation::KnowsTooEarly,
-        Mutation::ReadWhileCopying,
-        Mutation::CopyBeforeAllKnow,
-        Mutation::CopyFromOne,
-        Mutation::CompleteBeforeSync,
-        Mutation::CompleteForEver,
-        Mutation::StaysWithoutComparing,
-        Mutation::StaleCopiesStay,
-        Mutation::StableBeforeAllKnow,
-        Mutation::HandsOverToOne,
-        Mutation::DeletesUnasked,
-        Mutation::UnplacedServes,
-        Mutation::DeadMayReturn,
-        Mutation::TwoDeadAtOnce,
-        Mutation::WatermarksRiseInChange,
-        Mutation::NewcomerStampsLow,
-        Mutation::ChangesAppliedUnseen,
-    ];
-}
-
 thread_local! {
     static MINTED: RefCell<Vec<Minted>> = const { RefCell::new(Vec::new()) };
-    static MUTATION: Cell<Option<Mutation>> = const { Cell::new(None) };
     static DOUBLED: Cell<u64> = const { Cell::new(0) };
-}
-
-/// From now on this rule is broken on this thread.
-pub fn mutate(mutation: Option<Mutation>) {
-    MUTATION.set(mutation);
-}
-
-/// Whether this rule is to be broken.
-pub fn is_broken(mutation: Mutation) -> bool {
-    MUTATION.get() == Some(mutation)
 }
 
 /// From now on one frame in so many is sent twice; zero: none.

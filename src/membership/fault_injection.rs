@@ -7,10 +7,10 @@ use super::view::{Rings, View};
 use crate::causality::NodeId;
 use crate::configuration::wishes::Wishes;
 use crate::configuration::{Configuration, Phase};
-use crate::env::simulation::{Mutation, is_broken};
 use crate::gossip::change::Waiting;
 use crate::gossip::state::ClusterState;
 use crate::message::change::{ChangeReport, Progress};
+use crate::mutation::{Mutation, is_broken};
 use std::sync::Arc;
 
 /// Whether the next configuration holds as soon as somebody proposes it.

@@ -7,10 +7,10 @@ use super::{COUNTS_FILE, FLUSHES_FILE, TREES_FILE};
 use crate::causality::Hlc;
 use crate::command::process::cache_bytes;
 use crate::config::{AppendFsync, Config, StorageEngine};
-#[cfg(feature = "simulation")]
-use crate::env::simulation::{Mutation, is_broken};
 use crate::env::spawn_blocking;
 use crate::gossip::state::ClusterState;
+#[cfg(feature = "simulation")]
+use crate::mutation::{Mutation, is_broken};
 use crate::repair::flush_purge::PURGED_FILE;
 use crate::repair::stability::GC_WATERMARK_FILE;
 use crate::replica::Replica;

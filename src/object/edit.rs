@@ -24,6 +24,7 @@ use super::{Object, Sibling};
 use crate::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::codec::integer::parse_integer;
 use crate::collection::{self, Change, Held, Kind, Member, Write, score_bytes};
+use crate::mutation::{Mutation, is_broken};
 use bytes::Bytes;
 use std::collections::HashMap;
 
@@ -216,8 +217,14 @@ impl<V: Value> Session<'_, '_, V> {
 
     /// A tombstone for what was removed.
     fn leave_tombstone(&mut self) -> Result<(), NotEdited> {
+        if is_broken(Mutation::RemovalUnstamped) {
+            return Ok(());
+        }
         let dot = self.dot()?;
         self.write(Sibling::new(dot, self.editor.writer, None, None));
+        if is_broken(Mutation::RemovalWithoutTombstone) {
+            self.object.siblings.pop();
+        }
         Ok(())
     }
 
@@ -235,7 +242,8 @@ impl<V: Value> Session<'_, '_, V> {
 
     fn put_at(&mut self, dot: Dot, name: Name, value: Bytes) {
         let sibling = Sibling::new(dot, self.editor.writer, Some(V::from(value)), None);
-        self.write(Sibling { name: Some(name), expiry: self.register, ..sibling });
+        let expiry = if is_broken(Mutation::NewMemberHasOwnExpiry) { sibling.expiry } else { self.register };
+        self.write(Sibling { name: Some(name), expiry, ..sibling });
     }
 
     fn push(&mut self, value: &Bytes, moment: impl Fn(Hlc) -> u64) -> Result<bool, NotEdited> {

@@ -19,6 +19,7 @@
 use super::value::Value;
 use super::{Object, Sibling};
 use crate::causality::Hlc;
+use crate::mutation::{Mutation, is_broken};
 
 /// When an expiry was set (zero: never), and the absolute Unix milliseconds, or none.
 pub type Register = (Hlc, Option<u64>);
@@ -58,7 +59,12 @@ impl Deadlines {
     /// Whether this expiry had passed when the other, later one was set: then that one revives nothing.
     pub(super) fn had_passed(&self, later: &Deadlines) -> bool {
         let (set, _) = later.newest;
-        self.newest < later.newest && self.newest.1.is_some_and(|at| at <= set.ms())
+        self.newest < later.newest && self.ends_members(set.ms())
+    }
+
+    /// Whether the newest register has passed, and so is to be written into the members.
+    fn ends_members(&self, now_ms: u64) -> bool {
+        self.newest.1.is_some_and(|at| at <= now_ms) && !is_broken(Mutation::PassedExpiryUnwritten)
     }
 
     /// A sibling as it goes into a merge with a copy that has the other deadlines. If those are later, it takes the register along by which it has
@@ -76,7 +82,8 @@ impl Deadlines {
         let ((set, until), (own_set, own_until)) = (self.newest, member.expiry);
         let was_alive = own_until.is_none_or(|at| at > set.ms());
         let was_over = set < member.dot.hlc && until.is_some_and(|at| at <= member.dot.hlc.ms());
-        set > own_set && was_alive && !was_over
+        let was_over = was_over && !is_broken(Mutation::PassedExpiryEndsNewMembers);
+        set > own_set && was_alive && !was_over && !is_broken(Mutation::ExpiryOnlyForSeen)
     }
 }
 
@@ -104,7 +111,7 @@ impl<V: Value> Object<V> {
     /// Writes a register that has passed into the members it has ended.
     pub fn end_expired(&mut self, now_ms: u64) {
         let deadlines = self.deadlines();
-        if deadlines.newest.1.is_some_and(|at| at <= now_ms) {
+        if deadlines.ends_members(now_ms) || is_broken(Mutation::FutureExpiryWritten) {
             self.siblings.iter_mut().for_each(|sibling| sibling.expiry = deadlines.register(sibling));
         }
     }
@@ -117,6 +124,7 @@ impl<V: Value> Object<V> {
         let shared = live.map(|member| deadlines.register(member)).max();
         let register = match shared {
             Some(shared) => shared,
+            None if is_broken(Mutation::ExpiryOutlivesKey) => self.lifetime,
             None if self.is_empty() && self.lifetime == Register::default() => Register::default(),
             None => {
                 let members = self.siblings.iter().filter(|sibling| sibling.name.is_some());

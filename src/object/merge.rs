@@ -3,6 +3,7 @@
 use super::value::Value;
 use super::{Object, Sibling};
 use crate::causality::{Actor, Hlc};
+use crate::mutation::{Mutation, is_broken};
 use crate::policy::Conflict;
 use std::cmp::Ordering;
 
@@ -59,6 +60,10 @@ impl<V: Value> Object<V> {
             let newest = self.siblings.iter().rposition(|sibling| sibling.name.is_none());
             let mut at = 0..;
             self.siblings.retain(|sibling| at.next() == newest || sibling.name.is_some());
+            if is_broken(Mutation::NewestMemberAlone) {
+                let all = self.siblings.clone();
+                self.siblings.retain(|own| !all.iter().any(|other| other.name == own.name && other.dot > own.dot));
+            }
         }
     }
 }

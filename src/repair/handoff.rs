@@ -304,7 +304,7 @@ async fn delete_delivered(
 #[cfg(feature = "simulation")]
 mod fault_injection {
     use super::Sent;
-    use crate::env::simulation::{Mutation, is_broken};
+    use crate::mutation::{Mutation, is_broken};
 
     /// Everyone is as good as there.
     pub(super) fn is_reachable() -> bool {

@@ -102,8 +102,8 @@ fn reap(
 #[cfg(feature = "simulation")]
 mod fault_injection {
     use crate::causality::Hlc;
-    use crate::env::simulation::{Mutation, is_broken};
     use crate::env::wall_ms;
+    use crate::mutation::{Mutation, is_broken};
     use crate::replica::Replica;
 
     /// Takes for settled what is older than half a second, as Cassandra and Riak do after ten days.

@@ -381,8 +381,8 @@ pub fn lag_ms(cluster_watermark: Hlc, last: Hlc) -> Option<u64> {
 #[cfg(feature = "simulation")]
 mod fault_injection {
     use crate::causality::Hlc;
-    use crate::env::simulation::{Mutation, is_broken};
     use crate::message::stability::{Report, Stage};
+    use crate::mutation::{Mutation, is_broken};
     use crate::stability::{Action, ClockGoal, Inputs, StabilityTracker};
     use std::collections::BTreeSet;
 

@@ -141,7 +141,7 @@ use fault_injection::knows_at_once;
 /// Where a simulation breaks a change of the ring on purpose. Not part of a server.
 #[cfg(feature = "simulation")]
 mod fault_injection {
-    use crate::env::simulation::{Mutation, is_broken};
+    use crate::mutation::{Mutation, is_broken};
 
     /// Whether copying begins before all know that there are new homes.
     pub(super) fn copies_early() -> bool {

@@ -3,9 +3,10 @@
 use super::Replica;
 use super::clock::NodeClock;
 use crate::causality::{Context, Dot, Hlc};
-use crate::env::simulation::{Minted, Mutation, is_broken, minted};
+use crate::env::simulation::{Minted, minted};
 use crate::key::{DATABASES, StorageKey};
 use crate::merkle::tree::Run;
+use crate::mutation::{Mutation, is_broken};
 use crate::object::record::Record;
 use crate::object::summary::Summary;
 use crate::object::value::{Held, Value};

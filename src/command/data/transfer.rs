@@ -21,6 +21,7 @@ use crate::command::arguments::{database, is, syntax_error};
 use crate::command::failure;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::message::operation::{Act, Basis, Outcome};
+use crate::mutation::{Mutation, is_broken};
 use crate::object::Object;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
@@ -248,7 +249,8 @@ impl Way {
         if !self.moves {
             return Step::Reply(self.done);
         }
-        let delete = self.from.clone().operation(put(None, None, Basis::seen(old)));
+        let basis = if is_broken(Mutation::RenameDeletesUnread) { Basis::Local } else { Basis::seen(old) };
+        let delete = self.from.clone().operation(put(None, None, basis));
         let then = move |mut outcomes: Outcomes, _| match outcomes.pop() {
             Some(Outcome::Written(_)) => Step::Reply(self.done),
             Some(Outcome::Raced) => self.again(written),

@@ -11,6 +11,7 @@ use crate::handoff::ALL_HOMES;
 use crate::key::{StorageKey, Token};
 use crate::message::data::ONE_OF_SEVERAL;
 use crate::message::operation::{Act, Basis, Failure, Operation, Outcome};
+use crate::mutation::{Mutation, is_broken};
 use crate::object::Object;
 use crate::object::digest::Digest;
 use crate::object::summary::Summary;
@@ -292,13 +293,11 @@ impl<'a> Dispatch<'a> {
         let me = self.ctx.view.me as u16;
         let wanted = get::Wanted {
             n: policy.n,
-            r: policy.r,
+            r: if is_broken(Mutation::RemovesUnread) && matches!(purpose, Purpose::Add(_)) { 1 } else { policy.r },
             sloppy: policy.sloppy,
             conflict: policy.conflict,
-            gc_watermark: self.gc_watermark,
+            gc_watermark: if is_broken(Mutation::OldCopiesTaken) { Hlc(0) } else { self.gc_watermark },
         };
-        #[cfg(feature = "simulation")]
-        let wanted = fault_injection::wanted(wanted);
         let slowness = |node| if self.slow == Some(node) { u32::MAX } else { typical_us(self.ctx.view, node) };
         // Where not every read meets every write, who wrote through this node best reads where it was written: at the first.
         let written_to = |node| policy.quorums_overlap() && self.is_written_to(node);
@@ -492,19 +491,5 @@ impl<'a> Dispatch<'a> {
     fn refused(&self, key: StorageKey, few: TooFew) -> Op {
         self.ctx.coordinator.stats.quorums_missed.fetch_add(1, Ordering::Relaxed);
         Op::over(key, Outcome::Failed(Failure::NoReplicas { reachable: few.reachable, needed: few.needed }))
-    }
-}
-
-/// Where a simulation breaks reading on purpose. Not part of a server.
-#[cfg(feature = "simulation")]
-mod fault_injection {
-    use crate::causality::Hlc;
-    use crate::env::simulation::{Mutation, is_broken};
-    use crate::quorum::get::Wanted;
-
-    /// Nothing is so old that it could have been forgotten.
-    pub(super) fn wanted(wanted: Wanted) -> Wanted {
-        let gc_watermark = if is_broken(Mutation::OldCopiesTaken) { Hlc(0) } else { wanted.gc_watermark };
-        Wanted { gc_watermark, ..wanted }
     }
 }

@@ -4,11 +4,11 @@
 //! coordinates writes: it holds what they overwrite. Who is in no ring coordinates none, and takes part in none.
 
 use crate::configuration::Phase;
-#[cfg(feature = "simulation")]
-use crate::env::simulation::{Mutation, is_broken};
 use crate::key::{Partition, StorageKey};
 use crate::membership::view::View;
 use crate::message::operation::Operation;
+#[cfg(feature = "simulation")]
+use crate::mutation::{Mutation, is_broken};
 use crate::policy::Policy;
 use crate::quorum::latency::rank;
 use crate::quorum::{Candidate, Candidates, put};

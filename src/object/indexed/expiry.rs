@@ -11,6 +11,7 @@
 use super::Indexed;
 use super::entry::IndexEntry;
 use crate::causality::Dot;
+use crate::mutation::{Mutation, is_broken};
 use crate::object::delta::Delta;
 use crate::object::lifetime::{Deadlines, Register};
 use crate::object::value::Held;
@@ -60,7 +61,7 @@ impl Indexed {
     /// Takes in a register that a command has set, here or elsewhere. Adds the members that it was written into to `deltas`. `None` as
     /// [`Indexed::merge_lifetime`].
     pub(super) fn set_lifetime(&mut self, lifetime: Register, deltas: &mut Vec<Delta>) -> Option<()> {
-        if lifetime > self.newest && self.can_merge(lifetime) {
+        if lifetime > self.newest && self.can_merge(lifetime) && !is_broken(Mutation::ExpiryAlwaysLazy) {
             let (is_any_over, latest) = (self.is_any_over(lifetime), end(self.newest).min(end(lifetime)));
             if is_any_over || self.expiry_bounds.latest > latest {
                 let siblings = self.rewrite(lifetime, |own| is_any_over || end(own) > latest);

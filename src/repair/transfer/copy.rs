@@ -295,7 +295,7 @@ async fn store(ctx: &Ctx, view: &View, databases: u16, page: Page, gc_watermark:
 #[cfg(feature = "simulation")]
 mod fault_injection {
     use super::Ctx;
-    use crate::env::simulation::{Mutation, is_broken};
+    use crate::mutation::{Mutation, is_broken};
     use crate::transfer::Share;
     use std::sync::atomic::Ordering;
 

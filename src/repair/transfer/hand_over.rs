@@ -174,9 +174,9 @@ fn strays(ctx: &Ctx, view: &View) -> Strays {
 #[cfg(feature = "simulation")]
 mod fault_injection {
     use super::Strays;
-    use crate::env::simulation::{Mutation, is_broken};
     use crate::key::Partition;
     use crate::membership::view::View;
+    use crate::mutation::{Mutation, is_broken};
     use crate::repair::handoff::homes_of;
 
     /// Whether nobody is asked which ring is the latest.

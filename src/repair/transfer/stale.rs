@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Does it for one share. An error says who does not answer; then nothing of what is left was dropped.
 pub(super) async fn drop_forgotten(ctx: &Ctx, share: &Share) -> Result<(), String> {
     #[cfg(feature = "simulation")]
-    if crate::env::simulation::is_broken(crate::env::simulation::Mutation::StaleCopiesStay) {
+    if crate::mutation::is_broken(crate::mutation::Mutation::StaleCopiesStay) {
         return Ok(());
     }
     let (replica, gc_watermark, databases) = (ctx.replica.clone(), ctx.replica.gc_watermark(), share.databases);

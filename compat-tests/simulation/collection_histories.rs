@@ -1,0 +1,191 @@
+//! Histories written by hand for the rules of collections. A, B and C are the homes of the hash `k`.
+
+use crate::faults::{End, Fault};
+use crate::histories::{History, three};
+use crate::resp::Reply;
+use crate::run::Run;
+use Step::{Ask, Cut, Heal, Pass, Shows, Start, Stop};
+use dynamis::mutation::Mutation;
+
+const A: usize = 0;
+const B: usize = 1;
+const C: usize = 2;
+
+/// By then nodes have found each other again, and compared their copies.
+const HEALED_MS: u64 = 10_000;
+
+/// The rules, each with the history that needs it.
+pub const HISTORIES: &[(Mutation, History)] = &[
+    (Mutation::RemovesUnread, a_removal_at_a_home_that_has_missed_the_member),
+    (Mutation::RemovalUnstamped, a_home_that_misses_a_removal_for_long),
+    (Mutation::ReapsByTimer, a_home_that_misses_a_removal_for_long),
+    (Mutation::RemovalWithoutTombstone, a_home_that_hears_of_a_removal_before_the_member),
+    (Mutation::ExpiryOnlyForSeen, an_addition_beside_an_expiry),
+    (Mutation::PassedExpiryUnwritten, a_next_life_that_knows_nothing_of_an_expired_member),
+    (Mutation::FutureExpiryWritten, an_old_copy_that_meets_the_next_life_first),
+    (Mutation::PassedExpiryEndsNewMembers, an_addition_by_who_never_heard_of_the_expired_key),
+    (Mutation::NewMemberHasOwnExpiry, an_addition_under_an_expiry_that_one_home_alone_has),
+    (Mutation::ExpiryOutlivesKey, a_key_that_is_deleted_and_written_anew),
+    (Mutation::ExpiryAlwaysLazy, a_home_in_whose_copy_a_sliding_expiry_passes),
+    (Mutation::RenameDeletesUnread, additions_during_a_rename),
+    (Mutation::NewestMemberAlone, a_removal_that_has_seen_the_newer_of_two_values),
+];
+
+enum Step {
+    /// A command at a node, and time for it to reach the others.
+    Ask(usize, &'static str),
+    /// From now on this node, and no other, is cut off.
+    Cut(usize),
+    Heal,
+    Stop(usize),
+    Start(usize),
+    Pass(u64),
+    /// The fields of a node's own copy.
+    Shows(usize, &'static str),
+}
+
+/// Plays steps where each node answers alone. In the end all is healed, and every copy has these fields.
+fn play(steps: &[Step], in_the_end: &'static str) -> Result<(), String> {
+    let (mut run, mut cut) = (three(&[("r", "1"), ("w", "1"), ("conflict", "newest")])?, None);
+    let end = [Heal, Shows(A, in_the_end), Shows(B, in_the_end), Shows(C, in_the_end)];
+    for step in steps.iter().chain(&end) {
+        if let Some(cut) = cut.take_if(|_| matches!(step, Cut(_) | Heal)) {
+            run.end(&cut);
+        }
+        match *step {
+            Ask(node, line) => drop(run.ask(node, &line.split(' ').collect::<Vec<_>>())?),
+            Cut(node) => run.begin(cut.insert(Fault::Split(vec![node]))),
+            Stop(node) => run.begin(&Fault::Down(node, End::Stopped)),
+            Start(node) => run.end(&Fault::Down(node, End::Stopped)),
+            Shows(node, wanted) => match fields(&mut run, node, "k")?.join(" ") {
+                shown if shown == wanted => {}
+                shown => return Err(format!("n{node} shows [{shown}], not [{wanted}]")),
+            },
+            Heal | Pass(_) => {}
+        }
+        run.pass(match *step {
+            Ask(..) | Shows(..) => 200,
+            Cut(_) | Heal | Stop(_) | Start(_) => HEALED_MS,
+            Pass(ms) => ms,
+        })?;
+    }
+    Ok(())
+}
+
+fn fields(run: &mut Run, node: usize, key: &str) -> Result<Vec<String>, String> {
+    let Reply::Array(told) = run.ask(node, &["HKEYS", key])? else { return Err("no array".to_owned()) };
+    let name = |field| if let Reply::Bulk(name) = field { name } else { None };
+    let mut names: Vec<String> = told.into_iter().filter_map(name).collect();
+    names.sort();
+    Ok(names)
+}
+
+/// R = W = 2. What B sends to A is held up; of some keys A is the first home.
+fn a_removal_at_a_home_that_has_missed_the_member() -> Result<(), String> {
+    let mut run = three(&[])?;
+    run.begin(&Fault::Hold(A, B));
+    run.pass(HEALED_MS)?;
+    for key in (0..12).map(|key| format!("k{key}")) {
+        run.ask(B, &["HSET", &key, "f", "1"])?;
+        if run.ask(C, &["HDEL", &key, "f"])? != Reply::Integer(1) {
+            return Err(format!("{key}: an acknowledged field was not removed"));
+        }
+    }
+    Ok(())
+}
+
+/// Time is settled only where something waits for it to pass.
+fn a_home_that_misses_a_removal_for_long() -> Result<(), String> {
+    play(
+        &[Ask(A, "HSET k f 1"), Ask(A, "SET waits v EX 1"), Pass(10_000), Cut(C), Ask(A, "HDEL k f"), Pass(20_000)],
+        "",
+    )
+}
+
+fn a_home_that_hears_of_a_removal_before_the_member() -> Result<(), String> {
+    play(&[Cut(A), Ask(B, "HSET k f 1"), Stop(C), Ask(B, "HDEL k f"), Heal, Cut(B), Start(C), Shows(A, "")], "")
+}
+
+fn an_addition_beside_an_expiry() -> Result<(), String> {
+    play(&[Ask(A, "HSET k f 1"), Cut(B), Ask(B, "HSET k g 1"), Ask(A, "EXPIRE k 15"), Heal, Shows(A, "f g")], "")
+}
+
+fn a_next_life_that_knows_nothing_of_an_expired_member() -> Result<(), String> {
+    play(&[Cut(C), Ask(C, "HSET k f 1"), Ask(A, "HSET k g 1"), Ask(A, "EXPIRE k 5"), Cut(B), Ask(B, "HSET k h 1")], "h")
+}
+
+fn an_old_copy_that_meets_the_next_life_first() -> Result<(), String> {
+    play(
+        &[
+            Cut(A),
+            Ask(B, "HSET k f 1"),
+            Stop(C),
+            Ask(B, "EXPIRE k 2"),
+            Stop(B),
+            Ask(A, "HSET k h 1"),
+            Ask(A, "EXPIRE k 1000"),
+            Start(C),
+            Heal,
+            Start(B),
+        ],
+        "h",
+    )
+}
+
+fn an_addition_by_who_never_heard_of_the_expired_key() -> Result<(), String> {
+    play(&[Cut(B), Ask(A, "HSET k g 1"), Ask(A, "EXPIRE k 1"), Pass(5_000), Ask(B, "HSET k f 1")], "f")
+}
+
+fn an_addition_under_an_expiry_that_one_home_alone_has() -> Result<(), String> {
+    play(
+        &[
+            Ask(A, "HSET k g 1"),
+            Ask(A, "EXPIRE k 15"),
+            Cut(C),
+            Ask(C, "HSET k f 1"),
+            Pass(10_000),
+            Ask(A, "HSET k h 1"),
+        ],
+        "h",
+    )
+}
+
+fn a_key_that_is_deleted_and_written_anew() -> Result<(), String> {
+    play(&[Ask(A, "HSET k g 1"), Ask(A, "EXPIRE k 5"), Ask(A, "DEL k"), Ask(A, "HSET k f 1")], "f")
+}
+
+/// So many fields make a long collection here.
+fn a_home_in_whose_copy_a_sliding_expiry_passes() -> Result<(), String> {
+    play(
+        &[
+            Ask(A, "HSET k a 1 b 1 c 1 d 1 e 1 f 1 g 1 h 1 i 1"),
+            Ask(A, "EXPIRE k 15"),
+            Cut(C),
+            Ask(A, "EXPIRE k 15"),
+            Pass(10_000),
+            Ask(A, "EXPIRE k 15"),
+        ],
+        "a b c d e f g h i",
+    )
+}
+
+/// R = W = 2. Each addition comes a little later than the last.
+fn additions_during_a_rename() -> Result<(), String> {
+    let mut run = three(&[])?;
+    for delay_ms in (0..120).step_by(3) {
+        let (from, to) = (format!("from{delay_ms}"), format!("to{delay_ms}"));
+        run.ask(A, &["HSET", &from, "g", "1"])?;
+        let renamed = run.send(A, &["RENAME", &from, &to]);
+        run.pass(delay_ms)?;
+        run.ask(A, &["HSET", &from, "f", "1"])?;
+        run.reply(&renamed)?;
+        if ![fields(&mut run, A, &from)?, fields(&mut run, A, &to)?].concat().iter().any(|name| name == "f") {
+            return Err(format!("an acknowledged field is neither in {from} nor in {to}"));
+        }
+    }
+    Ok(())
+}
+
+fn a_removal_that_has_seen_the_newer_of_two_values() -> Result<(), String> {
+    play(&[Cut(B), Ask(B, "HSET k f older"), Pass(2_000), Ask(A, "HSET k f newer"), Cut(C), Ask(C, "HDEL k f")], "f")
+}
