@@ -87,7 +87,7 @@ pub enum Work {
         /// What was seen.
         seen: Context,
     },
-    /// Set the expiry of a collection. Where the key holds none the outcome is [`Outcome::Raced`].
+    /// Set the expiry of a collection. Where the key holds a string the outcome is [`Outcome::Raced`].
     Expire(NewExpiry),
 }
 
@@ -122,7 +122,7 @@ impl Work {
     /// What is told where this changed nothing. Writes that did change something tell nothing: who takes an element away learns by that
     /// whether somebody else was quicker.
     pub fn told_unchanged(&self, told: Vec<Told>) -> Vec<Told> {
-        if matches!(self, Work::Write { .. }) { vec![Ok(Bytes::new())] } else { told }
+        if matches!(self, Work::Write { .. } | Work::Expire(_)) { vec![Ok(Bytes::new())] } else { told }
     }
 }
 

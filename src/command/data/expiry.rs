@@ -7,14 +7,15 @@
 //! - Replies, conditions (NX XX GT LT) and overflow errors are those of Redis 7. A wrong form asks nothing.
 
 use crate::command::CommandContext;
-use crate::command::arguments::target::{Target, or_reply, put};
+use crate::command::arguments::target::{Target, or_reply, put, told, written_one};
 use crate::command::arguments::{Form, integer, invalid_expire_time, is};
-use crate::command::step::Step;
-use crate::message::operation::{Act, Basis, Edit, NewExpiry, Work};
+use crate::command::step::{Outcomes, Step, Then};
+use crate::message::operation::{Act, Basis, Edit, NewExpiry, Outcome, Work};
 use crate::object::value::Head;
 use crate::peer::handshake::KNOWS_EXCERPTS;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
+use smallvec::smallvec;
 
 /// `TTL key`: seconds left, rounded; -1: does not expire; -2: no such key.
 pub fn ttl(context: &mut CommandContext, words: &[Bytes]) -> Step {
@@ -106,18 +107,27 @@ fn change_at(
         let Some(shown) = head.shown(now_ms).filter(|_| conditions.hold(at, current)) else {
             return Ok(Step::Reply(Reply::Integer(0)));
         };
-        let act = match (shown.kind().and(edited), after(now_ms)) {
-            (Some(at), _) => Edit::act(Work::Expire(match form {
+        if let Some(at) = shown.kind().and(edited) {
+            let expiry = match form {
                 _ if conditions != Conditions::default() => NewExpiry::Instead { of: current, at },
                 Form::Ex | Form::Px => NewExpiry::In(at - begun_ms),
                 Form::ExAt | Form::PxAt => NewExpiry::At(at),
-            })),
-            (None, Some(at)) => Act::Expire { at: Some(at), seen: Box::new(head) },
-            (None, None) => put(None, None, Basis::Looked(Box::new(head))),
+            };
+            return Ok(Step::Ask(smallvec![writer.operation(Edit::act(Work::Expire(expiry)))], Then::Plain(was_set)));
+        }
+        let act = match after(now_ms) {
+            Some(at) => Act::Expire { at: Some(at), seen: Box::new(head) },
+            None => put(None, None, Basis::Looked(Box::new(head))),
         };
         Ok(writer.change(act, Reply::Integer(1)))
     };
     Ok(if edited.is_some() { target.probe(then) } else { target.look(then) })
+}
+
+/// The reply to a [`Work::Expire`]. Where the collection lies it may have been gone, by another clock.
+fn was_set(outcomes: Outcomes, _now_ms: u64) -> Reply {
+    let is_set = matches!(&outcomes[..], [Outcome::Edited(edited)] if edited.told.is_empty());
+    told(written_one(outcomes).map(|_| Reply::Integer(is_set.into())))
 }
 
 fn persist_at(target: Target) -> Step {
@@ -183,9 +193,9 @@ mod tests {
     use crate::command::arguments::target::trial::{
         NOW_MS, after_get, asks, object, one, replies, target, words, writes,
     };
-    use crate::message::operation::Outcome;
+    use crate::message::operation::Edited;
     use crate::object::Object;
-    use smallvec::smallvec;
+    use crate::object::trial::{self, Home};
 
     fn expiring(left_ms: u64) -> Object {
         object(&[(1, Some("v"), Some(NOW_MS + left_ms))])
@@ -226,6 +236,19 @@ mod tests {
     fn expire_sets_on_live_keys_only() {
         assert_eq!(sets(after_get(expire_step("expire k 10"), one("v"))), Some(NOW_MS + 10_000));
         assert_eq!(replies(after_get(expire_step("expire k 10"), Object::default())), Reply::Integer(0));
+    }
+
+    #[test]
+    fn the_home_of_a_collection_says_whether_it_was_still_there() {
+        let mut home = Home::new(1);
+        home.edit(&[], &trial::put("f", "1"), NOW_MS);
+        let work = Work::Expire(NewExpiry::In(10_000));
+        for (told, reply) in [(Vec::new(), 1), (work.told_unchanged(Vec::new()), 0)] {
+            let (operation, then) = asks(after_get(expire_step("expire k 10"), home.object.clone()));
+            assert_eq!(format!("{:?}", operation.act), format!("{:?}", Edit::act(work.clone())));
+            let outcome = Outcome::Edited(Box::new(Edited { told, context: Context::new(), entry: None }));
+            assert_eq!(replies(then.run(smallvec![outcome], NOW_MS)), Reply::Integer(reply));
+        }
     }
 
     #[test]

@@ -215,9 +215,9 @@ impl RecordEdit<'_> {
     }
 
     fn expire(&mut self, expiry: NewExpiry) -> Result<(), NotStored> {
-        let is_collection = self.object.shown(self.now_ms).is_some_and(|shown| shown.kind().is_some());
+        let Some(shown) = self.object.shown(self.now_ms) else { return Ok(()) };
         let at = expiry.at(self.object.expiry(self.now_ms), self.replica.clock.now_ms());
-        let at = at.filter(|_| is_collection).ok_or(NotStored::Raced)?;
+        let at = at.filter(|_| shown.kind().is_some()).ok_or(NotStored::Raced)?;
         let hlc = self.replica.stamp(self.now_ms, self.object.highest())?;
         self.object.expire(self.now_ms, hlc, Some(at));
         // By the context WAIT knows who has it.

@@ -149,6 +149,7 @@ impl Trace {
                 let traced = self.of(key);
                 (traced.settled, traced.written) = (Some(*kind), Some(holds(1, false)));
             }
+            (What::Sets { .. }, Outcome::Edited(edited)) if !edited.told.is_empty() => {}
             (What::Sets { expires }, Outcome::Written(_) | Outcome::Edited(_)) => {
                 self.of(key).written = Some(if *expires { Written::Expires } else { Written::Persists });
             }
