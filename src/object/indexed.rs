@@ -4,7 +4,8 @@
 //! - It says the same as the [`Record`] it was made of, and goes on to with every [change](Indexed::take).
 //! - Commands are carried out by [`Object::edit`], as everywhere, on a [part](Indexed::part) of the object that has the same outcome as the whole. The
 //!   most common ones have a [fast path](in_place).
-//! - A change that another replica sends alone is [applied](Indexed::apply) only where merging its whole object would have come to the same.
+//! - A change that another replica sends alone is [applied](Indexed::apply) only where merging its whole object would have come to the same,
+//!   but for which members an [expiry] has been written into.
 //!
 //! # What it refuses to do
 //! Only collections are indexed all of whose members have one expiry in effect, so that one member that stays can stand for all others: nearly

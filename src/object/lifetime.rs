@@ -12,7 +12,7 @@
 //!   would pass. An [index](super::indexed::Indexed::expire) does so only when it is needed.
 //! - A register that has passed is written into the members it has ended: when a copy is taken in ([`Object::end_expired`]), and when copies are
 //!   merged of which one has a later register. One that has not passed is not written then: an old copy of a member would take on the expiry of the key's
-//!   next life. But it is where the member's own had passed when the later one was set: else that one would not hold for it.
+//!   next life. The exception is a member whose own had passed when the later one was set: that one would not hold for it.
 //! - A new member takes over the register of those that are alive. Where none is, the key begins anew: [`Object::begin`].
 //! - A string has its own register, and this one means nothing to it.
 
@@ -70,7 +70,7 @@ impl Deadlines {
     /// A sibling as it goes into a merge with a copy that has the other deadlines. If those are later, it takes the register along by which it has
     /// ended, or by which alone it lives.
     #[inline]
-    pub(super) fn handed_over<V>(&self, mut sibling: Sibling<V>, other: &Deadlines) -> Sibling<V> {
+    pub(super) fn before_merge<V>(&self, mut sibling: Sibling<V>, other: &Deadlines) -> Sibling<V> {
         if self.newest < other.newest && (self.had_passed(other) || Deadlines::by(sibling.expiry).had_passed(other)) {
             sibling.expiry = self.register(&sibling);
         }

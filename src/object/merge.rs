@@ -24,8 +24,8 @@ impl<V: Value> Object<V> {
             return other;
         }
         let (own, its) = (self.deadlines(), other.deadlines());
-        let ours_ended = |sibling: &Sibling<V>| own.handed_over(sibling.clone(), &its);
-        let theirs_ended = |sibling: Sibling<V>| its.handed_over(sibling, &own);
+        let of_ours = |sibling: &Sibling<V>| own.before_merge(sibling.clone(), &its);
+        let of_theirs = |sibling: Sibling<V>| its.before_merge(sibling, &own);
         let mut siblings = Vec::with_capacity(self.siblings.len().max(other.siblings.len()));
         let mut ours = self.siblings.iter().peekable();
         let mut theirs = other.siblings.into_iter().peekable();
@@ -37,10 +37,10 @@ impl<V: Value> Object<V> {
                 (None, None) => break,
             };
             let kept = match order {
-                Ordering::Less => ours.next().filter(|our| !other.context.covers(&our.dot)).map(ours_ended),
-                Ordering::Greater => theirs.next().filter(|their| !self.context.covers(&their.dot)).map(theirs_ended),
+                Ordering::Less => ours.next().filter(|our| !other.context.covers(&our.dot)).map(of_ours),
+                Ordering::Greater => theirs.next().filter(|their| !self.context.covers(&their.dot)).map(of_theirs),
                 Ordering::Equal => {
-                    ours.next().zip(theirs.next()).map(|(our, their)| ours_ended(our).merge(theirs_ended(their)))
+                    ours.next().zip(theirs.next()).map(|(our, their)| of_ours(our).merge(of_theirs(their)))
                 }
             };
             siblings.extend(kept);

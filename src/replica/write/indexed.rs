@@ -252,6 +252,7 @@ impl Replica {
         if stamps().max().is_none_or(|newest| newest <= settled) {
             return Err(Refusal::Behind);
         }
+        // Not of tombstones: a new expiry brings along those that are there, however old.
         let is_settled = |sibling: &crate::object::Sibling<Held>| {
             sibling.value.is_some()
                 && sibling.dot.hlc <= settled
