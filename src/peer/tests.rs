@@ -334,8 +334,10 @@ async fn an_asker_that_never_reads_stops_being_read() {
     let mut line = dial(&settings(identity(1)), &test_node.address, None).await.unwrap();
     let mut call = BytesMut::new();
     encode_into(&mut call, Kind::Call, 1, &[0; 100_000]);
-    let fill = async { while line.writer.write_all(&call).await.is_ok() {} };
-    assert!(timeout(Duration::from_millis(500), fill).await.is_err(), "the pressure reaches the asker");
+    let fill = async {
+        while timeout(Duration::from_millis(500), line.writer.write_all(&call)).await.is_ok_and(|sent| sent.is_ok()) {}
+    };
+    assert!(timeout(10 * SOON, fill).await.is_ok(), "the pressure reaches the asker");
     let taken = PeerStats::read(&test_node.settings.stats.frames_in);
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert_eq!(PeerStats::read(&test_node.settings.stats.frames_in), taken);
