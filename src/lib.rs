@@ -23,7 +23,7 @@
 //! types     mutation, key, causality, policy,           values and their laws
 //!           collection, object, ring, configuration
 //! base      codec, glob, striped, histogram,            no Dynamo idea in here
-//!           ranked_map, config
+//!           ranked_map, prefetch, config
 //! ```
 //!
 //! The way of a write: `server` reads bytes, `resp` cuts them into requests, `command` turns each into
@@ -35,6 +35,7 @@ pub mod glob;
 pub mod striped;
 pub mod histogram;
 pub mod ranked_map;
+pub mod prefetch;
 pub mod config;
 
 pub mod mutation;

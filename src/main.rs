@@ -29,7 +29,12 @@ mod allocator {
     // SAFETY: each piece goes back to where it came from, since its size says where that was; all else is theirs.
     unsafe impl GlobalAlloc for Allocator {
         unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-            unsafe { if layout.size() < HUGE_BYTES { MiMalloc.alloc(layout) } else { System.alloc(layout) } }
+            match (layout.size() < HUGE_BYTES, layout.align() <= align_of::<usize>()) {
+                // All its pieces are aligned to words: to ask for that would take twice as long.
+                (true, true) => unsafe { libmimalloc_sys::mi_malloc(layout.size()).cast() },
+                (true, false) => unsafe { MiMalloc.alloc(layout) },
+                (false, _) => unsafe { System.alloc(layout) },
+            }
         }
 
         unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {

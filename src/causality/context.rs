@@ -36,7 +36,16 @@ impl Context {
 
     /// The highest HLC seen of an actor.
     pub fn get(&self, actor: &Actor) -> Option<Hlc> {
-        self.entries.binary_search_by_key(actor, |entry| entry.0).ok().map(|at| self.entries[at].1)
+        self.position(actor).map(|at| self.entries[at].1)
+    }
+
+    /// Which of the entries is an actor's.
+    #[inline]
+    pub fn position(&self, actor: &Actor) -> Option<usize> {
+        match self.entries.spilled() {
+            true => self.entries.binary_search_by_key(actor, |entry| entry.0).ok(),
+            false => self.entries.iter().position(|entry| entry.0 == *actor),
+        }
     }
 
     /// Whether the dot's write was seen.
@@ -51,9 +60,12 @@ impl Context {
 
     /// Sees a write.
     pub fn add(&mut self, dot: Dot) {
-        match self.entries.binary_search_by_key(&dot.actor, |entry| entry.0) {
-            Ok(at) => self.entries[at].1 = self.entries[at].1.max(dot.hlc),
-            Err(at) => self.entries.insert(at, (dot.actor, dot.hlc)),
+        match self.position(&dot.actor) {
+            Some(at) => self.entries[at].1 = self.entries[at].1.max(dot.hlc),
+            None => {
+                let at = self.entries.partition_point(|entry| entry.0 < dot.actor);
+                self.entries.insert(at, (dot.actor, dot.hlc));
+            }
         }
     }
 
@@ -85,7 +97,12 @@ impl From<Vec<(Actor, Hlc)>> for Context {
 impl FromIterator<(Actor, Hlc)> for Context {
     fn from_iter<I: IntoIterator<Item = (Actor, Hlc)>>(entries: I) -> Context {
         let mut context = Context::new();
-        entries.into_iter().for_each(|(actor, hlc)| context.add(Dot { hlc, actor }));
+        for (actor, hlc) in entries {
+            match context.entries.last() {
+                Some((last, _)) if *last >= actor => context.add(Dot { hlc, actor }),
+                _ => context.entries.push((actor, hlc)),
+            }
+        }
         context
     }
 }

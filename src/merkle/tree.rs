@@ -11,7 +11,9 @@ use super::sum::{SUM_BYTES, Sum};
 use crate::codec::{Damaged, Reader, put_u16, put_u32};
 use crate::key::{SLOTS, Token};
 use crate::object::digest::Digest;
+use crate::prefetch::prefetch;
 use parking_lot::Mutex;
+use std::mem::offset_of;
 
 /// How many of a token's first bits name its leaf.
 pub const LEAF_BITS: u8 = 18;
@@ -51,12 +53,14 @@ impl Run {
     }
 }
 
+/// In this order: what every change touches lies beside the lock.
 #[derive(Clone, Default)]
+#[repr(C)]
 struct Slot {
-    total: Sum,
-    leaves: [Sum; SLOT_LEAVES],
     /// How often anything changed here; wraps.
     changes: u32,
+    total: Sum,
+    leaves: [Sum; SLOT_LEAVES],
 }
 
 /// One database's tree; 7 MiB, whatever it holds.
@@ -83,6 +87,14 @@ impl Tree {
             sum.add(Sum::of(after));
         }
         slot.changes = slot.changes.wrapping_add(1);
+    }
+
+    /// A key's object is about to change.
+    pub fn prefetch(&self, token: Token) {
+        let slot = &self.slots[usize::from(token.slot())];
+        let leaves = slot.data_ptr().wrapping_byte_add(offset_of!(Slot, leaves)).cast::<Sum>();
+        prefetch(slot, size_of_val(slot) - size_of::<[Sum; SLOT_LEAVES]>());
+        prefetch(leaves.wrapping_add(Run::leaf_of(token) as usize % SLOT_LEAVES), size_of::<Sum>());
     }
 
     /// The sum of a run.

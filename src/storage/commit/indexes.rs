@@ -5,7 +5,7 @@ use super::delta_writer::Open;
 use bytes::Bytes;
 use foldhash::HashMap;
 use parking_lot::Mutex;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// All indexes together are of records with at most so many bytes.
 const INDEXES_BYTES_MAX: usize = 4 * INDEXED_BYTES_MAX;
@@ -63,8 +63,8 @@ impl Slot {
 /// The indexes.
 #[derive(Default)]
 pub(super) struct Indexes {
-    /// Looked at first: most nodes have none.
-    count: AtomicUsize,
+    /// [`Slots::filter`], looked at first and without the lock: most keys have no slot.
+    filter: AtomicU64,
     slots: Mutex<Slots>,
 }
 
@@ -73,6 +73,14 @@ pub(super) struct Slots {
     pub(super) slots: HashMap<Bytes, Slot>,
     pub(super) bytes: usize,
     tickets: u64,
+    /// A counting filter: the [`bit`] of each key that has a slot, and for each bit how many have it.
+    filter: u64,
+    counts: HashMap<u64, usize>,
+}
+
+/// By the last byte of a key's token, which is a hash.
+fn bit(key: &[u8]) -> u64 {
+    1 << (key.get(7).copied().unwrap_or_default() % 64)
 }
 
 impl Slots {
@@ -88,6 +96,8 @@ impl Slots {
         {
             self.remove(&other);
         }
+        self.filter |= bit(key);
+        *self.counts.entry(bit(key)).or_default() += 1;
         self.slots.insert(Bytes::copy_from_slice(key), slot)
     }
 
@@ -98,7 +108,14 @@ impl Slots {
     }
 
     pub(super) fn remove(&mut self, key: &[u8]) -> Option<Slot> {
-        self.slots.remove(key).inspect(|slot| self.bytes -= slot.bytes())
+        let slot = self.slots.remove(key)?;
+        self.bytes -= slot.bytes();
+        let count = self.counts.entry(bit(key)).or_default();
+        *count -= 1;
+        if *count == 0 {
+            self.filter &= !bit(key);
+        }
+        Some(slot)
     }
 }
 
@@ -106,18 +123,21 @@ impl Indexes {
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut Slots) -> T) -> T {
         let mut slots = self.slots.lock();
         let answer = change(&mut slots);
-        self.count.store(slots.slots.len(), Ordering::Release);
+        self.filter.store(slots.filter, Ordering::Release);
         answer
     }
 
+    fn may_have(&self, key: &[u8]) -> bool {
+        self.filter.load(Ordering::Acquire) & bit(key) != 0
+    }
+
     pub(super) fn has(&self, key: &[u8]) -> bool {
-        self.count.load(Ordering::Acquire) > 0
-            && !matches!(self.slots.lock().slots.get(key), None | Some(Slot::Unfit(_)))
+        self.may_have(key) && !matches!(self.slots.lock().slots.get(key), None | Some(Slot::Unfit(_)))
     }
 
     /// `None` if nothing is remembered of the key.
     pub(super) fn state(&self, key: &[u8]) -> Option<IndexState> {
-        if self.count.load(Ordering::Acquire) == 0 {
+        if !self.may_have(key) {
             return None;
         }
         Some(match self.slots.lock().slots.get(key)? {
@@ -129,7 +149,7 @@ impl Indexes {
     }
 
     pub(super) fn long_bytes(&self, key: &[u8]) -> usize {
-        if self.count.load(Ordering::Acquire) == 0 {
+        if !self.may_have(key) {
             return 0;
         }
         match self.slots.lock().slots.get(key) {
@@ -157,7 +177,7 @@ impl Indexes {
 
     /// Whether a collection has an index now.
     pub(super) fn is_open(&self, key: &[u8]) -> bool {
-        self.count.load(Ordering::Acquire) > 0 && matches!(self.slots.lock().slots.get(key), Some(Slot::Open(_)))
+        self.may_have(key) && matches!(self.slots.lock().slots.get(key), Some(Slot::Open(_)))
     }
 
     /// The record of a long collection was read.
@@ -171,7 +191,7 @@ impl Indexes {
 
     /// A record was changed without its index; `long_bytes`: to a long collection of so many. Under the key's lock.
     pub(super) fn changed(&self, key: &[u8], long_bytes: Option<usize>) {
-        if self.count.load(Ordering::Acquire) == 0 && long_bytes.is_none() {
+        if !self.may_have(key) && long_bytes.is_none() {
             return;
         }
         let index = self.change(|slots| {

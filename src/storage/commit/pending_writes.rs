@@ -15,8 +15,11 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::storage::key_value::KeyValue;
 
-/// Enough that a handful of threads rarely meet.
-const STRIPES: usize = 512;
+/// Enough that a handful of threads rarely meet, and so few that they stay in a processor's cache.
+const STRIPES: usize = 64;
+
+/// A key's lock may be held while the disk is read, so there are more of those: so many in each stripe.
+const KEY_LOCKS: usize = 8;
 
 /// All entries.
 pub(super) struct PendingWrites {
@@ -26,7 +29,7 @@ pub(super) struct PendingWrites {
 #[derive(Default)]
 #[repr(align(128))]
 struct Stripe {
-    changing: Mutex<()>,
+    changing: [Mutex<()>; KEY_LOCKS],
     entries: Mutex<Entries>,
 }
 
@@ -142,16 +145,16 @@ impl PendingWrites {
         PendingWrites { stripes: (0..STRIPES).map(|_| Stripe::default()).collect() }
     }
 
-    /// The table in a stripe goes by the upper bits.
+    /// The table in a stripe goes by the lowest and the highest bits.
     fn stripe(&self, hash: u64) -> &Stripe {
-        &self.stripes[hash as usize % STRIPES]
+        &self.stripes[(hash >> 32) as usize % STRIPES]
     }
 
     /// Waits for the right to change a key.
     pub(super) fn lock(&self, key: &[u8]) -> KeyLock<'_> {
         let hash = hash(key);
         let stripe = self.stripe(hash);
-        KeyLock { stripe, hash, _alone: stripe.changing.lock() }
+        KeyLock { stripe, hash, _alone: stripe.changing[hash as usize % KEY_LOCKS].lock() }
     }
 
     /// The newest uncommitted value, or `Some(None)` for an uncommitted removal; `None` if there is no entry.
@@ -220,7 +223,7 @@ impl PendingWrites {
     pub(super) fn keys_between(&self, from: &[u8], to: Option<&[u8]>) -> Vec<Bytes> {
         let is_inside = |key: &[u8]| key >= from && to.is_none_or(|to| key < to);
         let of_stripe = |stripe: &Stripe| {
-            let _nobody_changes = stripe.changing.lock();
+            let _nobody_changes = stripe.changing.each_ref().map(Mutex::lock);
             let entries = stripe.entries.lock();
             let inside = entries.entries.iter().filter(|entry| is_inside(entry.keyed.key()));
             inside.map(|entry| entry.keyed.shared_key()).collect::<Vec<_>>()

@@ -99,6 +99,11 @@ impl Store {
         }
     }
 
+    /// As [`Store::get`], but of a long collection only what lies before its deltas.
+    pub fn get_without_deltas(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        self.shared.newest(key)
+    }
+
     /// With what lies behind the record.
     fn get_long(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         let shared = &*self.shared;

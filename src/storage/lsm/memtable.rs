@@ -12,7 +12,6 @@
 //! Shards go by the first ten bits of a key, and are parted by the next ones into buckets as they fill up. Storage keys begin
 //! with a token, which is a hash but for the slot: buckets stay small, and are put in order only when somebody wants that.
 
-use std::hint::black_box;
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
@@ -20,6 +19,7 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use super::memtable_shard::{Buckets, CLEAN, MemtableEntry, Place, SHARD_BITS, head, tidy};
+use crate::prefetch::prefetch;
 use crate::storage::key_value::KeyValue;
 
 /// As many entries are put in order at a time.
@@ -30,6 +30,12 @@ const BUCKETS_PER_CALL: usize = 8;
 
 /// For so many keys memory is waited for at once.
 const KEYS_AHEAD: usize = 16;
+
+/// So much of a record is prefetched; the processor goes on by itself.
+const RECORD_BYTES_AHEAD: usize = 1536;
+
+/// The reference count of [short bytes](crate::codec::small_bytes) lies within so many bytes before them.
+const COUNT_BYTES: usize = 16;
 
 /// See the module.
 pub(super) struct Memtable {
@@ -91,21 +97,21 @@ impl Memtable {
         self.shard(head).lock().find(head, key).is_some()
     }
 
-    /// Reads a little of some entries and of their records, so that they are near when somebody looks at them. Looking at one
-    /// key waits for memory four times; here the processor waits for that of many keys at once. It does not read on past the
-    /// taking of a lock, so all locks are taken first.
+    /// Prefetches some entries and their records. Looking at one key waits for memory four times; here the processor waits for that of many
+    /// keys at once.
     pub(super) fn fetch_ahead(&self, keys: &[&[u8]]) {
-        for keys in keys.chunks(KEYS_AHEAD) {
-            let heads: SmallVec<[u64; KEYS_AHEAD]> = keys.iter().map(|key| head(key)).collect();
-            let in_use = heads.iter().filter(|head| self.shard(**head).is_locked()).count();
-            // Who has a lock must not wait for another.
-            let open = |head: &u64| Some((*head, self.shard(*head).try_lock()?));
-            let shards: SmallVec<[_; KEYS_AHEAD]> = heads.iter().filter_map(open).collect();
-            let entries: SmallVec<[&MemtableEntry; KEYS_AHEAD]> =
-                shards.iter().filter_map(|(head, buckets)| buckets.glance(*head)).collect();
-            let bytes = entries.iter().flat_map(|entry| [0, 64, 128].map(|at| entry.whole.get(at)));
-            // Nobody wants to know, but else nothing would be read.
-            black_box((in_use, bytes.flatten().fold(0, |all, byte| all ^ byte)));
+        keys.chunks(KEYS_AHEAD).for_each(|keys| self.prefetch(keys.iter().copied(), RECORD_BYTES_AHEAD));
+    }
+
+    /// For at most [`KEYS_AHEAD`] keys. The processor does not read on past the taking of a lock, so all locks are taken first.
+    fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]> + Clone, record_bytes: usize) {
+        keys.clone().for_each(|key| prefetch(self.shard(head(key)), 1));
+        let mut shards = SmallVec::<[_; KEYS_AHEAD]>::new();
+        // Who has a lock must not wait for another.
+        shards.extend(keys.map(head).filter_map(|head| Some((head, self.shard(head).try_lock()?))));
+        for entry in shards.iter().filter_map(|(head, buckets)| buckets.glance(*head)) {
+            let bytes = entry.whole.len().min(entry.key().len() + record_bytes);
+            prefetch(entry.whole.as_ptr().wrapping_sub(COUNT_BYTES), COUNT_BYTES + bytes);
         }
     }
 
@@ -113,12 +119,16 @@ impl Memtable {
     /// lie apart, with what has replaced them.
     pub(super) fn apply<'a>(
         &self,
-        writes: impl Iterator<Item = &'a KeyValue>,
+        mut writes: impl Iterator<Item = &'a KeyValue> + Clone,
         replaced: &mut dyn FnMut(&'a KeyValue, &Bytes),
     ) {
         let table = self.active.load(Ordering::Relaxed);
         let (mut come, mut left, mut left_active) = (0, 0, 0);
-        for keyed in writes {
+        for number in 0.. {
+            let Some(keyed) = writes.next() else { break };
+            if number % KEYS_AHEAD == 0 {
+                self.prefetch(writes.clone().take(KEYS_AHEAD).map(KeyValue::key), 0);
+            }
             let entry = MemtableEntry::new(keyed.clone(), table, true);
             come += entry.bytes();
             let before = self.shard(entry.head).lock().put(entry);

@@ -127,10 +127,8 @@ impl MemtableEntry {
 
 /// The first eight bytes of a key as a number; a shorter one is filled up with zeros.
 pub(super) fn head(key: &[u8]) -> u64 {
-    let mut head = [0; 8];
-    let known = key.len().min(8);
-    head[..known].copy_from_slice(&key[..known]);
-    u64::from_be_bytes(head)
+    let padded = || std::array::from_fn(|at| key.get(at).copied().unwrap_or_default());
+    u64::from_be_bytes(key.first_chunk().copied().unwrap_or_else(padded))
 }
 
 /// What a table goes by. Heads of one shard begin alike, and other keys than storage keys may end alike.

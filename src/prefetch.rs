@@ -1,0 +1,27 @@
+//! Software prefetch: asks the processor for memory that is about to be used, so that several cache misses are waited for at once.
+
+/// The size of a cache line.
+const LINE_BYTES: usize = 64;
+
+/// Asks for so many bytes from an address on. Nothing is read, so any address will do.
+#[inline]
+pub fn prefetch<T>(from: *const T, bytes: usize) {
+    let before = from.addr() % LINE_BYTES;
+    let first = from.cast::<u8>().wrapping_sub(before);
+    (0..(before + bytes).div_ceil(LINE_BYTES)).for_each(|number| line(first.wrapping_add(number * LINE_BYTES)));
+}
+
+#[inline]
+#[allow(unsafe_code, unused_variables, reason = "the standard library has no safe name for it yet")]
+fn line(at: *const u8) {
+    // SAFETY: a hint. It changes no memory and never faults.
+    #[cfg(target_arch = "x86_64")]
+    unsafe {
+        std::arch::x86_64::_mm_prefetch(at.cast(), std::arch::x86_64::_MM_HINT_T0);
+    }
+    // SAFETY: the same.
+    #[cfg(target_arch = "aarch64")]
+    unsafe {
+        std::arch::asm!("prfm pldl1keep, [{0}]", in(reg) at, options(nostack, readonly, preserves_flags));
+    }
+}
