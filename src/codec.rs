@@ -179,7 +179,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    #[cold]
+    #[inline]
     fn too_short(&self, wanted: usize) -> Damaged {
         Damaged::Truncated { wanted, left: self.rest.len() }
     }

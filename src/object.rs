@@ -36,6 +36,7 @@ mod merge;
 mod put;
 mod restamp;
 pub mod gc;
+pub mod packed;
 pub mod record;
 pub mod request;
 pub mod summary;
@@ -63,6 +64,9 @@ pub struct Object<V = Bytes> {
     /// When the members of a collection expire; strings have registers of their own.
     pub lifetime: Register,
 }
+
+// Anything longer is moved by a call to `memcpy`, and objects are moved often.
+const _: () = assert!(size_of::<Object>() <= 128);
 
 impl<V> Default for Object<V> {
     fn default() -> Object<V> {

@@ -71,6 +71,9 @@ pub const LONG_BYTES: usize = 16 * 1024;
 /// Room for a short write or two.
 const BYTES_TYPICAL: usize = 512;
 
+/// Room is made for so many requests at most before they are there.
+const REQUESTS_TYPICAL: usize = 64;
+
 /// One thing asked of a replica.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Request {
@@ -86,7 +89,7 @@ pub enum Request {
         /// The key.
         key: StorageKey,
         /// The head.
-        head: Head,
+        head: Box<Head>,
         /// As of [`Request::Write`].
         sync: bool,
         /// As of [`Request::Write`].
@@ -112,7 +115,7 @@ pub enum Request {
         /// The key.
         key: StorageKey,
         /// What the asker has.
-        known: Summary,
+        known: Box<Summary>,
     },
     /// Merge this into what you hold.
     Write {
@@ -217,6 +220,14 @@ impl Requests {
         self.count += 1;
     }
 
+    /// Makes room for so many more that are as long as the first one, within bounds.
+    pub fn reserve(&mut self, more: usize) {
+        if self.count == 1 {
+            let out = self.body.end();
+            out.reserve((out.len() * more.min(REQUESTS_TYPICAL)).min(APART_BYTES_MIN));
+        }
+    }
+
     /// How many requests there are.
     pub fn count(&self) -> usize {
         self.count
@@ -251,7 +262,7 @@ pub fn read_requests(body: &Bytes) -> Result<Vec<Request>, Damaged> {
                 Request::Write { key, object, sync, home: (home != 0).then_some(NodeTag(home)), gc_watermark }
             }
             WRITE_HEAD => {
-                let head = Head::decode(&reader.shared()?)?;
+                let head = Box::new(Head::decode(&reader.shared()?)?);
                 let (sync, home, gc_watermark) = (reader.flag()?, reader.u64()?, Hlc(reader.u64()?));
                 Request::WriteHead { key, head, sync, home: (home != 0).then_some(NodeTag(home)), gc_watermark }
             }
@@ -260,9 +271,13 @@ pub fn read_requests(body: &Bytes) -> Result<Vec<Request>, Damaged> {
                 let (sync, home, gc_watermark) = (reader.flag()?, reader.u64()?, Hlc(reader.u64()?));
                 Request::WriteChanges { key, changes, sync, home: (home != 0).then_some(NodeTag(home)), gc_watermark }
             }
-            COMPARE => Request::Compare { key, known: Summary::read(&mut reader)? },
+            COMPARE => Request::Compare { key, known: Box::new(Summary::read(&mut reader)?) },
             _ => return Err(Damaged::Malformed("kind of request")),
         });
+        if requests.len() == 1 {
+            // Those of one frame are mostly alike.
+            requests.reserve((reader.remaining() / (body.len() - reader.remaining())).min(REQUESTS_TYPICAL));
+        }
     }
     Ok(requests)
 }
@@ -280,7 +295,7 @@ pub enum Answer {
     /// What the replica holds.
     Object(Object),
     /// The same without values: none were wanted.
-    Head(Head),
+    Head(Box<Head>),
     /// The write is merged and has left the process; `durable`: it is fsynced.
     Applied {
         /// Whether it is fsynced.
@@ -352,7 +367,7 @@ impl Answer {
         Ok(match reader.u8()? {
             SAME => Answer::Same,
             OBJECT => Answer::Object(Object::decode(&reader.shared()?)?),
-            HEAD => Answer::Head(Head::decode(&reader.shared()?)?),
+            HEAD => Answer::Head(Box::new(Head::decode(&reader.shared()?)?)),
             APPLIED => Answer::Applied { durable: reader.flag()? },
             REFUSED => Answer::Refused(match reader.u8()? {
                 0 => Refusal::Damaged,
@@ -374,7 +389,7 @@ impl Answer {
 
 /// The body of these answers.
 pub fn answers_body(answers: &[Answer]) -> Vec<u8> {
-    let mut body = Vec::new();
+    let mut body = Vec::with_capacity(2 * answers.len());
     answers.iter().for_each(|answer| answer.encode(&mut body));
     body
 }
@@ -382,7 +397,10 @@ pub fn answers_body(answers: &[Answer]) -> Vec<u8> {
 /// Reads a body of exactly `count` answers.
 pub fn read_answers(body: &Bytes, count: usize) -> Result<Vec<Answer>, Damaged> {
     let mut reader = Reader::over(body);
-    let answers = (0..count).map(|_| Answer::read(&mut reader)).collect::<Result<_, _>>()?;
+    let mut answers = Vec::with_capacity(count.min(body.len()));
+    for _ in 0..count {
+        answers.push(Answer::read(&mut reader)?);
+    }
     reader.finish()?;
     Ok(answers)
 }
@@ -432,7 +450,7 @@ mod tests {
             Request::Write { key: key.clone(), object, sync: false, home: None, gc_watermark: Hlc(77) },
             Request::WriteHead {
                 key: key.clone(),
-                head: self::object().into_head(),
+                head: Box::new(self::object().into_head()),
                 sync: true,
                 home: None,
                 gc_watermark: Hlc(7),
@@ -444,7 +462,7 @@ mod tests {
                 home: Some(NodeTag(9)),
                 gc_watermark: Hlc(8),
             },
-            Request::Compare { key, known },
+            Request::Compare { key, known: Box::new(known) },
         ];
         assert_eq!(read_requests(&body.slice(2..)), Ok(expected));
     }
@@ -455,7 +473,7 @@ mod tests {
             Answer::Same,
             Answer::Object(object()),
             Answer::Object(Object::default()),
-            Answer::Head(object().into_head()),
+            Answer::Head(Box::new(object().into_head())),
             Answer::Applied { durable: true },
             Answer::Refused(Refusal::Storage),
             Answer::Refused(Refusal::Unwritable),

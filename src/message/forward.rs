@@ -131,7 +131,7 @@ pub fn read_answer(body: &Bytes, count: usize) -> Result<Vec<Outcome>, Damaged> 
 fn read_outcome(reader: &mut Reader<'_>) -> Result<Outcome, Damaged> {
     Ok(match reader.u8()? {
         0 => Outcome::Got(read_object(reader)?),
-        5 => Outcome::Looked(Head::decode(&reader.shared()?)?),
+        5 => Outcome::Looked(Box::new(Head::decode(&reader.shared()?)?)),
         1 => Outcome::Written(read_object(reader)?.context),
         2 => Outcome::Raced,
         3 => {
@@ -415,7 +415,7 @@ mod tests {
     fn outcomes_come_back_as_they_went() {
         let outcomes = vec![
             Outcome::Got(object()),
-            Outcome::Looked(object().into_head()),
+            Outcome::Looked(Box::new(object().into_head())),
             Outcome::Written(object().context),
             Outcome::Counted(Box::new(counted())),
             Outcome::Edited(Box::new(Edited {

@@ -261,7 +261,7 @@ pub enum Outcome {
     /// The merge of what R replicas hold; an empty object when none holds anything.
     Got(Object),
     /// The same without values.
-    Looked(Head),
+    Looked(Box<Head>),
     /// Acknowledged W times. The context covers the write and everything its coordinator had seen.
     Written(Context),
     /// Added and acknowledged W times.

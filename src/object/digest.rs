@@ -29,22 +29,12 @@ impl<V> Object<V> {
         if self.has_members() {
             return of_members(self.digests(), self.lifetime, key);
         }
-        // One pass over a small piece costs a third of feeding a streaming hasher.
-        let key = key.as_bytes();
         let increments: usize = self.siblings.iter().map(|sibling| sibling.increments.len()).sum();
-        let bytes = self.siblings.len() * SIBLING_BYTES + increments * INCREMENT_BYTES + key.len();
-        let (mut here, mut apart) = ([0; BYTES_TYPICAL], Vec::new());
-        let whole = match here.get_mut(..bytes) {
-            Some(whole) => whole,
-            None => {
-                apart.resize(bytes, 0);
-                &mut apart[..]
-            }
-        };
-        let mut rest = &mut *whole;
-        self.siblings.iter().for_each(|sibling| put_words(sibling.dot, sibling.expiry, &sibling.increments, &mut rest));
-        rest.put_slice(key);
-        Digest(xxh3_128(whole))
+        with_key(self.siblings.len() * SIBLING_BYTES + increments * INCREMENT_BYTES, key, |mut rest| {
+            self.siblings
+                .iter()
+                .for_each(|sibling| put_words(sibling.dot, sibling.expiry, &sibling.increments, &mut rest));
+        })
     }
 
     /// The sum of its siblings' digests: what one of them adds can be taken away again without looking at the others.
@@ -58,6 +48,28 @@ impl<V> Sibling<V> {
     pub(super) fn digest(&self) -> u128 {
         of_sibling(self.dot, self.expiry, &self.increments)
     }
+}
+
+/// The digest of an object whose only sibling is a string that was not added to.
+pub(super) fn of_string(dot: Dot, expiry: Register, key: &StorageKey) -> Digest {
+    with_key(SIBLING_BYTES, key, |mut rest| put_words(dot, expiry, &[], &mut rest))
+}
+
+/// Hashes so many bytes, and then the key. One pass over a small piece costs a third of feeding a streaming hasher.
+#[inline]
+fn with_key(bytes: usize, key: &StorageKey, fill: impl FnOnce(&mut [u8])) -> Digest {
+    let key = key.as_bytes();
+    let (mut here, mut apart) = ([0; BYTES_TYPICAL], Vec::new());
+    let whole = match here.get_mut(..bytes + key.len()) {
+        Some(whole) => whole,
+        None => {
+            apart.resize(bytes + key.len(), 0);
+            &mut apart[..]
+        }
+    };
+    fill(&mut whole[..bytes]);
+    whole[bytes..].copy_from_slice(key);
+    Digest(xxh3_128(whole))
 }
 
 /// The digest of a sibling that has these.

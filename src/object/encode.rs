@@ -32,47 +32,34 @@ use crate::codec::{Damaged, Reader, put_bytes, put_count, put_i64, put_u8, put_u
 use crate::collection::Kind;
 use bytes::Bytes;
 
-const VERSION: u8 = 1;
+pub(super) const VERSION: u8 = 1;
 pub(super) const VERSION_OF_MEMBERS: u8 = 2;
 
-const VALUE: u8 = 1;
-const REGISTER: u8 = 2;
-const EXPIRES: u8 = 4;
+pub(super) const VALUE: u8 = 1;
+pub(super) const REGISTER: u8 = 2;
+pub(super) const EXPIRES: u8 = 4;
 const WRITER: u8 = 8;
 const COUNTER: u8 = 16;
 const INCREMENTS: u8 = 32;
 
 /// What nearly every sibling is: its actor's last write to the key.
-const LAST: u32 = 1 << 31;
+pub(super) const LAST: u32 = 1 << 31;
 
 /// In the second version: it has a name.
-const NAMED: u32 = 1 << 30;
+pub(super) const NAMED: u32 = 1 << 30;
 
 /// The same: its expiry register is that of the sibling before.
-const SAME_REGISTER: u32 = 1 << 29;
+pub(super) const SAME_REGISTER: u32 = 1 << 29;
 
-const ENTRY_BYTES: usize = 24;
-const SIBLING_BYTES_MIN: usize = 5;
+pub(super) const ENTRY_BYTES: usize = 24;
+pub(super) const SIBLING_BYTES_MIN: usize = 5;
 const INCREMENT_BYTES: usize = 32;
 
 impl<V: Value> Object<V> {
     /// Appends the object's bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let has_members = self.lifetime != Register::default() || self.has_members();
-        if has_members {
-            put_u8(out, VERSION_OF_MEMBERS);
-            put_bytes(out, &[]);
-            put_u64(out, self.lifetime.0.0);
-            put_u64(out, self.lifetime.1.unwrap_or_default());
-        } else {
-            put_u8(out, VERSION);
-        }
-        put_count(out, self.context.entries().len());
-        for (actor, hlc) in self.context.entries() {
-            put_actor(out, actor);
-            put_u64(out, hlc.0);
-        }
-        put_count(out, self.siblings.len());
+        put_header(out, has_members.then_some(self.lifetime), &self.context, self.siblings.len());
         let mut before = None;
         for sibling in &self.siblings {
             sibling.encode(&self.context, before, out);
@@ -114,17 +101,11 @@ impl<V: Value> Object<V> {
             VERSION_OF_MEMBERS => (true, read_lifetime(reader)?),
             _ => return Err(Damaged::Malformed("version of an object")),
         };
-        let entries = reader.count(ENTRY_BYTES)?;
-        let context = (0..entries).map(|_| Ok((read_actor(reader)?, Hlc(reader.u64()?)))).collect::<Result<_, _>>()?;
+        let context = read_entries(reader)?.iter().map(entry).collect();
         let count = reader.count(SIBLING_BYTES_MIN)?;
         let mut siblings: Vec<Sibling<V>> = Vec::with_capacity(count);
         for _ in 0..count {
-            let before = siblings.last().map(|sibling| sibling.expiry).filter(|_| has_members);
-            let sibling = Sibling::read(&context, (has_members, before), reader)?;
-            if siblings.last().is_some_and(|last| last.dot >= sibling.dot) || !context.covers(&sibling.dot) {
-                return Err(Damaged::Malformed("order of siblings"));
-            }
-            siblings.push(sibling);
+            Sibling::read(&context, has_members, reader, &mut siblings)?;
         }
         Ok(Object { context, siblings, lifetime })
     }
@@ -142,17 +123,9 @@ impl<V: Value> Sibling<V> {
 
     /// `before`: the register of the sibling before, where that may be referred to.
     fn encode(&self, context: &Context, before: Option<Register>, out: &mut Vec<u8>) {
-        // The context covers every sibling's dot, so its actor is there.
-        let at = context.entries().binary_search_by_key(&self.dot.actor, |entry| entry.0).unwrap_or(usize::MAX);
         let is_same = before == Some(self.expiry);
-        let at_and_bits =
-            at as u32 | if self.name.is_some() { NAMED } else { 0 } | if is_same { SAME_REGISTER } else { 0 };
-        if context.entries().get(at).is_some_and(|(_, hlc)| *hlc == self.dot.hlc) {
-            put_u32(out, at_and_bits | LAST);
-        } else {
-            put_u32(out, at_and_bits);
-            put_u64(out, self.dot.hlc.0);
-        }
+        let bits = if self.name.is_some() { NAMED } else { 0 } | if is_same { SAME_REGISTER } else { 0 };
+        put_dot(out, context, self.dot, bits);
         let own_register = !is_same && self.expiry.0 != self.dot.hlc;
         let other_writer = self.writer != self.dot.actor.node;
         let flag = |bit: u8, on: bool| if on { bit } else { 0 };
@@ -192,22 +165,29 @@ impl<V: Value> Sibling<V> {
         }
     }
 
+    /// Reads one, and puts it behind those before it.
+    #[inline]
     fn read(
         context: &Context,
-        (has_members, before): (bool, Option<Register>),
+        has_members: bool,
         reader: &mut Reader<'_>,
-    ) -> Result<Sibling<V>, Damaged> {
+        siblings: &mut Vec<Sibling<V>>,
+    ) -> Result<(), Damaged> {
+        let before = siblings.last();
         let at = reader.u32()?;
         let bits = if has_members { LAST | NAMED | SAME_REGISTER } else { LAST };
         let (actor, last) =
             context.entries().get((at & !bits) as usize).ok_or(Damaged::Malformed("sibling without its actor"))?;
         let hlc = if at & LAST != 0 { *last } else { Hlc(reader.u64()?) };
         let dot = Dot { hlc, actor: *actor };
+        if hlc > *last || before.is_some_and(|before| before.dot >= dot) {
+            return Err(Damaged::Malformed("order of siblings"));
+        }
         let flags = reader.u8()?;
         let register = if flags & REGISTER != 0 { Hlc(reader.u64()?) } else { dot.hlc };
         let expires = if flags & EXPIRES != 0 { Some(reader.u64()?) } else { None };
         let expiry = match before {
-            Some(before) if has_members && at & SAME_REGISTER != 0 => before,
+            Some(before) if has_members && at & SAME_REGISTER != 0 => before.expiry,
             _ => (register, expires),
         };
         let writer = if flags & WRITER != 0 { NodeTag(reader.u64()?) } else { actor.node };
@@ -220,8 +200,54 @@ impl<V: Value> Sibling<V> {
         };
         let name = if has_members && at & NAMED != 0 { Some(read_name(reader)?) } else { None };
         let value = if flags & VALUE != 0 { Some(V::read(reader, flags & KINDS)?) } else { None };
-        Ok(Sibling { dot, writer, value, name, expiry, increments, counter: flags & COUNTER != 0 })
+        siblings.push(Sibling { dot, writer, value, name, expiry, increments, counter: flags & COUNTER != 0 });
+        Ok(())
     }
+}
+
+/// Appends all that stands before the first sibling; with a `lifetime` in the second version.
+pub(super) fn put_header(out: &mut Vec<u8>, lifetime: Option<Register>, context: &Context, siblings: usize) {
+    match lifetime {
+        Some((set, at)) => {
+            put_u8(out, VERSION_OF_MEMBERS);
+            put_bytes(out, &[]);
+            put_u64(out, set.0);
+            put_u64(out, at.unwrap_or_default());
+        }
+        None => put_u8(out, VERSION),
+    }
+    put_count(out, context.entries().len());
+    for (actor, hlc) in context.entries() {
+        out.extend_from_slice([actor.node.0, actor.actor_epoch.0, hlc.0].map(u64::to_le_bytes).as_flattened());
+    }
+    put_count(out, siblings);
+}
+
+/// Appends what a sibling has before its flags.
+#[inline]
+pub(super) fn put_dot(out: &mut Vec<u8>, context: &Context, dot: Dot, bits: u32) {
+    // The context covers every sibling's dot, so its actor is there.
+    let at = context.position(&dot.actor).unwrap_or(usize::MAX);
+    if context.entries().get(at).is_some_and(|(_, hlc)| *hlc == dot.hlc) {
+        put_u32(out, at as u32 | bits | LAST);
+    } else {
+        put_u32(out, at as u32 | bits);
+        put_u64(out, dot.hlc.0);
+    }
+}
+
+/// The entries of a context as they lie.
+#[inline]
+pub(super) fn read_entries<'a>(reader: &mut Reader<'a>) -> Result<&'a [[u8; ENTRY_BYTES]], Damaged> {
+    let entries = reader.count(ENTRY_BYTES)?;
+    Ok(reader.slice(entries * ENTRY_BYTES)?.as_chunks().0)
+}
+
+/// What one of them says.
+#[inline]
+pub(super) fn entry(bytes: &[u8; ENTRY_BYTES]) -> (Actor, Hlc) {
+    let word = |at: usize| u64::from_le_bytes(bytes.as_chunks().0[at]);
+    (Actor { node: NodeTag(word(0)), actor_epoch: Hlc(word(1)) }, Hlc(word(2)))
 }
 
 /// A guess at the length of a member whose name and value have so many bytes.
@@ -230,7 +256,7 @@ pub(super) fn member_bytes(bytes: usize, increments: usize) -> usize {
 }
 
 /// What only the second version has.
-fn read_lifetime(reader: &mut Reader<'_>) -> Result<Register, Damaged> {
+pub(super) fn read_lifetime(reader: &mut Reader<'_>) -> Result<Register, Damaged> {
     if !reader.bytes()?.is_empty() {
         return Err(Damaged::Malformed("page of a collection"));
     }

@@ -11,6 +11,9 @@ use super::value::Value;
 use super::{Object, Sibling};
 use crate::causality::{Actor, Dot, Hlc};
 
+/// So many context entries that name no sibling are left alone.
+pub(super) const ENTRIES_SPARE: usize = 3;
+
 /// What may be forgotten.
 #[derive(Clone, Copy)]
 pub struct GcBounds<'a> {
@@ -34,7 +37,6 @@ impl<V: Value> Object<V> {
     /// Whether a reaper should look at this object again once it is settled: something in it may then be forgotten. A few
     /// spare context entries are not worth writing the record anew.
     pub fn may_have_garbage(&self) -> bool {
-        const ENTRIES_SPARE: usize = 3;
         let spare = if self.siblings.is_empty() { 0 } else { ENTRIES_SPARE };
         self.siblings.iter().any(|sibling| sibling.value.is_none())
             || self.expiries().next().is_some()
@@ -168,7 +170,7 @@ fn has_expired(at: Option<u64>, gc_watermark: Hlc, drift_ms_max: u64) -> bool {
 }
 
 /// The lowest GC watermark at which a value that expires then may be forgotten.
-fn gone(at: u64, drift_ms_max: u64) -> Hlc {
+pub(super) fn gone(at: u64, drift_ms_max: u64) -> Hlc {
     Hlc::from_ms(at.saturating_add(drift_ms_max).saturating_add(1))
 }
 

@@ -14,6 +14,7 @@
 
 use super::Object;
 use super::encode::VERSION_OF_MEMBERS;
+use super::packed::Packed;
 use super::value::{Apart, Held, Value};
 use crate::causality::Hlc;
 use crate::codec::small_bytes::build;
@@ -75,14 +76,41 @@ impl Record {
 
     /// The same bytes behind others, which the seal does not cover.
     pub fn encode_behind(&self, head: &[u8]) -> Bytes {
-        build(head.len() + HEADER_BYTES + self.object.encoded_bytes() + SEAL_BYTES, |out| {
-            out.extend_from_slice(head);
-            put_u8(out, if self.object.apart().next().is_some() { HEAD } else { WHOLE });
-            put_u64(out, self.actor_epoch.unwrap_or_default().0);
-            self.object.encode(out);
-            codec::seal_behind(out, head.len());
-        })
+        let version = if self.object.apart().next().is_some() { HEAD } else { WHOLE };
+        assemble(head, (version, self.actor_epoch), self.object.encoded_bytes(), |out| self.object.encode(out))
     }
+}
+
+/// As [`Record::encode_behind`], of an object that has all its values, about so many `bytes`, and is appended by `object`.
+pub fn whole_behind(head: &[u8], actor_epoch: Option<Hlc>, bytes: usize, object: impl FnOnce(&mut Vec<u8>)) -> Bytes {
+    assemble(head, (WHOLE, actor_epoch), bytes, object)
+}
+
+fn assemble(
+    head: &[u8],
+    (version, actor_epoch): (u8, Option<Hlc>),
+    bytes: usize,
+    object: impl FnOnce(&mut Vec<u8>),
+) -> Bytes {
+    build(head.len() + HEADER_BYTES + bytes + SEAL_BYTES, |out| {
+        out.extend_from_slice(head);
+        put_u8(out, version);
+        put_u64(out, actor_epoch.unwrap_or_default().0);
+        object(out);
+        codec::seal_behind(out, head.len());
+    })
+}
+
+/// The epoch and the object of a record, if that is sound, [`Packed`] takes it, and nothing may lie behind it.
+#[inline]
+pub fn packed(record: &[u8]) -> Option<(Option<Hlc>, Packed<'_>)> {
+    let ([WHOLE, actor_epoch @ ..], _) = record.split_first_chunk::<HEADER_BYTES>()? else { return None };
+    if is_long_collection(record) {
+        return None;
+    }
+    let object = Packed::of(record.get(HEADER_BYTES..record.len() - SEAL_BYTES)?)?;
+    codec::unseal(record).ok()?;
+    Some((Some(Hlc(u64::from_le_bytes(*actor_epoch))).filter(|actor_epoch| *actor_epoch != Hlc::default()), object))
 }
 
 /// A collection whose record has at least so many bytes may be changed by [deltas](super::delta) behind it. In a simulation a few members are enough.

@@ -56,7 +56,12 @@ pub fn quickest_first(
     let homes = &mut candidates[..homes];
     let others = homes.iter().filter(|home| home.node != me && home.reachable);
     let quickest_us = others.map(|home| typical_us(home.node)).min().unwrap_or_default();
-    homes.sort_by_key(|home| (rank(typical_us(home.node), quickest_us), !written_to(home.node)));
+    let mut ranked = SmallVec::<[_; 4]>::new();
+    for home in &*homes {
+        ranked.push(((rank(typical_us(home.node), quickest_us), !written_to(home.node)), *home));
+    }
+    ranked.sort_by_key(|(rank, _)| *rank);
+    homes.iter_mut().zip(&ranked).for_each(|(home, (_, next))| *home = *next);
 }
 
 /// Whether the copy that `me` holds, if it is one of the `homes`, is all a read needs: then there is nothing to count.
@@ -85,7 +90,7 @@ impl<V: Value> Get<V> {
         if reachable < wanted.r {
             return Err(TooFew { reachable, needed: wanted.r });
         }
-        let states = candidates.iter().map(|_| State::Idle).collect();
+        let states = SmallVec::from_elem(State::Idle, candidates.len());
         let mut get = Get {
             candidates,
             states,
@@ -149,8 +154,7 @@ impl<V: Value> Get<V> {
         let fallback_copies = std::mem::take(&mut self.fallback_copies);
         let own = || fallback_copies.iter().find(|(node, _)| *node == self.me).map(|(_, own)| own.clone());
         let object = object.or_else(own);
-        self.merged = Object::default();
-        self.take(object);
+        self.merged = object.filter(|object| !object.is_empty()).unwrap_or_default();
         fallback_copies.into_iter().for_each(|(_, copy)| self.take_fallback_copy(copy));
     }
 
@@ -260,7 +264,9 @@ impl<V: Value> Get<V> {
     pub fn stale(&self, key: &StorageKey) -> SmallVec<[u16; 4]> {
         let answers = self.answers();
         let mends = answers > self.wanted.n / 2 && !self.merged.is_empty();
-        let whole = (answers > 1).then(|| self.merged.digest(key));
+        let mut digests = self.states.iter().filter(|state| matches!(state, State::Answered(_)));
+        let differ = digests.next().is_some_and(|first| digests.any(|other| other != first));
+        let whole = differ.then(|| self.merged.digest(key));
         let stale = |state: &State| match state {
             State::Answered(digest) => whole.is_some_and(|whole| *digest != whole),
             State::Damaged => mends,

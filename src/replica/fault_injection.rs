@@ -6,7 +6,9 @@ use crate::causality::{Context, Dot, Hlc};
 use crate::env::simulation::{Minted, minted};
 use crate::key::{DATABASES, StorageKey};
 use crate::merkle::tree::Run;
+use crate::message::operation::Put;
 use crate::mutation::{Mutation, is_broken};
+use crate::object::packed::Packed;
 use crate::object::record::Record;
 use crate::object::summary::Summary;
 use crate::object::value::{Held, Value};
@@ -23,6 +25,18 @@ pub(super) fn note_minted(key: &StorageKey, sibling: &Sibling<Held>, object: &Ob
         expires: sibling.expiry.1.is_some(),
         replaced: object.siblings.iter().map(|sibling| sibling.dot).filter(replaced).collect(),
         given: given.cloned(),
+    });
+}
+
+/// Notes a write event that replaces all it found here.
+pub(super) fn note_overwritten(key: &StorageKey, dot: Dot, put: &Put, held: Option<&Packed<'_>>) {
+    minted(Minted {
+        key: key.as_bytes().to_vec(),
+        dot,
+        value: put.value.as_deref().map(<[u8]>::to_vec),
+        expires: put.expiry.is_some(),
+        replaced: held.into_iter().flat_map(Packed::siblings).map(|sibling| sibling.dot).collect(),
+        given: None,
     });
 }
 

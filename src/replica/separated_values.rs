@@ -63,7 +63,7 @@ pub enum Copied {
     /// All of it.
     Whole(Object),
     /// Some values have not been read.
-    Held(Object<Held>),
+    Held(Box<Object<Held>>),
 }
 
 impl Copied {
@@ -126,7 +126,7 @@ impl Replica {
         }
         let mut object = Record::decode(&bytes).map_err(Trouble::Record)?.object;
         self.flushes.drop_flushed(key.database(), &mut object);
-        Ok(Copied::Held(object))
+        Ok(Copied::Held(Box::new(object)))
     }
 
     /// Reads the large values of what was looked at.
@@ -140,7 +140,7 @@ impl Replica {
                 Copied::Whole(object) => return Ok(object),
                 Copied::Held(held) => held,
             };
-            if let Some(object) = self.read_apart(held.clone()).map_err(Trouble::Store)? {
+            if let Some(object) = self.read_apart((*held).clone()).map_err(Trouble::Store)? {
                 return Ok(object);
             }
             // Values go soon after the record that names them has been replaced.

@@ -12,6 +12,7 @@ use crate::object::digest::Digest;
 use crate::policy::Policy;
 use crate::storage::batch::Batch;
 use crate::storage::deltas::IndexState;
+use std::cell::LazyCell;
 use std::sync::Arc;
 
 /// A write that was not made because its copy may be older than something forgotten here ([`Refusal::Old`]).
@@ -62,18 +63,26 @@ impl Replica {
         let mut sync = false;
         let mut answers: Vec<Answer> = Vec::with_capacity(requests.len());
         let mut old = Vec::new();
-        for request in requests {
+        let now_ms = LazyCell::new(|| self.clock.now_ms());
+        for request in &requests {
             sync |= matches!(
                 request,
                 Request::Write { sync: true, .. }
                     | Request::WriteHead { sync: true, .. }
                     | Request::WriteChanges { sync: true, .. }
             );
-            let answer = self.serve_one(&mut batch, &request, are_puts, terms);
+            let answer = match request {
+                Request::Write { key, object, home: None, gc_watermark, .. }
+                    if are_puts && self.merge_packed(&mut batch, key, (object, *gc_watermark), *now_ms) =>
+                {
+                    Answer::Applied { durable: false }
+                }
+                _ => self.serve_one(&mut batch, request, are_puts, terms),
+            };
             if let (Answer::Refused(Refusal::Old), Request::Write { key, object, sync, .. }) = (&answer, request)
-                && let Ok(object) = Object::decode(&object)
+                && let Ok(object) = Object::decode(object)
             {
-                old.push(OldCopy { at: answers.len(), key, object, sync, is_put: are_puts });
+                old.push(OldCopy { at: answers.len(), key: key.clone(), object, sync: *sync, is_put: are_puts });
             }
             answers.push(answer);
         }
@@ -111,7 +120,9 @@ impl Replica {
                 Answer::Refused(Refusal::Unwritable)
             }
             Request::Read { key, known } if self.is_too_long(key, *known) => Answer::Refused(Refusal::Long),
-            Request::Read { key, known } if self.is_same_by_index(key, *known) => Answer::Same,
+            Request::Read { key, known } if self.is_same_packed(key, *known) || self.is_same_by_index(key, *known) => {
+                Answer::Same
+            }
             Request::Read { key, known } => {
                 self.peek_as_home(key).map_or_else(Answer::Refused, |copy| self.tell(key, copy, *known))
             }
@@ -125,7 +136,7 @@ impl Replica {
             }
             Request::WriteHead { key, head, home, gc_watermark, .. } => {
                 let conflict = policies[usize::from(key.database())].conflict;
-                match self.merge_head(batch, key, head.clone(), (*gc_watermark, are_puts), conflict, *home) {
+                match self.merge_head(batch, key, (**head).clone(), (*gc_watermark, are_puts), conflict, *home) {
                     Ok(()) => Answer::Applied { durable: false },
                     // Who has sent it sends the whole: that is judged then.
                     Err(Refusal::Old) => Answer::Refused(Refusal::Lacks),
@@ -156,6 +167,12 @@ impl Replica {
             && matches!(self.index_state(key), IndexState::Cold | IndexState::Warm(LONG_BYTES..))
     }
 
+    /// Whether the asker has the same, as far as that shows without decoding.
+    fn is_same_packed(&self, key: &StorageKey, known: Digest) -> bool {
+        known != ONE_OF_SEVERAL
+            && self.read_packed(key).is_some_and(|(_, own)| looks_for(known, own).unwrap_or(own == known))
+    }
+
     /// Whether an index that is at hand shows that the asker has the same.
     fn is_same_by_index(&self, key: &StorageKey, known: Digest) -> bool {
         let is_warm = self.has_index(key) && self.index_state(key) != IndexState::Cold;
@@ -170,7 +187,7 @@ impl Replica {
         }
         let digest = copy.digest(key);
         match looks_for(known, digest) {
-            Some(false) => Answer::Head(copy.into_head()),
+            Some(false) => Answer::Head(Box::new(copy.into_head())),
             None if digest != known => self.complete(key, copy).map_or_else(Answer::Refused, Answer::Object),
             _ => Answer::Same,
         }

@@ -49,7 +49,7 @@ pub(crate) fn replica() -> Arc<Replica> {
 }
 
 /// One whose clock begins at nothing.
-fn replica_behind() -> Arc<Replica> {
+pub(super) fn replica_behind() -> Arc<Replica> {
     replica_from(Arc::new(MemoryEngine::new()), Hlc(0), Hlc(0))
 }
 
@@ -300,9 +300,15 @@ fn who_needs_no_values_gets_none_and_sends_none() {
     let look = |known| Request::Read { key: key(), known: looking(known) };
     let head = object.clone().into_head();
     let answers = serve(&source, vec![look(Digest(0)), look(object.digest(&key()))]);
-    assert_eq!(answers, [Answer::Head(head.clone()), Answer::Same]);
+    assert_eq!(answers, [Answer::Head(Box::new(head.clone())), Answer::Same]);
     let write = |head: &Head| {
-        vec![Request::WriteHead { key: key(), head: head.clone(), sync: false, home: None, gc_watermark: Hlc(0) }]
+        vec![Request::WriteHead {
+            key: key(),
+            head: Box::new(head.clone()),
+            sync: false,
+            home: None,
+            gc_watermark: Hlc(0),
+        }]
     };
     assert_eq!(serve(&target, write(&head)), [Answer::Refused(Refusal::Lacks)]);
     assert_eq!(target.read(&key()).unwrap(), Object::default(), "nothing was changed");

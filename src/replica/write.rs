@@ -4,6 +4,7 @@
 pub mod increment;
 pub mod edit;
 pub mod indexed;
+mod fast_path;
 
 use super::clock::{FUTURE_MS_MAX, wall_ms};
 use super::slot_counter::KeyState;
@@ -25,7 +26,7 @@ use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 
 /// A write that was stored here and goes to the other replicas.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Stored {
     /// The object's bytes as they are here now; `None`: large values lie apart, see [`Replica::object_now`].
     pub object: Option<Bytes>,
@@ -48,6 +49,18 @@ pub struct Stored {
     /// The first stamp of an edit, which may have given several.
     pub first: Hlc,
 }
+
+impl Stored {
+    /// A write whose record has all its values.
+    #[inline]
+    fn whole(record: &KeyValue, context: Context) -> Stored {
+        let record = record.shared_value().unwrap_or_default();
+        Stored { bytes: record.len(), object: Some(object_bytes(&record)), context, ..Stored::default() }
+    }
+}
+
+/// What came of a write, and the key's new record if it has one.
+type Written = (Result<Stored, NotStored>, Option<KeyValue>);
 
 /// What an expiry command sets.
 #[derive(Clone, Copy, Debug)]
@@ -106,8 +119,10 @@ impl Replica {
         now_ms: u64,
     ) -> Result<Stored, NotStored> {
         batch.removing(put.value.is_none());
-        self.change(batch, key, (home, now_ms), |replica, record| {
-            replica.apply_put(record, key, put, (conflict, home), now_ms)
+        self.rewrite(batch, key, (home, now_ms), |old| {
+            self.put_packed(key, old.as_ref(), put, now_ms).unwrap_or_else(|| {
+                self.change_decoded(key, old, |record| self.apply_put(record, key, put, (conflict, home), now_ms))
+            })
         })
     }
 
@@ -288,7 +303,7 @@ impl Replica {
         };
         let mut first = Hlc(0);
         let stored = self.change(batch, key, (home, now_ms), |replica, record| {
-            let (stamp, actor_epoch) = replica.name(record, now_ms, record.object.highest())?;
+            let (stamp, actor_epoch) = replica.name(record.actor_epoch, now_ms, record.object.highest())?;
             let mut object = record.object.clone();
             // A request's name stays.
             let name =
@@ -312,10 +327,13 @@ impl Replica {
 
     /// Takes notice of the stamps of another replica's copy.
     pub(super) fn hear<V: Value>(&self, object: &Object<V>) {
-        let (now_ms, heard) = (self.clock.now_ms(), object.highest());
+        self.hear_stamp(self.clock.now_ms(), object.highest(), || object.latest_writer());
+    }
+
+    fn hear_stamp(&self, now_ms: u64, heard: Hlc, writer: impl FnOnce() -> Option<NodeTag>) {
         if self.clock.hear(now_ms, heard) {
             let ahead_ms = heard.ms().saturating_sub(now_ms);
-            let writer = object.latest_writer().map(|writer| writer.to_string()).unwrap_or_default();
+            let writer = writer().map(|writer| writer.to_string()).unwrap_or_default();
             tracing::warn!(
                 writer,
                 ahead_ms,
@@ -332,31 +350,60 @@ impl Replica {
         (home, now_ms): (Option<NodeTag>, u64),
         change: impl FnOnce(&Replica, &Record) -> Result<Option<Record>, NotStored>,
     ) -> Result<Stored, NotStored> {
+        self.rewrite(batch, key, (home, now_ms), |old| self.change_decoded(key, old, |record| change(self, record)))
+    }
+
+    /// The same, by the record's bytes.
+    #[inline]
+    fn rewrite(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        (home, now_ms): (Option<NodeTag>, u64),
+        write: impl FnOnce(Option<Bytes>) -> Written,
+    ) -> Result<Stored, NotStored> {
+        self.trees.prefetch(key);
         let _held = self.hints.hold(key, home);
         let flushed = self.flushes.version();
+        // Not handed through the store: it would be copied at each step.
+        let mut stored = Err(NotStored::Raced);
         let changed = self.store.update(batch, key.as_bytes(), |old| {
-            let mut record = match old.as_ref().map(Record::decode).transpose() {
-                Ok(record) => record.unwrap_or_default(),
-                Err(damage) => {
-                    self.note_damage(key, &damage);
-                    return (Err(NotStored::Failed(Failure::Damaged)), None);
-                }
-            };
-            let before = self.flushes.drop_flushed_keeping(key.database(), &mut record.object);
-            match change(self, &record) {
-                Err(refused) => (Err(refused), None),
-                Ok(None) => (Ok(stored(&record.encode(), record)), None),
-                Ok(Some(new)) => {
-                    self.note_change(key, before.as_ref().unwrap_or(&record.object), &new.object);
-                    let keyed = keyed(key, &new);
-                    (Ok(stored(&keyed.shared_value().unwrap_or_default(), new)), Some(keyed))
-                }
-            }
+            let new;
+            (stored, new) = write(old);
+            ((), new)
         });
         self.drop_flushed_since(flushed, batch, key);
-        let stored = changed.map_err(|error| NotStored::Failed(Failure::Storage(error.to_string())))??;
-        self.note_hint(batch, key, home, stored.bytes, now_ms);
-        Ok(stored)
+        changed.map_err(|error| Failure::Storage(error.to_string()))?;
+        if let Ok(stored) = &stored {
+            self.note_hint(batch, key, home, stored.bytes, now_ms);
+        }
+        stored
+    }
+
+    /// Decodes a record, has it changed, and encodes it. Under the key's lock.
+    fn change_decoded(
+        &self,
+        key: &StorageKey,
+        old: Option<Bytes>,
+        change: impl FnOnce(&Record) -> Result<Option<Record>, NotStored>,
+    ) -> Written {
+        let mut record = match old.as_ref().map(Record::decode).transpose() {
+            Ok(record) => record.unwrap_or_default(),
+            Err(damage) => {
+                self.note_damage(key, &damage);
+                return (Err(NotStored::Failed(Failure::Damaged)), None);
+            }
+        };
+        let before = self.flushes.drop_flushed_keeping(key.database(), &mut record.object);
+        match change(&record) {
+            Err(refused) => (Err(refused), None),
+            Ok(None) => (Ok(stored(&record.encode(), record)), None),
+            Ok(Some(new)) => {
+                self.note_change(key, before.as_ref().unwrap_or(&record.object), &new.object);
+                let keyed = keyed(key, &new);
+                (Ok(stored(&keyed.shared_value().unwrap_or_default(), new)), Some(keyed))
+            }
+        }
     }
 
     fn apply_put(
@@ -388,7 +435,7 @@ impl Replica {
         if given_highest.ms() > now_ms + FUTURE_MS_MAX {
             return Err(Failure::ContextFromFuture.into());
         }
-        let (stamp, actor_epoch) = self.name(record, now_ms, object.highest().max(given_highest))?;
+        let (stamp, actor_epoch) = self.name(record.actor_epoch, now_ms, object.highest().max(given_highest))?;
         let actor = requested.unwrap_or(Actor { node: self.tag, actor_epoch });
         let sibling = Sibling::new(Dot { hlc: stamp, actor }, self.tag, put.value.clone().map(Held::Here), put.expiry);
         #[cfg(feature = "simulation")]
@@ -454,11 +501,18 @@ impl Replica {
         if digest == whole.digest(key) && is_known { Ok(whole) } else { Err(NotStored::Raced) }
     }
 
-    /// A new stamp, and the epoch of the actor to write this record under: a new one when it holds no valid one.
-    pub(super) fn name(&self, record: &Record, now_ms: u64, above: Hlc) -> Result<(Hlc, Hlc), Failure> {
+    /// A new stamp, and the epoch of the actor to write a record under: a new one when it has `kept` no valid one.
+    pub(super) fn name(&self, kept: Option<Hlc>, now_ms: u64, above: Hlc) -> Result<(Hlc, Hlc), Failure> {
         let valid_from = self.actor_epochs_valid_from();
         let stamp = self.stamp(now_ms, above)?;
-        Ok((stamp, record.actor_epoch.filter(|actor_epoch| *actor_epoch >= valid_from).unwrap_or(stamp)))
+        Ok((stamp, kept.filter(|actor_epoch| *actor_epoch >= valid_from).unwrap_or(stamp)))
+    }
+
+    /// The same actor, for who stamps later.
+    fn actor(&self, kept: Option<Hlc>, now_ms: u64, above: Hlc) -> Result<Actor, Failure> {
+        let valid_from = self.actor_epochs_valid_from();
+        let kept = kept.filter(|actor_epoch| *actor_epoch >= valid_from);
+        Ok(Actor { node: self.tag, actor_epoch: kept.map_or_else(|| self.stamp(now_ms, above), Ok)? })
     }
 
     fn check_siblings(&self, object: &Object<Held>) -> Result<(), Failure> {
@@ -504,18 +558,7 @@ fn stored(bytes: &Bytes, record: Record) -> Stored {
     let object = is_whole(bytes).then(|| object_bytes(bytes));
     let bytes = bytes.len() + record.bytes_apart();
     let newest = if object.is_some() { Hlc(0) } else { record.object.newest() };
-    Stored {
-        object,
-        head: None,
-        changes: None,
-        newest,
-        bytes,
-        context: record.object.context,
-        gc_watermark: Hlc(0),
-        counted: None,
-        edited: None,
-        first: Hlc(0),
-    }
+    Stored { object, newest, bytes, context: record.object.context, ..Stored::default() }
 }
 
 /// What a client names, a context or an id, does not make an object's context longer than a client's context may be.

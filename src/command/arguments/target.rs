@@ -121,7 +121,7 @@ pub fn told(reply: Result<Reply, Reply>) -> Reply {
 /// What a look at a key showed.
 pub fn looked(outcome: Outcome) -> Result<Head, Reply> {
     match outcome {
-        Outcome::Looked(head) => Ok(head),
+        Outcome::Looked(head) => Ok(*head),
         Outcome::Failed(failure) => Err(failure::reply_to_read(failure)),
         _ => Err(failure::out_of_step()),
     }
@@ -253,7 +253,7 @@ pub mod trial {
     pub fn shown(operation: &Operation, object: Object) -> Outcome {
         match operation.act {
             Act::Get => Outcome::Got(object),
-            Act::Look | Act::Probe => Outcome::Looked(object.into_head()),
+            Act::Look | Act::Probe => Outcome::Looked(Box::new(object.into_head())),
             _ => panic!("{operation:?}"),
         }
     }

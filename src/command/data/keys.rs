@@ -117,7 +117,7 @@ mod tests {
     use crate::message::operation::{Failure, Outcome};
 
     fn seen(object: Object) -> Outcome {
-        Outcome::Looked(object.into_head())
+        Outcome::Looked(Box::new(object.into_head()))
     }
 
     fn del_of(keys: &[&str]) -> Step {

@@ -48,11 +48,11 @@ impl Ctx<'_> {
         if matches!(act, Act::Probe)
             && let Some(head) = self.coordinator.replica.probe_indexed(key)
         {
-            return Some(Outcome::Looked(head));
+            return Some(Outcome::Looked(Box::new(head)));
         }
         if matches!(act, Act::Look | Act::Probe) {
             let copy = self.coordinator.replica.peek_as_home(key).ok()?;
-            return Some(Outcome::Looked(copy.into_head()));
+            return Some(Outcome::Looked(Box::new(copy.into_head())));
         }
         if let Act::Ask(request) = act
             && let Some(told) = self.coordinator.replica.answer_indexed(key, request, self.coordinator.now_ms())
@@ -155,7 +155,7 @@ impl Ctx<'_> {
 
     /// What a read found, counted if that is several values.
     pub fn shown(&self, object: Object) -> Object {
-        if object.siblings.len() > 1 && object.shown_values(self.coordinator.now_ms()).count() > 1 {
+        if object.strings() > 1 && object.shown_values(self.coordinator.now_ms()).count() > 1 {
             self.coordinator.stats.reads_with_siblings.fetch_add(1, Ordering::Relaxed);
         }
         object

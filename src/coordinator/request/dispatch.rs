@@ -12,7 +12,6 @@ use crate::key::{StorageKey, Token};
 use crate::message::data::ONE_OF_SEVERAL;
 use crate::message::operation::{Act, Basis, Failure, Operation, Outcome};
 use crate::mutation::{Mutation, is_broken};
-use crate::object::Object;
 use crate::object::digest::Digest;
 use crate::object::summary::Summary;
 use crate::object::value::Length;
@@ -176,8 +175,7 @@ impl<'a> Dispatch<'a> {
                     if edit.changes_members() && !unable && self.ctx.is_alone(&operation.key, policy.n) =>
                 {
                     self.may_leave = false;
-                    let gc_watermark = self.gc_watermark.max(Hlc(1));
-                    let reading = Reading { object: Object::default(), gc_watermark, of_home: true };
+                    let reading = Reading::own(self.gc_watermark);
                     self.begin_put(at, operation, Some(reading), policy, candidates)
                 }
                 Act::Increment(_) | Act::Edit(_) => self.read_first(at, operation, policy, candidates, own),
@@ -313,8 +311,15 @@ impl<'a> Dispatch<'a> {
             None if policy.r == 1 && matches!(purpose, Purpose::Show) => Digest::default(),
             None => own,
         };
-        let mut read_op =
-            ReadOp::<V> { machine, own, gc_watermark: self.gc_watermark, purpose, is_crowded: false, known };
+        let mut read_op = Box::new(ReadOp::<V> {
+            machine,
+            own,
+            gc_watermark: self.gc_watermark,
+            purpose,
+            is_crowded: false,
+            known,
+            record: None,
+        });
         if asks.first() == Some(&me) {
             asks.remove(0);
             asks.extend(read_op.look_here(&key, &self.ctx));
@@ -383,7 +388,7 @@ impl<'a> Dispatch<'a> {
         };
         let own = sends.iter().position(|send| send.to == me).map(|place| sends.remove(place));
         let home = self.kept_for(own, is_home, policy);
-        let replica = self.ctx.coordinator.replica.clone();
+        let replica = &self.ctx.coordinator.replica;
         let (conflict, now_ms, may_read) = (policy.conflict, self.now_ms, reading.is_none());
         let stored = match &operation.act {
             Act::Put(put) => replica.put(&mut self.batch, &key, put, conflict, home, now_ms),
@@ -455,7 +460,7 @@ impl<'a> Dispatch<'a> {
         let Ok((machine, mut sends)) = machine.again(me) else { return unsure(key) };
         let own = sends.iter().position(|send| send.to == me).map(|place| sends.remove(place));
         let home = self.kept_for(own, is_home, policy);
-        let replica = self.ctx.coordinator.replica.clone();
+        let replica = &self.ctx.coordinator.replica;
         let Ok(stored) = replica.restamp(&mut self.batch, &key, written, home, self.now_ms) else { return unsure(key) };
         let run = self.stored_here(at, own, machine, stored, is_home);
         let op = Op::stamped_anew(key, run, stamps_left);

@@ -3,7 +3,7 @@
 //! | path | takes | costs |
 //! |---|---|---|
 //! | [`read`] | batches of reads that all need only this node's own copies | no batch in flight |
-//! | [`write`] | batches of puts of which only this node keeps a copy (N = 1) | half as much for a single key |
+//! | [`write`] | batches of puts, and of changes of short collections, of which only this node keeps a copy (N = 1) | half as much for a single key |
 //!
 //! `command::batch` has one more above them, for read buffers of one command alone: GET, SET, or a change of a collection.
 //!
@@ -19,8 +19,10 @@ use super::route::{is_alone, policy};
 use super::waits::Waits;
 use crate::coordinator::Coordinator;
 use crate::membership::view::View;
-use crate::message::operation::{Act, Failure, Operation, Outcome, Put};
-use crate::replica::write::NotStored;
+use crate::message::operation::{Act, Failure, Operation, Outcome};
+use crate::replica::write::edit::{COLLECTION_BYTES_MAX, Change};
+use crate::replica::write::increment::Reading;
+use crate::replica::write::{NotStored, Stored};
 use crate::storage::batch::Batch;
 use crate::storage::error::StorageError;
 use crate::storage::store::Committed;
@@ -67,7 +69,7 @@ pub async fn write(coordinator: &Arc<Coordinator>, operations: &[Operation], ack
     let (mut written, batch, epoch) = {
         let view = coordinator.glance();
         let replica = &coordinator.replica;
-        if !operations.iter().all(|operation| lone_put(&view, operation).is_some())
+        if !operations.iter().all(|operation| is_lone(coordinator, &view, operation))
             || replica.is_rebuilding()
             || !operations.iter().all(|operation| replica.takes(&operation.act))
         {
@@ -106,28 +108,42 @@ pub async fn write(coordinator: &Arc<Coordinator>, operations: &[Operation], ack
     Some(written)
 }
 
-/// The write, if its key has one home, this node, and it asks for nothing but that home's word.
-fn lone_put<'a>(view: &View, operation: &'a Operation) -> Option<&'a Put> {
-    let Act::Put(put) = &operation.act else { return None };
+/// Whether it is such a write, its key has one home, this node, and it asks for nothing but that home's word.
+fn is_lone(coordinator: &Coordinator, view: &View, operation: &Operation) -> bool {
     let policy = policy(view, operation);
-    let is_lone = policy.n == 1 && policy.dw == 0 && is_alone(view, &operation.key, 1);
-    is_lone.then_some(put)
+    let is_taken = || match &operation.act {
+        Act::Edit(edit) => edit.changes_members() && !coordinator.replica.has_index(&operation.key),
+        act => matches!(act, Act::Put(_)),
+    };
+    policy.n == 1 && policy.dw == 0 && is_taken() && is_alone(view, &operation.key, 1)
 }
 
 fn store(coordinator: &Coordinator, view: &View, operations: &[Operation], batch: &mut Batch) -> Written {
-    let now_ms = coordinator.now_ms();
+    let (replica, now_ms) = (&coordinator.replica, coordinator.now_ms());
     let (mut outcomes, mut unleased) = (Vec::with_capacity(operations.len()), Vec::new());
     for (at, operation) in operations.iter().enumerate() {
-        let Act::Put(put) = &operation.act else { continue };
         let conflict = view.policies[usize::from(operation.key.database())].conflict;
         // Behind one that could not be stamped none is begun, so that all keep their order.
-        let stored = match unleased.is_empty() {
-            true => coordinator.replica.put(batch, &operation.key, put, conflict, None, now_ms),
-            false => Err(NotStored::Failed(Failure::ClockSpent)),
+        let stored = match &operation.act {
+            _ if !unleased.is_empty() => Err(NotStored::Failed(Failure::ClockSpent)),
+            Act::Put(put) => replica.put(batch, &operation.key, put, conflict, None, now_ms),
+            Act::Edit(edit) => {
+                let change =
+                    Change { edit, reading: Reading::own(replica.gc_watermark()), bytes_max: COLLECTION_BYTES_MAX };
+                // One before it may have found the collection long.
+                let by_index = replica
+                    .has_index(&operation.key)
+                    .then(|| replica.edit_indexed(batch, &operation.key, edit, change.bytes_max, now_ms));
+                by_index
+                    .flatten()
+                    .unwrap_or_else(|| replica.edit(batch, &operation.key, change, conflict, None, now_ms))
+            }
+            _ => Err(NotStored::Raced),
         };
         outcomes.push(match stored {
+            Ok(Stored { edited: Some(edited), .. }) | Err(NotStored::Unchanged(edited)) => Outcome::Edited(edited),
             Ok(stored) => Outcome::Written(stored.context),
-            Err(NotStored::Raced | NotStored::Lacks | NotStored::Unchanged(_)) => Outcome::Raced,
+            Err(NotStored::Raced | NotStored::Lacks) => Outcome::Raced,
             Err(NotStored::Failed(failure)) => {
                 if failure == Failure::ClockSpent {
                     unleased.push((at, operation.clone()));
@@ -141,7 +157,7 @@ fn store(coordinator: &Coordinator, view: &View, operations: &[Operation], batch
 
 /// This node's store has failed what it was given.
 fn fail(coordinator: &Coordinator, outcomes: &mut [Outcome], error: &StorageError) {
-    for outcome in outcomes.iter_mut().filter(|outcome| matches!(outcome, Outcome::Written(_))) {
+    for outcome in outcomes.iter_mut().filter(|outcome| matches!(outcome, Outcome::Written(_) | Outcome::Edited(_))) {
         *outcome = Outcome::Failed(lone_failure(error));
         coordinator.stats.quorums_missed.fetch_add(1, Ordering::Relaxed);
     }

@@ -92,15 +92,17 @@ impl InFlightBatch {
         let epoch = Arc::new(coordinator.replica.in_flight.enter());
         let view = coordinator.view();
         let mut dispatch = Dispatch::new(Ctx { coordinator, view: &view, ration: asker.ration });
-        let mut longest = 0;
-        let begin = |(at, operation): (usize, Operation)| {
+        let (count, mut longest) = (operations.len(), 0);
+        let mut ops = Vec::with_capacity(count);
+        for (at, operation) in operations.into_iter().enumerate() {
+            if at == 1 {
+                dispatch.outbound.reserve(count);
+            }
             // Before, for it may be deleted; and after, for it may not have been read yet.
             let before = coordinator.replica.long_bytes(&operation.key);
-            let op = dispatch.begin(at as u32, operation, forwarding, avoid);
-            longest = longest.max(if before > 0 { before } else { coordinator.replica.long_bytes(op.key()) });
-            op
-        };
-        let mut ops: Vec<Op> = operations.into_iter().enumerate().map(begin).collect();
+            ops.push(dispatch.begin(at as u32, operation, forwarding, avoid));
+            longest = longest.max(if before > 0 { before } else { coordinator.replica.long_bytes(ops[at].key()) });
+        }
         if dispatch.asks_nobody() && ops.iter().all(Op::is_decided) {
             return Started::Over(ops.iter_mut().map(Op::take).collect());
         }
@@ -446,8 +448,14 @@ impl InFlightBatch {
         let is_alone = |ready: &Ready| ready.reading.is_none();
         let in_order = ready.iter().any(is_alone).then(|| self.coordinator.edits_in_order.lock());
         let mut dispatch = Dispatch::new(self.ctx());
-        let begin = |ready: Ready| (ready.at, dispatch.add(ready));
-        let mut begun: Vec<(u32, Op)> = ready.into_iter().map(begin).collect();
+        let count = ready.len();
+        let mut begun: Vec<(u32, Op)> = Vec::with_capacity(count);
+        for ready in ready {
+            if begun.len() == 1 {
+                dispatch.outbound.reserve(count);
+            }
+            begun.push((ready.at, dispatch.add(ready)));
+        }
         begun.extend(behind.into_iter().map(|behind| (behind.at, dispatch.stamp_anew(behind))));
         let Dispatch { outbound, batch, own_puts, sync, .. } = dispatch;
         let waiter = {

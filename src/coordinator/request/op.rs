@@ -281,6 +281,11 @@ impl Op {
 
     /// A replica has answered.
     pub fn answered(&mut self, node: u16, answer: Answer, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
+        if let OpState::Get(read_op) = &mut self.state
+            && !matches!(answer, Answer::Same)
+        {
+            read_op.decode_own(&self.key, ctx);
+        }
         match (&mut self.state, answer) {
             (OpState::Put { machine, .. }, Answer::Applied { durable }) => {
                 let sends = machine.applied(node, durable);
@@ -311,7 +316,7 @@ impl Op {
             (OpState::Look(read_op), Answer::Same) => read_op.machine.answered(&self.key, node, read_op.own, None),
             (OpState::Look(read_op), answer @ (Answer::Head(_) | Answer::Object(_))) => {
                 let mut head = match answer {
-                    Answer::Head(head) => head,
+                    Answer::Head(head) => *head,
                     // An older release sends all it has.
                     Answer::Object(object) => object.into_head(),
                     _ => return,
@@ -436,7 +441,7 @@ impl Op {
             state => matches!(state, OpState::Look(_)),
         };
         outcome = match outcome {
-            Outcome::Got(object) if looks => Outcome::Looked(object.into_head()),
+            Outcome::Got(object) if looks => Outcome::Looked(Box::new(object.into_head())),
             outcome => outcome,
         };
         match &mut outcome {

@@ -58,13 +58,13 @@ pub struct Frame {
 #[derive(Default)]
 pub struct Outbound {
     /// A frame for each peer; one for this node itself means: fsync what is stored.
-    pub frames: SmallVec<[(u16, Frame); 4]>,
+    pub frames: SmallVec<[(u16, Frame); 2]>,
     /// Objects for replicas that were found stale.
-    pub repairs: SmallVec<[(u16, Requests); 1]>,
+    pub repairs: Vec<(u16, Requests)>,
     /// The same for this node.
     pub own_repairs: Vec<(StorageKey, Object, Hlc)>,
     /// Slots handed to other coordinators.
-    pub away: SmallVec<[(u16, Vec<u32>); 2]>,
+    pub away: Vec<(u16, Vec<u32>)>,
     /// Increments that can go on.
     pub ready: Vec<Ready>,
     /// Writes that are to be stamped anew.
@@ -95,6 +95,14 @@ impl Outbound {
         match self.away.iter_mut().find(|(to, _)| *to == node) {
             Some((_, ops)) => ops.push(at),
             None => self.away.push((node, vec![at])),
+        }
+    }
+
+    /// After the first operation of a batch: so many more are likely to send as much to the same peers.
+    pub fn reserve(&mut self, more: usize) {
+        for (_, frame) in &mut self.frames {
+            frame.requests.reserve(more);
+            frame.ops.reserve(more);
         }
     }
 

@@ -6,7 +6,6 @@ use crate::coordinator::{Asker, Coordinator};
 use crate::membership::view::View;
 use crate::message::operation::{Act, Failure, Operation, Outcome};
 use crate::object::Object;
-use crate::object::value::Head;
 use std::pin::Pin;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -52,7 +51,7 @@ fn outcome(view: &View, operation: &Operation) -> Option<Outcome> {
     match operation.act {
         _ if !is_long(operation) => None,
         Act::Get | Act::Ask(_) => Some(Outcome::Got(Object::default())),
-        Act::Look | Act::Probe => Some(Outcome::Looked(Head::default())),
+        Act::Look | Act::Probe => Some(Outcome::Looked(Box::default())),
         _ if !operation.key.is_storable() => Some(Outcome::Failed(Failure::KeyTooLong)),
         // Who keeps the only copy need not send it.
         _ => (policy(view, operation).n > 1).then_some(Outcome::Failed(Failure::ValueTooLong)),

@@ -12,6 +12,7 @@ use crate::message::data::{Refusal, looking};
 use crate::message::operation::{Act, Edited, Failure, Operation, Outcome};
 use crate::object::Object;
 use crate::object::digest::Digest;
+use crate::object::record::Record;
 use crate::object::summary::Summary;
 use crate::object::value::{Head, Length, Value};
 use crate::quorum::{Verdict, get};
@@ -35,6 +36,8 @@ pub struct ReadOp<V = Bytes> {
     pub is_crowded: bool,
     /// What this node has of a long collection: others are only asked whether they know more. `None`: what they have is read.
     pub known: Option<Box<Summary>>,
+    /// This node's own record, as long as all others have the same and it need not be decoded.
+    pub record: Option<Bytes>,
 }
 
 /// What a read is for.
@@ -63,7 +66,7 @@ pub trait ReadValue: Value + Sized {
     /// What becomes of a read that has reached its quorum; `None` if it goes on otherwise.
     fn won(read_op: &mut ReadOp<Self>, key: &StorageKey, ctx: &Ctx<'_>, outbound: &mut Outbound) -> Option<Outcome>;
     /// What counts for such a read.
-    fn run(read_op: ReadOp<Self>) -> OpState;
+    fn run(read_op: Box<ReadOp<Self>>) -> OpState;
 }
 
 impl ReadValue for Bytes {
@@ -90,7 +93,7 @@ impl ReadValue for Bytes {
                 read_op.repair(key, ctx, outbound);
                 Some(Outcome::Got(ctx.shown(read_op.machine.take_merged())))
             }
-            Purpose::Probe => Some(Outcome::Looked(read_op.machine.take_merged().into_head())),
+            Purpose::Probe => Some(Outcome::Looked(Box::new(read_op.machine.take_merged().into_head()))),
             Purpose::Add(operation) => {
                 if matches!(operation.act, Act::Edit(_)) {
                     // It may find that there is nothing to change.
@@ -99,6 +102,7 @@ impl ReadValue for Bytes {
                 let object = read_op.machine.take_merged();
                 let reading = Reading {
                     object,
+                    record: read_op.record.take(),
                     gc_watermark: read_op.gc_watermark_of(),
                     of_home: read_op.machine.home_answered(),
                 };
@@ -109,8 +113,8 @@ impl ReadValue for Bytes {
         }
     }
 
-    fn run(read_op: ReadOp) -> OpState {
-        OpState::Get(Box::new(read_op))
+    fn run(read_op: Box<ReadOp>) -> OpState {
+        OpState::Get(read_op)
     }
 }
 
@@ -131,11 +135,11 @@ impl ReadValue for Length {
     }
 
     fn won(read_op: &mut ReadOp<Length>, _: &StorageKey, _: &Ctx<'_>, _: &mut Outbound) -> Option<Outcome> {
-        Some(Outcome::Looked(read_op.machine.take_merged()))
+        Some(Outcome::Looked(Box::new(read_op.machine.take_merged())))
     }
 
-    fn run(read_op: ReadOp<Length>) -> OpState {
-        OpState::Look(Box::new(read_op))
+    fn run(read_op: Box<ReadOp<Length>>) -> OpState {
+        OpState::Look(read_op)
     }
 }
 
@@ -188,6 +192,15 @@ impl<V: ReadValue> ReadOp<V> {
             self.machine.answered(key, me, self.own, None);
             return get::Asks::new();
         }
+        if matches!(&self.purpose, Purpose::Add(operation) if matches!(operation.act, Act::Edit(_)))
+            && self.machine.answers() == 0
+            && self.machine.is_home(me)
+            && let Some((record, digest)) = ctx.coordinator.replica.read_packed(key)
+        {
+            self.record = record;
+            self.machine.answered(key, me, digest, None);
+            return get::Asks::new();
+        }
         match V::read_here(&ctx.coordinator.replica, key) {
             Ok(object) => {
                 // What is no number is not kept anyway.
@@ -218,12 +231,20 @@ impl<V: ReadValue> ReadOp<V> {
 }
 
 impl ReadOp {
+    /// Another node has not the same as this one: what both hold is merged after all.
+    pub fn decode_own(&mut self, key: &StorageKey, ctx: &Ctx<'_>) {
+        if let Some(record) = self.record.take() {
+            self.machine.answered(key, ctx.view.me as u16, self.own, Record::decode_whole(&record).ok());
+        }
+    }
+
     /// Goes on with a long collection of which R homes were asked whether they know more than this node. Those of an earlier release have sent what they
     /// hold, if it was something else.
     fn compared(&mut self, key: &StorageKey, ctx: &Ctx<'_>, outbound: &mut Outbound) -> Option<Outcome> {
         let others = self.machine.take_merged();
         let reading = (!others.is_empty()).then(|| Reading {
             object: others,
+            record: None,
             gc_watermark: self.gc_watermark_of(),
             of_home: self.machine.home_answered(),
         });
@@ -241,7 +262,7 @@ impl ReadOp {
             && reading.is_none()
             && let Some(head) = replica.probe_indexed(key)
         {
-            return Some(Outcome::Looked(head));
+            return Some(Outcome::Looked(Box::new(head)));
         }
         if let (Some(request), None) = (&request, &reading)
             && let Some(told) = replica.answer_indexed(key, request, ctx.coordinator.now_ms())
@@ -258,7 +279,7 @@ impl ReadOp {
             object = object.merge(reading.object, ctx.view.policies[usize::from(key.database())].conflict);
         }
         if is_probe {
-            return Some(Outcome::Looked(object.into_head()));
+            return Some(Outcome::Looked(Box::new(object.into_head())));
         }
         Some(ctx.keep(object).map_or(Outcome::Crowded, |object| Outcome::Got(ctx.shown(object))))
     }

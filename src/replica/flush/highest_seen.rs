@@ -40,7 +40,7 @@ impl HighestSeen {
     }
 
     /// A node has minted this in a database.
-    pub(super) fn raise(&self, database: u8, writer: NodeTag, hlc: Hlc) {
+    pub(in crate::replica) fn raise(&self, database: u8, writer: NodeTag, hlc: Hlc) {
         let Some(writers) = self.0.get(usize::from(database)) else { return };
         if let Some(highest) = writers.load().get(&writer) {
             highest.fetch_max(hlc.0, Ordering::Relaxed);

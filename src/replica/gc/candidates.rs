@@ -44,8 +44,13 @@ pub struct GcCandidates {
 impl GcCandidates {
     /// An object that has a past was stored.
     pub(in crate::replica) fn note<V: Value>(&self, key: &StorageKey, object: &Object<V>, drift_ms_max: u64) {
+        self.note_from(key, object.collectable_from(drift_ms_max));
+    }
+
+    /// Something of a key may be forgotten at this GC watermark.
+    pub(in crate::replica) fn note_from(&self, key: &StorageKey, collectable_from: Hlc) {
         self.mark(key.database(), Run::leaf_of(key.token()));
-        self.expect(object.collectable_from(drift_ms_max));
+        self.expect(collectable_from);
     }
 
     /// Something may be forgotten at this GC watermark.

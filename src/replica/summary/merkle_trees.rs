@@ -64,6 +64,13 @@ impl Trees {
         }
     }
 
+    /// A key's object is about to change.
+    pub(in crate::replica) fn prefetch(&self, key: &StorageKey) {
+        if let Some(tree) = self.databases[usize::from(key.database())].get() {
+            tree.prefetch(key.token());
+        }
+    }
+
     /// A key is counted that was not.
     pub(super) fn add(&self, key: &StorageKey, digest: Digest) {
         if digest != Digest(0) {

@@ -33,7 +33,7 @@ fn read(replica: &Arc<Replica>) -> Object {
 
 /// A reading of complete homes.
 fn shown_by_homes(object: &Object) -> Reading {
-    Reading { object: object.clone(), gc_watermark: Hlc(1), of_home: true }
+    Reading { object: object.clone(), record: None, gc_watermark: Hlc(1), of_home: true }
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn a_fallback_does_not_add_to_what_may_be_forgotten_at_the_homes() {
     let fallback = replica();
     fallback.raise_gc_watermark(Hlc(100));
     let old = settled_counter(5);
-    let from_a_fallback = Reading { object: old.clone(), gc_watermark: Hlc(0), of_home: false };
+    let from_a_fallback = Reading { object: old.clone(), record: None, gc_watermark: Hlc(0), of_home: false };
     let counted = try_add(&fallback, &[1], from_a_fallback, Some(NodeTag(42))).unwrap();
     assert!(counted.entry.sibling.hlc > Hlc(100) && counted.numbers[0] == Some(4));
     let counted = try_add(&fallback, &[1], shown_by_homes(&old), Some(NodeTag(42))).unwrap();

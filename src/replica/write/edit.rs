@@ -7,7 +7,7 @@
 //! - What may be forgotten elsewhere is not added to, as [`super::increment`] says; it is written anew.
 
 use super::increment::Reading;
-use super::{NotStored, Stored};
+use super::{NotStored, Stored, Written};
 use crate::causality::{Actor, Dot, Hlc, NodeTag};
 use crate::collection::{Judge, Judgement, Request, Told, Write};
 use crate::key::StorageKey;
@@ -88,22 +88,44 @@ impl Replica {
         &self,
         batch: &mut Batch,
         key: &StorageKey,
-        mut change: Change<'_>,
+        change: Change<'_>,
         conflict: Conflict,
         home: Option<NodeTag>,
         now_ms: u64,
     ) -> Result<Stored, NotStored> {
-        self.drop_flushed_siblings(key.database(), &mut change.reading.object);
         batch.removing(change.edit.makes_room());
+        self.rewrite(batch, key, (home, now_ms), |old| {
+            let packed = old.as_ref().and_then(|old| self.edit_packed(key, old, &change, now_ms));
+            packed.unwrap_or_else(|| self.edit_decoded(key, old, change, (conflict, home.is_none()), now_ms))
+        })
+    }
+
+    /// Under the key's lock.
+    pub(super) fn edit_decoded(
+        &self,
+        key: &StorageKey,
+        old: Option<Bytes>,
+        mut change: Change<'_>,
+        (conflict, at_home): (Conflict, bool),
+        now_ms: u64,
+    ) -> Written {
+        if let Some(read) =
+            change.reading.record.take().filter(|read| Some(read) != old.as_ref() || !at_home || self.is_rebuilding())
+        {
+            change.reading.object = Record::decode_whole(&read).unwrap_or_default();
+        }
+        self.drop_flushed_siblings(key.database(), &mut change.reading.object);
         let mut made = None;
-        let stored = self.change(batch, key, (home, now_ms), |replica, record| {
-            let (record, what) = replica.apply_edit((key, record), change, conflict, home.is_none(), now_ms)?;
+        let (mut stored, new) = self.change_decoded(key, old, |record| {
+            let (record, what) = self.apply_edit((key, record), change, conflict, at_home, now_ms)?;
             made = Some(what);
             Ok(Some(record))
-        })?;
-        let context = stored.context.clone();
-        let Some(Made { told, entry, first, changes }) = made else { return Ok(stored) };
-        Ok(Stored { edited: Some(Box::new(operation::Edited { told, context, entry })), first, changes, ..stored })
+        });
+        if let (Ok(stored), Some(Made { told, entry, first, changes })) = (&mut stored, made) {
+            stored.edited = Some(Box::new(operation::Edited { told, context: stored.context.clone(), entry }));
+            (stored.first, stored.changes) = (first, changes);
+        }
+        (stored, new)
     }
 
     fn apply_edit(
@@ -126,17 +148,13 @@ impl Replica {
         if edit.seen.as_ref().is_some_and(|seen| seen.is_touched(key, &object, now_ms)) {
             return Err(NotStored::Raced);
         }
-        let valid_from = self.actor_epochs_valid_from();
-        let actor_epoch = match record.actor_epoch.filter(|actor_epoch| *actor_epoch >= valid_from) {
-            Some(actor_epoch) => actor_epoch,
-            None => self.stamp(now_ms, object.highest())?,
-        };
+        let actor = self.actor(record.actor_epoch, now_ms, object.highest())?;
         // Others need not be sent the whole of a long collection.
         let before = (object.has_members() && object.encoded_bytes() >= LONG_BYTES).then(|| object.clone());
         let mut editing = RecordEdit {
             replica: self,
             object,
-            actor: Actor { node: self.tag, actor_epoch },
+            actor,
             now_ms,
             doubtful: &doubtful,
             first: None,
@@ -182,7 +200,7 @@ impl Replica {
             Some(encode_changes(&Summary::of(&before, key), &[delta]))
         });
         let made = Made { told, entry, first: first.unwrap_or_default(), changes };
-        Ok((Record { actor_epoch: Some(actor_epoch), object }, made))
+        Ok((Record { actor_epoch: Some(actor.actor_epoch), object }, made))
     }
 }
 

@@ -19,6 +19,7 @@ use crate::object::{Object, Sibling};
 use crate::policy::Conflict;
 use crate::replica::Replica;
 use crate::storage::batch::Batch;
+use bytes::Bytes;
 use smallvec::SmallVec;
 
 /// What R replicas held a moment ago.
@@ -26,10 +27,19 @@ use smallvec::SmallVec;
 pub struct Reading {
     /// What they hold together.
     pub object: Object,
+    /// Instead of that, for an edit: this node's own record, which is sound, where all others hold the same.
+    pub record: Option<Bytes>,
     /// What was settled, here, before they were asked; zero: a fallback copy is in it.
     pub gc_watermark: Hlc,
     /// Whether a home was among them.
     pub of_home: bool,
+}
+
+impl Reading {
+    /// That of a home which has nobody to ask.
+    pub fn own(gc_watermark: Hlc) -> Reading {
+        Reading { gc_watermark: gc_watermark.max(Hlc(1)), of_home: true, ..Reading::default() }
+    }
 }
 
 /// What is to be added.
@@ -82,7 +92,7 @@ impl Replica {
         let doubts = self.doubts(&reading, at_home);
         let doubtful = |sibling: &Sibling<Held>| doubts.as_ref().is_some_and(|doubts| doubts.has(sibling));
         let mut object = record.object.clone().merge(reading.object.into_held(), conflict);
-        let (stamp, actor_epoch) = self.name(record, now_ms, object.highest())?;
+        let (stamp, actor_epoch) = self.name(record.actor_epoch, now_ms, object.highest())?;
         #[cfg(feature = "simulation")]
         let actor_epoch = crate::replica::fault_injection::actor_epoch_to_add(record, actor_epoch);
         let named = |actor_epoch| Increment {

@@ -373,9 +373,9 @@ impl IndexEdit<'_> {
 
     /// In whose name this node writes.
     fn actor(&self) -> Result<Actor, Stop> {
-        let valid_from = self.replica.actor_epochs_valid_from();
-        let kept = self.indexed.actor_epoch().filter(|actor_epoch| *actor_epoch >= valid_from);
-        Ok(Actor { node: self.replica.tag, actor_epoch: kept.map_or_else(|| self.stamp(), Ok)? })
+        self.replica
+            .actor(self.indexed.actor_epoch(), self.now_ms, self.indexed.highest())
+            .map_err(|_| Stop::ClockSpent)
     }
 
     fn stamp(&self) -> Result<Hlc, Stop> {

@@ -469,7 +469,7 @@ mod tests {
         let trace = Arc::new(Mutex::new(Trace::default()));
         let (operation, then) = asks(listen(write(), &trace, true));
         assert!(matches!(operation.act, Act::Probe));
-        let step = then.run(smallvec![Outcome::Looked(one("v").into_head())], NOW_MS);
+        let step = then.run(smallvec![Outcome::Looked(Box::new(one("v").into_head()))], NOW_MS);
         let (operation, then) = asks(step);
         assert!(matches!(operation.act, Act::Put(_)));
         assert_eq!(replies(then.run(smallvec![Outcome::Written(Context::new())], NOW_MS)), Reply::Ok);

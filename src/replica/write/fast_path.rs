@@ -1,0 +1,222 @@
+//! The fast paths of a replica: the most common reads and writes of a home, made on [packed](crate::object::packed) objects without decoding them.
+//!
+//! | path | takes |
+//! |---|---|
+//! | [`Replica::read_packed`] | a read that needs only the digest |
+//! | [`Replica::put_packed`] | a plain SET over one string, or over nothing |
+//! | [`Replica::edit_packed`] | commands that put a few named members into a short collection |
+//! | [`Replica::merge_packed`] | a copy that has seen all that is here: it is stored as it comes |
+//!
+//! # Contract
+//! Records, outcomes, trees and counters are those of the general way; the tests run both. Where anything has expired, was flushed or may be
+//! forgotten, a path changes nothing and leaves it to that way.
+
+use super::edit::Change;
+use super::{NotStored, Stored, Written};
+use crate::causality::{Actor, Context, Dot, Hlc};
+use crate::collection::{self, Collection, Held, Judgement, Kind, Member, Request, Told, Write};
+use crate::key::StorageKey;
+use crate::message::operation::{Basis, Edited, Put, Work};
+use crate::object::digest::Digest;
+use crate::object::packed::{Packed, Totals, put_string, string_bytes};
+use crate::object::record::{self, LONG_BYTES, Record, whole_behind};
+use crate::replica::Replica;
+use crate::replica::summary::backfill::Share;
+use crate::replica::summary::slot_counter::KeyState;
+use crate::storage::batch::Batch;
+use crate::storage::key_value::KeyValue;
+use bytes::Bytes;
+use smallvec::SmallVec;
+
+/// Each name is looked for among all members, so only so many are.
+const NAMES_MAX: usize = 16;
+
+/// The members that commands have put, each name once.
+type Puts = SmallVec<[Member; 1]>;
+
+impl Replica {
+    /// The record that [`Replica::read_as_home`] would decode, if there is one, and its digest.
+    pub fn read_packed(&self, key: &StorageKey) -> Option<(Option<Bytes>, Digest)> {
+        if self.is_rebuilding() || self.has_index(key) {
+            return None;
+        }
+        let Some(record) = self.store.get_without_deltas(key.as_bytes()).ok()? else {
+            return Some((None, Digest::default()));
+        };
+        let (_, held) = record::packed(&record)?;
+        let digest = self.flushes.spares(key.database(), held.lowest()).then(|| held.digest(key))?;
+        Some((Some(record), digest))
+    }
+
+    /// As [`Replica::put`]. Under the key's lock.
+    pub(super) fn put_packed(&self, key: &StorageKey, old: Option<&Bytes>, put: &Put, now_ms: u64) -> Option<Written> {
+        let Put { value: Some(value), expiry, basis: Basis::Local, id: None } = put else { return None };
+        let held = match old {
+            Some(old) => Some(self.current(key, old, now_ms).filter(|(_, held)| held.kind().is_none())?),
+            None => None,
+        };
+        let (kept, held) = held.as_ref().map_or((None, None), |(kept, held)| (*kept, Some(held)));
+        let (hlc, actor_epoch) = self.name(kept, now_ms, held.map(Packed::highest).unwrap_or_default()).ok()?;
+        let dot = Dot { hlc, actor: Actor { node: self.tag, actor_epoch } };
+        #[cfg(feature = "simulation")]
+        crate::replica::fault_injection::note_overwritten(key, dot, put, held);
+        let (mut context, mut totals) = (held.map(Packed::context).unwrap_or_default(), Totals::default());
+        context.add(dot);
+        let new = whole_behind(key.as_bytes(), Some(actor_epoch), string_bytes(value, &context), |out| {
+            totals = put_string(key, (dot, value, *expiry), &context, out);
+        });
+        let new = self.noted(key, held, new, &totals);
+        Some((Ok(Stored::whole(&new, context)), Some(new)))
+    }
+
+    /// As [`Replica::edit`], where all that was read is the record that is here. Under the key's lock.
+    pub(super) fn edit_packed(
+        &self,
+        key: &StorageKey,
+        old: &Bytes,
+        Change { edit, reading, .. }: &Change<'_>,
+        now_ms: u64,
+    ) -> Option<Written> {
+        let (Work::Run(requests), None) = (&edit.work, &edit.seen) else { return None };
+        let names = |request: &Request| request.names().filter(|_| !request.makes_room).map(|names| names.len());
+        let is_read = reading.object.is_empty() && reading.record.as_ref().is_none_or(|read| read == old);
+        if requests.iter().map(names).sum::<Option<usize>>()? > NAMES_MAX
+            || !is_read
+            || !self.can_judge(reading.gc_watermark)
+        {
+            return None;
+        }
+        let (kept, held) = self.current(key, old, now_ms)?;
+        let (kind, mut puts, mut context) = (held.kind()?, Puts::new(), held.context());
+        let mut told = Vec::with_capacity(requests.len());
+        for request in requests {
+            told.push(self.judge_packed(request, (old, &held, kind), &mut puts, now_ms)?);
+        }
+        let edited = |context: &Context| Box::new(Edited { told, context: context.clone(), entry: None });
+        if puts.is_empty() {
+            return Some((Err(NotStored::Unchanged(edited(&context))), None));
+        }
+        let actor = self.actor(kept, now_ms, held.highest()).ok()?;
+        let mut members = SmallVec::<[_; 1]>::new();
+        for member in puts {
+            let dot = Dot { hlc: self.stamp(now_ms, held.highest()).ok()?, actor };
+            context.add(dot);
+            members.push((dot, member));
+        }
+        let bytes = Some(held.bytes_with(&members)).filter(|bytes| *bytes < 2 * LONG_BYTES)?;
+        let mut totals = Totals::default();
+        let new = whole_behind(key.as_bytes(), Some(actor.actor_epoch), bytes, |out| {
+            totals = held.put_members(key, (kind, &members), &context, out);
+        });
+        let new = self.noted(key, Some(&held), new, &totals);
+        let stored = Stored { edited: Some(edited(&context)), first: members[0].0.hlc, ..Stored::whole(&new, context) };
+        Some((Ok(stored), Some(new)))
+    }
+
+    /// Judges a request by what is held and what those before it have put. `None` if it does more than put.
+    fn judge_packed(
+        &self,
+        request: &Request,
+        (record, held, kind): (&Bytes, &Packed<'_>, Kind),
+        puts: &mut Puts,
+        now_ms: u64,
+    ) -> Option<Told> {
+        let mut members: Vec<Member> = Vec::new();
+        for name in request.names()? {
+            if members.iter().all(|member| member.name != name) {
+                let stored = || Some(Member { value: record.slice_ref(held.value(name)?), name: name.clone() });
+                members.extend(puts.iter().find(|put| put.name == name).cloned().or_else(stored));
+            }
+        }
+        let selection = Held::Collection(Collection { kind, members }).into();
+        let Judgement { told, writes } = (self.judge.get()?.judge)(request, &selection, now_ms);
+        for write in writes {
+            let changes = match write {
+                Write::Change(of, changes) if of == kind => changes,
+                _ => return None,
+            };
+            for change in changes {
+                let collection::Change::Put(member) = change else { return None };
+                puts.retain(|put| put.name != member.name);
+                puts.push(member);
+            }
+        }
+        Some(told)
+    }
+
+    /// As [`Replica::merge_put`] at a home. Whether the copy was taken in.
+    pub(in crate::replica) fn merge_packed(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        (object, gc_watermark): (&[u8], Hlc),
+        now_ms: u64,
+    ) -> bool {
+        self.trees.prefetch(key);
+        let flushed = self.flushes.version();
+        let Some(copy) = Packed::of(object).filter(|copy| self.is_packed_current(key, copy, now_ms)) else {
+            return false;
+        };
+        if !self.can_judge(gc_watermark) || self.has_index(key) || self.damaged_values.has(key) {
+            return false;
+        }
+        let merge = |old: Option<Bytes>| {
+            let held = match &old {
+                Some(old) => Some(self.current(key, old, now_ms)?),
+                None => None,
+            };
+            let (kept, held) = held.as_ref().map_or((None, None), |(kept, held)| (*kept, Some(held)));
+            let (settled, mut unseen) = (self.collectable_up_to(), SmallVec::<[Dot; 2]>::new());
+            let is_newer = match (held, copy.register()) {
+                (Some(held), _) => copy.supersedes(held, |dot| unseen.push(dot)),
+                (None, (set, at)) => {
+                    unseen.extend(copy.siblings().map(|sibling| sibling.dot));
+                    at.is_none() || set > settled
+                }
+            };
+            if !is_newer || unseen.first()?.hlc <= settled {
+                return None;
+            }
+            self.hear_stamp(now_ms, copy.highest(), || unseen.last().map(|dot| dot.actor.node));
+            for dot in unseen.iter().filter(|dot| dot.actor.node != self.tag) {
+                self.flushes.seen.raise(key.database(), dot.actor.node, dot.hlc);
+            }
+            let new = whole_behind(key.as_bytes(), kept, object.len(), |out| out.extend_from_slice(object));
+            Some(self.noted(key, held, new, &copy.totals(key)))
+        };
+        batch.removing(false);
+        let merged =
+            self.store.update(batch, key.as_bytes(), |old| merge(old).map_or((false, None), |new| (true, Some(new))));
+        self.drop_flushed_since(flushed, batch, key);
+        // The general way meets the same error, and tells it.
+        merged.unwrap_or(false)
+    }
+
+    /// Epoch and object of a record in which nothing has expired or was flushed.
+    #[inline]
+    fn current<'a>(&self, key: &StorageKey, record: &'a [u8], now_ms: u64) -> Option<(Option<Hlc>, Packed<'a>)> {
+        record::packed(record).filter(|(_, held)| self.is_packed_current(key, held, now_ms))
+    }
+
+    fn is_packed_current(&self, key: &StorageKey, object: &Packed<'_>, now_ms: u64) -> bool {
+        object.register().1.is_none_or(|at| at > now_ms) && self.flushes.spares(key.database(), object.lowest())
+    }
+
+    /// As [`Replica::note_change`]. Gives the new record, which lies behind its key, as the store takes it.
+    fn noted(&self, key: &StorageKey, before: Option<&Packed<'_>>, new: Bytes, after: &Totals) -> KeyValue {
+        let new = KeyValue::new(new, key.as_bytes().len());
+        let decoded = || Record::decode(&new.shared_value().unwrap_or_default()).unwrap_or_default().object;
+        if self.backfill.counts_share(key, || Share::with(&decoded(), after.digest)) {
+            let was = before.map(|before| KeyState::until(before.register().1)).unwrap_or_default();
+            self.counts.change(key, was, KeyState::until(after.expiry));
+            self.trees.replace(key, before.map(|before| before.digest(key)).unwrap_or_default(), after.digest);
+        }
+        if after.may_have_garbage() {
+            self.gc_candidates.note_from(key, after.collectable_from(self.clock.drift_ms_max()));
+        }
+        new
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,214 @@
+//! Each fast path beside the general way, on the objects that random histories of three homes leave.
+
+use super::*;
+use crate::causality::NodeTag;
+use crate::collection::{Judge, Needs, Selection};
+use crate::merkle::tree::Run;
+use crate::message::operation::Edit;
+use crate::object::Object;
+use crate::object::flush::{FlushVector, FlushVectors};
+use crate::object::trial::{self, Home};
+use crate::policy::Conflict::Siblings;
+use crate::replica::clock::wall_ms;
+use crate::replica::tests::{replica_behind, value};
+use crate::replica::write::edit::COLLECTION_BYTES_MAX;
+use crate::replica::write::increment::Reading;
+use crate::replica::write::keyed;
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::sample::select;
+use std::cell::Cell;
+use std::sync::Arc;
+
+/// Histories end before this, in Unix milliseconds.
+const PAST_MS: u64 = 100;
+const FUTURE_MS: u64 = 1 << 44;
+
+#[derive(Clone, Debug)]
+enum Step {
+    Write(Write),
+    Expire(Option<u64>),
+    Take(usize),
+}
+
+/// Every state that a home had.
+fn states() -> impl Strategy<Value = Vec<Object>> {
+    let name = || select(&["a", "b", "ab"][..]);
+    let step = prop_oneof![
+        8 => name().prop_map(|name| Step::Write(trial::put(name, "1"))),
+        2 => name().prop_map(|name| Step::Write(trial::remove(name))),
+        1 => name().prop_map(|name| Step::Write(Write::Change(Kind::Hash, vec![collection::Change::Add(name.into(), 1)]))),
+        1 => Just(Step::Write(Write::Change(Kind::List, vec![collection::Change::PushTail("e".into())]))),
+        3 => name().prop_map(|value| Step::Write(Write::Replace(Held::String(value.into())))),
+        3 => select(&[None, Some(PAST_MS), Some(FUTURE_MS)][..]).prop_map(Step::Expire),
+        8 => (0..3usize).prop_map(Step::Take),
+    ];
+    vec((0..3usize, step), 1..14).prop_map(|steps| {
+        let mut homes = [6, 7, 8].map(Home::new);
+        let after = |(now_ms, (at, step)): (u64, (usize, Step))| {
+            match step {
+                Step::Write(write) => drop(homes[at].edit(&[], &write, now_ms)),
+                Step::Expire(expiry) => homes[at].expire(expiry, now_ms),
+                Step::Take(from) => homes[at].take(&homes[from].object.clone(), now_ms),
+            }
+            homes[at].object.clone()
+        };
+        (1..).zip(steps).map(after).collect()
+    })
+}
+
+/// `set key name value …`, and `add`, which leaves alone what is there. Both tell the values before.
+fn judge(request: &Request, selection: &Selection, _: u64) -> Judgement {
+    let hash = match &selection.held {
+        Held::Collection(hash) if hash.kind == Kind::Hash => hash,
+        _ => return Judgement { told: Err("WRONGTYPE".into()), writes: Vec::new() },
+    };
+    let pairs = request.words[2..].chunks(2).map(|pair| Member { name: pair[0].clone(), value: pair[1].clone() });
+    let before: Vec<_> = pairs.clone().map(|member| hash.value(&member.name)).collect();
+    let puts = pairs.filter(|member| request.words[0] == "set" || hash.value(&member.name).is_none());
+    let writes = vec![Write::Change(Kind::Hash, puts.map(collection::Change::Put).collect())];
+    Judgement { told: Ok(format!("{before:?}").into()), writes }
+}
+
+fn request(line: &'static str) -> Request {
+    let (words, needs) = (line.split(' ').map(Bytes::from).collect(), Needs::Paired { is_second: false });
+    Request { words, resp3: false, seed: 0, makes_room: false, needs, reserved: 0 }
+}
+
+/// Two replicas that hold the same: one for the fast path, one for the general way.
+struct Twins {
+    fast: Arc<Replica>,
+    general: Arc<Replica>,
+    keys: u32,
+}
+
+impl Twins {
+    /// A new key under which both hold an object.
+    fn holding(&mut self, object: &Object) -> StorageKey {
+        self.keys += 1;
+        let key = StorageKey::any(0, &self.keys.to_be_bytes());
+        let record =
+            Record { actor_epoch: self.keys.is_multiple_of(2).then_some(Hlc(7)), object: object.clone().into_held() };
+        for replica in [&self.fast, &self.general].into_iter().filter(|_| !object.is_empty()) {
+            replica.note_change(&key, &Object::default(), &record.object);
+            replica.store.update(&mut Batch::new(), key.as_bytes(), |_| ((), Some(keyed(&key, &record)))).unwrap();
+        }
+        key
+    }
+
+    fn record(&self, key: &StorageKey) -> Option<Bytes> {
+        self.fast.store.get(key.as_bytes()).unwrap()
+    }
+}
+
+/// What is kept beside the records.
+fn sums(replica: &Replica) -> impl PartialEq + std::fmt::Debug {
+    let garbage = (replica.gc_candidates.tombstones(), replica.gc_candidates.collectable_from());
+    (replica.keyspace(0), replica.trees.sums(0, &[Run { bits: 0, index: 0 }]), garbage, replica.seen_saver()(0))
+}
+
+/// `compare` gives how often the fast path was taken.
+fn on_histories(compare: impl Fn(&mut Twins, &[Object]) -> usize) {
+    let (taken, moment) = (Cell::new(0), || prop_oneof![2 => Just(0), 1 => 1..10u64].prop_map(Hlc::from_ms));
+    proptest!(ProptestConfig::with_cases(150), |(states in states(), settled in moment(), flushed in moment())| {
+        let [fast, general] = [replica_behind(), replica_behind()];
+        for replica in [&fast, &general] {
+            replica.judge_by(Judge { judge, tell: |_, _| None, needs: |_| Needs::All });
+            replica.raise_gc_watermark(settled);
+            replica.apply_flush(&FlushVectors::from([(0, FlushVector::from_iter([(NodeTag(6), flushed)]))]));
+        }
+        let mut twins = Twins { fast, general, keys: 0 };
+        taken.set(taken.get() + compare(&mut twins, &states));
+        prop_assert_eq!(sums(&twins.fast), sums(&twins.general));
+    });
+    assert!(taken.get() > 200, "it was taken only {} times", taken.get());
+}
+
+fn encoded(object: &Object) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    object.encode(&mut bytes);
+    bytes
+}
+
+#[test]
+fn a_digest_is_that_of_the_decoded_object() {
+    on_histories(|twins, states| {
+        let compare = |state| {
+            let key = twins.holding(state);
+            assert_eq!(twins.fast.read_packed(&key)?.1, twins.general.read(&key).unwrap().digest(&key));
+            Some(())
+        };
+        states.iter().filter_map(compare).count()
+    });
+}
+
+#[test]
+fn a_put_writes_the_same_bytes() {
+    on_histories(|twins, states| {
+        let compare = |(state, expiry)| {
+            let (key, put, now_ms) = (twins.holding(state), Put { expiry, ..value("v", Basis::Local) }, wall_ms());
+            let fast = twins.fast.put_packed(&key, twins.record(&key).as_ref(), &put, now_ms)?;
+            let apply = |record: &Record| twins.general.apply_put(record, &key, &put, (Siblings, None), now_ms);
+            let general = twins.general.change_decoded(&key, twins.record(&key), apply);
+            assert_eq!(format!("{fast:?}"), format!("{general:?}"));
+            Some(())
+        };
+        states.iter().flat_map(|state| [(state, None), (state, Some(FUTURE_MS))]).filter_map(compare).count()
+    });
+}
+
+#[test]
+fn an_edit_writes_the_same_bytes() {
+    let batches = [&["set k a 2"][..], &["add k b 3"], &["set k ab 4 c 5 a 6", "add k c 7 b 8"]];
+    on_histories(|twins, states| {
+        let compare = |(state, lines): (_, &[&'static str])| {
+            let (key, now_ms) = (twins.holding(state), wall_ms());
+            let edit = &Edit {
+                work: Work::Run(lines.iter().copied().map(request).collect()),
+                seen: None,
+                is_exclusive: false,
+            };
+            let change = Change { edit, reading: Reading::own(Hlc(1)), bytes_max: COLLECTION_BYTES_MAX };
+            // The general way may take a stamp though it changes nothing.
+            twins.fast.clock.raise(twins.general.clock.last());
+            let fast = twins.fast.edit_packed(&key, &twins.record(&key)?, &change, now_ms)?;
+            let general = twins.general.edit_decoded(&key, twins.record(&key), change, (Siblings, true), now_ms);
+            assert_eq!(format!("{fast:?}"), format!("{general:?}"));
+            Some(())
+        };
+        states.iter().flat_map(|state| batches.map(|lines| (state, lines))).filter_map(compare).count()
+    });
+}
+
+#[test]
+fn a_copy_is_stored_as_it_comes_only_where_a_merge_would_give_it() {
+    on_histories(|twins, states| {
+        let compare = |(held, copy): (_, &Object)| {
+            let key = twins.holding(held);
+            let is_taken = twins.fast.merge_packed(&mut Batch::new(), &key, (&encoded(copy), Hlc(1)), wall_ms());
+            if is_taken {
+                twins.general.merge_put(&mut Batch::new(), &key, copy.clone(), Hlc(1), Siblings, None).unwrap();
+            }
+            assert_eq!(twins.record(&key), twins.general.store.get(key.as_bytes()).unwrap());
+            usize::from(is_taken)
+        };
+        states.iter().flat_map(|held| states.iter().map(move |copy| (held, copy))).map(compare).sum()
+    });
+}
+
+proptest! {
+    /// A copy is stored without being decoded, so nothing may pass that could not be.
+    #[test]
+    fn what_is_taken_for_packed_can_be_decoded(states in states(), flips in vec((0..200usize, 0..8u8), 8)) {
+        let key = crate::replica::tests::key();
+        for (state, (at, bit)) in states.iter().flat_map(|state| flips.iter().map(move |flip| (state, flip))) {
+            let mut bytes = encoded(state);
+            bytes.get_mut(*at).into_iter().for_each(|byte| *byte ^= 1 << bit);
+            let Some(packed) = Packed::of(&bytes) else { continue };
+            let (object, totals) = (Object::<Bytes>::decode(&bytes.clone().into()).unwrap(), packed.totals(&key));
+            prop_assert_eq!((totals.digest, packed.highest()), (object.digest(&key), object.highest()));
+            prop_assert_eq!(totals.may_have_garbage(), object.may_have_garbage());
+            prop_assert_eq!(totals.collectable_from(500), object.collectable_from(500));
+        }
+    }
+}
