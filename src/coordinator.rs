@@ -84,12 +84,14 @@ pub struct CoordinatorStats {
 }
 
 /// Who asks.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub struct Asker<'a> {
     /// What its writes were acknowledged by; `None` if nobody will ask.
     pub acks: Option<&'a AckLog>,
     /// What it may keep of large values; `None`: all of them, uncounted.
     pub ration: Option<&'a Arc<Ration>>,
+    /// Whether what it reads may come [undecoded](crate::message::operation::Outcome::Packed).
+    pub takes_packed: bool,
 }
 
 /// Runs requests on this node. Shared by all connections and by the peer links.

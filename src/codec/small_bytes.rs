@@ -5,7 +5,7 @@ use bytes::Bytes;
 use std::cell::RefCell;
 
 /// The largest size class.
-const SIZE_MAX: usize = 502;
+const SIZE_MAX: usize = 2038;
 
 thread_local! {
     /// Where short bytes are made before their size class is known.
@@ -40,13 +40,13 @@ fn in_size_class(bytes: &[u8]) -> Bytes {
     macro_rules! by_size_class {
         ($($buffer:literal),*) => {
             match bytes.len() {
-                $(0..=$buffer => Bytes::from_owner(SmallBytes::<$buffer>::of(bytes)),)*
-                0..=SIZE_MAX => Bytes::from_owner(SmallBytes::<SIZE_MAX>::of(bytes)),
+                $(0..=$buffer => SmallBytes::<$buffer>::of(bytes),)*
+                0..=SIZE_MAX => SmallBytes::<SIZE_MAX>::of(bytes),
                 _ => Bytes::copy_from_slice(bytes),
             }
         };
     }
-    by_size_class!(54, 86, 118, 150, 182, 214, 246, 310, 374, 438)
+    by_size_class!(54, 86, 118, 150, 182, 214, 246, 310, 374, 438, 502, 630, 758, 886, 1014, 1270, 1526, 1782)
 }
 
 /// Bytes in a buffer of fixed size.
@@ -57,10 +57,11 @@ struct SmallBytes<const SIZE: usize> {
 
 impl<const SIZE: usize> SmallBytes<SIZE> {
     /// A copy of bytes that fit in.
-    fn of(bytes: &[u8]) -> SmallBytes<SIZE> {
-        let mut buffer = [0; SIZE];
-        buffer[..bytes.len()].copy_from_slice(bytes);
-        SmallBytes { bytes_used: bytes.len() as u16, buffer }
+    #[inline(never)]
+    fn of(bytes: &[u8]) -> Bytes {
+        let mut small = SmallBytes { bytes_used: bytes.len() as u16, buffer: [0; SIZE] };
+        small.buffer[..bytes.len()].copy_from_slice(bytes);
+        Bytes::from_owner(small)
     }
 }
 
@@ -76,10 +77,10 @@ mod tests {
 
     #[test]
     fn it_is_a_copy_of_any_length() {
-        let bytes: Vec<u8> = (0..600usize).map(|at| at as u8).collect();
+        let bytes: Vec<u8> = (0..2100usize).map(|at| at as u8).collect();
         for length in 0..bytes.len() {
             assert_eq!(share(bytes[..length].to_vec()), bytes[..length]);
-            for guess in [0, length, 600] {
+            for guess in [0, length, 2100] {
                 assert_eq!(build(guess, |out| out.extend_from_slice(&bytes[..length])), bytes[..length]);
             }
         }

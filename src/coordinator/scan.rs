@@ -140,7 +140,7 @@ impl Scan {
             let read = unsure.split_off(unsure.len().saturating_sub(READS_MAX));
             let operation = |key: &StorageKey| Operation { key: key.clone(), act: Act::Probe, r: self.r, w: None };
             let operations = read.iter().map(|(_, key)| operation(key)).collect();
-            let asker = Asker { acks: None, ration: Some(&ration) };
+            let asker = Asker { ration: Some(&ration), ..Asker::default() };
             let deadline = Instant::now() + self.coordinator.request_timeout();
             let (outcomes, _) = self.coordinator.run_placed(operations, asker, Forwarding::Once, deadline).await;
             let (now_ms, asked, left) = (self.coordinator.now_ms(), read.len(), unsure.len());
@@ -155,6 +155,7 @@ impl Scan {
                     | Outcome::Counted(_)
                     | Outcome::Edited(_)
                     | Outcome::Listed(_)
+                    | Outcome::Packed(_)
                     | Outcome::Raced => {
                         return Err(Failure::ForwardLost);
                     }

@@ -109,7 +109,7 @@ pub fn answer_body(outcomes: &[Outcome]) -> Vec<u8> {
             Outcome::Raced => put_u8(&mut out, 2),
             Outcome::Failed(failure) => put_failure(&mut out, failure),
             // Whoever asked can do so elsewhere.
-            Outcome::Crowded | Outcome::Listed(_) => put_failure(&mut out, &Failure::NotHome),
+            Outcome::Crowded | Outcome::Listed(_) | Outcome::Packed(_) => put_failure(&mut out, &Failure::NotHome),
         }
     }
     out

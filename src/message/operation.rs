@@ -260,6 +260,9 @@ impl Basis {
 pub enum Outcome {
     /// The merge of what R replicas hold; an empty object when none holds anything.
     Got(Object),
+    /// The same for who [takes it so](crate::coordinator::Asker): this node's record, where all that were read have the same. It is sound and
+    /// short, and its object is [packed](crate::object::packed).
+    Packed(Bytes),
     /// The same without values.
     Looked(Box<Head>),
     /// Acknowledged W times. The context covers the write and everything its coordinator had seen.

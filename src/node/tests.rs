@@ -8,6 +8,7 @@ use crate::config::Config;
 use crate::coordinator::fast_path;
 use crate::coordinator::ration::Ration;
 use crate::key::{KEY_BYTES_MAX, StorageKey};
+use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::session::Session;
@@ -130,7 +131,7 @@ fn words(line: &str) -> Vec<Bytes> {
     line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
 }
 
-/// Read buffers as they are: all GETs, all SETs, all one change of collections, or anything.
+/// Read buffers as they are: all GETs, all HGETALLs, all SETs, all one change of collections, or anything.
 fn batch() -> impl Strategy<Value = Vec<Vec<Bytes>>> {
     let too_long = "k".repeat(KEY_BYTES_MAX + 1);
     let key = || prop_oneof![8 => proptest::sample::select(keys()), 1 => Just("missing".to_owned())];
@@ -155,6 +156,8 @@ fn batch() -> impl Strategy<Value = Vec<Vec<Bytes>>> {
         .prop_map(|(name, rests)| rests.iter().map(|(key, rest)| format!("{name} {key}{rest}")).collect());
     let lines = prop_oneof![
         3 => edits,
+        2 => proptest::collection::vec(key().prop_map(|key| format!("HGETALL {key}")), several.clone()),
+        1 => key().prop_map(|key| vec![format!("DEL {key}"), format!("HSET {key} f v g w")]),
         1 => lapses,
         3 => proptest::collection::vec(get, several.clone()),
         3 => proptest::collection::vec(set, several.clone()),
@@ -176,8 +179,8 @@ fn fast_paths_come_to_the_same_as_the_general_way() {
         let is_plain = lines.iter().all(|words| matches!(&words[0][..], b"GET" | b"SET"));
         runtime.block_on(async {
             let before = [fast.coordinated(), general.coordinated()];
-            let replies = fast.replies(&lines).await;
-            prop_assert_eq!(&replies, &general.replies(&lines).await);
+            let encoded = |replies: Vec<Reply>| Reply::Array(replies).encoded(Protocol::Resp2);
+            prop_assert_eq!(encoded(fast.replies(&lines).await), encoded(general.replies(&lines).await));
             // What lapses at once has done so on both.
             tokio::time::sleep(Duration::from_millis(2)).await;
             prop_assert_eq!(fast.stored(), general.stored());

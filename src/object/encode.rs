@@ -224,7 +224,7 @@ pub(super) fn put_header(out: &mut Vec<u8>, lifetime: Option<Register>, context:
 }
 
 /// Appends what a sibling has before its flags.
-#[inline]
+#[inline(always)]
 pub(super) fn put_dot(out: &mut Vec<u8>, context: &Context, dot: Dot, bits: u32) {
     // The context covers every sibling's dot, so its actor is there.
     let at = context.position(&dot.actor).unwrap_or(usize::MAX);

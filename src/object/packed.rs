@@ -17,6 +17,8 @@ use crate::causality::{Context, Dot, Hlc};
 use crate::codec::{Reader, put_bytes, put_u8, put_u64};
 use crate::collection::{Kind, Member};
 use crate::key::StorageKey;
+use smallvec::SmallVec;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// What an object has beside context entries and siblings, and what its first sibling has more than the others; at most.
 const HEADER_BYTES: usize = 45;
@@ -46,6 +48,23 @@ pub struct PackedSibling<'a> {
     pub value: &'a [u8],
     /// Kind, name and value, encoded.
     body: &'a [u8],
+}
+
+/// The siblings that are still to be read.
+struct Siblings<'a> {
+    reader: Reader<'a>,
+    entries: &'a [[u8; ENTRY_BYTES]],
+    is_named: bool,
+}
+
+impl<'a> Iterator for Siblings<'a> {
+    type Item = PackedSibling<'a>;
+
+    // Each caller needs a part of a sibling; the rest is then not read.
+    #[inline(always)]
+    fn next(&mut self) -> Option<PackedSibling<'a>> {
+        Some(read_sibling(&mut self.reader, self.entries, self.is_named)?.0)
+    }
 }
 
 /// What trees, counters and the reaper have to know of such an object.
@@ -150,8 +169,7 @@ impl<'a> Packed<'a> {
     /// Its siblings, sorted by dot.
     #[inline]
     pub fn siblings(&self) -> impl Iterator<Item = PackedSibling<'a>> + use<'a> {
-        let (mut reader, entries, is_named) = (Reader::new(self.siblings), self.entries, self.kind.is_some());
-        (0..self.count).map_while(move |_| Some(read_sibling(&mut reader, entries, is_named)?.0))
+        Siblings { reader: Reader::new(self.siblings), entries: self.entries, is_named: self.kind.is_some() }
     }
 
     /// Its digest under a key.
@@ -230,7 +248,19 @@ impl<'a> Packed<'a> {
 
     /// The value of the newest member that has a name.
     pub fn value(&self, name: &[u8]) -> Option<&'a [u8]> {
-        self.siblings().filter(|sibling| is_same_name(sibling.name, name)).last().map(|sibling| sibling.value)
+        self.siblings().filter(|sibling| is_same_name(sibling.name, name)).map(|sibling| sibling.value).last()
+    }
+
+    /// Names and values by turns; `None` if a name may have several siblings.
+    pub fn pairs(&self) -> Option<SmallVec<[&'a [u8]; 32]>> {
+        let (mut pairs, mut hashes) = (SmallVec::new(), SmallVec::<[u64; 16]>::new());
+        for PackedSibling { name, value, .. } in self.siblings() {
+            hashes.push(xxh3_64(name));
+            pairs.push(name);
+            pairs.push(value);
+        }
+        hashes.sort_unstable();
+        hashes.is_sorted_by(|one, next| one < next).then_some(pairs)
     }
 }
 
@@ -259,7 +289,7 @@ fn is_same_name(one: &[u8], other: &[u8]) -> bool {
 }
 
 /// Appends all of a sibling but its body. Without a register it has that of the one before.
-#[inline]
+#[inline(always)]
 fn begin_sibling(out: &mut Vec<u8>, context: &Context, dot: Dot, bits: u32, register: Option<Register>) {
     put_dot(out, context, dot, bits | if register.is_none() { SAME_REGISTER } else { 0 });
     let Some((set, at)) = register else { return put_u8(out, VALUE) };

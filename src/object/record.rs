@@ -108,9 +108,15 @@ pub fn packed(record: &[u8]) -> Option<(Option<Hlc>, Packed<'_>)> {
     if is_long_collection(record) {
         return None;
     }
-    let object = Packed::of(record.get(HEADER_BYTES..record.len() - SEAL_BYTES)?)?;
+    let object = packed_unchecked(record)?;
     codec::unseal(record).ok()?;
     Some((Some(Hlc(u64::from_le_bytes(*actor_epoch))).filter(|actor_epoch| *actor_epoch != Hlc::default()), object))
+}
+
+/// The same object, for who has seen the record's seal already.
+#[inline]
+pub fn packed_unchecked(record: &[u8]) -> Option<Packed<'_>> {
+    Packed::of(record.get(HEADER_BYTES..record.len().checked_sub(SEAL_BYTES)?)?)
 }
 
 /// A collection whose record has at least so many bytes may be changed by [deltas](super::delta) behind it. In a simulation a few members are enough.

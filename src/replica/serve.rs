@@ -170,7 +170,9 @@ impl Replica {
     /// Whether the asker has the same, as far as that shows without decoding.
     fn is_same_packed(&self, key: &StorageKey, known: Digest) -> bool {
         known != ONE_OF_SEVERAL
-            && self.read_packed(key).is_some_and(|(_, own)| looks_for(known, own).unwrap_or(own == known))
+            && self
+                .read_packed(key, |held| held.digest(key))
+                .is_some_and(|(_, own)| looks_for(known, own).unwrap_or(own == known))
     }
 
     /// Whether an index that is at hand shows that the asker has the same.

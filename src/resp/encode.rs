@@ -124,9 +124,21 @@ impl Reply {
 
 /// An array of these bulk strings, which is the same in both protocols.
 pub fn array_of_bulks(items: &[&[u8]]) -> Bytes {
+    bulks((b'*', items.len()), items)
+}
+
+/// The same for a map, of names and values by turns.
+pub fn map_of_bulks(items: &[&[u8]], protocol: Protocol) -> Bytes {
+    match protocol {
+        Protocol::Resp2 => array_of_bulks(items),
+        Protocol::Resp3 => bulks((b'%', items.len() / 2), items),
+    }
+}
+
+fn bulks((kind, length): (u8, usize), items: &[&[u8]]) -> Bytes {
     let bytes: usize = items.iter().map(|item| item.len() + FRAMING_BYTES / 2).sum();
     let mut out = Body::from(Vec::with_capacity(bytes + 2 * FRAMING_BYTES));
-    put_length(b'*', items.len(), &mut out);
+    put_length(kind, length, &mut out);
     items.iter().for_each(|item| put_bulk(item, &mut out));
     out.into_bytes()
 }

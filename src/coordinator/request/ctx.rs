@@ -27,6 +27,8 @@ pub struct Ctx<'a> {
     pub view: &'a Arc<View>,
     /// What may be kept of large values; `None` if nobody counts them.
     pub ration: Option<&'a Arc<Ration>>,
+    /// Whether reads that begin now may end as [`Outcome::Packed`].
+    pub takes_packed: bool,
 }
 
 impl Ctx<'_> {
@@ -66,6 +68,11 @@ impl Ctx<'_> {
         }
         if self.is_over() {
             return Some(Outcome::Crowded);
+        }
+        if self.takes_packed
+            && let Some((record, ())) = self.coordinator.replica.read_packed(key, |_| ())
+        {
+            return Some(record.map_or_else(|| Outcome::Got(Object::default()), Outcome::Packed));
         }
         let object = self.coordinator.replica.glance_as_home(key)?;
         Some(self.keep(object).map_or(Outcome::Crowded, |object| Outcome::Got(self.shown(object))))

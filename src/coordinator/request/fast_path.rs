@@ -5,7 +5,8 @@
 //! | [`read`] | batches of reads that all need only this node's own copies | no batch in flight |
 //! | [`write`] | batches of puts, and of changes of short collections, of which only this node keeps a copy (N = 1) | half as much for a single key |
 //!
-//! `command::batch` has one more above them, for read buffers of one command alone: GET, SET, or a change of a collection.
+//! `command::batch` has one more above them, for read buffers of one command alone: GET, HGETALL, SET, or a change of a collection. Below them are those of the
+//! replica (`replica::write::fast_path`).
 //!
 //! # Contract
 //! Outcomes, counters, what WAIT is told and what is under way are those that [`InFlightBatch`](super::in_flight_batch::InFlightBatch) would
@@ -14,10 +15,9 @@
 use super::acks::AckLog;
 use super::ctx::Ctx;
 use super::op::lone_failure;
-use super::ration::Ration;
 use super::route::{is_alone, policy};
 use super::waits::Waits;
-use crate::coordinator::Coordinator;
+use crate::coordinator::{Asker, Coordinator};
 use crate::membership::view::View;
 use crate::message::operation::{Act, Failure, Operation, Outcome};
 use crate::replica::write::edit::{COLLECTION_BYTES_MAX, Change};
@@ -35,13 +35,13 @@ use tokio::sync::oneshot;
 pub fn read(
     coordinator: &Arc<Coordinator>,
     operations: &[Operation],
-    ration: Option<&Arc<Ration>>,
+    Asker { ration, takes_packed, .. }: Asker<'_>,
 ) -> Option<Vec<Outcome>> {
     if !is_open() || !operations.iter().all(|operation| operation.act.is_read()) {
         return None;
     }
     let view = coordinator.glance();
-    let ctx = Ctx { coordinator, view: &view, ration };
+    let ctx = Ctx { coordinator, view: &view, ration, takes_packed };
     // Not collected: that would not know how many there are.
     let mut shown = Vec::with_capacity(operations.len());
     for operation in operations {

@@ -91,7 +91,8 @@ impl InFlightBatch {
         // Before anything is read or stamped.
         let epoch = Arc::new(coordinator.replica.in_flight.enter());
         let view = coordinator.view();
-        let mut dispatch = Dispatch::new(Ctx { coordinator, view: &view, ration: asker.ration });
+        let mut dispatch =
+            Dispatch::new(Ctx { coordinator, view: &view, ration: asker.ration, takes_packed: asker.takes_packed });
         let (count, mut longest) = (operations.len(), 0);
         let mut ops = Vec::with_capacity(count);
         for (at, operation) in operations.into_iter().enumerate() {
@@ -252,7 +253,7 @@ impl InFlightBatch {
     }
 
     fn ctx(&self) -> Ctx<'_> {
-        Ctx { coordinator: &self.coordinator, view: &self.view, ration: self.ration.as_ref() }
+        Ctx { coordinator: &self.coordinator, view: &self.view, ration: self.ration.as_ref(), takes_packed: false }
     }
 
     fn left(&self) -> Duration {

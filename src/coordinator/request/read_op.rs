@@ -55,7 +55,7 @@ pub enum Purpose {
 
 /// What a read wants of each copy: all of it, or its head.
 pub trait ReadValue: Value + Sized {
-    /// Whether [`ReadOp::known`] is enough for it.
+    /// Whether [`ReadOp::known`] or [`ReadOp::record`] is enough for it.
     const MAY_COMPARE: bool;
     /// The digest to ask with, by what this node has.
     fn known(own: Digest) -> Digest;
@@ -90,6 +90,9 @@ impl ReadValue for Bytes {
         }
         match std::mem::replace(&mut read_op.purpose, Purpose::Show) {
             Purpose::Show | Purpose::Ask(_) => {
+                if let Some(record) = read_op.record.take() {
+                    return Some(Outcome::Packed(record));
+                }
                 read_op.repair(key, ctx, outbound);
                 Some(Outcome::Got(ctx.shown(read_op.machine.take_merged())))
             }
@@ -192,10 +195,15 @@ impl<V: ReadValue> ReadOp<V> {
             self.machine.answered(key, me, self.own, None);
             return get::Asks::new();
         }
-        if matches!(&self.purpose, Purpose::Add(operation) if matches!(operation.act, Act::Edit(_)))
+        let takes_packed = match &self.purpose {
+            Purpose::Add(operation) => matches!(operation.act, Act::Edit(_)),
+            Purpose::Show => V::MAY_COMPARE && ctx.takes_packed,
+            Purpose::Ask(_) | Purpose::Probe => false,
+        };
+        if takes_packed
             && self.machine.answers() == 0
             && self.machine.is_home(me)
-            && let Some((record, digest)) = ctx.coordinator.replica.read_packed(key)
+            && let Some((record, digest)) = ctx.coordinator.replica.read_packed(key, |held| held.digest(key))
         {
             self.record = record;
             self.machine.answered(key, me, digest, None);

@@ -34,7 +34,7 @@ fn uses_index(operation: &Operation) -> bool {
 impl Coordinator {
     /// Runs a batch. `acks` is the connection's record of what its writes were acknowledged by, for WAIT.
     pub async fn run(self: &Arc<Self>, operations: Vec<Operation>, acks: &AckLog) -> Vec<Outcome> {
-        self.run_from(operations, Asker { acks: Some(acks), ration: None }, Instant::now()).await.0
+        self.run_from(operations, Asker { acks: Some(acks), ..Asker::default() }, Instant::now()).await.0
     }
 
     /// As [`Coordinator::run`]; says when it began, its turn having come, when it ended, and what it waited for. Large values that are read are kept as
@@ -45,7 +45,8 @@ impl Coordinator {
         acks: &AckLog,
         ration: &Arc<Ration>,
     ) -> (Vec<Outcome>, Times) {
-        self.run_from(operations, Asker { acks: Some(acks), ration: Some(ration) }, Instant::now()).await
+        self.run_from(operations, Asker { acks: Some(acks), ration: Some(ration), takes_packed: false }, Instant::now())
+            .await
     }
 
     /// As [`Coordinator::run_timed`], for who has read the clock just now.
@@ -103,7 +104,7 @@ impl Coordinator {
             return vec![Outcome::Failed(Failure::NotHome); operations.len()];
         }
         let ration = Ration::new(holder);
-        let asker = Asker { acks: None, ration: Some(&ration) };
+        let asker = Asker { ration: Some(&ration), ..Asker::default() };
         self.run_placed(operations, asker, Forwarding::Never, Instant::now() + self.time_for(written)).await.0
     }
 
@@ -121,7 +122,7 @@ impl Coordinator {
             // Another home may need as long again.
             deadline += 2 * Box::pin(self.load_indexes(&operations)).await;
         }
-        if let Some(outcomes) = fast_path::read(self, &operations, asker.ration) {
+        if let Some(outcomes) = fast_path::read(self, &operations, asker) {
             return (outcomes, Waits::default());
         }
         let mut avoid: SmallVec<[u16; 4]> = SmallVec::new();

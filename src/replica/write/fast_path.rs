@@ -2,7 +2,7 @@
 //!
 //! | path | takes |
 //! |---|---|
-//! | [`Replica::read_packed`] | a read that needs only the digest |
+//! | [`Replica::read_packed`] | a read of a short record |
 //! | [`Replica::put_packed`] | a plain SET over one string, or over nothing |
 //! | [`Replica::edit_packed`] | commands that put a few named members into a short collection |
 //! | [`Replica::merge_packed`] | a copy that has seen all that is here: it is stored as it comes |
@@ -16,8 +16,8 @@ use super::{NotStored, Stored, Written};
 use crate::causality::{Actor, Context, Dot, Hlc};
 use crate::collection::{self, Collection, Held, Judgement, Kind, Member, Request, Told, Write};
 use crate::key::StorageKey;
+use crate::memory::LARGE_BYTES;
 use crate::message::operation::{Basis, Edited, Put, Work};
-use crate::object::digest::Digest;
 use crate::object::packed::{Packed, Totals, put_string, string_bytes};
 use crate::object::record::{self, LONG_BYTES, Record, whole_behind};
 use crate::replica::Replica;
@@ -35,17 +35,21 @@ const NAMES_MAX: usize = 16;
 type Puts = SmallVec<[Member; 1]>;
 
 impl Replica {
-    /// The record that [`Replica::read_as_home`] would decode, if there is one, and its digest.
-    pub fn read_packed(&self, key: &StorageKey) -> Option<(Option<Bytes>, Digest)> {
+    /// The record that [`Replica::read_as_home`] would decode, if there is one, and what `look` finds in it.
+    pub fn read_packed<T: Default>(
+        &self,
+        key: &StorageKey,
+        look: impl FnOnce(&Packed<'_>) -> T,
+    ) -> Option<(Option<Bytes>, T)> {
         if self.is_rebuilding() || self.has_index(key) {
             return None;
         }
         let Some(record) = self.store.get_without_deltas(key.as_bytes()).ok()? else {
-            return Some((None, Digest::default()));
+            return Some((None, T::default()));
         };
-        let (_, held) = record::packed(&record)?;
-        let digest = self.flushes.spares(key.database(), held.lowest()).then(|| held.digest(key))?;
-        Some((Some(record), digest))
+        let (_, held) = (record.len() < LARGE_BYTES).then(|| record::packed(&record))??;
+        let found = self.flushes.spares(key.database(), held.lowest()).then(|| look(&held))?;
+        Some((Some(record), found))
     }
 
     /// As [`Replica::put`]. Under the key's lock.
@@ -79,7 +83,8 @@ impl Replica {
     ) -> Option<Written> {
         let (Work::Run(requests), None) = (&edit.work, &edit.seen) else { return None };
         let names = |request: &Request| request.names().filter(|_| !request.makes_room).map(|names| names.len());
-        let is_read = reading.object.is_empty() && reading.record.as_ref().is_none_or(|read| read == old);
+        let is_read = reading.object.is_empty()
+            && reading.record.as_ref().is_none_or(|read| std::ptr::eq(&read[..], &old[..]) || read == old);
         if requests.iter().map(names).sum::<Option<usize>>()? > NAMES_MAX
             || !is_read
             || !self.can_judge(reading.gc_watermark)

@@ -1,4 +1,4 @@
-//! The fast path for read buffers that hold nothing but `GET key`, nothing but `SET key value`, or nothing but one command that
+//! The fast path for read buffers that hold nothing but one command: `GET key`, `HGETALL key`, `SET key value`, or one that
 //! [changes a collection](edits).
 //!
 //! # Contract
@@ -7,13 +7,13 @@
 //! thirds of what it does there.
 
 mod edits;
+mod reads;
 
 use super::pending_reply::Answer;
-use crate::command::arguments::target::{got, written};
+use crate::command::arguments::target::{told, written};
 use crate::command::failure::WRONG_TYPE;
 use crate::command::observe::executed::Executed;
 use crate::command::observers;
-use crate::command::strings::value_or_null;
 use crate::command::table::{self, Entry, Found, flag};
 use crate::command::{Server, members};
 use crate::coordinator::waits::{Times, Waits};
@@ -33,7 +33,13 @@ pub fn only(server: &Server, session: &Session, requests: &[Request]) -> Option<
     let is_plain = fast_path::is_open() && is_plain_session(session) && !server.pause.is_on() && !server.is_loading();
     let entry = if is_plain { common(requests) } else { None };
     let is_refused = |entry: &Entry| !is_of_strings(entry) && members::refusal(&server.coordinator).is_err();
-    entry.filter(|entry| !server.keyspace_events.concerns(entry) && !is_refused(entry))
+    let is_long = |request: &Request| {
+        let database = server.coordinator.databases().stored(session.database);
+        server.coordinator.replica().has_index(&StorageKey::any(database, &request.words[1]))
+    };
+    // A long hash is sent as it is read.
+    let is_listed = |entry: &Entry| entry.name == "hgetall" && requests.iter().any(is_long);
+    entry.filter(|entry| !server.keyspace_events.concerns(entry) && !is_refused(entry) && !is_listed(entry))
 }
 
 /// The plain command that all requests are.
@@ -41,7 +47,7 @@ fn common(requests: &[Request]) -> Option<&'static Entry> {
     let first = &requests.first()?.words;
     let Found::Command(entry) = table::find(first) else { return None };
     let plain_words = match &entry.name[..] {
-        "get" => Some(2),
+        "get" | "hgetall" => Some(2),
         "set" => Some(3),
         _ if members::edits_one_key(entry) => None,
         _ => return None,
@@ -79,7 +85,8 @@ pub async fn run(
     session.take_reply();
     session.client.last_command.store(entry.number, Relaxed);
     session.client.database.store(session.database, Relaxed);
-    if !is_of_strings(entry) {
+    let (is_read, is_of_strings) = (entry.command.is(flag::READONLY), is_of_strings(entry));
+    if !is_read && !is_of_strings {
         let (replies, waits) = edits::run(server, session, requests, entry).await;
         let answers: Vec<_> =
             replies.into_iter().map(|reply| Answer { reply, protocol: session.protocol, after: 0 }).collect();
@@ -89,16 +96,20 @@ pub async fn run(
     // Not collected: that would not know how many there are.
     let mut operations = Vec::with_capacity(requests.len());
     operations.extend(requests.iter().map(|request| operation(session, request)));
-    let asker = Asker { acks: Some(&session.acks), ration: Some(&session.ration) };
+    let asker = Asker { acks: Some(&session.acks), ration: Some(&session.ration), takes_packed: true };
     let (mut outcomes, Times { ended, waits, .. }) = server.coordinator.run_from(operations, asker, started).await;
     if session.ration.is_over() {
         let left_out = outcomes.iter().position(|outcome| matches!(outcome, Outcome::Crowded));
         outcomes.truncate(left_out.unwrap_or(outcomes.len()));
     }
     let took = ended - started;
-    // Only values that expire need the clock.
     let now_ms = LazyCell::new(|| server.coordinator.now_ms());
-    let answer = |outcome| Answer { reply: reply(entry, outcome, || *now_ms), protocol: session.protocol, after: 0 };
+    let reply = |outcome| match (is_read, is_of_strings) {
+        (true, true) => reads::get(outcome, || *now_ms),
+        (true, false) => reads::hgetall(outcome, session.protocol, || *now_ms),
+        (false, _) => told(written(outcome).map(|_| Reply::Ok)),
+    };
+    let answer = |outcome| Answer { reply: reply(outcome), protocol: session.protocol, after: 0 };
     // Not collected: that would shrink the outcomes' memory to what answers need.
     let mut answers = Vec::with_capacity(outcomes.len());
     answers.extend(outcomes.into_iter().map(answer));
@@ -113,14 +124,6 @@ fn operation(session: &Session, request: &Request) -> Operation {
         Some(value) => Act::Put(Put { value: Some(value.clone()), expiry: None, basis: Basis::Local, id: None }),
     };
     Operation { key: StorageKey::any(session.stored(), &request.words[1]), act, r: session.r, w: session.w }
-}
-
-fn reply(entry: &Entry, outcome: Outcome, now_ms: impl FnOnce() -> u64) -> Reply {
-    let reply = match entry.command.is(flag::READONLY) {
-        true => got(outcome).map(|object| value_or_null(&object, if object.has_expiry() { now_ms() } else { 0 })),
-        false => written(outcome).map(|_| Reply::Ok),
-    };
-    reply.unwrap_or_else(|error| error)
 }
 
 fn count(
@@ -144,7 +147,8 @@ fn count(
     let (mut hits, mut misses) = (0, 0);
     for answer in answers {
         match &answer.reply {
-            Reply::Bulk(_) => hits += 1,
+            Reply::Map(fields) if fields.is_empty() => misses += 1,
+            Reply::Bulk(_) | Reply::Map(_) | Reply::Encoded(_) if entry.command.is(flag::READONLY) => hits += 1,
             Reply::Null => misses += 1,
             Reply::Error(line) => {
                 // What a key holds was found, if of another kind than the command's.

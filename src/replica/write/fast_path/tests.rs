@@ -135,7 +135,10 @@ fn a_digest_is_that_of_the_decoded_object() {
     on_histories(|twins, states| {
         let compare = |state| {
             let key = twins.holding(state);
-            assert_eq!(twins.fast.read_packed(&key)?.1, twins.general.read(&key).unwrap().digest(&key));
+            assert_eq!(
+                twins.fast.read_packed(&key, |held| held.digest(&key))?.1,
+                twins.general.read(&key).unwrap().digest(&key)
+            );
             Some(())
         };
         states.iter().filter_map(compare).count()
@@ -207,6 +210,9 @@ proptest! {
             let Some(packed) = Packed::of(&bytes) else { continue };
             let (object, totals) = (Object::<Bytes>::decode(&bytes.clone().into()).unwrap(), packed.totals(&key));
             prop_assert_eq!((totals.digest, packed.highest()), (object.digest(&key), object.highest()));
+            if let (Some(pairs), Held::Collection(Collection { kind: Kind::Hash, members })) = (packed.pairs(), object.held(0)) {
+                prop_assert!(members.iter().flat_map(|member| [&member.name[..], &member.value]).eq(pairs));
+            }
             prop_assert_eq!(totals.may_have_garbage(), object.may_have_garbage());
             prop_assert_eq!(totals.collectable_from(500), object.collectable_from(500));
         }

@@ -1,0 +1,47 @@
+//! Read buffers of GET alone, or of HGETALL: replies are taken from the records as they lie.
+
+use crate::collection::Kind;
+use crate::command::arguments::target::{got, told};
+use crate::command::collection::{Call, hash};
+use crate::command::failure;
+use crate::command::strings::value_or_null;
+use crate::message::operation::{Failure, Outcome};
+use crate::object::Object;
+use crate::object::packed::Packed;
+use crate::object::record::{Record, packed_unchecked};
+use crate::resp::encode::{Protocol, map_of_bulks};
+use crate::resp::reply::Reply;
+
+/// The reply to GET. Only values that expire need the clock.
+pub fn get(outcome: Outcome, now_ms: impl Fn() -> u64) -> Reply {
+    if let Outcome::Packed(record) = &outcome
+        && let Some(string) = live(record, None, &now_ms).and_then(|held| held.siblings().next())
+    {
+        return Reply::Bulk(record.slice_ref(string.value));
+    }
+    told(decoded(outcome).map(|object| value_or_null(&object, if object.has_expiry() { now_ms() } else { 0 })))
+}
+
+/// The reply to HGETALL.
+pub fn hgetall(outcome: Outcome, protocol: Protocol, now_ms: impl Fn() -> u64) -> Reply {
+    if let Outcome::Packed(record) = &outcome
+        && let Some(pairs) = &live(record, Some(Kind::Hash), &now_ms).and_then(|held| held.pairs())
+    {
+        return Reply::Encoded(map_of_bulks(pairs, protocol));
+    }
+    let call = Call { words: &[], now_ms: now_ms(), resp3: protocol == Protocol::Resp3, seed: 0 };
+    told(decoded(outcome).and_then(|object| Ok(hash::hgetall(&call, &[object.held(call.now_ms)])?.reply)))
+}
+
+/// What a record holds, if that is of this kind and has not expired.
+#[inline]
+fn live(record: &[u8], kind: Option<Kind>, now_ms: impl Fn() -> u64) -> Option<Packed<'_>> {
+    packed_unchecked(record).filter(|held| held.kind() == kind && held.register().1.is_none_or(|at| at > now_ms()))
+}
+
+fn decoded(outcome: Outcome) -> Result<Object, Reply> {
+    match outcome {
+        Outcome::Packed(record) => Record::decode_whole(&record).map_err(|_| failure::reply(Failure::Damaged)),
+        outcome => got(outcome),
+    }
+}
