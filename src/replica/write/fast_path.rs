@@ -18,6 +18,7 @@ use crate::collection::{self, Collection, Held, Judgement, Kind, Member, Request
 use crate::key::StorageKey;
 use crate::memory::LARGE_BYTES;
 use crate::message::operation::{Basis, Edited, Put, Work};
+use crate::mutation::{Mutation, is_broken};
 use crate::object::packed::{Packed, Totals, put_string, string_bytes};
 use crate::object::record::{self, LONG_BYTES, Record, whole_behind};
 use crate::replica::Replica;
@@ -91,7 +92,8 @@ impl Replica {
         {
             return None;
         }
-        let (kept, held) = self.current(key, old, now_ms)?;
+        // A packed object has one register: that rule cannot be broken in it.
+        let (kept, held) = self.current(key, old, now_ms).filter(|_| !is_broken(Mutation::NewMemberHasOwnExpiry))?;
         let (kind, mut puts, mut context) = (held.kind()?, Puts::new(), held.context());
         let mut told = Vec::with_capacity(requests.len());
         for request in requests {
