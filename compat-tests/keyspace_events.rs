@@ -111,3 +111,35 @@ fn what_was_given_more_time_elsewhere_has_not_expired() {
         assert!(name == "expired" && key.starts_with("last"), "{name} {key}");
     }
 }
+
+#[test]
+fn moves_between_long_collections_are_told_as_those_between_short_ones() {
+    let cluster = Cluster::start(3, &PATIENT);
+    let (mut connection, mut listener) = (cluster.connect(0), cluster.connect(0));
+    for name in ["lpop", "rpush", "srem", "sadd", "del"] {
+        listener.done(&format!("SUBSCRIBE __keyevent@0__:{name}"));
+    }
+    for length in [3, 2000] {
+        let members: String = (0..length).map(|number| format!(" m{number}")).collect();
+        connection.done(&format!("RPUSH list{length}{members}"));
+        connection.done(&format!("SADD set{length}{members}"));
+    }
+    connection.done("CONFIG SET notify-keyspace-events Egls");
+    for length in [3, 2000] {
+        let [list, set, done, seen] = ["list", "set", "done", "seen"].map(|key| format!("{key}{length}"));
+        connection.done(&format!("LMOVE {list} {done} LEFT RIGHT"));
+        connection.done(&format!("SMOVE {set} {seen} absent"));
+        connection.done(&format!("SMOVE {set} {seen} m1"));
+        connection.done(&format!("LMOVE {done} {list} LEFT RIGHT"));
+        let expected = [
+            ("rpush", &done),
+            ("lpop", &list),
+            ("srem", &set),
+            ("sadd", &seen),
+            ("rpush", &list),
+            ("lpop", &done),
+            ("del", &done),
+        ];
+        assert_eq!(expected.map(|_| event(&mut listener)), expected.map(|(name, key)| (name.to_owned(), key.clone())));
+    }
+}
