@@ -335,7 +335,9 @@ async fn an_asker_that_never_reads_stops_being_read() {
     let mut call = BytesMut::new();
     encode_into(&mut call, Kind::Call, 1, &[0; 100_000]);
     let fill = async {
-        while timeout(Duration::from_millis(500), line.writer.write_all(&call)).await.is_ok_and(|sent| sent.is_ok()) {}
+        while let Ok(sent) = timeout(Duration::from_millis(500), line.writer.write_all(&call)).await {
+            sent.unwrap();
+        }
     };
     assert!(timeout(10 * SOON, fill).await.is_ok(), "the pressure reaches the asker");
     let taken = PeerStats::read(&test_node.settings.stats.frames_in);

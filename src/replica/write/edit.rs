@@ -100,7 +100,7 @@ impl Replica {
         })
     }
 
-    /// Under the key's lock.
+    /// The general way of [`Replica::edit`]. Under the key's lock.
     pub(super) fn edit_decoded(
         &self,
         key: &StorageKey,
@@ -109,10 +109,11 @@ impl Replica {
         (conflict, at_home): (Conflict, bool),
         now_ms: u64,
     ) -> Written {
-        if let Some(read) =
-            change.reading.record.take().filter(|read| Some(read) != old.as_ref() || !at_home || self.is_rebuilding())
-        {
-            change.reading.object = Record::decode_whole(&read).unwrap_or_default();
+        // A complete home gains nothing by merging its record with itself. Others have to know what homes have shown.
+        let adds_nothing = |read: &Bytes| Some(read) == old.as_ref() && at_home && !self.is_rebuilding();
+        if let Some(read) = change.reading.record.take().filter(|read| !adds_nothing(read)) {
+            let Ok(object) = Record::decode_whole(&read) else { return (Err(Failure::Damaged.into()), None) };
+            change.reading.object = object;
         }
         self.drop_flushed_siblings(key.database(), &mut change.reading.object);
         let mut made = None;

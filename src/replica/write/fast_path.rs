@@ -110,6 +110,7 @@ impl Replica {
             context.add(dot);
             members.push((dot, member));
         }
+        // Far below any limit of collections: those are for the general way to enforce.
         let bytes = Some(held.bytes_with(&members)).filter(|bytes| *bytes < 2 * LONG_BYTES)?;
         let mut totals = Totals::default();
         let new = whole_behind(key.as_bytes(), Some(actor.actor_epoch), bytes, |out| {

@@ -70,7 +70,7 @@ pub(super) struct Indexes {
 
 #[derive(Default)]
 pub(super) struct Slots {
-    pub(super) slots: HashMap<Bytes, Slot>,
+    slots: HashMap<Bytes, Slot>,
     pub(super) bytes: usize,
     tickets: u64,
     /// A counting filter: the [`bit`] of each key that has a slot, and for each bit how many have it.

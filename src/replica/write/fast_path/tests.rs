@@ -184,6 +184,20 @@ fn an_edit_writes_the_same_bytes() {
 }
 
 #[test]
+fn an_edit_takes_in_a_record_that_was_read_and_is_not_here_any_more() {
+    let (mut twins, mut home) = (Twins { fast: replica_behind(), general: replica_behind(), keys: 0 }, Home::new(6));
+    twins.fast.judge_by(Judge { judge, tell: |_, _| None, needs: |_| Needs::All });
+    home.edit(&[], &trial::put("a", "1"), 1);
+    let key = twins.holding(&home.object);
+    home.edit(&[], &trial::put("b", "2"), 2);
+    let record = Some(Record { actor_epoch: None, object: home.object.into_held() }.encode());
+    let edit = &Edit { work: Work::Run(vec![request("set k c 3")]), seen: None, is_exclusive: false };
+    let change = Change { edit, reading: Reading { record, ..Reading::own(Hlc(1)) }, bytes_max: COLLECTION_BYTES_MAX };
+    twins.fast.edit(&mut Batch::new(), &key, change, Siblings, None, wall_ms()).unwrap();
+    assert_eq!(twins.fast.read(&key).unwrap().siblings.len(), 3);
+}
+
+#[test]
 fn a_copy_is_stored_as_it_comes_only_where_a_merge_would_give_it() {
     on_histories(|twins, states| {
         let compare = |(held, copy): (_, &Object)| {
