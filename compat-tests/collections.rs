@@ -223,16 +223,16 @@ fn transactions_watch_collections() {
 
 /// A collection that would be too long stays as it is, and can be made shorter.
 #[test]
-fn a_collection_has_at_most_64_mebibytes() {
-    let cluster = Cluster::start(2, &[]);
+fn a_collection_has_at_most_256_mebibytes() {
+    let cluster = Cluster::single(&[("request-timeout-ms", "10000")]);
     let mut connection = cluster.connect(0);
     let value = "x".repeat(8_000_000);
-    for number in 0..8 {
+    for number in 0..33 {
         connection.done(&format!("HSET h f{number} {value}"));
     }
-    let full = "ERR this collection would exceed 67108864 bytes; nothing was changed; spread it over several keys";
+    let full = "ERR this collection would exceed 268435456 bytes or 3000000 members; nothing was changed; spread it over several keys";
     assert_eq!(connection.run(&format!("HSET h more {value}")).error(), full);
-    assert_eq!(connection.run("HLEN h").integer(), 8);
+    assert_eq!(connection.run("HLEN h").integer(), 33);
     assert_eq!(connection.run("HDEL h f0").integer(), 1);
     connection.done(&format!("HSET h more {value}"));
 }

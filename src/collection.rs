@@ -295,7 +295,7 @@ impl Write {
 }
 
 /// What a member takes beside its name and value, at most.
-const MEMBER_BYTES: usize = 64;
+pub const MEMBER_BYTES: usize = 64;
 
 /// A score as it is kept: the bits of an IEEE 754 double, big-endian.
 pub fn score_bytes(score: f64) -> Bytes {

@@ -307,6 +307,11 @@ settings! {
              as much again (at least 64mb) is for large values, of 64kb and more, on their way: requests, answers, and \
              copies from and for other nodes. When that is taken, those who need more wait, for a minute at most, and are \
              then told that nothing was changed (OOM); one client and one copy at a time get what they need nevertheless.";
+        index_bytes("index-bytes"): u64 = "0", "bytes", Range::Memory(0, 1 << 40), at_start,
+            "The memory for the indexes of hashes, sets, sorted sets and lists of 8kb and more, beside cache-bytes. An index \
+             takes what its members do, and 200 to 260 bytes for each. 0: half of cache-bytes, at least 256mb. Beyond it \
+             those go that were not used for the longest; the last one used always stays. To make one again takes about a \
+             second for a million members: raise it when indexes_evicted in INFO rises fast.";
     }
     "Cluster" {
         cluster_port("cluster-port"): u16 = "0", "", Range::Between(0, 65535), at_start,

@@ -5,7 +5,7 @@ use super::cluster::CLUSTER_FILE;
 use super::start::StartError;
 use super::{COUNTS_FILE, FLUSHES_FILE, TREES_FILE};
 use crate::causality::Hlc;
-use crate::command::process::cache_bytes;
+use crate::command::process::{cache_bytes, index_bytes};
 use crate::config::{AppendFsync, Config, StorageEngine};
 use crate::env::spawn_blocking;
 use crate::gossip::state::ClusterState;
@@ -59,6 +59,7 @@ pub(super) async fn open_storage(engine: EngineChoice, config: &Config) -> Resul
             fsync: fsync(config.appendfsync),
             free_bytes_min: config.free_space_min_bytes,
             stall_max: Duration::from_millis(config.request_timeout_ms),
+            index_bytes: index_bytes(config),
             ..StoreSettings::default()
         },
     };

@@ -30,6 +30,10 @@ use std::collections::BTreeSet;
 /// So many siblings may share their names with newer ones.
 const RIVALS_MAX: usize = 64;
 
+/// What a member takes in memory beyond its bytes in a record, and its place among the scores; with the room that blocks and allocator leave free.
+const MEMBER_MEMORY_BYTES: usize = 180;
+const SCORE_MEMORY_BYTES: usize = 60;
+
 /// See the module. A clone shares the members that do not change: it costs next to nothing, and shows one moment for as long as it is kept.
 #[derive(Clone, Debug)]
 pub struct Indexed {
@@ -154,6 +158,12 @@ impl Indexed {
     /// About how many bytes its record has.
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// About how much memory it takes.
+    pub fn memory_bytes(&self) -> usize {
+        let scored = if self.kind == Kind::SortedSet { SCORE_MEMORY_BYTES } else { 0 };
+        self.bytes + self.len() * (MEMBER_MEMORY_BYTES + scored)
     }
 
     /// Rises with each change.

@@ -54,6 +54,10 @@ pub struct StoreStats {
     pub background: Background,
     /// Times the engine was opened again after a disk error.
     pub recoveries: u64,
+    /// The memory of the indexes of long collections.
+    pub index_bytes: u64,
+    /// How many of them had to go for want of more.
+    pub indexes_evicted: u64,
 }
 
 #[derive(Default)]

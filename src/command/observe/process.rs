@@ -2,6 +2,7 @@
 //!
 //! Contract: numbers come from /proc; where there is none they are 0, and never an error.
 
+use crate::config::Config;
 use std::fs::read_to_string;
 
 /// Bytes in a page, as Linux counts memory in /proc/self/statm on the machines we run on.
@@ -86,6 +87,17 @@ pub fn machine_bytes() -> u64 {
 pub fn cache_bytes(cache_bytes: u64) -> u64 {
     match cache_bytes {
         0 => (allowed_bytes() / 4).max(CACHE_BYTES_LEAST),
+        bytes => bytes,
+    }
+}
+
+/// The least memory for indexes that is taken unasked: one of a million short members fits in.
+const INDEX_BYTES_LEAST: u64 = 256 << 20;
+
+/// Bytes of memory for the indexes of long collections: what `index-bytes` says, or half of what there is for reading.
+pub fn index_bytes(config: &Config) -> u64 {
+    match config.index_bytes {
+        0 => (cache_bytes(config.cache_bytes) / 2).max(INDEX_BYTES_LEAST),
         bytes => bytes,
     }
 }

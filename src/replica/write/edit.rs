@@ -9,7 +9,7 @@
 use super::increment::Reading;
 use super::{NotStored, Stored, Written};
 use crate::causality::{Actor, Dot, Hlc, NodeTag};
-use crate::collection::{Judge, Judgement, Request, Told, Write};
+use crate::collection::{Judge, Judgement, MEMBER_BYTES, Request, Told, Write};
 use crate::key::StorageKey;
 use crate::message::operation::{self, Edit, Failure, NewExpiry, Work};
 use crate::object::counter::Entry;
@@ -23,11 +23,13 @@ use crate::policy::Conflict;
 use crate::replica::Replica;
 use crate::replica::clock::FUTURE_MS_MAX;
 use crate::storage::batch::Batch;
-use crate::storage::deltas::INDEXED_BYTES_MAX;
 use bytes::Bytes;
 
-/// The most bytes a collection may have.
-pub const COLLECTION_BYTES_MAX: usize = INDEXED_BYTES_MAX;
+/// The most bytes a collection may have: what two sides of a cut have made of it still fits into one frame.
+pub const COLLECTION_BYTES_MAX: usize = 256 << 20;
+
+/// The most members it may have: whoever needs all of them takes about a microsecond for each.
+const COLLECTION_MEMBERS_MAX: usize = 3_000_000;
 
 /// The same while nodes of an earlier release keep it, too: each change sends them the whole.
 pub const COLLECTION_BYTES_WHOLE_MAX: usize = 1 << 20;
@@ -35,9 +37,32 @@ pub const COLLECTION_BYTES_WHOLE_MAX: usize = 1 << 20;
 /// What is told to a command whose change would make a collection longer than `limit`.
 pub fn too_long(limit: usize) -> &'static str {
     if limit > COLLECTION_BYTES_WHOLE_MAX {
-        "ERR this collection would exceed 67108864 bytes; nothing was changed; spread it over several keys"
+        "ERR this collection would exceed 268435456 bytes or 3000000 members; nothing was changed; spread it over several keys"
     } else {
         "ERR this collection would exceed 1048576 bytes; nothing was changed; spread it over several keys"
+    }
+}
+
+/// How long a collection is.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Size {
+    pub(super) bytes: usize,
+    pub(super) members: usize,
+}
+
+impl Size {
+    fn of(object: &Object<Held>) -> Size {
+        Size { bytes: object.encoded_bytes(), members: object.siblings.len() }
+    }
+
+    /// Whether it is within the limits also after writes of [so many bytes](Write::bytes).
+    pub(super) fn has_room(self, added: usize, bytes_max: usize) -> bool {
+        self.bytes + added <= bytes_max && self.members + added / MEMBER_BYTES <= COLLECTION_MEMBERS_MAX
+    }
+
+    /// Whether it has grown beyond a limit. One that was beyond it already may stay so.
+    pub(super) fn outgrows(self, before: Size, bytes_max: usize) -> bool {
+        self.bytes > bytes_max.max(before.bytes) || self.members > COLLECTION_MEMBERS_MAX.max(before.members)
     }
 }
 
@@ -269,8 +294,8 @@ impl RecordEdit<'_> {
         may_fail: bool,
         change: impl FnOnce(&mut Object<Held>, &mut Editor<'_, Held>) -> Result<Edited, NotEdited>,
     ) -> Result<Result<(), Full>, Failure> {
-        let before = self.object.encoded_bytes();
-        let may_exceed = before + added > self.bytes_max;
+        let before = Size::of(&self.object);
+        let may_exceed = !before.has_room(added, self.bytes_max);
         let old = (may_exceed || may_fail).then(|| self.object.clone());
         let (replica, now_ms, first) = (self.replica, self.now_ms, &mut self.first);
         let mut stamp = |above: Hlc| {
@@ -284,8 +309,8 @@ impl RecordEdit<'_> {
             Err(NotEdited::ClockSpent) => return Err(Failure::ClockSpent),
             Err(NotEdited::PositionFull) => Full::Position,
             Ok(edited) => {
-                let after = if may_exceed && self.object.has_members() { self.object.encoded_bytes() } else { 0 };
-                if after <= self.bytes_max || after <= before {
+                if !may_exceed || !self.object.has_members() || !Size::of(&self.object).outgrows(before, self.bytes_max)
+                {
                     self.is_changed |= edited.is_changed;
                     self.entry = edited.entry.or(self.entry);
                     return Ok(Ok(()));

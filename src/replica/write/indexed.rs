@@ -6,7 +6,7 @@
 //!   [catch up](Replica::merge_difference).
 //! - Nor need they send theirs, so that R are read: they say whether they know more ([`Replica::compare`]).
 
-use super::edit::too_long;
+use super::edit::{Size, too_long};
 use super::{NotStored, Stored, keyed};
 use crate::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::collection::{Judge, Judgement, Needs, Request, Told, Write};
@@ -399,8 +399,9 @@ impl IndexEdit<'_> {
             Some(stamp)
         };
         let mut editor = Editor { actor, writer: replica.tag, now_ms, stamp: &mut stamp, doubtful: &|_| false };
+        let size = Size { bytes: self.indexed.bytes(), members: self.indexed.len() };
         if let [write] = writes
-            && self.indexed.bytes() + write.bytes() <= self.bytes_max
+            && size.has_room(write.bytes(), self.bytes_max)
             && self.indexed.edit_in_place(write, &mut editor, &mut self.unlogged)?
         {
             return Ok(());
@@ -414,9 +415,13 @@ impl IndexEdit<'_> {
             is_changed |= edited.is_changed;
             entry = edited.entry.or(entry);
         }
-        let bytes = self.indexed.bytes();
-        let bytes_after = (bytes + after.encoded_bytes()).saturating_sub(before.encoded_bytes());
-        if bytes_after > self.bytes_max && bytes_after > bytes {
+        let members = |part: &Object<Held>| part.siblings.len() - part.strings();
+        let size_after = Size {
+            bytes: (size.bytes + after.encoded_bytes()).saturating_sub(before.encoded_bytes()),
+            members: (size.members + members(&after)).saturating_sub(members(&before)),
+        };
+        // A tombstone may be longer than the member that it is left for.
+        if size_after.outgrows(size, self.bytes_max) && !writes.iter().all(Write::makes_room) {
             return Err(Stop::Full);
         }
         self.entry = entry;

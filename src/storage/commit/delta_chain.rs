@@ -11,9 +11,6 @@ use crate::object::record::Record;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
 
-/// The longest record that has an index.
-pub const INDEXED_BYTES_MAX: usize = 64 << 20;
-
 /// The hash of the record, and the block's number.
 pub(super) const SUFFIX_BYTES: usize = 12;
 

@@ -6,6 +6,7 @@
 
 use super::delta_chain::{Chain, Strays, block_key, note_key};
 use super::delta_compaction::{Compaction, PIECE_BYTES, Tail};
+use crate::env::spawn_blocking;
 use crate::object::delta::{self, Delta};
 use crate::object::indexed::Indexed;
 use crate::object::record::LONG_BYTES;
@@ -23,6 +24,9 @@ const AT_ONCE_BYTES: usize = PIECE_BYTES;
 
 /// So many blocks that do not count any more are removed with each change.
 const REMOVED_AT_ONCE: u32 = 8;
+
+/// To free so many members takes milliseconds.
+const FREED_ASIDE_MEMBERS: usize = 1 << 16;
 
 /// A collection that is changed by its index.
 pub(super) struct Open {
@@ -56,6 +60,19 @@ impl Open {
         let bytes = record.len() + chain.blocks.iter().map(Bytes::len).sum::<usize>();
         let tail = Tail::new((chain.hash, before), chain.blocks.len() as u32, bytes);
         Open { indexed, losses, tail, present: chain.present, strays, compaction: None }
+    }
+
+    /// About how much memory it takes, with the blocks that are being filled.
+    pub(super) fn memory_bytes(&self) -> usize {
+        let compacting = if self.compaction.is_some() { 2 * PIECE_BYTES } else { 0 };
+        self.indexed.memory_bytes() + BLOCK_BYTES + compacting
+    }
+
+    /// Frees it; a long one not on the thread that serves everybody.
+    pub(super) fn discard(self: Box<Open>) {
+        if self.indexed.len() >= FREED_ASIDE_MEMBERS && tokio::runtime::Handle::try_current().is_ok() {
+            drop(spawn_blocking(move || drop(self)));
+        }
     }
 
     /// Whether the record is to be written anew now, and with it all that has changed.

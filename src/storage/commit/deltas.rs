@@ -9,7 +9,6 @@
 //! - An index is only a cache. It goes when somebody else changes the record, and when a commit has failed since it was made.
 
 use super::batch::Batch;
-pub use super::delta_chain::INDEXED_BYTES_MAX;
 use super::delta_chain::{Chain, SUFFIX_BYTES, Strays, block_key, note_key, record_of};
 use super::delta_writer::{Open, Written};
 use super::indexes::{CHANGES_UNFIT, QUICK_BYTES_MAX, Slot};
@@ -56,8 +55,7 @@ impl Shared {
     fn load(&self, key: &[u8], losses: u64) -> Result<Option<Slot>, StorageError> {
         let Some(record) = self.newest(key)?.filter(|record| is_long_collection(record)) else { return Ok(None) };
         let chain = self.chain(key, &record)?;
-        let indexed = chain.replay(&record).ok().and_then(Indexed::of);
-        let Some(indexed) = indexed.filter(|indexed| indexed.bytes() <= INDEXED_BYTES_MAX) else {
+        let Some(indexed) = chain.replay(&record).ok().and_then(Indexed::of) else {
             return Ok(Some(Slot::Unfit(CHANGES_UNFIT)));
         };
         let strays = self.strays(key, &chain)?;
@@ -231,6 +229,32 @@ impl Store {
             (number..).take_while(|number| shared.wait_for(batch, &block_key(key, hash, *number))).for_each(drop);
         }
         shared.indexes.keep(key, open);
+        Ok(Some(answer))
+    }
+
+    /// Puts another record in the place of a long collection that has an index now, without reading what is stored of it. `replace` gives an answer and
+    /// that record; or none, and nothing was changed. `None` if that, or there is no such collection.
+    pub fn replace_indexed<T>(
+        &self,
+        batch: &mut Batch,
+        key: &[u8],
+        replace: impl FnOnce(&Indexed) -> Option<(T, KeyValue)>,
+    ) -> Result<Option<T>, StorageError> {
+        let shared = &*self.shared;
+        if !shared.indexes.is_open(key) {
+            return Ok(None);
+        }
+        self.begin_edit(batch)?;
+        let changing = shared.pending_writes.lock(key);
+        let Some(open) = shared.open(key)? else { return Ok(None) };
+        let Some((answer, keyed)) = replace(&open.indexed) else {
+            shared.indexes.keep(key, open);
+            return Ok(None);
+        };
+        let bytes = keyed.bytes();
+        shared.indexes.changed(key, keyed.value().filter(|value| is_long_collection(value)).map(<[u8]>::len));
+        batch.parts.touch(changing.put_with(keyed, open.keys(key)), bytes);
+        open.discard();
         Ok(Some(answer))
     }
 

@@ -1,17 +1,25 @@
 //! The indexes of long collections, as a cache: which keys have one, and which of them are kept.
+//!
+//! # Contract
+//! - All of it takes no more memory than its budget; but the index that was used last stays, however long it is.
+//! - What has not been used for the longest goes first, as far as a clock hand tells (CLOCK, second chance). Of an index that goes it is remembered that
+//!   its key has a long collection.
 
-use super::delta_chain::INDEXED_BYTES_MAX;
 use super::delta_writer::Open;
 use bytes::Bytes;
 use foldhash::HashMap;
+use indexmap::IndexMap;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// All indexes together are of records with at most so many bytes.
-const INDEXES_BYTES_MAX: usize = 4 * INDEXED_BYTES_MAX;
+/// What it takes to remember a key, beside its bytes.
+const SLOT_BYTES: usize = 128;
 
-/// So many keys are remembered whose collections are long.
-const KEYS_MAX: usize = 1024;
+/// Keys have one of so many parts of the budget, indexes the rest.
+const KEYS_SHARE: usize = 8;
+
+/// What is taken for the length of a collection that is being read.
+const UNKNOWN_BYTES: usize = 64 << 20;
 
 /// How often a collection that cannot be indexed is changed before that is tried again.
 pub(super) const CHANGES_UNFIT: u8 = 64;
@@ -55,13 +63,12 @@ pub(super) enum Slot {
 }
 
 impl Slot {
-    fn bytes(&self) -> usize {
-        if let Slot::Open(open) = self { open.indexed.bytes() } else { 0 }
+    fn memory_bytes(&self) -> usize {
+        if let Slot::Open(open) = self { open.memory_bytes() } else { 0 }
     }
 }
 
 /// The indexes.
-#[derive(Default)]
 pub(super) struct Indexes {
     /// [`Slots::filter`], looked at first and without the lock: most keys have no slot.
     filter: AtomicU64,
@@ -70,8 +77,14 @@ pub(super) struct Indexes {
 
 #[derive(Default)]
 pub(super) struct Slots {
-    slots: HashMap<Bytes, Slot>,
-    pub(super) bytes: usize,
+    /// Each with whether it was used since the hand passed it.
+    slots: IndexMap<Bytes, (Slot, bool), foldhash::fast::RandomState>,
+    hand: usize,
+    budget: usize,
+    /// The memory of the indexes, and of the keys.
+    index_bytes: usize,
+    key_bytes: usize,
+    evictions: u64,
     tickets: u64,
     /// A counting filter: the [`bit`] of each key that has a slot, and for each bit how many have it.
     filter: u64,
@@ -84,32 +97,60 @@ fn bit(key: &[u8]) -> u64 {
 }
 
 impl Slots {
+    fn get(&self, key: &[u8]) -> Option<&Slot> {
+        self.slots.get(key).map(|(slot, _)| slot)
+    }
+
     /// Gives what the key had.
     pub(super) fn put(&mut self, key: &[u8], slot: Slot) -> Option<Slot> {
-        self.bytes += slot.bytes();
+        self.index_bytes += slot.memory_bytes();
         if let Some(own) = self.slots.get_mut(key) {
-            self.bytes -= own.bytes();
-            return Some(std::mem::replace(own, slot));
+            self.index_bytes -= own.0.memory_bytes();
+            return Some(std::mem::replace(own, (slot, true)).0);
         }
-        if self.slots.len() >= KEYS_MAX
-            && let Some(other) = self.cheap_to_forget()
+        self.key_bytes += SLOT_BYTES + key.len();
+        // An index is worth more than its key: it goes by its own memory.
+        let is_cheap = |_: &[u8], slot: &Slot| !matches!(slot, Slot::Open(_) | Slot::Loading(_));
+        while self.key_bytes > self.budget / KEYS_SHARE
+            && let Some(other) = self.unused(is_cheap).or_else(|| self.unused(|_, _| true))
         {
             self.remove(&other);
         }
         self.filter |= bit(key);
         *self.counts.entry(bit(key)).or_default() += 1;
-        self.slots.insert(Bytes::copy_from_slice(key), slot)
+        self.slots.insert(Bytes::copy_from_slice(key), (slot, true));
+        None
     }
 
-    /// The shortest of a few: many short collections that come and go leave a long one its index.
-    fn cheap_to_forget(&self) -> Option<Bytes> {
-        let cost = |slot: &Slot| if matches!(slot, Slot::Loading(_)) { usize::MAX } else { slot.bytes() };
-        self.slots.iter().take(8).min_by_key(|(_, slot)| cost(slot)).map(|(key, _)| key.clone())
+    /// Moves the hand on to the next key that `may_go` and was not used since it came by last.
+    fn unused(&mut self, may_go: impl Fn(&[u8], &Slot) -> bool) -> Option<Bytes> {
+        for _ in 0..2 * self.slots.len() {
+            self.hand = (self.hand + 1) % self.slots.len();
+            let (key, (slot, is_used)) = self.slots.get_index_mut(self.hand)?;
+            if may_go(key, slot) && !std::mem::take(is_used) {
+                return Some(key.clone());
+            }
+        }
+        None
     }
 
-    pub(super) fn remove(&mut self, key: &[u8]) -> Option<Slot> {
-        let slot = self.slots.remove(key)?;
-        self.bytes -= slot.bytes();
+    /// Takes out other indexes than that of a key until the rest fits into the budget.
+    fn evict_beside(&mut self, key: &[u8]) -> Vec<Slot> {
+        let mut evicted = Vec::new();
+        while self.index_bytes > self.budget - self.budget / KEYS_SHARE
+            && let Some(other) = self.unused(|other, slot| matches!(slot, Slot::Open(_)) && other != key)
+            && let Some(Slot::Open(open)) = self.get(&other)
+        {
+            evicted.extend(self.put(&other, Slot::Known(open.indexed.bytes())));
+            self.evictions += 1;
+        }
+        evicted
+    }
+
+    fn remove(&mut self, key: &[u8]) -> Option<Slot> {
+        let (slot, _) = self.slots.swap_remove(key)?;
+        self.index_bytes -= slot.memory_bytes();
+        self.key_bytes -= SLOT_BYTES + key.len();
         let count = self.counts.entry(bit(key)).or_default();
         *count -= 1;
         if *count == 0 {
@@ -120,6 +161,18 @@ impl Slots {
 }
 
 impl Indexes {
+    /// None yet, of so many bytes of memory.
+    pub(super) fn new(budget: u64) -> Indexes {
+        let slots = Slots { budget: usize::try_from(budget).unwrap_or(usize::MAX), ..Slots::default() };
+        Indexes { filter: AtomicU64::new(0), slots: Mutex::new(slots) }
+    }
+
+    /// The memory that is taken, and how many indexes had to go for want of more.
+    pub(super) fn stats(&self) -> (u64, u64) {
+        let slots = self.slots.lock();
+        ((slots.index_bytes + slots.key_bytes) as u64, slots.evictions)
+    }
+
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut Slots) -> T) -> T {
         let mut slots = self.slots.lock();
         let answer = change(&mut slots);
@@ -132,7 +185,7 @@ impl Indexes {
     }
 
     pub(super) fn has(&self, key: &[u8]) -> bool {
-        self.may_have(key) && !matches!(self.slots.lock().slots.get(key), None | Some(Slot::Unfit(_)))
+        self.may_have(key) && !matches!(self.slots.lock().get(key), None | Some(Slot::Unfit(_)))
     }
 
     /// `None` if nothing is remembered of the key.
@@ -140,7 +193,7 @@ impl Indexes {
         if !self.may_have(key) {
             return None;
         }
-        Some(match self.slots.lock().slots.get(key)? {
+        Some(match self.slots.lock().get(key)? {
             Slot::Open(open) => IndexState::Warm(open.indexed.bytes()),
             Slot::InUse(bytes) | Slot::Known(bytes @ ..=QUICK_BYTES_MAX) => IndexState::Warm(*bytes),
             Slot::Known(_) | Slot::Loading(_) => IndexState::Cold,
@@ -152,16 +205,17 @@ impl Indexes {
         if !self.may_have(key) {
             return 0;
         }
-        match self.slots.lock().slots.get(key) {
+        match self.slots.lock().get(key) {
             Some(Slot::Known(bytes) | Slot::InUse(bytes)) => *bytes,
-            slot => slot.map_or(0, Slot::bytes),
+            Some(Slot::Open(open)) => open.indexed.bytes(),
+            _ => 0,
         }
     }
 
     /// The ticket of [`Slot::Loading`]; `None` if there is nothing to load. Under the key's lock.
     pub(super) fn begin_loading(&self, key: &[u8]) -> Option<u64> {
         self.change(|slots| {
-            if matches!(slots.slots.get(key), Some(Slot::Open(_) | Slot::Unfit(_))) {
+            if matches!(slots.get(key), Some(Slot::Open(_) | Slot::Unfit(_))) {
                 return None;
             }
             slots.tickets += 1;
@@ -172,18 +226,18 @@ impl Indexes {
 
     /// Whether nothing has happened to a collection since this ticket was given. Under the key's lock.
     pub(super) fn is_loading(&self, key: &[u8], ticket: u64) -> bool {
-        matches!(self.slots.lock().slots.get(key), Some(Slot::Loading(own)) if *own == ticket)
+        matches!(self.slots.lock().get(key), Some(Slot::Loading(own)) if *own == ticket)
     }
 
     /// Whether a collection has an index now.
     pub(super) fn is_open(&self, key: &[u8]) -> bool {
-        self.may_have(key) && matches!(self.slots.lock().slots.get(key), Some(Slot::Open(_)))
+        self.may_have(key) && matches!(self.slots.lock().get(key), Some(Slot::Open(_)))
     }
 
     /// The record of a long collection was read.
     pub(super) fn note(&self, key: &[u8], bytes: usize) {
         self.change(|slots| {
-            if !slots.slots.contains_key(key) {
+            if slots.get(key).is_none() {
                 slots.put(key, Slot::Known(bytes));
             }
         });
@@ -203,15 +257,17 @@ impl Indexes {
             };
             before
         });
-        // Let go of without the lock.
-        drop(index);
+        // Without the lock.
+        if let Some(Slot::Open(open)) = index {
+            open.discard();
+        }
     }
 
     /// Takes an index out to work with it. Under the key's lock.
     pub(super) fn take(&self, key: &[u8]) -> Option<Slot> {
-        self.change(|slots| match slots.slots.get(key) {
+        self.change(|slots| match slots.get(key) {
             Some(Slot::Open(open)) => slots.put(key, Slot::InUse(open.indexed.bytes())),
-            Some(Slot::Known(_) | Slot::Loading(_) | Slot::InUse(_)) => slots.put(key, Slot::Known(INDEXED_BYTES_MAX)),
+            Some(Slot::Known(_) | Slot::Loading(_) | Slot::InUse(_)) => slots.put(key, Slot::Known(UNKNOWN_BYTES)),
             Some(Slot::Unfit(changes)) => Some(Slot::Unfit(*changes)),
             None => None,
         })
@@ -219,16 +275,14 @@ impl Indexes {
 
     /// Keeps an index for the next one. Others go if they are too long together. Under the key's lock.
     pub(super) fn keep(&self, key: &[u8], open: Box<Open>) {
-        let dropped = self.change(|slots| {
+        let evicted = self.change(|slots| {
             slots.put(key, Slot::Open(open));
-            let mut dropped = Vec::new();
-            while slots.bytes > INDEXES_BYTES_MAX {
-                let is_other = |(other, slot): &(&Bytes, &Slot)| matches!(slot, Slot::Open(_)) && other[..] != *key;
-                let Some((other, slot)) = slots.slots.iter().find(is_other) else { break };
-                dropped.push(slots.put(&other.clone(), Slot::Known(slot.bytes())));
-            }
-            dropped
+            slots.evict_beside(key)
         });
-        drop(dropped);
+        for slot in evicted {
+            if let Slot::Open(open) = slot {
+                open.discard();
+            }
+        }
     }
 }

@@ -29,6 +29,8 @@ pub struct StoreSettings {
     pub free_bytes_min: u64,
     /// How long a commit waits for an engine that has no room in memory; then it fails.
     pub stall_max: Duration,
+    /// The memory for the indexes of long collections.
+    pub index_bytes: u64,
 }
 
 impl Default for StoreSettings {
@@ -39,6 +41,7 @@ impl Default for StoreSettings {
             queued_bytes_max: 32 << 20,
             free_bytes_min: 0,
             stall_max: Duration::from_secs(1),
+            index_bytes: 256 << 20,
         }
     }
 }

@@ -57,7 +57,7 @@ impl Shared {
             engine,
             data_dir,
             pending_writes: PendingWrites::new(),
-            indexes: Indexes::default(),
+            indexes: Indexes::new(settings.index_bytes),
             meta: PendingMeta::default(),
             counters: Counters::starting_at(last, dirty),
             outcomes: Outcomes::default(),

@@ -376,7 +376,10 @@ impl Store {
 
     /// What the store has done and is doing.
     pub fn stats(&self) -> StoreStats {
+        let (index_bytes, indexes_evicted) = self.shared.indexes.stats();
         StoreStats {
+            index_bytes,
+            indexes_evicted,
             uncommitted_keys: self.shared.pending_writes.len() as u64,
             disk_full: self.shared.disk_full.load(Ordering::Relaxed),
             broken: self.shared.broken.load(Ordering::Relaxed),

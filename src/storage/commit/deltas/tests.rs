@@ -337,3 +337,51 @@ fn an_index_is_loaded_ahead_unless_its_collection_changes_meanwhile() {
         assert!(!store.shared.indexes.is_loading(key, ticket));
     }
 }
+
+#[test]
+fn a_collection_that_is_replaced_by_its_index_takes_its_blocks_along() {
+    let engine = Arc::new(MemoryEngine::new());
+    let (store, key) = (store(&engine), key());
+    put_list(&store);
+    let mut earlier = Batch::new();
+    (FIRST..FIRST + 300).for_each(|number| push_indexed(&store, &mut earlier, number));
+    assert!(submit(&store, earlier) && kept(&engine) > 3);
+    let (mut uncommitted, mut batch) = (Batch::new(), Batch::new());
+    push_indexed(&store, &mut uncommitted, 0);
+    let nothing = Record::default().encode();
+    let replace = |_: &Indexed| Some(((), KeyValue::copied(key.as_bytes(), &nothing)));
+    assert_eq!(store.replace_indexed(&mut batch, key.as_bytes(), replace).unwrap(), Some(()));
+    assert!(submit(&store, batch) && submit(&store, uncommitted));
+    let blocks = |engine: &MemoryEngine| kept(engine) - 1;
+    assert_eq!((store.get(key.as_bytes()).unwrap(), blocks(&engine)), (Some(nothing), 0));
+    assert!(!store.has_index(key.as_bytes()));
+}
+
+#[test]
+fn the_indexes_that_are_in_use_stay_and_all_keep_to_their_memory() {
+    const BUDGET: u64 = 4 << 20;
+    let settings = StoreSettings { inline: true, index_bytes: BUDGET, ..StoreSettings::default() };
+    let store = Store::new(Arc::new(MemoryEngine::new()), settings, None, CommitId::default()).unwrap();
+    let mut record = Record { actor_epoch: Some(ACTOR.actor_epoch), object: Object::default() };
+    (0..FIRST).for_each(|number| edit(&mut record.object, &push(number)));
+    let keys: Vec<StorageKey> = (0..200).map(|number| StorageKey::new(0, &[number]).unwrap()).collect();
+    let is_open = |key: &&StorageKey| store.shared.indexes.is_open(key.as_bytes());
+    let read = |key: &StorageKey| {
+        assert_eq!(store.read_indexed(key.as_bytes(), |indexed| indexed.len()).unwrap(), Some(FIRST));
+        assert!(store.stats().index_bytes <= BUDGET);
+    };
+    for key in &keys {
+        let (mut batch, keyed) = (Batch::new(), KeyValue::copied(key.as_bytes(), record.encode()));
+        store.update(&mut batch, key.as_bytes(), |_| ((), Some(keyed))).unwrap();
+        assert!(submit(&store, batch));
+        read(key);
+    }
+    let room = keys.iter().filter(is_open).count();
+    assert!((20..100).contains(&room), "{room}");
+    // Others come into use, which all have lost their indexes.
+    let used = &keys[..room / 2];
+    (0..3).for_each(|_| used.iter().for_each(read));
+    let evicted = store.stats().indexes_evicted;
+    used.iter().for_each(read);
+    assert_eq!((used.iter().filter(is_open).count(), store.stats().indexes_evicted), (used.len(), evicted));
+}
