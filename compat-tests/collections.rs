@@ -303,6 +303,16 @@ fn what_is_taken_is_taken_by_one_client() {
         assert_eq!(all, elements, "{take}");
     }
     assert_eq!(connection.run("LLEN working").integer(), 120, "what moved is there once for each time");
+    connection.done(&format!("SADD pending {line}"));
+    let claim = |mut client: Connection, _| {
+        elements
+            .iter()
+            .filter(|member| client.run(&format!("SMOVE pending claimed {member}")).integer() == 1)
+            .cloned()
+            .collect()
+    };
+    assert_eq!(by_all(&cluster, claim), elements, "SMOVE");
+    assert_eq!(sorted(&connection.run("SMEMBERS claimed")), elements);
     connection.done("RPUSH ring a b c");
     by_all(&cluster, |mut client, _| (0..20).map(|_| client.done("RPOPLPUSH ring ring").text()).collect());
     assert_eq!(sorted(&connection.run("LRANGE ring 0 -1")), ["a", "b", "c"]);

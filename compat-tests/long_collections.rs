@@ -489,3 +489,130 @@ fn a_long_list_lives_as_long_as_its_expiry_is_put_off() {
     wait::until("it has expired", 30, || connection.done("DBSIZE").integer() == 0);
     assert_eq!(connection.done("LPUSH l anew").integer(), 1);
 }
+
+/// Commands that need a few members of a long collection, through homes and through a node that is none.
+#[test]
+fn names_places_and_joins_are_found_in_long_collections_through_any_node() {
+    let cluster = Cluster::start(4, &[]);
+    let mut connection = cluster.connect(0);
+    fill(&mut connection, "ZADD words", |number| vec!["0".to_owned(), format!("w{number:05}")]);
+    fill(&mut connection, "ZADD z", |number| vec![number.to_string(), format!("w{number:05}")]);
+    fill(&mut connection, "SADD s", |number| vec![format!("w{number:05}")]);
+    fill(&mut connection, "RPUSH l", |number| vec![number.to_string()]);
+    let degrees = |steps: usize| (steps as f64 / 10.0).to_string();
+    fill(&mut connection, "GEOADD g", |at| vec![degrees(at % 200), degrees(at / 200), format!("p{at}")]);
+    connection.done("SADD few w00007 w19999 other");
+    connection.done(&format!("SADD some{}", (0..1000).map(|at| format!(" w{:05}", 19_998 + at)).collect::<String>()));
+    for at in 0..4 {
+        let mut connection = cluster.connect(at);
+        for (line, wanted) in [
+            ("ZRANGEBYLEX words (w00009 [w00011", r#"["w00010", "w00011"]"#),
+            ("ZRANGE words + [w1 BYLEX REV LIMIT 9000 1", r#"["w10999"]"#),
+            ("ZLEXCOUNT words [w1 +", ":10000"),
+            ("ZLEXCOUNT z [w1 +", ":10000"),
+            ("ZRANGEBYSCORE z (0 +inf LIMIT 15000 2", r#"["w15001", "w15002"]"#),
+            ("ZRANGESTORE top z 0 1 REV", ":2"),
+            ("ZRANGE top 0 -1", r#"["w19998", "w19999"]"#),
+            ("ZRANGESTORE top words [w00005 + BYLEX LIMIT 2 1", ":1"),
+            ("ZRANGE top 0 -1", r#"["w00007"]"#),
+            ("GEOSEARCH g FROMMEMBER p205 BYBOX 30 1 km ASC COUNT 1", r#"["p205"]"#),
+            ("GEORADIUS g 0.52 0.1 10 km ASC", r#"["p205", "p206"]"#),
+            ("GEOSEARCH g FROMMEMBER none BYRADIUS 1 km", "-ERR could not decode requested zset member"),
+            ("GEOADD g XX CH 0.5 0.1 p205", ":0"),
+            ("SINTERCARD 2 s few", ":2"),
+            ("SINTERCARD 2 s some", ":2"),
+            ("SINTER s few some", r#"["w19999"]"#),
+            ("SINTER s none", "[]"),
+            ("SDIFF few s", r#"["other"]"#),
+            ("SDIFFSTORE rest some s", ":998"),
+            ("SDIFFSTORE rest s some", ":19998"),
+            ("SINTERSTORE rest s none", ":0"),
+            ("EXISTS rest", ":0"),
+            ("ZINTER 2 z few WITHSCORES", r#"["w00007", "8", "w19999", "20000"]"#),
+            ("SINTER few l", "-WRONGTYPE Operation against a key holding the wrong kind of value"),
+            ("LPOS l 15000 RANK -1", ":15000"),
+            ("LINDEX l 20000", "nil"),
+            ("LINSERT l AFTER 15000 new", ":20001"),
+            ("LINSERT l AFTER none new", ":-1"),
+            ("LINDEX l 15001", r#""new""#),
+            ("LREM l 1 new", ":1"),
+            ("OBJECT ENCODING s", r#""hashtable""#),
+        ] {
+            assert_eq!(connection.run(line).to_string(), wanted, "{line}, node {at}");
+        }
+        assert_eq!(connection.run("SRANDMEMBER s -7").items().len(), 7);
+        assert_eq!(connection.run("ZRANGEBYLEX words [w1 + LIMIT 3 5000").items()[4999].text(), "w15002");
+        assert!((500_000..700_000).contains(&connection.run("MEMORY USAGE s").integer()), "node {at}");
+    }
+}
+
+#[test]
+fn transactions_watch_long_collections_through_any_node() {
+    let cluster = Cluster::start(4, &[]);
+    for at in 0..4 {
+        let (mut watcher, mut other) = (cluster.connect(at), cluster.connect((at + 1) % 4));
+        let fields: String = (0..3000).map(|field| format!(" {field} {field}")).collect();
+        for (meanwhile, write, wanted) in [
+            ("HLEN h", "HSET h new 1", "[:1]"),
+            ("HINCRBY h 7 1", "HSET h new 1", "nil"),
+            ("HDEL h 8", "DEL h", "nil"),
+            ("EXPIRE h 1000", "SET h text", "nil"),
+            ("HLEN h", "DEL h", "[:1]"),
+            ("HLEN h", "SET h text", "[+OK]"),
+        ] {
+            other.done(&format!("HSET h{fields}"));
+            watcher.done("WATCH h");
+            other.done(meanwhile);
+            watcher.done("MULTI");
+            watcher.done(write);
+            assert_eq!(watcher.run("EXEC").to_string(), wanted, "{meanwhile}, then {write}, node {at}");
+        }
+        assert_eq!(other.run("GETDEL h").text(), "text");
+    }
+}
+
+/// Whoever deletes a list that others push to all the time is not sent away.
+#[test]
+fn a_busy_long_list_is_deleted_and_every_home_drops_it() {
+    let cluster = Cluster::start(3, &[]);
+    fill(&mut cluster.connect(0), "RPUSH l", |number| vec![format!("old{number}")]);
+    let is_deleted = std::sync::atomic::AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        for at in 0..3 {
+            let (mut connection, is_deleted) = (cluster.connect(at), &is_deleted);
+            connection.done("RPUSH l new");
+            scope.spawn(move || {
+                while !is_deleted.load(std::sync::atomic::Ordering::Relaxed) {
+                    connection.done("RPUSH l new");
+                }
+                connection.done("RPUSH l new");
+            });
+        }
+        let deleted = cluster.connect(1).run("DEL l");
+        is_deleted.store(true, std::sync::atomic::Ordering::Relaxed);
+        assert_eq!(deleted, Value::Integer(1));
+    });
+    let left = cluster.connect(0).run("LRANGE l 0 -1");
+    assert!(texts(&left).len() >= 3 && texts(&left).iter().all(|element| element == "new"));
+    for at in 0..3 {
+        let mut connection = cluster.connect(at);
+        connection.done("DYN.QUORUM R 1");
+        wait::until("its own copy has the new elements alone", 30, || connection.run("LRANGE l 0 -1") == left);
+    }
+}
+
+#[test]
+fn more_long_collections_are_used_than_have_room_for_an_index() {
+    let cluster = Cluster::start(3, &[("index-bytes", "1mb")]);
+    let mut connection = cluster.connect(0);
+    let elements: String = (0..200).map(|number| format!(" {number:050}")).collect();
+    (0..40).for_each(|list| drop(connection.done(&format!("RPUSH l{list}{elements}"))));
+    for (round, list) in (1..=3).flat_map(|round| (0..40).map(move |list| (round, list))) {
+        assert_eq!(connection.run(&format!("LPUSH l{list} {round}")).integer(), 200 + round);
+    }
+    assert_eq!(texts(&cluster.connect(1).run("LRANGE l0 0 2")), ["3", "2", "1"]);
+    for at in 0..3 {
+        let [evicted, bytes] = ["indexes_evicted", "indexes_bytes"].map(|field| info::number(&cluster, at, field));
+        assert!(evicted > 0 && (1..=1 << 20).contains(&bytes), "node {at}: {evicted} evicted, {bytes} bytes");
+    }
+}

@@ -144,17 +144,19 @@ pub enum Needs {
     Least(usize),
     /// Sorted set: so many with the greatest scores.
     Greatest(usize),
-    /// Sorted set: the first ones of those whose scores lie in this range.
-    Scores {
-        /// By [`score_order`].
-        range: (u64, u64),
-        /// Whether the greatest scores are the first.
+    /// Sorted set: some of those between two ends. It is judged as if there were no others, and it had not asked to skip any.
+    Span {
+        /// The ends.
+        ends: Ends,
+        /// Whether the greatest are the first.
         is_reverse: bool,
-        /// So many of them.
+        /// So many of the first are left out.
+        skipped: usize,
+        /// So many are wanted.
         count: usize,
     },
-    /// Sorted set: none, but how many have scores in this range, by [`score_order`].
-    Between(u64, u64),
+    /// Sorted set: none, but how many lie between two ends.
+    Between(Ends),
     /// Sorted set: the member that its third word names, and how many come before it, or behind it.
     Place {
         /// Whether those behind it count.
@@ -178,7 +180,42 @@ pub enum Needs {
     },
     /// List: so many elements that are equal to its last word; counted from the end where this is negative, all where it is 0.
     Equal(i64),
+    /// List: the first element that is equal to its fourth word, and those on both sides of it.
+    Pivot,
+    /// List: all elements, for who only compares them, and tells what it has found.
+    Elements,
+    /// So many, each drawn from all. It is judged as if its third word asked for just these.
+    Repeated(usize),
+    /// None, but the version that WATCH remembers.
+    Version,
+    /// Sorted set: those that its words name, any other one, and those whose scores lie in the ranges that follow from these.
+    #[serde(skip)]
+    Ranges(FindRanges),
 }
+
+/// The ends of a range of a sorted set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Ends {
+    /// From one score to below another, by [`score_order`].
+    Scores(u64, u64),
+    /// The names that the third word and the fourth are, as in `ZRANGEBYLEX`.
+    Names,
+}
+
+/// Finds ranges of scores by a request's words and the members that they name.
+#[derive(Clone, Copy, Debug)]
+pub struct FindRanges(pub fn(&[Bytes], &[Member]) -> Vec<ScoreRange>);
+
+/// From one score to below another, by [`score_order`].
+pub type ScoreRange = (u64, u64);
+
+impl PartialEq for FindRanges {
+    fn eq(&self, other: &FindRanges) -> bool {
+        std::ptr::fn_addr_eq(self.0, other.0)
+    }
+}
+
+impl Eq for FindRanges {}
 
 impl Needs {
     /// What a node of an earlier release is told, which knows the first five.
@@ -254,7 +291,7 @@ pub type Told = Result<Bytes, String>;
 pub struct Judge {
     /// Judges a request by what its key holds at a time, in Unix milliseconds.
     pub judge: fn(&Request, &Selection, u64) -> Judgement,
-    /// The reply to a request that needs these elements of a list, if all it does is tell them.
+    /// The reply to a request that needs these elements of a list, if all it does is tell them, or of them.
     pub tell: fn(&Request, &[&[u8]]) -> Option<Bytes>,
     /// What a request with these words has to see.
     pub needs: fn(&[Bytes]) -> Needs,

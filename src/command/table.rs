@@ -18,6 +18,7 @@ mod acl;
 mod bitmap;
 mod cluster;
 mod connection;
+mod cost;
 mod counters;
 mod dump;
 mod dynamis;

@@ -2,7 +2,7 @@
 //! forwards, once, to one that is.
 
 use crate::causality::Context;
-use crate::collection::{Kind, Member, Request, Told, Write};
+use crate::collection::{Held, Kind, Member, Request, Told, Write};
 use crate::key::StorageKey;
 use crate::object::Object;
 use crate::object::counter::{Amounts, Entry, Numbers};
@@ -119,6 +119,16 @@ impl NewExpiry {
 }
 
 impl Work {
+    /// Deletes the key, whatever it holds by then.
+    pub fn deletion() -> Work {
+        Work::Write { writes: vec![Write::Replace(Held::Nothing)], expiry: None, if_absent: false }
+    }
+
+    /// Whether it is a [deletion](Work::deletion).
+    pub fn deletes(&self) -> bool {
+        matches!(self, Work::Write { writes, if_absent: false, .. } if writes[..] == [Write::Replace(Held::Nothing)])
+    }
+
     /// What is told where this changed nothing. Writes that did change something tell nothing: who takes an element away learns by that
     /// whether somebody else was quicker.
     pub fn told_unchanged(&self, told: Vec<Told>) -> Vec<Told> {
@@ -137,16 +147,15 @@ impl Edit {
         Act::Edit(Box::new(Edit { work, seen: None, is_exclusive: true }))
     }
 
-    /// Whether it may be done by the index of a long collection: it changes members or their expiry, wherever nobody watches the key.
+    /// Whether it may be done by the index of a long collection: it changes members or their expiry, or removes all.
     pub fn changes_members(&self) -> bool {
-        self.seen.is_none()
-            && match &self.work {
-                Work::Run(_) | Work::Expire(_) => true,
-                Work::Write { writes, expiry: None, if_absent: false } => {
-                    writes.iter().all(|write| matches!(write, Write::Change(..)))
-                }
-                Work::Write { .. } | Work::Settle { .. } => false,
+        match &self.work {
+            Work::Run(_) | Work::Expire(_) => true,
+            Work::Write { writes, expiry: None, if_absent: false } => {
+                writes.iter().all(|write| matches!(write, Write::Change(..))) || self.work.deletes()
             }
+            Work::Write { .. } | Work::Settle { .. } => false,
+        }
     }
 
     /// See [`Act::makes_room`].

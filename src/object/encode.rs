@@ -251,7 +251,7 @@ pub(super) fn entry(bytes: &[u8; ENTRY_BYTES]) -> (Actor, Hlc) {
 }
 
 /// A guess at the length of a member whose name and value have so many bytes.
-pub(super) fn member_bytes(bytes: usize, increments: usize) -> usize {
+pub fn member_bytes(bytes: usize, increments: usize) -> usize {
     22 + bytes + increments * INCREMENT_BYTES
 }
 

@@ -17,6 +17,7 @@ use super::lifetime::{Deadlines, Register};
 use super::record::Record;
 use super::summary::Summary;
 use super::value::Held;
+use super::watch_version::WatchVersion;
 use super::{Object, Sibling};
 use crate::causality::{Context, Dot, Hlc};
 use crate::collection::{self, Change, Collection, Kind, Member, Write};
@@ -147,6 +148,24 @@ impl Indexed {
         let mut siblings = self.tombstones.clone();
         siblings.sort_unstable_by_key(|sibling| sibling.dot);
         Object { context: self.context.clone(), siblings, lifetime: self.lifetime }
+    }
+
+    /// The object without the members that this context covers.
+    pub fn unseen_by(&self, seen: &Context) -> Object<Held> {
+        let mut object = self.past();
+        if !seen.descends(&self.context) {
+            let members = self.members.iter().filter(|entry| !seen.covers(&entry.dot));
+            object.siblings.extend(members.map(|entry| entry.sibling(self.kind)));
+            object.siblings.extend(self.rivals.iter().filter(|rival| !seen.covers(&rival.dot)).cloned());
+            object.siblings.sort_unstable_by_key(|sibling| sibling.dot);
+        }
+        object
+    }
+
+    /// What WATCH remembers of it, unless it [is over](Indexed::is_over).
+    pub fn watch_version(&self, key: &StorageKey) -> WatchVersion {
+        let members = self.tombstones.iter().fold(self.digests, |sum, tombstone| sum.wrapping_sub(tombstone.digest()));
+        WatchVersion::with(of_members(members, self.lifetime, key), self.context.clone())
     }
 
     /// What other replicas compare.

@@ -15,6 +15,7 @@ use super::digest::Digest;
 use super::value::{Head, Value};
 use crate::causality::{Context, Hlc};
 use crate::key::StorageKey;
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 /// A key as a reader saw it. See the module.
@@ -34,6 +35,26 @@ impl WatchVersion {
         WatchVersion { live: live(key, object, now_ms), seen: object.context.clone(), gc_watermark }
     }
 
+    /// The mark of a key whose live siblings have this digest, and which has seen that; as if nothing were settled.
+    pub(super) fn with(live: Digest, seen: Context) -> WatchVersion {
+        WatchVersion { live, seen, gc_watermark: Hlc(0) }
+    }
+
+    /// The same mark, where no home that was read had a higher GC watermark than this.
+    pub fn settled(self, gc_watermark: Hlc) -> WatchVersion {
+        WatchVersion { gc_watermark, ..self }
+    }
+
+    /// As it is told to who has [asked](crate::collection::Needs::Version) for it.
+    pub fn encoded(&self) -> Bytes {
+        postcard::to_allocvec(self).unwrap_or_default().into()
+    }
+
+    /// Reads that.
+    pub fn decode(told: &[u8]) -> Option<WatchVersion> {
+        postcard::from_bytes(told).ok()
+    }
+
     /// The mark of a key without a value: only a live one touches it, whatever was there before.
     pub fn of_nothing(key: &StorageKey) -> WatchVersion {
         WatchVersion { live: live(key, &Head::default(), 0), seen: Context::new(), gc_watermark: Hlc(u64::MAX) }
@@ -41,9 +62,14 @@ impl WatchVersion {
 
     /// Whether the key was touched since, as far as the object, read at `now_ms`, shows.
     pub fn is_touched<V: Value>(&self, key: &StorageKey, object: &Object<V>, now_ms: u64) -> bool {
+        self.is_touched_by(&WatchVersion::with(live(key, object, now_ms), object.context.clone()))
+    }
+
+    /// The same, as far as a later mark shows.
+    pub fn is_touched_by(&self, later: &WatchVersion) -> bool {
         let unseen =
             |(actor, hlc): &(_, Hlc)| *hlc > self.gc_watermark && self.seen.get(actor).is_none_or(|seen| seen < *hlc);
-        self.live != live(key, object, now_ms) || object.context.entries().iter().any(unseen)
+        self.live != later.live || later.seen.entries().iter().any(unseen)
     }
 
     /// About how much memory it takes, in bytes.
@@ -64,7 +90,6 @@ mod tests {
     use crate::causality::{Actor, Dot, NodeTag};
     use crate::object::Sibling;
     use crate::policy::Conflict;
-    use bytes::Bytes;
     use proptest::prelude::*;
 
     const NOW_MS: u64 = 1_000;

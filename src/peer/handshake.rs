@@ -61,6 +61,9 @@ pub const KNOWS_DIFFERENCES: u32 = 512;
 /// The same: [lazy expiries](crate::message::operation::Work::Expire) of collections, and requests for excerpts of them.
 pub const KNOWS_EXCERPTS: u32 = 1024;
 
+/// The same: requests for the [versions](crate::collection::Needs::Version) of collections, and for excerpts by [span](crate::collection::Needs::Span).
+pub const KNOWS_SPANS: u32 = 2048;
+
 /// All that this program knows beyond it.
 const KNOWS: u32 = KNOWS_PUTS
     | KNOWS_HEADS
@@ -72,7 +75,8 @@ const KNOWS: u32 = KNOWS_PUTS
     | KNOWS_SEALS
     | KNOWS_PATCHES
     | KNOWS_DIFFERENCES
-    | KNOWS_EXCERPTS;
+    | KNOWS_EXCERPTS
+    | KNOWS_SPANS;
 
 type Seal = [u8; 32];
 

@@ -5,6 +5,7 @@ pub mod increment;
 pub mod edit;
 pub mod indexed;
 mod fast_path;
+mod overwrite;
 
 use super::clock::{FUTURE_MS_MAX, wall_ms};
 use super::slot_counter::KeyState;
@@ -13,6 +14,7 @@ use crate::causality::token::ENTRIES_MAX;
 use crate::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::key::StorageKey;
 use crate::message::operation::{Basis, Counted, Edited, Failure, Put};
+use crate::object::digest::Digest;
 use crate::object::record::{Record, is_whole, object_bytes};
 use crate::object::request::request_actor;
 use crate::object::value::{Head, Held, Value};
@@ -119,6 +121,12 @@ impl Replica {
         now_ms: u64,
     ) -> Result<Stored, NotStored> {
         batch.removing(put.value.is_none());
+        if self.has_index(key)
+            && home.is_none()
+            && let Some(stored) = self.put_indexed(batch, key, put, conflict, now_ms)
+        {
+            return stored;
+        }
         self.rewrite(batch, key, (home, now_ms), |old| {
             self.put_packed(key, old.as_ref(), put, now_ms).unwrap_or_else(|| {
                 self.change_decoded(key, old, |record| self.apply_put(record, key, put, (conflict, home), now_ms))
@@ -236,9 +244,15 @@ impl Replica {
         let now_ms = home.map_or(0, |_| wall_ms());
         #[cfg(feature = "simulation")]
         let conflict = super::fault_injection::conflict(conflict);
+        batch.removing(makes_room);
+        if let (Incoming::Whole(object), None) = (&copy, home)
+            && self.has_index(key)
+            && self.merge_over_index(batch, key, object, conflict)
+        {
+            return Ok(());
+        }
         let _held = self.hints.hold(key, home);
         let flushed = self.flushes.version();
-        batch.removing(makes_room);
         let merged = self.store.update(batch, key.as_bytes(), |old| {
             let read = old.as_ref().map(Record::decode).transpose();
             let damaged =
@@ -529,13 +543,18 @@ impl Replica {
 
     /// Keeps counters and trees in step with a record. Under the key's lock.
     pub(super) fn note_change(&self, key: &StorageKey, before: &Object<Held>, after: &Object<Held>) {
+        self.note_change_from(key, (before, before.digest(key)), after);
+    }
+
+    /// The same, of an object with this digest of which a part is enough to tell whether it lived, and for how long.
+    fn note_change_from(&self, key: &StorageKey, (before, digest): (&Object<Held>, Digest), after: &Object<Held>) {
         if self.backfill.counts(key, after) {
             let was = KeyState::of(before);
             if was.lapses() && self.expired.is_watched() {
                 self.expired.note(key, before, after, self.clock.now_ms());
             }
             self.counts.change(key, was, KeyState::of(after));
-            self.trees.change(key, before, after);
+            self.trees.replace(key, digest, after.digest(key));
             self.gc_candidates.change(before, after);
         }
         self.flushes.seen.note(key.database(), after, self.tag);

@@ -142,8 +142,8 @@ pub struct Seen {
     pub key: StorageKey,
     /// How it was when it was first watched.
     pub version: WatchVersion,
-    /// What was there when EXEC looked.
-    pub object: Object,
+    /// What was there when EXEC looked; `None`: a long collection, of which it was told the version.
+    pub object: Option<Object>,
 }
 
 /// The keys a connection watches. Shared with the command that looks at them, which runs beside the session.

@@ -99,7 +99,7 @@ fn object(context: &mut CommandContext, key: &Bytes) -> Step {
             Held::String(value) => serialized_bytes(value),
             Held::Nothing => 0,
         };
-        Ok(Step::Reply(Reply::Status(describe(shown, encoding_of(&held, &config), bytes, now_ms))))
+        Ok(Step::Reply(Reply::Status(describe(shown, encoding_of(&held, 0, &config), bytes, now_ms))))
     })
 }
 

@@ -164,6 +164,12 @@ pub fn written_one(mut outcomes: Outcomes) -> Result<Context, Reply> {
     outcomes.pop().map_or_else(|| Err(failure::out_of_step()), written)
 }
 
+/// 1 if the only edit of a step changed anything, else 0: where the key lies it may have been gone.
+pub fn count_changed(outcomes: Outcomes, _now_ms: u64) -> Reply {
+    let is_changed = matches!(&outcomes[..], [Outcome::Edited(edited)] if edited.told.is_empty());
+    told(written_one(outcomes).map(|_| Reply::Integer(is_changed.into())))
+}
+
 /// How many keys a command of many wrote, when it wrote all; otherwise the error that says how many.
 pub fn acknowledged(outcomes: Outcomes) -> Result<usize, Reply> {
     let (keys, mut written, mut failures) = (outcomes.len(), 0, Vec::new());

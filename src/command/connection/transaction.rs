@@ -21,8 +21,12 @@
 //! One thing differs from Redis: CLIENT REPLY in an EXEC changes what comes after the EXEC. Redis leaves replies out of the
 //! announced array, which no client can read.
 
+use crate::causality::Hlc;
+use crate::collection::Needs;
 use crate::command::arguments::target::got;
 use crate::command::cluster::redirect;
+use crate::command::failure;
+use crate::command::members::excerpt;
 use crate::command::step::Step;
 use crate::command::{CommandContext, done};
 use crate::coordinator::Coordinator;
@@ -32,6 +36,7 @@ use crate::key::StorageKey;
 use crate::message::operation::{Act, Operation, Outcome};
 use crate::object::Object;
 use crate::object::watch_version::WatchVersion;
+use crate::peer::handshake::KNOWS_SPANS;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::session::transaction::{Seen, WatchList, Watched};
@@ -79,7 +84,8 @@ pub fn watch(context: &mut CommandContext, words: &[Bytes]) -> Step {
         return done(Reply::error("ERR too many keys are watched (client-query-buffer-limit); none was added"));
     }
     let look = Look::of(context);
-    let looks: Result<Vec<Operation>, Reply> = words[1..].iter().map(|key| context.operation(key, Act::Get)).collect();
+    let looks: Result<Vec<Operation>, Reply> =
+        words[1..].iter().map(|key| context.operation(key, Act::Get).map(|get| look.by_version(get))).collect();
     match looks {
         Err(reply) => {
             context.session.watches.fail();
@@ -152,14 +158,21 @@ impl Look {
         }
     }
 
+    /// A read that is told the version of a long collection, and not its members.
+    fn by_version(&self, get: Operation) -> Operation {
+        if !self.coordinator.asks(&get.key) || !self.coordinator.nodes_lacking(KNOWS_SPANS).is_empty() {
+            return get;
+        }
+        Operation { act: excerpt::ask(Needs::Version, []), ..get }
+    }
+
     /// Takes marks of keys.
     async fn remember(self, looks: Vec<Operation>, index: u8) -> Reply {
         let outcomes = self.coordinator.run(looks.clone(), &self.acks).await;
         // The home that was read may have forgotten more than this node knows to be settled, and the next one less.
         let gc_watermark = self.coordinator.replica().gc_watermark_max();
         let now_ms = self.coordinator.now_ms();
-        let version = |key: &StorageKey, object: &Object| WatchVersion::of(key, object, now_ms, gc_watermark);
-        match marks(looks, outcomes, (index, self.places.of(index)), version) {
+        match marks(looks, outcomes, (index, self.places.of(index)), now_ms, gc_watermark) {
             Ok(watched) => self.watches.add(watched),
             Err(reply) => {
                 self.watches.fail();
@@ -173,7 +186,10 @@ impl Look {
     async fn compare(self, watched: Vec<Watched>) -> Reply {
         let Some(watched) = Watched::follow(watched, &self.places) else { return Reply::NullArray };
         let get = |watched: &Watched| Operation { key: watched.key.clone(), act: Act::Get, r: watched.r, w: None };
-        let outcomes = self.coordinator.run(watched.iter().map(get).collect(), &self.acks).await;
+        let outcomes = self
+            .coordinator
+            .run(watched.iter().map(|watched| self.by_version(get(watched))).collect(), &self.acks)
+            .await;
         let now_ms = self.coordinator.now_ms();
         let (verdict, seen) = verdict(watched, outcomes, now_ms);
         self.watches.untouched(seen);
@@ -181,26 +197,37 @@ impl Look {
     }
 }
 
-/// The marks of keys that were read under an index, which means this place, or the first failure. `version` takes one.
+/// The marks of keys that were read under an index, which means this place, or the first failure.
 fn marks(
     looks: Vec<Operation>,
     outcomes: Vec<Outcome>,
     (index, place): (u8, Place),
-    version: impl Fn(&StorageKey, &Object) -> WatchVersion,
+    now_ms: u64,
+    gc_watermark: Hlc,
 ) -> Result<Vec<Watched>, Reply> {
     let watched = |(Operation { key, r, .. }, outcome)| {
-        got(outcome).map(|object| Watched { version: version(&key, &object), key, index, place, r })
+        let (version, _) = read(&key, outcome, now_ms)?;
+        Ok(Watched { version: version.settled(gc_watermark), key, index, place, r })
     };
     looks.into_iter().zip(outcomes).map(watched).collect()
+}
+
+/// The version of a key, and the object if that was read.
+fn read(key: &StorageKey, outcome: Outcome, now_ms: u64) -> Result<(WatchVersion, Option<Object>), Reply> {
+    let Outcome::Edited(edited) = outcome else {
+        return got(outcome).map(|object| (WatchVersion::of(key, &object, now_ms, Hlc(0)), Some(object)));
+    };
+    let version = edited.told.first().and_then(|told| WatchVersion::decode(told.as_ref().ok()?));
+    Ok((version.ok_or_else(failure::out_of_step)?, None))
 }
 
 /// What EXEC answers when its watched keys were read again at `now_ms`, and what it saw of those that are untouched.
 fn verdict(watched: Vec<Watched>, outcomes: Vec<Outcome>, now_ms: u64) -> (Reply, Vec<Seen>) {
     let (mut verdict, mut seen) = (GO, Vec::with_capacity(watched.len()));
     for (Watched { key, version, .. }, outcome) in watched.into_iter().zip(outcomes) {
-        match got(outcome) {
-            Ok(object) if version.is_touched(&key, &object, now_ms) => verdict = Reply::NullArray,
-            Ok(object) => seen.push(Seen { key, version, object }),
+        match read(&key, outcome, now_ms) {
+            Ok((now, _)) if version.is_touched_by(&now) => verdict = Reply::NullArray,
+            Ok((_, object)) => seen.push(Seen { key, version, object }),
             // One key known to be touched is enough to know that nothing is to run.
             Err(_) if verdict == Reply::NullArray => {}
             Err(Reply::Error(line)) => {

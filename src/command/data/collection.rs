@@ -64,4 +64,6 @@ impl Effect {
 #[cfg(test)]
 mod beside_redis;
 #[cfg(test)]
+mod beside_whole;
+#[cfg(test)]
 mod trial;

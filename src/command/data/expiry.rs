@@ -7,10 +7,10 @@
 //! - Replies, conditions (NX XX GT LT) and overflow errors are those of Redis 7. A wrong form asks nothing.
 
 use crate::command::CommandContext;
-use crate::command::arguments::target::{Target, or_reply, put, told, written_one};
+use crate::command::arguments::target::{Target, count_changed, or_reply, put};
 use crate::command::arguments::{Form, integer, invalid_expire_time, is};
-use crate::command::step::{Outcomes, Step, Then};
-use crate::message::operation::{Act, Basis, Edit, NewExpiry, Outcome, Work};
+use crate::command::step::{Step, Then};
+use crate::message::operation::{Act, Basis, Edit, NewExpiry, Work};
 use crate::object::value::Head;
 use crate::peer::handshake::KNOWS_EXCERPTS;
 use crate::resp::reply::Reply;
@@ -113,7 +113,10 @@ fn change_at(
                 Form::Ex | Form::Px => NewExpiry::In(at - begun_ms),
                 Form::ExAt | Form::PxAt => NewExpiry::At(at),
             };
-            return Ok(Step::Ask(smallvec![writer.operation(Edit::act(Work::Expire(expiry)))], Then::Plain(was_set)));
+            return Ok(Step::Ask(
+                smallvec![writer.operation(Edit::act(Work::Expire(expiry)))],
+                Then::Plain(count_changed),
+            ));
         }
         let act = match after(now_ms) {
             Some(at) => Act::Expire { at: Some(at), seen: Box::new(head) },
@@ -122,12 +125,6 @@ fn change_at(
         Ok(writer.change(act, Reply::Integer(1)))
     };
     Ok(if edited.is_some() { target.probe(then) } else { target.look(then) })
-}
-
-/// The reply to a [`Work::Expire`]. Where the collection lies it may have been gone, by another clock.
-fn was_set(outcomes: Outcomes, _now_ms: u64) -> Reply {
-    let is_set = matches!(&outcomes[..], [Outcome::Edited(edited)] if edited.told.is_empty());
-    told(written_one(outcomes).map(|_| Reply::Integer(is_set.into())))
 }
 
 fn persist_at(target: Target) -> Step {
@@ -194,6 +191,7 @@ mod tests {
         NOW_MS, after_get, asks, object, one, replies, target, words, writes,
     };
     use crate::message::operation::Edited;
+    use crate::message::operation::Outcome;
     use crate::object::Object;
     use crate::object::trial::{self, Home};
 

@@ -2,15 +2,16 @@
 //!
 //! # Contract
 //! - DEL and UNLINK read at R first and write a tombstone only for keys that hold a live value; each key counts once.
+//! - They are shown one member of a long collection, and cost the same however many it has.
 //! - EXISTS and TOUCH count every mention of a key that holds a live value.
 //! - One key that cannot be read fails the command, and then nothing was deleted.
 
 use crate::collection::Kind;
 use crate::command::CommandContext;
-use crate::command::arguments::target::{Target, acknowledged, as_read, looked, or_reply, put, told};
+use crate::command::arguments::target::{Target, acknowledged, as_read, count_changed, looked, or_reply, put, told};
 use crate::command::failure;
 use crate::command::step::{Operations, Outcomes, Step, Then};
-use crate::message::operation::{Act, Basis};
+use crate::message::operation::{Act, Basis, Edit, Work};
 use crate::object::Object;
 use crate::object::value::{Head, Value};
 use crate::resp::reply::Reply;
@@ -81,7 +82,7 @@ fn count_live(outcomes: Outcomes, now_ms: u64) -> Reply {
 
 /// Reads every key, then deletes those that are live.
 fn del_at(targets: Vec<Target>) -> Step {
-    let gets = targets.iter().map(|target| target.clone().operation(Act::Look)).collect();
+    let gets = targets.iter().map(|target| target.clone().operation(Act::Probe)).collect();
     let then = move |outcomes: Outcomes, now_ms| {
         let objects: Result<Vec<Head>, Reply> = outcomes.into_iter().map(looked).collect();
         or_reply(objects.map(|objects| del_live(targets, objects, now_ms)))
@@ -90,6 +91,14 @@ fn del_at(targets: Vec<Target>) -> Step {
 }
 
 fn del_live(targets: Vec<Target>, objects: Vec<Head>, now_ms: u64) -> Step {
+    // That may be one member for all, and nothing can be written on it. Nor does a busy collection hold still between a read and a write.
+    if let ([target], [head]) = (&targets[..], &objects[..])
+        && head.siblings.len() == 1
+        && head.shown(now_ms).is_some_and(|shown| shown.kind().is_some())
+    {
+        let deletion = target.clone().operation(Edit::exclusive_act(Work::deletion()));
+        return Step::Ask(smallvec![deletion], Then::Plain(count_changed));
+    }
     let alone = targets.len() == 1;
     let live = targets.into_iter().zip(objects).filter(|(_, object)| object.shown(now_ms).is_some());
     let puts: Operations = live

@@ -5,19 +5,21 @@
 //!   several of one pipeline that name the same key.
 //! - One that only reads gets all its keys at R. One that writes and names several does so, too, and then changes each key in one step:
 //!   first those that gain something, and only once that is acknowledged those that merely lose. So an element that moves is never nowhere.
+//! - Of a long collection among several keys only an [excerpt] is read, where that is enough.
 //! - While a node of an earlier release is in the cluster they all answer an error that names it.
 
 use crate::codec::integer::parse_integer;
-use crate::collection::{Held, Judgement, Needs, Request, Selection, Write};
+use crate::collection::{Held, Judgement, Needs, Request, Selection};
 use crate::command::CommandContext;
 use crate::command::arguments::is;
 use crate::command::arguments::target::{Target, got, or_reply, told};
 use crate::command::collection::evaluators::{evaluator, further_keys};
 use crate::command::collection::held::places;
+use crate::command::collection::list::search::lpos_among;
 use crate::command::collection::listed::listed;
-use crate::command::collection::{Call, Effect, Evaluate, FurtherKeys};
+use crate::command::collection::{Call, Evaluate, FurtherKeys};
 use crate::command::failure;
-use crate::command::step::{Operations, Outcomes, Step, Then};
+use crate::command::step::{Outcomes, Step, Then};
 use crate::command::table::{Command, Entry, Found, Keys, find, flag};
 use crate::coordinator::Coordinator;
 use crate::coordinator::acks::AckLog;
@@ -29,18 +31,19 @@ use crate::peer::handshake::{KNOWS_EXCERPTS, KNOWS_MEMBERS};
 use crate::resp::encode::{Protocol, array_of_bulks};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
+use changing::Changing;
 use excerpt::Excerpt;
+use joining::Join;
 use many::{Many, answer};
 use smallvec::{SmallVec, smallvec};
 use std::sync::Arc;
 use taking::Taking;
 
+mod changing;
 pub mod excerpt;
+mod joining;
 mod many;
 mod taking;
-
-/// How often a key is tried that was read anew meanwhile.
-const ATTEMPTS_MAX: u8 = 16;
 
 /// Runs any of them.
 pub fn run(context: &mut CommandContext, words: &[Bytes]) -> Step {
@@ -68,7 +71,7 @@ pub fn judge(request: &Request, selection: &Selection, now_ms: u64) -> Judgement
         // Another release sent it.
         None => Err(Reply::error("ERR the node that keeps this key does not know this command; nothing was changed")),
     };
-    let protocol = if *resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
+    let protocol = protocol(request);
     match effect {
         Ok(effect) => Judgement {
             told: Ok(effect.reply.encoded(protocol)),
@@ -79,8 +82,15 @@ pub fn judge(request: &Request, selection: &Selection, now_ms: u64) -> Judgement
     }
 }
 
-/// The fast path of LRANGE: elements are encoded from where they lie.
+fn protocol(request: &Request) -> Protocol {
+    if request.resp3 { Protocol::Resp3 } else { Protocol::Resp2 }
+}
+
+/// The fast path of LRANGE and LPOS: elements are encoded or compared where they lie.
 pub fn tell(request: &Request, elements: &[&[u8]]) -> Option<Bytes> {
+    if request.needs == Needs::Elements {
+        return Some(lpos_among(&request.words, elements)?.encoded(protocol(request)));
+    }
     let [name, _, start, end] = &request.words[..] else { return None };
     let told = match request.needs {
         _ if !is(name, "LRANGE") => return None,
@@ -190,8 +200,11 @@ fn begin(context: &mut CommandContext, words: &[Bytes]) -> Result<Step, Reply> {
                     })))
                 }
                 None if takes(entry) => Ok(Taking::begin(many)),
-                None if !writes && many.asks(&context.server.coordinator) => Ok(many.ask()),
-                None => read_all(many, writes, context.now_ms),
+                None => match Join::of(entry, &many, &context.server.coordinator) {
+                    Some(join) => Ok(join.begin(many)),
+                    None if !writes && many.asks(&context.server.coordinator) => Ok(many.ask()),
+                    None => read_all(many, writes, context.now_ms),
+                },
             }
         }
     }
@@ -308,70 +321,4 @@ fn read_all(many: Many, writes: bool, now_ms: u64) -> Result<Step, Reply> {
         or_reply(many.evaluate(outcomes, now_ms).map(|effect| Changing::begin(&many.targets, effect)))
     };
     Ok(Step::Ask(reads, Then::With(Box::new(then))))
-}
-
-/// What is to be changed of a key.
-type Change = (Target, Vec<Write>);
-
-/// The changes key by key: of those that gain something, and of those that merely lose.
-fn sorted(targets: &[Target], writes: Vec<(usize, Write)>) -> (Vec<Change>, Vec<Change>) {
-    let mut changes: Vec<Change> = Vec::new();
-    for (place, write) in writes {
-        let Some(target) = targets.get(place) else { continue };
-        match changes.iter_mut().find(|(other, _)| other.key() == target.key()) {
-            Some((_, writes)) => writes.push(write),
-            None => changes.push((target.clone(), vec![write])),
-        }
-    }
-    changes.into_iter().partition(|(_, writes)| !writes.iter().all(Write::makes_room))
-}
-
-/// A command that has begun to change its keys.
-struct Changing {
-    /// Comes after what is written now.
-    waiting: Vec<Change>,
-    reply: Reply,
-    changed: i64,
-    attempts: u8,
-}
-
-impl Changing {
-    /// The first step of a command that has decided.
-    fn begin(targets: &[Target], effect: Effect) -> Step {
-        let (gaining, losing) = sorted(targets, effect.writes);
-        Changing { waiting: losing, reply: effect.reply, changed: 0, attempts: 0 }.write(gaining)
-    }
-
-    fn write(mut self, changes: Vec<Change>) -> Step {
-        let changes = if changes.is_empty() { std::mem::take(&mut self.waiting) } else { changes };
-        if changes.is_empty() {
-            return Step::Reply(self.reply);
-        }
-        let operation = |(target, writes): &Change| {
-            let work = Work::Write { writes: writes.clone(), expiry: None, if_absent: false };
-            target.clone().operation(Edit::act(work))
-        };
-        let operations: Operations = changes.iter().map(operation).collect();
-        Step::Ask(operations, Then::Committed(Box::new(move |outcomes, _| self.written(changes, outcomes))))
-    }
-
-    fn written(mut self, changes: Vec<Change>, outcomes: Outcomes) -> Step {
-        let (mut again, mut failed) = (Vec::new(), None);
-        for (change, outcome) in changes.into_iter().zip(outcomes) {
-            match outcome {
-                Outcome::Edited(_) => self.changed += 1,
-                Outcome::Raced if self.attempts < ATTEMPTS_MAX => again.push(change),
-                Outcome::Failed(failure) => failed = Some(failure::reply(failure)),
-                _ => failed = Some(failure::out_of_step()),
-            }
-        }
-        match failed {
-            Some(Reply::Error(line)) if self.changed > 0 => Step::Reply(failure::of_another_key(self.changed, &line)),
-            Some(reply) => Step::Reply(reply),
-            None => {
-                self.attempts += u8::from(!again.is_empty());
-                self.write(again)
-            }
-        }
-    }
 }

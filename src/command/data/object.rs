@@ -6,13 +6,20 @@
 
 use crate::collection::{Collection, Held, Kind};
 use crate::command::arguments::parse_integer;
-use crate::command::arguments::target::{Target, or_reply};
-use crate::command::step::Step;
+use crate::command::arguments::target::{Target, or_reply, told};
+use crate::command::failure;
+use crate::command::members::excerpt::{self, Excerpt};
+use crate::command::step::{Outcomes, Step, Then};
 use crate::command::{CommandContext, done};
 use crate::config::Config;
-use crate::object::Object;
+use crate::message::operation::Operation;
+use crate::object::value::Head;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
+use smallvec::smallvec;
+
+/// So many members of a long collection stand for all: more than Redis keeps in a compact encoding, unless it is told to.
+const SAMPLES: usize = 1024;
 
 /// The longest string that Redis keeps with its head in one piece, in bytes.
 const EMBEDDED_BYTES_MAX: usize = 44;
@@ -29,13 +36,15 @@ const NOT_LFU: &str = "ERR An LFU maxmemory policy is not selected, access frequ
 /// `OBJECT ENCODING key`: `int`, `embstr` or `raw`; of collections what the settings say.
 pub fn encoding(context: &mut CommandContext, words: &[Bytes]) -> Step {
     let config = context.server.config.load_full();
-    tell(context, words, move |held, _, _| Reply::Bulk(Bytes::from_static(encoding_of(held, &config).as_bytes())))
+    tell(context, words, move |Excerpt { held, beside }| {
+        Reply::Bulk(Bytes::from_static(encoding_of(held, *beside, &config).as_bytes()))
+    })
 }
 
 /// `OBJECT REFCOUNT key`
 pub fn refcount(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    tell(context, words, |held, _, _| {
-        let number = if let Held::String(value) = held { parse_integer(value) } else { None };
+    tell(context, words, |excerpt| {
+        let number = if let Held::String(value) = &excerpt.held { parse_integer(value) } else { None };
         let is_shared = number.is_some_and(|number| (0..SHARED_NUMBERS).contains(&number));
         Reply::Integer(if is_shared { SHARED_REFERENCES } else { 1 })
     })
@@ -43,14 +52,16 @@ pub fn refcount(context: &mut CommandContext, words: &[Bytes]) -> Step {
 
 /// `OBJECT IDLETIME key`: seconds since it was last written.
 pub fn idletime(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    tell(context, words, |_, object, now_ms| {
-        Reply::Integer((now_ms.saturating_sub(object.highest().ms()) / 1000) as i64)
-    })
+    let idle = |head: Head, now_ms: u64| {
+        let seconds = now_ms.saturating_sub(head.highest().ms()) / 1000;
+        Ok(Step::Reply(head.shown(now_ms).map_or(Reply::Null, |_| Reply::Integer(seconds as i64))))
+    };
+    or_reply(Target::named(context, &words[2]).map(|target| target.probe(idle)))
 }
 
 /// `OBJECT FREQ key`: an error, as in a Redis that does not evict by frequency.
 pub fn freq(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    tell(context, words, |_, _, _| Reply::error(NOT_LFU))
+    tell(context, words, |_| Reply::error(NOT_LFU))
 }
 
 /// `OBJECT HELP`
@@ -77,25 +88,22 @@ const HELP: [&str; 15] = [
     "    Prints this help.",
 ];
 
-fn tell(
-    context: &mut CommandContext,
-    words: &[Bytes],
-    what: impl FnOnce(&Held, &Object, u64) -> Reply + Send + 'static,
-) -> Step {
-    or_reply(Target::named(context, &words[2]).map(|target| tell_at(target, what)))
+fn tell(context: &mut CommandContext, words: &[Bytes], what: impl FnOnce(&Excerpt) -> Reply + Send + 'static) -> Step {
+    let target = Target::named(context, &words[2]);
+    or_reply(target.map(|target| tell_by(excerpt::sample(&context.server.coordinator, target, SAMPLES), what)))
 }
 
-fn tell_at(target: Target, what: impl FnOnce(&Held, &Object, u64) -> Reply + Send + 'static) -> Step {
-    target.get(move |object, now_ms| {
-        Ok(Step::Reply(match object.held(now_ms) {
-            Held::Nothing => Reply::Null,
-            held => what(&held, &object, now_ms),
-        }))
-    })
+fn tell_by(read: Operation, what: impl FnOnce(&Excerpt) -> Reply + Send + 'static) -> Step {
+    let then = move |mut outcomes: Outcomes, now_ms| {
+        let excerpt =
+            outcomes.pop().map_or_else(|| Err(failure::out_of_step()), |outcome| Excerpt::of(outcome, now_ms));
+        told(excerpt.map(|excerpt| if excerpt.held == Held::Nothing { Reply::Null } else { what(&excerpt) }))
+    };
+    Step::Ask(smallvec![read], Then::Answer(Box::new(then)))
 }
 
-/// How Redis 7.0 would hold it.
-pub fn encoding_of(held: &Held, config: &Config) -> &'static str {
+/// How Redis 7.0 would hold it, where a collection has so many members `beside` these.
+pub fn encoding_of(held: &Held, beside: usize, config: &Config) -> &'static str {
     let Collection { kind, members } = match held {
         Held::Nothing => return "none",
         Held::String(value) => return encoding_of_string(value),
@@ -107,13 +115,17 @@ pub fn encoding_of(held: &Held, config: &Config) -> &'static str {
             Kind::Hash => member.name.len().max(member.value.len()),
             _ => member.name.len(),
         });
-        members.len() <= limit(entries) && longest.max().unwrap_or(0) <= limit(bytes)
+        members.len() + beside <= limit(entries) && longest.max().unwrap_or(0) <= limit(bytes)
     };
     match kind {
         Kind::List => "quicklist",
         Kind::Set => {
             let are_numbers = members.iter().all(|member| parse_integer(&member.name).is_some());
-            if are_numbers && members.len() <= limit("set-max-intset-entries") { "intset" } else { "hashtable" }
+            if are_numbers && members.len() + beside <= limit("set-max-intset-entries") {
+                "intset"
+            } else {
+                "hashtable"
+            }
         }
         Kind::Hash if is_small("hash-max-listpack-entries", "hash-max-listpack-value") => "listpack",
         Kind::Hash => "hashtable",
@@ -135,6 +147,8 @@ pub fn encoding_of_string(value: &[u8]) -> &'static str {
 mod tests {
     use super::*;
     use crate::command::arguments::target::trial::{after_get, replies, target};
+    use crate::message::operation::Act;
+    use crate::object::Object;
 
     #[test]
     fn encodings_are_those_of_redis() {
@@ -153,7 +167,7 @@ mod tests {
 
     #[test]
     fn a_missing_key_is_nil_before_anything_else() {
-        let fails = |_: &Held, _: &Object, _| Reply::error("not reached");
-        assert_eq!(replies(after_get(tell_at(target(), fails), Object::default())), Reply::Null);
+        let step = tell_by(target().operation(Act::Get), |_| Reply::error("not reached"));
+        assert_eq!(replies(after_get(step, Object::default())), Reply::Null);
     }
 }

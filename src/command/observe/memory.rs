@@ -2,19 +2,27 @@
 //!
 //! # Contract
 //! - USAGE reads at R and tells the bytes that one replica's copy takes: the key as it is stored, and the object with all
-//!   siblings and what they have seen. Values lie on disk; memory holds what was used lately.
+//!   siblings and what they have seen; of a long collection an estimate from some members. Values lie on disk; memory holds what was used lately.
 //! - STATS has Redis's names. Bytes of the process are the system's count of what lies in RAM, which is also what the
 //!   allocator holds: there is no second book.
 
 use super::process;
-use crate::command::arguments::target::Target;
+use crate::command::arguments::target::{Target, got, told};
 use crate::command::arguments::{integer, is, syntax_error};
-use crate::command::step::Step;
+use crate::command::failure;
+use crate::command::members::excerpt::{self, Excerpt};
+use crate::command::step::{Outcomes, Step, Then};
 use crate::command::{CommandContext, Server, done, help_lines};
 use crate::key::DATABASES;
 use crate::key::databases::Databases;
+use crate::message::operation::Outcome;
+use crate::object::encode::member_bytes;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
+use smallvec::smallvec;
+
+/// So many members of a long collection stand for all.
+const SAMPLES: usize = 256;
 
 /// Below so many bytes there is nothing to say, as in Redis.
 const SMALL_BYTES: u64 = 5 << 20;
@@ -116,14 +124,25 @@ pub fn usage(context: &mut CommandContext, words: &[Bytes]) -> Step {
         Err(refusal) => done(refusal),
         Ok(target) => {
             let key_bytes = target.key().as_bytes().len();
-            target.get(move |object, now_ms| {
-                Ok(Step::Reply(match object.shown(now_ms) {
-                    Some(_) => Reply::Integer((key_bytes + object.encoded_bytes()) as i64),
-                    None => Reply::Null,
-                }))
-            })
+            let read = excerpt::sample(&context.server.coordinator, target, SAMPLES);
+            let then = move |mut outcomes: Outcomes, now_ms| {
+                let bytes =
+                    outcomes.pop().map_or_else(|| Err(failure::out_of_step()), |outcome| bytes(outcome, now_ms));
+                told(bytes.map(|bytes| bytes.map_or(Reply::Null, |bytes| Reply::Integer((key_bytes + bytes) as i64))))
+            };
+            Step::Ask(smallvec![read], Then::Answer(Box::new(then)))
         }
     }
+}
+
+/// The bytes of what was read; `None` if it holds nothing.
+fn bytes(outcome: Outcome, now_ms: u64) -> Result<Option<usize>, Reply> {
+    let Outcome::Edited(edited) = outcome else {
+        return got(outcome).map(|object| object.shown(now_ms).map(|_| object.encoded_bytes()));
+    };
+    let sample = Excerpt::read(&edited)?;
+    let bytes = sample.members().iter().map(|member| member_bytes(member.name.len() + member.value.len(), 0));
+    Ok((bytes.sum::<usize>() * sample.length()).checked_div(sample.members().len()))
 }
 
 /// `MEMORY STATS`: waits while keys are still being counted after an unclean stop.

@@ -7,6 +7,8 @@
 //!   same command were written), and nothing after it in the EXEC runs ([`NOT_RUN`]).
 //! - This holds at one coordinator, as everything that looks before it writes.
 
+use crate::command::arguments::target::got;
+use crate::command::failure;
 use crate::command::step::{Operations, Step, Then};
 use crate::coordinator::Coordinator;
 use crate::coordinator::acks::AckLog;
@@ -94,12 +96,25 @@ impl WatchGuard {
 async fn run<F>(
     mut operations: Operations,
     mut then: Then,
-    seen: Vec<Seen>,
+    mut seen: Vec<Seen>,
     ask: impl Fn(Vec<Operation>) -> F + Send,
 ) -> Reply
 where
     F: Future<Output = (Vec<Outcome>, u64)> + Send,
 {
+    // Who overwrites a long collection blindly has to bring along what it held.
+    for at in 0..seen.len() {
+        let overwrites = |operation: &&Operation| operation.key == seen[at].key && is_blind(&operation.act);
+        let Some(put) = operations.iter().find(overwrites).filter(|_| seen[at].object.is_none()) else { continue };
+        let (mut outcomes, now_ms) = ask(vec![Operation { act: Act::Get, ..put.clone() }]).await;
+        if let Some(touched) = touched(std::slice::from_ref(&put.key), &outcomes, &seen, now_ms) {
+            return Reply::error(touched);
+        }
+        match outcomes.pop().map_or_else(|| Err(failure::out_of_step()), got) {
+            Ok(object) => seen[at].object = Some(object),
+            Err(reply) => return reply,
+        }
+    }
     bind(&mut operations, &seen);
     loop {
         let keys: Vec<_> = operations.iter().map(|operation| operation.key.clone()).collect();
@@ -113,8 +128,9 @@ where
         match then.run(outcomes.into(), now_ms) {
             Step::Ask(next, after) => {
                 (operations, then) = (next, after);
-                // Unlike that of a string, the expiry of a collection does not bring along what was read.
-                if matches!(&operations[..], [Operation { act: Act::Edit(edit), .. }] if matches!(edit.work, Work::Expire(_)))
+                // Unlike those of a string, expiry and deletion of a collection do not bring along what was read.
+                if let [Operation { act: Act::Edit(edit), .. }] = &operations[..]
+                    && (matches!(edit.work, Work::Expire(_)) || edit.work.deletes())
                 {
                     bind(&mut operations, &seen);
                 }
@@ -151,13 +167,18 @@ fn bind(operations: &mut Operations, seen: &[Seen]) {
         if let Act::Edit(edit) = &mut operation.act {
             edit.seen = seen.iter().find(|seen| seen.key == operation.key).map(|seen| seen.version.clone());
         }
-        if let Act::Put(put) = &mut operation.act
-            && matches!(put.basis, Basis::Local)
-            && let Some(seen) = seen.iter().find(|seen| seen.key == operation.key)
+        if is_blind(&operation.act)
+            && let Act::Put(put) = &mut operation.act
+            && let Some(object) =
+                seen.iter().find(|seen| seen.key == operation.key).and_then(|seen| seen.object.clone())
         {
-            put.basis = Basis::seen(seen.object.clone());
+            put.basis = Basis::seen(object);
         }
     }
+}
+
+fn is_blind(act: &Act) -> bool {
+    matches!(act, Act::Put(put) if matches!(put.basis, Basis::Local))
 }
 
 #[cfg(test)]
@@ -175,7 +196,7 @@ mod tests {
     fn seen(name: &str) -> Seen {
         let key = StorageKey::new(0, name.as_bytes()).unwrap();
         let object = Object::default();
-        Seen { version: WatchVersion::of(&key, &object, 1, Hlc(0)), key, object }
+        Seen { version: WatchVersion::of(&key, &object, 1, Hlc(0)), key, object: Some(object) }
     }
 
     fn operation(name: &str, act: Act) -> Operation {

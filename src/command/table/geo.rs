@@ -3,10 +3,11 @@
 use super::argument::{Argument, block, double, integer, key, one_of, string, token};
 use super::build::command;
 use super::flag::{DENYOOM, READONLY, WRITE};
-use super::{Command, Group};
+use super::{Command, Group, cost};
+use crate::command::collection::needs;
 
 const KEY: Argument = key("key");
-const WHOLE: &str = "O(N) in the number of members, which are read together";
+const NEAR: &str = "O(log N + M) for M members in the cells around the shape; O(N) where the result is stored";
 const UNIT: Argument = one_of("unit", &[token("m", "M"), token("km", "KM"), token("ft", "FT"), token("mi", "MI")]);
 const ORDER: Argument = one_of("order", &[token("asc", "ASC"), token("desc", "DESC")]).optional();
 const COUNT: Argument = block("count", &[integer("count").after("COUNT"), token("any", "ANY").optional()]).optional();
@@ -30,8 +31,9 @@ const HASH: Argument = token("withhash", "WITHHASH").optional();
 
 pub(super) const COMMANDS: &[Command] = &[
     command("geoadd", -5, WRITE | DENYOOM, Group::Geo)
+        .needs(needs::named)
         .one_key(&["RW", "update"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("3.2.0", "Adds members with their places on earth to a sorted set.")
         .takes_arguments(&[
             KEY,
@@ -40,29 +42,33 @@ pub(super) const COMMANDS: &[Command] = &[
             block("longitude_latitude_member", &[double("longitude"), double("latitude"), string("member")]).multiple(),
         ]),
     command("geopos", -2, READONLY, Group::Geo)
+        .needs(needs::named)
         .one_key(&["RO", "access"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("3.2.0", "Shows the places of members as longitude and latitude.")
         .takes_arguments(&[KEY, string("member").multiple()]),
     command("geohash", -2, READONLY, Group::Geo)
+        .needs(needs::named)
         .one_key(&["RO", "access"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("3.2.0", "Shows the places of members as geohashes.")
         .takes_arguments(&[KEY, string("member").multiple()]),
     command("geodist", -4, READONLY, Group::Geo)
+        .needs(needs::named)
         .one_key(&["RO", "access"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("3.2.0", "Tells how far two members are apart.")
         .takes_arguments(&[KEY, string("member1"), string("member2"), UNIT.optional()]),
     command("geosearch", -7, READONLY, Group::Geo)
+        .needs(needs::near)
         .one_key(&["RO", "access"])
-        .costs("O(N) in the number of members")
+        .costs(NEAR)
         .help("6.2.0", "Shows the members within a circle or a box.")
         .takes_arguments(&[KEY, FROM, BY, ORDER, COUNT, COORDINATES, DISTANCE, HASH]),
     command("geosearchstore", -8, WRITE | DENYOOM, Group::Geo)
         .one_key(&["OW", "update"])
         .keys_from(2, 2, 1, &["RO", "access"])
-        .costs("O(N) in the number of members")
+        .costs(cost::ALL)
         .help("6.2.0", "Keeps the members within a circle or a box under a key.")
         .takes_arguments(&[
             key("destination"),
@@ -74,11 +80,12 @@ pub(super) const COMMANDS: &[Command] = &[
             token("storedist", "STOREDIST").optional(),
         ]),
     command("georadius", -6, WRITE | DENYOOM, Group::Geo)
+        .needs(needs::near)
         .one_key(&["RO", "access"])
         .key_behind("STORE", 6, &["OW", "update"])
         .key_behind("STOREDIST", 6, &["OW", "update"])
         .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` argument")
-        .costs("O(N) in the number of members")
+        .costs(NEAR)
         .help("3.2.0", "Shows the members within a distance of a point, or keeps them under a key.")
         .takes_arguments(&[
             KEY,
@@ -95,9 +102,10 @@ pub(super) const COMMANDS: &[Command] = &[
             key("key").of_third_keys().after("STOREDIST").optional(),
         ]),
     command("georadius_ro", -6, READONLY, Group::Geo)
+        .needs(needs::near)
         .one_key(&["RO", "access"])
         .deprecated("6.2.0", "`GEOSEARCH` with the `BYRADIUS` argument")
-        .costs("O(N) in the number of members")
+        .costs(NEAR)
         .help("3.2.10", "Shows the members within a distance of a point.")
         .takes_arguments(&[
             KEY,
@@ -112,11 +120,12 @@ pub(super) const COMMANDS: &[Command] = &[
             ORDER,
         ]),
     command("georadiusbymember", -5, WRITE | DENYOOM, Group::Geo)
+        .needs(needs::near)
         .one_key(&["RO", "access"])
         .key_behind("STORE", 5, &["OW", "update"])
         .key_behind("STOREDIST", 5, &["OW", "update"])
         .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` and `FROMMEMBER` arguments")
-        .costs("O(N) in the number of members")
+        .costs(NEAR)
         .help("3.2.0", "Shows the members within a distance of another, or keeps them under a key.")
         .takes_arguments(&[
             KEY,
@@ -132,9 +141,10 @@ pub(super) const COMMANDS: &[Command] = &[
             key("key").of_third_keys().after("STOREDIST").optional(),
         ]),
     command("georadiusbymember_ro", -5, READONLY, Group::Geo)
+        .needs(needs::near)
         .one_key(&["RO", "access"])
         .deprecated("6.2.0", "`GEOSEARCH` with the `BYRADIUS` and `FROMMEMBER` arguments")
-        .costs("O(N) in the number of members")
+        .costs(NEAR)
         .help("3.2.10", "Shows the members within a distance of another.")
         .takes_arguments(&[KEY, string("member"), double("radius"), UNIT, COORDINATES, DISTANCE, HASH, COUNT, ORDER]),
 ];

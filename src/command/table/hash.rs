@@ -3,107 +3,105 @@
 use super::argument::{Argument, block, double, integer, key, pattern, string, token};
 use super::build::command;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
-use super::{Command, Group};
+use super::{Command, Group, cost};
 use crate::command::collection::needs;
 
 const KEY: Argument = key("key");
-const WHOLE: &str = "O(N) in the number of fields, which are read together";
 
 pub(super) const COMMANDS: &[Command] = &[
     command("hset", -4, WRITE | DENYOOM | FAST, Group::Hash)
         .needs(needs::named_with_values)
         .one_key(&["RW", "update"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("2.0.0", "Sets fields of a hash and tells how many are new.")
         .takes_arguments(&[KEY, block("field_value", &[string("field"), string("value")]).multiple()]),
     command("hmset", -4, WRITE | DENYOOM | FAST, Group::Hash)
         .needs(needs::named_with_values)
         .one_key(&["RW", "update"])
         .deprecated("4.0.0", "`HSET` with multiple field-value pairs")
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("2.0.0", "Sets fields of a hash.")
         .takes_arguments(&[KEY, block("field_value", &[string("field"), string("value")]).multiple()]),
     command("hsetnx", 4, WRITE | DENYOOM | FAST, Group::Hash)
         .needs(needs::named_with_values)
         .one_key(&["RW", "insert"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("2.0.0", "Sets a field of a hash unless it is there.")
         .takes_arguments(&[KEY, string("field"), string("value")]),
     command("hget", 3, READONLY | FAST, Group::Hash)
         .needs(needs::named)
         .one_key(&["RO", "access"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("2.0.0", "Shows the value of a field.")
         .takes_arguments(&[KEY, string("field")]),
     command("hmget", -3, READONLY | FAST, Group::Hash)
         .needs(needs::named)
         .one_key(&["RO", "access"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("2.0.0", "Shows the values of several fields.")
         .takes_arguments(&[KEY, string("field").multiple()]),
     command("hgetall", 2, READONLY, Group::Hash)
         .needs(needs::each)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output_order"])
-        .costs(WHOLE)
+        .costs(cost::ALL)
         .help("2.0.0", "Shows all fields of a hash with their values.")
         .takes_arguments(&[KEY]),
     command("hkeys", 2, READONLY, Group::Hash)
         .needs(needs::each)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output_order"])
-        .costs(WHOLE)
+        .costs(cost::ALL)
         .help("2.0.0", "Shows all fields of a hash.")
         .takes_arguments(&[KEY]),
     command("hvals", 2, READONLY, Group::Hash)
         .needs(needs::each)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output_order"])
-        .costs(WHOLE)
+        .costs(cost::ALL)
         .help("2.0.0", "Shows all values of a hash.")
         .takes_arguments(&[KEY]),
     command("hlen", 2, READONLY | FAST, Group::Hash)
         .needs(needs::number)
         .tells_length()
         .one_key(&["RO"])
-        .costs(WHOLE)
         .help("2.0.0", "Counts the fields of a hash.")
         .takes_arguments(&[KEY]),
     command("hexists", 3, READONLY | FAST, Group::Hash)
         .needs(needs::named)
         .one_key(&["RO"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("2.0.0", "Tells whether a hash has a field.")
         .takes_arguments(&[KEY, string("field")]),
     command("hstrlen", 3, READONLY | FAST, Group::Hash)
         .needs(needs::named)
         .one_key(&["RO"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("3.2.0", "Tells how many bytes the value of a field has.")
         .takes_arguments(&[KEY, string("field")]),
     command("hdel", -3, WRITE | FAST, Group::Hash)
         .needs(needs::named)
         .one_key(&["RW", "delete"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("2.0.0", "Removes fields from a hash and tells how many there were.")
         .takes_arguments(&[KEY, string("field").multiple()]),
     command("hincrby", 4, WRITE | DENYOOM | FAST, Group::Hash)
         .needs(needs::named_with_values)
         .one_key(&["RW", "access", "update"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("2.0.0", "Adds to the number of a field; increments of several nodes at once all count.")
         .takes_arguments(&[KEY, string("field"), integer("increment")]),
     command("hincrbyfloat", 4, WRITE | DENYOOM | FAST, Group::Hash)
         .needs(needs::named_with_values)
         .one_key(&["RW", "access", "update"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("2.6.0", "Adds to the floating-point number of a field: a read, then a write.")
         .takes_arguments(&[KEY, string("field"), double("increment")]),
     command("hrandfield", -2, READONLY, Group::Hash)
-        .needs(needs::drawn)
+        .needs(needs::sampled)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("6.2.0", "Draws fields of a hash by chance.")
         .takes_arguments(&[
             KEY,
@@ -114,7 +112,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .tells_length()
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("2.8.0", "Lists the fields of a hash, with their values, whose names match.")
         .takes_arguments(&[
             KEY,

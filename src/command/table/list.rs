@@ -3,46 +3,44 @@
 use super::argument::{Argument, integer, key, one_of, string, token};
 use super::build::command;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
-use super::{Command, Group};
+use super::{Command, Group, cost};
 use crate::command::collection::needs;
 
 const KEY: Argument = key("key");
-const WHOLE: &str = "O(N) in the number of elements, which are read together";
-const JOIN: &str = "O(N) in the number of elements of all keys";
 
 pub(super) const COMMANDS: &[Command] = &[
     command("lpush", -3, WRITE | DENYOOM | FAST, Group::List)
         .needs(needs::existence)
         .tells_length()
         .one_key(&["RW", "insert"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("1.0.0", "Adds elements before the first of a list and tells its length.")
         .takes_arguments(&[KEY, string("element").multiple()]),
     command("rpush", -3, WRITE | DENYOOM | FAST, Group::List)
         .needs(needs::existence)
         .tells_length()
         .one_key(&["RW", "insert"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("1.0.0", "Adds elements behind the last of a list and tells its length.")
         .takes_arguments(&[KEY, string("element").multiple()]),
     command("lpushx", -3, WRITE | DENYOOM | FAST, Group::List)
         .needs(needs::existence)
         .tells_length()
         .one_key(&["RW", "insert"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("2.2.0", "Adds elements before the first of a list if there is one.")
         .takes_arguments(&[KEY, string("element").multiple()]),
     command("rpushx", -3, WRITE | DENYOOM | FAST, Group::List)
         .needs(needs::existence)
         .tells_length()
         .one_key(&["RW", "insert"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("2.2.0", "Adds elements behind the last of a list if there is one.")
         .takes_arguments(&[KEY, string("element").multiple()]),
     command("lpop", -2, WRITE | FAST, Group::List)
         .needs(needs::popped_head)
         .one_key(&["RW", "access", "delete"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help(
             "1.0.0",
             "Removes the first elements of a list and tells them; nodes cut off from each other may tell the same one.",
@@ -51,7 +49,7 @@ pub(super) const COMMANDS: &[Command] = &[
     command("rpop", -2, WRITE | FAST, Group::List)
         .needs(needs::popped_tail)
         .one_key(&["RW", "access", "delete"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help(
             "1.0.0",
             "Removes the last elements of a list and tells them; nodes cut off from each other may tell the same one.",
@@ -61,36 +59,36 @@ pub(super) const COMMANDS: &[Command] = &[
         .needs(needs::number)
         .tells_length()
         .one_key(&["RO"])
-        .costs(WHOLE)
         .help("1.0.0", "Counts the elements of a list.")
         .takes_arguments(&[KEY]),
     command("lrange", 4, READONLY, Group::List)
         .needs(needs::range)
         .one_key(&["RO", "access"])
-        .costs(WHOLE)
+        .costs(cost::RANGE)
         .help("1.0.0", "Shows the elements between two indexes.")
         .takes_arguments(&[KEY, integer("start"), integer("stop")]),
     command("lindex", 3, READONLY, Group::List)
         .needs(needs::at_index)
         .one_key(&["RO", "access"])
-        .costs(WHOLE)
+        .costs(cost::RANK)
         .help("1.0.0", "Shows the element at an index.")
         .takes_arguments(&[KEY, integer("index")]),
     command("lset", 4, WRITE | DENYOOM, Group::List)
         .needs(needs::at_index)
         .one_key(&["RW", "update"])
-        .costs(WHOLE)
+        .costs(cost::RANK)
         .help("1.0.0", "Puts an element in the place of another.")
         .takes_arguments(&[KEY, integer("index"), string("element")]),
     command("ltrim", 4, WRITE, Group::List)
         .needs(needs::trimmed)
         .one_key(&["RW", "delete"])
-        .costs(WHOLE)
+        .costs("O(log N) for each element that is removed")
         .help("1.0.0", "Removes all elements but those between two indexes.")
         .takes_arguments(&[KEY, integer("start"), integer("stop")]),
     command("lpos", -3, READONLY, Group::List)
+        .needs(needs::elements)
         .one_key(&["RO", "access"])
-        .costs(WHOLE)
+        .costs(cost::ALL)
         .help("6.0.6", "Finds elements that are equal to one.")
         .takes_arguments(&[
             KEY,
@@ -100,8 +98,10 @@ pub(super) const COMMANDS: &[Command] = &[
             integer("len").after("MAXLEN").optional(),
         ]),
     command("linsert", 5, WRITE | DENYOOM, Group::List)
+        .needs(needs::pivot)
+        .tells_length()
         .one_key(&["RW", "insert"])
-        .costs(WHOLE)
+        .costs(cost::ALL)
         .help("2.2.0", "Adds an element before or behind another.")
         .takes_arguments(&[
             KEY,
@@ -112,14 +112,14 @@ pub(super) const COMMANDS: &[Command] = &[
     command("lrem", 4, WRITE, Group::List)
         .needs(needs::equal)
         .one_key(&["RW", "delete"])
-        .costs(WHOLE)
+        .costs(cost::ALL)
         .help("1.0.0", "Removes elements that are equal to one and tells how many there were.")
         .takes_arguments(&[KEY, integer("count"), string("element")]),
     command("lmove", 5, WRITE | DENYOOM, Group::List)
         .needs(needs::moved)
         .one_key(&["RW", "access", "delete"])
         .keys_from(2, 2, 1, &["RW", "insert"])
-        .costs(WHOLE)
+        .costs(cost::RANK)
         .help("6.2.0", "Moves an element from an end of one list to an end of another: two writes.")
         .takes_arguments(&[
             key("source"),
@@ -132,13 +132,13 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RW", "access", "delete"])
         .keys_from(2, 2, 1, &["RW", "insert"])
         .deprecated("6.2.0", "`LMOVE` with the `RIGHT` and `LEFT` arguments")
-        .costs(WHOLE)
+        .costs(cost::RANK)
         .help("1.2.0", "Moves the last element of a list before the first of another: two writes.")
         .takes_arguments(&[key("source"), key("destination").of_second_keys()]),
     command("lmpop", -4, WRITE, Group::List)
         .needs(needs::popped_of_any)
         .counted_keys(1, &["RW", "access", "delete"])
-        .costs(JOIN)
+        .costs(cost::EACH)
         .help("7.0.0", "Removes elements from the first of several lists that has any, and tells them.")
         .takes_arguments(&[
             integer("numkeys"),

@@ -3,115 +3,112 @@
 use super::argument::{Argument, integer, key, pattern, string};
 use super::build::command;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
-use super::{Command, Group};
+use super::{Command, Group, cost};
 use crate::command::collection::needs;
 
 const KEY: Argument = key("key");
-const WHOLE: &str = "O(N) in the number of members, which are read together";
-const JOIN: &str = "O(N) in the number of members of all keys";
 
 pub(super) const COMMANDS: &[Command] = &[
     command("sadd", -3, WRITE | DENYOOM | FAST, Group::Set)
         .needs(needs::named)
         .one_key(&["RW", "insert"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("1.0.0", "Adds members to a set and tells how many are new.")
         .takes_arguments(&[KEY, string("member").multiple()]),
     command("srem", -3, WRITE | FAST, Group::Set)
         .needs(needs::named)
         .one_key(&["RW", "delete"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("1.0.0", "Removes members from a set and tells how many there were.")
         .takes_arguments(&[KEY, string("member").multiple()]),
     command("smembers", 2, READONLY, Group::Set)
         .needs(needs::each)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output_order"])
-        .costs(WHOLE)
+        .costs(cost::ALL)
         .help("1.0.0", "Shows all members of a set.")
         .takes_arguments(&[KEY]),
     command("scard", 2, READONLY | FAST, Group::Set)
         .needs(needs::number)
         .tells_length()
         .one_key(&["RO"])
-        .costs(WHOLE)
         .help("1.0.0", "Counts the members of a set.")
         .takes_arguments(&[KEY]),
     command("sismember", 3, READONLY | FAST, Group::Set)
         .needs(needs::named)
         .one_key(&["RO"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("1.0.0", "Tells whether a set has a member.")
         .takes_arguments(&[KEY, string("member")]),
     command("smismember", -3, READONLY | FAST, Group::Set)
         .needs(needs::named)
         .one_key(&["RO", "access"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("6.2.0", "Tells which of several members a set has.")
         .takes_arguments(&[KEY, string("member").multiple()]),
     command("smove", 4, WRITE | FAST, Group::Set)
         .needs(needs::named)
         .one_key(&["RW", "access", "delete"])
         .keys_from(2, 2, 1, &["RW", "insert"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("1.0.0", "Moves a member from one set to another: two writes.")
         .takes_arguments(&[key("source"), key("destination").of_second_keys(), string("member")]),
     command("spop", -2, WRITE | FAST, Group::Set)
         .needs(needs::drawn)
         .one_key(&["RW", "access", "delete"])
         .tips(&["nondeterministic_output"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help(
             "1.0.0",
             "Removes members drawn by chance and tells them; nodes cut off from each other may tell the same one.",
         )
         .takes_arguments(&[KEY, integer("count").optional()]),
     command("srandmember", -2, READONLY, Group::Set)
-        .needs(needs::drawn)
+        .needs(needs::sampled)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("1.0.0", "Draws members of a set by chance.")
         .takes_arguments(&[KEY, integer("count").optional()]),
     command("sinter", -2, READONLY, Group::Set)
         .keys(-1, 1, &["RO", "access"])
         .tips(&["nondeterministic_output_order"])
-        .costs(JOIN)
+        .costs(cost::INTERSECTION)
         .help("1.0.0", "Shows the members that all of several sets have.")
         .takes_arguments(&[key("key").multiple()]),
     command("sunion", -2, READONLY, Group::Set)
         .keys(-1, 1, &["RO", "access"])
         .tips(&["nondeterministic_output_order"])
-        .costs(JOIN)
+        .costs(cost::ALL_KEYS)
         .help("1.0.0", "Shows the members that any of several sets has.")
         .takes_arguments(&[key("key").multiple()]),
     command("sdiff", -2, READONLY, Group::Set)
         .keys(-1, 1, &["RO", "access"])
         .tips(&["nondeterministic_output_order"])
-        .costs(JOIN)
+        .costs(cost::DIFFERENCE)
         .help("1.0.0", "Shows the members of a set that others do not have.")
         .takes_arguments(&[key("key").multiple()]),
     command("sinterstore", -3, WRITE | DENYOOM, Group::Set)
         .one_key(&["RW", "update"])
         .keys_from(2, -1, 1, &["RO", "access"])
-        .costs(JOIN)
+        .costs(cost::INTERSECTION)
         .help("1.0.0", "Keeps the members that all of several sets have under a key.")
         .takes_arguments(&[key("destination"), key("key").of_second_keys().multiple()]),
     command("sunionstore", -3, WRITE | DENYOOM, Group::Set)
         .one_key(&["OW", "update"])
         .keys_from(2, -1, 1, &["RO", "access"])
-        .costs(JOIN)
+        .costs(cost::ALL_KEYS)
         .help("1.0.0", "Keeps the members that any of several sets has under a key.")
         .takes_arguments(&[key("destination"), key("key").of_second_keys().multiple()]),
     command("sdiffstore", -3, WRITE | DENYOOM, Group::Set)
         .one_key(&["OW", "update"])
         .keys_from(2, -1, 1, &["RO", "access"])
-        .costs(JOIN)
+        .costs(cost::DIFFERENCE)
         .help("1.0.0", "Keeps the members of a set that others do not have under a key.")
         .takes_arguments(&[key("destination"), key("key").of_second_keys().multiple()]),
     command("sintercard", -3, READONLY, Group::Set)
         .counted_keys(1, &["RO", "access"])
-        .costs(JOIN)
+        .costs(cost::INTERSECTION)
         .help("7.0.0", "Counts the members that all of several sets have.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), integer("limit").after("LIMIT").optional()]),
     command("sscan", -3, READONLY, Group::Set)
@@ -119,7 +116,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .tells_length()
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
-        .costs(WHOLE)
+        .costs(cost::EACH)
         .help("2.8.0", "Lists the members of a set that match.")
         .takes_arguments(&[
             KEY,

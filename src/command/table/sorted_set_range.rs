@@ -3,12 +3,10 @@
 use super::argument::{Argument, block, double, integer, key, one_of, string, token};
 use super::build::command;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
-use super::{Command, Group};
+use super::{Command, Group, cost};
 use crate::command::collection::needs;
 
 const KEY: Argument = key("key");
-const WHOLE: &str = "O(N) in the number of members, which are read together";
-const RANGE: &str = "O(N) in the number of members, and O(M log M) in the number of those asked for";
 const WITH_SCORES: Argument = token("withscores", "WITHSCORES").optional();
 const LIMIT: Argument = block("offset_count", &[integer("offset"), integer("count")]).after("LIMIT").optional();
 const SORT_BY: Argument = one_of("sortby", &[token("byscore", "BYSCORE"), token("bylex", "BYLEX")]).optional();
@@ -16,15 +14,15 @@ const REVERSE: Argument = token("rev", "REV").optional();
 
 pub(super) const COMMANDS: &[Command] = &[
     command("zrange", -4, READONLY, Group::SortedSet)
-        .needs(needs::any_range)
+        .needs(needs::span)
         .one_key(&["RO", "access"])
-        .costs(RANGE)
+        .costs(cost::RANGE)
         .help("1.2.0", "Shows the members between two ranks, scores or names.")
         .takes_arguments(&[KEY, string("start"), string("stop"), SORT_BY, REVERSE, LIMIT, WITH_SCORES]),
     command("zrangestore", -5, WRITE | DENYOOM, Group::SortedSet)
         .one_key(&["OW", "update"])
         .keys_from(2, 2, 1, &["RO", "access"])
-        .costs(RANGE)
+        .costs(cost::RANGE)
         .help("6.2.0", "Keeps the members between two ranks, scores or names under a key.")
         .takes_arguments(&[
             key("dst"),
@@ -36,65 +34,70 @@ pub(super) const COMMANDS: &[Command] = &[
             LIMIT,
         ]),
     command("zrevrange", -4, READONLY, Group::SortedSet)
-        .needs(needs::reverse_ranks)
+        .needs(needs::span)
         .one_key(&["RO", "access"])
         .deprecated("6.2.0", "`ZRANGE` with the `REV` argument")
-        .costs(RANGE)
+        .costs(cost::RANGE)
         .help("1.2.0", "Shows the members between two ranks, counted from the greatest score.")
         .takes_arguments(&[KEY, integer("start"), integer("stop"), WITH_SCORES]),
     command("zrangebyscore", -4, READONLY, Group::SortedSet)
-        .needs(needs::scores)
+        .needs(needs::span)
         .one_key(&["RO", "access"])
         .deprecated("6.2.0", "`ZRANGE` with the `BYSCORE` argument")
-        .costs(RANGE)
+        .costs(cost::RANGE)
         .help("1.0.5", "Shows the members between two scores.")
         .takes_arguments(&[KEY, double("min"), double("max"), WITH_SCORES, LIMIT]),
     command("zrevrangebyscore", -4, READONLY, Group::SortedSet)
-        .needs(needs::reverse_scores)
+        .needs(needs::span)
         .one_key(&["RO", "access"])
         .deprecated("6.2.0", "`ZRANGE` with the `REV` and `BYSCORE` arguments")
-        .costs(RANGE)
+        .costs(cost::RANGE)
         .help("2.2.0", "Shows the members between two scores, the greatest first.")
         .takes_arguments(&[KEY, double("max"), double("min"), WITH_SCORES, LIMIT]),
     command("zrangebylex", -4, READONLY, Group::SortedSet)
+        .needs(needs::span)
         .one_key(&["RO", "access"])
         .deprecated("6.2.0", "`ZRANGE` with the `BYLEX` argument")
-        .costs(RANGE)
+        .costs(cost::RANGE)
         .help("2.8.9", "Shows the members between two names, where all have one score.")
         .takes_arguments(&[KEY, string("min"), string("max"), LIMIT]),
     command("zrevrangebylex", -4, READONLY, Group::SortedSet)
+        .needs(needs::span)
         .one_key(&["RO", "access"])
         .deprecated("6.2.0", "`ZRANGE` with the `REV` and `BYLEX` arguments")
-        .costs(RANGE)
+        .costs(cost::RANGE)
         .help("2.8.9", "Shows the members between two names, the last first, where all have one score.")
         .takes_arguments(&[KEY, string("max"), string("min"), LIMIT]),
     command("zcount", 4, READONLY | FAST, Group::SortedSet)
-        .needs(needs::between_scores)
+        .needs(needs::between_ends)
         .tells_length()
         .one_key(&["RO", "access"])
-        .costs(WHOLE)
+        .costs(cost::RANK)
         .help("2.0.0", "Counts the members between two scores.")
         .takes_arguments(&[KEY, double("min"), double("max")]),
     command("zlexcount", 4, READONLY | FAST, Group::SortedSet)
+        .needs(needs::between_ends)
+        .tells_length()
         .one_key(&["RO", "access"])
-        .costs(WHOLE)
+        .costs(cost::RANK)
         .help("2.8.9", "Counts the members between two names, where all have one score.")
         .takes_arguments(&[KEY, string("min"), string("max")]),
     command("zremrangebyrank", 4, WRITE, Group::SortedSet)
-        .needs(needs::ranks)
+        .needs(needs::span)
         .one_key(&["RW", "delete"])
-        .costs(RANGE)
+        .costs(cost::RANGE)
         .help("2.0.0", "Removes the members between two ranks and tells how many there were.")
         .takes_arguments(&[KEY, integer("start"), integer("stop")]),
     command("zremrangebyscore", 4, WRITE, Group::SortedSet)
-        .needs(needs::scores)
+        .needs(needs::span)
         .one_key(&["RW", "delete"])
-        .costs(RANGE)
+        .costs(cost::RANGE)
         .help("1.2.0", "Removes the members between two scores and tells how many there were.")
         .takes_arguments(&[KEY, double("min"), double("max")]),
     command("zremrangebylex", 4, WRITE, Group::SortedSet)
+        .needs(needs::span)
         .one_key(&["RW", "delete"])
-        .costs(RANGE)
+        .costs(cost::RANGE)
         .help("2.8.9", "Removes the members between two names and tells how many there were, where all have one score.")
         .takes_arguments(&[KEY, string("min"), string("max")]),
 ];

@@ -22,29 +22,30 @@ pub struct Listing {
 
 impl Indexed {
     /// The ranks of the members that a reading command is told, if those are not few; whether they are ranks by score, and whether the last comes first.
-    fn listed(&mut self, needs: Needs) -> Option<(Range<usize>, bool, bool)> {
+    fn listed(&mut self, request: &Request) -> Option<(Range<usize>, bool, bool)> {
         let (length, is_scored) = (self.len(), self.kind == Kind::SortedSet);
-        let (ranks, is_reverse) = match needs {
+        let (ranks, is_reverse) = match request.needs {
             Needs::Each => return Some((0..length, false, false)),
             Needs::Ranks { start, end, is_reverse, words: 2 } => {
                 let ranks = between(start, end, length);
                 (if is_reverse { length - ranks.end..length - ranks.start } else { ranks }, is_reverse)
             }
-            // All of them, without a LIMIT.
-            Needs::Scores { range, is_reverse, count: usize::MAX } if is_scored => (self.ranks(range), is_reverse),
+            Needs::Span { is_reverse, count, .. } if is_scored && count > SHOWN_MAX => {
+                (self.span(request)?, is_reverse)
+            }
             _ => return None,
         };
         (ranks.len() > SHOWN_MAX).then_some((ranks, is_scored, is_reverse))
     }
 
     /// Whether a reading command is to be told its members by a [listing](Indexed::listing).
-    pub fn is_listed(&mut self, needs: Needs) -> bool {
-        self.listed(needs).is_some()
+    pub fn is_listed(&mut self, request: &Request) -> bool {
+        self.listed(request).is_some()
     }
 
     /// The members that a reading command is told, if those are not few.
     pub fn listing(&mut self, request: &Request) -> Option<Listing> {
-        let (ranks, by_score, is_reverse) = self.listed(request.needs)?;
+        let (ranks, by_score, is_reverse) = self.listed(request)?;
         if by_score {
             self.by_score();
         }

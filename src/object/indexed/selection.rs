@@ -1,14 +1,17 @@
 //! What a command is shown of a long collection, and how it is to be judged by that.
 
 use super::Indexed;
-use super::entry::HASH_BITS;
-use crate::collection::{Collection, Held, Kind, Member, Needs, Request, Selection};
+use super::entry::{self, HASH_BITS};
+use crate::collection::{Collection, Ends, FindRanges, Held, Kind, Member, Needs, Request, Selection};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
 /// Whoever would be shown more members is told them one after the other, by a [listing](super::listing).
 pub(super) const SHOWN_MAX: usize = 4096;
+
+/// Whoever would search among more members reads all, by the way that watches how much memory answers take.
+const SEARCHED_MAX: usize = 64 * SHOWN_MAX;
 
 /// So many elements are compared before a search looks whether it has found enough.
 const SEARCHED_AT_ONCE: usize = 256;
@@ -20,7 +23,7 @@ impl Indexed {
         let is_scored = self.kind == Kind::SortedSet;
         let length = self.len();
         match request.needs {
-            Needs::All | Needs::Each => return None,
+            Needs::All | Needs::Each | Needs::Elements | Needs::Version => return None,
             Needs::Number => {}
             Needs::Named | Needs::Paired { .. } => members = self.named(request.names()?),
             Needs::First(count) => members.extend(self.members(0..count.min(length))),
@@ -28,12 +31,16 @@ impl Indexed {
             Needs::Ranks { start, end, is_reverse, words: naming } => {
                 let ranks = between(start, end, length);
                 let ranks = if is_reverse { length - ranks.end..length - ranks.start } else { ranks };
-                // Who names one element is told so if there is no such one: differently, where there is a list.
-                if ranks.len() > SHOWN_MAX || (naming == 1 && ranks.is_empty()) {
+                if ranks.len() > SHOWN_MAX {
                     return None;
                 }
+                // Who names one element is told so if there is no such one: differently, where there is a list.
+                let (ranks, range) = match naming {
+                    1 if ranks.is_empty() => (0..1, &["1"][..]),
+                    _ => (ranks, &["0", "-1"][..usize::from(naming).min(2)]),
+                };
                 members = if is_scored { self.scored(ranks) } else { self.members(ranks).collect() };
-                words = Some(renamed(request, &["0", "-1"][..usize::from(naming).min(2)]));
+                words = Some(renamed(request, range));
             }
             Needs::Outside { start, end } => {
                 let kept = between(start, end, length);
@@ -45,6 +52,22 @@ impl Indexed {
                 words = Some(renamed(request, &["1", "0"]));
             }
             Needs::Equal(count) => members = self.equal(request.words.last()?, count),
+            Needs::Pivot if self.kind == Kind::List => match self.equal(request.words.get(3)?, 1).first() {
+                Some(pivot) => {
+                    let rank = self.members.rank(entry::key(self.kind, &pivot.name));
+                    members.extend(self.members(rank.saturating_sub(1)..rank + 2));
+                }
+                // It is told that there is none, and no length.
+                None => (members, beside) = (self.members(0..1).collect(), Some(0)),
+            },
+            Needs::Repeated(count) if count <= SHOWN_MAX => {
+                let mut chance = chance(request.seed);
+                let ranks = std::iter::repeat_with(|| chance(length)).take(count);
+                members.extend(ranks.flat_map(|rank| self.members(rank..rank + 1)));
+                let mut all = request.words.clone();
+                *all.get_mut(2)? = count.to_string().into();
+                words = Some(all);
+            }
             Needs::Drawn(count) if count.min(length) <= SHOWN_MAX => {
                 let ranks = drawn(request.seed, count, length);
                 members.extend(ranks.into_iter().flat_map(|rank| self.members(rank..rank + 1)));
@@ -53,16 +76,15 @@ impl Indexed {
             Needs::Greatest(count) if is_scored && count <= SHOWN_MAX => {
                 members = self.scored(length.saturating_sub(count)..length);
             }
-            Needs::Scores { range, is_reverse, count } if is_scored => {
-                let ranks = self.ranks(range);
-                let shown = ranks.len().min(count);
-                let ranks = if is_reverse { ranks.end - shown..ranks.end } else { ranks.start..ranks.start + shown };
-                if shown > SHOWN_MAX {
-                    return None;
-                }
+            Needs::Span { skipped, .. } if is_scored => {
+                let ranks = self.span(request).filter(|ranks| ranks.len() <= SHOWN_MAX)?;
                 members = self.scored(ranks);
+                // Of several the last one counts.
+                let no_limit = ["LIMIT", "0", "-1"].map(Bytes::from);
+                words = (skipped > 0).then(|| [&request.words[..], &no_limit].concat());
             }
-            Needs::Between(from, below) if is_scored => beside = Some(self.ranks((from, below)).len()),
+            Needs::Between(ends) if is_scored => beside = Some(self.ranks(ends, &request.words, false)?.len()),
+            Needs::Ranges(find) if is_scored => members = self.in_ranges(find, &request.words)?,
             Needs::Place { is_reverse } if is_scored => {
                 let member = request.words.get(2).and_then(|name| self.member(name));
                 let rank =
@@ -83,24 +105,28 @@ impl Indexed {
                 }
                 beside = Some(rest.peek().map_or(0, |(hash, _)| *hash as usize));
             }
-            // It is told that this is no sorted set, or wants too much.
-            Needs::Drawn(_) | Needs::Least(_) | Needs::Greatest(_) => return None,
-            Needs::Scores { .. } | Needs::Between(..) | Needs::Place { .. } => return None,
+            // It wants too much.
+            Needs::Drawn(_) | Needs::Repeated(_) => return None,
+            Needs::Least(_) | Needs::Greatest(_) if is_scored => return None,
+            // It is told that this is of another type.
+            Needs::Least(_) | Needs::Greatest(_) | Needs::Span { .. } | Needs::Between(_) => {}
+            Needs::Place { .. } | Needs::Ranges(_) | Needs::Pivot => {}
         }
-        let beside = beside.unwrap_or(length - members.len());
+        let beside = beside.unwrap_or(length.saturating_sub(members.len()));
         Some(Selection { held: Held::Collection(Collection { kind: self.kind, members }), beside, words })
     }
 
-    /// The elements of a list that a command needs, as they lie here. `None` if they do not lie side by side, or are many.
+    /// The elements of a list that a command needs, as they lie here. `None` if they do not lie side by side, or many are to be told.
     pub fn elements(&self, needs: Needs) -> Option<Vec<&[u8]>> {
         let length = self.len();
         let ranks = match needs {
             Needs::First(count) => 0..count.min(length),
             Needs::Last(count) => length.saturating_sub(count)..length,
             Needs::Ranks { start, end, is_reverse: false, .. } => between(start, end, length),
+            Needs::Elements => 0..length,
             _ => return None,
         };
-        (self.kind == Kind::List && ranks.len() <= SHOWN_MAX).then(|| {
+        (self.kind == Kind::List && (ranks.len() <= SHOWN_MAX || needs == Needs::Elements)).then(|| {
             let mut elements = Vec::with_capacity(ranks.len());
             elements.extend(self.members.range(ranks).map(|(_, entry)| entry.value()));
             elements
@@ -136,11 +162,50 @@ impl Indexed {
         names.iter().filter_map(|name| self.member(name)).collect()
     }
 
-    /// The ranks of the scores of a range.
-    pub(super) fn ranks(&mut self, (from, below): (u64, u64)) -> Range<usize> {
+    /// The members of [`Needs::Ranges`], each once.
+    fn in_ranges(&mut self, FindRanges(find): FindRanges, words: &[Bytes]) -> Option<Vec<Member>> {
+        let mut members = self.named(words.iter().skip(2));
+        members.extend(self.members(0..1));
+        for (from, below) in find(words, &members) {
+            let ranks = self.ranks(Ends::Scores(from, below), words, false)?;
+            if members.len() + ranks.len() > SEARCHED_MAX {
+                return None;
+            }
+            members.extend(self.scored(ranks));
+        }
+        members.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+        members.dedup_by(|one, other| one.name == other.name);
+        Some(members)
+    }
+
+    /// The ranks of the members of a [`Needs::Span`].
+    pub(super) fn span(&mut self, request: &Request) -> Option<Range<usize>> {
+        let Needs::Span { ends, is_reverse, skipped, count } = request.needs else { return None };
+        let Range { start, end } = self.ranks(ends, &request.words, is_reverse)?;
+        let (from, to) = (skipped.min(end - start), skipped.saturating_add(count).min(end - start));
+        Some(if is_reverse { end - to..end - from } else { start + from..start + to })
+    }
+
+    /// The ranks between two ends. `None` if those are names, and the scores differ: then the members do not lie in the order of their names.
+    fn ranks(&mut self, ends: Ends, words: &[Bytes], is_reverse: bool) -> Option<Range<usize>> {
         let scores = self.by_score();
-        let from = scores.rank((from, &[]));
-        from..scores.rank((below, &[])).max(from)
+        let (start, end) = match ends {
+            Ends::Scores(from, below) => (scores.rank((from, &[])), scores.rank((below, &[]))),
+            Ends::Names => {
+                let score_at = |rank: usize| scores.range(rank..rank + 1).next().map(|(score, _)| score);
+                let score = score_at(0).filter(|least| Some(*least) == score_at(scores.len() - 1))?;
+                // `behind`: how an end begins whose own name lies before the rank.
+                let rank = |word: &Bytes, behind: u8| match &word[..] {
+                    b"+" => scores.len(),
+                    [first, name @ ..] if *first == behind => scores.rank((score, &[name, &[0]].concat())),
+                    [_, name @ ..] => scores.rank((score, name)),
+                    [] => 0,
+                };
+                let (min, max) = if is_reverse { (3, 2) } else { (2, 3) };
+                (rank(words.get(min)?, b'('), rank(words.get(max)?, b'['))
+            }
+        };
+        Some(start..end.max(start))
     }
 }
 
@@ -160,16 +225,19 @@ pub(super) fn between(start: i64, end: i64, length: usize) -> Range<usize> {
     if start > end { 0..0 } else { start as usize..end as usize + 1 }
 }
 
-/// So many different ranks of `length`, by chance (Floyd's sampling).
-fn drawn(seed: u64, count: usize, length: usize) -> BTreeSet<usize> {
-    let (mut state, mut drawn) = (seed, BTreeSet::new());
-    let mut chance = |below: usize| {
-        // splitmix64
+/// Draws numbers below a bound (splitmix64).
+fn chance(mut state: u64) -> impl FnMut(usize) -> usize {
+    move |below| {
         state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         ((mixed ^ (mixed >> 31)) % below as u64) as usize
-    };
+    }
+}
+
+/// So many different ranks of `length`, by chance (Floyd's sampling).
+fn drawn(seed: u64, count: usize, length: usize) -> BTreeSet<usize> {
+    let (mut chance, mut drawn) = (chance(seed), BTreeSet::new());
     for last in length.saturating_sub(count)..length {
         let rank = chance(last + 1);
         if !drawn.insert(rank) {

@@ -13,7 +13,6 @@ use crate::key::{DATABASES, StorageKey};
 use crate::merkle::exchange::{Entry, LISTED_KEYS_MAX, Listing};
 use crate::merkle::sum::Sum;
 use crate::merkle::tree::{Run, Tree};
-use crate::object::Object;
 use crate::object::digest::Digest;
 use crate::object::indexed::Indexed;
 use crate::object::record::Record;
@@ -52,12 +51,7 @@ pub struct DirtyLeaf {
 }
 
 impl Trees {
-    /// A key's object changes. Call it under the key's lock.
-    pub(in crate::replica) fn change<V>(&self, key: &StorageKey, before: &Object<V>, after: &Object<V>) {
-        self.replace(key, before.digest(key), after.digest(key));
-    }
-
-    /// The same, by the digests of both.
+    /// A key's object changes, from one digest to another. Call it under the key's lock.
     pub(in crate::replica) fn replace(&self, key: &StorageKey, before: Digest, after: Digest) {
         if before != after {
             self.tree(key.database()).change(key.token(), before, after);

@@ -39,7 +39,7 @@ enum Stop {
     Full,
     /// The clock may go no further now.
     ClockSpent,
-    /// Somebody has set another expiry.
+    /// Somebody has set another expiry, or has touched what a transaction watches.
     Raced,
 }
 
@@ -89,6 +89,9 @@ impl Replica {
             return None;
         }
         self.read_indexed(key, now_ms, |indexed| {
+            if request.needs == Needs::Version {
+                return Some(Ok(indexed.watch_version(key).encoded()));
+            }
             let told = indexed.elements(request.needs).and_then(|elements| (judge.tell)(request, &elements));
             told.map(Ok).or_else(|| Some((judge.judge)(request, &indexed.select(request)?, now_ms).told))
         })?
@@ -101,8 +104,8 @@ impl Replica {
 
     /// Whether [`Replica::list_indexed`] has something to tell.
     pub fn is_listed(&self, key: &StorageKey, request: &Request, now_ms: u64) -> bool {
-        matches!(request.needs, Needs::Ranks { .. } | Needs::Scores { .. })
-            && self.read_indexed(key, now_ms, |indexed| indexed.is_listed(request.needs)).unwrap_or_default()
+        matches!(request.needs, Needs::Ranks { .. } | Needs::Span { .. })
+            && self.read_indexed(key, now_ms, |indexed| indexed.is_listed(request)).unwrap_or_default()
     }
 
     /// What this node holds of a long collection, summed up. `None` if it has no index.
@@ -144,7 +147,7 @@ impl Replica {
     }
 
     /// Whether nothing in it has expired or was flushed.
-    fn is_current(&self, key: &StorageKey, indexed: &Indexed, now_ms: u64) -> bool {
+    pub(super) fn is_current(&self, key: &StorageKey, indexed: &Indexed, now_ms: u64) -> bool {
         !indexed.is_over(now_ms) && self.flushes.spares(key.database(), indexed.lowest())
     }
 
@@ -161,11 +164,18 @@ impl Replica {
         if !edit.changes_members() || self.is_rebuilding() {
             return None;
         }
-        let flushed = self.flushes.version();
         batch.removing(edit.makes_room());
+        if edit.work.deletes() {
+            return self.delete_indexed(batch, key, edit.seen.as_ref(), now_ms);
+        }
+        let flushed = self.flushes.version();
         let mut stop = Stop::NeedsAll;
         let edited = self.store.edit_indexed(batch, key.as_bytes(), |indexed| {
             if !self.is_current(key, indexed, now_ms) {
+                return None;
+            }
+            if edit.seen.as_ref().is_some_and(|seen| seen.is_touched_by(&indexed.watch_version(key))) {
+                stop = Stop::Raced;
                 return None;
             }
             let before = indexed.summary(key);

@@ -1,5 +1,4 @@
 use super::*;
-use crate::causality::Hlc;
 use crate::command::arguments::target::trial::{NOW_MS, object, one, target_named};
 use crate::message::operation::Failure;
 use crate::session::clients::Clients;
@@ -72,7 +71,7 @@ fn untouched_keys_let_the_queue_run_and_are_what_exec_saw() {
     let outcomes = vec![Outcome::Got(one("v")), Outcome::Got(Object::default())];
     let (reply, seen) = verdict(vec![watched("k", &one("v")), watched("l", &Object::default())], outcomes, NOW_MS);
     assert_eq!((reply, seen.len()), (GO, 2));
-    assert_eq!(seen[0].object, one("v"));
+    assert_eq!(seen[0].object, Some(one("v")));
 }
 
 #[test]
@@ -99,10 +98,10 @@ fn a_key_that_cannot_be_read_discards_the_transaction() {
 fn marks_bear_the_index_and_the_r_they_were_read_with_and_one_failure_is_enough() {
     let look = |key| Operation { r: Some(3), ..target_named(key).operation(Act::Get) };
     let version = |key: &StorageKey, object: &Object| WatchVersion::of(key, object, NOW_MS, Hlc(7));
-    let read = marks(vec![look("k")], vec![Outcome::Got(one("v"))], (2, place()), version).unwrap();
+    let read = marks(vec![look("k")], vec![Outcome::Got(one("v"))], (2, place()), NOW_MS, Hlc(7)).unwrap();
     let key = target_named("k").key().clone();
     assert_eq!((read[0].r, read[0].index, &read[0].version), (Some(3), 2, &version(&key, &one("v"))));
     let outcomes = vec![Outcome::Got(one("v")), too_few()];
-    let line = error(marks(vec![look("k"), look("l")], outcomes, (0, place()), version).unwrap_err());
+    let line = error(marks(vec![look("k"), look("l")], outcomes, (0, place()), NOW_MS, Hlc(7)).unwrap_err());
     assert!(line.starts_with("NOREPLICAS "), "{line}");
 }

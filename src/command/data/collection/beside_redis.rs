@@ -4,8 +4,8 @@
 //! It runs only with `COMPAT_ORACLE=host:port` set; that server's databases 8 and 9 are emptied. `COLLECTIONS_SEQUENCES` says how many sequences there
 //! are, `COLLECTIONS_SEED` with which one to begin.
 
-mod model;
-mod requests;
+pub(super) mod model;
+pub(super) mod requests;
 pub(super) mod wire;
 
 use crate::resp::encode::Protocol;
@@ -93,7 +93,7 @@ fn try_sequence(address: &str, protocol: Protocol, seed: u64) -> Option<String> 
 
 impl Order {
     /// A reply without what may differ.
-    fn normal(self, value: Value) -> Value {
+    pub(super) fn normal(self, value: Value) -> Value {
         match (self, value) {
             (Order::Chance, Value::Items(kind, items)) => {
                 Value::Items(kind, items.into_iter().map(|item| self.normal(item)).collect())

@@ -104,8 +104,8 @@ const EVALUATORS: &[(&str, Evaluate)] = &[
     ("geosearchstore", geo::search::geosearchstore),
     ("georadius", geo::search::georadius),
     ("georadius_ro", geo::search::georadius_ro),
-    ("georadiusbymember", geo::search::georadiusbymember),
-    ("georadiusbymember_ro", geo::search::georadiusbymember_ro),
+    ("georadiusbymember", geo::search::georadius),
+    ("georadiusbymember_ro", geo::search::georadius_ro),
     // hyperloglog
     ("pfadd", hyperloglog::pfadd),
     ("pfcount", hyperloglog::pfcount),

@@ -3,9 +3,9 @@
 //! The rows of the command table name these functions; long collections are read by them ([`crate::object::indexed`]).
 
 use super::many::Pop;
+use super::{geo, sorted_set};
 use crate::codec::integer::parse_integer;
-use crate::collection::{Needs, score_order};
-use crate::command::arguments::double::range_end;
+use crate::collection::{FindRanges, Needs};
 use crate::command::arguments::is;
 use bytes::Bytes;
 
@@ -115,9 +115,17 @@ pub fn greatest(words: &[Bytes]) -> Needs {
     popped(words).map_or(Needs::All, Needs::Greatest)
 }
 
-/// What SPOP and its kin draw; with repetitions they draw from all.
+/// What SPOP draws.
 pub fn drawn(words: &[Bytes]) -> Needs {
     popped(words).map_or(Needs::All, Needs::Drawn)
+}
+
+/// What SRANDMEMBER and its kin draw: by a negative count with repetitions.
+pub fn sampled(words: &[Bytes]) -> Needs {
+    match index(words, 2) {
+        Some(count @ ..0) => Needs::Repeated(usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX)),
+        _ => drawn(words),
+    }
 }
 
 /// What HSCAN and its kin tell at a time.
@@ -137,81 +145,32 @@ pub fn page(words: &[Bytes]) -> Needs {
     }
 }
 
-/// What a range of a sorted set is a range of, and from which end on.
-#[derive(Clone, Copy, PartialEq)]
-struct Span {
-    by_score: bool,
-    is_reverse: bool,
+/// A range of a sorted set.
+pub fn span(words: &[Bytes]) -> Needs {
+    sorted_set::range::needs(words)
 }
 
-/// What ZRANGE needs.
-pub fn any_range(words: &[Bytes]) -> Needs {
-    let has = |option: &str| words.iter().skip(4).any(|word| word.eq_ignore_ascii_case(option.as_bytes()));
-    let span = Span { by_score: has("BYSCORE"), is_reverse: has("REV") };
-    if has("BYLEX") { Needs::All } else { between_ends(words, span) }
-}
-
-/// What ZREMRANGEBYRANK needs.
-pub fn ranks(words: &[Bytes]) -> Needs {
-    between_ends(words, Span { by_score: false, is_reverse: false })
-}
-
-/// What ZREVRANGE needs.
-pub fn reverse_ranks(words: &[Bytes]) -> Needs {
-    between_ends(words, Span { by_score: false, is_reverse: true })
-}
-
-/// What ZRANGEBYSCORE and ZREMRANGEBYSCORE need.
-pub fn scores(words: &[Bytes]) -> Needs {
-    between_ends(words, Span { by_score: true, is_reverse: false })
-}
-
-/// What ZREVRANGEBYSCORE needs.
-pub fn reverse_scores(words: &[Bytes]) -> Needs {
-    between_ends(words, Span { by_score: true, is_reverse: true })
-}
-
-/// What ZCOUNT counts.
-pub fn between_scores(words: &[Bytes]) -> Needs {
-    match scores(words) {
-        Needs::Scores { range: (from, below), .. } => Needs::Between(from, below),
-        _ => Needs::All,
+/// What ZCOUNT and ZLEXCOUNT count.
+pub fn between_ends(words: &[Bytes]) -> Needs {
+    match span(words) {
+        Needs::Span { ends, .. } => Needs::Between(ends),
+        refused => refused,
     }
 }
 
-/// What lies between the ends that the third word and the fourth name.
-fn between_ends(words: &[Bytes], Span { by_score, is_reverse }: Span) -> Needs {
-    let [_, _, first, second, options @ ..] = words else { return Needs::All };
-    if !by_score {
-        return match (parse_integer(first), parse_integer(second)) {
-            (Some(start), Some(end)) => Needs::Ranks { start, end, is_reverse, words: 2 },
-            _ => Needs::All,
-        };
-    }
-    let end = |word: &Bytes| match &word[..] {
-        [b'(', number @ ..] => range_end(number).map(|number| (number, false)),
-        number => range_end(number).map(|number| (number, true)),
-    };
-    let (min, max) = if is_reverse { (second, first) } else { (first, second) };
-    let (Some((min, with_min)), Some((max, with_max))) = (end(min), end(max)) else { return Needs::All };
-    let count = match options.iter().position(|word| word.eq_ignore_ascii_case(b"LIMIT")) {
-        None => Some(usize::MAX),
-        Some(at) => match (options.get(at + 1), options.get(at + 2)) {
-            (Some(offset), Some(limit)) => parse_integer(offset).zip(parse_integer(limit)).map(|(offset, limit)| {
-                let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-                // A negative offset leads to nothing.
-                usize::try_from(offset).map_or(0, |offset| limit.saturating_add(offset))
-            }),
-            _ => None,
-        },
-    };
-    match count.filter(|_| !min.is_nan() && !max.is_nan()) {
-        Some(count) => {
-            let range = (score_order(min) + u64::from(!with_min), score_order(max) + u64::from(with_max));
-            Needs::Scores { range, is_reverse, count }
-        }
-        None => Needs::All,
-    }
+/// The members in the cells that a search for places looks through.
+pub fn near(_words: &[Bytes]) -> Needs {
+    Needs::Ranges(FindRanges(geo::search::ranges))
+}
+
+/// Where LINSERT puts its element.
+pub fn pivot(_words: &[Bytes]) -> Needs {
+    Needs::Pivot
+}
+
+/// What LPOS compares.
+pub fn elements(_words: &[Bytes]) -> Needs {
+    Needs::Elements
 }
 
 /// What ZRANK counts.
@@ -251,6 +210,7 @@ fn between(start: Option<i64>, end: Option<i64>, words: u8) -> Needs {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::collection::{Ends, score_order};
     use crate::command::table::{Found, find};
 
     #[test]
@@ -260,25 +220,23 @@ mod tests {
             let Found::Command(entry) = find(&words) else { panic!("{line} is no command") };
             (entry.command.needs)(&words)
         };
-        let scores = |from, below, is_reverse, count| Needs::Scores {
-            range: (score_order(from), score_order(below)),
-            is_reverse,
-            count,
-        };
+        let scores = |from, below| Ends::Scores(score_order(from), score_order(below));
+        let span = |ends, is_reverse, skipped, count| Needs::Span { ends, is_reverse, skipped, count };
         for (line, wanted) in [
             ("hget h f", Needs::Named),
             ("HGETALL h", Needs::Each),
             ("ZINCRBY z 1 a", Needs::Paired { is_second: true }),
             ("HSET h f v g w", Needs::Paired { is_second: false }),
             ("ZRANGE z 5 -1 REV", Needs::Ranks { start: 5, end: -1, is_reverse: true, words: 2 }),
-            ("ZRANGE z - + BYLEX", Needs::All),
-            ("ZRANGEBYSCORE z 0 (1 LIMIT 2 3", scores(0.0, 1.0, false, 5)),
-            ("ZRANGE z (1 0 BYSCORE REV", scores(0.0, 1.0, true, usize::MAX)),
-            ("ZCOUNT z 0 (1", Needs::Between(score_order(0.0), score_order(1.0))),
+            ("ZRANGE z - + BYLEX", span(Ends::Names, false, 0, usize::MAX)),
+            ("ZRANGE z - + BYLEX WITHSCORES", Needs::Number),
+            ("ZRANGEBYSCORE z 0 (1 LIMIT 2 3", span(scores(0.0, 1.0), false, 2, 3)),
+            ("ZRANGE z (1 0 BYSCORE REV", span(scores(0.0, 1.0), true, 0, usize::MAX)),
+            ("ZCOUNT z 0 (1", Needs::Between(scores(0.0, 1.0))),
             ("ZPOPMIN z", Needs::Least(1)),
             ("ZREVRANK z a", Needs::Place { is_reverse: true }),
             ("SPOP s 3", Needs::Drawn(3)),
-            ("SRANDMEMBER s -3", Needs::All),
+            ("SRANDMEMBER s -3", Needs::Repeated(3)),
             ("HSCAN h 7 COUNT 20 MATCH x*", Needs::Page { from: 7, count: 20 }),
             ("LTRIM l 0 9", Needs::Outside { start: 0, end: 9 }),
             ("LLEN l", Needs::Number),

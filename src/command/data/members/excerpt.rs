@@ -3,9 +3,12 @@
 //! A request for one has an empty first word, which is the name of no command; then the [`Needs`], and the names that these refer to. It is told an
 //! [`Excerpt`]. Both are in postcard's format.
 
-use crate::collection::{Held, Needs, Request, Selection};
+use crate::collection::{Held, Member, Needs, Request, Selection};
+use crate::command::arguments::target::{Target, got};
 use crate::command::failure;
-use crate::message::operation::Edited;
+use crate::coordinator::Coordinator;
+use crate::message::operation::{Act, Edited, Operation, Outcome};
+use crate::peer::handshake::KNOWS_EXCERPTS;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -20,12 +23,30 @@ pub struct Excerpt {
 }
 
 impl Excerpt {
-    /// What a [request] is told.
+    /// What is told to who [asks](ask).
     pub(super) fn told(selection: &Selection) -> Bytes {
         encoded(&Excerpt { held: selection.held.clone(), beside: selection.beside })
     }
 
-    /// Reads that.
+    /// What a read came to that may have been one of an excerpt.
+    pub fn of(outcome: Outcome, now_ms: u64) -> Result<Excerpt, Reply> {
+        match outcome {
+            Outcome::Edited(edited) => Excerpt::read(&edited),
+            outcome => got(outcome).map(|object| Excerpt { held: object.held(now_ms), beside: 0 }),
+        }
+    }
+
+    /// The members that it has.
+    pub fn members(&self) -> &[Member] {
+        if let Held::Collection(collection) = &self.held { &collection.members } else { &[] }
+    }
+
+    /// How many the whole has.
+    pub fn length(&self) -> usize {
+        self.members().len() + self.beside
+    }
+
+    /// Reads what was told.
     pub fn read(edited: &Edited) -> Result<Excerpt, Reply> {
         match edited.told.first() {
             Some(Ok(told)) => postcard::from_bytes(told).map_err(|_| failure::out_of_step()),
@@ -35,10 +56,16 @@ impl Excerpt {
     }
 }
 
-/// The request for an excerpt.
-pub(super) fn request(needs: Needs, name: Option<&Bytes>) -> Request {
-    let words = [Bytes::new(), encoded(&needs)].into_iter().chain(name.cloned()).collect();
-    Request { words, resp3: false, seed: 0, makes_room: false, needs, reserved: 0 }
+/// The read of an excerpt. Of a key that has no index it gets all.
+pub fn ask(needs: Needs, names: impl IntoIterator<Item = Bytes>) -> Act {
+    let words = [Bytes::new(), encoded(&needs)].into_iter().chain(names).collect();
+    Act::Ask(Box::new(Request { words, resp3: false, seed: 0, makes_room: false, needs, reserved: 0 }))
+}
+
+/// Reads a key for who is content with so many members of a long collection, drawn by chance.
+pub fn sample(coordinator: &Coordinator, target: Target, count: usize) -> Operation {
+    let may_be_long = coordinator.asks(target.key()) && coordinator.nodes_lacking(KNOWS_EXCERPTS).is_empty();
+    target.operation(if may_be_long { ask(Needs::Drawn(count), []) } else { Act::Get })
 }
 
 /// What a request with these words asks for; `None` if it is a command.

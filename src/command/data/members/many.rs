@@ -2,7 +2,7 @@
 
 use super::excerpt::{self, Excerpt};
 use crate::collection::{Held, Needs, Request};
-use crate::command::arguments::target::{Target, got};
+use crate::command::arguments::target::Target;
 use crate::command::collection::{Call, Effect, Evaluate};
 use crate::command::failure;
 use crate::command::step::{Operations, Outcomes};
@@ -22,9 +22,7 @@ impl Many {
     /// Reads its keys.
     pub(super) fn reads(&self) -> Operations {
         let act = || match self.excerpt {
-            Some(needs) => {
-                Act::Ask(Box::new(excerpt::request(needs, self.request.words.last().filter(|_| needs == Needs::Named))))
-            }
+            Some(needs) => excerpt::ask(needs, self.request.words.last().filter(|_| needs == Needs::Named).cloned()),
             None => Act::Get,
         };
         self.targets.iter().map(|target| target.clone().operation(act())).collect()
@@ -32,13 +30,14 @@ impl Many {
 
     /// What it comes to, by what its keys hold.
     pub(super) fn evaluate(&self, outcomes: Outcomes, now_ms: u64) -> Result<Effect, Reply> {
-        let held = outcomes.into_iter().map(|outcome| match outcome {
-            Outcome::Edited(edited) => Excerpt::read(&edited).map(|excerpt| excerpt.held),
-            outcome => got(outcome).map(|object| object.held(now_ms)),
-        });
-        let held = held.collect::<Result<Vec<Held>, Reply>>()?;
+        let held = outcomes.into_iter().map(|outcome| Excerpt::of(outcome, now_ms).map(|excerpt| excerpt.held));
+        self.evaluate_held(&held.collect::<Result<Vec<Held>, Reply>>()?, now_ms)
+    }
+
+    /// The same, by what was made of the reads.
+    pub(super) fn evaluate_held(&self, held: &[Held], now_ms: u64) -> Result<Effect, Reply> {
         let Request { words, resp3, seed, .. } = &self.request;
-        (self.evaluate)(&Call { words, now_ms, resp3: *resp3, seed: *seed }, &held)
+        (self.evaluate)(&Call { words, now_ms, resp3: *resp3, seed: *seed }, held)
     }
 }
 

@@ -156,6 +156,9 @@ impl Trace {
             // Where it tells anything it has changed nothing.
             (What::Writes(writes), Outcome::Edited(edited)) if edited.told.is_empty() => {
                 let traced = self.of(key);
+                if writes.iter().any(|write| !matches!(write, Write::Change(..))) {
+                    traced.unread = 0;
+                }
                 let members = left(&mut traced.names, writes) + traced.unread;
                 traced.written = Some(holds(members, false));
             }

@@ -40,12 +40,16 @@ impl Model {
                 Held::Collection(_) => Err(wrong_type()),
             };
         }
-        let held = |key: &Bytes| self.keys.get(key).cloned().unwrap_or_default();
-        let (places, effect) = evaluate(words, protocol, seed, held)?;
+        let (places, effect) = evaluate(words, protocol, seed, |key| self.held(key))?;
         for (place, write) in effect.writes {
             self.write(&words[places[place]], write);
         }
         Ok(effect.reply)
+    }
+
+    /// What a key holds.
+    pub fn held(&self, key: &Bytes) -> Held {
+        self.keys.get(key).cloned().unwrap_or_default()
     }
 
     /// Whether a key is a set: what SORT keeps in its order has none then.

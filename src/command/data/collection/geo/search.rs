@@ -2,7 +2,7 @@
 
 use super::cell::{Point, Shape, cover};
 use super::{SORTED_SET, place, point, told_distance, told_point, unit};
-use crate::collection::{Held, Member};
+use crate::collection::{Held, Member, ScoreRange, score_order};
 use crate::command::arguments::double::double_or;
 use crate::command::arguments::{integer, is, syntax_error};
 use crate::command::collection::held::{members, store_at};
@@ -80,6 +80,24 @@ fn place_of(name: &[u8], members: &[Member]) -> Result<Point, Reply> {
 }
 
 impl Request {
+    /// Reads all words of a command. `members`: of its source at least those that it names, and any one.
+    fn of(words: &[Bytes], form: Form, members: &[Member]) -> Result<Request, Reply> {
+        let (center, shape, options) = match form {
+            Form::Search => (None, None, 2),
+            Form::SearchStore => (None, None, 3),
+            _ if is_around_member(&words[0]) => {
+                let center = place_of(&words[2], members)?;
+                // Without a source Redis does not look at the radius.
+                let nothing = (Shape::Circle { radius: 0.0 }, 1.0);
+                (Some(center), Some(if members.is_empty() { nothing } else { radius(&words[3..])? }), 5)
+            }
+            _ => (Some(point(&words[2], &words[3])?), Some(radius(&words[4..])?), 6),
+        };
+        let mut request = Request { center, shape, ..Request::default() };
+        request.read(form, &words[options..], members)?;
+        Ok(request)
+    }
+
     fn read(&mut self, form: Form, words: &[Bytes], members: &[Member]) -> Result<(), Reply> {
         let is_search = matches!(form, Form::Search | Form::SearchStore);
         let (mut from_member, mut from_place, mut by_radius, mut by_box) = (false, false, false, false);
@@ -192,9 +210,22 @@ impl Request {
     }
 }
 
-fn search(call: &Call<'_>, keys: &[Held], form: Form, options: usize, mut request: Request) -> Result<Effect, Reply> {
+fn is_around_member(command: &[u8]) -> bool {
+    is(command, "GEORADIUSBYMEMBER") || is(command, "GEORADIUSBYMEMBER_RO")
+}
+
+/// The scores of the cells that a command of one key looks through; none if it is refused.
+pub fn ranges(words: &[Bytes], members: &[Member]) -> Vec<ScoreRange> {
+    // Without STORE the other forms mean the same.
+    let form = if is(&words[0], "GEOSEARCH") { Form::Search } else { Form::RadiusReadOnly };
+    let asked = Request::of(words, form, members).and_then(|request| request.check(form, &words[0]));
+    let cells = asked.map(|(center, shape, _)| cover(center, shape)).unwrap_or_default();
+    cells.into_iter().map(|cell| cell.scores()).map(|(from, to)| (score_order(from), score_order(to))).collect()
+}
+
+fn search(call: &Call<'_>, keys: &[Held], form: Form) -> Result<Effect, Reply> {
     let members = members(keys, usize::from(form == Form::SearchStore), SORTED_SET)?;
-    request.read(form, &call.words[options..], members)?;
+    let request = Request::of(call.words, form, members)?;
     let (center, shape, metres) = request.check(form, &call.words[0])?;
     let found = if members.is_empty() { Vec::new() } else { request.find(members, center, shape) };
     let Some(stored) = request.stored else {
@@ -212,46 +243,21 @@ fn search(call: &Call<'_>, keys: &[Held], form: Form, options: usize, mut reques
 /// `GEOSEARCH key FROMMEMBER member|FROMLONLAT longitude latitude BYRADIUS radius unit|BYBOX width height unit [ASC|DESC]
 /// [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]`
 pub fn geosearch(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    search(call, keys, Form::Search, 2, Request::default())
+    search(call, keys, Form::Search)
 }
 
 /// `GEOSEARCHSTORE destination source …`, with the options of GEOSEARCH and STOREDIST: how many there are.
 pub fn geosearchstore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    search(call, keys, Form::SearchStore, 3, Request::default())
+    search(call, keys, Form::SearchStore)
 }
 
-/// `GEORADIUS key longitude latitude radius unit …`, with the options of GEOSEARCH, and `STORE key` or `STOREDIST key`.
+/// `GEORADIUS key longitude latitude radius unit …` and `GEORADIUSBYMEMBER key member radius unit …`, with the options of GEOSEARCH, and `STORE key` or
+/// `STOREDIST key`.
 pub fn georadius(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    around_place(call, keys, Form::Radius)
+    search(call, keys, Form::Radius)
 }
 
-/// `GEORADIUS_RO`: the same without STORE.
+/// `GEORADIUS_RO` and `GEORADIUSBYMEMBER_RO`: the same without STORE.
 pub fn georadius_ro(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    around_place(call, keys, Form::RadiusReadOnly)
-}
-
-fn around_place(call: &Call<'_>, keys: &[Held], form: Form) -> Result<Effect, Reply> {
-    members(keys, 0, SORTED_SET)?;
-    let center = Some(point(&call.words[2], &call.words[3])?);
-    let shape = Some(radius(&call.words[4..])?);
-    search(call, keys, form, 6, Request { center, shape, ..Request::default() })
-}
-
-/// `GEORADIUSBYMEMBER key member radius unit …`: as GEORADIUS, around a member.
-pub fn georadiusbymember(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    around_member(call, keys, Form::Radius)
-}
-
-/// `GEORADIUSBYMEMBER_RO`: the same without STORE.
-pub fn georadiusbymember_ro(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    around_member(call, keys, Form::RadiusReadOnly)
-}
-
-fn around_member(call: &Call<'_>, keys: &[Held], form: Form) -> Result<Effect, Reply> {
-    let members = members(keys, 0, SORTED_SET)?;
-    let center = Some(place_of(&call.words[2], members)?);
-    // Without a source Redis does not look at the radius.
-    let nothing = (Shape::Circle { radius: 0.0 }, 1.0);
-    let shape = Some(if members.is_empty() { nothing } else { radius(&call.words[3..])? });
-    search(call, keys, form, 5, Request { center, shape, ..Request::default() })
+    search(call, keys, Form::RadiusReadOnly)
 }

@@ -58,18 +58,27 @@ fn limit(number: usize) -> usize {
 pub fn lpos(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let options = Options::read(&call.words[3..])?;
     let list = members(keys, 0, LIST)?;
+    Effect::reply(find(options, list.len(), |place| list[place].value == call.words[2]))
+}
+
+/// The same of the elements of a list, as they lie.
+pub fn lpos_among(words: &[Bytes], elements: &[&[u8]]) -> Option<Reply> {
+    let options = Options::read(words.get(3..)?).ok()?;
+    Some(find(options, elements.len(), |place| elements[place] == words[2]))
+}
+
+fn find(options: Options, length: usize, is_equal: impl Fn(usize) -> bool) -> Reply {
     let wanted = options.count.map_or(1, limit);
     let skipped = usize::try_from(options.rank.unsigned_abs()).unwrap_or(usize::MAX) - 1;
-    let matches = |place: &usize| list[*place].value == call.words[2];
-    let (compared, length) = (limit(options.compared_max), list.len());
+    let (matches, compared) = (|place: &usize| is_equal(*place), limit(options.compared_max));
     let found: Vec<usize> = match options.rank > 0 {
         true => (0..length).take(compared).filter(matches).skip(skipped).take(wanted).collect(),
         false => (0..length).rev().take(compared).filter(matches).skip(skipped).take(wanted).collect(),
     };
-    Effect::reply(match options.count {
+    match options.count {
         Some(_) => Reply::Array(found.into_iter().map(number).collect()),
         None => found.first().map_or(Reply::Null, |place| number(*place)),
-    })
+    }
 }
 
 /// `LINSERT key BEFORE|AFTER pivot element`: the length after it; -1 without such a pivot, 0 without a list.

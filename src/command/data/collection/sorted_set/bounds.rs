@@ -1,5 +1,6 @@
 //! Ranges of scores and of names: `(1.5 +inf`, `[a (b`, `- +`.
 
+use crate::collection::{Ends, score_order};
 use crate::command::arguments::double::range_end;
 use crate::command::collection::scored::Scored;
 use crate::resp::reply::Reply;
@@ -55,6 +56,16 @@ impl<'a> Bounds<'a> {
         let ends = end(min).zip(end(max));
         let (min, max) = ends.ok_or_else(|| Reply::error("ERR min or max not valid string range item"))?;
         Ok(Bounds(Range::Names { min, max }))
+    }
+
+    /// As an index is asked for them.
+    pub fn ends(&self) -> Ends {
+        match self.0 {
+            Range::Scores { min: (min, with_min), max: (max, with_max) } => {
+                Ends::Scores(score_order(min) + u64::from(!with_min), score_order(max) + u64::from(with_max))
+            }
+            Range::Names { .. } => Ends::Names,
+        }
     }
 
     /// Whether a member is meant.

@@ -2,7 +2,7 @@
 
 use super::bounds::Bounds;
 use super::{SORTED_SET, ranked, scored};
-use crate::collection::{Change, Held};
+use crate::collection::{Change, Held, Needs};
 use crate::command::arguments::{integer, is, syntax_error};
 use crate::command::collection::held::{bulks, change, number, pairs, places, store};
 use crate::command::collection::scored::Scored;
@@ -102,13 +102,48 @@ fn window(members: Vec<Scored<'_>>, start: usize, count: usize, reverse: bool) -
 
 /// What the name of a command on ranges leaves open: by what, and whether the last comes first. `None` if it is another command.
 fn fixed(name: &[u8]) -> Option<(Option<By>, Option<bool>)> {
-    Some(match &name.to_ascii_lowercase()[..] {
-        b"zrange" => (None, None),
-        b"zrevrange" => (Some(By::Rank), Some(true)),
-        b"zrangebyscore" => (Some(By::Score), Some(false)),
-        b"zrevrangebyscore" => (Some(By::Score), Some(true)),
-        _ => return None,
-    })
+    const FORMS: [(&str, By, bool); 10] = [
+        ("ZRANGEBYSCORE", By::Score, false),
+        ("ZREVRANGE", By::Rank, true),
+        ("ZREVRANGEBYSCORE", By::Score, true),
+        ("ZRANGEBYLEX", By::Name, false),
+        ("ZREVRANGEBYLEX", By::Name, true),
+        ("ZREMRANGEBYRANK", By::Rank, false),
+        ("ZREMRANGEBYSCORE", By::Score, false),
+        ("ZREMRANGEBYLEX", By::Name, false),
+        ("ZCOUNT", By::Score, false),
+        ("ZLEXCOUNT", By::Name, false),
+    ];
+    if is(name, "ZRANGE") {
+        return Some((None, None));
+    }
+    FORMS.iter().find(|(form, ..)| is(name, form)).map(|(_, by, reverse)| (Some(*by), Some(*reverse)))
+}
+
+/// What a command on a range has to see. One that is refused whatever its key holds needs no member.
+pub fn needs(words: &[Bytes]) -> Needs {
+    let needs = || {
+        let [name, _, first, second, options @ ..] = words else { return None };
+        let (by, reverse) = fixed(name)?;
+        let Options { by, reverse: is_reverse, offset, limit, .. } = Options::read(options, by, reverse, false).ok()?;
+        let (min, max) = if is_reverse { (second, first) } else { (first, second) };
+        let bounds = match by {
+            By::Rank => {
+                return Some(Needs::Ranks {
+                    start: integer(first).ok()?,
+                    end: integer(second).ok()?,
+                    is_reverse,
+                    words: 2,
+                });
+            }
+            By::Score => Bounds::scores(min, max).ok()?,
+            By::Name => Bounds::names(min, max).ok()?,
+        };
+        // A negative offset leads to nothing, a negative limit is none.
+        let [skipped, count] = [offset, limit].map(|number| usize::try_from(number).unwrap_or(usize::MAX));
+        Some(Needs::Span { ends: bounds.ends(), is_reverse, skipped, count })
+    };
+    needs().unwrap_or(Needs::Number)
 }
 
 /// Whether a command tells the scores of a range, too; or why it tells nothing. `None` if it tells no range.

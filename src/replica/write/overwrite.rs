@@ -1,0 +1,139 @@
+//! Overwrites a long collection by its [index](crate::object::indexed): DEL and SET do not look at the members that they take away.
+//!
+//! # Contract
+//! Records, outcomes, trees and counters are those of the general way; the tests run both. Where the collection has no index at hand, or anything has
+//! expired, was flushed or may be forgotten, nothing is changed here and it is left to that way.
+
+use super::{NotStored, Stored, keyed, stored};
+use crate::causality::{Actor, Context, Dot, Hlc};
+use crate::key::StorageKey;
+use crate::message::operation::{Basis, Edited, Failure, Put};
+use crate::object::indexed::Indexed;
+use crate::object::record::Record;
+use crate::object::value::Held;
+use crate::object::watch_version::WatchVersion;
+use crate::object::{Object, Sibling};
+use crate::policy::Conflict;
+use crate::replica::Replica;
+use crate::replica::clock::FUTURE_MS_MAX;
+use crate::storage::batch::Batch;
+use crate::storage::error::StorageError;
+
+impl Replica {
+    /// As [`Replica::put`] at a home.
+    #[cold]
+    pub(super) fn put_indexed(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        put: &Put,
+        conflict: Conflict,
+        now_ms: u64,
+    ) -> Option<Result<Stored, NotStored>> {
+        let given = match (&put.basis, &put.id) {
+            (Basis::Local, None) => None,
+            (Basis::Given(context), None) if context.highest().ms() <= now_ms + FUTURE_MS_MAX => Some(&**context),
+            _ => return None,
+        };
+        self.overwrite(batch, key, now_ms, |indexed| {
+            let seen = given.unwrap_or(indexed.context());
+            let mut object = indexed.unseen_by(seen);
+            let (dot, actor_epoch) = self.dot_above(indexed, seen, now_ms)?;
+            let sibling = Sibling::new(dot, self.tag, put.value.clone().map(Held::Here), put.expiry);
+            #[cfg(feature = "simulation")]
+            let minted = sibling.clone();
+            object.put(seen, sibling, conflict);
+            self.check_siblings(&object).ok()?;
+            super::check_context(&indexed.past(), &object, given.is_some()).ok()?;
+            #[cfg(feature = "simulation")]
+            crate::replica::fault_injection::note_minted(key, &minted, &indexed.record().object, given);
+            Some(Record { actor_epoch: Some(actor_epoch), object })
+        })
+        .map_err(|error| Failure::Storage(error.to_string()).into())
+        .transpose()
+    }
+
+    /// As [`Replica::edit_indexed`], of an edit that deletes the key.
+    pub(super) fn delete_indexed(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        watched: Option<&WatchVersion>,
+        now_ms: u64,
+    ) -> Option<Result<Stored, NotStored>> {
+        let mut first = Hlc(0);
+        let deleted = self.overwrite(batch, key, now_ms, |indexed| {
+            if watched.is_some_and(|watched| watched.is_touched_by(&indexed.watch_version(key))) {
+                return None;
+            }
+            let (dot, actor_epoch) = self.dot_above(indexed, indexed.context(), now_ms)?;
+            first = dot.hlc;
+            let object = indexed.past().overwritten(Sibling::new(dot, self.tag, None, None));
+            Some(Record { actor_epoch: Some(actor_epoch), object })
+        });
+        let edited = |stored: Stored| {
+            let edited = Edited { told: Vec::new(), context: stored.context.clone(), entry: None };
+            Stored { edited: Some(Box::new(edited)), first, ..stored }
+        };
+        deleted.map(|stored| stored.map(edited)).map_err(|error| Failure::Storage(error.to_string()).into()).transpose()
+    }
+
+    /// As [`Replica::merge`] at a home, of a new string or tombstone. Whether the copy was taken in.
+    #[cold]
+    pub(super) fn merge_over_index(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        copy: &Object,
+        conflict: Conflict,
+    ) -> bool {
+        let Some(oldest) = copy.siblings.first().map(|sibling| sibling.dot) else { return false };
+        let is_fresh = oldest.hlc > self.collectable_up_to().max(self.gc_watermark())
+            && self.flushes.spares(key.database(), oldest.hlc);
+        if !is_fresh || copy.has_members() {
+            return false;
+        }
+        let merged = self.overwrite(batch, key, self.clock.now_ms(), |indexed| {
+            let own = indexed.unseen_by(&copy.context);
+            // Else the members that are left out have a say in when the others expire.
+            let has_one_expiry = own.lifetime == indexed.summary(key).newest && copy.lifetime <= own.lifetime;
+            (!indexed.context().covers(&oldest) && (has_one_expiry || !own.has_members())).then(|| Record {
+                actor_epoch: indexed.actor_epoch(),
+                object: own.merged(copy.clone().into_held(), conflict),
+            })
+        });
+        // The general way meets the same error, and tells it.
+        matches!(merged, Ok(Some(_)))
+    }
+
+    /// A new dot above all that a collection and its writer have seen, and the epoch of its actor.
+    fn dot_above(&self, indexed: &Indexed, seen: &Context, now_ms: u64) -> Option<(Dot, Hlc)> {
+        let (hlc, actor_epoch) =
+            self.name(indexed.actor_epoch(), now_ms, indexed.highest().max(seen.highest())).ok()?;
+        Some((Dot { hlc, actor: Actor { node: self.tag, actor_epoch } }, actor_epoch))
+    }
+
+    /// Puts the record that `replace` makes in the place of a long collection. `None` if it makes none.
+    fn overwrite(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        now_ms: u64,
+        replace: impl FnOnce(&Indexed) -> Option<Record>,
+    ) -> Result<Option<Stored>, StorageError> {
+        let flushed = self.flushes.version();
+        let replaced = self.store.replace_indexed(batch, key.as_bytes(), |indexed| {
+            let before =
+                indexed.part(&[]).filter(|_| !self.is_rebuilding() && self.is_current(key, indexed, now_ms))?;
+            let new = replace(indexed)?;
+            self.note_change_from(key, (&before, indexed.summary(key).digest), &new.object);
+            let keyed = keyed(key, &new);
+            Some((stored(&keyed.shared_value().unwrap_or_default(), new), keyed))
+        });
+        self.drop_flushed_since(flushed, batch, key);
+        replaced
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,116 @@
+//! Overwriting by an index beside overwriting the whole.
+
+use super::*;
+use crate::causality::NodeTag;
+use crate::collection::{Change, Judge, Kind, Member, Needs, Write};
+use crate::merkle::tree::Run;
+use crate::message::operation::{Edit, Work};
+use crate::object::edit::Editor;
+use crate::replica::clock::wall_ms;
+use crate::replica::tests::{key, replica};
+use crate::replica::write::edit::COLLECTION_BYTES_MAX;
+use bytes::Bytes;
+use proptest::prelude::*;
+use std::sync::Arc;
+
+const OTHER: Actor = Actor { node: NodeTag(9), actor_epoch: Hlc(1) };
+
+fn edit(object: &mut Object, change: impl Iterator<Item = Change>) {
+    let now_ms = wall_ms();
+    let mut stamp = |above: Hlc| Some(Hlc(above.0 + 1).max(Hlc::from_ms(now_ms)));
+    let mut editor = Editor { actor: OTHER, writer: OTHER.node, now_ms, stamp: &mut stamp, doubtful: &|_| false };
+    object.edit(&Write::Change(Kind::Hash, change.collect()), None, &mut editor).unwrap();
+}
+
+fn field(number: usize) -> Change {
+    Change::Put(Member { name: number.to_string().into(), value: Bytes::from_static(&[b'v'; 40]) })
+}
+
+/// A long hash as a reader saw it, and as it is after so many more changes.
+fn history(expires: bool, added: usize, removes: bool) -> (Object, Object) {
+    let mut seen = Object::default();
+    edit(&mut seen, (0..300).map(field));
+    if expires {
+        seen.expire(wall_ms(), Hlc(seen.highest().0 + 1), Some(wall_ms() + 3_600_000));
+    }
+    let mut now = seen.clone();
+    edit(&mut now, (298..298 + added).map(field).chain(removes.then(|| Change::Remove("7".into()))));
+    (seen, now)
+}
+
+fn committed<T>(replica: &Arc<Replica>, write: impl FnOnce(&mut Batch) -> T) -> T {
+    let mut batch = Batch::new();
+    let answer = write(&mut batch);
+    replica.submit(batch, false, |result| assert!(result.is_ok()));
+    answer
+}
+
+/// A home that holds this, and has its index.
+fn holding(object: &Object) -> Arc<Replica> {
+    let replica = replica();
+    replica.judge_by(Judge { judge: |_, _, _| panic!("no command is run"), tell: |_, _| None, needs: |_| Needs::All });
+    committed(&replica, |batch| replica.merge(batch, &key(), object.clone(), Hlc(1), Conflict::Siblings, None))
+        .unwrap();
+    assert!(replica.summary_indexed(&key(), wall_ms()).is_some());
+    replica
+}
+
+/// What a home holds, if its tree and counts are those of that.
+fn held(replica: &Replica) -> Object {
+    let sums = || {
+        (replica.trees.sums(0, &[Run { bits: 0, index: 0 }]), replica.keyspace(0), replica.gc_candidates.tombstones())
+    };
+    let kept = sums();
+    replica.count_all().unwrap();
+    assert_eq!(kept, sums());
+    replica.read(&key()).unwrap()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    #[test]
+    fn a_put_and_its_copy_come_to_the_same_as_on_the_whole(
+        (expires, added, removes) in (any::<bool>(), 0..4usize, any::<bool>()),
+        (is_given, is_delete, is_newest, other_lags) in any::<(bool, bool, bool, bool)>(),
+    ) {
+        let (seen, now) = history(expires, added, removes);
+        let conflict = if is_newest { Conflict::Newest } else { Conflict::Siblings };
+        let (own, its) = if other_lags { (&now, &seen) } else { (&seen, &now) };
+        let (writer, other) = (holding(own), holding(its));
+        let basis = if is_given { Basis::given(seen.context.clone()) } else { Basis::Local };
+        let put = Put { value: (!is_delete).then(|| "string".into()), expiry: None, basis, id: None };
+        let stored = committed(&writer, |batch| writer.put_indexed(batch, &key(), &put, conflict, wall_ms()));
+        let copy = Object::decode(&stored.unwrap().unwrap().object.unwrap()).unwrap();
+        let mut whole = own.clone();
+        let context = if is_given { &seen.context } else { &own.context };
+        whole.put(context, copy.siblings.last().unwrap().clone(), conflict);
+        prop_assert_eq!((&held(&writer), &copy), (&whole, &whole));
+
+        let is_taken = committed(&other, |batch| other.merge_over_index(batch, &key(), &copy, conflict));
+        prop_assert_eq!(is_taken, !copy.has_members());
+        prop_assert_eq!(held(&other), if is_taken { its.merged(copy, conflict) } else { its.clone() });
+    }
+}
+
+#[test]
+fn a_watched_collection_is_changed_or_deleted_only_as_it_was_seen() {
+    let (seen, mut later) = history(false, 0, true);
+    let watched = WatchVersion::of(&key(), &later, wall_ms(), Hlc(0));
+    let untouched = later.clone();
+    edit(&mut later, [Change::Remove("8".into())].into_iter());
+    let change =
+        Work::Write { writes: vec![Write::Change(Kind::Hash, vec![field(1)])], expiry: None, if_absent: false };
+    for work in [change, Work::deletion()] {
+        for (object, is_touched) in [(&untouched, false), (&later, true), (&seen, true)] {
+            let (replica, edit) =
+                (holding(object), Edit { work: work.clone(), seen: Some(watched.clone()), is_exclusive: false });
+            let edited = committed(&replica, |batch| {
+                replica.edit_indexed(batch, &key(), &edit, COLLECTION_BYTES_MAX, wall_ms())
+            });
+            assert_eq!(matches!(edited, Some(Ok(_))), !is_touched, "{work:?}");
+            assert_eq!(held(&replica) == *object, is_touched);
+            assert_eq!(held(&replica).has_members(), is_touched || !work.deletes());
+        }
+    }
+}
