@@ -310,7 +310,7 @@ settings! {
         index_bytes("index-bytes"): u64 = "0", "bytes", Range::Memory(0, 1 << 40), at_start,
             "The memory for the indexes of hashes, sets, sorted sets and lists of 8kb and more, beside cache-bytes. An index \
              takes what its members do, and 200 to 260 bytes for each. 0: half of cache-bytes, at least 256mb. Beyond it \
-             those go that were not used for the longest; the last one used always stays. To make one again takes about a \
+             those go that were not used for the longest; one that is longer than all of it is kept nevertheless. To make one again takes about a \
              second for a million members: raise it when indexes_evicted in INFO rises fast.";
     }
     "Cluster" {

@@ -1,7 +1,8 @@
 //! The indexes of long collections, as a cache: which keys have one, and which of them are kept.
 //!
 //! # Contract
-//! - All of it takes no more memory than its budget; but the index that was used last stays, however long it is.
+//! - All of it takes no more memory than its budget, and what one index exceeds three quarters of that by: a very long collection and a few others
+//!   that are used by turns must not push each other out.
 //! - What has not been used for the longest goes first, as far as a clock hand tells (CLOCK, second chance). Of an index that goes it is remembered that
 //!   its key has a long collection.
 
@@ -84,6 +85,8 @@ pub(super) struct Slots {
     /// The memory of the indexes, and of the keys.
     index_bytes: usize,
     key_bytes: usize,
+    /// How much of the indexes' memory counts against the budget.
+    charged_bytes: usize,
     evictions: u64,
     tickets: u64,
     /// A counting filter: the [`bit`] of each key that has a slot, and for each bit how many have it.
@@ -104,9 +107,11 @@ impl Slots {
     /// Gives what the key had.
     pub(super) fn put(&mut self, key: &[u8], slot: Slot) -> Option<Slot> {
         self.index_bytes += slot.memory_bytes();
+        self.charged_bytes += self.charge(&slot);
         if let Some(own) = self.slots.get_mut(key) {
-            self.index_bytes -= own.0.memory_bytes();
-            return Some(std::mem::replace(own, (slot, true)).0);
+            let (before, _) = std::mem::replace(own, (slot, true));
+            self.count_out(&before);
+            return Some(before);
         }
         self.key_bytes += SLOT_BYTES + key.len();
         // An index is worth more than its key: it goes by its own memory.
@@ -120,6 +125,15 @@ impl Slots {
         *self.counts.entry(bit(key)).or_default() += 1;
         self.slots.insert(Bytes::copy_from_slice(key), (slot, true));
         None
+    }
+
+    fn charge(&self, slot: &Slot) -> usize {
+        slot.memory_bytes().min(self.budget / 4 * 3)
+    }
+
+    fn count_out(&mut self, slot: &Slot) {
+        self.index_bytes -= slot.memory_bytes();
+        self.charged_bytes -= self.charge(slot);
     }
 
     /// Moves the hand on to the next key that `may_go` and was not used since it came by last.
@@ -137,7 +151,7 @@ impl Slots {
     /// Takes out other indexes than that of a key until the rest fits into the budget.
     fn evict_beside(&mut self, key: &[u8]) -> Vec<Slot> {
         let mut evicted = Vec::new();
-        while self.index_bytes > self.budget - self.budget / KEYS_SHARE
+        while self.charged_bytes > self.budget - self.budget / KEYS_SHARE
             && let Some(other) = self.unused(|other, slot| matches!(slot, Slot::Open(_)) && other != key)
             && let Some(Slot::Open(open)) = self.get(&other)
         {
@@ -149,7 +163,7 @@ impl Slots {
 
     fn remove(&mut self, key: &[u8]) -> Option<Slot> {
         let (slot, _) = self.slots.swap_remove(key)?;
-        self.index_bytes -= slot.memory_bytes();
+        self.count_out(&slot);
         self.key_bytes -= SLOT_BYTES + key.len();
         let count = self.counts.entry(bit(key)).or_default();
         *count -= 1;

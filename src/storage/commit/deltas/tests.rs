@@ -385,3 +385,21 @@ fn the_indexes_that_are_in_use_stay_and_all_keep_to_their_memory() {
     used.iter().for_each(read);
     assert_eq!((used.iter().filter(is_open).count(), store.stats().indexes_evicted), (used.len(), evicted));
 }
+
+#[test]
+fn an_index_longer_than_the_budget_stays_beside_a_short_one() {
+    let settings = StoreSettings { inline: true, index_bytes: 1 << 20, ..StoreSettings::default() };
+    let store = Store::new(Arc::new(MemoryEngine::new()), settings, None, CommitId::default()).unwrap();
+    let keys = [b"long", b"less"].map(|name| StorageKey::new(0, name).unwrap());
+    for (key, length) in keys.iter().zip([10_000, FIRST]) {
+        let mut record = Record::default();
+        edit(&mut record.object, &Write::Change(Kind::List, vec![Change::PushTail("element".into()); length]));
+        let (mut batch, keyed) = (Batch::new(), KeyValue::copied(key.as_bytes(), record.encode()));
+        store.update(&mut batch, key.as_bytes(), |_| ((), Some(keyed))).unwrap();
+        assert!(submit(&store, batch));
+    }
+    for key in keys.iter().cycle().take(6) {
+        assert!(store.read_indexed(key.as_bytes(), |_| ()).unwrap().is_some());
+    }
+    assert!(store.stats().index_bytes > 2 << 20 && store.stats().indexes_evicted == 0);
+}
