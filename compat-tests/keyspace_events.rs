@@ -143,3 +143,25 @@ fn moves_between_long_collections_are_told_as_those_between_short_ones() {
         assert_eq!(expected.map(|_| event(&mut listener)), expected.map(|(name, key)| (name.to_owned(), key.clone())));
     }
 }
+
+#[test]
+fn the_end_of_a_long_collection_is_told_as_that_of_a_short_one() {
+    let cluster = Cluster::start(3, &PATIENT);
+    let (mut connection, mut listener) = (cluster.connect(0), cluster.connect(0));
+    for name in ["persist", "sinterstore", "del"] {
+        listener.done(&format!("SUBSCRIBE __keyevent@0__:{name}"));
+    }
+    connection.done("CONFIG SET notify-keyspace-events Egs");
+    for length in [3, 2000] {
+        let members: String = (0..length).map(|number| format!(" m{number}")).collect();
+        connection.done(&format!("SADD set{members}"));
+        for line in ["SINTERSTORE copy set", "SINTERSTORE copy set none", "EXPIRE set 1000", "PERSIST set", "DEL set"] {
+            connection.done(line);
+        }
+        let expected = [("sinterstore", "copy"), ("del", "copy"), ("persist", "set"), ("del", "set")];
+        assert_eq!(
+            expected.map(|_| event(&mut listener)),
+            expected.map(|(name, key)| (name.to_owned(), key.to_owned()))
+        );
+    }
+}

@@ -537,12 +537,36 @@ fn names_places_and_joins_are_found_in_long_collections_through_any_node() {
             ("LINDEX l 15001", r#""new""#),
             ("LREM l 1 new", ":1"),
             ("OBJECT ENCODING s", r#""hashtable""#),
+            ("PERSIST s", ":0"),
+            ("EXPIRE s 1000", ":1"),
+            ("PERSIST s", ":1"),
+            ("TTL s", ":-1"),
         ] {
             assert_eq!(connection.run(line).to_string(), wanted, "{line}, node {at}");
         }
         assert_eq!(connection.run("SRANDMEMBER s -7").items().len(), 7);
         assert_eq!(connection.run("ZRANGEBYLEX words [w1 + LIMIT 3 5000").items()[4999].text(), "w15002");
         assert!((500_000..700_000).contains(&connection.run("MEMORY USAGE s").integer()), "node {at}");
+    }
+}
+
+/// PERSIST leaves the members as they are, each with the time at which it was to expire.
+#[test]
+fn a_long_set_that_was_made_to_persist_outlives_its_expiry_at_every_home() {
+    let mut cluster = Cluster::start(3, &[("request-timeout-ms", "5000")]);
+    fill(&mut cluster.connect(0), "SADD s", |number| vec![number.to_string()]);
+    assert_eq!(cluster.nodes[2].sigterm().code(), Some(0));
+    let (mut connection, over) = (cluster.connect(0), Instant::now() + Duration::from_secs(6));
+    connection.done("MULTI");
+    ["EXPIRE s 5", "PERSIST s", "SADD s new"].iter().for_each(|line| drop(connection.done(line)));
+    assert_eq!(connection.run("EXEC").to_string(), "[:1, :1, :1]");
+    std::thread::sleep(over.saturating_duration_since(Instant::now()));
+    cluster.nodes[2].restart();
+    for at in 0..3 {
+        let mut connection = cluster.connect(at);
+        connection.done("DYN.QUORUM R 1");
+        wait::until("its own copy has all", 30, || connection.run("SCARD s") == Value::Integer(FIRST as i64 + 1));
+        assert_eq!(connection.run("TTL s").integer(), -1);
     }
 }
 

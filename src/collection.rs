@@ -188,6 +188,8 @@ pub enum Needs {
     Repeated(usize),
     /// None, but the version that WATCH remembers.
     Version,
+    /// None, but an object with all siblings of the member that its third word names.
+    Siblings,
     /// Sorted set: those that its words name, any other one, and those whose scores lie in the ranges that follow from these.
     #[serde(skip)]
     Ranges(FindRanges),

@@ -105,15 +105,18 @@ pub enum NewExpiry {
         /// The new one.
         at: u64,
     },
+    /// Never, if it is still to expire.
+    Never,
 }
 
 impl NewExpiry {
-    /// The Unix millisecond, for a collection that has this expiry now; `None`: somebody was quicker.
-    pub fn at(self, current: Option<u64>, now_ms: u64) -> Option<u64> {
+    /// The Unix millisecond or never, for a collection that has this expiry now; `None`: somebody was quicker.
+    pub fn at(self, current: Option<u64>, now_ms: u64) -> Option<Option<u64>> {
         match self {
-            NewExpiry::In(ms) => Some(now_ms.saturating_add(ms)),
-            NewExpiry::At(at) => Some(at),
-            NewExpiry::Instead { of, at } => (of == current).then_some(at),
+            NewExpiry::In(ms) => Some(Some(now_ms.saturating_add(ms))),
+            NewExpiry::At(at) => Some(Some(at)),
+            NewExpiry::Instead { of, at } => (of == current).then_some(Some(at)),
+            NewExpiry::Never => current.map(|_| None),
         }
     }
 }
@@ -150,11 +153,11 @@ impl Edit {
     /// Whether it may be done by the index of a long collection: it changes members or their expiry, or removes all.
     pub fn changes_members(&self) -> bool {
         match &self.work {
-            Work::Run(_) | Work::Expire(_) => true,
+            Work::Run(_) | Work::Expire(_) | Work::Settle { .. } => true,
             Work::Write { writes, expiry: None, if_absent: false } => {
                 writes.iter().all(|write| matches!(write, Write::Change(..))) || self.work.deletes()
             }
-            Work::Write { .. } | Work::Settle { .. } => false,
+            Work::Write { .. } => false,
         }
     }
 
@@ -164,7 +167,7 @@ impl Edit {
             Work::Run(requests) => requests.iter().all(|request| request.makes_room),
             Work::Write { writes, .. } => writes.iter().all(Write::makes_room),
             Work::Settle { .. } => false,
-            Work::Expire(_) => true,
+            Work::Expire(expiry) => *expiry != NewExpiry::Never,
         }
     }
 

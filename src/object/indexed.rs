@@ -277,6 +277,11 @@ impl Indexed {
                 }
             }
         }
+        self.part_with(names)
+    }
+
+    /// The [part](Indexed::part) for changes of these members.
+    pub fn part_with(&self, names: BTreeSet<&[u8]>) -> Option<Object<Held>> {
         let stays = self.members.iter().find(|entry| !names.contains(entry.name()))?;
         let named = names.into_iter().flat_map(|name| self.siblings_of(name));
         let mut siblings: Vec<_> = named.chain([stays.sibling(self.kind)]).collect();

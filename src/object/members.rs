@@ -61,6 +61,11 @@ impl<V: Value> Object<V> {
         }
     }
 
+    /// Whether it is one live member and no other, as what a probe shows of a long collection.
+    pub fn may_stand_for_more(&self, now_ms: u64) -> bool {
+        self.siblings.len() - self.strings() == 1 && self.shown(now_ms).is_some_and(|shown| shown.name.is_some())
+    }
+
     /// What a request is shown of that.
     pub fn select(&self, request: &Request, now_ms: u64) -> Selection {
         let names = request.names().filter(|names| names.len() <= FEW);

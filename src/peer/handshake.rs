@@ -61,7 +61,8 @@ pub const KNOWS_DIFFERENCES: u32 = 512;
 /// The same: [lazy expiries](crate::message::operation::Work::Expire) of collections, and requests for excerpts of them.
 pub const KNOWS_EXCERPTS: u32 = 1024;
 
-/// The same: requests for the [versions](crate::collection::Needs::Version) of collections, and for excerpts by [span](crate::collection::Needs::Span).
+/// The same: requests for the [version](crate::collection::Needs::Version) of a collection, for [siblings](crate::collection::Needs::Siblings) in it and for
+/// excerpts by [span](crate::collection::Needs::Span); and lazy expiries that say [never](crate::message::operation::NewExpiry::Never).
 pub const KNOWS_SPANS: u32 = 2048;
 
 /// All that this program knows beyond it.

@@ -70,7 +70,7 @@ impl Target {
         self.read_head(Act::Look, then)
     }
 
-    /// The same by an [`Act::Probe`]: nothing can be written on what that shows of a collection.
+    /// The same by an [`Act::Probe`]: what that shows of a collection [may be a part](Object::may_stand_for_more), which is no basis for a write.
     pub fn probe(self, then: impl FnOnce(Head, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
         self.read_head(Act::Probe, then)
     }

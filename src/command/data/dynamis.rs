@@ -44,7 +44,7 @@ fn get_or_local(context: &mut CommandContext, words: &[Bytes]) -> Result<Step, R
     let mut target = Target::named(context, &words[1])?;
     let copies = policy::configured(context, target.key().database()).n;
     if let Some((name, rest)) = field::named(&words[2..]) {
-        return field::get(target, name, GetOptions::read(rest, copies)?);
+        return field::get(&context.server.coordinator, target, name, GetOptions::read(rest, copies)?);
     }
     let options = GetOptions::read(&words[2..], copies)?;
     if options.local {

@@ -4,6 +4,7 @@
 //! - Every command here reads at R first. A new date goes onto every live sibling ([`Act::Expire`]); a date in the past
 //!   is a delete. The dates that commands show and compare are those of the sibling GET shows.
 //! - Of a collection only type and date are read, and the new date is set where it lies ([`Work::Expire`]), whatever members come and go meanwhile.
+//!   PERSIST does the same with a long one.
 //! - Replies, conditions (NX XX GT LT) and overflow errors are those of Redis 7. A wrong form asks nothing.
 
 use crate::command::CommandContext;
@@ -12,7 +13,7 @@ use crate::command::arguments::{Form, integer, invalid_expire_time, is};
 use crate::command::step::{Step, Then};
 use crate::message::operation::{Act, Basis, Edit, NewExpiry, Work};
 use crate::object::value::Head;
-use crate::peer::handshake::KNOWS_EXCERPTS;
+use crate::peer::handshake::{KNOWS_EXCERPTS, KNOWS_SPANS};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
@@ -59,7 +60,8 @@ pub fn pexpireat(context: &mut CommandContext, words: &[Bytes]) -> Step {
 
 /// `PERSIST key`: 1 when the key no longer expires, 0 when there is none or it did not.
 pub fn persist(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    or_reply(Target::named(context, &words[1]).map(persist_at))
+    let may_edit = context.server.coordinator.nodes_lacking(KNOWS_SPANS).is_empty();
+    or_reply(Target::named(context, &words[1]).map(|target| persist_at(target, may_edit)))
 }
 
 /// Redis rounds to the nearest second.
@@ -127,14 +129,20 @@ fn change_at(
     Ok(if edited.is_some() { target.probe(then) } else { target.look(then) })
 }
 
-fn persist_at(target: Target) -> Step {
+/// `may_edit`: whether all nodes know [`NewExpiry::Never`].
+fn persist_at(target: Target, may_edit: bool) -> Step {
     let writer = target.clone();
-    target.look(move |object, now_ms| {
-        if !object.expires(now_ms) {
+    let then = move |head: Head, now_ms| {
+        if !head.expires(now_ms) {
             return Ok(Step::Reply(Reply::Integer(0)));
         }
-        Ok(writer.change(Act::Expire { at: None, seen: Box::new(object) }, Reply::Integer(1)))
-    })
+        if may_edit && head.may_stand_for_more(now_ms) {
+            let edit = Edit::act(Work::Expire(NewExpiry::Never));
+            return Ok(Step::Ask(smallvec![writer.operation(edit)], Then::Plain(count_changed)));
+        }
+        Ok(writer.change(Act::Expire { at: None, seen: Box::new(head) }, Reply::Integer(1)))
+    };
+    if may_edit { target.probe(then) } else { target.look(then) }
 }
 
 /// When a new expiry is set.
@@ -307,8 +315,8 @@ mod tests {
 
     #[test]
     fn persist_counts_only_what_expired() {
-        assert_eq!(sets(after_get(persist_at(target()), expiring(5))), None);
-        assert_eq!(replies(after_get(persist_at(target()), one("v"))), Reply::Integer(0));
-        assert_eq!(replies(after_get(persist_at(target()), Object::default())), Reply::Integer(0));
+        assert_eq!(sets(after_get(persist_at(target(), true), expiring(5))), None);
+        assert_eq!(replies(after_get(persist_at(target(), true), one("v"))), Reply::Integer(0));
+        assert_eq!(replies(after_get(persist_at(target(), true), Object::default())), Reply::Integer(0));
     }
 }

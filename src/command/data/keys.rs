@@ -93,8 +93,7 @@ fn del_at(targets: Vec<Target>) -> Step {
 fn del_live(targets: Vec<Target>, objects: Vec<Head>, now_ms: u64) -> Step {
     // That may be one member for all, and nothing can be written on it. Nor does a busy collection hold still between a read and a write.
     if let ([target], [head]) = (&targets[..], &objects[..])
-        && head.siblings.len() == 1
-        && head.shown(now_ms).is_some_and(|shown| shown.kind().is_some())
+        && head.may_stand_for_more(now_ms)
     {
         let deletion = target.clone().operation(Edit::exclusive_act(Work::deletion()));
         return Step::Ask(smallvec![deletion], Then::Plain(count_changed));

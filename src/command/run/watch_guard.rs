@@ -131,6 +131,7 @@ where
                 // Unlike those of a string, expiry and deletion of a collection do not bring along what was read.
                 if let [Operation { act: Act::Edit(edit), .. }] = &operations[..]
                     && (matches!(edit.work, Work::Expire(_)) || edit.work.deletes())
+                    && !matches!(then, Then::Committed(_))
                 {
                     bind(&mut operations, &seen);
                 }

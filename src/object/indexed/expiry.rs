@@ -44,11 +44,11 @@ impl Indexed {
         self.newest.1
     }
 
-    /// Sets the expiry, under a dot above [`Indexed::highest`]. Gives what is to be stored, of which other replicas need the last alone; `None` if
+    /// Sets the expiry or takes it away, under a dot above [`Indexed::highest`]. Gives what is to be stored, of which other replicas need the last alone; `None` if
     /// it had expired by then, and nothing was changed.
-    pub fn expire(&mut self, dot: Dot, at: u64) -> Option<Vec<Delta>> {
+    pub fn expire(&mut self, dot: Dot, at: Option<u64>) -> Option<Vec<Delta>> {
         let mut deltas = Vec::new();
-        self.set_lifetime((dot.hlc, Some(at)), &mut deltas)?;
+        self.set_lifetime((dot.hlc, at), &mut deltas)?;
         self.changes += 1;
         self.actor_epoch = Some(dot.actor.actor_epoch);
         self.context.add(dot);

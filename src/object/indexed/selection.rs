@@ -23,7 +23,7 @@ impl Indexed {
         let is_scored = self.kind == Kind::SortedSet;
         let length = self.len();
         match request.needs {
-            Needs::All | Needs::Each | Needs::Elements | Needs::Version => return None,
+            Needs::All | Needs::Each | Needs::Elements | Needs::Version | Needs::Siblings => return None,
             Needs::Number => {}
             Needs::Named | Needs::Paired { .. } => members = self.named(request.names()?),
             Needs::First(count) => members.extend(self.members(0..count.min(length))),

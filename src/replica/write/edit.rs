@@ -263,7 +263,7 @@ impl RecordEdit<'_> {
         let at = expiry.at(self.object.expiry(self.now_ms), self.replica.clock.now_ms());
         let at = at.filter(|_| shown.kind().is_some()).ok_or(NotStored::Raced)?;
         let hlc = self.replica.stamp(self.now_ms, self.object.highest())?;
-        self.object.expire(self.now_ms, hlc, Some(at));
+        self.object.expire(self.now_ms, hlc, at);
         // By the context WAIT knows who has it.
         self.object.context.add(Dot { hlc, actor: self.actor });
         (self.first, self.is_changed) = (Some(hlc), true);

@@ -2,6 +2,7 @@
 //!
 //! # Contract
 //! - Outcome, stamps, trees and counters are those of [`Replica::edit`], which is left to do whatever needs the whole collection.
+//! - One that deletes the key [overwrites](super::overwrite) it.
 //! - Other homes are not sent the collection but the changes alone. Who has missed something before refuses them ([`Refusal::Lacks`]), and has to
 //!   [catch up](Replica::merge_difference).
 //! - Nor need they send theirs, so that R are read: they say whether they know more ([`Replica::compare`]).
@@ -9,7 +10,7 @@
 use super::edit::{Size, too_long};
 use super::{NotStored, Stored, keyed};
 use crate::causality::{Actor, Context, Dot, Hlc, NodeTag};
-use crate::collection::{Judge, Judgement, Needs, Request, Told, Write};
+use crate::collection::{Judge, Judgement, Kind, MEMBER_BYTES, Member, Needs, Request, Told, Write};
 use crate::key::StorageKey;
 use crate::message::data::{Answer, Refusal};
 use crate::message::operation::{Edit, Edited, Failure, NewExpiry, Work};
@@ -24,12 +25,13 @@ use crate::object::indexed::listing::Listing;
 use crate::object::record::{LONG_BYTES, Record};
 use crate::object::summary::Summary;
 use crate::object::value::{Head, Held};
-use crate::replica::clock::wall_ms;
+use crate::replica::clock::{FUTURE_MS_MAX, wall_ms};
 use crate::replica::summary::backfill::Share;
 use crate::replica::summary::slot_counter::KeyState;
 use crate::replica::{Replica, refusal};
 use crate::storage::batch::Batch;
 use bytes::Bytes;
+use std::collections::BTreeSet;
 
 /// Why nothing was changed.
 enum Stop {
@@ -89,8 +91,14 @@ impl Replica {
             return None;
         }
         self.read_indexed(key, now_ms, |indexed| {
-            if request.needs == Needs::Version {
-                return Some(Ok(indexed.watch_version(key).encoded()));
+            match request.needs {
+                Needs::Version => return Some(Ok(indexed.watch_version(key).encoded())),
+                Needs::Siblings => {
+                    let mut told = Vec::new();
+                    indexed.part_with(BTreeSet::from([&request.words.get(2)?[..]]))?.encode(&mut told);
+                    return Some(Ok(told.into()));
+                }
+                _ => {}
             }
             let told = indexed.elements(request.needs).and_then(|elements| (judge.tell)(request, &elements));
             told.map(Ok).or_else(|| Some((judge.judge)(request, &indexed.select(request)?, now_ms).told))
@@ -195,7 +203,7 @@ impl Replica {
                 Work::Run(requests) => requests.iter().map(|request| editing.run(request, judge)).collect(),
                 Work::Write { writes, .. } => editing.write(writes).map(|()| Vec::new()),
                 Work::Expire(expiry) => editing.expire(*expiry).map(|()| Vec::new()),
-                Work::Settle { .. } => Err(Stop::NeedsAll),
+                Work::Settle { kind, member, seen } => editing.settle((*kind, member), seen).map(|()| Vec::new()),
             };
             let IndexEdit { indexed, first, mut deltas, unlogged, entry, .. } = editing;
             deltas.extend(indexed.delta_of(unlogged));
@@ -400,8 +408,27 @@ impl IndexEdit<'_> {
         Ok(())
     }
 
+    fn settle(&mut self, (kind, member): (Kind, &Member), seen: &Context) -> Result<(), Stop> {
+        let is_plain = kind == self.indexed.kind()
+            && seen.highest().ms() <= self.now_ms + FUTURE_MS_MAX
+            && self.size().has_room(member.name.len() + member.value.len() + MEMBER_BYTES, self.bytes_max);
+        let before = self.indexed.part_with(BTreeSet::from([&member.name[..]])).filter(|_| is_plain);
+        let (before, actor, highest) = (before.ok_or(Stop::NeedsAll)?, self.actor()?, self.indexed.highest());
+        let (replica, now_ms, mut after) = (self.replica, self.now_ms, before.clone());
+        let mut stamp = |above: Hlc| replica.stamp(now_ms, above.max(highest)).ok();
+        let mut editor = Editor { actor, writer: replica.tag, now_ms, stamp: &mut stamp, doubtful: &|_| false };
+        after.settle_member((kind, member), seen, &mut editor)?;
+        self.first = Some(after.newest());
+        self.deltas.push(self.indexed.take(actor.actor_epoch, &before, after).ok_or(Stop::NeedsAll)?);
+        Ok(())
+    }
+
+    fn size(&self) -> Size {
+        Size { bytes: self.indexed.bytes(), members: self.indexed.len() }
+    }
+
     fn write(&mut self, writes: &[Write]) -> Result<(), Stop> {
-        let (actor, highest) = (self.actor()?, self.indexed.highest());
+        let (actor, highest, size) = (self.actor()?, self.indexed.highest(), self.size());
         let (replica, now_ms, first) = (self.replica, self.now_ms, &mut self.first);
         let mut stamp = |above: Hlc| {
             let stamp = replica.stamp(now_ms, above.max(highest)).ok()?;
@@ -409,7 +436,6 @@ impl IndexEdit<'_> {
             Some(stamp)
         };
         let mut editor = Editor { actor, writer: replica.tag, now_ms, stamp: &mut stamp, doubtful: &|_| false };
-        let size = Size { bytes: self.indexed.bytes(), members: self.indexed.len() };
         if let [write] = writes
             && size.has_room(write.bytes(), self.bytes_max)
             && self.indexed.edit_in_place(write, &mut editor, &mut self.unlogged)?

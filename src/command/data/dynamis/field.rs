@@ -11,15 +11,18 @@
 
 use super::options::{GetOptions, WriteOptions, wrote};
 use crate::causality::token;
-use crate::collection::{Kind, Member, score, score_bytes};
+use crate::collection::{Kind, Member, Needs, score, score_bytes};
 use crate::command::arguments::double::double;
 use crate::command::arguments::target::{Target, got_one, told};
 use crate::command::arguments::{Lifetime, is, syntax_error};
 use crate::command::failure;
+use crate::command::members::excerpt;
 use crate::command::step::{Outcomes, Step, Then};
-use crate::message::operation::{Act, Edit, Work};
+use crate::coordinator::Coordinator;
+use crate::message::operation::{Act, Edit, Outcome, Work};
 use crate::object::Object;
 use crate::object::value::Value;
+use crate::peer::handshake::KNOWS_SPANS;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
@@ -45,16 +48,24 @@ fn kind<V: Value>(object: &Object<V>, now_ms: u64) -> Result<Option<Kind>, Reply
 }
 
 /// Reads a field's siblings. `options`: what stands behind its name.
-pub fn get(mut target: Target, name: &Bytes, options: GetOptions) -> Result<Step, Reply> {
+pub fn get(coordinator: &Coordinator, mut target: Target, name: &Bytes, options: GetOptions) -> Result<Step, Reply> {
     if options.local {
         return Err(syntax_error());
     }
     target.r = options.r.or(target.r);
+    let may_be_long = coordinator.asks(target.key()) && coordinator.nodes_lacking(KNOWS_SPANS).is_empty();
+    let act = if may_be_long { excerpt::ask(Needs::Siblings, [name.clone()]) } else { Act::Get };
     let name = name.clone();
     let answer = move |outcomes: Outcomes, now_ms| {
-        told(got_one(outcomes).and_then(|object| context_and_values(&object, &name, now_ms)))
+        told(object(outcomes).and_then(|object| context_and_values(&object, &name, now_ms)))
     };
-    Ok(Step::Ask(smallvec![target.operation(Act::Get)], Then::Answer(Box::new(answer))))
+    Ok(Step::Ask(smallvec![target.operation(act)], Then::Answer(Box::new(answer))))
+}
+
+/// What was read: all that the key holds, or enough of a long collection.
+fn object(outcomes: Outcomes) -> Result<Object, Reply> {
+    let [Outcome::Edited(edited)] = &outcomes[..] else { return got_one(outcomes) };
+    edited.told.first().and_then(|told| Object::decode(told.as_ref().ok()?).ok()).ok_or_else(failure::out_of_step)
 }
 
 fn context_and_values(object: &Object, name: &[u8], now_ms: u64) -> Result<Reply, Reply> {
@@ -85,7 +96,7 @@ pub fn set(
     target.w = options.w.or(target.w);
     let (name, value, writer) = (name.clone(), value.clone(), target.clone());
     let seen = options.context.unwrap_or_default();
-    Ok(target.look(move |head, now_ms| {
+    Ok(target.probe(move |head, now_ms| {
         let kind = match (kind(&head, now_ms), instead) {
             (Ok(Some(kind)), _) => kind,
             (_, Some(instead)) => return Ok(instead),

@@ -62,10 +62,10 @@ pub fn ask(needs: Needs, names: impl IntoIterator<Item = Bytes>) -> Act {
     Act::Ask(Box::new(Request { words, resp3: false, seed: 0, makes_room: false, needs, reserved: 0 }))
 }
 
-/// Reads a key for who is content with so many members of a long collection, drawn by chance.
+/// Reads a key for who is content with so many members of a long collection: the first in the order of its index, which for all but lists is by chance.
 pub fn sample(coordinator: &Coordinator, target: Target, count: usize) -> Operation {
     let may_be_long = coordinator.asks(target.key()) && coordinator.nodes_lacking(KNOWS_EXCERPTS).is_empty();
-    target.operation(if may_be_long { ask(Needs::Drawn(count), []) } else { Act::Get })
+    target.operation(if may_be_long { ask(Needs::First(count), []) } else { Act::Get })
 }
 
 /// What a request with these words asks for; `None` if it is a command.

@@ -11,7 +11,7 @@ use crate::command::members::excerpt::{self, Excerpt};
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::{Found, Group, find};
 use crate::key::StorageKey;
-use crate::message::operation::{Act, Operation, Outcome, Work};
+use crate::message::operation::{Act, NewExpiry, Operation, Outcome, Work};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::HashSet;
@@ -274,7 +274,7 @@ impl Plan {
                 Work::Run(requests) => surround(requests),
                 Work::Write { writes, .. } => What::Writes(writes.clone()),
                 Work::Settle { kind, .. } => What::Settles(*kind),
-                Work::Expire(_) => What::Sets { expires: true },
+                Work::Expire(expiry) => What::Sets { expires: *expiry != NewExpiry::Never },
             },
         };
         Plan { key: operation.key.clone(), what }

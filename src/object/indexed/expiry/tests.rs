@@ -65,7 +65,7 @@ proptest! {
     /// Each command is run at one home after reading another, and stored at two. Any copy of before may turn up at any time.
     #[test]
     fn commands_one_after_the_other_expire_as_in_redis_whatever_old_copies_come(
-        steps in proptest::collection::vec((0u8..10, 0u64..4, 1u64..20, 0usize..3, 1usize..3, 1usize..3, 0usize..120), 1..60),
+        steps in proptest::collection::vec((0u8..11, 0u64..4, 1u64..20, 0usize..3, 1usize..3, 1usize..3, 0usize..120), 1..60),
     ) {
         let (mut homes, mut old) = (<[Object<Held>; 3]>::default(), Vec::<Object<Held>>::new());
         let (mut model, mut until, mut now_ms) = (BTreeSet::new(), None, 0);
@@ -100,8 +100,8 @@ proptest! {
                 }
                 _ if model.is_empty() => {}
                 _ => {
-                    until = Some(now_ms + if command < 8 { 50 } else { 10 + 40 * number });
-                    sent = by_index(home, now_ms, |own| own.expire(dot(at, now_ms), until?)).unwrap().pop();
+                    until = (command < 10).then(|| now_ms + if command < 8 { 50 } else { 10 + 40 * number });
+                    sent = by_index(home, now_ms, |own| own.expire(dot(at, now_ms), until)).unwrap().pop();
                 }
             }
             let (copy, other) = (home.clone(), &mut homes[(at + written) % 3]);
@@ -124,7 +124,7 @@ fn one_field() -> Indexed {
 #[test]
 fn an_expiry_that_slides_is_written_into_the_members_once_in_each_time_to_live() {
     let mut indexed = one_field();
-    let rewrites = |now_ms: &u64| indexed.expire(dot(0, *now_ms), now_ms + 100).unwrap().len() > 1;
+    let rewrites = |now_ms: &u64| indexed.expire(dot(0, *now_ms), Some(now_ms + 100)).unwrap().len() > 1;
     assert_eq!((10..400).filter(rewrites).collect::<Vec<_>>(), [10, 110, 210, 310]);
 }
 
@@ -132,7 +132,7 @@ fn an_expiry_that_slides_is_written_into_the_members_once_in_each_time_to_live()
 #[test]
 fn a_later_expiry_holds_for_members_that_lived_by_the_keys_register_alone() {
     let (mut indexed, mut fallback) = (one_field(), Object::default());
-    indexed.expire(dot(0, 10), 110).and(indexed.expire(dot(0, 100), 200)).unwrap();
+    indexed.expire(dot(0, 10), Some(110)).and(indexed.expire(dot(0, 100), Some(200))).unwrap();
     edit(&mut fallback, &put("g", "1"), dot(1, 150));
     fallback.expire(151, Hlc::from_ms(151), Some(251));
     for (mut own, other) in [(indexed.record().object, fallback.clone()), (fallback, indexed.record().object)] {
@@ -145,8 +145,8 @@ fn a_later_expiry_holds_for_members_that_lived_by_the_keys_register_alone() {
 fn who_has_caught_up_takes_the_changes_that_waited_meanwhile() {
     let mut indexed = one_field();
     let before = indexed.summary(&key());
-    let first = indexed.expire(dot(0, 10), 110).unwrap().split_off(1);
-    indexed.expire(dot(0, 20), 120).unwrap();
+    let first = indexed.expire(dot(0, 10), Some(110)).unwrap().split_off(1);
+    indexed.expire(dot(0, 20), Some(120)).unwrap();
     let record = indexed.record();
     assert!(indexed.apply(&key(), &before, first).is_some());
     assert_eq!(indexed.record(), record);
