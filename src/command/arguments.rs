@@ -5,6 +5,7 @@
 //! order options may stand, which may be repeated (the last one counts), and where an expiry overflows.
 
 pub mod double;
+pub mod scan;
 pub mod target;
 
 use crate::key::DATABASES;

@@ -11,7 +11,8 @@
 //! - KEYS answers everything at once, as Redis does, and holds it in memory until then.
 
 use super::keys::type_name;
-use crate::command::arguments::{integer, is, syntax_error};
+use crate::command::arguments::is;
+use crate::command::arguments::scan::{Options, read_cursor};
 use crate::command::step::Step;
 use crate::command::{CommandContext, done, failure};
 use crate::coordinator::Coordinator;
@@ -26,12 +27,6 @@ use crate::scan::slot_ranges::SlotRanges;
 use crate::session::PortKind;
 use bytes::Bytes;
 use std::sync::Arc;
-
-/// How many keys SCAN tells when it is not told how many.
-const COUNT_DEFAULT: usize = 10;
-
-/// The most keys one SCAN tells, about.
-const COUNT_MAX: usize = 100_000;
 
 /// One SCAN looks at so many keys at least, if there are so many that are dead.
 const LOOKED_MIN: usize = 1_000;
@@ -66,64 +61,6 @@ fn cover_of_scan(context: &CommandContext) -> SlotRanges {
             SlotRanges::of(cover.runs().iter().copied().chain(since))
         }
     }
-}
-
-/// What SCAN is asked for, or HSCAN and its like.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) struct Options {
-    /// `None`: any name.
-    pattern: Option<Bytes>,
-    /// How many are wanted at a time.
-    pub(super) count: usize,
-    /// The type that is wanted; `None`: any.
-    kind: Option<Bytes>,
-}
-
-impl Options {
-    /// Reads what follows the cursor; of an option that is repeated the last one counts.
-    fn read(words: &[Bytes]) -> Result<Options, Reply> {
-        Options::read_for(true, words)
-    }
-
-    /// The same for keys, which have types, or for a collection's members, which have none.
-    pub(super) fn read_for(keys: bool, words: &[Bytes]) -> Result<Options, Reply> {
-        let mut options = Options { pattern: None, count: COUNT_DEFAULT, kind: None };
-        for pair in words.chunks(2) {
-            match pair {
-                [name, count] if is(name, "COUNT") => {
-                    let count = integer(count)?;
-                    if count < 1 {
-                        return Err(syntax_error());
-                    }
-                    options.count = usize::try_from(count).unwrap_or(usize::MAX).min(COUNT_MAX);
-                }
-                // A lone star also matches what is empty.
-                [name, pattern] if is(name, "MATCH") => options.pattern = Some(pattern.clone()).filter(|it| it != "*"),
-                [name, kind] if keys && is(name, "TYPE") => options.kind = Some(kind.clone()),
-                _ => return Err(syntax_error()),
-            }
-        }
-        Ok(options)
-    }
-
-    /// Whether a name matches the pattern.
-    pub(super) fn wants(&self, key: &[u8]) -> bool {
-        self.pattern.as_ref().is_none_or(|pattern| glob::matches(pattern, key, false))
-    }
-}
-
-/// Reads a cursor as C's `strtoul` does, which is how Redis reads it: a sign may stand before it, and nothing is 0.
-pub(super) fn read_cursor(word: &[u8]) -> Option<u64> {
-    let text = word.split(|byte| *byte == 0).next().unwrap_or_default();
-    let (negative, digits) = match text {
-        [] => return Some(0),
-        [b'-', digits @ ..] => (true, digits),
-        [b'+', digits @ ..] => (false, digits),
-        digits => (false, digits),
-    };
-    // The library's parser takes a sign, too.
-    let number: u64 = std::str::from_utf8(digits).ok().filter(|text| !text.starts_with('+'))?.parse().ok()?;
-    Some(if negative { number.wrapping_neg() } else { number })
 }
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
@@ -274,32 +211,6 @@ pub fn dbsize(context: &mut CommandContext, _words: &[Bytes]) -> Step {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::words;
-
-    #[test]
-    fn cursors_are_read_as_redis_reads_them() {
-        for (word, cursor) in [
-            (&b"0"[..], Some(0)),
-            (b"", Some(0)),
-            (b"00", Some(0)),
-            (b"+5", Some(5)),
-            (b"-0", Some(0)),
-            (b"-1", Some(u64::MAX)),
-            (b"5\0x", Some(5)),
-            (b"18446744073709551615", Some(u64::MAX)),
-            (b"18446744073709551616", None),
-            (b"x", None),
-            (b"0x", None),
-            (b" 0", None),
-            (b"0 ", None),
-            (b"-", None),
-            (b"+-1", None),
-            (b"-+1", None),
-            (b"\xff", None),
-        ] {
-            assert_eq!(read_cursor(word), cursor, "{}", word.escape_ascii());
-        }
-    }
 
     #[test]
     fn keys_behind_the_cursor_are_left_for_the_next_call() {
@@ -308,19 +219,5 @@ mod tests {
         assert_eq!(told(Some(5)), [Reply::text("3")]);
         assert_eq!(told(Some(9)).len(), 4);
         assert_eq!(told(None).len(), 4);
-    }
-
-    #[test]
-    fn options_stand_in_any_order_and_the_last_of_a_kind_counts() {
-        let read = |text: &str| Options::read(&words(text)).unwrap();
-        assert_eq!(Options::read(&[]).unwrap(), Options { pattern: None, count: COUNT_DEFAULT, kind: None });
-        let options = read("match a* Count 5 TYPE list count 7 type String");
-        assert_eq!(options, Options { pattern: Some("a*".into()), count: 7, kind: Some("String".into()) });
-        assert!(read("MATCH *").wants(b"") && !read("MATCH a").wants(b"b"));
-        assert_eq!(read("COUNT 9223372036854775807").count, COUNT_MAX);
-        for wrong in ["COUNT 0", "COUNT -3", "COUNT", "MATCH", "TYPE", "FOO 1", "MATCH a b"] {
-            assert_eq!(Options::read(&words(wrong)), Err(syntax_error()), "{wrong}");
-        }
-        assert_eq!(Options::read(&words("COUNT x")), Err(Reply::error("ERR value is not an integer or out of range")));
     }
 }

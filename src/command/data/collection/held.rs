@@ -5,7 +5,7 @@ use super::names::{Lookup, Names};
 use super::scored::Scored;
 use super::{Call, Effect};
 use crate::collection::{Change, Collection, Held, Kind, Member, Write};
-use crate::command::scan::{Options, read_cursor};
+use crate::command::arguments::scan::{Options, read_cursor};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use std::ops::Range;

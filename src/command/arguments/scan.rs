@@ -1,0 +1,115 @@
+//! The cursor and the options of SCAN, HSCAN, SSCAN and ZSCAN.
+
+use super::{integer, is, syntax_error};
+use crate::glob;
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+
+/// How many keys SCAN tells when it is not told how many.
+const COUNT_DEFAULT: usize = 10;
+
+/// The most keys one SCAN tells, about.
+const COUNT_MAX: usize = 100_000;
+
+/// What SCAN is asked for, or HSCAN and its like.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Options {
+    /// `None`: any name.
+    pub pattern: Option<Bytes>,
+    /// How many are wanted at a time.
+    pub count: usize,
+    /// The type that is wanted; `None`: any.
+    pub kind: Option<Bytes>,
+}
+
+impl Options {
+    /// Reads what follows the cursor; of an option that is repeated the last one counts.
+    pub fn read(words: &[Bytes]) -> Result<Options, Reply> {
+        Options::read_for(true, words)
+    }
+
+    /// The same for keys, which have types, or for a collection's members, which have none.
+    pub fn read_for(keys: bool, words: &[Bytes]) -> Result<Options, Reply> {
+        let mut options = Options { pattern: None, count: COUNT_DEFAULT, kind: None };
+        for pair in words.chunks(2) {
+            match pair {
+                [name, count] if is(name, "COUNT") => {
+                    let count = integer(count)?;
+                    if count < 1 {
+                        return Err(syntax_error());
+                    }
+                    options.count = usize::try_from(count).unwrap_or(usize::MAX).min(COUNT_MAX);
+                }
+                // A lone star also matches what is empty.
+                [name, pattern] if is(name, "MATCH") => options.pattern = Some(pattern.clone()).filter(|it| it != "*"),
+                [name, kind] if keys && is(name, "TYPE") => options.kind = Some(kind.clone()),
+                _ => return Err(syntax_error()),
+            }
+        }
+        Ok(options)
+    }
+
+    /// Whether a name matches the pattern.
+    pub fn wants(&self, key: &[u8]) -> bool {
+        self.pattern.as_ref().is_none_or(|pattern| glob::matches(pattern, key, false))
+    }
+}
+
+/// Reads a cursor as C's `strtoul` does, which is how Redis reads it: a sign may stand before it, and nothing is 0.
+pub fn read_cursor(word: &[u8]) -> Option<u64> {
+    let text = word.split(|byte| *byte == 0).next().unwrap_or_default();
+    let (negative, digits) = match text {
+        [] => return Some(0),
+        [b'-', digits @ ..] => (true, digits),
+        [b'+', digits @ ..] => (false, digits),
+        digits => (false, digits),
+    };
+    // The library's parser takes a sign, too.
+    let number: u64 = std::str::from_utf8(digits).ok().filter(|text| !text.starts_with('+'))?.parse().ok()?;
+    Some(if negative { number.wrapping_neg() } else { number })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::arguments::target::trial::words;
+
+    #[test]
+    fn cursors_are_read_as_redis_reads_them() {
+        for (word, cursor) in [
+            (&b"0"[..], Some(0)),
+            (b"", Some(0)),
+            (b"00", Some(0)),
+            (b"+5", Some(5)),
+            (b"-0", Some(0)),
+            (b"-1", Some(u64::MAX)),
+            (b"5\0x", Some(5)),
+            (b"18446744073709551615", Some(u64::MAX)),
+            (b"18446744073709551616", None),
+            (b"x", None),
+            (b"0x", None),
+            (b" 0", None),
+            (b"0 ", None),
+            (b"-", None),
+            (b"+-1", None),
+            (b"-+1", None),
+            (b"\xff", None),
+        ] {
+            assert_eq!(read_cursor(word), cursor, "{}", word.escape_ascii());
+        }
+    }
+
+    #[test]
+    fn options_stand_in_any_order_and_the_last_of_a_kind_counts() {
+        let read = |text: &str| Options::read(&words(text)).unwrap();
+        assert_eq!(Options::read(&[]).unwrap(), Options { pattern: None, count: COUNT_DEFAULT, kind: None });
+        let options = read("match a* Count 5 TYPE list count 7 type String");
+        assert_eq!(options, Options { pattern: Some("a*".into()), count: 7, kind: Some("String".into()) });
+        assert!(read("MATCH *").wants(b"") && !read("MATCH a").wants(b"b"));
+        assert_eq!(read("COUNT 9223372036854775807").count, COUNT_MAX);
+        for wrong in ["COUNT 0", "COUNT -3", "COUNT", "MATCH", "TYPE", "FOO 1", "MATCH a b"] {
+            assert_eq!(Options::read(&words(wrong)), Err(syntax_error()), "{wrong}");
+        }
+        assert_eq!(Options::read(&words("COUNT x")), Err(Reply::error("ERR value is not an integer or out of range")));
+    }
+}
