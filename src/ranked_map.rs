@@ -133,6 +133,11 @@ impl<T: Named> RankedMap<T> {
         self.entries_from((0, 0)).map(|(_, entry)| entry)
     }
 
+    /// The same, to be changed in all but their names.
+    pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
+        self.blocks.iter_mut().flat_map(|block| &mut Arc::make_mut(&mut block.columns).entries)
+    }
+
     /// The entries from a key on, which may be there or not.
     pub fn from(&self, key: Key<'_>) -> impl Iterator<Item = (u64, &T)> {
         self.entries_from(self.place(key).unwrap_or_else(|place| place))

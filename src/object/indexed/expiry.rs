@@ -9,13 +9,15 @@
 //! Only the register travels. Replicas that held the same write it into the same members.
 
 use super::Indexed;
-use super::entry::IndexEntry;
 use crate::causality::Dot;
 use crate::mutation::{Mutation, is_broken};
 use crate::object::delta::Delta;
 use crate::object::lifetime::{Deadlines, Register};
 use crate::object::value::Held;
 use crate::object::{Object, Sibling};
+
+/// So many members are sorted in a processor's cache.
+const REWRITTEN_AT_ONCE: usize = 1024;
 
 /// No member's own register ends before the one or after the other, in Unix milliseconds.
 #[derive(Clone, Copy, Debug)]
@@ -64,8 +66,8 @@ impl Indexed {
         if lifetime > self.newest && self.can_merge(lifetime) && !is_broken(Mutation::ExpiryAlwaysLazy) {
             let (is_any_over, latest) = (self.is_any_over(lifetime), end(self.newest).min(end(lifetime)));
             if is_any_over || self.expiry_bounds.latest > latest {
-                let siblings = self.rewrite(lifetime, |own| is_any_over || end(own) > latest);
-                deltas.push(self.written(siblings));
+                let pieces = self.rewrite(lifetime, |own| is_any_over || end(own) > latest);
+                deltas.extend(pieces.into_iter().map(|siblings| self.written(siblings)));
             }
         }
         self.merge_lifetime(lifetime)
@@ -105,24 +107,31 @@ impl Indexed {
         self.expiry_bounds = members.chain(rivals).fold(ExpiryBounds::NONE, ExpiryBounds::with);
     }
 
-    /// Writes a register into the members whose own is due. Gives those, sorted by dot.
-    fn rewrite(&mut self, register: Register, is_due: impl Fn(Register) -> bool) -> Vec<Sibling<Held>> {
-        let due: Vec<IndexEntry> = self.members.iter().filter(|entry| is_due(entry.expiry)).cloned().collect();
-        let mut siblings = Vec::with_capacity(due.len());
-        for mut entry in due {
+    /// Writes a register into the members whose own is due, where they lie. Gives those in pieces, each sorted by dot.
+    fn rewrite(&mut self, register: Register, is_due: impl Fn(Register) -> bool) -> Vec<Vec<Sibling<Held>>> {
+        let (mut pieces, mut piece) = (Vec::new(), Vec::new());
+        let mut finish = |mut piece: Vec<Sibling<Held>>| {
+            piece.sort_by_cached_key(|sibling| sibling.dot);
+            pieces.push(piece);
+        };
+        for entry in self.members.iter_mut().filter(|entry| is_due(entry.expiry)) {
+            let before = entry.digest();
             entry.expiry = register;
-            siblings.push(entry.sibling(self.kind));
-            self.put_entry(entry);
+            self.digests = self.digests.wrapping_sub(before).wrapping_add(entry.digest());
+            piece.push(entry.sibling(self.kind));
+            if piece.len() == REWRITTEN_AT_ONCE {
+                finish(std::mem::replace(&mut piece, Vec::with_capacity(REWRITTEN_AT_ONCE)));
+            }
         }
         for rival in self.rivals.iter_mut().filter(|rival| is_due(rival.expiry)) {
             let before = rival.digest();
             rival.expiry = register;
             self.digests = self.digests.wrapping_sub(before).wrapping_add(rival.digest());
-            siblings.push(rival.clone());
+            piece.push(rival.clone());
         }
+        finish(piece);
         self.find_expiry_bounds();
-        siblings.sort_by_cached_key(|sibling| sibling.dot);
-        siblings
+        pieces
     }
 
     fn written(&self, siblings: Vec<Sibling<Held>>) -> Delta {

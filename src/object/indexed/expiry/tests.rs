@@ -128,6 +128,20 @@ fn an_expiry_that_slides_is_written_into_the_members_once_in_each_time_to_live()
     assert_eq!((10..400).filter(rewrites).collect::<Vec<_>>(), [10, 110, 210, 310]);
 }
 
+#[test]
+fn an_expiry_is_written_into_many_members_in_pieces_that_add_up() {
+    let mut object = Object::default();
+    let field = |number: usize| {
+        collection::Change::Put(collection::Member { name: number.to_string().into(), value: "1".into() })
+    };
+    let fields = (0..2 * REWRITTEN_AT_ONCE + 5).map(field).collect();
+    edit(&mut object, &Write::Change(collection::Kind::Hash, fields), dot(0, 1));
+    let mut whole = object.clone();
+    let deltas = by_index(&mut object, 10, |own| own.expire(dot(0, 10), Some(110))).unwrap();
+    whole.expire(10, Hlc::from_ms(10), Some(110));
+    assert_eq!((deltas.len(), object.siblings), (4, whole.siblings));
+}
+
 /// A node that stands in for the homes knows nothing of f, whose own register has passed, and puts the expiry off in time.
 #[test]
 fn a_later_expiry_holds_for_members_that_lived_by_the_keys_register_alone() {
