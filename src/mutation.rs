@@ -77,6 +77,10 @@ pub enum Mutation {
     NewcomerStampsLow,
     /// Changes of a long collection are applied by a replica that has not seen what they were made to.
     ChangesAppliedUnseen,
+    /// A collection that is cut into pages keeps of its context only what its siblings say.
+    CutForgetsContext,
+    /// A page that is missing counts as one without members.
+    LostPageIsEmpty,
     /// Members are changed after reading one home alone.
     RemovesUnread,
     /// The removal of a member has no stamp of its own.
@@ -105,7 +109,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Mutation; 48] = [
+    pub const ALL: [Mutation; 50] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -142,6 +146,8 @@ impl Mutation {
         Mutation::WatermarksRiseInChange,
         Mutation::NewcomerStampsLow,
         Mutation::ChangesAppliedUnseen,
+        Mutation::CutForgetsContext,
+        Mutation::LostPageIsEmpty,
         Mutation::RemovesUnread,
         Mutation::RemovalUnstamped,
         Mutation::RemovalWithoutTombstone,

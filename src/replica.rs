@@ -24,6 +24,7 @@ pub mod serve;
 pub mod repair_lock;
 pub mod strays;
 pub mod write;
+mod write_back;
 
 pub use summary::{backfill, count, expired, expiry_estimate, merkle_trees, slot_counter};
 

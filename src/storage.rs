@@ -5,7 +5,7 @@
 //! - [`engine`]: what an engine must do; [`lsm`] keeps it on disk, with fjall's tables, [`memory`] in memory (tests, simulation, caches).
 //! - [`store`]: reading, read-merge-write of a key, and group commit; built from [`batch`], `pending_writes`, `queue`, `committer`,
 //!   `group_commit`, `inline_committer`, `io_worker`.
-//! - [`deltas`]: changes of long collections, which lie behind their records until these are written anew.
+//! - [`deltas`]: long collections, whose pages and latest changes lie behind their records.
 //! - [`reopen`], [`recovery`]: after a disk error the engine is opened again in place, and looked through.
 //! - [`checkpoint`]: what callers derive from records, saved before the log forgets them; `hint_count`: how many hints there are.
 //! - [`data_dir`]: the data directory: lock, identity, lease, commit ids, other modules' checksummed files; built on [`checksummed_file`](data_dir::checksummed_file), `double_buffered_file`.
@@ -20,7 +20,7 @@
 //!
 //! # What it refuses to do
 //! It decides nothing: no merging, no clocks, no retries, no throwing away of a damaged directory. It looks
-//! into a record for two things, where its large values are, and what deltas make of it; telling a damaged record from a sound one is the business of whoever
+//! into a record for two things, where its large values are, and what pages and deltas make of it; telling a damaged record from a sound one is the business of whoever
 //! encodes it.
 
 mod commit;

@@ -16,6 +16,7 @@ pub struct Body {
     /// Long pieces, each with its place in `flat`.
     apart: Vec<(usize, Bytes)>,
     unordered: bool,
+    is_broken_off: bool,
 }
 
 impl From<Vec<u8>> for Body {
@@ -63,6 +64,16 @@ impl Body {
     #[inline]
     pub fn is_unordered(&self) -> bool {
         self.unordered
+    }
+
+    /// Something that belongs here cannot be had: whatever follows would be misread.
+    pub fn break_off(&mut self) {
+        self.is_broken_off = true;
+    }
+
+    /// Whether it was [broken off](Body::break_off), and must not be sent.
+    pub fn is_broken_off(&self) -> bool {
+        self.is_broken_off
     }
 
     /// Whether pieces are kept apart.

@@ -308,10 +308,10 @@ settings! {
              copies from and for other nodes. When that is taken, those who need more wait, for a minute at most, and are \
              then told that nothing was changed (OOM); one client and one copy at a time get what they need nevertheless.";
         index_bytes("index-bytes"): u64 = "0", "bytes", Range::Memory(0, 1 << 40), at_start,
-            "The memory for the indexes of hashes, sets, sorted sets and lists of 8kb and more, beside cache-bytes. An index \
-             takes what its members do, and 200 to 260 bytes for each. 0: half of cache-bytes, at least 256mb. Beyond it \
-             those go that were not used for the longest; one that is longer than all of it is kept nevertheless. To make one again takes about a \
-             second for a million members: raise it when indexes_evicted in INFO rises fast.";
+            "The memory for the pages of hashes, sets, sorted sets and lists of 8kb and more, beside cache-bytes. A \
+             member there takes its own bytes and 200 more; in a sorted set its bytes twice, and 280 more. 0: half of \
+             cache-bytes, at least 256mb. Beyond it the pages go that were not used for the longest. A command then reads \
+             its page again, and a change writes it: raise it when pages_read in INFO rises fast.";
     }
     "Cluster" {
         cluster_port("cluster-port"): u16 = "0", "", Range::Between(0, 65535), at_start,

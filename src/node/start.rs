@@ -142,6 +142,8 @@ impl Node {
             for_ever("steering work in the background", move || steer_throttle(steered.clone())),
             for_ever("counting records", move || backfill::run(counting.clone())),
         ];
+        let writing = replica.clone();
+        tasks.push(for_ever("writing back collections", move || writing.clone().write_back()));
         #[cfg(not(feature = "simulation"))]
         tasks.push(tokio::spawn(replica.store().run_inline()));
         for socket in nodes {

@@ -5,11 +5,11 @@
 //! - Each block names what is before it by a hash. One that was written behind something else does not count, nor does any after it.
 //!
 //! ```text
-//! 0     format version: 3
+//! 0     format version: 7; 3 has the dots alone of what is gone, and lies behind no root record
 //! 1..9  xxh3_64 of the record or the block before, u64
 //! 9..   deltas until the end, each:
 //!         u64   the epoch of this node's actor for the key
-//!         list  dots of siblings that are gone, 24 bytes each: HLC u64, node tag u64, epoch u64
+//!         list  siblings that are gone: HLC u64, node tag u64, epoch u64; then u8 1 and a piece, its name; or u8 0: a tombstone
 //!         piece an object: context and lifetime as they are from now on, and the siblings that were written
 //! end   CRC32 of all before (`codec::seal`)
 //! ```
@@ -20,9 +20,7 @@
 //!
 //! ```text
 //!       what they were made to (`Summary`)
-//!       until the end, each:
-//!         list  siblings that are gone: dot as above, u8 1 and a piece, its name; or u8 0: a tombstone
-//!         piece an object, as above
+//!       until the end, each: the list and the piece, as above
 //! ```
 
 use super::record::Record;
@@ -34,7 +32,8 @@ use crate::codec::{self, Damaged, Reader, put_bytes, put_count, put_flag, put_u8
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-const VERSION: u8 = 3;
+const VERSION: u8 = 7;
+const VERSION_WITHOUT_NAMES: u8 = 3;
 const HEADER_BYTES: usize = 9;
 const DOT_BYTES: usize = 24;
 
@@ -60,7 +59,7 @@ pub struct Delta {
 pub struct Removed {
     /// Which one.
     pub dot: Dot,
-    /// The name it had; `None`: it was a tombstone, or the change was read from the disk, where names are not needed.
+    /// The name it had; `None`: it was a tombstone, or lay in a block without names.
     pub name: Option<Bytes>,
 }
 
@@ -80,20 +79,21 @@ fn read_dot(reader: &mut Reader<'_>) -> Result<Dot, Damaged> {
     Ok(Dot { hlc: Hlc(hlc), actor: Actor { node: NodeTag(node), actor_epoch: Hlc(actor_epoch) } })
 }
 
+fn read_removed(reader: &mut Reader<'_>, has_names: bool) -> Result<Vec<Removed>, Damaged> {
+    let removed = (0..reader.count(DOT_BYTES)?).map(|_| {
+        let dot = read_dot(reader)?;
+        let name = if has_names && reader.flag()? { Some(reader.shared()?) } else { None };
+        Ok(Removed { dot, name })
+    });
+    removed.collect()
+}
+
 /// Changes of one key as other replicas get them, with a summary of what they were made to.
 pub fn encode_changes(before: &Summary, changes: &[Delta]) -> Bytes {
     let bytes = |delta: &Delta| delta.written.encoded_bytes() + 2 * DOT_BYTES * delta.removed.len();
     let mut out = Vec::with_capacity(changes.iter().map(bytes).sum::<usize>() + SUMMARY_BYTES);
     before.encode(&mut out);
-    for Delta { removed, written, .. } in changes {
-        put_count(&mut out, removed.len());
-        for Removed { dot, name } in removed {
-            put_dot(&mut out, dot);
-            put_flag(&mut out, name.is_some());
-            name.iter().for_each(|name| put_bytes(&mut out, name));
-        }
-        written.encode_piece(&mut out);
-    }
+    changes.iter().for_each(|delta| delta.encode(&mut out));
     Bytes::from(out)
 }
 
@@ -103,12 +103,7 @@ pub fn read_changes(bytes: &Bytes) -> Result<(Summary, Vec<Delta>), Damaged> {
     let before = Summary::read(&mut reader)?;
     let mut changes = Vec::new();
     while reader.remaining() > 0 {
-        let removed = (0..reader.count(DOT_BYTES + 1)?).map(|_| {
-            let dot = read_dot(&mut reader)?;
-            let name = if reader.flag()? { Some(reader.shared()?) } else { None };
-            Ok(Removed { dot, name })
-        });
-        let removed = removed.collect::<Result<_, Damaged>>()?;
+        let removed = read_removed(&mut reader, true)?;
         let written = Object::<Bytes>::decode(&reader.shared()?)?.into_held();
         changes.push(Delta { actor_epoch: Hlc::default(), removed, written });
     }
@@ -138,18 +133,15 @@ impl Delta {
         Some(Delta { actor_epoch: Hlc::default(), removed, written })
     }
 
+    /// Appends all but the epoch.
     fn encode(&self, out: &mut Vec<u8>) {
-        put_u64(out, self.actor_epoch.0);
         put_count(out, self.removed.len());
-        self.removed.iter().for_each(|removed| put_dot(out, &removed.dot));
+        for Removed { dot, name } in &self.removed {
+            put_dot(out, dot);
+            put_flag(out, name.is_some());
+            name.iter().for_each(|name| put_bytes(out, name));
+        }
         self.written.encode_piece(out);
-    }
-
-    fn read(reader: &mut Reader<'_>) -> Result<Delta, Damaged> {
-        let actor_epoch = Hlc(reader.u64()?);
-        let removed = (0..reader.count(DOT_BYTES)?).map(|_| Ok(Removed { dot: read_dot(reader)?, name: None }));
-        let removed = removed.collect::<Result<_, Damaged>>()?;
-        Ok(Delta { actor_epoch, removed, written: Object::decode(&reader.shared()?)? })
     }
 }
 
@@ -168,8 +160,20 @@ impl Block {
         Block { body }
     }
 
+    /// One that is stored, to be filled further; `None` if it is of an earlier format.
+    pub fn resume(sealed: &[u8]) -> Option<Block> {
+        let body = codec::unseal(sealed).ok().filter(|body| body.len() >= HEADER_BYTES && body[0] == VERSION)?;
+        Some(Block { body: body.to_vec() })
+    }
+
+    /// The [`hash`] of what it lies behind.
+    pub fn before(&self) -> u64 {
+        u64::from_le_bytes(std::array::from_fn(|at| self.body[1 + at]))
+    }
+
     /// Adds a change.
     pub fn push(&mut self, delta: &Delta) {
+        put_u64(&mut self.body, delta.actor_epoch.0);
         delta.encode(&mut self.body);
     }
 
@@ -200,21 +204,37 @@ pub fn hash(before: &[u8]) -> u64 {
 
 /// Whether a block was written behind what has this [`hash`].
 pub fn is_behind(block: &[u8], before: u64) -> bool {
-    block.first() == Some(&VERSION) && block.get(1..HEADER_BYTES) == Some(&before.to_le_bytes()[..])
+    is_block(block) && block.get(1..HEADER_BYTES) == Some(&before.to_le_bytes()[..])
+}
+
+/// Whether these bytes begin as a block does.
+pub fn is_block(bytes: &[u8]) -> bool {
+    matches!(bytes.first(), Some(&(VERSION | VERSION_WITHOUT_NAMES)))
+}
+
+/// The deltas of a block.
+pub fn read_block(block: &Bytes) -> Result<Vec<Delta>, Damaged> {
+    let mut reader = Reader::within(codec::unseal(block)?, block);
+    let has_names = reader.slice(HEADER_BYTES)?[0] == VERSION;
+    let mut deltas = Vec::new();
+    while reader.remaining() > 0 {
+        let (actor_epoch, removed) = (Hlc(reader.u64()?), read_removed(&mut reader, has_names)?);
+        deltas.push(Delta { actor_epoch, removed, written: Object::decode(&reader.shared()?)? });
+    }
+    Ok(deltas)
 }
 
 /// The record that a record and the blocks behind it say together.
-pub fn replay(record: &Bytes, blocks: &[Bytes]) -> Result<Record, Damaged> {
-    let mut record = Record::decode(record)?;
+pub fn replay(mut record: Record, blocks: &[Bytes]) -> Result<Record, Damaged> {
+    if blocks.is_empty() {
+        return Ok(record);
+    }
     // What became of each sibling, in order: whether it was written or went.
     let mut fates: Vec<(Dot, Option<Sibling<Held>>)> = Vec::new();
     let written = |sibling: Sibling<Held>| (sibling.dot, Some(sibling));
     fates.extend(std::mem::take(&mut record.object.siblings).into_iter().map(written));
     for block in blocks {
-        let mut reader = Reader::within(codec::unseal(block)?, block);
-        reader.slice(HEADER_BYTES)?;
-        while reader.remaining() > 0 {
-            let delta = Delta::read(&mut reader)?;
+        for delta in read_block(block)? {
             fates.extend(delta.removed.into_iter().map(|removed| (removed.dot, None)));
             fates.extend(delta.written.siblings.into_iter().map(written));
             record.actor_epoch = (delta.actor_epoch != Hlc::default()).then_some(delta.actor_epoch);

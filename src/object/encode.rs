@@ -2,9 +2,9 @@
 //!
 //! ```text
 //! 0     format version: 1, or 2 for an object that has members, or an expiry that was set for some
-//! piece (version 2) the place where the page ends, itself not included; empty: nothing follows. There is one page so far
-//! u64   (version 2, first page) the key's expiry register: its HLC; 0: never set
-//! u64   (version 2, first page) absolute Unix milliseconds; 0: none
+//! piece (version 2) always empty, for an object is the whole collection
+//! u64   (version 2) the key's expiry register: its HLC; 0: never set
+//! u64   (version 2) absolute Unix milliseconds; 0: none
 //! list  context entries, sorted by actor, 24 bytes each: node tag u64, epoch u64, HLC u64
 //! list  siblings, sorted by dot, each:
 //!         u32   which context entry holds its actor; the highest bit: the dot's HLC is that entry's, too; in version 2 the next one: it
@@ -149,12 +149,7 @@ impl<V: Value> Sibling<V> {
             put_u64(out, self.writer.0);
         }
         if !self.increments.is_empty() {
-            put_count(out, self.increments.len());
-            for (actor, hlc, sum) in &self.increments {
-                put_actor(out, actor);
-                put_u64(out, hlc.0);
-                put_i64(out, *sum);
-            }
+            put_increments(out, &self.increments);
         }
         if let Some(Name { kind, name }) = &self.name {
             put_u8(out, *kind as u8);
@@ -191,13 +186,7 @@ impl<V: Value> Sibling<V> {
             _ => (register, expires),
         };
         let writer = if flags & WRITER != 0 { NodeTag(reader.u64()?) } else { actor.node };
-        let increments = if flags & INCREMENTS != 0 {
-            let count = reader.count(INCREMENT_BYTES)?;
-            let read = |_| Ok((read_actor(reader)?, Hlc(reader.u64()?), reader.i64()?));
-            (0..count).map(read).collect::<Result<_, _>>()?
-        } else {
-            Vec::new()
-        };
+        let increments = if flags & INCREMENTS != 0 { read_increments(reader)? } else { Vec::new() };
         let name = if has_members && at & NAMED != 0 { Some(read_name(reader)?) } else { None };
         let value = if flags & VALUE != 0 { Some(V::read(reader, flags & KINDS)?) } else { None };
         siblings.push(Sibling { dot, writer, value, name, expiry, increments, counter: flags & COUNTER != 0 });
@@ -208,11 +197,10 @@ impl<V: Value> Sibling<V> {
 /// Appends all that stands before the first sibling; with a `lifetime` in the second version.
 pub(super) fn put_header(out: &mut Vec<u8>, lifetime: Option<Register>, context: &Context, siblings: usize) {
     match lifetime {
-        Some((set, at)) => {
+        Some(lifetime) => {
             put_u8(out, VERSION_OF_MEMBERS);
             put_bytes(out, &[]);
-            put_u64(out, set.0);
-            put_u64(out, at.unwrap_or_default());
+            put_register(out, lifetime);
         }
         None => put_u8(out, VERSION),
     }
@@ -260,6 +248,15 @@ pub(super) fn read_lifetime(reader: &mut Reader<'_>) -> Result<Register, Damaged
     if !reader.bytes()?.is_empty() {
         return Err(Damaged::Malformed("page of a collection"));
     }
+    read_register(reader)
+}
+
+pub(super) fn put_register(out: &mut Vec<u8>, (set, at): Register) {
+    put_u64(out, set.0);
+    put_u64(out, at.unwrap_or_default());
+}
+
+pub(super) fn read_register(reader: &mut Reader<'_>) -> Result<Register, Damaged> {
     let set = Hlc(reader.u64()?);
     let at = reader.u64()?;
     Ok((set, (at != 0).then_some(at)))
@@ -270,11 +267,25 @@ fn read_name(reader: &mut Reader<'_>) -> Result<Name, Damaged> {
     Ok(Name { kind, name: reader.shared()? })
 }
 
-fn put_actor(out: &mut Vec<u8>, actor: &Actor) {
+pub(super) fn put_increments(out: &mut Vec<u8>, increments: &[(Actor, Hlc, i64)]) {
+    put_count(out, increments.len());
+    for (actor, hlc, sum) in increments {
+        put_actor(out, actor);
+        put_u64(out, hlc.0);
+        put_i64(out, *sum);
+    }
+}
+
+pub(super) fn read_increments(reader: &mut Reader<'_>) -> Result<Vec<(Actor, Hlc, i64)>, Damaged> {
+    let count = reader.count(INCREMENT_BYTES)?;
+    (0..count).map(|_| Ok((read_actor(reader)?, Hlc(reader.u64()?), reader.i64()?))).collect()
+}
+
+pub(super) fn put_actor(out: &mut Vec<u8>, actor: &Actor) {
     put_u64(out, actor.node.0);
     put_u64(out, actor.actor_epoch.0);
 }
 
-fn read_actor(reader: &mut Reader<'_>) -> Result<Actor, Damaged> {
+pub(super) fn read_actor(reader: &mut Reader<'_>) -> Result<Actor, Damaged> {
     Ok(Actor { node: NodeTag(reader.u64()?), actor_epoch: Hlc(reader.u64()?) })
 }

@@ -28,7 +28,7 @@ pub struct GcBounds<'a> {
 }
 
 impl GcBounds<'_> {
-    fn forgets(&self, actor: &Actor, hlc: Hlc) -> bool {
+    pub(super) fn forgets(&self, actor: &Actor, hlc: Hlc) -> bool {
         hlc < self.ids_from || (self.is_member)(actor)
     }
 }

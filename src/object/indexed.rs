@@ -1,4 +1,5 @@
-//! A long collection in memory, with its members by name, and by score: to change or show some of them the others need not be looked at.
+//! The index of a long collection, with its members by name, and by score: to change or show some of them the others need not be looked at, nor be in
+//! memory. Both orders are B+ trees, whose nodes lie in pages under a [root record](root).
 //!
 //! # Contract
 //! - It says the same as the [`Record`] it was made of, and goes on to with every [change](Indexed::take).
@@ -6,6 +7,8 @@
 //!   most common ones have a [fast path](in_place).
 //! - A change that another replica sends alone is [applied](Indexed::apply) only where merging its whole object would have come to the same,
 //!   but for which members an [expiry] has been written into.
+//! - Context, expiry and tombstones are the whole collection's, and lie in no page. So homes may cut it differently, and a page that is lost covers nothing: the
+//!   index [has failed](Indexed::has_failed), and nothing that it has told or changed since counts.
 //!
 //! # What it refuses to do
 //! Only collections are indexed all of whose members have one expiry in effect, so that one member that stays can stand for all others: nearly
@@ -22,20 +25,17 @@ use super::{Object, Sibling};
 use crate::causality::{Context, Dot, Hlc};
 use crate::collection::{self, Change, Collection, Kind, Member, Write};
 use crate::key::StorageKey;
-use crate::ranked_map::{Named, RankedMap};
-use bytes::Bytes;
-use entry::IndexEntry;
+use crate::mutation::{Mutation, is_broken};
+use crate::ranked_map::{Entry, Pages, RankedMap};
+use entry::{IndexEntry, Pair};
 use expiry::ExpiryBounds;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 /// So many siblings may share their names with newer ones.
 const RIVALS_MAX: usize = 64;
 
-/// What a member takes in memory beyond its bytes in a record, and its place among the scores; with the room that blocks and allocator leave free.
-const MEMBER_MEMORY_BYTES: usize = 180;
-const SCORE_MEMORY_BYTES: usize = 60;
-
-/// See the module. A clone shares the members that do not change: it costs next to nothing, and shows one moment for as long as it is kept.
+/// See the module.
 #[derive(Clone, Debug)]
 pub struct Indexed {
     actor_epoch: Option<Hlc>,
@@ -53,8 +53,10 @@ pub struct Indexed {
     members: RankedMap<IndexEntry>,
     /// Older siblings of some of these names.
     rivals: Vec<Sibling<Held>>,
-    /// Once somebody has asked for it: the names of a sorted set by score.
-    scores: Option<RankedMap<Bytes>>,
+    /// The members of a sorted set by their scores ([`score_order`](crate::collection::score_order)), then by their names.
+    scores: RankedMap<Pair>,
+    /// Where the pages of both are.
+    pages: Option<Arc<dyn Pages>>,
     tombstones: Vec<Sibling<Held>>,
     /// Of all siblings' digests.
     digests: u128,
@@ -79,7 +81,8 @@ impl Indexed {
             lowest,
             members: RankedMap::default(),
             rivals: Vec::new(),
-            scores: None,
+            scores: RankedMap::default(),
+            pages: None,
             tombstones: Vec::new(),
             digests: 0,
             changes: 0,
@@ -91,20 +94,38 @@ impl Indexed {
         // In their order they take little time, and little room.
         siblings.sort_unstable_by_key(|(key, _)| *key);
         for (_, sibling) in siblings {
-            indexed.put(sibling)?;
+            indexed.put_unscored(sibling)?;
+        }
+        if kind == Kind::SortedSet {
+            let mut scores = Vec::with_capacity(indexed.len());
+            indexed.members.for_each(|entry| scores.push(indexed.scored_pair(entry)))?;
+            scores.sort_unstable_by(|one, other| one.0.cmp(&other.0).then_with(|| one.1.name().cmp(other.1.name())));
+            indexed.scores = scores.into_iter().collect();
         }
         Some(indexed)
     }
 
-    /// The record that says the same.
-    pub fn record(&self) -> Record {
-        let members = self.members.iter().map(|entry| entry.sibling(self.kind));
-        let mut siblings: Vec<_> = members.chain(self.rivals.iter().chain(&self.tombstones).cloned()).collect();
+    /// The record that says the same; `None` if it [has failed](Indexed::has_failed).
+    pub fn record(&self) -> Option<Record> {
+        let mut siblings = Vec::with_capacity(self.len() + self.rivals.len() + self.tombstones.len());
+        // Whether a page was missing is asked in the end.
+        self.members.for_each(|entry| siblings.push(entry.sibling(self.kind)));
+        siblings.extend(self.rivals.iter().chain(&self.tombstones).cloned());
         siblings.sort_unstable_by_key(|sibling| sibling.dot);
-        Record {
+        self.sound(Record {
             actor_epoch: self.actor_epoch,
             object: Object { context: self.context.clone(), siblings, lifetime: self.lifetime },
-        }
+        })
+    }
+
+    /// Whether one of its pages could not be read.
+    pub fn has_failed(&self) -> bool {
+        (self.members.has_failed() || self.scores.has_failed()) && !is_broken(Mutation::LostPageIsEmpty)
+    }
+
+    /// An answer, unless a page was missing for it.
+    fn sound<T>(&self, answer: T) -> Option<T> {
+        (!self.has_failed()).then_some(answer)
     }
 
     /// What it is a collection of.
@@ -137,12 +158,6 @@ impl Indexed {
         self.newest.1.is_some_and(|at| at <= now_ms)
     }
 
-    /// Below this GC watermark nothing of it is forgotten; `None` if it has no tombstone, and does not expire.
-    pub fn collectable_from(&self) -> Option<Hlc> {
-        let from = if self.tombstones.is_empty() { Hlc::from_ms(self.expiry()?) } else { Hlc(0) };
-        Some(self.highest().max(from))
-    }
-
     /// Its context, lifetime and tombstones: all but the members.
     pub fn past(&self) -> Object<Held> {
         let mut siblings = self.tombstones.clone();
@@ -150,16 +165,25 @@ impl Indexed {
         Object { context: self.context.clone(), siblings, lifetime: self.lifetime }
     }
 
-    /// The object without the members that this context covers.
-    pub fn unseen_by(&self, seen: &Context) -> Object<Held> {
+    /// The object without the members that this context covers; `None` if it [has failed](Indexed::has_failed).
+    pub fn unseen_by(&self, seen: &Context) -> Option<Object<Held>> {
         let mut object = self.past();
         if !seen.descends(&self.context) {
-            let members = self.members.iter().filter(|entry| !seen.covers(&entry.dot));
-            object.siblings.extend(members.map(|entry| entry.sibling(self.kind)));
-            object.siblings.extend(self.rivals.iter().filter(|rival| !seen.covers(&rival.dot)).cloned());
+            object.siblings.extend(self.siblings_where(|dot| !seen.covers(dot))?);
             object.siblings.sort_unstable_by_key(|sibling| sibling.dot);
         }
-        object
+        Some(object)
+    }
+
+    /// The members with such dots, in no order.
+    fn siblings_where(&self, is_meant: impl Fn(&Dot) -> bool) -> Option<Vec<Sibling<Held>>> {
+        let mut siblings: Vec<_> = self.rivals.iter().filter(|rival| is_meant(&rival.dot)).cloned().collect();
+        self.members.for_each(|entry| {
+            if is_meant(&entry.dot) {
+                siblings.push(entry.sibling(self.kind));
+            }
+        })?;
+        Some(siblings)
     }
 
     /// What WATCH remembers of it, unless it [is over](Indexed::is_over).
@@ -177,12 +201,6 @@ impl Indexed {
     /// About how many bytes its record has.
     pub fn bytes(&self) -> usize {
         self.bytes
-    }
-
-    /// About how much memory it takes.
-    pub fn memory_bytes(&self) -> usize {
-        let scored = if self.kind == Kind::SortedSet { SCORE_MEMORY_BYTES } else { 0 };
-        self.bytes + self.len() * (MEMBER_MEMORY_BYTES + scored)
     }
 
     /// Rises with each change.
@@ -210,25 +228,15 @@ impl Indexed {
         self.members.range(ranks).map(|(_, entry)| self.shown(entry))
     }
 
-    /// All that readers see, in the order in which they see it.
-    pub fn held(&self) -> collection::Held {
-        let mut members: Vec<(Dot, Member)> = self.members.iter().map(|entry| (entry.dot, self.shown(entry))).collect();
+    /// All that readers see, in the order in which they see it; `None` if it [has failed](Indexed::has_failed).
+    pub fn held(&self) -> Option<collection::Held> {
+        let mut members: Vec<(Dot, Member)> = Vec::with_capacity(self.len());
+        self.members.for_each(|entry| members.push((entry.dot, self.shown(entry))))?;
         if self.kind != Kind::List {
             members.sort_unstable_by_key(|(dot, _)| *dot);
         }
         let members = members.into_iter().map(|(_, member)| member).collect();
-        collection::Held::Collection(Collection { kind: self.kind, members })
-    }
-
-    /// The names of a sorted set's members by their scores ([`score_order`](crate::collection::score_order)), then by themselves.
-    pub fn by_score(&mut self) -> &RankedMap<Bytes> {
-        if self.scores.is_none() {
-            let mut all: Vec<(u64, Bytes)> =
-                self.members(0..self.len()).map(|member| (order(&member), member.name)).collect();
-            all.sort_unstable();
-            self.scores = Some(all.into_iter().collect());
-        }
-        self.scores.get_or_insert_default()
+        self.sound(collection::Held::Collection(Collection { kind: self.kind, members }))
     }
 
     fn entry(&self, name: &[u8]) -> Option<&IndexEntry> {
@@ -239,22 +247,40 @@ impl Indexed {
         self.rivals.iter().any(|rival| rival.is_named(self.kind, name))
     }
 
+    /// Whether readers see its value as it lies there.
+    fn is_plain(&self, entry: &IndexEntry) -> bool {
+        entry.is_plain() && !self.has_rival(entry.name())
+    }
+
     fn shown(&self, entry: &IndexEntry) -> Member {
-        let name = entry.name();
-        if entry.is_plain() && !self.has_rival(name) {
-            return entry.member();
+        if self.is_plain(entry) {
+            return entry.pair.member();
         }
-        let object = Object { context: Context::new(), siblings: self.siblings_of(name), lifetime: self.newest };
+        let name = entry.name();
+        let siblings = self.with_rivals(name, Some(entry));
+        let object = Object { context: Context::new(), siblings, lifetime: self.newest };
         // None of them has expired, or nobody would ask.
         let value = object.siblings_of(self.kind, name, 0).pop().map(|(_, value)| value);
-        Member { value: value.unwrap_or_default(), ..entry.member() }
+        Member { value: value.unwrap_or_default(), ..entry.pair.member() }
+    }
+
+    /// A member as it stands among the scores.
+    fn scored_pair(&self, entry: &IndexEntry) -> (u64, Pair) {
+        let pair = match self.is_plain(entry) {
+            true => entry.pair.clone(),
+            false => Pair::new(entry.name(), &self.shown(entry).value),
+        };
+        (order(pair.value()), pair)
     }
 
     /// All siblings of a name, sorted by dot.
     fn siblings_of(&self, name: &[u8]) -> Vec<Sibling<Held>> {
+        self.with_rivals(name, self.entry(name))
+    }
+
+    fn with_rivals(&self, name: &[u8], newest: Option<&IndexEntry>) -> Vec<Sibling<Held>> {
         let rivals = self.rivals.iter().filter(|rival| rival.is_named(self.kind, name)).cloned();
-        let newest = self.entry(name).map(|entry| entry.sibling(self.kind));
-        let mut siblings: Vec<_> = rivals.chain(newest).collect();
+        let mut siblings: Vec<_> = rivals.chain(newest.map(|entry| entry.sibling(self.kind))).collect();
         siblings.sort_unstable_by_key(|sibling| sibling.dot);
         siblings
     }
@@ -282,12 +308,12 @@ impl Indexed {
 
     /// The [part](Indexed::part) for changes of these members.
     pub fn part_with(&self, names: BTreeSet<&[u8]>) -> Option<Object<Held>> {
-        let stays = self.members.iter().find(|entry| !names.contains(entry.name()))?;
+        let (_, stays) = self.members.range(0..self.len()).find(|(_, entry)| !names.contains(entry.name()))?;
         let named = names.into_iter().flat_map(|name| self.siblings_of(name));
         let mut siblings: Vec<_> = named.chain([stays.sibling(self.kind)]).collect();
         siblings.extend(self.tombstones.iter().cloned());
         siblings.sort_unstable_by_key(|sibling| sibling.dot);
-        Some(Object { context: self.context.clone(), siblings, lifetime: self.newest })
+        self.sound(Object { context: self.context.clone(), siblings, lifetime: self.newest })
     }
 
     /// Takes over what an edit has made of a [part](Indexed::part), in the name born at `actor_epoch`. Gives the change; `None` if it cannot be indexed any
@@ -385,22 +411,30 @@ impl Indexed {
         let mut is_replaced = is_replaced.into_iter();
         removed.retain(|one| is_replaced.next() == Some(true) || self.take_out(one));
         others.into_iter().try_for_each(|sibling| self.put(sibling))?;
-        Some(removed)
+        self.sound(removed)
     }
 
     /// Adds a sibling. `None` if this cannot be indexed any more.
     fn put(&mut self, sibling: &Sibling<Held>) -> Option<()> {
+        match name_of(sibling) {
+            Some(name) => self.rescored(name, |index| index.put_unscored(sibling)),
+            None => self.put_unscored(sibling),
+        }
+    }
+
+    /// The same, and leaves the scores as they are.
+    fn put_unscored(&mut self, sibling: &Sibling<Held>) -> Option<()> {
         match (name_of(sibling), &sibling.value) {
             (None, None) => self.put_tombstone(sibling.clone()),
-            (Some(name), _) if self.fits(sibling) => self.rescored(name, |index| {
-                let other = index.put_entry(IndexEntry::of(sibling));
+            (Some(_), _) if self.fits(sibling) => {
+                let other = self.put_entry(IndexEntry::of(sibling));
                 let older =
-                    other.and_then(|other| if other.dot > sibling.dot { index.put_entry(other) } else { Some(other) });
+                    other.and_then(|other| if other.dot > sibling.dot { self.put_entry(other) } else { Some(other) });
                 if let Some(older) = older {
-                    index.count_in(older.dot, older.digest(), older.encoded_bytes());
-                    index.rivals.push(older.sibling(index.kind));
+                    self.count_in(older.dot, older.digest(), older.encoded_bytes());
+                    self.rivals.push(older.sibling(self.kind));
                 }
-            }),
+            }
             _ => return None,
         }
         (self.rivals.len() <= RIVALS_MAX).then_some(())
@@ -464,15 +498,19 @@ impl Indexed {
 
     /// Changes siblings of one name, and its place among the scores.
     fn rescored<T>(&mut self, name: &[u8], change: impl FnOnce(&mut Indexed) -> T) -> T {
-        let Some(mut scores) = self.scores.take() else { return change(self) };
-        if let Some(member) = self.member(name) {
-            scores.remove((order(&member), name));
+        if self.kind != Kind::SortedSet {
+            return change(self);
         }
+        let scored = |index: &Indexed| index.entry(name).map(|entry| index.scored_pair(entry));
+        let before = scored(self).map(|(order, _)| order);
         let answer = change(self);
-        if let Some(member) = self.member(name) {
-            scores.insert(order(&member), member.name);
+        let after = scored(self);
+        if let Some(before) = before.filter(|before| after.as_ref().is_none_or(|(after, _)| after != before)) {
+            self.scores.remove((before, name));
         }
-        self.scores = Some(scores);
+        if let Some((order, pair)) = after {
+            self.scores.insert(order, pair);
+        }
         answer
     }
 }
@@ -482,16 +520,17 @@ fn name_of(sibling: &Sibling<Held>) -> Option<&[u8]> {
 }
 
 /// Where a member's score stands among others.
-fn order(member: &Member) -> u64 {
-    collection::score_order(collection::score(&member.value).unwrap_or_default())
+fn order(score: &[u8]) -> u64 {
+    collection::score_order(collection::score(score).unwrap_or_default())
 }
 
-mod copying;
 pub mod difference;
 mod entry;
 mod expiry;
+mod gc;
 pub mod in_place;
 pub mod listing;
+pub mod root;
 mod selection;
 
 #[cfg(test)]

@@ -23,6 +23,9 @@ use bytes::Bytes;
 
 const WHOLE: u8 = 1;
 const HEAD: u8 = 2;
+/// The first byte of a [root record](super::indexed::root).
+pub(super) const ROOT: u8 = 4;
+const ROOT_BYTES_MIN: usize = 128;
 const HEADER_BYTES: usize = 9;
 const SEAL_BYTES: usize = 4;
 
@@ -122,9 +125,14 @@ pub fn packed_unchecked(record: &[u8]) -> Option<Packed<'_>> {
 /// A collection whose record has at least so many bytes may be changed by [deltas](super::delta) behind it. In a simulation a few members are enough.
 pub const LONG_BYTES: usize = if cfg!(feature = "simulation") { 200 } else { 8 << 10 };
 
-/// Whether it is the record of a long collection.
+/// Whether it is the record of a long collection: one that has all members, or the root of their pages.
 pub fn is_long_collection(record: &[u8]) -> bool {
-    record.len() >= LONG_BYTES && record[0] == WHOLE && record[HEADER_BYTES] == VERSION_OF_MEMBERS
+    is_root(record) || (record.len() >= LONG_BYTES && record[0] == WHOLE && record[HEADER_BYTES] == VERSION_OF_MEMBERS)
+}
+
+/// Whether it is a [root record](super::indexed::root). That is no [`Record`]: only the store sees it.
+pub fn is_root(record: &[u8]) -> bool {
+    record.len() >= ROOT_BYTES_MIN && record[0] == ROOT
 }
 
 /// Whether all values are in a record's bytes.

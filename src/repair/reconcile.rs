@@ -40,7 +40,7 @@ pub async fn pull(replica: &Arc<Replica>, link: &Link, key: &StorageKey) -> Resu
     // From before the home is asked: what it says is as good as read at it.
     let gc_watermark = replica.gc_watermark().max(Hlc(1));
     replica.load_index(key).await;
-    let outline = aside(replica, key, |replica, key| Some(replica.snapshot_indexed(key)?.outline(key))).await;
+    let outline = aside(replica, key, |replica, key| replica.snapshot_indexed(key)?.outline(key)).await;
     let Some(outline) = outline else { return Ok(None) };
     let request = request_body(key, Some(&outline));
     let asked_bytes = request.len();

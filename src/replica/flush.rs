@@ -26,6 +26,7 @@ use crate::key::{DATABASES, SLOTS, StorageKey};
 use crate::message::control::Reached;
 use crate::object::Object;
 use crate::object::flush::{FlushVector, FlushVectors};
+use crate::object::indexed::root::writes_in;
 use crate::object::record::Record;
 use crate::object::value::Value;
 use crate::storage::batch::Batch;
@@ -186,9 +187,16 @@ impl Replica {
     pub fn find_seen(&self, saved: Option<&[u8]>, flushed: u64) -> Result<(), StorageError> {
         let covered = flushed == 0 || saved.is_some_and(|saved| self.flushes.seen.restore(saved, flushed).is_ok());
         let see = &mut |key: &[u8], value: &[u8]| {
-            let key = StorageKey::from_bytes(Bytes::copy_from_slice(key));
-            if let (Some(key), Ok(record)) = (key, Record::decode(&Bytes::copy_from_slice(value))) {
-                self.flushes.seen.note(key.database(), &record.object, self.tag);
+            let Some(key) = StorageKey::from_bytes(Bytes::copy_from_slice(key)) else {
+                return ControlFlow::Continue(());
+            };
+            let value = Bytes::copy_from_slice(value);
+            match Record::decode(&value) {
+                Ok(record) => self.flushes.seen.note(key.database(), &record.object, self.tag),
+                Err(_) => {
+                    let others = writes_in(&value).into_iter().filter(|(writer, _)| *writer != self.tag);
+                    others.for_each(|(writer, hlc)| self.flushes.seen.raise(key.database(), writer, hlc));
+                }
             }
             ControlFlow::Continue(())
         };

@@ -1,4 +1,4 @@
-//! Loads the indexes of long collections ahead of use: that takes up to seconds, and must not hold the thread that serves everybody.
+//! Loads the indexes of long collections ahead of use: where many deltas have to be done again that takes up to seconds, and must not hold the thread that serves everybody.
 //!
 //! # Contract
 //! - At most [`LANES`] are loaded at a time, and each once, however many wait for it. Those go on in the order in which they came.

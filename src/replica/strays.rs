@@ -11,7 +11,7 @@ use crate::key::StorageKey;
 use crate::object::Object;
 use crate::object::record::Record;
 use crate::storage::batch::{Batch, Edit};
-use crate::storage::engine::Keyspace;
+use crate::storage::deltas::Skip;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
 use std::ops::ControlFlow;
@@ -45,7 +45,7 @@ impl Replica {
     pub fn first_key(&self, database: u8, from: &[u8], to: Option<&[u8]>) -> Result<Option<StorageKey>, StorageError> {
         self.store.commit_barrier()?;
         let mut first = None;
-        self.store.scan(Keyspace::Objects, from, to, &mut |key, _| {
+        self.store.scan_objects(from, to, Skip::All, &mut |key, _| {
             let key = StorageKey::from_bytes(Bytes::copy_from_slice(key));
             first = key.filter(|key| key.database() == database);
             if first.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -68,7 +68,7 @@ impl Replica {
         let (mut next, mut deleted) = (Bytes::copy_from_slice(from), 0);
         loop {
             let mut keys = Vec::new();
-            self.store.scan(Keyspace::Objects, &next, to, &mut |key, _| {
+            self.store.scan_objects(&next, to, Skip::All, &mut |key, _| {
                 keys.push(Bytes::copy_from_slice(key));
                 if keys.len() < PAGE { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })?;

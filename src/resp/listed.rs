@@ -64,7 +64,10 @@ impl Listed {
             if out.len() >= bytes_max {
                 return Some(from);
             }
-            let members = self.listing.members(from, READ_AT_ONCE);
+            let Some(members) = self.listing.members(from, READ_AT_ONCE) else {
+                out.break_off();
+                break;
+            };
             members.into_iter().for_each(|member| self.encode_member(member, protocol, out));
             from += READ_AT_ONCE;
         }

@@ -63,6 +63,8 @@ pub(super) enum Ended {
     Overdue,
     #[error("it held memory that others waited for, and hardly sent or read anything")]
     InTheWay,
+    #[error("a page of the collection that it was being sent could not be read; see to this node's disk")]
+    Unreadable,
     #[error("the node stops")]
     Stopping,
     #[error("{0}")]
@@ -92,7 +94,7 @@ pub async fn serve(stream: Stream, session: Session, server: Arc<Server>, stop: 
         Err(ended) => ended,
     };
     match ended {
-        Ended::Browser | Ended::Overdue | Ended::InTheWay => {
+        Ended::Browser | Ended::Overdue | Ended::InTheWay | Ended::Unreadable => {
             tracing::warn!("connection {id} from {address} closed: {ended}")
         }
         _ => tracing::debug!("connection {id} from {address} closed: {ended}"),

@@ -99,7 +99,9 @@ impl ReplyWriter {
     pub(super) async fn part(&mut self, answers: &[Answer]) {
         let mut out = Body::default();
         answers.iter().for_each(|answer| answer.reply.encode(answer.protocol, &mut out));
-        let _ = tokio::time::timeout(FAREWELL, write_all(&mut self.stream, &out, &self.progress)).await;
+        if !out.is_broken_off() {
+            let _ = tokio::time::timeout(FAREWELL, write_all(&mut self.stream, &out, &self.progress)).await;
+        }
     }
 
     /// Ends the connection. By TLS the client is told that it was no accident.
@@ -134,6 +136,9 @@ impl ReplyWriter {
     }
 
     async fn flush(&mut self) -> Result<(), Ended> {
+        if self.output.is_broken_off() {
+            return Err(Ended::Unreadable);
+        }
         if self.output.is_empty() {
             return Ok(());
         }

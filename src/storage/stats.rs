@@ -58,6 +58,10 @@ pub struct StoreStats {
     pub index_bytes: u64,
     /// How many of them had to go for want of more.
     pub indexes_evicted: u64,
+    /// Pages of long collections that were read.
+    pub pages_read: u64,
+    /// And written.
+    pub pages_written: u64,
 }
 
 #[derive(Default)]

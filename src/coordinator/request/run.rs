@@ -146,7 +146,7 @@ impl Coordinator {
 
     fn needs_loading(&self, operation: &Operation) -> bool {
         uses_index(operation)
-            && self.glance().nodes.len() > 1
+            && (self.replica.has_index(&operation.key) || self.glance().nodes.len() > 1)
             && self.replica.index_state(&operation.key) == IndexState::Cold
     }
 

@@ -47,10 +47,10 @@ fn bucket(dot: &Dot, buckets: usize) -> usize {
 }
 
 impl Indexed {
-    /// What to ask another replica with. Looks at every member.
-    pub fn outline(&self, key: &StorageKey) -> Outline {
-        let sums = self.sums(&self.context, self.len() / BUCKET_MEMBERS + 1);
-        Outline { summary: self.summary(key), context: self.context.clone(), sums }
+    /// What to ask another replica with. Looks at every member; `None` if one could not be read.
+    pub fn outline(&self, key: &StorageKey) -> Option<Outline> {
+        let sums = self.sums(&self.context, self.len() / BUCKET_MEMBERS + 1)?;
+        Some(Outline { summary: self.summary(key), context: self.context.clone(), sums })
     }
 
     /// What to answer; `None` if one had expired when the other was given longer. Looks at every member.
@@ -58,9 +58,9 @@ impl Indexed {
         if !self.can_merge(asked.summary.newest) {
             return None;
         }
-        let sums = self.sums(&asked.context, asked.sums.len());
+        let sums = self.sums(&asked.context, asked.sums.len())?;
         let differs: Vec<bool> = sums.iter().zip(&asked.sums).map(|(own, other)| own != other).collect();
-        let mut siblings = self.disputed(asked, &differs);
+        let mut siblings = self.disputed(asked, &differs)?;
         siblings.extend(self.tombstones.iter().cloned());
         siblings.sort_unstable_by_key(|sibling| sibling.dot);
         let part = Object { context: self.context.clone(), siblings, lifetime: self.lifetime };
@@ -81,9 +81,10 @@ impl Indexed {
         if !expires_alike || !own.includes(&asked.summary) || differs.len() != asked.sums.len() {
             return None;
         }
+        let disputed = self.disputed(asked, &differs)?;
         self.merge_lifetime(part.lifetime)?;
         let (mut removed, mut is_news) = (Vec::new(), vec![true; part.siblings.len()]);
-        for held in self.disputed(asked, &differs) {
+        for held in disputed {
             match part.siblings.binary_search_by_key(&held.dot, |sibling| sibling.dot) {
                 Ok(at) => is_news[at] = part.siblings[at] != held,
                 Err(_) if part.context.covers(&held.dot) => removed.push(Removed::of(&held)),
@@ -100,22 +101,21 @@ impl Indexed {
     }
 
     /// The sums of the members that a context covers.
-    fn sums(&self, context: &Context, buckets: usize) -> Vec<u64> {
+    fn sums(&self, context: &Context, buckets: usize) -> Option<Vec<u64>> {
         let mut sums = vec![0u64; buckets];
-        let members = self.members.iter().map(|entry| (entry.dot, entry.digest()));
-        let rivals = self.rivals.iter().map(|rival| (rival.dot, rival.digest()));
-        for (dot, digest) in members.chain(rivals).filter(|(dot, _)| context.covers(dot)) {
-            let sum = &mut sums[bucket(&dot, buckets)];
-            *sum = sum.wrapping_add(digest as u64);
-        }
-        sums
+        let mut add = |dot: &Dot, digest: u128| {
+            if context.covers(dot) {
+                let sum = &mut sums[bucket(dot, buckets)];
+                *sum = sum.wrapping_add(digest as u64);
+            }
+        };
+        self.members.for_each(|entry| add(&entry.dot, entry.digest()))?;
+        self.rivals.iter().for_each(|rival| add(&rival.dot, rival.digest()));
+        Some(sums)
     }
 
     /// The members of which the sums do not show that both hold them.
-    fn disputed(&self, asked: &Outline, differs: &[bool]) -> Vec<Sibling<Held>> {
-        let is_disputed = |dot: &Dot| !asked.context.covers(dot) || differs[bucket(dot, differs.len())];
-        let members = self.members.iter().filter(|entry| is_disputed(&entry.dot));
-        let rivals = self.rivals.iter().filter(|rival| is_disputed(&rival.dot));
-        members.map(|entry| entry.sibling(self.kind)).chain(rivals.cloned()).collect()
+    fn disputed(&self, asked: &Outline, differs: &[bool]) -> Option<Vec<Sibling<Held>>> {
+        self.siblings_where(|dot| !asked.context.covers(dot) || differs[bucket(dot, differs.len())])
     }
 }

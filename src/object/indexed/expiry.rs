@@ -9,6 +9,7 @@
 //! Only the register travels. Replicas that held the same write it into the same members.
 
 use super::Indexed;
+use super::entry::IndexEntry;
 use crate::causality::Dot;
 use crate::mutation::{Mutation, is_broken};
 use crate::object::delta::Delta;
@@ -22,8 +23,8 @@ const REWRITTEN_AT_ONCE: usize = 1024;
 /// No member's own register ends before the one or after the other, in Unix milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ExpiryBounds {
-    earliest: u64,
-    latest: u64,
+    pub(super) earliest: u64,
+    pub(super) latest: u64,
 }
 
 impl ExpiryBounds {
@@ -66,7 +67,7 @@ impl Indexed {
         if lifetime > self.newest && self.can_merge(lifetime) && !is_broken(Mutation::ExpiryAlwaysLazy) {
             let (is_any_over, latest) = (self.is_any_over(lifetime), end(self.newest).min(end(lifetime)));
             if is_any_over || self.expiry_bounds.latest > latest {
-                let pieces = self.rewrite(lifetime, |own| is_any_over || end(own) > latest);
+                let pieces = self.rewrite(lifetime, |own| is_any_over || end(own) > latest)?;
                 deltas.extend(pieces.into_iter().map(|siblings| self.written(siblings)));
             }
         }
@@ -102,19 +103,20 @@ impl Indexed {
     }
 
     fn find_expiry_bounds(&mut self) {
-        let members = self.members.iter().map(|entry| entry.expiry);
-        let rivals = self.rivals.iter().map(|rival| rival.expiry);
-        self.expiry_bounds = members.chain(rivals).fold(ExpiryBounds::NONE, ExpiryBounds::with);
+        let mut bounds = self.rivals.iter().map(|rival| rival.expiry).fold(ExpiryBounds::NONE, ExpiryBounds::with);
+        if self.members.for_each(|entry| bounds = bounds.with(entry.expiry)).is_some() {
+            self.expiry_bounds = bounds;
+        }
     }
 
     /// Writes a register into the members whose own is due, where they lie. Gives those in pieces, each sorted by dot.
-    fn rewrite(&mut self, register: Register, is_due: impl Fn(Register) -> bool) -> Vec<Vec<Sibling<Held>>> {
+    fn rewrite(&mut self, register: Register, is_due: impl Fn(Register) -> bool) -> Option<Vec<Vec<Sibling<Held>>>> {
         let (mut pieces, mut piece) = (Vec::new(), Vec::new());
         let mut finish = |mut piece: Vec<Sibling<Held>>| {
             piece.sort_by_cached_key(|sibling| sibling.dot);
             pieces.push(piece);
         };
-        for entry in self.members.iter_mut().filter(|entry| is_due(entry.expiry)) {
+        let change = |entry: &mut IndexEntry| {
             let before = entry.digest();
             entry.expiry = register;
             self.digests = self.digests.wrapping_sub(before).wrapping_add(entry.digest());
@@ -122,16 +124,17 @@ impl Indexed {
             if piece.len() == REWRITTEN_AT_ONCE {
                 finish(std::mem::replace(&mut piece, Vec::with_capacity(REWRITTEN_AT_ONCE)));
             }
-        }
+        };
+        self.members.change_each(|entry| is_due(entry.expiry), change)?;
         for rival in self.rivals.iter_mut().filter(|rival| is_due(rival.expiry)) {
             let before = rival.digest();
             rival.expiry = register;
             self.digests = self.digests.wrapping_sub(before).wrapping_add(rival.digest());
             piece.push(rival.clone());
         }
-        finish(piece);
+        Some(piece).filter(|last| !last.is_empty()).into_iter().for_each(finish);
         self.find_expiry_bounds();
-        pieces
+        Some(pieces)
     }
 
     fn written(&self, siblings: Vec<Sibling<Held>>) -> Delta {

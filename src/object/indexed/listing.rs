@@ -1,6 +1,6 @@
 //! Many members of a long collection as they were at one moment, for who tells them one after the other.
 //!
-//! Nothing is copied for it: it shares the index's members, and keeps those that are changed meanwhile.
+//! Nothing is copied for it: it reads the index's pages one after the other, and keeps those that are changed meanwhile.
 
 use super::Indexed;
 use super::selection::{SHOWN_MAX, between};
@@ -8,6 +8,9 @@ use crate::collection::{Kind, Member, Needs, Request};
 use bytes::Bytes;
 use std::ops::Range;
 use std::sync::Arc;
+
+/// The pages of a collection with no more bytes are read first: so they stay in memory, and one that is lost is missed before anything is told.
+const LOADED_BYTES_MAX: usize = 1 << 20;
 
 /// See the module.
 #[derive(Clone, Debug)]
@@ -22,7 +25,7 @@ pub struct Listing {
 
 impl Indexed {
     /// The ranks of the members that a reading command is told, if those are not few; whether they are ranks by score, and whether the last comes first.
-    fn listed(&mut self, request: &Request) -> Option<(Range<usize>, bool, bool)> {
+    fn listed(&self, request: &Request) -> Option<(Range<usize>, bool, bool)> {
         let (length, is_scored) = (self.len(), self.kind == Kind::SortedSet);
         let (ranks, is_reverse) = match request.needs {
             Needs::Each => return Some((0..length, false, false)),
@@ -39,17 +42,20 @@ impl Indexed {
     }
 
     /// Whether a reading command is to be told its members by a [listing](Indexed::listing).
-    pub fn is_listed(&mut self, request: &Request) -> bool {
+    pub fn is_listed(&self, request: &Request) -> bool {
         self.listed(request).is_some()
     }
 
     /// The members that a reading command is told, if those are not few.
-    pub fn listing(&mut self, request: &Request) -> Option<Listing> {
+    pub fn listing(&self, request: &Request) -> Option<Listing> {
         let (ranks, by_score, is_reverse) = self.listed(request)?;
-        if by_score {
-            self.by_score();
+        if self.bytes <= LOADED_BYTES_MAX {
+            match by_score {
+                true => self.scores.range(ranks.clone()).for_each(drop),
+                false => self.members.range(ranks.clone()).for_each(drop),
+            }
         }
-        Some(Listing { indexed: Arc::new(self.clone()), ranks, by_score, is_reverse, _kept: Bytes::new() })
+        self.sound(Listing { indexed: Arc::new(self.snapshot()), ranks, by_score, is_reverse, _kept: Bytes::new() })
     }
 }
 
@@ -79,20 +85,19 @@ impl Listing {
         Listing { _kept: kept, ..self }
     }
 
-    /// The members from a place on, so many at most.
-    pub fn members(&self, from: usize, count: usize) -> Vec<Member> {
+    /// The members from a place on, so many at most; `None` if their page could not be read.
+    pub fn members(&self, from: usize, count: usize) -> Option<Vec<Member>> {
         let (from, to) = (from.min(self.len()), from.saturating_add(count).min(self.len()));
         let Range { start, end } = self.ranks;
         let ranks = if self.is_reverse { end - to..end - from } else { start + from..start + to };
-        let mut members: Vec<Member> = match &self.indexed.scores {
-            Some(scores) if self.by_score => {
-                scores.range(ranks).filter_map(|(_, name)| self.indexed.member(name)).collect()
-            }
-            _ => self.indexed.members(ranks).collect(),
-        };
+        let (indexed, mut members) = (&self.indexed, Vec::with_capacity(ranks.len()));
+        match self.by_score {
+            true => indexed.scores.visit(ranks, |_, pair| members.push(pair.member()))?,
+            false => indexed.members.visit(ranks, |_, entry| members.push(indexed.shown(entry)))?,
+        }
         if self.is_reverse {
             members.reverse();
         }
-        members
+        Some(members)
     }
 }

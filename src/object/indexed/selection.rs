@@ -18,7 +18,7 @@ const SEARCHED_AT_ONCE: usize = 256;
 
 impl Indexed {
     /// What a command has to see. `None` if it has to see more.
-    pub fn select(&mut self, request: &Request) -> Option<Selection> {
+    pub fn select(&self, request: &Request) -> Option<Selection> {
         let (mut members, mut beside, mut words) = (Vec::new(), None, None);
         let is_scored = self.kind == Kind::SortedSet;
         let length = self.len();
@@ -87,8 +87,7 @@ impl Indexed {
             Needs::Ranges(find) if is_scored => members = self.in_ranges(find, &request.words)?,
             Needs::Place { is_reverse } if is_scored => {
                 let member = request.words.get(2).and_then(|name| self.member(name));
-                let rank =
-                    member.as_ref().map_or(0, |member| self.by_score().rank((super::order(member), &member.name)));
+                let rank = member.as_ref().map_or(0, |one| self.scores.rank((super::order(&one.value), &one.name)));
                 beside = Some(if is_reverse && member.is_some() { length - 1 - rank } else { rank });
                 members.extend(member);
             }
@@ -113,7 +112,7 @@ impl Indexed {
             Needs::Place { .. } | Needs::Ranges(_) | Needs::Pivot => {}
         }
         let beside = beside.unwrap_or(length.saturating_sub(members.len()));
-        Some(Selection { held: Held::Collection(Collection { kind: self.kind, members }), beside, words })
+        self.sound(Selection { held: Held::Collection(Collection { kind: self.kind, members }), beside, words })
     }
 
     /// The elements of a list that a command needs, as they lie here. `None` if they do not lie side by side, or many are to be told.
@@ -126,11 +125,12 @@ impl Indexed {
             Needs::Elements => 0..length,
             _ => return None,
         };
-        (self.kind == Kind::List && (ranks.len() <= SHOWN_MAX || needs == Needs::Elements)).then(|| {
-            let mut elements = Vec::with_capacity(ranks.len());
-            elements.extend(self.members.range(ranks).map(|(_, entry)| entry.value()));
-            elements
-        })
+        if self.kind != Kind::List || (ranks.len() > SHOWN_MAX && needs != Needs::Elements) {
+            return None;
+        }
+        let mut elements = Vec::with_capacity(ranks.len());
+        elements.extend(self.members.range(ranks).map(|(_, entry)| entry.pair.value()));
+        self.sound(elements)
     }
 
     /// The members of these names, each once.
@@ -146,9 +146,13 @@ impl Indexed {
         let (length, mut found) = (self.len(), Vec::new());
         for from in (0..length).step_by(SEARCHED_AT_ONCE) {
             let to = length.min(from + SEARCHED_AT_ONCE);
-            let entries = self.members.range(if count < 0 { length - to..length - from } else { from..to });
-            found.extend(entries.filter(|(_, entry)| entry.value() == value).map(|(_, entry)| entry.member()));
-            if count != 0 && found.len() as u64 >= count.unsigned_abs() {
+            let ranks = if count < 0 { length - to..length - from } else { from..to };
+            let visited = self.members.visit(ranks, |_, entry| {
+                if entry.pair.value() == value {
+                    found.push(entry.pair.member());
+                }
+            });
+            if visited.is_none() || (count != 0 && found.len() as u64 >= count.unsigned_abs()) {
                 break;
             }
         }
@@ -157,13 +161,12 @@ impl Indexed {
     }
 
     /// The members of some ranks by score.
-    fn scored(&mut self, ranks: Range<usize>) -> Vec<Member> {
-        let names: Vec<Bytes> = self.by_score().range(ranks).map(|(_, name)| name.clone()).collect();
-        names.iter().filter_map(|name| self.member(name)).collect()
+    fn scored(&self, ranks: Range<usize>) -> Vec<Member> {
+        self.scores.range(ranks).map(|(_, pair)| pair.member()).collect()
     }
 
     /// The members of [`Needs::Ranges`], each once.
-    fn in_ranges(&mut self, FindRanges(find): FindRanges, words: &[Bytes]) -> Option<Vec<Member>> {
+    fn in_ranges(&self, FindRanges(find): FindRanges, words: &[Bytes]) -> Option<Vec<Member>> {
         let mut members = self.named(words.iter().skip(2));
         members.extend(self.members(0..1));
         for (from, below) in find(words, &members) {
@@ -179,7 +182,7 @@ impl Indexed {
     }
 
     /// The ranks of the members of a [`Needs::Span`].
-    pub(super) fn span(&mut self, request: &Request) -> Option<Range<usize>> {
+    pub(super) fn span(&self, request: &Request) -> Option<Range<usize>> {
         let Needs::Span { ends, is_reverse, skipped, count } = request.needs else { return None };
         let Range { start, end } = self.ranks(ends, &request.words, is_reverse)?;
         let (from, to) = (skipped.min(end - start), skipped.saturating_add(count).min(end - start));
@@ -187,8 +190,8 @@ impl Indexed {
     }
 
     /// The ranks between two ends. `None` if those are names, and the scores differ: then the members do not lie in the order of their names.
-    fn ranks(&mut self, ends: Ends, words: &[Bytes], is_reverse: bool) -> Option<Range<usize>> {
-        let scores = self.by_score();
+    fn ranks(&self, ends: Ends, words: &[Bytes], is_reverse: bool) -> Option<Range<usize>> {
+        let scores = &self.scores;
         let (start, end) = match ends {
             Ends::Scores(from, below) => (scores.rank((from, &[])), scores.rank((below, &[]))),
             Ends::Names => {

@@ -9,7 +9,10 @@ use crate::object::edit::Editor;
 use crate::object::gc::GcBounds;
 use crate::object::members::Name;
 use crate::policy::Conflict;
+use bytes::Bytes;
 use proptest::prelude::*;
+
+mod paged;
 
 const ACTOR: Actor = Actor { node: NodeTag(7), actor_epoch: Hlc(1) };
 
@@ -89,13 +92,13 @@ proptest! {
             if edit(&mut after, &write) {
                 block.push(&indexed.take(ACTOR.actor_epoch, &before, after).unwrap());
             }
-            prop_assert_eq!(&indexed.record(), &whole);
+            prop_assert_eq!(&indexed.record().unwrap(), &whole);
             prop_assert_eq!(indexed.summary(&key), Summary::of(&whole.object, &key));
             prop_assert_eq!(indexed.bytes(), whole.object.encoded_bytes());
             prop_assert_eq!(indexed.highest(), whole.object.highest());
             let last = Bytes::from(block.sealed());
             let blocks: Vec<Bytes> = full.iter().cloned().chain([last.clone()]).collect();
-            prop_assert_eq!(&replay(&base, &blocks).unwrap(), &whole);
+            prop_assert_eq!(&replay(Record::decode(&base).unwrap(), &blocks).unwrap(), &whole);
             if block.delta_bytes() > 500 {
                 block = Block::behind(hash(&last));
                 full.push(last);
@@ -137,9 +140,9 @@ fn a_name_that_two_nodes_wrote_shows_the_newer_value_and_counts_once() {
     object.siblings.push(other);
     let record = Record { actor_epoch: Some(ACTOR.actor_epoch), object };
     let mut indexed = Indexed::of(record.clone()).unwrap();
-    assert_eq!((indexed.len(), indexed.record()), (1, record));
+    assert_eq!((indexed.len(), indexed.record().unwrap()), (1, record));
     assert_eq!(indexed.member(&bytes(1)).unwrap().value, bytes(6));
-    assert!(indexed.take_out(&Removed::of(&indexed.record().object.siblings[1])));
+    assert!(indexed.take_out(&Removed::of(&indexed.record().unwrap().object.siblings[1])));
     assert_eq!(indexed.member(&bytes(1)).unwrap().value, bytes(5), "the older one is still there");
 }
 
@@ -183,22 +186,22 @@ proptest! {
         let of = |object: Object<Held>, node: usize| Indexed::of(Record { actor_epoch: Some(Hlc(node as u64 + 2)), object });
         let mut nodes: Vec<Indexed> = (0..3).map(|node| of(first.clone(), node).unwrap()).collect();
         let (mut sent, mut last) = (Vec::<(Bytes, Object<Held>)>::new(), 1000);
-        let mut outlines: Vec<_> = nodes.iter().map(|node| node.outline(&key)).collect();
+        let mut outlines: Vec<_> = nodes.iter().map(|node| node.outline(&key).unwrap()).collect();
         for event in events {
             match event {
-                Event::Outline { at } => outlines[at] = nodes[at].outline(&key),
+                Event::Outline { at } => outlines[at] = nodes[at].outline(&key).unwrap(),
                 Event::Reconcile { at, with } => {
-                    let (held, whole) = (nodes[at].record(), nodes[with].record().object);
+                    let (held, whole) = (nodes[at].record().unwrap(), nodes[with].record().unwrap().object);
                     let difference = nodes[with].difference(&key, &outlines[at]).unwrap();
                     let Some(deltas) = nodes[at].merge_difference(&key, &outlines[at], difference) else {
                         prop_assert!(!nodes[at].summary(&key).includes(&outlines[at].summary), "it has forgotten some");
                         continue;
                     };
                     let base = held.encode();
-                    prop_assert_eq!(nodes[at].record().object, held.object.merge(whole, Conflict::Siblings));
+                    prop_assert_eq!(nodes[at].record().unwrap().object, held.object.merge(whole, Conflict::Siblings));
                     let mut block = Block::behind(hash(&base));
                     deltas.iter().for_each(|delta| block.push(delta));
-                    prop_assert_eq!(replay(&base, &[block.sealed().into()]).unwrap(), nodes[at].record());
+                    prop_assert_eq!(replay(Record::decode(&base).unwrap(), &[block.sealed().into()]).unwrap(), nodes[at].record().unwrap());
                 }
                 Event::Write { at, step, adds } => {
                     let write = match step {
@@ -213,22 +216,22 @@ proptest! {
                     if after.edit(&write, None, &mut editor).unwrap().is_changed {
                         let summary = nodes[at].summary(&key);
                         let delta = nodes[at].take(actor.actor_epoch, &before, after).unwrap();
-                        sent.push((encode_changes(&summary, &[delta]), nodes[at].record().object));
+                        sent.push((encode_changes(&summary, &[delta]), nodes[at].record().unwrap().object));
                     }
                 }
                 Event::Send { change, to } if !sent.is_empty() => {
                     let (changes, whole) = &sent[change % sent.len()];
                     let (before, deltas) = read_changes(changes).unwrap();
-                    let held = nodes[to].record();
+                    let held = nodes[to].record().unwrap();
                     let merged = held.object.clone().merge(whole.clone(), Conflict::Siblings);
                     let base = held.encode();
                     nodes[to] = match nodes[to].clone().tap(|node| node.apply(&key, &before, deltas)) {
                         (applied, Some(deltas)) => {
-                            prop_assert_eq!(&applied.record().object, &merged);
+                            prop_assert_eq!(&applied.record().unwrap().object, &merged);
                             let mut block = Block::behind(hash(&base));
                             deltas.iter().for_each(|delta| block.push(delta));
-                            prop_assert_eq!(replay(&base, &[block.sealed().into()]).unwrap(), applied.record());
-                            let fresh = Indexed::of(applied.record()).unwrap();
+                            prop_assert_eq!(replay(Record::decode(&base).unwrap(), &[block.sealed().into()]).unwrap(), applied.record().unwrap());
+                            let fresh = Indexed::of(applied.record().unwrap()).unwrap();
                             prop_assert_eq!(applied.summary(&key).digest, fresh.summary(&key).digest);
                             applied
                         }
@@ -236,7 +239,7 @@ proptest! {
                     };
                 }
                 Event::Forget { at } => {
-                    let all: Vec<Record> = nodes.iter().map(Indexed::record).collect();
+                    let all: Vec<Record> = nodes.iter().flat_map(Indexed::record).collect();
                     if all.iter().all(|record| record.object.siblings == all[0].object.siblings) {
                         // Copies of before are told by their stamps.
                         sent.clear();
@@ -272,14 +275,14 @@ fn who_has_missed_a_change_refuses_the_next_one() {
     assert_eq!(reader.clone().apply(&key, &before_p, vec![p.clone()]), None);
     assert!(reader.apply(&key, &before_b, vec![b]).is_some());
     assert!(reader.apply(&key, &before_p, vec![p]).is_some());
-    assert_eq!(reader.record(), writer.record());
+    assert_eq!(reader.record().unwrap(), writer.record().unwrap());
 }
 
 #[test]
 fn a_difference_has_what_is_new_and_a_few_members_for_each_that_is_gone() {
     let key = StorageKey::new(0, b"key").unwrap();
     let [mut ahead, mut behind] = [(); 2].map(|()| Indexed::of(filled(Kind::Hash, 250)).unwrap());
-    let outline = behind.outline(&key);
+    let outline = behind.outline(&key).unwrap();
     let travelling = |ahead: &Indexed| ahead.difference(&key, &outline).unwrap().part.siblings.len();
     assert_eq!(travelling(&ahead), 0);
     edit_indexed(&mut ahead, &write(Kind::Hash, &[], &Step::Put(251, 0)));
@@ -287,7 +290,7 @@ fn a_difference_has_what_is_new_and_a_few_members_for_each_that_is_gone() {
     edit_indexed(&mut ahead, &write(Kind::Hash, &[], &Step::Remove(7)));
     assert!(travelling(&ahead) < 40);
     behind.merge_difference(&key, &outline, ahead.difference(&key, &outline).unwrap()).unwrap();
-    assert_eq!(behind.record(), ahead.record());
+    assert_eq!(behind.record().unwrap(), ahead.record().unwrap());
 }
 
 trait Tap: Sized {
@@ -314,7 +317,7 @@ fn a_listing_shows_one_moment_whatever_is_changed_meanwhile() {
     let mut indexed = Indexed::of(Record { actor_epoch: Some(ACTOR.actor_epoch), object }).unwrap();
     let ranks = |start, end, is_reverse| request(Needs::Ranks { start, end, is_reverse, words: 2 });
     assert!(indexed.listing(&ranks(0, 99, false)).is_none(), "few are told at once");
-    let mut list = |request| indexed.listing(&request).unwrap();
+    let list = |request| indexed.listing(&request).unwrap();
     let (each, rising, falling) = (list(request(Needs::Each)), list(ranks(0, -1, false)), list(ranks(1, -1, true)));
     let change = Write::Change(
         Kind::SortedSet,
@@ -326,6 +329,7 @@ fn a_listing_shows_one_moment_whatever_is_changed_meanwhile() {
     let numbers = |listing: &listing::Listing, from, count| -> Vec<usize> {
         listing
             .members(from, count)
+            .unwrap()
             .iter()
             .map(|member| std::str::from_utf8(&member.name).unwrap().parse().unwrap())
             .collect()
@@ -381,8 +385,6 @@ proptest! {
             whole.object.expire(5, Hlc(100), Some(1000));
         }
         let [mut writer, mut reader] = [(); 2].map(|()| Indexed::of(whole.clone()).unwrap());
-        writer.by_score();
-        reader.by_score();
         let base = whole.encode();
         let mut block = Block::behind(hash(&base));
         let mut stamp = |above: Hlc| Some(Hlc(above.0 + 1));
@@ -399,14 +401,14 @@ proptest! {
             let delta = writer.delta_of(unlogged);
             prop_assert_eq!(delta.is_some(), is_changed);
             delta.iter().for_each(|delta| block.push(delta));
-            prop_assert_eq!(&replay(&base, &[block.sealed().into()]).unwrap(), &whole);
+            prop_assert_eq!(&replay(Record::decode(&base).unwrap(), &[block.sealed().into()]).unwrap(), &whole);
             let (before, deltas) = read_changes(&encode_changes(&before, delta.as_slice())).unwrap();
             prop_assert!(reader.apply(&key, &before, deltas.clone()).and(reader.apply(&key, &before, deltas)).is_some());
-            let mut fresh = Indexed::of(whole.clone()).unwrap();
-            for indexed in [&mut writer, &mut reader] {
-                prop_assert_eq!(&indexed.record(), &whole);
+            let fresh = Indexed::of(whole.clone()).unwrap();
+            for indexed in [&writer, &reader] {
+                prop_assert_eq!(&indexed.record().unwrap(), &whole);
                 prop_assert_eq!((indexed.summary(&key), indexed.bytes()), (Summary::of(&whole.object, &key), whole.object.encoded_bytes()));
-                prop_assert!(indexed.by_score().iter().eq(fresh.by_score().iter()));
+                prop_assert!(indexed.scores.range(0..usize::MAX).eq(fresh.scores.range(0..usize::MAX)));
             }
         }
     }
@@ -414,7 +416,7 @@ proptest! {
 
 #[test]
 fn a_client_that_keeps_cursors_in_a_double_is_told_each_member_once() {
-    let mut indexed = Indexed::of(filled(Kind::Hash, 250)).unwrap();
+    let indexed = Indexed::of(filled(Kind::Hash, 250)).unwrap();
     let (mut from, mut told) = (0, Vec::new());
     while from != 0 || told.is_empty() {
         let selection = indexed.select(&request(Needs::Page { from, count: 3 })).unwrap();

@@ -243,10 +243,9 @@ impl Replica {
         Ok(left)
     }
 
-    /// [`Indexed::collectable_from`] of a long collection.
+    /// [`Indexed::collectable_from`] of a long collection; any watermark where its index cannot say.
     fn indexed_collectable_from(&self, key: &StorageKey) -> Option<Hlc> {
-        let from = |indexed: &mut Indexed| indexed.collectable_from();
-        self.store.read_indexed(key.as_bytes(), from).ok().flatten().flatten()
+        self.store.read_indexed(key.as_bytes(), Indexed::collectable_from).ok().flatten().unwrap_or(Some(Hlc(0)))
     }
 
     /// The keys in a range with siblings that are settled below `gc_watermark` and `may` go. Reads the disk.
@@ -314,6 +313,18 @@ impl Replica {
         key: &StorageKey,
         below: &GcBounds<'_>,
     ) -> Result<(bool, bool), StorageError> {
+        let by_index = |indexed: &mut Indexed| {
+            let before = indexed.summary(key);
+            let deltas = indexed.collect_garbage(below)?;
+            self.note_changes(key, (&before, indexed), &deltas)?;
+            let left = indexed.collectable_from().inspect(|from| self.gc_candidates.expect(*from));
+            Some(((!deltas.is_empty(), left.is_some()), deltas))
+        };
+        if self.has_index(key)
+            && let Some(collected) = self.store.edit_indexed(batch, key.as_bytes(), by_index)?
+        {
+            return Ok(collected);
+        }
         self.store.edit(batch, key.as_bytes(), |old| {
             let Some(Ok(mut record)) = old.as_ref().map(Record::decode) else { return ((false, false), Edit::Keep) };
             let before = record.object.clone();

@@ -51,6 +51,11 @@ impl Share {
         Share::with(object, object.digest(key))
     }
 
+    /// That of a long collection with this expiry and digest.
+    pub fn living(until_ms: Option<u64>, digest: Digest) -> Share {
+        Share { weight: KeyState::until(until_ms), digest, is_tombstone: false }
+    }
+
     /// That of an object with this digest of which `part` is enough to tell whether it lives, and for how long.
     pub fn with<V: Value>(part: &Object<V>, digest: Digest) -> Share {
         Share { weight: KeyState::of(part), digest, is_tombstone: is_tombstone(part) }

@@ -116,8 +116,7 @@ impl Replica {
     /// What a scan has found, if that is of this database. Of a long collection that it has skipped, one member stands for all.
     pub(super) fn scanned(&self, database: u8, key: &[u8], value: Option<&[u8]>) -> Option<(StorageKey, Head)> {
         let key = StorageKey::from_bytes(Bytes::copy_from_slice(key)).filter(|key| key.database() == database)?;
-        let part =
-            |indexed: &mut Indexed| indexed.part(&[]).filter(|_| self.flushes.spares(database, indexed.lowest()));
+        let part = |indexed: &Indexed| indexed.part(&[]).filter(|_| self.flushes.spares(database, indexed.lowest()));
         let mut head = match value {
             Some(value) => Record::decode(&Bytes::copy_from_slice(value)).ok()?.object.into_head(),
             None => match self.store.read_indexed(key.as_bytes(), part).ok()?.flatten() {

@@ -202,7 +202,7 @@ impl Replica {
 
     /// The digest and the length of a record; without its bytes, that of a long collection by its index. `None` if it is damaged or gone.
     fn digest_of(&self, key: &StorageKey, value: Option<&[u8]>) -> Option<(Digest, usize)> {
-        let indexed = |indexed: &mut Indexed| (indexed.summary(key).digest, indexed.bytes());
+        let indexed = |indexed: &Indexed| (indexed.summary(key).digest, indexed.bytes());
         let bytes = match value {
             Some(value) => Bytes::copy_from_slice(value),
             None => match self.store.read_indexed(key.as_bytes(), indexed).ok()? {

@@ -128,7 +128,7 @@ impl Replica {
 
     /// A long collection as it is now, whatever becomes of it. `None` if it has no index.
     pub fn snapshot_indexed(&self, key: &StorageKey) -> Option<Indexed> {
-        self.read_indexed(key, self.clock.now_ms(), |indexed| indexed.clone())
+        self.read_indexed(key, self.clock.now_ms(), Indexed::snapshot)
     }
 
     /// What to do for one who has read a copy, or is about to write on it: nothing, or to read this node's as well.
@@ -146,11 +146,11 @@ impl Replica {
         if known.includes(&own) { Answer::Same } else { Answer::Refused(Refusal::Ahead) }
     }
 
-    fn read_indexed<T>(&self, key: &StorageKey, now_ms: u64, read: impl FnOnce(&mut Indexed) -> T) -> Option<T> {
+    fn read_indexed<T>(&self, key: &StorageKey, now_ms: u64, read: impl FnOnce(&Indexed) -> T) -> Option<T> {
         if self.is_rebuilding() || !self.has_index(key) {
             return None;
         }
-        let read = |indexed: &mut Indexed| self.is_current(key, indexed, now_ms).then(|| read(indexed));
+        let read = |indexed: &Indexed| self.is_current(key, indexed, now_ms).then(|| read(indexed));
         self.store.read_indexed(key.as_bytes(), read).ok().flatten().flatten()
     }
 
@@ -217,7 +217,7 @@ impl Replica {
                     Some(changes).filter(|changes| changes.len() < indexed.bytes().max(LONG_BYTES)),
                 )
             });
-            self.note_changes(key, (&before, indexed), &deltas);
+            self.note_changes(key, (&before, indexed), &deltas)?;
             Some((Made { told, context: indexed.context().clone(), first, entry, changed }, deltas))
         });
         self.drop_flushed_since(flushed, batch, key);
@@ -289,7 +289,7 @@ impl Replica {
             #[cfg(feature = "simulation")]
             let before = crate::replica::fault_injection::changes_build_on(&before, &own);
             let deltas = indexed.apply(key, &before, deltas)?;
-            self.note_changes(key, (&own, indexed), &deltas);
+            self.note_changes(key, (&own, indexed), &deltas)?;
             Some(((), deltas))
         };
         let _held = self.hints.hold(key, home);
@@ -300,8 +300,8 @@ impl Replica {
             false => self.store.update(batch, key.as_bytes(), |old| {
                 let record = old.and_then(|old| Record::decode(&old).ok());
                 let Some(mut indexed) = record.and_then(Indexed::of) else { return (None, None) };
-                match apply(&mut indexed) {
-                    Some(_) => (Some(()), Some(keyed(key, &indexed.record()))),
+                match apply(&mut indexed).and_then(|_| indexed.record()) {
+                    Some(record) => (Some(()), Some(keyed(key, &record))),
                     None => (None, None),
                 }
             }),
@@ -343,20 +343,25 @@ impl Replica {
                 difference.part.siblings.retain(|sibling| sibling.value.is_some() || past.siblings.contains(sibling));
             }
             let deltas = indexed.merge_difference(key, asked, difference)?;
-            self.note_changes(key, (&before, indexed), &deltas);
+            self.note_changes(key, (&before, indexed), &deltas)?;
             Some((indexed.summary(key), deltas))
         });
         self.drop_flushed_since(flushed, batch, key);
         merged.ok().flatten()
     }
 
-    /// Keeps trees and counters in step with a long collection. Under the key's lock.
-    fn note_changes(&self, key: &StorageKey, (before, indexed): (&Summary, &Indexed), deltas: &[Delta]) {
-        if deltas.is_empty() {
-            return;
+    /// Keeps trees and counters in step with a long collection. Under the key's lock. `None` if a page was missing: then the changes do not count.
+    pub(in crate::replica) fn note_changes(
+        &self,
+        key: &StorageKey,
+        (before, indexed): (&Summary, &Indexed),
+        deltas: &[Delta],
+    ) -> Option<()> {
+        if deltas.is_empty() || indexed.has_failed() {
+            return deltas.is_empty().then_some(());
         }
         let digest = indexed.summary(key).digest;
-        let after = || Share::with(&indexed.part(&[]).unwrap_or_default(), digest);
+        let after = || Share::living(indexed.expiry(), digest);
         if self.backfill.counts_share(key, after) {
             self.trees.replace(key, before.digest, digest);
             if before.newest.1 != indexed.expiry() {
@@ -372,12 +377,14 @@ impl Replica {
         if let Some(delta) = deltas.iter().rfind(has_past) {
             self.gc_candidates.note(key, &delta.written, self.clock.drift_ms_max());
         }
+        Some(())
     }
 }
 
 impl IndexEdit<'_> {
     fn run(&mut self, request: &Request, judge: Judge) -> Result<Told, Stop> {
-        let selection = self.indexed.select(request).unwrap_or_else(|| self.indexed.held().into());
+        let selection = self.indexed.select(request).or_else(|| Some(self.indexed.held()?.into()));
+        let selection = selection.ok_or(Stop::NeedsAll)?;
         let Judgement { told, writes } = (judge.judge)(request, &selection, self.now_ms);
         if writes.is_empty() {
             return Ok(told);

@@ -1,7 +1,7 @@
 //! Overwrites a long collection by its [index](crate::object::indexed): DEL and SET do not look at the members that they take away.
 //!
 //! # Contract
-//! Records, outcomes, trees and counters are those of the general way; the tests run both. Where the collection has no index at hand, or anything has
+//! Records, outcomes, trees and counters are those of the general way; the tests run both. Where the collection has no index at hand and no pages, or anything has
 //! expired, was flushed or may be forgotten, nothing is changed here and it is left to that way.
 
 use super::{NotStored, Stored, keyed, stored};
@@ -37,7 +37,7 @@ impl Replica {
         };
         self.overwrite(batch, key, now_ms, |indexed| {
             let seen = given.unwrap_or(indexed.context());
-            let mut object = indexed.unseen_by(seen);
+            let mut object = indexed.unseen_by(seen)?;
             let (dot, actor_epoch) = self.dot_above(indexed, seen, now_ms)?;
             let sibling = Sibling::new(dot, self.tag, put.value.clone().map(Held::Here), put.expiry);
             #[cfg(feature = "simulation")]
@@ -46,7 +46,7 @@ impl Replica {
             self.check_siblings(&object).ok()?;
             super::check_context(&indexed.past(), &object, given.is_some()).ok()?;
             #[cfg(feature = "simulation")]
-            crate::replica::fault_injection::note_minted(key, &minted, &indexed.record().object, given);
+            crate::replica::fault_injection::note_minted(key, &minted, &indexed.record()?.object, given);
             Some(Record { actor_epoch: Some(actor_epoch), object })
         })
         .map_err(|error| Failure::Storage(error.to_string()).into())
@@ -94,7 +94,7 @@ impl Replica {
             return false;
         }
         let merged = self.overwrite(batch, key, self.clock.now_ms(), |indexed| {
-            let own = indexed.unseen_by(&copy.context);
+            let own = indexed.unseen_by(&copy.context)?;
             // Else the members that are left out have a say in when the others expire.
             let has_one_expiry = own.lifetime == indexed.summary(key).newest && copy.lifetime <= own.lifetime;
             (!indexed.context().covers(&oldest) && (has_one_expiry || !own.has_members())).then(|| Record {

@@ -1,115 +1,109 @@
-//! Delta chains: where the blocks behind a record lie, and how they are read; [`deltas`](super::deltas) says how the store uses them.
+//! Delta chains: where the blocks and pages behind a record lie, and how the blocks are read; [`deltas`](super::deltas) says how the store uses them.
 //!
 //! # Layout
-//! A block's key is that of the record, then the hash of the record's bytes and the block's number. A *note*, where numbers are 0 and the hash is 0,
-//! names the hash of blocks that do not count: a [compaction](super::delta_compaction) writes them ahead of their record, and removes them after it.
+//! A block's key is that of the record, then the [name](Layout::name) of the collection and the block's number; a page's has the name's complement. Numbers
+//! only rise; what of one does not fit into 32 bits is added to the name. Behind a record that has all members there may be a *note*, with name and number 0.
+//! It holds the name of blocks that do not count.
 
-use crate::codec::Damaged;
 use crate::key::StorageKey;
 use crate::object::delta;
-use crate::object::record::Record;
+use crate::object::indexed::root::Layout;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
 
-/// The hash of the record, and the block's number.
+/// A name, and a number.
 pub(super) const SUFFIX_BYTES: usize = 12;
+
+/// Reads what is stored under a key.
+pub(super) type Get<'a> = &'a dyn Fn(&[u8]) -> Result<Option<Bytes>, StorageError>;
 
 /// The blocks behind a record.
 pub(super) struct Chain {
-    /// The record's hash.
-    pub(super) hash: u64,
+    pub(super) layout: Layout,
     pub(super) blocks: Vec<Bytes>,
-    /// How many there are, with those that do not count.
-    pub(super) present: u32,
+    /// The number behind the last one, and behind those that do not count.
+    pub(super) end: u64,
 }
 
 impl Chain {
     /// The blocks behind the record of a key.
-    pub(super) fn read(
-        key: &[u8],
-        record: &[u8],
-        get: impl Fn(&[u8]) -> Result<Option<Bytes>, StorageError>,
-    ) -> Result<Chain, StorageError> {
-        let hash = delta::hash(record);
-        let mut chain = Chain { hash, blocks: Vec::new(), present: 0 };
-        let mut before = hash;
-        while let Some(block) = get(&block_key(key, hash, chain.present))? {
-            if chain.blocks.len() == chain.present as usize && delta::is_behind(&block, before) {
+    pub(super) fn read(key: &[u8], layout: Layout, get: Get<'_>) -> Result<Chain, StorageError> {
+        let mut chain = Chain { layout, blocks: Vec::new(), end: layout.first_block };
+        let mut before = layout.before;
+        while let Some(block) = get(&block_key(key, layout.name, chain.end))? {
+            if chain.blocks.len() as u64 == chain.end - layout.first_block && delta::is_behind(&block, before) {
                 before = delta::hash(&block);
                 chain.blocks.push(block);
             }
-            chain.present += 1;
+            chain.end += 1;
         }
         Ok(chain)
     }
 
-    /// The keys of all blocks.
-    pub(super) fn keys(&self, key: &[u8]) -> Vec<Bytes> {
-        (0..self.present).map(|number| block_key(key, self.hash, number)).collect()
-    }
-
-    pub(super) fn replay(&self, record: &Bytes) -> Result<Record, Damaged> {
-        delta::replay(record, &self.blocks)
-    }
-
-    /// What the record and its blocks say together. Where one of them is damaged, all of it is.
-    pub(super) fn whole(&self, record: Bytes) -> Bytes {
-        if self.blocks.is_empty() {
-            return record;
-        }
-        self.replay(&record).map_or_else(|_| Bytes::from_static(&[0]), |whole| whole.encode())
+    /// Those of its blocks.
+    pub(super) fn bytes(&self) -> usize {
+        self.blocks.iter().map(Bytes::len).sum()
     }
 }
 
-pub(super) fn block_key(key: &[u8], hash: u64, number: u32) -> Bytes {
-    Bytes::from([key, &hash.to_be_bytes(), &number.to_be_bytes()].concat())
+pub(super) fn block_key(key: &[u8], name: u64, number: u64) -> Bytes {
+    Bytes::from([key, &name.wrapping_add(number >> 32).to_be_bytes(), &(number as u32).to_be_bytes()].concat())
 }
 
-/// The key of the note behind a record.
-pub(super) fn note_key(key: &[u8]) -> Bytes {
-    block_key(key, 0, 0)
+pub(super) fn page_key(key: &[u8], name: u64, number: u64) -> Bytes {
+    block_key(key, !name, number)
 }
 
-/// Blocks behind a record that do not count: all that have this hash.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The number of the page that lies under a key, if it is one of the collection with this name.
+pub(super) fn page_number(page: &[u8], name: u64) -> Option<u64> {
+    let (rest, low) = page.split_last_chunk()?;
+    let high = u32::try_from(u64::from_be_bytes(*rest.last_chunk()?).wrapping_sub(!name)).ok()?;
+    Some(u64::from(high) << 32 | u64::from(u32::from_be_bytes(*low)))
+}
+
+/// What lies behind a record and does not count: the pages of a write-back that did not end, and what a note names.
 pub(super) struct Strays {
-    /// The hash in their keys.
-    pub(super) hash: u64,
-    /// How many there are.
-    pub(super) count: u32,
+    pub(super) keys: Vec<Bytes>,
+    /// No page has this number, or a higher one.
+    pub(super) next_page: u64,
 }
 
 impl Strays {
-    /// What the note behind the record with this hash names; `None` if there is none.
-    pub(super) fn read(
-        key: &[u8],
-        record: u64,
-        get: impl Fn(&[u8]) -> Result<Option<Bytes>, StorageError>,
-    ) -> Result<Option<Strays>, StorageError> {
-        let note = get(&note_key(key))?;
-        let Some(hash) = note.and_then(|note| Some(u64::from_be_bytes(note[..].try_into().ok()?))) else {
-            return Ok(None);
+    pub(super) fn read(key: &[u8], layout: &Layout, get: Get<'_>) -> Result<Strays, StorageError> {
+        let mut keys = Vec::new();
+        let mut probe = |key_of: &dyn Fn(u64) -> Bytes, mut number: u64| {
+            while get(&key_of(number))?.is_some() {
+                keys.push(key_of(number));
+                number += 1;
+            }
+            Ok::<u64, StorageError>(number)
         };
-        let mut count = 0;
-        while hash != record && get(&block_key(key, hash, count))?.is_some() {
-            count += 1;
+        let next_page = probe(&|number| page_key(key, layout.name, number), layout.next_page)?;
+        let note = block_key(key, 0, 0);
+        if layout.next_page == 0
+            && let Some(name) = get(&note)?.and_then(|note| Some(u64::from_be_bytes(note[..].try_into().ok()?)))
+        {
+            if name != layout.name {
+                probe(&|number| block_key(key, name, number), 0)?;
+            }
+            keys.push(note);
         }
-        Ok(Some(Strays { hash, count }))
-    }
-
-    /// Their keys, and the note's.
-    pub(super) fn keys(self, key: &[u8]) -> impl Iterator<Item = Bytes> {
-        (0..self.count).map(move |number| block_key(key, self.hash, number)).chain([note_key(key)])
+        Ok(Strays { keys, next_page })
     }
 }
 
-/// The key of the record that a block lies behind; `None` if it is no block's key.
+/// The first key behind a record and all that lies behind it. No other key begins as the record's does.
+pub(super) fn key_after(key: &[u8]) -> Bytes {
+    Bytes::from([key, &[u8::MAX; SUFFIX_BYTES + 1]].concat())
+}
+
+/// The key of the record that a block or a page lies behind; `None` if it is no such key.
 pub(super) fn record_of(key: &[u8]) -> Option<&[u8]> {
-    let is_block = StorageKey::bytes_behind(key) == Some(SUFFIX_BYTES);
-    is_block.then(|| &key[..key.len() - SUFFIX_BYTES])
+    let is_behind = StorageKey::bytes_behind(key) == Some(SUFFIX_BYTES);
+    is_behind.then(|| &key[..key.len() - SUFFIX_BYTES])
 }
 
-/// The keys of the records that these keys belong to, of blocks or records.
+/// The keys of the records that these keys belong to, of blocks, pages or records.
 pub(super) fn records_of(mut keys: Vec<Bytes>) -> Vec<Bytes> {
     for key in &mut keys {
         if let Some(record) = record_of(key) {

@@ -1,168 +1,243 @@
-//! What is written for the changes of a long collection: the block that they are added to, and a little of a compaction.
+//! What is written for the changes of a long collection: the block that they are added to, and a little of a [write-back](super::write_back).
 //!
 //! # Contract
-//! - Nothing that is written for one change is longer than the change itself and [`PIECE_BYTES`], some times: no change waits for the whole.
-//! - Whoever commits what one change has written also commits all of the same chain that is not yet, and the record.
+//! - For one change no more is written than some times its own bytes, or its pages' where memory is short, and [`PIECE_BYTES`]: none waits for the whole.
+//! - Between two write-backs the deltas grow to twice the bytes of the pages that they have changed. So the cost of pages is spread over many changes.
 
-use super::delta_chain::{Chain, Strays, block_key, note_key};
-use super::delta_compaction::{Compaction, PIECE_BYTES, Tail};
+use super::delta_chain::{Chain, Strays, block_key};
+use super::pages::PagesOf;
+use super::write_back::WriteBack;
 use crate::env::spawn_blocking;
-use crate::object::delta::{self, Delta};
+use crate::object::delta::{self, Block, Delta};
 use crate::object::indexed::Indexed;
-use crate::object::record::LONG_BYTES;
+use crate::object::indexed::root::Layout;
+use crate::object::record::{LONG_BYTES, is_long_collection};
 use crate::storage::key_value::KeyValue;
 use bytes::Bytes;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// A block has about so many bytes when the next one is begun.
 const BLOCK_BYTES: usize = LONG_BYTES / 2;
 
-/// So many bytes, and twice those of the collection, may be stored for it before it is written anew.
-const WASTED_BYTES_MIN: usize = 4 * LONG_BYTES;
+/// So many bytes of deltas are not worth a write-back, however few pages they have changed.
+const LOGGED_BYTES_MIN: usize = 4 * LONG_BYTES;
 
-/// A collection that has no more bytes is written anew at once.
-const AT_ONCE_BYTES: usize = PIECE_BYTES;
+/// So many bytes of pages are written at once, and with their deltas are soon done again.
+pub(super) const PIECE_BYTES: usize = 8 * LONG_BYTES;
 
-/// So many blocks that do not count any more are removed with each change.
-const REMOVED_AT_ONCE: u32 = 8;
+/// For each byte of deltas so many bytes of pages are written.
+const WRITTEN_PER_LOGGED: usize = 8;
 
-/// To free so many members takes milliseconds.
-const FREED_ASIDE_MEMBERS: usize = 1 << 16;
+/// A collection with fewer changes between two looks is written back without waiting for more.
+const QUIET_CHANGES: u64 = 64;
+
+/// To free so much takes milliseconds.
+const FREED_ASIDE_BYTES: usize = 16 << 20;
+
+/// Whether all that was written under a key is committed, and nothing was lost since the index was made.
+pub(super) type IsCommitted<'a> = &'a dyn Fn(&[u8]) -> bool;
 
 /// A collection that is changed by its index.
 pub(super) struct Open {
     pub(super) indexed: Indexed,
+    pub(super) pages: Arc<PagesOf>,
     /// How many commits had failed when its record was read.
     pub(super) losses: u64,
-    tail: Tail,
-    /// How many blocks there are at most.
-    present: u32,
-    /// Blocks of another record.
-    strays: Option<Strays>,
-    compaction: Option<Compaction>,
+    /// Whether it waits to be written back in the background.
+    pub(super) is_queued: bool,
+    /// That of its record.
+    pub(super) layout: Layout,
+    /// The block that is being filled, and its number.
+    block: Block,
+    number: u64,
+    /// No block has this number, or a higher one.
+    end: u64,
+    /// The bytes of the deltas that no write-back has taken up.
+    logged_bytes: usize,
+    /// What the index had in no page after the last change, and how often it had changed at the last look.
+    dirty_bytes: usize,
+    looked: u64,
+    /// They go with the record.
+    strays: Vec<Bytes>,
+    write_back: Option<WriteBack>,
 }
 
-/// What is to be written for a change.
+/// What is to be written.
 #[derive(Default)]
 pub(super) struct Written {
-    /// Blocks and notes, or their removal.
-    pub(super) behind: Vec<KeyValue>,
-    /// The record that takes the place of the old one.
-    pub(super) record: Option<KeyValue>,
-    /// Of the blocks with these hashes all below a number must be committed as well.
-    pub(super) below: Vec<(u64, u32)>,
-    /// The same of removals from a number on.
-    pub(super) above: Option<(u64, u32)>,
+    pub(super) block: Option<KeyValue>,
+    /// By rising numbers, from `first_page` on.
+    pub(super) pages: Vec<KeyValue>,
+    pub(super) first_page: u64,
+    /// The root that takes the place of the record, and the keys that go with that.
+    pub(super) root: Option<(KeyValue, Vec<Bytes>)>,
 }
 
 impl Open {
-    pub(super) fn new(indexed: Indexed, losses: u64, record: &[u8], chain: &Chain, strays: Option<Strays>) -> Open {
-        let before = chain.blocks.last().map_or(chain.hash, |block| delta::hash(block));
-        let bytes = record.len() + chain.blocks.iter().map(Bytes::len).sum::<usize>();
-        let tail = Tail::new((chain.hash, before), chain.blocks.len() as u32, bytes);
-        Open { indexed, losses, tail, present: chain.present, strays, compaction: None }
+    pub(super) fn new(indexed: Indexed, pages: Arc<PagesOf>, losses: u64, chain: &Chain, strays: Strays) -> Open {
+        let Chain { layout, blocks, end } = chain;
+        let next = layout.first_block + blocks.len() as u64;
+        let (block, number) = match blocks.last().map(|last| (Block::resume(last), last)) {
+            Some((Some(block), _)) => (block, next - 1),
+            Some((None, last)) => (Block::behind(delta::hash(last)), next),
+            None => (Block::behind(layout.before), next),
+        };
+        Open {
+            dirty_bytes: indexed.dirty().bytes,
+            looked: indexed.changes(),
+            indexed,
+            pages,
+            losses,
+            is_queued: false,
+            layout: *layout,
+            block,
+            number,
+            end: *end,
+            logged_bytes: chain.bytes(),
+            strays: strays.keys,
+            write_back: None,
+        }
     }
 
-    /// About how much memory it takes, with the blocks that are being filled.
+    /// About how much memory it takes, with the block that is being filled.
     pub(super) fn memory_bytes(&self) -> usize {
-        let compacting = if self.compaction.is_some() { 2 * PIECE_BYTES } else { 0 };
-        self.indexed.memory_bytes() + BLOCK_BYTES + compacting
+        self.indexed.memory_bytes() + BLOCK_BYTES
+    }
+
+    /// How much of that can be [evicted](Open::evict).
+    pub(super) fn evictable_bytes(&self) -> usize {
+        self.indexed.clean_bytes().saturating_sub(self.write_back.as_ref().map_or(0, WriteBack::memory_bytes))
+    }
+
+    /// Frees about so much memory; gives how much it was.
+    pub(super) fn evict(&mut self, bytes: usize) -> usize {
+        self.indexed.evict(bytes, self.write_back.as_ref().map_or(u64::MAX, WriteBack::written))
+    }
+
+    /// Whether it is soon made again from what is stored.
+    pub(super) fn is_soon_redone(&self) -> bool {
+        self.write_back.is_none() && self.logged_bytes + self.indexed.dirty().bytes <= PIECE_BYTES
+    }
+
+    /// Whether it is to be written back once it is quiet.
+    pub(super) fn wants_write_back(&self) -> bool {
+        !self.is_soon_redone() || self.layout.next_page == 0 || (self.has_shrunk() && self.logged_bytes > 0)
+    }
+
+    /// Whether a write-back is under way, or may begin since it has hardly changed since this was last asked.
+    pub(super) fn may_write_back(&mut self) -> bool {
+        let changes = self.indexed.changes() - std::mem::replace(&mut self.looked, self.indexed.changes());
+        self.write_back.is_some() || (changes < QUIET_CHANGES && self.wants_write_back())
+    }
+
+    fn has_shrunk(&self) -> bool {
+        self.indexed.bytes() < LONG_BYTES
+    }
+
+    pub(super) fn is_wasteful(&self) -> bool {
+        self.logged_bytes > LOGGED_BYTES_MIN + 2 * self.indexed.dirty().bytes
+    }
+
+    /// Its record with all members, if that is not long any more.
+    pub(super) fn short_record(&self, key: &[u8]) -> Option<KeyValue> {
+        let record = self.has_shrunk().then(|| self.indexed.record())??;
+        Some(KeyValue::new(record.encode_behind(key), key.len()))
+            .filter(|keyed| !keyed.value().is_some_and(is_long_collection))
     }
 
     /// Frees it; a long one not on the thread that serves everybody.
     pub(super) fn discard(self: Box<Open>) {
-        if self.indexed.len() >= FREED_ASIDE_MEMBERS && tokio::runtime::Handle::try_current().is_ok() {
+        if self.memory_bytes() >= FREED_ASIDE_BYTES && tokio::runtime::Handle::try_current().is_ok() {
             drop(spawn_blocking(move || drop(self)));
         }
     }
 
-    /// Whether the record is to be written anew now, and with it all that has changed.
-    pub(super) fn is_due_at_once(&self) -> bool {
-        self.is_wasteful() && self.indexed.bytes() <= AT_ONCE_BYTES
+    /// The keys of all that lies behind the record; `None` if a page that names others could not be read.
+    pub(super) fn keys(&self, key: &[u8]) -> Option<Vec<Bytes>> {
+        let mut pages = self.indexed.pages()?;
+        pages.extend(self.write_back.iter().flat_map(|write_back| &write_back.freed));
+        Some(self.keys_of(key, self.end, pages))
     }
 
-    /// Whether there is more to write than changes.
-    pub(super) fn has_upkeep(&self) -> bool {
-        self.strays.is_some() || self.compaction.is_some() || self.is_wasteful()
+    /// The keys of its blocks below a number, of these pages, and of the strays.
+    fn keys_of(&self, key: &[u8], end: u64, pages: Vec<u64>) -> Vec<Bytes> {
+        let blocks = (self.layout.first_block..end).map(|number| block_key(key, self.layout.name, number));
+        blocks.chain(pages.into_iter().map(|number| self.pages.key(number))).chain(self.strays.clone()).collect()
     }
 
-    fn is_wasteful(&self) -> bool {
-        self.tail.bytes() > WASTED_BYTES_MIN + 2 * self.indexed.bytes()
+    /// The keys of the blocks that have something, from the last one down.
+    pub(super) fn blocks(&self, key: &[u8]) -> impl Iterator<Item = Bytes> {
+        let end = self.number + u64::from(self.block.delta_bytes() > 0);
+        (self.layout.first_block..end).rev().map(move |number| block_key(key, self.layout.name, number))
     }
 
-    /// The keys of all that lies behind the record.
-    pub(super) fn keys(&self, key: &[u8]) -> Vec<Bytes> {
-        let own = (0..self.present).map(|number| block_key(key, self.tail.hash, number));
-        let new = self.compaction.as_ref().map(|new| Strays { hash: new.tail.hash, count: new.tail.number });
-        own.chain(self.strays.or(new).into_iter().flat_map(|strays| strays.keys(key))).collect()
-    }
-
-    /// Where changes are added: the hash and the number of the block.
-    pub(super) fn place(&self) -> (u64, u32) {
-        (self.tail.hash, self.tail.number)
-    }
-
-    /// Adds changes, which the index has made already. `is_settled`: whether the record and the note are committed. Until they are, neither is changed: a
-    /// batch that was made before would commit that alone.
-    pub(super) fn write(&mut self, key: &[u8], deltas: &[Delta], is_settled: bool) -> Written {
-        let mut written = Written::default();
-        // The full one was written with each change.
-        let _ = self.tail.turn(BLOCK_BYTES);
-        let changed = self.tail.push(deltas);
-        self.present = self.present.max(self.tail.number + 1);
-        if is_settled {
-            self.remove_strays(key, &mut written);
+    /// Adds changes, which the index has made already. `is_tight`: too much memory is taken by what has no page.
+    pub(super) fn write(&mut self, key: &[u8], deltas: &[Delta], is_tight: bool, is: IsCommitted<'_>) -> Written {
+        if self.block.delta_bytes() >= BLOCK_BYTES {
+            self.turn();
         }
-        self.compact(key, deltas, changed, is_settled, &mut written);
-        let (hash, number) = self.place();
-        let name = block_key(key, hash, number);
-        written.behind.push(KeyValue::new(self.tail.block.sealed_behind(&name).into(), name.len()));
-        written.below.push((hash, number));
-        written
-    }
+        let before = self.block.delta_bytes();
+        deltas.iter().for_each(|delta| self.block.push(delta));
+        let logged = self.block.delta_bytes() - before;
+        self.logged_bytes += logged;
+        self.end = self.end.max(self.number + 1);
+        let name = block_key(key, self.layout.name, self.number);
+        let block = Some(KeyValue::new(self.block.sealed_behind(&name).into(), name.len()));
 
-    fn remove_strays(&mut self, key: &[u8], written: &mut Written) {
-        let Some(Strays { hash, count }) = self.strays else { return };
-        let left = count.saturating_sub(REMOVED_AT_ONCE);
-        written.behind.extend((left..count).map(|number| KeyValue::removed(block_key(key, hash, number))));
-        written.above = Some((hash, count));
-        if left == 0 {
-            written.behind.push(KeyValue::removed(note_key(key)));
+        let mut bytes = WRITTEN_PER_LOGGED * logged;
+        if is_tight {
+            // Faster than pages are changed.
+            bytes += PIECE_BYTES + 2 * self.indexed.dirty().bytes.saturating_sub(self.dirty_bytes);
         }
-        self.strays = (left > 0).then_some(Strays { hash, count: left });
-    }
-
-    fn compact(&mut self, key: &[u8], deltas: &[Delta], changed: usize, is_settled: bool, written: &mut Written) {
-        let note = |hash: u64| KeyValue::copied(note_key(key), hash.to_be_bytes());
-        let mut new = match self.compaction.take() {
-            Some(mut new) => {
-                new.change(deltas, changed);
-                new
+        let written = match self.write_back {
+            Some(_) => self.write_back(key, bytes, is),
+            None if self.is_wasteful() || (is_tight && !self.is_soon_redone()) => {
+                self.write_back(key, bytes.max(PIECE_BYTES), is)
             }
-            // The note must be free.
-            None if is_settled && self.strays.is_none() && written.above.is_none() && self.is_wasteful() => {
-                // What has changed just now is in it already.
-                let Some(new) = Compaction::begin(key, &self.indexed) else { return };
-                written.behind.push(note(new.tail.hash));
-                self.compaction = Some(new);
-                return;
-            }
-            None => return,
+            None => Written::default(),
         };
-        let full = new.copy(&self.indexed);
-        if !full.is_empty() {
-            written.below.push((new.tail.hash, new.tail.number));
+        self.dirty_bytes = self.indexed.dirty().bytes;
+        Written { block, ..written }
+    }
+
+    /// Begins the next block. The one before was written with each change.
+    fn turn(&mut self) {
+        self.block = Block::behind(delta::hash(&self.block.sealed()));
+        self.number += 1;
+    }
+
+    /// Begins a write-back, or goes on with it for so many bytes, or ends it.
+    pub(super) fn write_back(&mut self, key: &[u8], bytes: usize, is_committed: IsCommitted<'_>) -> Written {
+        // A record takes keys along when it is committed, and a batch that was made before would commit the next one too early.
+        if !is_committed(key) {
+            return Written::default();
         }
-        let block = |(number, block)| KeyValue::copied(block_key(key, new.tail.hash, number), block);
-        written.behind.extend(full.into_iter().map(block));
-        if !new.is_complete() || !is_settled {
-            self.compaction = Some(new);
-            return;
+        let mut write_back = self.write_back.take().unwrap_or_else(|| self.begin_write_back(key));
+        // No page is committed without those before it.
+        let last_page = || self.pages.key(write_back.layout.next_page.saturating_sub(1));
+        if write_back.has_pages_left() || !is_committed(&last_page()) {
+            let first_page = write_back.written();
+            let pages = write_back.write(bytes, &self.pages);
+            self.write_back = Some(write_back);
+            return Written { pages, first_page, ..Written::default() };
         }
-        let Compaction { record, tail, .. } = new;
-        let old = std::mem::replace(&mut self.tail, tail);
-        written.behind.push(note(old.hash));
-        written.record = Some(record);
-        self.strays = Some(Strays { hash: old.hash, count: self.present });
-        self.present = self.tail.number + 1;
+        let WriteBack { root, layout, freed, .. } = write_back;
+        let gone = self.keys_of(key, layout.first_block, freed);
+        self.strays.clear();
+        self.layout = layout;
+        Written { root: Some((root, gone)), ..Written::default() }
+    }
+
+    fn begin_write_back(&mut self, key: &[u8]) -> WriteBack {
+        if self.block.delta_bytes() > 0 {
+            self.turn();
+        }
+        let next_page = self.pages.next.load(Relaxed);
+        let mut layout = Layout { first_block: self.number, before: self.block.before(), next_page, ..self.layout };
+        let shadow = self.indexed.write_back(&mut layout);
+        self.pages.next.store(layout.next_page, Relaxed);
+        (self.logged_bytes, self.dirty_bytes) = (0, 0);
+        WriteBack::new(key, layout, shadow)
     }
 }

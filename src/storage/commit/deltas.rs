@@ -1,23 +1,27 @@
-//! Delta chains: blocks of [deltas](crate::object::delta) behind the records of long collections, and the indexes by which those are changed.
+//! Long collections in the store: pages and blocks of [deltas](crate::object::delta) behind their records, and the indexes by which they are changed.
 //!
 //! # Contract
-//! - Whoever reads a record gets what it and its blocks say together; nobody outside of this module sees a block.
-//! - A block is changed only under the lock of its record's key. A batch that touches it also touches all uncommitted ones before it, and the record:
-//!   so a commit never has one without what it builds on.
-//! - A record that is replaced or removed takes its blocks along, in the same commit ([`PendingWrites`](super::pending_writes)).
-//! - No change waits until a long collection is written anew: that happens [little by little](super::delta_compaction).
-//! - An index is only a cache. It goes when somebody else changes the record, and when a commit has failed since it was made.
+//! - Whoever reads a record gets what it, its pages and its blocks say together; nobody outside of this module sees a page or a block.
+//! - Both are written only under the lock of their record's key. A batch that touches a block also touches all uncommitted ones before it, and the record:
+//!   so a commit never has one without what it builds on. The same holds among pages.
+//! - A record that is replaced or removed takes along what only it needs, in the same commit ([`PendingWrites`](super::pending_writes)).
+//! - No change waits until pages are written: that happens [little by little](super::write_back).
+//! - An index is only a cache. It goes when somebody else changes the record, when a commit has failed since it was made, and when one of its pages has.
 
 use super::batch::Batch;
-use super::delta_chain::{Chain, SUFFIX_BYTES, Strays, block_key, note_key, record_of};
-use super::delta_writer::{Open, Written};
+use super::catalog;
+use super::delta_chain::{block_key, key_after, record_of};
+use super::delta_writer::{Open, PIECE_BYTES, Written};
 use super::indexes::{CHANGES_UNFIT, QUICK_BYTES_MAX, Slot};
 pub use super::indexes::{IndexState, Skip};
+use super::pages::Failure;
+use super::pending_writes::KeyLock;
 use super::shared::Shared;
 use super::store::Store;
-use crate::object::delta::{self, Delta};
+use crate::object::delta::Delta;
 use crate::object::indexed::Indexed;
-use crate::object::record::{Record, is_long_collection};
+use crate::object::indexed::root::Layout;
+use crate::object::record::{Record, is_long_collection, is_root};
 use crate::storage::engine::{Keyspace, check_key};
 use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
@@ -25,41 +29,43 @@ use bytes::Bytes;
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 
+/// So many bytes of pages are written at a time in the background: the key's lock is held for about a millisecond.
+const BACKGROUND_BYTES: usize = 4 * PIECE_BYTES;
+
 /// As [`Visit`](crate::storage::engine::Visit), where some values are not shown.
 pub type VisitSome<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> ControlFlow<()> + 'a;
 
 impl Shared {
-    /// The blocks behind a record, committed or not. Under the key's lock.
-    pub(super) fn chain(&self, key: &[u8], record: &[u8]) -> Result<Chain, StorageError> {
-        Chain::read(key, record, |block| self.newest(block))
-    }
-
-    /// What lies behind the record beside this chain. Under the key's lock.
-    pub(super) fn strays(&self, key: &[u8], chain: &Chain) -> Result<Option<Strays>, StorageError> {
-        Strays::read(key, chain.hash, |block| self.newest(block))
-    }
-
     /// The index of a collection; `None` if it is not long, or not to be indexed. Under the key's lock.
     fn open(&self, key: &[u8]) -> Result<Option<Box<Open>>, StorageError> {
         // Before anything is read: what a commit that fails from now on takes back may be in it.
         let losses = self.counters.losses.load(Ordering::Acquire);
         match self.indexes.take(key) {
-            Some(Slot::Open(open)) if open.losses == losses => return Ok(Some(open)),
+            Some(Slot::Open(open)) if matches!(open.pages.failure(), Some(Failure::Damaged)) => {
+                self.indexes.note_damage(key);
+                return Ok(None);
+            }
+            Some(Slot::Open(open)) if open.losses == losses && open.pages.failure().is_none() => return Ok(Some(open)),
             Some(Slot::Unfit(_)) | None => return Ok(None),
             Some(_) => {}
         }
         Ok(self.loaded(key, self.load(key, losses)?))
     }
 
-    /// Reads and indexes a collection; `None` if it is not long. It counts only if nobody has changed the key meanwhile.
+    /// Reads what the index of a collection needs; `None` if it is not long. It counts only if nobody has changed the key meanwhile.
     fn load(&self, key: &[u8], losses: u64) -> Result<Option<Slot>, StorageError> {
         let Some(record) = self.newest(key)?.filter(|record| is_long_collection(record)) else { return Ok(None) };
-        let chain = self.chain(key, &record)?;
-        let Some(indexed) = chain.replay(&record).ok().and_then(Indexed::of) else {
-            return Ok(Some(Slot::Unfit(CHANGES_UNFIT)));
+        let Some(stored) = self.stored(key, &record)? else { return Ok(Some(Slot::DAMAGED)) };
+        let Some(indexed) = stored.index() else {
+            return match stored.pages.failure() {
+                Some(Failure::Unreadable(error)) => Err(error.clone()),
+                Some(Failure::Damaged) => Ok(Some(Slot::DAMAGED)),
+                None => Ok(Some(Slot::Unfit(CHANGES_UNFIT))),
+            };
         };
-        let strays = self.strays(key, &chain)?;
-        Ok(Some(Slot::Open(Box::new(Open::new(indexed, losses, &record, &chain, strays)))))
+        let strays = self.strays(key, &stored)?;
+        stored.pages.next.store(strays.next_page, Ordering::Relaxed);
+        Ok(Some(Slot::Open(Box::new(Open::new(indexed, stored.pages, losses, &stored.chain, strays)))))
     }
 
     /// The index that was loaded; or remembers that there is none. Under the key's lock.
@@ -72,49 +78,42 @@ impl Shared {
         None
     }
 
-    /// Has a batch complete only after what is uncommitted under a key. Whether there is something.
-    fn wait_for(&self, batch: &mut Batch, key: &[u8]) -> bool {
-        let uncommitted = self.pending_writes.entry_of(key);
-        uncommitted.map(|(entry_id, bytes)| batch.parts.wait_for(entry_id, bytes)).is_some()
-    }
-
-    /// What a batch builds on must not be committed later: the record, and of some chains the blocks below a number. None of those was committed without
-    /// all before it.
-    fn wait_for_chain(&self, batch: &mut Batch, key: &[u8], chains: &[(u64, u32)]) {
-        let mut is_ahead = chains.len() > 1;
-        for (hash, below) in chains {
-            (0..*below).rev().take_while(|number| self.wait_for(batch, &block_key(key, *hash, *number))).for_each(drop);
-        }
-        is_ahead |= self.wait_for(batch, key);
-        if is_ahead {
-            self.wait_for(batch, &note_key(key));
+    /// Keeps an index for the next one, unless one of its pages has failed. Under the key's lock.
+    fn keep(&self, key: &[u8], open: Box<Open>) {
+        match open.pages.failure() {
+            None => self.indexes.keep(key, open),
+            Some(Failure::Damaged) => self.indexes.note_damage(key),
+            Some(Failure::Unreadable(_)) => {}
         }
     }
 
-    /// Whether the blocks behind the record with this hash would take long to read.
-    fn has_long_chain(&self, key: &[u8], hash: u64) -> Result<bool, StorageError> {
-        let (mut number, mut bytes) = (0, 0);
-        while bytes <= QUICK_BYTES_MAX
-            && let Some(block) = self.committed(&block_key(key, hash, number))?
+    /// Has a batch complete only after what is uncommitted under these keys, up to the first that is committed: none of them was without all that follow.
+    pub(super) fn wait_for(&self, batch: &mut Batch, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) {
+        let uncommitted = keys.into_iter().map_while(|key| self.pending_writes.entry_of(key.as_ref()));
+        uncommitted.for_each(|(entry_id, bytes)| batch.parts.wait_for(entry_id, bytes));
+    }
+
+    /// What a batch builds on must not be committed later: the record, and its blocks.
+    fn wait_for_chain(&self, batch: &mut Batch, key: &[u8], open: &Open) {
+        self.wait_for(batch, open.blocks(key));
+        self.wait_for(batch, [key]);
+    }
+
+    /// As [`IsCommitted`](super::delta_writer::IsCommitted), for an index that was made after so many losses.
+    fn is_committed(&self, losses: u64) -> impl Fn(&[u8]) -> bool {
+        // In this order: a commit that fails is counted before its entries are off.
+        move |key| self.pending_writes.entry_of(key).is_none() && self.counters.losses.load(Ordering::Acquire) == losses
+    }
+
+    /// Whether the blocks behind a record have more bytes than these.
+    fn has_longer_chain(&self, key: &[u8], layout: &Layout, bytes_max: usize) -> Result<bool, StorageError> {
+        let (mut number, mut bytes) = (layout.first_block, 0);
+        while bytes <= bytes_max
+            && let Some(block) = self.committed(&block_key(key, layout.name, number))?
         {
             (number, bytes) = (number + 1, bytes + block.len());
         }
-        Ok(bytes > QUICK_BYTES_MAX)
-    }
-
-    /// A record that is committed, with its blocks; `None` if it is gone.
-    fn committed_whole(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        let mut record = self.committed(key)?;
-        loop {
-            let Some(long) = record.as_ref().filter(|record| is_long_collection(record)) else { return Ok(record) };
-            let chain = Chain::read(key, long, |block| self.committed(block))?;
-            // Its blocks go with it: they were all there if it still is.
-            let now = self.committed(key)?;
-            if now.as_ref() == Some(long) {
-                return Ok(now.map(|record| chain.whole(record)));
-            }
-            record = now;
-        }
+        Ok(bytes > bytes_max)
     }
 }
 
@@ -149,18 +148,18 @@ impl Store {
         if shared.indexes.is_loading(key, ticket)
             && let Some(open) = shared.loaded(key, slot)
         {
-            shared.indexes.keep(key, open);
+            shared.keep(key, open);
         }
         Ok(())
     }
 
-    /// Reads a long collection by its index. `None` if there is no such thing.
-    pub fn read_indexed<T>(&self, key: &[u8], read: impl FnOnce(&mut Indexed) -> T) -> Result<Option<T>, StorageError> {
+    /// Reads a long collection by its index. `None` if there is no such thing, or a page was missing for it.
+    pub fn read_indexed<T>(&self, key: &[u8], read: impl FnOnce(&Indexed) -> T) -> Result<Option<T>, StorageError> {
         let _unchanged = self.shared.pending_writes.lock(key);
-        let Some(mut open) = self.shared.open(key)? else { return Ok(None) };
-        let answer = read(&mut open.indexed);
-        self.shared.indexes.keep(key, open);
-        Ok(Some(answer))
+        let Some(open) = self.shared.open(key)? else { return Ok(None) };
+        let answer = Some(read(&open.indexed)).filter(|_| !open.indexed.has_failed());
+        self.shared.keep(key, open);
+        Ok(answer)
     }
 
     /// The record of a long collection that has an index now. `None` if it is to be read from its bytes.
@@ -169,12 +168,11 @@ impl Store {
             return None;
         }
         // Others may go on with it meanwhile.
-        let indexed = self.read_indexed(key, |indexed| indexed.clone()).ok().flatten()?;
-        Some(indexed.record())
+        self.read_indexed(key, Indexed::snapshot).ok()??.record()
     }
 
     /// Changes a long collection by its index, as [`Store::edit`] does otherwise. `edit` gives an answer and what it has changed; or none, and nothing was changed, whatever
-    /// it has done to the index. `None` if that, or there is no such collection.
+    /// it has done to the index. `None` if that, or there is no such collection, or the index [has failed](Indexed::has_failed).
     pub fn edit_indexed<T>(
         &self,
         batch: &mut Batch,
@@ -187,53 +185,100 @@ impl Store {
         let changing = shared.pending_writes.lock(key);
         let Some(mut open) = shared.open(key)? else { return Ok(None) };
         let changes = open.indexed.changes();
-        let Some((answer, deltas)) = edit(&mut open.indexed) else {
-            if open.indexed.changes() == changes {
-                shared.indexes.keep(key, open);
+        let Some((answer, deltas)) = edit(&mut open.indexed).filter(|_| !open.indexed.has_failed()) else {
+            if open.indexed.changes() == changes || open.indexed.has_failed() {
+                shared.keep(key, open);
             }
             return Ok(None);
         };
+        shared.wait_for_chain(batch, key, &open);
         if deltas.is_empty() {
-            let (hash, number) = open.place();
-            shared.wait_for_chain(batch, key, &[(hash, number + 1)]);
-            shared.indexes.keep(key, open);
-            return Ok(Some(answer));
+            shared.keep(key, open);
+        } else if let Some(short) = open.is_wasteful().then(|| open.short_record(key)).flatten() {
+            self.replace_open(batch, &changing, open, short);
+        } else {
+            let before = open.layout;
+            let written = open.write(key, &deltas, shared.indexes.is_tight(), &shared.is_committed(open.losses));
+            self.put_written(batch, &changing, key, (&before, &open), written);
+            shared.keep(key, open);
         }
-        if open.is_due_at_once() {
-            let record = open.indexed.record().encode_behind(key);
-            let keyed = KeyValue::new(record, key.len());
-            let (value, bytes) = (keyed.shared_value().unwrap_or_default(), keyed.bytes());
-            batch.parts.touch(changing.put_with(keyed, open.keys(key)), bytes);
-            if is_long_collection(&value) {
-                let chain = Chain { hash: delta::hash(&value), blocks: Vec::new(), present: 0 };
-                let Open { indexed, losses, .. } = *open;
-                shared.indexes.keep(key, Box::new(Open::new(indexed, losses, &value, &chain, None)));
-            } else {
-                shared.indexes.changed(key, None);
-            }
-            return Ok(Some(answer));
-        }
-        let is_committed = |key: &[u8]| shared.pending_writes.entry_of(key).is_none();
-        let is_settled = open.has_upkeep() && is_committed(key) && is_committed(&note_key(key));
-        let Written { behind, record, below, above } = open.write(key, &deltas, is_settled);
-        for keyed in behind {
-            let bytes = keyed.bytes();
-            batch.parts.touch(shared.pending_writes.put_behind(keyed), bytes);
-        }
-        if let Some(keyed) = record {
-            let bytes = keyed.bytes();
-            batch.parts.touch(changing.put_with(keyed, Vec::new()), bytes);
-        }
-        shared.wait_for_chain(batch, key, &below);
-        if let Some((hash, number)) = above {
-            (number..).take_while(|number| shared.wait_for(batch, &block_key(key, hash, *number))).for_each(drop);
-        }
-        shared.indexes.keep(key, open);
         Ok(Some(answer))
     }
 
-    /// Puts another record in the place of a long collection that has an index now, without reading what is stored of it. `replace` gives an answer and
-    /// that record; or none, and nothing was changed. `None` if that, or there is no such collection.
+    /// The keys of the collections that wait to be [written back](Store::write_back); they are told again for as long as they do.
+    pub fn take_dirty_keys(&self) -> Vec<Bytes> {
+        self.shared.indexes.take_queue()
+    }
+
+    /// Writes the next pages of a collection that has hardly changed since the last call, or its root. Whether to go on once the batch is committed. Reads
+    /// the disk.
+    pub fn write_back(&self, batch: &mut Batch, key: &[u8]) -> Result<bool, StorageError> {
+        let shared = &*self.shared;
+        if self.has_index(key) {
+            self.load_index(key)?;
+        }
+        let may_write = self.begin_edit(batch).is_ok();
+        let changing = shared.pending_writes.lock(key);
+        let Some(mut open) = shared.open(key)? else { return Ok(false) };
+        open.is_queued = false;
+        if !may_write || !open.may_write_back() {
+            shared.keep(key, open);
+            return Ok(false);
+        }
+        shared.wait_for_chain(batch, key, &open);
+        if let Some(short) = open.short_record(key) {
+            self.replace_open(batch, &changing, open, short);
+            return Ok(false);
+        }
+        let before = open.layout;
+        let written = open.write_back(key, BACKGROUND_BYTES, &shared.is_committed(open.losses));
+        let goes_on = written.root.is_none();
+        self.put_written(batch, &changing, key, (&before, &open), written);
+        shared.keep(key, open);
+        Ok(goes_on)
+    }
+
+    /// Adds it to a batch; `before`: the layout of the record until now.
+    fn put_written(
+        &self,
+        batch: &mut Batch,
+        changing: &KeyLock<'_>,
+        key: &[u8],
+        (before, open): (&Layout, &Open),
+        Written { block, pages, first_page, root }: Written,
+    ) {
+        let shared = &*self.shared;
+        if !pages.is_empty() {
+            shared.wait_for(batch, (0..first_page).rev().map(|number| open.pages.key(number)));
+            shared.pages.written.fetch_add(pages.len() as u64, Ordering::Relaxed);
+        }
+        for keyed in block.into_iter().chain(pages) {
+            let bytes = keyed.bytes();
+            batch.parts.touch(shared.pending_writes.put_behind(keyed), bytes);
+        }
+        if let Some((root, gone)) = root {
+            self.leave_layout(batch, key, (before, Some(&open.layout)), &gone);
+            let bytes = root.bytes();
+            batch.parts.touch(changing.put_with(root, gone), bytes);
+        }
+    }
+
+    /// The record of a long collection is about to give way to one with another layout, or to something else; these keys go with it.
+    pub(super) fn leave_layout(
+        &self,
+        batch: &mut Batch,
+        key: &[u8],
+        (before, after): (&Layout, Option<&Layout>),
+        gone: &[Bytes],
+    ) {
+        self.shared.pages.keep_for_readers(key, gone);
+        if let Some((name, value)) = catalog::change(key, before, after) {
+            self.put_meta(batch, Keyspace::Meta, name, value);
+        }
+    }
+
+    /// Puts another record in the place of a long collection, without reading its members. `replace` gives an answer and that record; or none, and nothing
+    /// was changed. `None` if that, or there is no such collection, or its index would take long to make.
     pub fn replace_indexed<T>(
         &self,
         batch: &mut Batch,
@@ -241,21 +286,28 @@ impl Store {
         replace: impl FnOnce(&Indexed) -> Option<(T, KeyValue)>,
     ) -> Result<Option<T>, StorageError> {
         let shared = &*self.shared;
-        if !shared.indexes.is_open(key) {
+        if !shared.indexes.is_open(key) && !shared.newest(key)?.is_some_and(|record| is_root(&record)) {
             return Ok(None);
         }
         self.begin_edit(batch)?;
         let changing = shared.pending_writes.lock(key);
         let Some(open) = shared.open(key)? else { return Ok(None) };
         let Some((answer, keyed)) = replace(&open.indexed) else {
-            shared.indexes.keep(key, open);
+            shared.keep(key, open);
             return Ok(None);
         };
-        let bytes = keyed.bytes();
-        shared.indexes.changed(key, keyed.value().filter(|value| is_long_collection(value)).map(<[u8]>::len));
-        batch.parts.touch(changing.put_with(keyed, open.keys(key)), bytes);
-        open.discard();
+        self.replace_open(batch, &changing, open, keyed);
         Ok(Some(answer))
+    }
+
+    fn replace_open(&self, batch: &mut Batch, changing: &KeyLock<'_>, open: Box<Open>, keyed: KeyValue) {
+        let (shared, key, bytes) = (&*self.shared, keyed.shared_key(), keyed.bytes());
+        // What a disk does not show cannot be removed from it; no record names it any more.
+        let gone = open.keys(&key).or_else(|| shared.search_behind(&key).ok()).unwrap_or_default();
+        self.leave_layout(batch, &key, (&open.layout, None), &gone);
+        shared.indexes.changed(&key, keyed.value().filter(|value| is_long_collection(value)).map(<[u8]>::len));
+        batch.parts.touch(changing.put_with(keyed, gone), bytes);
+        open.discard();
     }
 
     /// As [`Store::scan`], of objects. Where no value is shown the visitor may call the store, and ask the index.
@@ -274,29 +326,44 @@ impl Store {
                     return ControlFlow::Continue(());
                 }
                 if is_long_collection(value) {
-                    let hash = (skip == Skip::Slow && value.len() <= QUICK_BYTES_MAX).then(|| delta::hash(value));
-                    long = Some((Bytes::copy_from_slice(key), hash));
+                    let is_quick = is_root(value) || (skip == Skip::Slow && value.len() <= QUICK_BYTES_MAX);
+                    long = Some((Bytes::copy_from_slice(key), is_quick.then(|| Layout::of(value).ok()).flatten()));
                     return ControlFlow::Break(());
                 }
                 visit(key, Some(value))
             })?;
             // The engine must not be called while it scans.
-            let Some((key, hash)) = long else { return Ok(()) };
-            let is_skipped = (skip != Skip::Nothing && self.shared.indexes.is_open(&key))
-                || (skip == Skip::Slow && hash.map_or(Ok(true), |hash| self.shared.has_long_chain(&key, hash))?);
-            let flow = if is_skipped {
-                visit(&key, None)
-            } else {
-                self.shared
-                    .committed_whole(&key)?
-                    .map_or(ControlFlow::Continue(()), |record| visit(&key, Some(&record)))
+            let Some((key, layout)) = long else { return Ok(()) };
+            let flow = match self.skips(skip, &key, layout)? {
+                true => visit(&key, None),
+                false => match self.shared.newest_whole(&key)? {
+                    Some(record) => visit(&key, Some(&record)),
+                    None => ControlFlow::Continue(()),
+                },
             };
             if flow.is_break() {
                 return Ok(());
             }
-            // No other key begins as this one does: behind all that lies behind it.
-            from = Bytes::from([&key[..], &[u8::MAX; SUFFIX_BYTES + 1]].concat());
+            from = key_after(&key);
         }
+    }
+
+    /// Whether a scan shows no value of a long collection. `layout`: that of its record, unless that takes long to read.
+    fn skips(&self, skip: Skip, key: &[u8], layout: Option<Layout>) -> Result<bool, StorageError> {
+        let shared = &*self.shared;
+        if skip == Skip::Nothing || skip == Skip::All || shared.indexes.is_open(key) {
+            return Ok(skip != Skip::Nothing);
+        }
+        let Some(layout) = layout else { return Ok(skip == Skip::Slow) };
+        let is_paged = layout.next_page > 0;
+        let bytes_max = if is_paged { PIECE_BYTES } else { QUICK_BYTES_MAX };
+        if skip == Skip::Slow && shared.has_longer_chain(key, &layout, bytes_max)? {
+            return Ok(true);
+        }
+        if is_paged {
+            self.load_index(key)?;
+        }
+        Ok(shared.indexes.is_open(key))
     }
 }
 

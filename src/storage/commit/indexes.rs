@@ -1,17 +1,17 @@
 //! The indexes of long collections, as a cache: which keys have one, and which of them are kept.
 //!
 //! # Contract
-//! - All of it takes no more memory than its budget, and what one index exceeds three quarters of that by: a very long collection and a few others
-//!   that are used by turns must not push each other out.
-//! - What has not been used for the longest goes first, as far as a clock hand tells (CLOCK, second chance). Of an index that goes it is remembered that
-//!   its key has a long collection.
+//! - All of it takes no more memory than its budget, but for members that have no page yet. When those take two thirds of it, it [is tight](Indexes::is_tight),
+//!   and whoever changes them writes pages.
+//! - What has not been used for the longest goes first, as far as a clock hand tells (CLOCK, second chance): pages of a large index, or all of a small one. One
+//!   that would take long to make again goes only where nothing else can. Of an index that goes it is remembered that its key has a long collection.
 
 use super::delta_writer::Open;
 use bytes::Bytes;
 use foldhash::HashMap;
-use indexmap::IndexMap;
+use indexmap::{IndexMap, IndexSet};
 use parking_lot::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// What it takes to remember a key, beside its bytes.
 const SLOT_BYTES: usize = 128;
@@ -21,6 +21,12 @@ const KEYS_SHARE: usize = 8;
 
 /// What is taken for the length of a collection that is being read.
 const UNKNOWN_BYTES: usize = 64 << 20;
+
+/// So much memory is freed at a time. An index that has no more goes whole.
+const EVICTED_BYTES_MIN: usize = 256 << 10;
+
+/// So many collections wait for a write-back in the background. Others do from their next use on.
+const QUEUED_MAX: usize = 1 << 16;
 
 /// How often a collection that cannot be indexed is changed before that is tried again.
 pub(super) const CHANGES_UNFIT: u8 = 64;
@@ -44,10 +50,12 @@ pub enum IndexState {
 pub enum Skip {
     /// Of none.
     Nothing,
-    /// Of those that have an index now.
+    /// Of those that have an index now, or lie in pages.
     Indexed,
     /// Also of those that would take long to read.
     Slow,
+    /// Of any.
+    All,
 }
 
 /// What is known of a key with a long collection.
@@ -64,8 +72,19 @@ pub(super) enum Slot {
 }
 
 impl Slot {
+    /// Whoever reads the whole finds that, and the copy that takes its place is indexed.
+    pub(super) const DAMAGED: Slot = Slot::Unfit(0);
+
     fn memory_bytes(&self) -> usize {
         if let Slot::Open(open) = self { open.memory_bytes() } else { 0 }
+    }
+
+    /// The memory that is not to be freed before a write-back.
+    fn dirty_bytes(&self) -> usize {
+        match self {
+            Slot::Open(open) if !open.is_soon_redone() => open.memory_bytes() - open.evictable_bytes(),
+            _ => 0,
+        }
     }
 }
 
@@ -73,6 +92,7 @@ impl Slot {
 pub(super) struct Indexes {
     /// [`Slots::filter`], looked at first and without the lock: most keys have no slot.
     filter: AtomicU64,
+    is_tight: AtomicBool,
     slots: Mutex<Slots>,
 }
 
@@ -85,8 +105,11 @@ pub(super) struct Slots {
     /// The memory of the indexes, and of the keys.
     index_bytes: usize,
     key_bytes: usize,
-    /// How much of the indexes' memory counts against the budget.
+    /// How much of the indexes' memory counts against the budget, and how much of it is dirty.
     charged_bytes: usize,
+    dirty_bytes: usize,
+    /// The keys of those that wait for a write-back.
+    queue: IndexSet<Bytes, foldhash::fast::RandomState>,
     evictions: u64,
     tickets: u64,
     /// A counting filter: the [`bit`] of each key that has a slot, and for each bit how many have it.
@@ -106,18 +129,19 @@ impl Slots {
 
     /// Gives what the key had.
     pub(super) fn put(&mut self, key: &[u8], slot: Slot) -> Option<Slot> {
-        self.index_bytes += slot.memory_bytes();
-        self.charged_bytes += self.charge(&slot);
+        self.count_in(&slot);
         if let Some(own) = self.slots.get_mut(key) {
             let (before, _) = std::mem::replace(own, (slot, true));
             self.count_out(&before);
             return Some(before);
         }
         self.key_bytes += SLOT_BYTES + key.len();
-        // An index is worth more than its key: it goes by its own memory.
-        let is_cheap = |_: &[u8], slot: &Slot| !matches!(slot, Slot::Open(_) | Slot::Loading(_));
+        // An index is worth more than its key: it goes by its own memory. A large collection that is forgotten is read whole.
+        let is_cheap = |_: &[u8], slot: &Slot| matches!(slot, Slot::Known(..=QUICK_BYTES_MAX) | Slot::Unfit(_));
+        let is_shut = |_: &[u8], slot: &Slot| !matches!(slot, Slot::Open(_) | Slot::Loading(_));
         while self.key_bytes > self.budget / KEYS_SHARE
-            && let Some(other) = self.unused(is_cheap).or_else(|| self.unused(|_, _| true))
+            && let Some(other) =
+                self.unused(is_cheap).or_else(|| self.unused(is_shut)).or_else(|| self.unused(|_, _| true))
         {
             self.remove(&other);
         }
@@ -127,13 +151,30 @@ impl Slots {
         None
     }
 
+    /// One collection that has more without pages than the budget is must not push all others out, nor they it, before it is written back.
     fn charge(&self, slot: &Slot) -> usize {
-        slot.memory_bytes().min(self.budget / 4 * 3)
+        slot.memory_bytes() - slot.dirty_bytes().saturating_sub(self.budget / 4 * 3)
+    }
+
+    fn count_in(&mut self, slot: &Slot) {
+        self.index_bytes += slot.memory_bytes();
+        self.charged_bytes += self.charge(slot);
+        self.dirty_bytes += slot.dirty_bytes();
     }
 
     fn count_out(&mut self, slot: &Slot) {
         self.index_bytes -= slot.memory_bytes();
         self.charged_bytes -= self.charge(slot);
+        self.dirty_bytes -= slot.dirty_bytes();
+    }
+
+    /// Whether the key is in the queue now.
+    fn enqueue(&mut self, key: &[u8]) -> bool {
+        let has_room = self.queue.len() < QUEUED_MAX;
+        if has_room {
+            self.queue.insert(Bytes::copy_from_slice(key));
+        }
+        has_room
     }
 
     /// Moves the hand on to the next key that `may_go` and was not used since it came by last.
@@ -148,17 +189,41 @@ impl Slots {
         None
     }
 
-    /// Takes out other indexes than that of a key until the rest fits into the budget.
+    /// Frees pages, and takes out other indexes than that of a key, until the rest fits into the budget.
     fn evict_beside(&mut self, key: &[u8]) -> Vec<Slot> {
+        let goes_whole = |other: &[u8], open: &Open| {
+            other != key && open.is_soon_redone() && open.evictable_bytes() <= EVICTED_BYTES_MIN
+        };
+        let gives_way = |other: &[u8], slot: &Slot| match slot {
+            Slot::Open(open) => goes_whole(other, open) || open.evictable_bytes() > 0,
+            _ => false,
+        };
         let mut evicted = Vec::new();
-        while self.charged_bytes > self.budget - self.budget / KEYS_SHARE
-            && let Some(other) = self.unused(|other, slot| matches!(slot, Slot::Open(_)) && other != key)
-            && let Some(Slot::Open(open)) = self.get(&other)
-        {
+        while let Some(excess @ 1..) = self.charged_bytes.checked_sub(self.budget - self.budget / KEYS_SHARE) {
+            let other = match self.unused(gives_way) {
+                Some(other) if matches!(self.get(&other), Some(Slot::Open(open)) if goes_whole(&other, open)) => other,
+                Some(other) if self.evict_pages(&other, excess.max(EVICTED_BYTES_MIN)) > 0 => continue,
+                _ => match self.unused(|other, slot| matches!(slot, Slot::Open(_)) && other != key) {
+                    Some(other) => other,
+                    None => break,
+                },
+            };
+            let Some(Slot::Open(open)) = self.get(&other) else { break };
             evicted.extend(self.put(&other, Slot::Known(open.indexed.bytes())));
             self.evictions += 1;
         }
         evicted
+    }
+
+    /// Frees about so much memory of an index; gives how much it was.
+    fn evict_pages(&mut self, key: &[u8], bytes: usize) -> usize {
+        let Some(at) = self.slots.get_index_of(key) else { return 0 };
+        let mut slot = std::mem::replace(&mut self.slots[at].0, Slot::InUse(0));
+        self.count_out(&slot);
+        let freed = if let Slot::Open(open) = &mut slot { open.evict(bytes) } else { 0 };
+        self.count_in(&slot);
+        self.slots[at].0 = slot;
+        freed
     }
 
     fn remove(&mut self, key: &[u8]) -> Option<Slot> {
@@ -178,7 +243,7 @@ impl Indexes {
     /// None yet, of so many bytes of memory.
     pub(super) fn new(budget: u64) -> Indexes {
         let slots = Slots { budget: usize::try_from(budget).unwrap_or(usize::MAX), ..Slots::default() };
-        Indexes { filter: AtomicU64::new(0), slots: Mutex::new(slots) }
+        Indexes { filter: AtomicU64::new(0), is_tight: AtomicBool::new(false), slots: Mutex::new(slots) }
     }
 
     /// The memory that is taken, and how many indexes had to go for want of more.
@@ -192,6 +257,15 @@ impl Indexes {
         let answer = change(&mut slots);
         self.filter.store(slots.filter, Ordering::Release);
         answer
+    }
+
+    /// Whether members without a page took too much of the budget when an index was last kept.
+    pub(super) fn is_tight(&self) -> bool {
+        self.is_tight.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn take_queue(&self) -> Vec<Bytes> {
+        self.slots.lock().queue.drain(..).collect()
     }
 
     fn may_have(&self, key: &[u8]) -> bool {
@@ -257,6 +331,18 @@ impl Indexes {
         });
     }
 
+    /// A key is said to have a large collection. Whether there is room for more.
+    pub(super) fn note_large(&self, key: &[u8]) -> bool {
+        self.note(key, UNKNOWN_BYTES);
+        let slots = self.slots.lock();
+        slots.key_bytes < slots.budget / KEYS_SHARE / 2
+    }
+
+    /// Something that is stored of a collection is missing, or not what was written.
+    pub(super) fn note_damage(&self, key: &[u8]) {
+        drop(self.change(|slots| slots.put(key, Slot::DAMAGED)));
+    }
+
     /// A record was changed without its index; `long_bytes`: to a long collection of so many. Under the key's lock.
     pub(super) fn changed(&self, key: &[u8], long_bytes: Option<usize>) {
         if !self.may_have(key) && long_bytes.is_none() {
@@ -269,6 +355,10 @@ impl Indexes {
                 (Some(_), Some(Slot::Unfit(changes @ 1..))) => slots.put(key, Slot::Unfit(changes - 1)),
                 (Some(bytes), _) => slots.put(key, Slot::Known(bytes)),
             };
+            // A shorter one is cut into pages when it is used.
+            if matches!(slots.get(key), Some(Slot::Known(bytes)) if *bytes > QUICK_BYTES_MAX) {
+                slots.enqueue(key);
+            }
             before
         });
         // Without the lock.
@@ -287,10 +377,12 @@ impl Indexes {
         })
     }
 
-    /// Keeps an index for the next one. Others go if they are too long together. Under the key's lock.
-    pub(super) fn keep(&self, key: &[u8], open: Box<Open>) {
+    /// Keeps an index for the next one. Pages and other indexes go if all is too much. Under the key's lock.
+    pub(super) fn keep(&self, key: &[u8], mut open: Box<Open>) {
         let evicted = self.change(|slots| {
+            open.is_queued = open.is_queued || (open.wants_write_back() && slots.enqueue(key));
             slots.put(key, Slot::Open(open));
+            self.is_tight.store(slots.dirty_bytes > slots.budget / 3 * 2, Ordering::Relaxed);
             slots.evict_beside(key)
         });
         for slot in evicted {

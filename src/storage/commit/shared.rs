@@ -8,6 +8,7 @@ use tokio::sync::Notify;
 
 use super::indexes::Indexes;
 use super::outcomes::Outcomes;
+use super::pages::PageStore;
 use super::pending_meta::PendingMeta;
 use super::pending_writes::PendingWrites;
 use super::settings::{Fsync, StoreSettings};
@@ -24,7 +25,8 @@ const ROOM_BYTES_MIN: u64 = 64 << 20;
 pub(super) struct Shared {
     pub engine: Arc<dyn Engine>,
     pub data_dir: Option<Arc<DataDir>>,
-    pub pending_writes: PendingWrites,
+    pub pending_writes: Arc<PendingWrites>,
+    pub pages: Arc<PageStore>,
     pub indexes: Indexes,
     pub meta: PendingMeta,
     pub counters: Counters,
@@ -53,10 +55,12 @@ impl Shared {
         last: u64,
         dirty: bool,
     ) -> Shared {
+        let pending_writes = Arc::new(PendingWrites::new());
         let shared = Shared {
+            pages: PageStore::new(engine.clone(), pending_writes.clone()),
             engine,
             data_dir,
-            pending_writes: PendingWrites::new(),
+            pending_writes,
             indexes: Indexes::new(settings.index_bytes),
             meta: PendingMeta::default(),
             counters: Counters::starting_at(last, dirty),

@@ -30,6 +30,7 @@ use crate::object::record;
 use crate::object::value::Apart;
 
 use super::batch::{Batch, Edit};
+use super::catalog;
 use super::committer::Committer;
 use super::delta_chain;
 use super::hint_count::HintCount;
@@ -74,6 +75,7 @@ impl Store {
         // What was read back from a disk may never have come there.
         let dirty = engine.can_reopen();
         let shared = Arc::new(Shared::new(engine, settings, data_dir, last.number, dirty));
+        catalog::read(&*shared.engine, &shared.indexes);
         let hint_count = match inline || cfg!(feature = "simulation") {
             true => {
                 shared.counters.hints_are(count_hints(&*shared.engine).map_err(std::io::Error::other)?);
@@ -94,28 +96,14 @@ impl Store {
     /// The record of a key in [`Keyspace::Objects`]: the newest, committed or not. May read the disk.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         match self.shared.newest(key)? {
-            Some(record) if record::is_long_collection(&record) => self.get_long(key),
+            Some(record) if record::is_long_collection(&record) => self.shared.newest_whole(key),
             record => Ok(record),
         }
     }
 
-    /// As [`Store::get`], but of a long collection only what lies before its deltas.
+    /// As [`Store::get`], but of a long collection not what lies behind its record.
     pub fn get_without_deltas(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.shared.newest(key)
-    }
-
-    /// With what lies behind the record.
-    fn get_long(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        let shared = &*self.shared;
-        let _unchanged = shared.pending_writes.lock(key);
-        match shared.newest(key)? {
-            Some(record) if record::is_long_collection(&record) => {
-                let whole = shared.chain(key, &record)?.whole(record);
-                shared.indexes.note(key, whole.len());
-                Ok(Some(whole))
-            }
-            record => Ok(record),
-        }
     }
 
     /// A value that lies apart from the record that [`Store::get`] gave. `None` if it is gone, since that record was replaced, or damaged.
@@ -170,26 +158,22 @@ impl Store {
             Some((old, entry_id)) => (old, Some(entry_id)),
             None => (shared.committed(key)?, None),
         };
-        let chain = match &old {
-            Some(record) if record::is_long_collection(record) => Some(shared.chain(key, record)?),
-            _ => None,
+        let long = old.as_ref().filter(|old| record::is_long_collection(old));
+        let stored = long.map(|record| shared.stored(key, record)).transpose()?;
+        let (old, gone) = match &stored {
+            Some(stored) => {
+                (Some(shared.whole(key, stored.as_ref(), None)?), shared.keys_behind(key, stored.as_ref())?)
+            }
+            None => (old, Vec::new()),
         };
-        let mut blocks = chain.as_ref().map_or(Vec::new(), |chain| chain.keys(key));
-        if let Some(chain) = &chain {
-            blocks.extend(shared.strays(key, chain)?.into_iter().flat_map(|strays| strays.keys(key)));
-        }
-        let old = match (chain, old) {
-            (Some(chain), Some(record)) => Some(chain.whole(record)),
-            (_, old) => old,
-        };
+        let stored = stored.flatten();
         // Only of large ones: they are few, and small.
         let head = old.as_ref().filter(|old| !record::is_whole(old)).cloned();
         let (answer, edit) = change(old);
         let keyed = match edit {
             Edit::Keep => {
                 uncommitted.into_iter().for_each(|entry_id| batch.parts.touch(entry_id, key.len()));
-                let blocks = blocks.iter().filter_map(|block| shared.pending_writes.entry_of(block));
-                blocks.for_each(|(entry_id, bytes)| batch.parts.wait_for(entry_id, bytes));
+                stored.iter().for_each(|stored| shared.wait_for(batch, stored.blocks(key)));
                 return Ok(answer);
             }
             Edit::Put(keyed) => {
@@ -201,9 +185,12 @@ impl Store {
         if let Some(head) = head {
             shared.engine.replaced(key, &head, keyed.shared_value().as_ref());
         }
+        if let Some(stored) = &stored {
+            self.leave_layout(batch, key, (&stored.chain.layout, None), &gone);
+        }
         let bytes = keyed.bytes();
         shared.indexes.changed(key, keyed.value().filter(|value| record::is_long_collection(value)).map(<[u8]>::len));
-        batch.parts.touch(changing.put_with(keyed, blocks), bytes);
+        batch.parts.touch(changing.put_with(keyed, gone), bytes);
         Ok(answer)
     }
 
@@ -272,7 +259,7 @@ impl Store {
     }
 
     /// Shows what is *committed*, in key order (hints and notes from one moment, objects as [`Engine::scan`] says); call [`Store::commit_barrier`] before to see everything
-    /// submitted. The visitor must not call the store. Reads the disk.
+    /// submitted. Of a long collection it shows the newest. The visitor must not call the store. Reads the disk.
     pub fn scan(
         &self,
         space: Keyspace,
@@ -288,12 +275,9 @@ impl Store {
         }
     }
 
-    /// As [`Engine::scan_logged`].
+    /// As [`Engine::scan_logged`]. The pages and blocks of a long collection are [shown](crate::object::indexed::root::writes_in) one by one, under its key.
     pub fn scan_logged(&self, visit: &mut Visit<'_>) -> Result<(), StorageError> {
-        self.shared.engine.scan_logged(&mut |key, value| match delta_chain::record_of(key) {
-            Some(_) => ControlFlow::Continue(()),
-            None => visit(key, value),
-        })
+        self.shared.engine.scan_logged(&mut |key, value| visit(delta_chain::record_of(key).unwrap_or(key), value))
     }
 
     /// The keys of all records that are changed and not committed, submitted or not. What is changed before this call is
@@ -380,6 +364,8 @@ impl Store {
         StoreStats {
             index_bytes,
             indexes_evicted,
+            pages_read: self.shared.pages.read.load(Ordering::Relaxed),
+            pages_written: self.shared.pages.written.load(Ordering::Relaxed),
             uncommitted_keys: self.shared.pending_writes.len() as u64,
             disk_full: self.shared.disk_full.load(Ordering::Relaxed),
             broken: self.shared.broken.load(Ordering::Relaxed),

@@ -25,7 +25,7 @@ fn indexed(held: Held) -> Option<Indexed> {
 }
 
 /// As a replica does it; `None` if the whole is needed.
-fn by_index(indexed: &mut Indexed, request: &Request) -> Option<Judgement> {
+fn by_index(indexed: &Indexed, request: &Request) -> Option<Judgement> {
     let told = indexed.elements(request.needs).and_then(|elements| tell(request, &elements));
     let told = told.map(|told| Judgement { told: Ok(told), writes: Vec::new() });
     told.or_else(|| Some(judge(request, &indexed.select(request)?, 0)))
@@ -42,15 +42,15 @@ fn commands_come_to_the_same_by_an_index_as_by_the_whole() {
             let Found::Command(entry) = find(&drawn.words) else { panic!("{drawn}") };
             let places: Vec<usize> = entry.command.key_places(&drawn.words).collect();
             if let (true, [place]) = (entry.command.takes(drawn.words.len()), &places[..])
-                && let Some(mut indexed) = indexed(model.held(&drawn.words[*place]))
+                && let Some(indexed) = indexed(model.held(&drawn.words[*place]))
                 && let request = members::request(entry, &drawn.words, members::needs(&drawn.words), protocol)
-                && let Some(by_index) = by_index(&mut indexed, &request)
+                && let Some(by_index) = by_index(&indexed, &request)
             {
                 let normal = |Judgement { told, writes }: Judgement| {
                     let told = told.map(|told| drawn.order.normal(Value::read(&mut &told[..])));
                     (told, if drawn.order == Order::Chance { Vec::new() } else { writes })
                 };
-                let whole = judge(&request, &indexed.held().into(), 0);
+                let whole = judge(&request, &indexed.held().unwrap().into(), 0);
                 assert_eq!(normal(by_index), normal(whole), "seed {seed}: {drawn} of {:?}", indexed.held());
                 judged.insert(entry.command.name);
             }

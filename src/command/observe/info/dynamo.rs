@@ -88,6 +88,8 @@ pub(super) fn dynamo(server: &Arc<Server>, out: &mut String) {
         "indexes_bytes_max": process::index_bytes(&server.config.load()),
         "indexes_bytes": store.index_bytes,
         "indexes_evicted": store.indexes_evicted,
+        "pages_read": store.pages_read,
+        "pages_written": store.pages_written,
         "pushed_bytes": server.clients.all().iter().map(|client| client.push_queue.load().1).sum::<usize>(),
         "links_bytes": view.nodes.iter().filter_map(|node| Some(node.link.as_ref()?.queued_bytes())).sum::<usize>(),
         "large_values_bytes_max": large.limit_bytes,

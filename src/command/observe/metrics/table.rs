@@ -107,6 +107,8 @@ pub const METRICS: &[Metric] = &[
     gauge("indexes_bytes_max", "dynamis_indexes_max_bytes", "Memory for the indexes of long collections."),
     gauge("indexes_bytes", "dynamis_memory_indexes_bytes", "Indexes of long collections."),
     counter("indexes_evicted", "dynamis_indexes_evicted_total", "Indexes that had to go for want of memory."),
+    counter("pages_read", "dynamis_pages_read_total", "Pages of long collections that were read."),
+    counter("pages_written", "dynamis_pages_written_total", "Pages of long collections that were written."),
     gauge("pushed_bytes", "dynamis_memory_pushed_bytes", "What others sent to clients that have not read it yet."),
     gauge("links_bytes", "dynamis_memory_links_bytes", "What is on its way to other nodes."),
     gauge("large_values_bytes_max", "dynamis_large_values_max_bytes", "Memory for large values on their way."),

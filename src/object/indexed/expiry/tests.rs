@@ -51,11 +51,11 @@ fn by_index(
     change: impl FnOnce(&mut Indexed) -> Option<Vec<Delta>>,
 ) -> Option<Vec<Delta>> {
     let mut indexed = index(object, now_ms)?;
-    let base = indexed.record().encode();
+    let base = indexed.record().unwrap().encode();
     let (deltas, mut block) = (change(&mut indexed)?, Block::behind(hash(&base)));
     deltas.iter().for_each(|delta| block.push(delta));
-    *object = replay(&base, &[block.sealed().into()]).unwrap().object;
-    assert_eq!((&indexed.record().object, indexed.summary(&key())), (&*object, Summary::of(object, &key())));
+    *object = replay(Record::decode(&base).unwrap(), &[block.sealed().into()]).unwrap().object;
+    assert_eq!((&indexed.record().unwrap().object, indexed.summary(&key())), (&*object, Summary::of(object, &key())));
     Some(deltas)
 }
 
@@ -77,7 +77,7 @@ proptest! {
             let read = homes[(at + read) % 3].clone();
             let (home, name) = (&mut homes[at], number.to_string());
             let reconciled = by_index(home, now_ms, |own| {
-                let outline = own.outline(&key());
+                let outline = own.outline(&key())?;
                 own.merge_difference(&key(), &outline, index(&read, now_ms)?.difference(&key(), &outline)?)
             });
             if reconciled.is_none() {
@@ -149,7 +149,9 @@ fn a_later_expiry_holds_for_members_that_lived_by_the_keys_register_alone() {
     indexed.expire(dot(0, 10), Some(110)).and(indexed.expire(dot(0, 100), Some(200))).unwrap();
     edit(&mut fallback, &put("g", "1"), dot(1, 150));
     fallback.expire(151, Hlc::from_ms(151), Some(251));
-    for (mut own, other) in [(indexed.record().object, fallback.clone()), (fallback, indexed.record().object)] {
+    for (mut own, other) in
+        [(indexed.record().unwrap().object, fallback.clone()), (fallback, indexed.record().unwrap().object)]
+    {
         take(&mut own, other, 220);
         assert_eq!([250, 251].map(|now_ms| fields(&own, now_ms).len()), [2, 0]);
     }
@@ -161,7 +163,7 @@ fn who_has_caught_up_takes_the_changes_that_waited_meanwhile() {
     let before = indexed.summary(&key());
     let first = indexed.expire(dot(0, 10), Some(110)).unwrap().split_off(1);
     indexed.expire(dot(0, 20), Some(120)).unwrap();
-    let record = indexed.record();
+    let record = indexed.record().unwrap();
     assert!(indexed.apply(&key(), &before, first).is_some());
-    assert_eq!(indexed.record(), record);
+    assert_eq!(indexed.record().unwrap(), record);
 }

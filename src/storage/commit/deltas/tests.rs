@@ -1,6 +1,5 @@
 //! Records with deltas behind them, through crashes, failures and every way to read them.
 
-use super::super::delta_compaction::PIECE_BYTES;
 use super::*;
 use crate::causality::{Actor, Hlc, NodeTag};
 use crate::collection::{Change, Kind, Member, Write};
@@ -15,6 +14,8 @@ use crate::storage::memory::MemoryEngine;
 use crate::storage::store::StoreSettings;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+
+mod paged;
 
 const ACTOR: Actor = Actor { node: NodeTag(7), actor_epoch: Hlc(1) };
 
@@ -117,7 +118,7 @@ fn a_record_and_its_deltas_are_read_as_one_everywhere() {
         assert!(submit(&store_before, batch));
         most = most.max(kept(&engine));
     }
-    assert!((4..80).contains(&most), "several blocks, and the record written anew now and then: {most}");
+    assert!((4..80).contains(&most), "several blocks, and pages now and then: {most}");
     let all: Vec<usize> = (0..FIRST + 2000).collect();
     for store in [&store_before, &store(&engine)] {
         assert_eq!(numbers(store), all);
@@ -252,9 +253,9 @@ fn committed_fields(engine: &MemoryEngine) -> Fields {
     fields.map(field).collect()
 }
 
-/// Wherever a compaction is when the node dies: what is on the disk is what some change has left, and no change that was acknowledged is missing.
+/// Wherever a write-back is when the node dies: what is on the disk is what some change has left, and no change that was acknowledged is missing.
 #[test]
-fn a_collection_is_written_anew_in_pieces_and_whole_at_every_moment() {
+fn a_collection_is_written_back_in_pieces_and_whole_at_every_moment() {
     const FIELDS: usize = 1000;
     let engine = Arc::new(MemoryEngine::new());
     let store = store(&engine);
@@ -309,7 +310,7 @@ fn a_collection_is_written_anew_in_pieces_and_whole_at_every_moment() {
             assert!(at.is_some_and(|at| at >= acknowledged), "after change {number}: {at:?}");
         }
     }
-    assert!(records.len() > 2, "it was written anew {} times", records.len() - 1);
+    assert!(records.len() > 2, "it was written back {} times", records.len() - 1);
     open.into_iter().for_each(|(_, batch)| assert!(submit(&store, batch)));
     assert_eq!(committed_fields(&engine), fields);
     put_record(&store, &Record::default());
@@ -384,22 +385,4 @@ fn the_indexes_that_are_in_use_stay_and_all_keep_to_their_memory() {
     let evicted = store.stats().indexes_evicted;
     used.iter().for_each(read);
     assert_eq!((used.iter().filter(is_open).count(), store.stats().indexes_evicted), (used.len(), evicted));
-}
-
-#[test]
-fn an_index_longer_than_the_budget_stays_beside_a_short_one() {
-    let settings = StoreSettings { inline: true, index_bytes: 1 << 20, ..StoreSettings::default() };
-    let store = Store::new(Arc::new(MemoryEngine::new()), settings, None, CommitId::default()).unwrap();
-    let keys = [b"long", b"less"].map(|name| StorageKey::new(0, name).unwrap());
-    for (key, length) in keys.iter().zip([10_000, FIRST]) {
-        let mut record = Record::default();
-        edit(&mut record.object, &Write::Change(Kind::List, vec![Change::PushTail("element".into()); length]));
-        let (mut batch, keyed) = (Batch::new(), KeyValue::copied(key.as_bytes(), record.encode()));
-        store.update(&mut batch, key.as_bytes(), |_| ((), Some(keyed))).unwrap();
-        assert!(submit(&store, batch));
-    }
-    for key in keys.iter().cycle().take(6) {
-        assert!(store.read_indexed(key.as_bytes(), |_| ()).unwrap().is_some());
-    }
-    assert!(store.stats().index_bytes > 2 << 20 && store.stats().indexes_evicted == 0);
 }

@@ -1,0 +1,61 @@
+//! Page eviction: a hand goes round the leaves in memory, and drops those that were not used since it came by last (CLOCK, second chance).
+
+use super::node::{Child, Node};
+use super::page::Entry;
+use super::pager::Pager;
+use std::sync::Arc;
+
+/// From the hand to the end; then all once to take their marks away, and once more.
+const SWEEPS: usize = 3;
+
+struct Sweep {
+    /// A rank.
+    hand: usize,
+    freed_bytes: usize,
+    wanted_bytes: usize,
+    /// Pages from this one on cannot be read yet.
+    written: u64,
+}
+
+/// Gives how much memory it has freed.
+pub(super) fn evict<T: Entry>(
+    root: &mut Child<T>,
+    hand: &mut usize,
+    (wanted_bytes, written): (usize, u64),
+    pager: &mut Pager,
+) -> usize {
+    let mut sweep = Sweep { hand: *hand, freed_bytes: 0, wanted_bytes: wanted_bytes.min(pager.clean_bytes()), written };
+    for _ in 0..SWEEPS {
+        if sweep.pass(root, 0) {
+            break;
+        }
+        sweep.hand = 0;
+    }
+    *hand = sweep.hand;
+    pager.dropped(sweep.freed_bytes, 0);
+    sweep.freed_bytes
+}
+
+impl Sweep {
+    /// Passes a node whose first rank this is. Whether enough is freed.
+    fn pass<T: Entry>(&mut self, child: &mut Child<T>, mut first: usize) -> bool {
+        if self.freed_bytes >= self.wanted_bytes {
+            return true;
+        }
+        let end = first + child.length;
+        let Some(node) = child.node.get_mut().filter(|_| end > self.hand) else { return false };
+        if node.height() > 0
+            && let Node::Branch(branch) = Arc::make_mut(node)
+        {
+            return branch.children.iter_mut().any(|child| {
+                first += child.length;
+                self.pass(child, first - child.length)
+            });
+        }
+        self.hand = end;
+        if child.page.is_some_and(|page| page < self.written) && !std::mem::take(child.is_used.get_mut()) {
+            self.freed_bytes += child.node.take().map_or(0, |leaf| leaf.size().memory_bytes);
+        }
+        self.freed_bytes >= self.wanted_bytes
+    }
+}

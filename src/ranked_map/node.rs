@@ -1,0 +1,450 @@
+//! The nodes of the tree: how they are searched, split and joined.
+
+use super::Key;
+use super::page::{self, CHILD_BYTES, Entry};
+use super::pager::{Pager, Size};
+use bytes::Bytes;
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
+
+/// A leaf of several entries is split when they have more bytes, or are more. In a simulation a few entries make a deep tree.
+pub(super) const LEAF_BYTES_MAX: usize = 8 << 10;
+pub(super) const LEAF_ENTRIES_MAX: usize = if cfg!(feature = "simulation") { 8 } else { 128 };
+
+/// The most children of a branch.
+pub(super) const CHILDREN_MAX: usize = if cfg!(any(test, feature = "simulation")) { 8 } else { 128 };
+
+/// No key under a child is less, and all under those before it are. That of a first child means nothing.
+pub(super) type Separator = (u64, Bytes);
+
+/// A node as its parent knows it.
+#[derive(Debug)]
+pub(super) struct Child<T> {
+    pub(super) separator: Separator,
+    /// How many entries lie under it.
+    pub(super) length: usize,
+    /// `None`: it has changed since it had one, and is in memory.
+    pub(super) page: Option<u64>,
+    pub(super) node: OnceLock<Arc<Node<T>>>,
+    /// Since eviction came by.
+    pub(super) is_used: AtomicBool,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Node<T> {
+    Leaf(Leaf<T>),
+    Branch(Branch<T>),
+}
+
+/// Entries can be added and taken away at both ends without moving the others. The numbers (hashes, scores, the first bytes of names) lie apart from them, so
+/// a search reads a name only where the number is the same.
+#[derive(Clone, Debug)]
+pub(super) struct Leaf<T> {
+    pub(super) numbers: VecDeque<u64>,
+    pub(super) entries: VecDeque<T>,
+    /// Of all entries.
+    pub(super) bytes: usize,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Branch<T> {
+    /// 1: its children are leaves.
+    pub(super) height: u8,
+    pub(super) children: Vec<Child<T>>,
+}
+
+/// What the branches above a node say of its numbers; `None` at an end of the whole map.
+#[derive(Clone, Copy)]
+pub(super) struct Around {
+    from: Option<u64>,
+    to: Option<u64>,
+}
+
+impl Around {
+    pub(super) const ROOT: Around = Around { from: None, to: None };
+}
+
+fn size_of<T: Entry>(bytes: usize, entries: usize) -> Size {
+    Size { bytes, memory_bytes: bytes + entries * T::MEMORY_BYTES }
+}
+
+impl<T: Entry> Leaf<T> {
+    pub(super) fn of(numbers: VecDeque<u64>, entries: VecDeque<T>) -> Leaf<T> {
+        Leaf { bytes: entries.iter().map(T::bytes).sum(), numbers, entries }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.numbers.len()
+    }
+
+    pub(super) fn at(&self, at: usize) -> (u64, &T) {
+        (self.numbers[at], &self.entries[at])
+    }
+
+    /// The place of a key, or where it would have to be.
+    fn search(&self, (number, name): Key<'_>, around: Around) -> Result<usize, usize> {
+        let Leaf { numbers, entries, .. } = self;
+        // Interpolation search: most numbers are spread evenly, so a guess and a few steps wait for memory once, where halving does four times.
+        let first = around.from.or_else(|| numbers.front().copied()).unwrap_or_default();
+        let last = around.to.or_else(|| numbers.back().copied()).unwrap_or_default();
+        let share = number.saturating_sub(first) as f64 / (last.saturating_sub(first) as f64 + 1.0);
+        let mut from = ((share * self.len() as f64) as usize).min(self.len());
+        while from > 0 && numbers[from - 1] >= number {
+            from -= 1;
+        }
+        from += numbers.range(from..).take_while(|own| **own < number).count();
+        let mut to = from + numbers.range(from..).take_while(|own| **own == number).count();
+        while from < to {
+            let middle = from.midpoint(to);
+            match entries[middle].name().cmp(name) {
+                std::cmp::Ordering::Equal => return Ok(middle),
+                std::cmp::Ordering::Less => from = middle + 1,
+                std::cmp::Ordering::Greater => to = middle,
+            }
+        }
+        Err(from)
+    }
+
+    /// Gives its upper part, if it is too full since the entry at a place was put in.
+    fn split(&mut self, put: usize, around: Around) -> Option<Child<T>> {
+        let last = self.len() - 1;
+        if last == 0 || (last < LEAF_ENTRIES_MAX && self.bytes <= LEAF_BYTES_MAX) {
+            return None;
+        }
+        let at = match put {
+            // At the ends, where many come one after the other, full leaves stay full.
+            0 if around.from.is_none() => 1,
+            _ if put == last && around.to.is_none() => last,
+            _ => self.middle().clamp(1, last),
+        };
+        let ((before, lower), (number, upper)) = (self.at(at - 1), self.at(at));
+        let common = lower.name().iter().zip(upper.name()).take_while(|(one, other)| one == other).count();
+        // The shortest that tells them apart.
+        let name = if before < number { Bytes::new() } else { Bytes::copy_from_slice(&upper.name()[..=common]) };
+        let upper = Leaf::of(self.numbers.split_off(at), self.entries.split_off(at));
+        self.bytes -= upper.bytes;
+        self.numbers.shrink_to(LEAF_ENTRIES_MAX + 1);
+        self.entries.shrink_to(LEAF_ENTRIES_MAX + 1);
+        Some(Child::dirty((number, name), Node::Leaf(upper)))
+    }
+
+    /// How many entries have half of its bytes.
+    fn middle(&self) -> usize {
+        let mut bytes = 0;
+        let is_in_lower = |entry: &&T| {
+            bytes += entry.bytes();
+            bytes <= self.bytes / 2
+        };
+        self.entries.iter().take_while(is_in_lower).count()
+    }
+}
+
+impl<T: Entry> Branch<T> {
+    /// Under which child a key is, or would have to be.
+    fn search(&self, (number, name): Key<'_>, around: Around) -> (usize, Around) {
+        let is_before = |Child { separator: (own, own_name), .. }: &Child<T>| {
+            *own < number || (*own == number && &own_name[..] <= name)
+        };
+        let at = self.children[1..].partition_point(is_before);
+        let from = if at == 0 { around.from } else { Some(self.children[at].separator.0) };
+        (at, Around { from, to: self.children.get(at + 1).map(|next| next.separator.0).or(around.to) })
+    }
+
+    /// Under which child a rank is, and the first rank of that; of so many in all.
+    fn find_rank(&self, rank: usize, length: usize) -> (usize, usize) {
+        let (mut at, mut first) = if rank < length / 2 { (0, 0) } else { (self.children.len(), length) };
+        while first > rank {
+            at -= 1;
+            first -= self.children[at].length;
+        }
+        while first + self.children[at].length <= rank {
+            first += self.children[at].length;
+            at += 1;
+        }
+        (at, first)
+    }
+
+    /// Takes away a child that has lost its last entry, or joins it with the next where both have few.
+    fn tidy(&mut self, at: usize, pager: &mut Pager) -> Option<()> {
+        if self.children[at].length > 0 {
+            let ([.., own], [next, ..]) = self.children.split_at_mut(at + 1) else { return None };
+            let is_worth_a_look = own.node(pager)?.fits_in(4, &[])
+                && (self.height > 1 || own.length + next.length <= LEAF_ENTRIES_MAX / 2);
+            if !is_worth_a_look || !own.node(pager)?.fits_in(2, &[next.node(pager)?]) {
+                return None;
+            }
+            own.length += next.length;
+            let separator = next.separator.clone();
+            match (own.change(pager)?, next.change(pager)?) {
+                (Node::Leaf(own), Node::Leaf(next)) => {
+                    own.numbers.append(&mut next.numbers);
+                    own.entries.append(&mut next.entries);
+                    own.bytes += next.bytes;
+                }
+                (Node::Branch(own), Node::Branch(next)) => {
+                    next.children[0].separator = separator;
+                    own.children.append(&mut next.children);
+                }
+                _ => unreachable!("the children of a branch are equally high"),
+            }
+        }
+        self.children.remove(at + usize::from(self.children[at].length > 0));
+        pager.dropped(0, 1);
+        Some(())
+    }
+}
+
+impl<T: Entry> Node<T> {
+    pub(super) fn size(&self) -> Size {
+        match self {
+            Node::Leaf(leaf) => size_of::<T>(leaf.bytes, leaf.len()),
+            Node::Branch(branch) => Size { bytes: branch.children.len() * CHILD_BYTES, memory_bytes: 0 },
+        }
+    }
+
+    pub(super) fn length(&self) -> usize {
+        match self {
+            Node::Leaf(leaf) => leaf.len(),
+            Node::Branch(branch) => branch.children.iter().map(|child| child.length).sum(),
+        }
+    }
+
+    pub(super) fn height(&self) -> u8 {
+        if let Node::Branch(branch) = self { branch.height } else { 0 }
+    }
+
+    /// How many entries or children it has.
+    fn width(&self) -> usize {
+        if let Node::Branch(branch) = self { branch.children.len() } else { self.length() }
+    }
+
+    /// Whether it and others of its height fill no more than one of so many parts of a node.
+    fn fits_in(&self, parts: usize, others: &[&Node<T>]) -> bool {
+        let all = || others.iter().copied().chain([self]);
+        let width_max = if self.height() == 0 { LEAF_ENTRIES_MAX } else { CHILDREN_MAX };
+        all().all(|node| node.height() == self.height())
+            && all().map(Node::width).sum::<usize>() <= width_max / parts
+            && all().map(|node| node.size().bytes).sum::<usize>() <= LEAF_BYTES_MAX / parts
+    }
+}
+
+impl<T> Clone for Child<T> {
+    fn clone(&self) -> Child<T> {
+        let Child { separator, length, page, node, is_used } = self;
+        let is_used = is_used.load(Relaxed).into();
+        Child { separator: separator.clone(), length: *length, page: *page, node: node.clone(), is_used }
+    }
+}
+
+impl<T: Entry> Child<T> {
+    pub(super) fn empty() -> Child<T> {
+        Child::dirty(Separator::default(), Node::Leaf(Leaf::of(VecDeque::new(), VecDeque::new())))
+    }
+
+    fn dirty(separator: Separator, node: Node<T>) -> Child<T> {
+        Child { separator, length: node.length(), page: None, node: Arc::new(node).into(), is_used: true.into() }
+    }
+
+    pub(super) fn stored(separator: Separator, length: usize, page: u64) -> Child<T> {
+        Child { separator, length, page: Some(page), node: OnceLock::new(), is_used: false.into() }
+    }
+
+    /// Its node, which stays in memory.
+    #[inline]
+    fn node(&self, pager: &Pager) -> Option<&Node<T>> {
+        self.is_used.store(true, Relaxed);
+        self.node.get().or_else(|| self.load(pager)).map(Arc::as_ref)
+    }
+
+    #[cold]
+    fn load(&self, pager: &Pager) -> Option<&Arc<Node<T>>> {
+        let node = self.peek(pager)?;
+        pager.loaded(node.size().memory_bytes, if node.height() > 0 { node.width() } else { 0 });
+        Some(self.node.get_or_init(|| node))
+    }
+
+    /// Its node, for as long as the answer is kept.
+    fn peek(&self, pager: &Pager) -> Option<Arc<Node<T>>> {
+        // A page that has other entries than its parent says is not the one that was meant.
+        let decode = |page: &Bytes| page::decode(page).ok().filter(|node| node.length() == self.length);
+        self.node.get().cloned().or_else(|| pager.read(self.page, decode).map(Arc::new))
+    }
+
+    /// Its node, to be changed: it gives up its page.
+    #[inline]
+    fn change(&mut self, pager: &mut Pager) -> Option<&mut Node<T>> {
+        self.node(pager)?;
+        let node = Arc::make_mut(self.node.get_mut()?);
+        if let Some(page) = self.page.take() {
+            pager.freed.push(page);
+            pager.dirty += node.size();
+        }
+        Some(node)
+    }
+
+    /// The leaf of a key, and its place there or where it would have to be. `passed` is shown the children that lie before the way.
+    #[inline]
+    pub(super) fn search(
+        &self,
+        key: Key<'_>,
+        pager: &Pager,
+        mut passed: impl FnMut(&[Child<T>]),
+    ) -> Option<(&Leaf<T>, Result<usize, usize>)> {
+        let (mut child, mut around) = (self, Around::ROOT);
+        loop {
+            match child.node(pager)? {
+                Node::Leaf(leaf) => return Some((leaf, leaf.search(key, around))),
+                Node::Branch(branch) => {
+                    let (at, inner) = branch.search(key, around);
+                    passed(&branch.children[..at]);
+                    (child, around) = (&branch.children[at], inner);
+                }
+            }
+        }
+    }
+
+    /// The leaf of a rank below its length, and the first rank of that.
+    pub(super) fn leaf_at(&self, rank: usize, pager: &Pager) -> Option<(&Leaf<T>, usize)> {
+        match self.node(pager)? {
+            Node::Leaf(leaf) => Some((leaf, 0)),
+            Node::Branch(branch) => {
+                let (at, first) = branch.find_rank(rank, self.length);
+                branch.children[at].leaf_at(rank - first, pager).map(|(leaf, inner)| (leaf, first + inner))
+            }
+        }
+    }
+
+    pub(super) fn visit(&self, ranks: Range<usize>, pager: &Pager, see: &mut impl FnMut(u64, &T)) -> Option<()> {
+        let ranks = ranks.start..ranks.end.min(self.length);
+        if ranks.is_empty() {
+            return Some(());
+        }
+        match &*self.peek(pager)? {
+            Node::Leaf(leaf) => ranks.map(|at| leaf.at(at)).for_each(|(number, entry)| see(number, entry)),
+            Node::Branch(branch) => {
+                let mut first = 0;
+                for child in &branch.children {
+                    child.visit(ranks.start.saturating_sub(first)..ranks.end.saturating_sub(first), pager, see)?;
+                    first += child.length;
+                }
+            }
+        }
+        Some(())
+    }
+
+    pub(super) fn change_each(
+        &mut self,
+        pager: &mut Pager,
+        is_due: &impl Fn(&T) -> bool,
+        change: &mut impl FnMut(&mut T),
+    ) -> Option<()> {
+        if matches!(self.node(pager)?, Node::Leaf(leaf) if !leaf.entries.iter().any(is_due)) {
+            return Some(());
+        }
+        match self.change(pager)? {
+            Node::Leaf(leaf) => leaf.entries.iter_mut().filter(|entry| is_due(entry)).for_each(change),
+            Node::Branch(branch) => {
+                branch.children.iter_mut().try_for_each(|child| child.change_each(pager, is_due, change))?;
+            }
+        }
+        Some(())
+    }
+
+    /// Gives the entry that had its key, and the upper part of this node if it was split.
+    pub(super) fn insert(
+        &mut self,
+        number: u64,
+        entry: T,
+        around: Around,
+        pager: &mut Pager,
+    ) -> Option<(Option<T>, Option<Child<T>>)> {
+        let (replaced, split) = match self.change(pager)? {
+            Node::Leaf(leaf) => {
+                leaf.bytes += entry.bytes();
+                pager.added(size_of::<T>(entry.bytes(), 1));
+                let found = leaf.search((number, entry.name()), around);
+                let replaced = match found {
+                    Ok(at) => Some(std::mem::replace(&mut leaf.entries[at], entry)),
+                    Err(at) => {
+                        leaf.numbers.insert(at, number);
+                        leaf.entries.insert(at, entry);
+                        None
+                    }
+                };
+                if let Some(replaced) = &replaced {
+                    leaf.bytes -= replaced.bytes();
+                    pager.removed(size_of::<T>(replaced.bytes(), 1));
+                }
+                (replaced, leaf.split(found.unwrap_or_else(|at| at), around))
+            }
+            Node::Branch(branch) => {
+                let (at, around) = branch.search((number, entry.name()), around);
+                let (replaced, split) = branch.children[at].insert(number, entry, around, pager)?;
+                if let Some(upper) = split {
+                    branch.children.insert(at + 1, upper);
+                    pager.loaded(0, 1);
+                }
+                let split = (branch.children.len() > CHILDREN_MAX).then(|| {
+                    let children = branch.children.split_off(CHILDREN_MAX / 2);
+                    let separator = children[0].separator.clone();
+                    Child::dirty(separator, Node::Branch(Branch { height: branch.height, children }))
+                });
+                (replaced, split)
+            }
+        };
+        self.length = self.length + usize::from(replaced.is_none()) - split.as_ref().map_or(0, |upper| upper.length);
+        Some((replaced, split))
+    }
+
+    pub(super) fn remove(&mut self, key: Key<'_>, around: Around, pager: &mut Pager) -> Option<T> {
+        let removed = match self.change(pager)? {
+            Node::Leaf(leaf) => {
+                let at = leaf.search(key, around).ok()?;
+                leaf.numbers.remove(at);
+                let removed = leaf.entries.remove(at)?;
+                leaf.bytes -= removed.bytes();
+                pager.removed(size_of::<T>(removed.bytes(), 1));
+                removed
+            }
+            Node::Branch(branch) => {
+                let (at, around) = branch.search(key, around);
+                let removed = branch.children[at].remove(key, around, pager)?;
+                branch.tidy(at, pager);
+                removed
+            }
+        };
+        self.length -= 1;
+        Some(removed)
+    }
+
+    /// A root that was split gets a branch above it.
+    pub(super) fn grow(&mut self, upper: Child<T>, pager: &mut Pager) {
+        let height = upper.node.get().map_or(0, |node| node.height()) + 1;
+        let children = vec![std::mem::replace(self, Child::empty()), upper];
+        *self = Child::dirty(Separator::default(), Node::Branch(Branch { height, children }));
+        pager.loaded(0, 2);
+    }
+
+    /// A root with no more than one child gives way to that.
+    pub(super) fn shrink(&mut self, pager: &mut Pager) {
+        while matches!(self.node.get().map(Arc::as_ref), Some(Node::Branch(branch)) if branch.children.len() <= 1)
+            && let Some(Node::Branch(branch)) = self.change(pager)
+        {
+            pager.dropped(0, branch.children.len());
+            *self = branch.children.pop().unwrap_or_else(Child::empty);
+        }
+    }
+
+    pub(super) fn list_pages(&self, pager: &Pager, pages: &mut Vec<u64>) -> Option<()> {
+        pages.extend(self.page);
+        match &*self.peek(pager)? {
+            Node::Leaf(_) => {}
+            Node::Branch(Branch { height: 1, children }) => pages.extend(children.iter().filter_map(|leaf| leaf.page)),
+            Node::Branch(branch) => branch.children.iter().try_for_each(|child| child.list_pages(pager, pages))?,
+        }
+        Some(())
+    }
+}

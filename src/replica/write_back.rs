@@ -1,0 +1,50 @@
+//! The background writer: writes back long collections that have become quiet, so that their members can leave memory, and the next start has few deltas to
+//! do again.
+//!
+//! Nothing depends on it: a collection that goes on changing is written back with its changes.
+
+use super::Replica;
+use crate::env::spawn_blocking;
+use crate::storage::batch::Batch;
+use bytes::Bytes;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+
+/// Between two looks at a collection.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// After so many batches for one collection others have their turn.
+const BATCHES_MAX: usize = 1024;
+
+impl Replica {
+    /// Writes back for ever.
+    pub async fn write_back(self: Arc<Self>) {
+        loop {
+            sleep(PAUSE).await;
+            for key in self.store.take_dirty_keys() {
+                for _ in 0..BATCHES_MAX {
+                    if !self.write_back_some(key.clone()).await {
+                        break;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Whether there is more to write.
+    async fn write_back_some(self: &Arc<Self>, key: Bytes) -> bool {
+        let (replica, (told, hear)) = (self.clone(), oneshot::channel());
+        let writing = spawn_blocking(move || {
+            let mut batch = Batch::new();
+            // Whoever reads the key next meets the same error, and tells it.
+            let goes_on = replica.store.write_back(&mut batch, &key).unwrap_or_default();
+            match batch.is_empty() {
+                true => _ = told.send(goes_on),
+                false => replica.submit(batch, false, move |result| _ = told.send(goes_on && result.is_ok())),
+            }
+        });
+        writing.await.is_ok() && hear.await.unwrap_or_default()
+    }
+}
