@@ -31,6 +31,7 @@ mod memory;
 mod moving;
 mod moving_ring;
 mod overload;
+mod paged_collections;
 mod paper;
 mod protection;
 mod protocol;

@@ -20,6 +20,8 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::RemovalUnstamped, a_home_that_misses_a_removal_for_long),
     (Mutation::ReapsByTimer, a_home_that_misses_a_removal_for_long),
     (Mutation::RemovalWithoutTombstone, a_home_that_hears_of_a_removal_before_the_member),
+    (Mutation::CutForgetsContext, a_home_that_misses_a_removal_before_a_cut),
+    (Mutation::LostPageIsEmpty, a_home_whose_disk_loses_a_page),
     (Mutation::ExpiryOnlyForSeen, an_addition_beside_an_expiry),
     (Mutation::PassedExpiryUnwritten, a_next_life_that_knows_nothing_of_an_expired_member),
     (Mutation::FutureExpiryWritten, an_old_copy_that_meets_the_next_life_first),
@@ -104,6 +106,57 @@ fn a_home_that_misses_a_removal_for_long() -> Result<(), String> {
 
 fn a_home_that_hears_of_a_removal_before_the_member() -> Result<(), String> {
     play(&[Cut(A), Ask(B, "HSET k f 1"), Stop(C), Ask(B, "HDEL k f"), Heal, Cut(B), Start(C), Shows(A, "")], "")
+}
+
+/// B writes f, and nothing else. A's next write takes the tombstone away, so only the context says that f is gone.
+fn a_home_that_misses_a_removal_before_a_cut() -> Result<(), String> {
+    play(
+        &[
+            Cut(B),
+            Ask(B, "HSET k f 1"),
+            Heal,
+            Ask(A, "HSET k a 1 b 1 c 1 d 1 e 1 g 1 h 1 i 1 j 1"),
+            Cut(C),
+            Ask(A, "HDEL k f"),
+            Ask(A, "HSET k a 2"),
+            Ask(A, "HINCRBY k b 1"),
+            // So many changes are not left in deltas.
+            Ask(A, "HSET k a 3 b 3 c 3 d 3 e 3 g 3 h 3 i 3 j 3 a 4 b 4 c 4 d 4 e 4 g 4 h 4 i 4 j 4"),
+            Ask(A, "HSET k a 5 b 5 c 5 d 5 e 5 g 5 h 5 i 5 j 5"),
+            Ask(A, "HSET k a 6 b 6 c 6 d 6 e 6 g 6 h 6 i 6 j 6"),
+            Ask(A, "HSET k a 7 b 7 c 7 d 7 e 7 g 7 h 7 i 7 j 7"),
+            Pass(5_000),
+        ],
+        "a b c d e g h i j",
+    )
+}
+
+/// R = W = 2. Each home in turn loses one: a write that needs it is taken all the same, and a read that finds the loss may fail once.
+fn a_home_whose_disk_loses_a_page() -> Result<(), String> {
+    let (mut run, all) = (three(&[])?, "a b c d e f g h i j".split(' ').collect::<Vec<_>>());
+    let write: Vec<&str> = ["HSET", "k"].into_iter().chain(all.iter().flat_map(|field| [field, "1"])).collect();
+    for (node, is_read_first) in [A, B, C].into_iter().flat_map(|node| [(node, true), (node, false)]) {
+        (0..3).try_for_each(|_| run.ask(node, &write).map(drop))?;
+        run.pass(5_000)?;
+        let down = Fault::Down(node, End::Stopped);
+        run.begin(&down);
+        run.pass(2_000)?;
+        if !run.machines[node].disk.lose_page() {
+            return Err(format!("n{node} has no page"));
+        }
+        run.end(&down);
+        run.pass(3_000)?;
+        match is_read_first {
+            true => drop(run.attempt(node, &["SORT_RO", "k"], 5_000)?),
+            false => drop(run.ask(node, &write)?),
+        }
+        run.ask(node, &["COPY", "k", "copy", "REPLACE"])?;
+        run.ask(node, &["RENAME", "copy", "k"])?;
+        if fields(&mut run, node, "k")? != all {
+            return Err(format!("what lay in a lost page of n{node} is gone"));
+        }
+    }
+    Ok(())
 }
 
 fn an_addition_beside_an_expiry() -> Result<(), String> {

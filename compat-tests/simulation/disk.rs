@@ -74,6 +74,15 @@ impl Disk {
         state.sync();
     }
 
+    /// Loses one page of members, and says nothing. Whether there was one.
+    pub fn lose_page(&self) -> bool {
+        /// How such a page begins.
+        const MEMBERS: u8 = 5;
+        let objects = &mut self.state().spaces[Keyspace::Objects.index()];
+        let page = objects.iter().find(|(_, value)| value.first() == Some(&MEMBERS)).map(|(key, _)| key.clone());
+        page.is_some_and(|page| objects.remove(&page).is_some())
+    }
+
     /// Loses everything.
     pub fn wipe(&self) {
         *self.state() = State::default();

@@ -1,0 +1,140 @@
+//! Long collections lie in pages: a command reads those that it needs, after a start as well, and no more stay in memory than there is room for.
+
+use crate::harness::cluster::Cluster;
+use crate::harness::resp::{Connection, Value};
+use crate::harness::{info, wait};
+use std::time::Instant;
+
+/// Each collection has some hundred pages.
+const MEMBERS: usize = 30_000;
+
+fn fill(connection: &mut Connection, command: &str, member: impl Fn(usize) -> String) {
+    for start in (0..MEMBERS).step_by(1000) {
+        let members: Vec<String> = (start..start + 1000).map(&member).collect();
+        connection.done(&format!("{command} {}", members.join(" ")));
+    }
+}
+
+/// Until no node has written a page for longer than a quiet collection waits for that.
+fn wait_until_written_back(cluster: &Cluster) {
+    let (mut written, mut since) = (0, Instant::now());
+    wait::until("all is in pages", 120, || {
+        let now = info::total(cluster, "pages_written");
+        if std::mem::replace(&mut written, now) != now {
+            since = Instant::now();
+        }
+        since.elapsed().as_secs() >= 4
+    });
+}
+
+/// A command that read the whole would tell the same: the pages show it.
+fn commands_after_a_start_read_few_pages(mut cluster: Cluster) {
+    let mut connection = cluster.connect(0);
+    fill(&mut connection, "HSET h", |number| format!("f{number} {number}"));
+    fill(&mut connection, "SADD s", |number| format!("m{number}"));
+    fill(&mut connection, "ZADD z", |number| format!("{number} m{number}"));
+    fill(&mut connection, "RPUSH l", |number| number.to_string());
+    connection.done("SADD few m7 other");
+    wait_until_written_back(&cluster);
+    cluster.nodes.iter_mut().for_each(|node| assert!(node.sigterm().success()));
+    cluster.start_all();
+    let (nodes, mut connection) = (cluster.nodes.len() as i64, cluster.connect(0));
+    for (command, told) in [
+        ("HGET h f12345", "12345"),
+        ("HSET h f77 new", "0"),
+        ("HINCRBY h f78 2", "80"),
+        ("HDEL h f79", "1"),
+        ("HLEN h", "29999"),
+        ("SADD s new", "1"),
+        ("SINTERCARD 2 s few", "1"),
+        ("SMOVE s few m8", "1"),
+        ("ZRANK z m20000", "20000"),
+        ("ZADD z 0.5 m29999", "0"),
+        ("ZCOUNT z 100 (29000", "28900"),
+        ("ZREMRANGEBYRANK z 0 9", "10"),
+        ("LINDEX l 15000", "15000"),
+        ("RPOPLPUSH l other", "29999"),
+        ("LPUSH l first", "30000"),
+        ("TYPE z", "zset"),
+        ("WATCH h", "OK"),
+        ("UNWATCH", "OK"),
+        ("DBSIZE", "6"),
+        ("DEL z", "1"),
+        ("SET s plain", "OK"),
+    ] {
+        let before = info::total(&cluster, "pages_read");
+        let reply = match connection.done(command) {
+            Value::Integer(number) => number.to_string(),
+            text => text.text(),
+        };
+        let read = info::total(&cluster, "pages_read") - before;
+        assert!(reply == told && read <= 12 * nodes, "{command}: {reply}, {read} pages");
+    }
+    if nodes > 1 {
+        wait::until("the tombstones are forgotten", 60, || info::total(&cluster, "tombstones_reaped") >= nodes);
+    }
+    let read = info::total(&cluster, "pages_read");
+    assert!((10..60 * nodes).contains(&read), "nothing reads the rest in the background: {read} pages");
+}
+
+#[test]
+fn after_a_start_commands_read_the_pages_that_they_need() {
+    commands_after_a_start_read_few_pages(Cluster::single(&[]));
+}
+
+#[test]
+fn after_a_start_of_all_homes_commands_read_the_pages_that_they_need() {
+    commands_after_a_start_read_few_pages(Cluster::start(3, &[]));
+}
+
+#[test]
+fn collections_of_many_times_the_memory_are_changed_while_a_node_is_killed() {
+    const BUDGET: i64 = 1 << 20;
+    let mut cluster = Cluster::start(3, &[("index-bytes", "1mb")]);
+    let mut connection = cluster.connect(0);
+    fill(&mut connection, "HSET h", |number| format!("f{number} {number:0100}"));
+    fill(&mut connection, "ZADD z", |number| format!("{number} m{number}"));
+    let changed = |step: usize| step * 7919 % MEMBERS;
+    for step in 0..900 {
+        match step {
+            300 => {
+                cluster.nodes[2].kill9();
+                (0..2).for_each(|at| cluster.wait_until_reachable(at, &[0, 1]));
+            }
+            600 => {
+                cluster.nodes[2].restart();
+                (0..3).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2]));
+            }
+            _ => {}
+        }
+        assert_eq!(connection.run(&format!("HSET h f{} changed", changed(step))).integer(), 0);
+        assert_eq!(connection.run(&format!("ZADD z -{} m{}", step + 1, changed(step))).integer(), 0);
+    }
+    wait_until_written_back(&cluster);
+    let first: Vec<String> = (0..900).rev().map(|step| format!("m{}", changed(step))).collect();
+    for at in 0..3 {
+        let mut own = cluster.connect(at);
+        own.done("DYN.QUORUM R 1");
+        wait::until("its own copies have every change", 60, || {
+            let (values, members) = (own.run("HVALS h"), own.run("ZRANGE z 0 -1"));
+            let changed = values.items().iter().filter(|value| value.text() == "changed").count();
+            (values.items().len(), members.items().len(), changed) == (MEMBERS, MEMBERS, 900)
+                && members.items().iter().zip(&first).all(|(member, wanted)| member.text() == *wanted)
+        });
+        wait::until("it keeps to its memory", 30, || info::number(&cluster, at, "indexes_bytes") <= BUDGET);
+        assert!(info::number(&cluster, at, "pages_read") > 500);
+    }
+}
+
+#[test]
+fn who_reads_slowly_sees_one_moment_of_a_collection_that_is_deleted() {
+    let cluster = Cluster::single(&[("index-bytes", "1mb")]);
+    let (mut slow, mut other) = (cluster.connect(0), cluster.connect(0));
+    fill(&mut other, "RPUSH l", |number| format!("{number:0500}"));
+    slow.send(&["LRANGE", "l", "0", "-1"]).unwrap();
+    // It has begun; most of it fits into no buffer.
+    slow.socket().peek(&mut [0]).unwrap();
+    assert_eq!(other.run("DEL l").integer(), 1);
+    let told = slow.receive().unwrap();
+    assert!(told.items().iter().map(|element| element.text()).eq((0..MEMBERS).map(|number| format!("{number:0500}"))));
+}
