@@ -16,7 +16,7 @@ use tokio::time::sleep;
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// After so many batches for one collection others have their turn.
-const BATCHES_MAX: usize = 1024;
+const BATCHES_MAX: usize = 4096;
 
 impl Replica {
     /// Writes back for ever.

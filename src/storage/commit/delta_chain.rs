@@ -2,13 +2,16 @@
 //!
 //! # Layout
 //! A block's key is that of the record, then the [name](Layout::name) of the collection and the block's number; a page's has the name's complement. Numbers
-//! only rise; what of one does not fit into 32 bits is added to the name. Behind a record that has all members there may be a *note*, with name and number 0.
-//! It holds the name of blocks that do not count.
+//! only rise; what of one does not fit into 32 bits is added to the name.
+//!
+//! A *note* names what lies there and does not count. Behind a root it is the block with the highest number: that root's first block and next page, u64 each,
+//! then the last 12 bytes of each key. Behind a record that has all members it has name and number 0, and holds the name of such blocks.
 
 use crate::key::StorageKey;
 use crate::object::delta;
 use crate::object::indexed::root::Layout;
 use crate::storage::error::StorageError;
+use crate::storage::key_value::KeyValue;
 use bytes::Bytes;
 
 /// A name, and a number.
@@ -61,9 +64,29 @@ pub(super) fn page_number(page: &[u8], name: u64) -> Option<u64> {
     Some(u64::from(high) << 32 | u64::from(u32::from_be_bytes(*low)))
 }
 
-/// What lies behind a record and does not count: the pages of a write-back that did not end, and what a note names.
+/// The key of the note behind a root.
+pub(super) fn note_key(key: &[u8], layout: &Layout) -> Bytes {
+    block_key(key, layout.name, u64::MAX)
+}
+
+/// How a note says which root it belongs to: what it names was needed by the one before.
+fn note_header(layout: &Layout) -> Vec<u8> {
+    [layout.first_block.to_le_bytes(), layout.next_page.to_le_bytes()].concat()
+}
+
+/// The note that names these keys behind a root.
+pub(super) fn note(key: &[u8], layout: &Layout, garbage: &[Bytes]) -> KeyValue {
+    let mut note = note_header(layout);
+    garbage.iter().for_each(|behind| note.extend_from_slice(&behind[key.len()..]));
+    KeyValue::copied(note_key(key, layout), note)
+}
+
+/// What lies behind a record and does not count.
 pub(super) struct Strays {
+    /// What goes with the record: the pages of a write-back that did not end are found only as long as none is missing.
     pub(super) keys: Vec<Bytes>,
+    /// The note of a root, then what it names.
+    pub(super) garbage: Vec<Bytes>,
     /// No page has this number, or a higher one.
     pub(super) next_page: u64,
 }
@@ -88,7 +111,15 @@ impl Strays {
             }
             keys.push(note);
         }
-        Ok(Strays { keys, next_page })
+        let mut garbage = Vec::new();
+        if layout.next_page > 0
+            && let Some(note) = get(&note_key(key, layout))?
+        {
+            let named = note.strip_prefix(&note_header(layout)[..]).unwrap_or_default().chunks_exact(SUFFIX_BYTES);
+            garbage.push(note_key(key, layout));
+            garbage.extend(named.map(|suffix| Bytes::from([key, suffix].concat())));
+        }
+        Ok(Strays { keys, garbage, next_page })
     }
 }
 

@@ -4,7 +4,7 @@
 //! - For one change no more is written than some times its own bytes, or its pages' where memory is short, and [`PIECE_BYTES`]: none waits for the whole.
 //! - Between two write-backs the deltas grow to twice the bytes of the pages that they have changed. So the cost of pages is spread over many changes.
 
-use super::delta_chain::{Chain, Strays, block_key};
+use super::delta_chain::{Chain, Strays, block_key, note, note_key};
 use super::pages::PagesOf;
 use super::write_back::WriteBack;
 use crate::env::spawn_blocking;
@@ -28,6 +28,9 @@ pub(super) const PIECE_BYTES: usize = 8 * LONG_BYTES;
 
 /// For each byte of deltas so many bytes of pages are written.
 const WRITTEN_PER_LOGGED: usize = 8;
+
+/// So many blocks and pages that no root needs any more are removed at a time. In tests a few are many.
+const REMOVED_AT_ONCE: usize = if cfg!(any(test, feature = "simulation")) { 8 } else { 128 };
 
 /// A collection with fewer changes between two looks is written back without waiting for more.
 const QUIET_CHANGES: u64 = 64;
@@ -60,6 +63,9 @@ pub(super) struct Open {
     looked: u64,
     /// They go with the record.
     strays: Vec<Bytes>,
+    /// They go little by little, from the end: the first is the note that names the others. And the one that went last.
+    garbage: Vec<Bytes>,
+    removed: Option<Bytes>,
     write_back: Option<WriteBack>,
 }
 
@@ -67,6 +73,8 @@ pub(super) struct Open {
 #[derive(Default)]
 pub(super) struct Written {
     pub(super) block: Option<KeyValue>,
+    pub(super) note: Option<KeyValue>,
+    pub(super) removed: Vec<Bytes>,
     /// By rising numbers, from `first_page` on.
     pub(super) pages: Vec<KeyValue>,
     pub(super) first_page: u64,
@@ -96,6 +104,8 @@ impl Open {
             end: *end,
             logged_bytes: chain.bytes(),
             strays: strays.keys,
+            garbage: strays.garbage,
+            removed: None,
             write_back: None,
         }
     }
@@ -131,6 +141,21 @@ impl Open {
         self.write_back.is_some() || (changes < QUIET_CHANGES && self.wants_write_back())
     }
 
+    /// Whether something is left of what the root before its own needed.
+    pub(super) fn has_garbage(&self) -> bool {
+        !self.garbage.is_empty()
+    }
+
+    /// The next keys of that, once the root and the removals before are committed.
+    pub(super) fn take_garbage(&mut self, key: &[u8], is_committed: IsCommitted<'_>) -> Vec<Bytes> {
+        if !self.has_garbage() || !is_committed(key) || !self.removed.as_ref().is_none_or(|last| is_committed(last)) {
+            return Vec::new();
+        }
+        let removed = self.garbage.split_off(self.garbage.len().saturating_sub(REMOVED_AT_ONCE));
+        self.removed = removed.first().cloned();
+        removed
+    }
+
     fn has_shrunk(&self) -> bool {
         self.indexed.bytes() < LONG_BYTES
     }
@@ -160,10 +185,11 @@ impl Open {
         Some(self.keys_of(key, self.end, pages))
     }
 
-    /// The keys of its blocks below a number, of these pages, and of the strays.
+    /// The keys of its blocks below a number, of these pages, and of all that does not count.
     fn keys_of(&self, key: &[u8], end: u64, pages: Vec<u64>) -> Vec<Bytes> {
         let blocks = (self.layout.first_block..end).map(|number| block_key(key, self.layout.name, number));
-        blocks.chain(pages.into_iter().map(|number| self.pages.key(number))).chain(self.strays.clone()).collect()
+        let pages = pages.into_iter().map(|number| self.pages.key(number));
+        blocks.chain(pages).chain(self.strays.iter().chain(&self.garbage).cloned()).collect()
     }
 
     /// The keys of the blocks that have something, from the last one down.
@@ -185,6 +211,7 @@ impl Open {
         let name = block_key(key, self.layout.name, self.number);
         let block = Some(KeyValue::new(self.block.sealed_behind(&name).into(), name.len()));
 
+        let removed = self.take_garbage(key, is);
         let mut bytes = WRITTEN_PER_LOGGED * logged;
         if is_tight {
             // Faster than pages are changed.
@@ -198,7 +225,9 @@ impl Open {
             None => Written::default(),
         };
         self.dirty_bytes = self.indexed.dirty().bytes;
-        Written { block, ..written }
+        // A root may bring a new note.
+        let removed = removed.into_iter().filter(|gone| written.note.as_ref().is_none_or(|note| note.key() != gone));
+        Written { block, removed: removed.collect(), ..written }
     }
 
     /// Begins the next block. The one before was written with each change.
@@ -223,10 +252,17 @@ impl Open {
             return Written { pages, first_page, ..Written::default() };
         }
         let WriteBack { root, layout, freed, .. } = write_back;
-        let gone = self.keys_of(key, layout.first_block, freed);
-        self.strays.clear();
-        self.layout = layout;
-        Written { root: Some((root, gone)), ..Written::default() }
+        let mut gone = self.keys_of(key, layout.first_block, freed);
+        (self.layout, self.strays, self.garbage) = (layout, Vec::new(), Vec::new());
+        if gone.len() <= REMOVED_AT_ONCE {
+            return Written { root: Some((root, gone)), ..Written::default() };
+        }
+        // One commit of all would hold up everybody's.
+        let name = note_key(key, &layout);
+        gone.retain(|behind| *behind != name);
+        let note = Some(note(key, &layout, &gone));
+        self.garbage = [name].into_iter().chain(gone).collect();
+        Written { root: Some((root, Vec::new())), note, ..Written::default() }
     }
 
     fn begin_write_back(&mut self, key: &[u8]) -> WriteBack {

@@ -4,13 +4,14 @@
 //! - Whoever reads a record gets what it, its pages and its blocks say together; nobody outside of this module sees a page or a block.
 //! - Both are written only under the lock of their record's key. A batch that touches a block also touches all uncommitted ones before it, and the record:
 //!   so a commit never has one without what it builds on. The same holds among pages.
-//! - A record that is replaced or removed takes along what only it needs, in the same commit ([`PendingWrites`](super::pending_writes)).
+//! - A record that is replaced or removed takes along what only it needs, in the same commit ([`PendingWrites`](super::pending_writes)). Where one root follows
+//!   another and that is much, a note names it until it is gone.
 //! - No change waits until pages are written: that happens [little by little](super::write_back).
 //! - An index is only a cache. It goes when somebody else changes the record, when a commit has failed since it was made, and when one of its pages has.
 
 use super::batch::Batch;
 use super::catalog;
-use super::delta_chain::{block_key, key_after, record_of};
+use super::delta_chain::{block_key, key_after, note_key, record_of};
 use super::delta_writer::{Open, PIECE_BYTES, Written};
 use super::indexes::{CHANGES_UNFIT, QUICK_BYTES_MAX, Slot};
 pub use super::indexes::{IndexState, Skip};
@@ -29,9 +30,6 @@ use bytes::Bytes;
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 
-/// So many bytes of pages are written at a time in the background: the key's lock is held for about a millisecond.
-const BACKGROUND_BYTES: usize = 4 * PIECE_BYTES;
-
 /// As [`Visit`](crate::storage::engine::Visit), where some values are not shown.
 pub type VisitSome<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> ControlFlow<()> + 'a;
 
@@ -46,6 +44,7 @@ impl Shared {
                 return Ok(None);
             }
             Some(Slot::Open(open)) if open.losses == losses && open.pages.failure().is_none() => return Ok(Some(open)),
+            Some(Slot::Open(open)) => self.indexes.discard(key, open),
             Some(Slot::Unfit(_)) | None => return Ok(None),
             Some(_) => {}
         }
@@ -83,7 +82,7 @@ impl Shared {
         match open.pages.failure() {
             None => self.indexes.keep(key, open),
             Some(Failure::Damaged) => self.indexes.note_damage(key),
-            Some(Failure::Unreadable(_)) => {}
+            Some(Failure::Unreadable(_)) => self.indexes.discard(key, open),
         }
     }
 
@@ -93,10 +92,13 @@ impl Shared {
         uncommitted.for_each(|(entry_id, bytes)| batch.parts.wait_for(entry_id, bytes));
     }
 
-    /// What a batch builds on must not be committed later: the record, and its blocks.
+    /// What a batch builds on must not be committed later: the record with its note, and its blocks.
     fn wait_for_chain(&self, batch: &mut Batch, key: &[u8], open: &Open) {
         self.wait_for(batch, open.blocks(key));
-        self.wait_for(batch, [key]);
+        if self.pending_writes.entry_of(key).is_some() {
+            self.wait_for(batch, [key]);
+            self.wait_for(batch, [note_key(key, &open.layout)]);
+        }
     }
 
     /// As [`IsCommitted`](super::delta_writer::IsCommitted), for an index that was made after so many losses.
@@ -186,8 +188,9 @@ impl Store {
         let Some(mut open) = shared.open(key)? else { return Ok(None) };
         let changes = open.indexed.changes();
         let Some((answer, deltas)) = edit(&mut open.indexed).filter(|_| !open.indexed.has_failed()) else {
-            if open.indexed.changes() == changes || open.indexed.has_failed() {
-                shared.keep(key, open);
+            match open.indexed.changes() == changes || open.indexed.has_failed() {
+                true => shared.keep(key, open),
+                false => shared.indexes.discard(key, open),
             }
             return Ok(None);
         };
@@ -210,7 +213,7 @@ impl Store {
         self.shared.indexes.take_queue()
     }
 
-    /// Writes the next pages of a collection that has hardly changed since the last call, or its root. Whether to go on once the batch is committed. Reads
+    /// Writes the next pages of a collection that has hardly changed since the last call, or its root, or removes what the one before needed. Whether to go on once the batch is committed. Reads
     /// the disk.
     pub fn write_back(&self, batch: &mut Batch, key: &[u8]) -> Result<bool, StorageError> {
         let shared = &*self.shared;
@@ -221,7 +224,7 @@ impl Store {
         let changing = shared.pending_writes.lock(key);
         let Some(mut open) = shared.open(key)? else { return Ok(false) };
         open.is_queued = false;
-        if !may_write || !open.may_write_back() {
+        if !may_write || !(open.has_garbage() || open.may_write_back()) {
             shared.keep(key, open);
             return Ok(false);
         }
@@ -231,8 +234,12 @@ impl Store {
             return Ok(false);
         }
         let before = open.layout;
-        let written = open.write_back(key, BACKGROUND_BYTES, &shared.is_committed(open.losses));
-        let goes_on = written.root.is_none();
+        let (is_committed, has_garbage) = (shared.is_committed(open.losses), open.has_garbage());
+        let written = match has_garbage {
+            true => Written { removed: open.take_garbage(key, &is_committed), ..Written::default() },
+            false => open.write_back(key, PIECE_BYTES, &is_committed),
+        };
+        let goes_on = open.has_garbage() || (!has_garbage && written.root.is_none());
         self.put_written(batch, &changing, key, (&before, &open), written);
         shared.keep(key, open);
         Ok(goes_on)
@@ -245,14 +252,17 @@ impl Store {
         changing: &KeyLock<'_>,
         key: &[u8],
         (before, open): (&Layout, &Open),
-        Written { block, pages, first_page, root }: Written,
+        Written { block, note, removed, pages, first_page, root }: Written,
     ) {
         let shared = &*self.shared;
         if !pages.is_empty() {
             shared.wait_for(batch, (0..first_page).rev().map(|number| open.pages.key(number)));
             shared.pages.written.fetch_add(pages.len() as u64, Ordering::Relaxed);
         }
-        for keyed in block.into_iter().chain(pages) {
+        if !removed.is_empty() {
+            shared.pages.keep_for_readers(key, &removed);
+        }
+        for keyed in block.into_iter().chain(note).chain(pages).chain(removed.iter().map(KeyValue::removed)) {
             let bytes = keyed.bytes();
             batch.parts.touch(shared.pending_writes.put_behind(keyed), bytes);
         }

@@ -64,8 +64,8 @@ pub(super) enum Slot {
     Known(usize),
     /// Its index is being made without the key's lock, by who has this ticket. Whoever changes the collection takes this away.
     Loading(u64),
-    /// Somebody works with its index, which has so many bytes.
-    InUse(usize),
+    /// Somebody works with its index, which has so many bytes, and takes so much memory.
+    InUse(usize, usize),
     Open(Box<Open>),
     /// It could not be indexed; how many changes that is believed.
     Unfit(u8),
@@ -76,7 +76,11 @@ impl Slot {
     pub(super) const DAMAGED: Slot = Slot::Unfit(0);
 
     fn memory_bytes(&self) -> usize {
-        if let Slot::Open(open) = self { open.memory_bytes() } else { 0 }
+        match self {
+            Slot::Open(open) => open.memory_bytes(),
+            Slot::InUse(_, memory_bytes) => *memory_bytes,
+            _ => 0,
+        }
     }
 
     /// The memory that is not to be freed before a write-back.
@@ -153,7 +157,8 @@ impl Slots {
 
     /// One collection that has more without pages than the budget is must not push all others out, nor they it, before it is written back.
     fn charge(&self, slot: &Slot) -> usize {
-        slot.memory_bytes() - slot.dirty_bytes().saturating_sub(self.budget / 4 * 3)
+        let Slot::Open(open) = slot else { return 0 };
+        open.memory_bytes() - slot.dirty_bytes().saturating_sub(self.budget / 4 * 3)
     }
 
     fn count_in(&mut self, slot: &Slot) {
@@ -218,7 +223,7 @@ impl Slots {
     /// Frees about so much memory of an index; gives how much it was.
     fn evict_pages(&mut self, key: &[u8], bytes: usize) -> usize {
         let Some(at) = self.slots.get_index_of(key) else { return 0 };
-        let mut slot = std::mem::replace(&mut self.slots[at].0, Slot::InUse(0));
+        let mut slot = std::mem::replace(&mut self.slots[at].0, Slot::Known(0));
         self.count_out(&slot);
         let freed = if let Slot::Open(open) = &mut slot { open.evict(bytes) } else { 0 };
         self.count_in(&slot);
@@ -283,7 +288,7 @@ impl Indexes {
         }
         Some(match self.slots.lock().get(key)? {
             Slot::Open(open) => IndexState::Warm(open.indexed.bytes()),
-            Slot::InUse(bytes) | Slot::Known(bytes @ ..=QUICK_BYTES_MAX) => IndexState::Warm(*bytes),
+            Slot::InUse(bytes, _) | Slot::Known(bytes @ ..=QUICK_BYTES_MAX) => IndexState::Warm(*bytes),
             Slot::Known(_) | Slot::Loading(_) => IndexState::Cold,
             Slot::Unfit(_) => IndexState::None,
         })
@@ -294,7 +299,7 @@ impl Indexes {
             return 0;
         }
         match self.slots.lock().get(key) {
-            Some(Slot::Known(bytes) | Slot::InUse(bytes)) => *bytes,
+            Some(Slot::Known(bytes) | Slot::InUse(bytes, _)) => *bytes,
             Some(Slot::Open(open)) => open.indexed.bytes(),
             _ => 0,
         }
@@ -370,17 +375,23 @@ impl Indexes {
     /// Takes an index out to work with it. Under the key's lock.
     pub(super) fn take(&self, key: &[u8]) -> Option<Slot> {
         self.change(|slots| match slots.get(key) {
-            Some(Slot::Open(open)) => slots.put(key, Slot::InUse(open.indexed.bytes())),
-            Some(Slot::Known(_) | Slot::Loading(_) | Slot::InUse(_)) => slots.put(key, Slot::Known(UNKNOWN_BYTES)),
+            Some(Slot::Open(open)) => slots.put(key, Slot::InUse(open.indexed.bytes(), open.memory_bytes())),
+            Some(Slot::Known(_) | Slot::Loading(_) | Slot::InUse(..)) => slots.put(key, Slot::Known(UNKNOWN_BYTES)),
             Some(Slot::Unfit(changes)) => Some(Slot::Unfit(*changes)),
             None => None,
         })
     }
 
+    /// An index that was taken out says no more what is stored. Under the key's lock.
+    pub(super) fn discard(&self, key: &[u8], open: Box<Open>) {
+        drop(self.change(|slots| slots.put(key, Slot::Known(open.indexed.bytes()))));
+        open.discard();
+    }
+
     /// Keeps an index for the next one. Pages and other indexes go if all is too much. Under the key's lock.
     pub(super) fn keep(&self, key: &[u8], mut open: Box<Open>) {
         let evicted = self.change(|slots| {
-            open.is_queued = open.is_queued || (open.wants_write_back() && slots.enqueue(key));
+            open.is_queued = open.is_queued || ((open.wants_write_back() || open.has_garbage()) && slots.enqueue(key));
             slots.put(key, Slot::Open(open));
             self.is_tight.store(slots.dirty_bytes > slots.budget / 3 * 2, Ordering::Relaxed);
             slots.evict_beside(key)

@@ -3,6 +3,7 @@
 use super::*;
 use crate::collection::{Needs, Request};
 use crate::object::delta::{self, Block};
+use crate::storage::commit::delta_chain;
 use crate::storage::engine;
 
 /// Their list has about a megabyte.
@@ -67,7 +68,7 @@ fn values(store: &Store) -> Vec<usize> {
 
 fn page_key(number: u64) -> Bytes {
     let name = delta::hash(&list(ELEMENTS).encode());
-    super::super::super::delta_chain::page_key(key().as_bytes(), name, number)
+    delta_chain::page_key(key().as_bytes(), name, number)
 }
 
 #[test]
@@ -152,14 +153,46 @@ fn a_write_back_that_a_crash_has_ended_leaves_nothing_after_the_next() {
 }
 
 #[test]
+fn what_an_old_root_needed_goes_little_by_little_whenever_a_crash_comes() {
+    let all = kept(&paged());
+    for steps in (0..30).step_by(3) {
+        let engine = paged();
+        let before = store(&engine);
+        (0..ELEMENTS).step_by(200).for_each(|rank| rewrite(&before, rank));
+        for _ in 0..steps {
+            let kept_before = kept(&engine);
+            write_back_some(&before, key().as_bytes());
+            assert!(kept(&engine) + 8 >= kept_before, "a commit removes few");
+        }
+        let after = store(&engine);
+        assert_eq!(element(&after, 200).unwrap().value, "200");
+        write_back(&after);
+        assert_eq!((kept(&engine), values(&after)), (all, (0..ELEMENTS).collect()), "after {steps} steps");
+    }
+}
+
+#[test]
+fn a_note_that_is_there_before_its_root_names_nothing() {
+    let engine = paged();
+    let layout = Layout::of(&engine.get(Keyspace::Objects, key().as_bytes()).unwrap().unwrap()).unwrap();
+    let next = Layout { first_block: layout.first_block + 1, ..layout };
+    let keyed = delta_chain::note(key().as_bytes(), &next, &[page_key(0)]);
+    let all = kept(&engine);
+    engine.commit(&[engine::Write { space: Keyspace::Objects, keyed }], false).unwrap();
+    let store = store(&engine);
+    assert!(element(&store, ELEMENTS - 1).is_some());
+    write_back(&store);
+    assert_eq!((kept(&engine), values(&store)), (all, (0..ELEMENTS).collect()));
+}
+
+#[test]
 fn no_root_is_written_above_pages_whose_commit_has_failed() {
     let engine = paged();
     let (store, key) = (store(&engine), key());
     (0..ELEMENTS).step_by(1000).for_each(|rank| rewrite(&store, rank));
     let (mut failing, mut late) = (Batch::new(), Batch::new());
-    while store.stats().pages_written == 0 {
-        store.write_back(&mut failing, key.as_bytes()).unwrap();
-    }
+    (0..20).for_each(|_| drop(store.write_back(&mut failing, key.as_bytes())));
+    assert!(store.stats().pages_written > 20);
     assert!(store.write_back(&mut late, key.as_bytes()).unwrap(), "its root has to wait");
     engine.refuse_writes(true);
     assert!(!submit(&store, failing));
