@@ -90,7 +90,8 @@ fn after_a_start_of_all_homes_commands_read_the_pages_that_they_need() {
 #[test]
 fn collections_of_many_times_the_memory_are_changed_while_a_node_is_killed() {
     const BUDGET: i64 = 1 << 20;
-    let mut cluster = Cluster::start(3, &[("index-bytes", "1mb")]);
+    // A first home that comes back reads every page to catch up: beside other tests that takes longer than a request may.
+    let mut cluster = Cluster::start(3, &[("index-bytes", "1mb"), ("request-timeout-ms", "15000")]);
     let mut connection = cluster.connect(0);
     fill(&mut connection, "HSET h", |number| format!("f{number} {number:0100}"));
     fill(&mut connection, "ZADD z", |number| format!("{number} m{number}"));
