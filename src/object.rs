@@ -9,7 +9,7 @@
 //! - [`merge`](Object::merge) is idempotent, commutative and associative; it loses nothing that was not overwritten by a
 //!   write that had seen it.
 //! - [`put`](Object::put) is not a merge: it drops what the writer had seen and keeps everything else.
-//! - Objects travel and lie whole ([`encode`]): replicate states, not deltas.
+//! - Objects travel and lie whole ([`encode`]): replicate states, not deltas. Long collections are the exception.
 //!
 //! # Invariants
 //! - The context covers every sibling's dot. Siblings are sorted by dot, no dot twice.

@@ -67,7 +67,7 @@ impl Around {
     pub(super) const ROOT: Around = Around { from: None, to: None };
 }
 
-fn size_of<T: Entry>(bytes: usize, entries: usize) -> Size {
+fn size_of_entries<T: Entry>(bytes: usize, entries: usize) -> Size {
     Size { bytes, memory_bytes: bytes + entries * T::MEMORY_BYTES }
 }
 
@@ -200,7 +200,7 @@ impl<T: Entry> Branch<T> {
 impl<T: Entry> Node<T> {
     pub(super) fn size(&self) -> Size {
         match self {
-            Node::Leaf(leaf) => size_of::<T>(leaf.bytes, leaf.len()),
+            Node::Leaf(leaf) => size_of_entries::<T>(leaf.bytes, leaf.len()),
             Node::Branch(branch) => Size { bytes: branch.children.len() * CHILD_BYTES, memory_bytes: 0 },
         }
     }
@@ -364,7 +364,7 @@ impl<T: Entry> Child<T> {
         let (replaced, split) = match self.change(pager)? {
             Node::Leaf(leaf) => {
                 leaf.bytes += entry.bytes();
-                pager.added(size_of::<T>(entry.bytes(), 1));
+                pager.added(size_of_entries::<T>(entry.bytes(), 1));
                 let found = leaf.search((number, entry.name()), around);
                 let replaced = match found {
                     Ok(at) => Some(std::mem::replace(&mut leaf.entries[at], entry)),
@@ -376,7 +376,7 @@ impl<T: Entry> Child<T> {
                 };
                 if let Some(replaced) = &replaced {
                     leaf.bytes -= replaced.bytes();
-                    pager.removed(size_of::<T>(replaced.bytes(), 1));
+                    pager.removed(size_of_entries::<T>(replaced.bytes(), 1));
                 }
                 (replaced, leaf.split(found.unwrap_or_else(|at| at), around))
             }
@@ -406,7 +406,7 @@ impl<T: Entry> Child<T> {
                 leaf.numbers.remove(at);
                 let removed = leaf.entries.remove(at)?;
                 leaf.bytes -= removed.bytes();
-                pager.removed(size_of::<T>(removed.bytes(), 1));
+                pager.removed(size_of_entries::<T>(removed.bytes(), 1));
                 removed
             }
             Node::Branch(branch) => {

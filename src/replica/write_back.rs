@@ -1,7 +1,7 @@
 //! The background writer: writes back long collections that have become quiet, so that their members can leave memory, and the next start has few deltas to
 //! do again.
 //!
-//! Nothing depends on it: a collection that goes on changing is written back with its changes.
+//! No answer depends on it: a collection that goes on changing is written back with its changes.
 
 use super::Replica;
 use crate::env::spawn_blocking;

@@ -28,3 +28,4 @@ mod inline_committer;
 pub mod batch;
 pub mod store;
 pub mod deltas;
+mod object_scan;

@@ -75,9 +75,9 @@ fn note_header(layout: &Layout) -> Vec<u8> {
 }
 
 /// The note that names these keys behind a root.
-pub(super) fn note(key: &[u8], layout: &Layout, garbage: &[Bytes]) -> KeyValue {
+pub(super) fn note(key: &[u8], layout: &Layout, obsolete: &[Bytes]) -> KeyValue {
     let mut note = note_header(layout);
-    garbage.iter().for_each(|behind| note.extend_from_slice(&behind[key.len()..]));
+    obsolete.iter().for_each(|behind| note.extend_from_slice(&behind[key.len()..]));
     KeyValue::copied(note_key(key, layout), note)
 }
 
@@ -86,7 +86,7 @@ pub(super) struct Strays {
     /// What goes with the record: the pages of a write-back that did not end are found only as long as none is missing.
     pub(super) keys: Vec<Bytes>,
     /// The note of a root, then what it names.
-    pub(super) garbage: Vec<Bytes>,
+    pub(super) obsolete: Vec<Bytes>,
     /// No page has this number, or a higher one.
     pub(super) next_page: u64,
 }
@@ -111,15 +111,15 @@ impl Strays {
             }
             keys.push(note);
         }
-        let mut garbage = Vec::new();
+        let mut obsolete = Vec::new();
         if layout.next_page > 0
             && let Some(note) = get(&note_key(key, layout))?
         {
             let named = note.strip_prefix(&note_header(layout)[..]).unwrap_or_default().chunks_exact(SUFFIX_BYTES);
-            garbage.push(note_key(key, layout));
-            garbage.extend(named.map(|suffix| Bytes::from([key, suffix].concat())));
+            obsolete.push(note_key(key, layout));
+            obsolete.extend(named.map(|suffix| Bytes::from([key, suffix].concat())));
         }
-        Ok(Strays { keys, garbage, next_page })
+        Ok(Strays { keys, obsolete, next_page })
     }
 }
 

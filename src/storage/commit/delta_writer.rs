@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! - For one change no more is written than some times its own bytes, or its pages' where memory is short, and [`PIECE_BYTES`]: none waits for the whole.
-//! - Between two write-backs the deltas grow to twice the bytes of the pages that they have changed. So the cost of pages is spread over many changes.
+//! - While a collection is busy and memory suffices, between two write-backs the deltas grow to twice the bytes of the pages that they have changed. So the cost of pages is spread over many changes.
 
 use super::delta_chain::{Chain, Strays, block_key, note, note_key};
 use super::pages::PagesOf;
@@ -60,11 +60,11 @@ pub(super) struct Open {
     logged_bytes: usize,
     /// What the index had in no page after the last change, and how often it had changed at the last look.
     dirty_bytes: usize,
-    looked: u64,
+    changes_seen: u64,
     /// They go with the record.
     strays: Vec<Bytes>,
     /// They go little by little, from the end: the first is the note that names the others. And the one that went last.
-    garbage: Vec<Bytes>,
+    obsolete: Vec<Bytes>,
     removed: Option<Bytes>,
     write_back: Option<WriteBack>,
 }
@@ -93,7 +93,7 @@ impl Open {
         };
         Open {
             dirty_bytes: indexed.dirty().bytes,
-            looked: indexed.changes(),
+            changes_seen: indexed.changes(),
             indexed,
             pages,
             losses,
@@ -104,7 +104,7 @@ impl Open {
             end: *end,
             logged_bytes: chain.bytes(),
             strays: strays.keys,
-            garbage: strays.garbage,
+            obsolete: strays.obsolete,
             removed: None,
             write_back: None,
         }
@@ -137,21 +137,21 @@ impl Open {
 
     /// Whether a write-back is under way, or may begin since it has hardly changed since this was last asked.
     pub(super) fn may_write_back(&mut self) -> bool {
-        let changes = self.indexed.changes() - std::mem::replace(&mut self.looked, self.indexed.changes());
+        let changes = self.indexed.changes() - std::mem::replace(&mut self.changes_seen, self.indexed.changes());
         self.write_back.is_some() || (changes < QUIET_CHANGES && self.wants_write_back())
     }
 
     /// Whether something is left of what the root before its own needed.
-    pub(super) fn has_garbage(&self) -> bool {
-        !self.garbage.is_empty()
+    pub(super) fn has_obsolete(&self) -> bool {
+        !self.obsolete.is_empty()
     }
 
     /// The next keys of that, once the root and the removals before are committed.
-    pub(super) fn take_garbage(&mut self, key: &[u8], is_committed: IsCommitted<'_>) -> Vec<Bytes> {
-        if !self.has_garbage() || !is_committed(key) || !self.removed.as_ref().is_none_or(|last| is_committed(last)) {
+    pub(super) fn take_obsolete(&mut self, key: &[u8], is_committed: IsCommitted<'_>) -> Vec<Bytes> {
+        if !self.has_obsolete() || !is_committed(key) || !self.removed.as_ref().is_none_or(|last| is_committed(last)) {
             return Vec::new();
         }
-        let removed = self.garbage.split_off(self.garbage.len().saturating_sub(REMOVED_AT_ONCE));
+        let removed = self.obsolete.split_off(self.obsolete.len().saturating_sub(REMOVED_AT_ONCE));
         self.removed = removed.first().cloned();
         removed
     }
@@ -189,7 +189,7 @@ impl Open {
     fn keys_of(&self, key: &[u8], end: u64, pages: Vec<u64>) -> Vec<Bytes> {
         let blocks = (self.layout.first_block..end).map(|number| block_key(key, self.layout.name, number));
         let pages = pages.into_iter().map(|number| self.pages.key(number));
-        blocks.chain(pages).chain(self.strays.iter().chain(&self.garbage).cloned()).collect()
+        blocks.chain(pages).chain(self.strays.iter().chain(&self.obsolete).cloned()).collect()
     }
 
     /// The keys of the blocks that have something, from the last one down.
@@ -198,8 +198,14 @@ impl Open {
         (self.layout.first_block..end).rev().map(move |number| block_key(key, self.layout.name, number))
     }
 
-    /// Adds changes, which the index has made already. `is_tight`: too much memory is taken by what has no page.
-    pub(super) fn write(&mut self, key: &[u8], deltas: &[Delta], is_tight: bool, is: IsCommitted<'_>) -> Written {
+    /// Adds changes, which the index has made already. `is_under_pressure`: too much memory is taken by what has no page.
+    pub(super) fn write(
+        &mut self,
+        key: &[u8],
+        deltas: &[Delta],
+        is_under_pressure: bool,
+        is_committed: IsCommitted<'_>,
+    ) -> Written {
         if self.block.delta_bytes() >= BLOCK_BYTES {
             self.turn();
         }
@@ -211,16 +217,16 @@ impl Open {
         let name = block_key(key, self.layout.name, self.number);
         let block = Some(KeyValue::new(self.block.sealed_behind(&name).into(), name.len()));
 
-        let removed = self.take_garbage(key, is);
+        let removed = self.take_obsolete(key, is_committed);
         let mut bytes = WRITTEN_PER_LOGGED * logged;
-        if is_tight {
+        if is_under_pressure {
             // Faster than pages are changed.
             bytes += PIECE_BYTES + 2 * self.indexed.dirty().bytes.saturating_sub(self.dirty_bytes);
         }
         let written = match self.write_back {
-            Some(_) => self.write_back(key, bytes, is),
-            None if self.is_wasteful() || (is_tight && !self.is_soon_redone()) => {
-                self.write_back(key, bytes.max(PIECE_BYTES), is)
+            Some(_) => self.write_back(key, bytes, is_committed),
+            None if self.is_wasteful() || (is_under_pressure && !self.is_soon_redone()) => {
+                self.write_back(key, bytes.max(PIECE_BYTES), is_committed)
             }
             None => Written::default(),
         };
@@ -253,7 +259,7 @@ impl Open {
         }
         let WriteBack { root, layout, freed, .. } = write_back;
         let mut gone = self.keys_of(key, layout.first_block, freed);
-        (self.layout, self.strays, self.garbage) = (layout, Vec::new(), Vec::new());
+        (self.layout, self.strays, self.obsolete) = (layout, Vec::new(), Vec::new());
         if gone.len() <= REMOVED_AT_ONCE {
             return Written { root: Some((root, gone)), ..Written::default() };
         }
@@ -261,7 +267,7 @@ impl Open {
         let name = note_key(key, &layout);
         gone.retain(|behind| *behind != name);
         let note = Some(note(key, &layout, &gone));
-        self.garbage = [name].into_iter().chain(gone).collect();
+        self.obsolete = [name].into_iter().chain(gone).collect();
         Written { root: Some((root, Vec::new())), note, ..Written::default() }
     }
 

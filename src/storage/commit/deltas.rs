@@ -11,9 +11,9 @@
 
 use super::batch::Batch;
 use super::catalog;
-use super::delta_chain::{block_key, key_after, note_key, record_of};
+use super::delta_chain::note_key;
 use super::delta_writer::{Open, PIECE_BYTES, Written};
-use super::indexes::{CHANGES_UNFIT, QUICK_BYTES_MAX, Slot};
+use super::indexes::{CHANGES_UNFIT, Slot};
 pub use super::indexes::{IndexState, Skip};
 use super::pages::Failure;
 use super::pending_writes::KeyLock;
@@ -27,11 +27,7 @@ use crate::storage::engine::{Keyspace, check_key};
 use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
 use bytes::Bytes;
-use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
-
-/// As [`Visit`](crate::storage::engine::Visit), where some values are not shown.
-pub type VisitSome<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> ControlFlow<()> + 'a;
 
 impl Shared {
     /// The index of a collection; `None` if it is not long, or not to be indexed. Under the key's lock.
@@ -105,17 +101,6 @@ impl Shared {
     fn is_committed(&self, losses: u64) -> impl Fn(&[u8]) -> bool {
         // In this order: a commit that fails is counted before its entries are off.
         move |key| self.pending_writes.entry_of(key).is_none() && self.counters.losses.load(Ordering::Acquire) == losses
-    }
-
-    /// Whether the blocks behind a record have more bytes than these.
-    fn has_longer_chain(&self, key: &[u8], layout: &Layout, bytes_max: usize) -> Result<bool, StorageError> {
-        let (mut number, mut bytes) = (layout.first_block, 0);
-        while bytes <= bytes_max
-            && let Some(block) = self.committed(&block_key(key, layout.name, number))?
-        {
-            (number, bytes) = (number + 1, bytes + block.len());
-        }
-        Ok(bytes > bytes_max)
     }
 }
 
@@ -201,7 +186,8 @@ impl Store {
             self.replace_open(batch, &changing, open, short);
         } else {
             let before = open.layout;
-            let written = open.write(key, &deltas, shared.indexes.is_tight(), &shared.is_committed(open.losses));
+            let written =
+                open.write(key, &deltas, shared.indexes.is_under_pressure(), &shared.is_committed(open.losses));
             self.put_written(batch, &changing, key, (&before, &open), written);
             shared.keep(key, open);
         }
@@ -224,7 +210,7 @@ impl Store {
         let changing = shared.pending_writes.lock(key);
         let Some(mut open) = shared.open(key)? else { return Ok(false) };
         open.is_queued = false;
-        if !may_write || !(open.has_garbage() || open.may_write_back()) {
+        if !may_write || !(open.has_obsolete() || open.may_write_back()) {
             shared.keep(key, open);
             return Ok(false);
         }
@@ -234,12 +220,12 @@ impl Store {
             return Ok(false);
         }
         let before = open.layout;
-        let (is_committed, has_garbage) = (shared.is_committed(open.losses), open.has_garbage());
-        let written = match has_garbage {
-            true => Written { removed: open.take_garbage(key, &is_committed), ..Written::default() },
+        let (is_committed, has_obsolete) = (shared.is_committed(open.losses), open.has_obsolete());
+        let written = match has_obsolete {
+            true => Written { removed: open.take_obsolete(key, &is_committed), ..Written::default() },
             false => open.write_back(key, PIECE_BYTES, &is_committed),
         };
-        let goes_on = open.has_garbage() || (!has_garbage && written.root.is_none());
+        let goes_on = open.has_obsolete() || (!has_obsolete && written.root.is_none());
         self.put_written(batch, &changing, key, (&before, &open), written);
         shared.keep(key, open);
         Ok(goes_on)
@@ -318,62 +304,6 @@ impl Store {
         shared.indexes.changed(&key, keyed.value().filter(|value| is_long_collection(value)).map(<[u8]>::len));
         batch.parts.touch(changing.put_with(keyed, gone), bytes);
         open.discard();
-    }
-
-    /// As [`Store::scan`], of objects. Where no value is shown the visitor may call the store, and ask the index.
-    pub fn scan_objects(
-        &self,
-        from: &[u8],
-        to: Option<&[u8]>,
-        skip: Skip,
-        visit: &mut VisitSome<'_>,
-    ) -> Result<(), StorageError> {
-        let mut from = Bytes::copy_from_slice(from);
-        loop {
-            let mut long = None;
-            self.shared.engine.scan(Keyspace::Objects, &from, to, &mut |key, value| {
-                if record_of(key).is_some() {
-                    return ControlFlow::Continue(());
-                }
-                if is_long_collection(value) {
-                    let is_quick = is_root(value) || (skip == Skip::Slow && value.len() <= QUICK_BYTES_MAX);
-                    long = Some((Bytes::copy_from_slice(key), is_quick.then(|| Layout::of(value).ok()).flatten()));
-                    return ControlFlow::Break(());
-                }
-                visit(key, Some(value))
-            })?;
-            // The engine must not be called while it scans.
-            let Some((key, layout)) = long else { return Ok(()) };
-            let flow = match self.skips(skip, &key, layout)? {
-                true => visit(&key, None),
-                false => match self.shared.newest_whole(&key)? {
-                    Some(record) => visit(&key, Some(&record)),
-                    None => ControlFlow::Continue(()),
-                },
-            };
-            if flow.is_break() {
-                return Ok(());
-            }
-            from = key_after(&key);
-        }
-    }
-
-    /// Whether a scan shows no value of a long collection. `layout`: that of its record, unless that takes long to read.
-    fn skips(&self, skip: Skip, key: &[u8], layout: Option<Layout>) -> Result<bool, StorageError> {
-        let shared = &*self.shared;
-        if skip == Skip::Nothing || skip == Skip::All || shared.indexes.is_open(key) {
-            return Ok(skip != Skip::Nothing);
-        }
-        let Some(layout) = layout else { return Ok(skip == Skip::Slow) };
-        let is_paged = layout.next_page > 0;
-        let bytes_max = if is_paged { PIECE_BYTES } else { QUICK_BYTES_MAX };
-        if skip == Skip::Slow && shared.has_longer_chain(key, &layout, bytes_max)? {
-            return Ok(true);
-        }
-        if is_paged {
-            self.load_index(key)?;
-        }
-        Ok(shared.indexes.is_open(key))
     }
 }
 

@@ -1,7 +1,7 @@
 //! The indexes of long collections, as a cache: which keys have one, and which of them are kept.
 //!
 //! # Contract
-//! - All of it takes no more memory than its budget, but for members that have no page yet. When those take two thirds of it, it [is tight](Indexes::is_tight),
+//! - All of it takes no more memory than its budget, but for what the command at hand reads, and for members that have no page yet. When those take two thirds of it, it [is under pressure](Indexes::is_under_pressure),
 //!   and whoever changes them writes pages.
 //! - What has not been used for the longest goes first, as far as a clock hand tells (CLOCK, second chance): pages of a large index, or all of a small one. One
 //!   that would take long to make again goes only where nothing else can. Of an index that goes it is remembered that its key has a long collection.
@@ -96,7 +96,7 @@ impl Slot {
 pub(super) struct Indexes {
     /// [`Slots::filter`], looked at first and without the lock: most keys have no slot.
     filter: AtomicU64,
-    is_tight: AtomicBool,
+    is_under_pressure: AtomicBool,
     slots: Mutex<Slots>,
 }
 
@@ -248,7 +248,7 @@ impl Indexes {
     /// None yet, of so many bytes of memory.
     pub(super) fn new(budget: u64) -> Indexes {
         let slots = Slots { budget: usize::try_from(budget).unwrap_or(usize::MAX), ..Slots::default() };
-        Indexes { filter: AtomicU64::new(0), is_tight: AtomicBool::new(false), slots: Mutex::new(slots) }
+        Indexes { filter: AtomicU64::new(0), is_under_pressure: AtomicBool::new(false), slots: Mutex::new(slots) }
     }
 
     /// The memory that is taken, and how many indexes had to go for want of more.
@@ -265,8 +265,8 @@ impl Indexes {
     }
 
     /// Whether members without a page took too much of the budget when an index was last kept.
-    pub(super) fn is_tight(&self) -> bool {
-        self.is_tight.load(Ordering::Relaxed)
+    pub(super) fn is_under_pressure(&self) -> bool {
+        self.is_under_pressure.load(Ordering::Relaxed)
     }
 
     pub(super) fn take_queue(&self) -> Vec<Bytes> {
@@ -391,9 +391,9 @@ impl Indexes {
     /// Keeps an index for the next one. Pages and other indexes go if all is too much. Under the key's lock.
     pub(super) fn keep(&self, key: &[u8], mut open: Box<Open>) {
         let evicted = self.change(|slots| {
-            open.is_queued = open.is_queued || ((open.wants_write_back() || open.has_garbage()) && slots.enqueue(key));
+            open.is_queued = open.is_queued || ((open.wants_write_back() || open.has_obsolete()) && slots.enqueue(key));
             slots.put(key, Slot::Open(open));
-            self.is_tight.store(slots.dirty_bytes > slots.budget / 3 * 2, Ordering::Relaxed);
+            self.is_under_pressure.store(slots.dirty_bytes > slots.budget / 3 * 2, Ordering::Relaxed);
             slots.evict_beside(key)
         });
         for slot in evicted {

@@ -111,8 +111,8 @@ impl Shared {
     /// The keys of all that lies behind a record. Under the key's lock.
     pub(super) fn keys_behind(&self, key: &[u8], stored: Option<&Stored>) -> Result<Vec<Bytes>, StorageError> {
         let Some(stored) = stored else { return self.search_behind(key) };
-        let Strays { mut keys, garbage, .. } = self.strays(key, stored)?;
-        keys.extend(garbage.into_iter().chain(stored.blocks(key)));
+        let Strays { mut keys, obsolete, .. } = self.strays(key, stored)?;
+        keys.extend(obsolete.into_iter().chain(stored.blocks(key)));
         if is_root(&stored.record) {
             let pages = stored.root(stored.pages.clone()).and_then(|root| root.pages());
             let Some(pages) = pages else { return self.search_behind(key) };

@@ -1,5 +1,6 @@
 //! Records with deltas behind them, through crashes, failures and every way to read them.
 
+use super::super::delta_chain::{block_key, record_of};
 use super::*;
 use crate::causality::{Actor, Hlc, NodeTag};
 use crate::collection::{Change, Kind, Member, Write};
@@ -13,6 +14,7 @@ use crate::storage::engine::Engine;
 use crate::storage::memory::MemoryEngine;
 use crate::storage::store::StoreSettings;
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 mod paged;

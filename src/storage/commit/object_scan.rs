@@ -1,0 +1,84 @@
+//! Range scans of objects: a long collection is shown as one record, or left to its index.
+
+use super::delta_chain::{block_key, key_after, record_of};
+use super::delta_writer::PIECE_BYTES;
+use super::indexes::{QUICK_BYTES_MAX, Skip};
+use super::store::Store;
+use crate::object::indexed::root::Layout;
+use crate::object::record::{is_long_collection, is_root};
+use crate::storage::engine::Keyspace;
+use crate::storage::error::StorageError;
+use bytes::Bytes;
+use std::ops::ControlFlow;
+
+/// As [`Visit`](crate::storage::engine::Visit), where some values are not shown.
+type VisitSome<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> ControlFlow<()> + 'a;
+
+impl Store {
+    /// As [`Store::scan`], of objects. Where no value is shown the visitor may call the store, and ask the index.
+    pub fn scan_objects(
+        &self,
+        from: &[u8],
+        to: Option<&[u8]>,
+        skip: Skip,
+        visit: &mut VisitSome<'_>,
+    ) -> Result<(), StorageError> {
+        let mut from = Bytes::copy_from_slice(from);
+        loop {
+            let mut long = None;
+            self.shared.engine.scan(Keyspace::Objects, &from, to, &mut |key, value| {
+                if record_of(key).is_some() {
+                    return ControlFlow::Continue(());
+                }
+                if is_long_collection(value) {
+                    let is_quick = is_root(value) || (skip == Skip::Slow && value.len() <= QUICK_BYTES_MAX);
+                    long = Some((Bytes::copy_from_slice(key), is_quick.then(|| Layout::of(value).ok()).flatten()));
+                    return ControlFlow::Break(());
+                }
+                visit(key, Some(value))
+            })?;
+            // The engine must not be called while it scans.
+            let Some((key, layout)) = long else { return Ok(()) };
+            let flow = match self.skips(skip, &key, layout)? {
+                true => visit(&key, None),
+                false => match self.shared.newest_whole(&key)? {
+                    Some(record) => visit(&key, Some(&record)),
+                    None => ControlFlow::Continue(()),
+                },
+            };
+            if flow.is_break() {
+                return Ok(());
+            }
+            from = key_after(&key);
+        }
+    }
+
+    /// Whether a scan shows no value of a long collection. `layout`: that of its record, unless that takes long to read.
+    fn skips(&self, skip: Skip, key: &[u8], layout: Option<Layout>) -> Result<bool, StorageError> {
+        let shared = &*self.shared;
+        if skip == Skip::Nothing || skip == Skip::All || shared.indexes.is_open(key) {
+            return Ok(skip != Skip::Nothing);
+        }
+        let Some(layout) = layout else { return Ok(skip == Skip::Slow) };
+        let is_paged = layout.next_page > 0;
+        let bytes_max = if is_paged { PIECE_BYTES } else { QUICK_BYTES_MAX };
+        if skip == Skip::Slow && self.has_longer_chain(key, &layout, bytes_max)? {
+            return Ok(true);
+        }
+        if is_paged {
+            self.load_index(key)?;
+        }
+        Ok(shared.indexes.is_open(key))
+    }
+
+    /// Whether the blocks behind a record have more bytes than these.
+    fn has_longer_chain(&self, key: &[u8], layout: &Layout, bytes_max: usize) -> Result<bool, StorageError> {
+        let (mut number, mut bytes) = (layout.first_block, 0);
+        while bytes <= bytes_max
+            && let Some(block) = self.shared.committed(&block_key(key, layout.name, number))?
+        {
+            (number, bytes) = (number + 1, bytes + block.len());
+        }
+        Ok(bytes > bytes_max)
+    }
+}
