@@ -1,7 +1,6 @@
 //! Collections in pages: what they cost, what is left of them, and what happens when one is lost.
 
 use super::*;
-use crate::collection::{Needs, Request};
 use crate::object::delta::{self, Block};
 use crate::storage::commit::delta_chain;
 use crate::storage::engine;
@@ -102,16 +101,14 @@ fn a_collection_of_many_times_the_budget_is_read_and_changed_within_it() {
 fn a_reader_sees_its_moment_though_every_page_is_removed() {
     let engine = paged();
     let store = store(&engine);
-    let each = Request { words: Vec::new(), resp3: false, seed: 0, makes_room: false, needs: Needs::Each, reserved: 0 };
-    let listing = store.read_indexed(key().as_bytes(), |indexed| indexed.listing(&each)).unwrap().unwrap().unwrap();
+    let snapshot = store.read_indexed(key().as_bytes(), Indexed::snapshot).unwrap().unwrap();
     store.shared.indexes.changed(key().as_bytes(), Some(1));
     (0..ELEMENTS / 2).step_by(100).for_each(|rank| rewrite(&store, rank));
     write_back(&store);
     assert!(engine.get(Keyspace::Objects, &page_key(0)).unwrap().is_none());
     put_record(&store, &Record::default());
     assert_eq!(kept(&engine), 1);
-    let told = listing.members(0, usize::MAX).unwrap().into_iter().map(|member| member.value);
-    assert!(told.eq((0..ELEMENTS).map(|number| number.to_string())));
+    assert_eq!(snapshot.record(), Some(list(ELEMENTS)));
 }
 
 #[test]
@@ -190,14 +187,18 @@ fn no_root_is_written_above_pages_whose_commit_has_failed() {
     let engine = paged();
     let (store, key) = (store(&engine), key());
     (0..ELEMENTS).step_by(1000).for_each(|rank| rewrite(&store, rank));
-    let (mut failing, mut late) = (Batch::new(), Batch::new());
-    (0..20).for_each(|_| drop(store.write_back(&mut failing, key.as_bytes())));
-    assert!(store.stats().pages_written > 20);
-    assert!(store.write_back(&mut late, key.as_bytes()).unwrap(), "its root has to wait");
+    // Those with pages fail; all others, where a root would be, are committed.
+    let (mut failing, mut late) = (Vec::new(), Vec::new());
+    for _ in 0..20 {
+        let (mut batch, before) = (Batch::new(), store.stats().pages_written);
+        store.write_back(&mut batch, key.as_bytes()).unwrap();
+        if store.stats().pages_written > before { failing.push(batch) } else { late.push(batch) }
+    }
+    assert!(!failing.is_empty());
     engine.refuse_writes(true);
-    assert!(!submit(&store, failing));
+    failing.into_iter().for_each(|batch| assert!(!submit(&store, batch)));
     engine.refuse_writes(false);
-    submit(&store, late);
+    late.into_iter().for_each(|batch| _ = submit(&store, batch));
     assert_eq!(values(&self::store(&engine)), (0..ELEMENTS).collect::<Vec<_>>());
     write_back(&store);
     assert_eq!(values(&self::store(&engine)), (0..ELEMENTS).collect::<Vec<_>>());
