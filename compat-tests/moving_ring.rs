@@ -6,6 +6,7 @@
 mod load;
 
 use crate::harness::cluster::Cluster;
+use crate::harness::disk::BadDisk;
 use crate::harness::resp::Connection;
 use crate::harness::wait;
 use load::{Load, Told};
@@ -179,7 +180,14 @@ fn three_nodes_become_five_and_then_four_whoever_dies_meanwhile() {
 fn five_nodes_join_at_once() {
     let (mut cluster, load) = loaded(3);
     let seeds = cluster.nodes[0].bus.to_string();
-    (0..5).for_each(|_| cluster.add(&seeds, &[]).start());
+    // They go by each step later than the others, for they have to save it first.
+    let disk = BadDisk::new();
+    disk.iter().for_each(|disk| disk.slow(50));
+    for _ in 0..5 {
+        let node = cluster.add(&seeds, &[]);
+        node.environment = disk.as_ref().map(BadDisk::environment).unwrap_or_default();
+        node.start();
+    }
     let all: Vec<usize> = (0..8).collect();
     wait_until_stable(&cluster, &all);
     load.turn_to(addresses(&cluster, &all));

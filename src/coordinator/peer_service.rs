@@ -138,15 +138,15 @@ fn indexed_keys(requests: &[data::Request]) -> impl Iterator<Item = &StorageKey>
 
 fn serve(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_puts: bool, answer: Answer) {
     let view = coordinator.view();
-    let is_copying = |key: &StorageKey| route::is_other_home(&view, key);
+    // Others may hear of the switch first. Were they refused here, fallbacks would count in its place, and those have nothing.
+    let copies = view.phase == Phase::Transfer && !coordinator.membership.is_complete(&view);
     #[cfg(feature = "simulation")]
-    let is_copying = |key: &StorageKey| {
-        is_copying(key) && !is_broken(Mutation::ReadWhileCopying) && !is_broken(Mutation::ReadOnceCopied)
-    };
+    let copies = copies && !is_broken(Mutation::ReadWhileCopying);
+    let is_copying = |key: &StorageKey| route::is_other_home(&view, key);
     let terms = Terms {
         policies: &view.policies,
         takes_hints: view.is_in_ring(view.me),
-        is_copying: (view.phase == Phase::Transfer).then_some(&is_copying),
+        is_copying: copies.then_some(&is_copying),
     };
     let served = coordinator.clone();
     let runtime = tokio::runtime::Handle::current();

@@ -91,6 +91,12 @@ impl Membership {
         *self.progress.lock() = progress;
     }
 
+    /// Whether this node has all that it is to be a home of, by the configuration that `view` shows.
+    pub fn is_complete(&self, view: &View) -> bool {
+        let progress = self.progress.lock();
+        progress.version == view.version && progress.complete
+    }
+
     /// Whether another member has said that it goes by the configuration that `view` shows. Before the first change all do.
     pub fn is_in_step(&self, view: &View, member: &NodeId) -> bool {
         let change = self.change.borrow();
