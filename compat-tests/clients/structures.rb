@@ -65,7 +65,7 @@ class Resque
 
   def work(id)
     redis = @workers[id]
-    redis.hset('workers:heartbeat', "worker-#{id}", Time.now.to_s)
+    redis.hset('workers:heartbeat', "worker-#{id}", Time.at(redis.redis.time[0]).to_s)
     while (job = redis.lpop('queue:mail'))
       redis.set("worker:worker-#{id}", JSON.dump(queue: 'mail', payload: JSON.parse(job)))
       number = JSON.parse(job)['args'][0]
@@ -86,6 +86,34 @@ class Resque
     same(jobs.map { |job| @done[job] }, [1] * 10)
     same(@producer.llen('queue:mail'), 0)
     retry_failure(number)
+    withdraw(number)
+    prune(number)
+  end
+
+  # A job is looked at and taken back before anybody does it.
+  def withdraw(number)
+    job = JSON.dump(class: 'Report', args: [number])
+    2.times { @producer.rpush('queue:reports', job) }
+    same(@workers[1].lindex('queue:reports', 0), job)
+    same(@workers[1].lrem('queue:reports', 0, job), 2)
+  end
+
+  # A third worker has died. Both others try for the lock under which what it has left is cleared away.
+  def prune(number)
+    dead = "dead-#{number}"
+    @producer.sadd(:workers, [dead])
+    @producer.hset('workers:heartbeat', dead, 'long ago')
+    @producer.incrby("stat:processed:#{dead}", 3)
+    tries = @workers.map { |redis| Thread.new { redis if redis.set("pruning:#{number}", dead, ex: 60, nx: true) } }
+    winners = tries.filter_map(&:value)
+    same(winners.length, 1)
+    same([winners[0].sismember(:workers, dead), winners[0].hget('workers:heartbeat', dead)], [true, 'long ago'])
+    winners[0].pipelined do |piped|
+      piped.srem(:workers, [dead])
+      piped.hdel('workers:heartbeat', dead)
+      piped.unlink("stat:processed:#{dead}")
+    end
+    same(@producer.keys('stat:*'), ['stat:processed'])
   end
 
   # As its page for failures does: marks the job, and takes it out by its mark.
