@@ -284,14 +284,14 @@ async fn a_peer_that_never_reads_is_felt_and_bounded() {
     assert_eq!(change(&mut changes).await, (NodeId([2; 20]), true));
     let stream = accepted.await.unwrap();
     // The kernel takes some megabytes; then the queue fills.
-    let filled = async {
-        loop {
-            link.writable(Size::Short).await;
-            link.tell(vec![0; 100_000]);
-            tokio::task::yield_now().await;
+    for told in 0.. {
+        if timeout(Duration::from_millis(300), link.writable(Size::Short)).await.is_err() {
+            break;
         }
-    };
-    assert!(timeout(Duration::from_millis(300), filled).await.is_err());
+        assert!(told < 10_000, "nobody is held up");
+        link.tell(vec![0; 100_000]);
+        tokio::task::yield_now().await;
+    }
     assert!(link.queued_bytes() > 1 << 20 && link.queued_bytes() < (1 << 20) + 200_000, "{}", link.queued_bytes());
     // Who does not wait is refused, not queued without end.
     for _ in 0..200 {
