@@ -1,7 +1,7 @@
 //! `--dev-cluster 3`: the README's first command.
 
 use crate::harness::clients::run;
-use crate::harness::node::{BINARY, command};
+use crate::harness::node::{binary, command};
 use crate::harness::permits::Permit;
 use crate::harness::resp::Connection;
 use crate::harness::wait;
@@ -90,7 +90,7 @@ impl Drop for DevCluster {
 
 /// Whether a process runs, and is the binary under test.
 fn is_ours(pid: i32) -> bool {
-    std::fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|exe| exe == Path::new(BINARY))
+    std::fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|exe| exe == binary())
 }
 
 /// `127.0.0.1:7001  pid 123  directory`

@@ -9,10 +9,13 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
-/// The binary under test.
-pub const BINARY: &str = env!("CARGO_BIN_EXE_dynamis-server");
 /// How much of a log is shown when a test fails.
 const LOG_BYTES_SHOWN: u64 = 6000;
+
+/// The program under test: the one that was built with these tests, unless `COMPAT_BINARY` has the whole path of another.
+pub fn binary() -> PathBuf {
+    std::env::var_os("COMPAT_BINARY").map_or_else(|| env!("CARGO_BIN_EXE_dynamis-server").into(), PathBuf::from)
+}
 
 /// A node that was started at least once.
 #[derive(Debug)]
@@ -278,7 +281,7 @@ pub fn command(namespace: Option<&str>) -> Command {
         }
         None => Command::new("setpriv"),
     };
-    command.args(["--pdeathsig", "KILL", "--", BINARY]);
+    command.args(["--pdeathsig", "KILL", "--"]).arg(binary());
     command
 }
 
