@@ -250,6 +250,27 @@ fn a_home_that_was_away_is_sent_what_it_has_missed_and_not_the_whole() {
 }
 
 #[test]
+fn what_changes_nothing_of_a_quiet_long_collection_is_answered_by_any_home() {
+    let cluster = Cluster::start(3, &[]);
+    cluster.set_policy(0, 0, "R 2 W 3");
+    fill(&mut cluster.connect(0), "SADD s", |number| vec![number.to_string()]);
+    std::thread::sleep(Duration::from_millis(200));
+    let forwarded = || info::total(&cluster, "forwarded");
+    let before = forwarded();
+    for at in 0..3 {
+        let mut connection = cluster.connect(at);
+        let told = ["SADD s 7 8", "SREM s none", "SISMEMBER s 7", "SCARD s", "TYPE s", "SETNX s value"];
+        assert_eq!(told.map(|line| connection.run(line).to_string()), [":0", ":0", ":1", ":20000", "+set", ":0"]);
+    }
+    assert_eq!(forwarded(), before);
+    for at in 0..3 {
+        std::thread::sleep(Duration::from_millis(200));
+        assert_eq!(cluster.connect(at).run(&format!("SADD s 7 new{at}")).integer(), 1);
+    }
+    assert_eq!(forwarded(), before + 2, "the first home makes all changes");
+}
+
+#[test]
 fn every_node_finds_a_long_collection_of_which_nobody_has_an_index_yet() {
     // Generous: nodes that are no homes do not know how long loading takes.
     let mut cluster = Cluster::start(4, &[("request-timeout-ms", "5000")]);

@@ -34,6 +34,9 @@ fn commands_after_a_start_read_few_pages(mut cluster: Cluster) {
     fill(&mut connection, "SADD s", |number| format!("m{number}"));
     fill(&mut connection, "ZADD z", |number| format!("{number} m{number}"));
     fill(&mut connection, "RPUSH l", |number| number.to_string());
+    ["stored", "renamed", "set"]
+        .iter()
+        .for_each(|key| fill(&mut connection, &format!("SADD {key}"), |number| number.to_string()));
     connection.done("SADD few m7 other");
     wait_until_written_back(&cluster);
     cluster.nodes.iter_mut().for_each(|node| assert!(node.sigterm().success()));
@@ -58,13 +61,24 @@ fn commands_after_a_start_read_few_pages(mut cluster: Cluster) {
         ("TYPE z", "zset"),
         ("WATCH h", "OK"),
         ("UNWATCH", "OK"),
-        ("DBSIZE", "6"),
+        ("GET h", "WRONGTYPE"),
+        ("APPEND s more", "WRONGTYPE"),
+        ("INCR z", "WRONGTYPE"),
+        ("SETNX l value", "0"),
+        ("RENAMENX few h", "0"),
+        ("SUNIONSTORE stored few", "3"),
+        ("RENAME stored renamed", "OK"),
+        ("SCARD renamed", "3"),
+        ("SET set value XX", "OK"),
+        ("GET set", "value"),
+        ("DBSIZE", "8"),
         ("DEL z", "1"),
         ("SET s plain", "OK"),
     ] {
         let before = info::total(&cluster, "pages_read");
-        let reply = match connection.done(command) {
+        let reply = match connection.run(command) {
             Value::Integer(number) => number.to_string(),
+            Value::Error(line) if line.starts_with("WRONGTYPE") => "WRONGTYPE".to_owned(),
             text => text.text(),
         };
         let read = info::total(&cluster, "pages_read") - before;
@@ -74,7 +88,7 @@ fn commands_after_a_start_read_few_pages(mut cluster: Cluster) {
         wait::until("the tombstones are forgotten", 60, || info::total(&cluster, "tombstones_reaped") >= nodes);
     }
     let read = info::total(&cluster, "pages_read");
-    assert!((10..60 * nodes).contains(&read), "nothing reads the rest in the background: {read} pages");
+    assert!((10..80 * nodes).contains(&read), "nothing reads the rest in the background: {read} pages");
 }
 
 #[test]
@@ -138,4 +152,37 @@ fn who_reads_slowly_sees_one_moment_of_a_collection_that_is_deleted() {
     assert_eq!(other.run("DEL l").integer(), 1);
     let told = slow.receive().unwrap();
     assert!(told.items().iter().map(|element| element.text()).eq((0..MEMBERS).map(|number| format!("{number:0500}"))));
+}
+
+/// So many members are stored in pieces.
+#[test]
+fn very_long_collections_are_renamed_copied_and_stored() {
+    const MANY: usize = 70_000;
+    let cluster = Cluster::start(3, &[("request-timeout-ms", "15000")]);
+    let mut connection = cluster.connect(0);
+    for start in (0..MANY).step_by(1000) {
+        let numbers: Vec<String> = (start..start + 1000).map(|number| number.to_string()).collect();
+        connection.done(&format!("RPUSH l {}", numbers.join(" ")));
+        connection.done(&format!("SADD s {}", numbers.join(" ")));
+    }
+    for (at, (command, told)) in [
+        ("PEXPIREAT l 99999999999999", ":1"),
+        ("SET moved text", "+OK"),
+        ("RENAMENX l moved", ":0"),
+        ("RENAME l moved", "+OK"),
+        ("EXISTS l", ":0"),
+        ("PEXPIRETIME moved", ":99999999999999"),
+        ("ZUNIONSTORE z 1 s WEIGHTS 2", ":70000"),
+        ("ZCOUNT z 2 2", ":70000"),
+        ("COPY s z REPLACE", ":1"),
+        ("SINTERCARD 2 s z", ":70000"),
+        ("TTL z", ":-1"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        assert_eq!(cluster.connect(at % 3).run(command).to_string(), told, "{command}");
+    }
+    let moved = connection.done("LRANGE moved 0 -1");
+    assert!(moved.items().iter().map(Value::text).eq((0..MANY).map(|number| number.to_string())));
 }

@@ -81,6 +81,8 @@ pub enum Mutation {
     CutForgetsContext,
     /// A page that is missing counts as one without members.
     LostPageIsEmpty,
+    /// A home answers by its copy of a quiet long collection, and asks nobody whether it has missed something.
+    QuietCopyUnconfirmed,
     /// Members are changed after reading one home alone.
     RemovesUnread,
     /// The removal of a member has no stamp of its own.
@@ -109,7 +111,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Mutation; 50] = [
+    pub const ALL: [Mutation; 51] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -148,6 +150,7 @@ impl Mutation {
         Mutation::ChangesAppliedUnseen,
         Mutation::CutForgetsContext,
         Mutation::LostPageIsEmpty,
+        Mutation::QuietCopyUnconfirmed,
         Mutation::RemovesUnread,
         Mutation::RemovalUnstamped,
         Mutation::RemovalWithoutTombstone,

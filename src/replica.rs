@@ -20,6 +20,7 @@ pub mod hints;
 #[cfg(feature = "simulation")]
 mod fault_injection;
 mod index_loader;
+mod read_indexed;
 pub mod serve;
 pub mod repair_lock;
 pub mod strays;

@@ -22,6 +22,7 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::RemovalWithoutTombstone, a_home_that_hears_of_a_removal_before_the_member),
     (Mutation::CutForgetsContext, a_home_that_misses_a_removal_before_a_cut),
     (Mutation::LostPageIsEmpty, a_home_whose_disk_loses_a_page),
+    (Mutation::QuietCopyUnconfirmed, a_home_that_takes_a_long_collection_for_quiet),
     (Mutation::ExpiryOnlyForSeen, an_addition_beside_an_expiry),
     (Mutation::PassedExpiryUnwritten, a_next_life_that_knows_nothing_of_an_expired_member),
     (Mutation::FutureExpiryWritten, an_old_copy_that_meets_the_next_life_first),
@@ -131,21 +132,36 @@ fn a_home_that_misses_a_removal_before_a_cut() -> Result<(), String> {
     )
 }
 
+/// R = W = 2. A is away while fields are removed; of some keys it is not the first home.
+fn a_home_that_takes_a_long_collection_for_quiet() -> Result<(), String> {
+    let (mut run, away) = (three(&[])?, Fault::Down(A, End::Stopped));
+    let keys: Vec<String> = (0..12).map(|key| format!("k{key}")).collect();
+    for key in &keys {
+        let fields = "a b c d e f g h i j".split(' ').flat_map(|field| [field, "1"]);
+        run.ask(B, &["HSET", key].into_iter().chain(fields).collect::<Vec<_>>())?;
+    }
+    run.pass(5_000)?;
+    run.begin(&away);
+    run.pass(HEALED_MS)?;
+    keys.iter().try_for_each(|key| run.ask(B, &["HDEL", key, "f"]).map(drop))?;
+    run.end(&away);
+    run.pass(100)?;
+    for (at, key) in keys.iter().enumerate() {
+        let (line, wanted) = if at % 2 == 0 { (&["HLEN", key][..], 9) } else { (&["HSETNX", key, "f", "2"][..], 1) };
+        match run.ask(A, line)? {
+            Reply::Integer(told) if told == wanted => {}
+            told => return Err(format!("{line:?}: {told:?}")),
+        }
+    }
+    Ok(())
+}
+
 /// R = W = 2. Each home in turn loses one: a write that needs it is taken all the same, and a read that finds the loss may fail once.
 fn a_home_whose_disk_loses_a_page() -> Result<(), String> {
     let (mut run, all) = (three(&[])?, "a b c d e f g h i j".split(' ').collect::<Vec<_>>());
     let write: Vec<&str> = ["HSET", "k"].into_iter().chain(all.iter().flat_map(|field| [field, "1"])).collect();
     for (node, is_read_first) in [A, B, C].into_iter().flat_map(|node| [(node, true), (node, false)]) {
-        (0..3).try_for_each(|_| run.ask(node, &write).map(drop))?;
-        run.pass(5_000)?;
-        let down = Fault::Down(node, End::Stopped);
-        run.begin(&down);
-        run.pass(2_000)?;
-        if !run.machines[node].disk.lose_page() {
-            return Err(format!("n{node} has no page"));
-        }
-        run.end(&down);
-        run.pass(3_000)?;
+        lose_page(&mut run, node, &write)?;
         match is_read_first {
             true => drop(run.attempt(node, &["SORT_RO", "k"], 5_000)?),
             false => drop(run.ask(node, &write)?),
@@ -156,7 +172,27 @@ fn a_home_whose_disk_loses_a_page() -> Result<(), String> {
             return Err(format!("what lay in a lost page of n{node} is gone"));
         }
     }
-    Ok(())
+    // Who cannot overwrite its own copy leaves that to another home.
+    lose_page(&mut run, A, &write)?;
+    run.ask(A, &["SET", "k", "text"])?;
+    match run.ask(A, &["GET", "k"])? {
+        Reply::Bulk(Some(text)) if text == "text" => Ok(()),
+        other => Err(format!("a string over a damaged collection: {other:?}")),
+    }
+}
+
+/// Writes until there are pages, and starts a node again without one of them.
+fn lose_page(run: &mut Run, node: usize, write: &[&str]) -> Result<(), String> {
+    (0..3).try_for_each(|_| run.ask(node, write).map(drop))?;
+    run.pass(5_000)?;
+    let down = Fault::Down(node, End::Stopped);
+    run.begin(&down);
+    run.pass(2_000)?;
+    if !run.machines[node].disk.lose_page() {
+        return Err(format!("n{node} has no page"));
+    }
+    run.end(&down);
+    run.pass(3_000)
 }
 
 fn an_addition_beside_an_expiry() -> Result<(), String> {

@@ -116,7 +116,7 @@ fn redis_words(failure: &Failure) -> Option<&'static str> {
 fn prefix(failure: &Failure, too_few: &'static str) -> &'static str {
     match failure {
         Failure::NoReplicas { .. } | Failure::ReadShort { .. } => too_few,
-        Failure::WriteUnsure { .. } | Failure::ForwardLost | Failure::NotHome => too_few,
+        Failure::WriteUnsure { .. } | Failure::ForwardLost | Failure::NotHome | Failure::InPart(_) => too_few,
         Failure::ClockSpent | Failure::Storage(_) => "MISCONF",
         Failure::SiblingsFull { .. } | Failure::ContextFull { .. } => "ERR",
         Failure::ContextFromFuture | Failure::Damaged => "ERR",
@@ -135,6 +135,7 @@ fn known(failure: &Failure) -> String {
         Failure::ReadShort { answered, needed } => format!("{answered} of {needed} needed replicas answered in time"),
         Failure::WriteUnsure { acknowledged, needed } => format!("{acknowledged} of {needed} replicas acknowledged"),
         Failure::ForwardLost => "the node this request was forwarded to did not answer".to_owned(),
+        Failure::InPart(cause) => known(cause),
         Failure::SiblingsFull { limit } => {
             format!("the key holds {limit} concurrent values, as many as max-siblings allows")
         }
@@ -162,6 +163,7 @@ fn in_doubt(failure: &Failure) -> Option<&'static str> {
     match failure {
         Failure::WriteUnsure { .. } => Some("the write may still take effect"),
         Failure::ForwardLost => Some("the write may or may not have taken effect"),
+        Failure::InPart(_) => Some("the destination holds only a part of the members"),
         _ => None,
     }
 }
@@ -183,6 +185,7 @@ fn advice(failure: &Failure) -> &'static str {
         Failure::Storage(_) => "write through another node and look at this one's disk and log",
         Failure::Damaged => "try again when the other nodes are up, and look at this one's disk and log",
         Failure::NotHome => "try again in a moment",
+        Failure::InPart(_) => "delete it and repeat the command",
         Failure::NotInteger | Failure::Overflow | Failure::WrongType => "look at the value",
         Failure::CollectionFull { .. } => "spread it over several keys",
         Failure::PositionFull => "write the list anew",
@@ -220,6 +223,7 @@ mod tests {
             Failure::KeyTooLong,
             Failure::ValueTooLong,
             Failure::NoMemory,
+            Failure::InPart(Box::new(TOO_FEW)),
         ]
     }
 

@@ -22,4 +22,5 @@ pub(super) mod last_coordinators;
 mod run;
 pub(super) mod large_write_limiter;
 pub mod oversized;
+mod pieces;
 pub mod waits;

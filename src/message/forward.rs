@@ -14,6 +14,7 @@
 //!               6 edit        piece (postcard)
 //!               7 ask         piece (postcard): as get, but answered as an edit where that is less
 //!               8 probe       as look, but one member may stand for all
+//!               9 get string   as get, but one member may stand for all
 //! answers   one for each operation, in order:
 //!             0 got object piece · 1 written object piece (its context) · 2 raced · 3 failed piece (postcard) ·
 //!             4 counted object piece (its context), list of numbers (flag, [i64]), then the entry: sibling's actor, u64
@@ -23,7 +24,7 @@
 //!               entry, if there is one, as in 4
 //! ```
 //!
-//! Act 8 goes only to nodes that [know](crate::peer::handshake::KNOWS_DIFFERENCES) it.
+//! Act 9 goes only to nodes that [know](crate::peer::handshake::KNOWS_STRING_READS) it, act 8 only to nodes that [know](crate::peer::handshake::KNOWS_DIFFERENCES) that.
 //! Act 7 goes only to nodes that [know](crate::peer::handshake::KNOWS_DELTAS) changes of long collections, act 6 only to nodes that [know](crate::peer::handshake::KNOWS_MEMBERS) members of collections, acts 4 and 5 only to nodes that [know](crate::peer::handshake::KNOWS_HEADS) them. A context travels as an object without siblings.
 
 use super::data::read_key;
@@ -58,6 +59,8 @@ pub struct Knows {
     pub changes: bool,
     /// [`Act::Probe`]. Else it is asked for whole heads.
     pub probes: bool,
+    /// [`Act::GetString`]. Else it is asked for whole objects.
+    pub string_reads: bool,
 }
 
 /// The body that forwards these operations to a node that knows so much.
@@ -153,8 +156,9 @@ fn put_operation(out: &mut Vec<u8>, operation: &Operation, knows: Knows) {
             put_u8(out, 7);
             put_bytes(out, &postcard::to_allocvec(request).unwrap_or_default());
         }
+        Act::GetString if knows.string_reads => put_u8(out, 9),
         // There it is read, and judged here.
-        Act::Get | Act::Ask(_) => put_u8(out, 0),
+        Act::Get | Act::GetString | Act::Ask(_) => put_u8(out, 0),
         Act::Probe if knows.probes => put_u8(out, 8),
         Act::Look | Act::Probe => put_u8(out, if knows.heads { 4 } else { 0 }),
         Act::Put(put) => {
@@ -269,6 +273,7 @@ fn read_operation(reader: &mut Reader<'_>) -> Result<Operation, Damaged> {
         }
         4 => Act::Look,
         8 => Act::Probe,
+        9 => Act::GetString,
         6 => {
             let edit = postcard::from_bytes::<Edit>(reader.bytes()?);
             Act::Edit(Box::new(edit.map_err(|_| Damaged::Malformed("edit"))?))
@@ -374,6 +379,7 @@ mod tests {
     fn operations_come_back_as_they_went() {
         let acts = [
             Act::Get,
+            Act::GetString,
             Act::Look,
             Act::Probe,
             put(Basis::Local, true),
@@ -402,13 +408,14 @@ mod tests {
         let key = StorageKey::new(1, b"key").unwrap();
         let operations: Vec<Operation> =
             acts.into_iter().map(|act| Operation { key: key.clone(), act, r: None, w: Some(2) }).collect();
-        let knows = Knows { heads: true, changes: true, probes: true };
+        let knows = Knows { heads: true, changes: true, probes: true, string_reads: true };
         let body = Bytes::from(request_body(operations.iter(), knows));
         let read = read_request(&body.slice(2..)).unwrap();
         assert_eq!(format!("{read:?}"), format!("{operations:?}"));
-        let knows = Knows { changes: false, ..knows };
-        let body = Bytes::from(request_body(operations.iter().filter(|one| matches!(one.act, Act::Ask(_))), knows));
-        assert!(matches!(read_request(&body.slice(2..)).unwrap()[..], [Operation { act: Act::Get, .. }]));
+        let knows = Knows { changes: false, string_reads: false, ..knows };
+        let later_reads = operations.iter().filter(|one| matches!(one.act, Act::GetString | Act::Ask(_)));
+        let read = read_request(&Bytes::from(request_body(later_reads, knows)).slice(2..)).unwrap();
+        assert!(matches!(read[..], [Operation { act: Act::Get, .. }, Operation { act: Act::Get, .. }]));
     }
 
     #[test]

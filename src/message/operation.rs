@@ -30,6 +30,8 @@ pub struct Operation {
 pub enum Act {
     /// Read at R: [`Outcome::Got`].
     Get,
+    /// The same for who has no use for members: one of them may stand for all of a long collection.
+    GetString,
     /// The same for a command that names no other key and changes nothing. Where it can be judged at once the outcome is
     /// [`Outcome::Edited`].
     Ask(Box<Request>),
@@ -132,6 +134,12 @@ impl Work {
         matches!(self, Work::Write { writes, if_absent: false, .. } if writes[..] == [Write::Replace(Held::Nothing)])
     }
 
+    /// Whether it puts something in the key's place, whatever that holds by then.
+    pub fn replaces(&self) -> bool {
+        matches!(self, Work::Write { writes, if_absent: false, .. } if matches!(writes[..], [Write::Replace(_)]))
+            && !self.deletes()
+    }
+
     /// What is told where this changed nothing. Writes that did change something tell nothing: who takes an element away learns by that
     /// whether somebody else was quicker.
     pub fn told_unchanged(&self, told: Vec<Told>) -> Vec<Told> {
@@ -150,14 +158,14 @@ impl Edit {
         Act::Edit(Box::new(Edit { work, seen: None, is_exclusive: true }))
     }
 
-    /// Whether it may be done by the index of a long collection: it changes members or their expiry, or removes all.
-    pub fn changes_members(&self) -> bool {
+    /// Whether it may be done by the index of a long collection: it changes members or their expiry, or removes or replaces all.
+    pub fn goes_by_index(&self) -> bool {
         match &self.work {
             Work::Run(_) | Work::Expire(_) | Work::Settle { .. } => true,
-            Work::Write { writes, expiry: None, if_absent: false } => {
-                writes.iter().all(|write| matches!(write, Write::Change(..))) || self.work.deletes()
+            work if work.deletes() || work.replaces() => true,
+            Work::Write { writes, expiry, if_absent } => {
+                expiry.is_none() && !if_absent && writes.iter().all(|write| matches!(write, Write::Change(..)))
             }
-            Work::Write { .. } => false,
         }
     }
 
@@ -189,7 +197,7 @@ impl Act {
             Act::Put(put) => put.value.is_none(),
             Act::Expire { at, .. } => at.is_some(),
             Act::Edit(edit) => edit.makes_room(),
-            Act::Get | Act::Ask(_) | Act::Look | Act::Probe | Act::Increment(_) => false,
+            Act::Get | Act::GetString | Act::Ask(_) | Act::Look | Act::Probe | Act::Increment(_) => false,
         }
     }
 
@@ -217,7 +225,7 @@ impl Act {
 
     /// Whether it changes nothing.
     pub fn is_read(&self) -> bool {
-        matches!(self, Act::Get | Act::Ask(_) | Act::Look | Act::Probe)
+        matches!(self, Act::Get | Act::GetString | Act::Ask(_) | Act::Look | Act::Probe)
     }
 }
 
@@ -265,6 +273,11 @@ impl Basis {
     pub fn seen(object: Object) -> Basis {
         Basis::Seen(Box::new(object))
     }
+
+    /// The same of what an [`Act::GetString`] has read. One member that may stand for all cannot be compared with them: those go that its context covers.
+    pub fn seen_string(object: Object, now_ms: u64) -> Basis {
+        if object.may_stand_for_more(now_ms) { Basis::given(object.context) } else { Basis::seen(object) }
+    }
 }
 
 /// What became of an operation.
@@ -292,6 +305,13 @@ pub enum Outcome {
     Crowded,
     /// Not done, or not known to be done: the failure says which.
     Failed(Failure),
+}
+
+impl Outcome {
+    /// That of commands which have changed nothing.
+    pub fn told(told: Vec<Told>) -> Outcome {
+        Outcome::Edited(Box::new(Edited { told, context: Context::new(), entry: None }))
+    }
 }
 
 /// What an [`Act::Increment`] came to.
@@ -381,4 +401,6 @@ pub enum Failure {
     },
     /// A list's element would have a longer position than one may have; nothing was applied.
     PositionFull,
+    /// Of a very long collection the first pieces were stored, and the next one failed so. It never leaves its node.
+    InPart(Box<Failure>),
 }

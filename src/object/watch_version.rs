@@ -11,7 +11,7 @@
 //! settled, all after the mark, has left no trace and is not noticed: the key is as absent as it was.
 
 use super::Object;
-use super::digest::Digest;
+use super::digest::{Digest, of_members};
 use super::value::{Head, Value};
 use crate::causality::{Context, Hlc};
 use crate::key::StorageKey;
@@ -57,7 +57,12 @@ impl WatchVersion {
 
     /// The mark of a key without a value: only a live one touches it, whatever was there before.
     pub fn of_nothing(key: &StorageKey) -> WatchVersion {
-        WatchVersion { live: live(key, &Head::default(), 0), seen: Context::new(), gc_watermark: Hlc(u64::MAX) }
+        WatchVersion::of_live(key, &Head::default(), 0)
+    }
+
+    /// The mark of what lives alone: what came and went meanwhile does not touch it.
+    pub fn of_live<V: Value>(key: &StorageKey, object: &Object<V>, now_ms: u64) -> WatchVersion {
+        WatchVersion { live: live(key, object, now_ms), seen: Context::new(), gc_watermark: Hlc(u64::MAX) }
     }
 
     /// Whether the key was touched since, as far as the object, read at `now_ms`, shows.
@@ -80,6 +85,11 @@ impl WatchVersion {
 
 /// The digest of what a reader sees.
 fn live<V: Value>(key: &StorageKey, object: &Object<V>, now_ms: u64) -> Digest {
+    if object.live(now_ms).any(|sibling| sibling.name.is_some()) {
+        // They may be millions, and are not copied.
+        let digests = object.live(now_ms).fold(0u128, |sum, sibling| sum.wrapping_add(sibling.digest()));
+        return of_members(digests, object.lifetime, key);
+    }
     let siblings = object.live(now_ms).cloned().collect();
     Object { context: Context::new(), siblings, lifetime: object.lifetime }.digest(key)
 }

@@ -65,6 +65,9 @@ pub const KNOWS_EXCERPTS: u32 = 1024;
 /// excerpts by [span](crate::collection::Needs::Span); and lazy expiries that say [never](crate::message::operation::NewExpiry::Never).
 pub const KNOWS_SPANS: u32 = 2048;
 
+/// The same: [reads of strings](crate::message::operation::Act::GetString).
+pub const KNOWS_STRING_READS: u32 = 4096;
+
 /// All that this program knows beyond it.
 const KNOWS: u32 = KNOWS_PUTS
     | KNOWS_HEADS
@@ -77,7 +80,8 @@ const KNOWS: u32 = KNOWS_PUTS
     | KNOWS_PATCHES
     | KNOWS_DIFFERENCES
     | KNOWS_EXCERPTS
-    | KNOWS_SPANS;
+    | KNOWS_SPANS
+    | KNOWS_STRING_READS;
 
 type Seal = [u8; 32];
 

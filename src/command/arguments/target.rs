@@ -60,9 +60,18 @@ impl Target {
 
     /// Reads the key, then goes on with what R replicas hold, at the coordinator's wall clock in Unix milliseconds.
     pub fn get(self, then: impl FnOnce(Object, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
+        self.read(Act::Get, then)
+    }
+
+    /// The same by an [`Act::GetString`]. Who overwrites what may be a collection does so on [`Basis::seen_string`].
+    pub fn get_string(self, then: impl FnOnce(Object, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
+        self.read(Act::GetString, then)
+    }
+
+    fn read(self, act: Act, then: impl FnOnce(Object, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
         let then =
             move |outcomes: Outcomes, now_ms| or_reply(got_one(outcomes).and_then(|object| then(object, now_ms)));
-        Step::Ask(smallvec![self.operation(Act::Get)], Then::With(Box::new(then)))
+        Step::Ask(smallvec![self.operation(act)], Then::With(Box::new(then)))
     }
 
     /// As [`Target::get`], without the values: those are not read anywhere.
@@ -258,7 +267,7 @@ pub mod trial {
     /// What a read, with values or without, comes to.
     pub fn shown(operation: &Operation, object: Object) -> Outcome {
         match operation.act {
-            Act::Get => Outcome::Got(object),
+            Act::Get | Act::GetString => Outcome::Got(object),
             Act::Look | Act::Probe => Outcome::Looked(Box::new(object.into_head())),
             _ => panic!("{operation:?}"),
         }

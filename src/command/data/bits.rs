@@ -74,7 +74,7 @@ fn setbit_at(target: Target, words: &[Bytes], limit: u64) -> Result<Step, Reply>
         _ => return Err(Reply::error("ERR bit is not an integer or out of range")),
     };
     let writer = target.clone();
-    Ok(target.get(move |object, now_ms| {
+    Ok(target.get_string(move |object, now_ms| {
         let old = string(&object, now_ms)?.unwrap_or_default();
         let was = bitmap::bit(&old, at);
         let value = bitmap::with_bit(&old, at, on);
@@ -84,7 +84,7 @@ fn setbit_at(target: Target, words: &[Bytes], limit: u64) -> Result<Step, Reply>
 
 fn getbit_at(target: Target, words: &[Bytes], limit: u64) -> Result<Step, Reply> {
     let at = offset(&words[2], None, limit)?;
-    Ok(target.get(move |object, now_ms| {
+    Ok(target.get_string(move |object, now_ms| {
         let value = string(&object, now_ms)?.unwrap_or_default();
         Ok(Step::Reply(Reply::Integer(bitmap::bit(&value, at).into())))
     }))
@@ -106,7 +106,7 @@ fn bits_of(start: i64, end: i64, in_bits: bool, bytes: usize) -> Option<Range<u6
 }
 
 fn bitcount_at(target: Target, words: Vec<Bytes>) -> Step {
-    target.get(move |object, now_ms| {
+    target.get_string(move |object, now_ms| {
         let Some(value) = string(&object, now_ms)? else { return Ok(Step::Reply(Reply::Integer(0))) };
         let counted = match &words[..] {
             [] => Some(0..value.len() as u64 * 8),
@@ -131,7 +131,7 @@ fn bitpos_at(target: Target, words: &[Bytes]) -> Result<Step, Reply> {
         _ => return Err(Reply::error("ERR The bit argument must be 1 or 0.")),
     };
     let words = words[3..].to_vec();
-    Ok(target.get(move |object, now_ms| {
+    Ok(target.get_string(move |object, now_ms| {
         let Some(value) = string(&object, now_ms)? else {
             return Ok(Step::Reply(Reply::Integer(if wanted { -1 } else { 0 })));
         };
@@ -154,7 +154,7 @@ fn bitpos_at(target: Target, words: &[Bytes]) -> Result<Step, Reply> {
 
 /// Reads the destination and every source, then writes the destination.
 fn bitop_at(join: Join, targets: Vec<Target>) -> Step {
-    let reads: Operations = targets.iter().map(|target| target.clone().operation(Act::Get)).collect();
+    let reads: Operations = targets.iter().map(|target| target.clone().operation(Act::GetString)).collect();
     let writer = targets[0].clone();
     let then = move |outcomes: Outcomes, now_ms| {
         let objects: Result<Vec<Object>, Reply> = outcomes.into_iter().map(got).collect();
@@ -171,10 +171,10 @@ fn bitop_at(join: Join, targets: Vec<Target>) -> Step {
 fn keep(writer: Target, there: Object, result: Vec<u8>, now_ms: u64) -> Step {
     let reply = Reply::Integer(result.len() as i64);
     if !result.is_empty() {
-        return writer.change(put(Some(result.into()), None, Basis::seen(there)), reply);
+        return writer.change(put(Some(result.into()), None, Basis::seen_string(there, now_ms)), reply);
     }
     match there.shown(now_ms) {
-        Some(_) => writer.change(put(None, None, Basis::seen(there)), reply),
+        Some(_) => writer.change(put(None, None, Basis::seen_string(there, now_ms)), reply),
         None => Step::Reply(reply),
     }
 }

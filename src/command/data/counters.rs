@@ -71,7 +71,7 @@ fn counted(mut outcomes: Outcomes, _now_ms: u64) -> Reply {
 
 fn add_float(target: Target, amount: Bytes) -> Step {
     let writer = target.clone();
-    target.get(move |object, now_ms| {
+    target.get_string(move |object, now_ms| {
         let held = string(&object, now_ms)?;
         let number =
             |text: &[u8]| LongDouble::parse(text).ok_or_else(|| Reply::error("ERR value is not a valid float"));

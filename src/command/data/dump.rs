@@ -126,7 +126,7 @@ fn restore_at(
     let writer = target.clone();
     if !options.replaces {
         let words = words.to_vec();
-        return Ok(target.get(move |object, looked_ms| {
+        return Ok(target.get_string(move |object, looked_ms| {
             if object.shown(looked_ms).is_some() {
                 return Err(Reply::error("BUSYKEY Target key name already exists."));
             }
@@ -143,8 +143,8 @@ fn restore_at(
         writable(&restored.held)?;
         return Ok(writer.change(restored.put(Basis::Local, false), Reply::Ok));
     }
-    Ok(target.get(move |object, now_ms| match object.shown(now_ms) {
-        Some(_) => Ok(writer.change(put(None, None, Basis::seen(object)), Reply::Ok)),
+    Ok(target.get_string(move |object, now_ms| match object.shown(now_ms) {
+        Some(_) => Ok(writer.change(put(None, None, Basis::seen_string(object, now_ms)), Reply::Ok)),
         None => Ok(Step::Reply(Reply::Ok)),
     }))
 }

@@ -26,7 +26,8 @@ const CELL_BYTES: u64 = 4;
 /// `LCS key1 key2 [LEN|IDX] [MINMATCHLEN n] [WITHMATCHLEN]`
 pub fn lcs(context: &mut CommandContext, words: &[Bytes]) -> Step {
     let limit = value_bytes_max(context);
-    let reads: Result<Operations, Reply> = words[1..3].iter().map(|key| context.operation(key, Act::Get)).collect();
+    let reads: Result<Operations, Reply> =
+        words[1..3].iter().map(|key| context.operation(key, Act::GetString)).collect();
     or_reply(reads.and_then(|reads| Ok(read(reads, Options::read(&words[3..])?, limit))))
 }
 
@@ -128,7 +129,7 @@ mod tests {
     const LIMIT: u64 = 512 << 20;
 
     fn asked(options: &str, a: Object, b: Object, limit: u64) -> Step {
-        let reads = ["a", "b"].map(|key| target_named(key).operation(Act::Get)).into_iter().collect();
+        let reads = ["a", "b"].map(|key| target_named(key).operation(Act::GetString)).into_iter().collect();
         let options: Vec<Bytes> = if options.is_empty() { vec![] } else { words(options) };
         let step = or_reply(Options::read(&options).map(|options| read(reads, options, limit)));
         if matches!(step, Step::Reply(_)) { step } else { feed(step, [Outcome::Got(a), Outcome::Got(b)]) }

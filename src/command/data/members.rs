@@ -190,7 +190,8 @@ fn begin(context: &mut CommandContext, words: &[Bytes]) -> Result<Step, Reply> {
             });
             let targets = targets.collect::<Result<Vec<Target>, Reply>>()?;
             let by_excerpts = moves(entry) && context.server.coordinator.nodes_lacking(KNOWS_EXCERPTS).is_empty();
-            let many = Many { request, evaluate, targets, excerpt: by_excerpts.then_some(needs) };
+            let (excerpt, stores) = (by_excerpts.then_some(needs), entry.name.ends_with("store"));
+            let many = Many { request, evaluate, targets, excerpt, stores };
             match further_keys.filter(|_| has_pattern(words)) {
                 Some(further) => {
                     let others = Others { further, database: context.session.stored(), r: context.session.r };

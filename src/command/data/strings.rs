@@ -22,14 +22,14 @@ use std::collections::HashMap;
 
 /// `GET key`: the value, or nil.
 pub fn get(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    ask(context.operation(&words[1], Act::Get), |outcomes, now_ms| {
+    ask(context.operation(&words[1], Act::GetString), |outcomes, now_ms| {
         told(got_one(outcomes).map(|object| value_or_null(&object, now_ms)))
     })
 }
 
 /// `STRLEN key`: the value's length in bytes; 0 without one.
 pub fn strlen(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    ask(context.operation(&words[1], Act::Get), |outcomes, now_ms| {
+    ask(context.operation(&words[1], Act::GetString), |outcomes, now_ms| {
         told(got_one(outcomes).map(|object| {
             told(string(&object, now_ms).map(|value| Reply::Integer(value.map_or(0, |value| value.len()) as i64)))
         }))
@@ -39,7 +39,8 @@ pub fn strlen(context: &mut CommandContext, words: &[Bytes]) -> Step {
 /// `MGET key [key …]`: each value or nil, in order. One key that cannot be read fails the command: half an answer would
 /// look like missing keys.
 pub fn mget(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let operations: Result<Operations, Reply> = words[1..].iter().map(|key| context.operation(key, Act::Get)).collect();
+    let operations: Result<Operations, Reply> =
+        words[1..].iter().map(|key| context.operation(key, Act::GetString)).collect();
     match operations {
         Ok(operations) => Step::Ask(operations, Then::Plain(mget_answer)),
         Err(reply) => Step::Reply(reply),
@@ -123,7 +124,7 @@ pub fn msetnx(context: &mut CommandContext, words: &[Bytes]) -> Step {
 
 /// Reads every key, then writes all or none.
 fn msetnx_at(pairs: Vec<(Target, Bytes)>) -> Step {
-    let gets = pairs.iter().map(|(target, _)| target.clone().operation(Act::Get)).collect();
+    let gets = pairs.iter().map(|(target, _)| target.clone().operation(Act::GetString)).collect();
     let then = move |outcomes: Outcomes, now_ms| {
         let objects: Result<Vec<Object>, Reply> = outcomes.into_iter().map(got).collect();
         or_reply(objects.map(|objects| match objects.iter().any(|object| object.shown(now_ms).is_some()) {
@@ -256,7 +257,7 @@ fn set_at(target: Target, words: &[Bytes], now_ms: u64) -> Result<Step, Reply> {
         return Ok(write(target, value, expiry));
     }
     let writer = target.clone();
-    Ok(target.get(move |object, now_ms| {
+    Ok(target.get_string(move |object, now_ms| {
         let shown = object.shown(now_ms);
         let old = if options.get { string(&object, now_ms)?.map_or(Reply::Null, Reply::Bulk) } else { Reply::Null };
         let refused = match options.condition {
@@ -270,13 +271,13 @@ fn set_at(target: Target, words: &[Bytes], now_ms: u64) -> Result<Step, Reply> {
         let kept = object.expiry(now_ms);
         let expiry = if options.lifetime == Lifetime::Keep { kept } else { expiry };
         let reply = if options.get { old } else { Reply::Ok };
-        Ok(writer.change(put(Some(value), expiry, Basis::seen(object)), reply))
+        Ok(writer.change(put(Some(value), expiry, Basis::seen_string(object, now_ms)), reply))
     }))
 }
 
 fn setnx_at(target: Target, value: Bytes) -> Step {
     let writer = target.clone();
-    target.get(move |object, now_ms| {
+    target.get_string(move |object, now_ms| {
         if object.shown(now_ms).is_some() {
             return Ok(Step::Reply(Reply::Integer(0)));
         }
@@ -291,7 +292,7 @@ fn set_until(target: Target, words: &[Bytes], form: Form, command: &str, now_ms:
 
 fn getset_at(target: Target, value: Bytes) -> Step {
     let writer = target.clone();
-    target.get(move |object, now_ms| {
+    target.get_string(move |object, now_ms| {
         let old = string(&object, now_ms)?.map_or(Reply::Null, Reply::Bulk);
         Ok(writer.change(put(Some(value), None, Basis::seen(object)), old))
     })
@@ -299,7 +300,7 @@ fn getset_at(target: Target, value: Bytes) -> Step {
 
 fn getdel_at(target: Target) -> Step {
     let writer = target.clone();
-    target.get(move |object, now_ms| match string(&object, now_ms)? {
+    target.get_string(move |object, now_ms| match string(&object, now_ms)? {
         Some(value) => Ok(writer.change(put(None, None, Basis::seen(object)), Reply::Bulk(value))),
         None => Ok(Step::Reply(Reply::Null)),
     })
@@ -314,7 +315,7 @@ fn getex_at(target: Target, words: &[Bytes], asked_ms: u64) -> Result<Step, Repl
         return Err(syntax_error());
     }
     let writer = target.clone();
-    Ok(target.get(move |object, now_ms| {
+    Ok(target.get_string(move |object, now_ms| {
         let Some(value) = string(&object, now_ms)? else { return Ok(Step::Reply(Reply::Null)) };
         let reply = Reply::Bulk(value);
         // Redis, too, looks the key up before it looks at the amount: a missing key is nil, whatever the amount.

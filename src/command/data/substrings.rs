@@ -50,7 +50,7 @@ pub fn replace(writer: Target, object: Object, now_ms: u64, value: Vec<u8>, repl
 
 fn append_at(target: Target, tail: Bytes, limit: u64) -> Step {
     let writer = target.clone();
-    target.get(move |object, now_ms| {
+    target.get_string(move |object, now_ms| {
         let old = string(&object, now_ms)?;
         // Redis, too, checks the length only of a value that was there: the tail alone was checked by the parser.
         if let Some(old) = &old {
@@ -65,7 +65,7 @@ fn append_at(target: Target, tail: Bytes, limit: u64) -> Step {
 fn setrange_at(target: Target, words: &[Bytes], limit: u64) -> Result<Step, Reply> {
     let offset = u64::try_from(integer(&words[2])?).map_err(|_negative| Reply::error("ERR offset is out of range"))?;
     let (writer, patch) = (target.clone(), words[3].clone());
-    Ok(target.get(move |object, now_ms| {
+    Ok(target.get_string(move |object, now_ms| {
         let old = string(&object, now_ms)?.unwrap_or_default();
         if patch.is_empty() {
             return Ok(Step::Reply(Reply::Integer(old.len() as i64)));
@@ -79,7 +79,7 @@ fn setrange_at(target: Target, words: &[Bytes], limit: u64) -> Result<Step, Repl
 
 fn getrange_at(target: Target, words: &[Bytes]) -> Result<Step, Reply> {
     let (start, end) = (integer(&words[2])?, integer(&words[3])?);
-    Ok(target.get(move |object, now_ms| {
+    Ok(target.get_string(move |object, now_ms| {
         let value = string(&object, now_ms)?.unwrap_or_default();
         let piece = range(start, end, value.len() as u64);
         let bytes = piece.map_or(Bytes::new(), |(from, to)| value.slice(from as usize..to as usize));

@@ -8,7 +8,7 @@
 //!   somebody has written and nobody has merged is lost, and GET shows under the new key what it showed under the old. They are new writes: a
 //!   context read from the old key says nothing of them. What the new key held is replaced, as by SET, or the command is
 //!   refused where Redis refuses it.
-//! - A collection is carried whole, in one write, and every living sibling of each member with it.
+//! - A collection is carried whole, and every living sibling of each member with it: in one write, unless it is very long.
 //! - Not one step for others: for a moment both keys are there, but never neither. A write to the old key through another
 //!   coordinator, which this one has not seen, stays under the old key; an increment or expiry there goes with it.
 //! - A failure says how far it came. Until the new key is acknowledged the old one is untouched.
@@ -20,9 +20,11 @@ use crate::command::arguments::target::{Target, acknowledged, got, got_one, or_r
 use crate::command::arguments::{database, is, syntax_error};
 use crate::command::failure;
 use crate::command::step::{Operations, Outcomes, Step, Then};
-use crate::message::operation::{Act, Basis, Outcome};
+use crate::message::operation::{Act, Basis, Edit, Outcome, Work};
 use crate::mutation::{Mutation, is_broken};
 use crate::object::Object;
+use crate::object::record::LONG_BYTES;
+use crate::object::watch_version::WatchVersion;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
@@ -125,7 +127,7 @@ impl Transfer {
     }
 
     fn onto_itself(self, key: Target) -> Step {
-        key.get(move |object, now_ms| {
+        key.get_string(move |object, now_ms| {
             Ok(Step::Reply(match object.shown(now_ms) {
                 None => self.answers.missing,
                 Some(_) if self.replaces => self.answers.done,
@@ -136,7 +138,7 @@ impl Transfer {
 
     /// Reads both keys, and decides.
     fn begin(self, from: Target, to: Target) -> Step {
-        let reads = [&from, &to].map(|target| target.clone().operation(Act::Get)).into_iter().collect();
+        let reads = smallvec![from.clone().operation(Act::Get), to.clone().operation(Act::GetString)];
         let then = move |outcomes: Outcomes, now_ms| {
             let objects: Result<Vec<Object>, Reply> = outcomes.into_iter().map(got).collect();
             or_reply(objects.and_then(|mut objects| {
@@ -147,7 +149,8 @@ impl Transfer {
                 }
                 let way =
                     Way { from, to, moves: self.moves, replaces: self.replaces, done: self.answers.done, pass: 1 };
-                Ok(way.carry(carried, old, Basis::seen(new)))
+                let removal = way.removal(old, now_ms);
+                Ok(way.carry(carried, removal, Basis::seen_string(new, now_ms)))
             }))
         };
         Step::Ask(reads, Then::With(Box::new(then)))
@@ -185,19 +188,34 @@ struct Way {
 }
 
 impl Way {
+    /// What deletes the old key if it is as it was read; `None` if it is to stay.
+    fn removal(&self, old: Object, now_ms: u64) -> Option<Act> {
+        self.moves.then(|| {
+            if is_broken(Mutation::RenameDeletesUnread) {
+                return put(None, None, Basis::Local);
+            }
+            // A digest will do for all members, unless the home that decides has missed one: then it has to be told them.
+            if self.pass == 1 && old.has_members() && old.encoded_bytes() >= LONG_BYTES {
+                let seen = Some(WatchVersion::of_live(self.from.key(), &old, now_ms));
+                return Act::Edit(Box::new(Edit { work: Work::deletion(), seen, is_exclusive: true }));
+            }
+            put(None, None, Basis::seen(old))
+        })
+    }
+
     /// Writes the oldest value in place of what `basis` names, then the others beside it.
-    fn carry(self, carried: Carried, old: Object, basis: Basis) -> Step {
+    fn carry(self, carried: Carried, removal: Option<Act>, basis: Basis) -> Step {
         let (oldest, others) = match carried {
             Carried::Strings { oldest, others } => (oldest, others),
-            Carried::Collection(collection, expiry) => return self.carry_whole(collection, expiry, old),
+            Carried::Collection(collection, expiry) => return self.carry_whole(collection, expiry, removal),
         };
         let (value, expiry) = oldest;
         let first = self.to.clone().operation(put(Some(value), expiry, basis));
         let beside = |(value, expiry)| self.to.clone().operation(put(Some(value), expiry, Basis::Nothing));
         let others: Operations = others.into_iter().map(beside).collect();
         let then = move |mut outcomes: Outcomes, _| match outcomes.pop() {
-            Some(Outcome::Written(context)) if others.is_empty() => self.clear(old, context),
-            Some(Outcome::Written(context)) => self.carry_others(others, old, context),
+            Some(Outcome::Written(context)) if others.is_empty() => self.clear(removal, context),
+            Some(Outcome::Written(context)) => self.carry_others(others, removal, context),
             Some(Outcome::Failed(failure)) => Step::Reply(self.not_carried(failure::reply(failure))),
             _ => Step::Reply(failure::out_of_step()),
         };
@@ -205,18 +223,18 @@ impl Way {
     }
 
     /// Puts a collection in the place of what the new key holds.
-    fn carry_whole(self, collection: Collection, expiry: Option<u64>, old: Object) -> Step {
+    fn carry_whole(self, collection: Collection, expiry: Option<u64>, removal: Option<Act>) -> Step {
         let if_absent = !self.replaces && self.pass == 1;
         let whole = self.to.clone().operation(put_held(Held::Collection(collection), expiry, if_absent));
         let then = move |mut outcomes: Outcomes, _| match outcomes.pop() {
-            Some(Outcome::Edited(edited)) => self.clear(old, edited.context),
+            Some(Outcome::Edited(edited)) => self.clear(removal, edited.context),
             Some(Outcome::Failed(failure)) => Step::Reply(self.not_carried(failure::reply(failure))),
             _ => Step::Reply(failure::out_of_step()),
         };
         Step::Ask(smallvec![whole], Then::With(Box::new(then)))
     }
 
-    fn carry_others(self, others: Operations, old: Object, mut written: Context) -> Step {
+    fn carry_others(self, others: Operations, removal: Option<Act>, mut written: Context) -> Step {
         let then = move |outcomes: Outcomes, _| {
             for outcome in &outcomes {
                 if let Outcome::Written(context) = outcome {
@@ -224,7 +242,7 @@ impl Way {
                 }
             }
             match acknowledged(outcomes) {
-                Ok(_) => self.clear(old, written),
+                Ok(_) => self.clear(removal, written),
                 Err(reply) => {
                     Step::Reply(half_done("the new key has not all values of the old one, which is as it was", reply))
                 }
@@ -245,14 +263,11 @@ impl Way {
     }
 
     /// Deletes the old key, if it is as it was read. `written`: what the writes to the new key have seen.
-    fn clear(self, old: Object, written: Context) -> Step {
-        if !self.moves {
-            return Step::Reply(self.done);
-        }
-        let basis = if is_broken(Mutation::RenameDeletesUnread) { Basis::Local } else { Basis::seen(old) };
-        let delete = self.from.clone().operation(put(None, None, basis));
+    fn clear(self, removal: Option<Act>, written: Context) -> Step {
+        let Some(removal) = removal else { return Step::Reply(self.done) };
+        let delete = self.from.clone().operation(removal);
         let then = move |mut outcomes: Outcomes, _| match outcomes.pop() {
-            Some(Outcome::Written(_)) => Step::Reply(self.done),
+            Some(Outcome::Written(_) | Outcome::Edited(_)) => Step::Reply(self.done),
             Some(Outcome::Raced) => self.again(written),
             Some(Outcome::Failed(failure)) => Step::Reply(half_done(
                 "the new key was written, the old one may still be there",
@@ -273,7 +288,10 @@ impl Way {
         let read = self.from.clone().operation(Act::Get);
         let then = move |outcomes: Outcomes, now_ms| match got_one(outcomes) {
             Ok(old) => match Carried::of(&old, now_ms) {
-                Some(carried) => self.carry(carried, old, Basis::given(written)),
+                Some(carried) => {
+                    let removal = self.removal(old, now_ms);
+                    self.carry(carried, removal, Basis::given(written))
+                }
                 // Somebody else has deleted it: it is where it should be.
                 None => Step::Reply(self.done),
             },

@@ -162,7 +162,7 @@ fn bind(operations: &mut Operations, seen: &[Seen]) {
     for operation in operations {
         match operation.act {
             Act::Probe => operation.act = Act::Look,
-            Act::Ask(_) => operation.act = Act::Get,
+            Act::GetString | Act::Ask(_) => operation.act = Act::Get,
             _ => {}
         }
         if let Act::Edit(edit) = &mut operation.act {

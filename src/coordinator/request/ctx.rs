@@ -3,15 +3,18 @@
 use super::fast_path;
 use super::ration::Ration;
 use super::route::{self, homes, policy};
-use crate::causality::{Context, NodeTag};
+use crate::causality::NodeTag;
 use crate::collection::Request;
 use crate::coordinator::Coordinator;
 use crate::key::StorageKey;
 use crate::membership::view::{Node, View};
 use crate::memory::LARGE_BYTES;
-use crate::message::operation::{Act, Edited, Operation, Outcome, Work};
+use crate::message::forward::Knows;
+use crate::message::operation::{Act, Operation, Outcome, Work};
 use crate::object::Object;
-use crate::peer::handshake::{KNOWS_DELTAS, KNOWS_DIFFERENCES, KNOWS_EXCERPTS, KNOWS_HEADS, KNOWS_MEMBERS};
+use crate::peer::handshake::{
+    KNOWS_DELTAS, KNOWS_DIFFERENCES, KNOWS_EXCERPTS, KNOWS_HEADS, KNOWS_MEMBERS, KNOWS_STRING_READS,
+};
 use crate::quorum::get;
 use crate::replica::write::edit::{COLLECTION_BYTES_MAX, COLLECTION_BYTES_WHOLE_MAX};
 use bytes::Bytes;
@@ -59,7 +62,7 @@ impl Ctx<'_> {
         if let Act::Ask(request) = act
             && let Some(told) = self.coordinator.replica.answer_indexed(key, request, self.coordinator.now_ms())
         {
-            return Some(Outcome::Edited(Box::new(Edited { told: vec![told], context: Context::new(), entry: None })));
+            return Some(Outcome::told(vec![told]));
         }
         if let Act::Ask(request) = act
             && let Some(listed) = self.listed(key, request)
@@ -74,7 +77,8 @@ impl Ctx<'_> {
         {
             return Some(record.map_or_else(|| Outcome::Got(Object::default()), Outcome::Packed));
         }
-        let object = self.coordinator.replica.glance_as_home(key)?;
+        let sample = matches!(act, Act::GetString).then(|| self.coordinator.replica.sample_indexed(key)).flatten();
+        let object = sample.or_else(|| self.coordinator.replica.glance_as_home(key))?;
         Some(self.keep(object).map_or(Outcome::Crowded, |object| Outcome::Got(self.shown(object))))
     }
 
@@ -135,9 +139,16 @@ impl Ctx<'_> {
         self.view.nodes[usize::from(node)].link.as_ref().is_none_or(|link| link.knows(KNOWS_DELTAS))
     }
 
-    /// Whether a node knows probes; else it is asked for whole heads.
-    pub fn knows_probes(&self, node: u16) -> bool {
-        self.view.nodes[usize::from(node)].link.as_ref().is_none_or(|link| link.knows(KNOWS_DIFFERENCES))
+    /// How operations are forwarded to a node.
+    pub fn knows(&self, node: u16) -> Knows {
+        let link = self.view.nodes[usize::from(node)].link.as_ref();
+        let knows = |what| link.is_none_or(|link| link.knows(what));
+        Knows {
+            heads: knows(KNOWS_HEADS),
+            changes: knows(KNOWS_DELTAS),
+            probes: knows(KNOWS_DIFFERENCES),
+            string_reads: knows(KNOWS_STRING_READS),
+        }
     }
 
     /// The most bytes that a collection may come to which is kept `n` times.

@@ -3,7 +3,7 @@
 use super::ctx::Ctx;
 use super::op::{Op, OpState};
 use super::outbound::{Behind, Outbound, Ready, UNPLACED};
-use super::read_op::{Purpose, ReadOp, ReadValue};
+use super::read_op::{Purpose, ReadOp, ReadValue, Tentative};
 use super::route::{Forwarding, Route, first_home, homes, policy, reaches, readable, route_of, typical_us, wanted};
 use crate::causality::{Hlc, NodeTag};
 use crate::collection::Needs;
@@ -96,12 +96,13 @@ impl<'a> Dispatch<'a> {
             self.ctx.coordinator.stats.gets.add(1);
             return Op::over(operation.key, outcome);
         }
-        if matches!(operation.act, Act::Get | Act::Ask(_)) && self.ctx.is_over() {
+        if matches!(operation.act, Act::Get | Act::GetString | Act::Ask(_)) && self.ctx.is_over() {
             return Op::over(operation.key, Outcome::Crowded);
         }
         let policy = policy(self.ctx.view, &operation);
         let replica = &self.ctx.coordinator.replica;
-        let unable = replica.is_rebuilding() || !replica.takes(&operation.act);
+        let has_failed = avoid.contains(&(self.ctx.view.me as u16));
+        let unable = has_failed || replica.is_rebuilding() || !replica.takes(&operation.act);
         let is_read = operation.act.is_read();
         // Any node can count a read: one frame to each home is less than what a second coordinator would send once more.
         let counts = is_read && !unable;
@@ -114,11 +115,25 @@ impl<'a> Dispatch<'a> {
         let is_long = self.is_long(&operation, policy.n);
         // Where not every read meets every write, this node's clients see theirs only if it makes them itself.
         let is_exclusive = operation.act.is_exclusive();
-        let to_first = (is_long || is_exclusive) && asked && policy.quorums_overlap();
+        // What takes the place of a collection may be long itself, and does not depend on it.
+        let replaces = matches!(&operation.act, Act::Edit(edit) if edit.work.replaces());
+        let to_first = ((is_long && !replaces) || is_exclusive) && asked && policy.quorums_overlap();
         let first = if to_first { first_home(self.ctx.view, &operation.key, policy.n, avoid) } else { None };
         // A first home that may be away is worth waiting for only where it saves sending a long collection.
         let first = first.filter(|first| is_long || self.ctx.view.nodes[usize::from(*first)].is_in_service());
-        let placed = match followed.or(first.filter(|first| usize::from(*first) != self.ctx.view.me)) {
+        let first = first.filter(|first| usize::from(*first) != self.ctx.view.me);
+        // Where nothing changes there is no order to keep, and a hop is saved.
+        if let Some(first) =
+            first.filter(|first| is_long && followed.is_none() && !unable && self.ctx.knows_changes(*first))
+            && let Some((outcome, known)) = replica.judge_quiet(&operation.key, &operation.act, self.now_ms)
+            && let Route::Here(candidates) =
+                route_of(self.ctx.view, &operation.key, policy.n, Forwarding::Never, avoid, false)
+        {
+            let key = operation.key.clone();
+            let purpose = Purpose::Confirm(Box::new(Tentative { operation, outcome, known, first }));
+            return self.begin_get::<Bytes>(at, key, purpose, policy, candidates, own);
+        }
+        let placed = match followed.or(first) {
             Some(node) => Route::At(node),
             None => route_of(self.ctx.view, &operation.key, policy.n, forwarding, avoid, unable),
         };
@@ -149,12 +164,11 @@ impl<'a> Dispatch<'a> {
                     let homes = homes(self.ctx.view, &operation.key, policy.n).filter(|home| *home != node);
                     self.hedge_after = self.hedge_after.max(self.hedge_delay(homes).map(|delay| delay * 2));
                 }
-                let w = if is_read { 0 } else { policy.w };
-                let key = operation.key.clone();
-                Op::new(key, OpState::Away { operation: Some(Box::new(operation)), node, w, written: None })
+                Op::new(operation.key.clone(), OpState::away(operation, node, &self.ctx))
             }
             Route::Here(candidates) => match operation.act {
                 Act::Get => self.begin_get::<Bytes>(at, operation.key, Purpose::Show, policy, candidates, own),
+                Act::GetString => self.begin_get::<Bytes>(at, operation.key, Purpose::String, policy, candidates, own),
                 Act::Ask(request) => {
                     self.begin_get::<Bytes>(at, operation.key, Purpose::Ask(request), policy, candidates, own)
                 }
@@ -172,7 +186,7 @@ impl<'a> Dispatch<'a> {
                 }
                 // There is nobody to ask what else is known of it.
                 Act::Edit(ref edit)
-                    if edit.changes_members() && !unable && self.ctx.is_alone(&operation.key, policy.n) =>
+                    if edit.goes_by_index() && !unable && self.ctx.is_alone(&operation.key, policy.n) =>
                 {
                     self.may_leave = false;
                     let reading = Reading::own(self.gc_watermark);
@@ -180,8 +194,7 @@ impl<'a> Dispatch<'a> {
                 }
                 Act::Increment(_) | Act::Edit(_) => self.read_first(at, operation, policy, candidates, own),
                 _ => {
-                    let me = self.ctx.view.me as u16;
-                    self.may_leave = forwarding == Forwarding::Once && !avoid.contains(&me);
+                    self.may_leave = forwarding == Forwarding::Once && !has_failed;
                     self.begin_put(at, operation, None, policy, candidates)
                 }
             },
@@ -205,12 +218,12 @@ impl<'a> Dispatch<'a> {
         (!avoid.contains(&node) && homes(self.ctx.view, &operation.key, n).any(serves)).then_some(node)
     }
 
-    /// Whether an operation changes members of a long collection, or sees some, of which this node is a home.
+    /// Whether an operation changes members of a long collection, sees some, or needs none, of which this node is a home.
     fn is_long(&self, operation: &Operation, n: u8) -> bool {
         let replica = &self.ctx.coordinator.replica;
         let is_indexed = match &operation.act {
-            Act::Edit(edit) => edit.changes_members(),
-            Act::Probe => true,
+            Act::Edit(edit) => edit.goes_by_index(),
+            Act::GetString | Act::Probe | Act::Increment(_) => true,
             // What is told one after the other is told where the client is.
             Act::Ask(request) => {
                 !matches!(request.needs, Needs::All | Needs::Each)
@@ -252,7 +265,7 @@ impl<'a> Dispatch<'a> {
     /// Coordinates here a read that another coordinator is slow to answer; `None` if nothing is gained by it.
     pub fn take_over(&mut self, at: u32, op: &Op) -> Option<Op> {
         let (operation, slow) = op.away_read()?;
-        if matches!(operation.act, Act::Ask(_) | Act::Probe) {
+        if matches!(operation.act, Act::Ask(_) | Act::Probe) || self.ctx.coordinator.replica.has_index(&operation.key) {
             // What it is asked about is long: it would have to come here.
             return None;
         }
@@ -271,6 +284,7 @@ impl<'a> Dispatch<'a> {
         let (key, own) = (operation.key.clone(), Digest::default());
         let op = match operation.act {
             Act::Look => self.begin_get::<Length>(at, key, Purpose::Show, policy, candidates, own),
+            Act::GetString => self.begin_get::<Bytes>(at, key, Purpose::String, policy, candidates, own),
             _ => self.begin_get::<Bytes>(at, key, Purpose::Show, policy, candidates, own),
         };
         Some(op).filter(|op| !op.is_decided())
@@ -289,9 +303,14 @@ impl<'a> Dispatch<'a> {
         self.ctx.coordinator.stats.gets.add(1);
         let mut candidates = readable(self.ctx.view, candidates);
         let me = self.ctx.view.me as u16;
+        let is_unread = match purpose {
+            Purpose::Add(_) => is_broken(Mutation::RemovesUnread),
+            Purpose::Confirm(_) => is_broken(Mutation::QuietCopyUnconfirmed),
+            _ => false,
+        };
         let wanted = get::Wanted {
             n: policy.n,
-            r: if is_broken(Mutation::RemovesUnread) && matches!(purpose, Purpose::Add(_)) { 1 } else { policy.r },
+            r: if is_unread { 1 } else { policy.r },
             sloppy: policy.sloppy,
             conflict: policy.conflict,
             gc_watermark: if is_broken(Mutation::OldCopiesTaken) { Hlc(0) } else { self.gc_watermark },
@@ -308,7 +327,7 @@ impl<'a> Dispatch<'a> {
         let own = match &known {
             Some(known) => known.digest,
             // What is shown has to come here in any case.
-            None if policy.r == 1 && matches!(purpose, Purpose::Show) => Digest::default(),
+            None if policy.r == 1 && matches!(purpose, Purpose::Show | Purpose::String) => Digest::default(),
             None => own,
         };
         let mut read_op = Box::new(ReadOp::<V> {
@@ -342,7 +361,10 @@ impl<'a> Dispatch<'a> {
     fn known(&self, key: &StorageKey, purpose: &Purpose, n: u8) -> Option<Box<Summary>> {
         let is_indexed = match purpose {
             Purpose::Add(operation) => self.is_long(operation, n),
-            Purpose::Ask(_) | Purpose::Show | Purpose::Probe => self.ctx.coordinator.replica.has_index(key),
+            Purpose::Confirm(tentative) => return Some(Box::new(tentative.known.clone())),
+            Purpose::Ask(_) | Purpose::Show | Purpose::String | Purpose::Probe => {
+                self.ctx.coordinator.replica.has_index(key)
+            }
         };
         let me = self.ctx.view.me as u16;
         let reads_here = is_indexed && !self.reads_whole && homes(self.ctx.view, key, n).any(|home| home == me);
@@ -396,10 +418,13 @@ impl<'a> Dispatch<'a> {
                 let expiry = Expiry { seen, at: *at, reading: reading.as_ref().map(|reading| &reading.object) };
                 replica.expire(&mut self.batch, &key, expiry, conflict, home, now_ms)
             }
-            Act::Increment(amounts) => {
-                let addition = Addition { amounts, reading: reading.unwrap_or_default() };
-                replica.increment(&mut self.batch, &key, addition, conflict, home, now_ms)
-            }
+            Act::Increment(amounts) => match reading {
+                Some(reading) => {
+                    replica.increment(&mut self.batch, &key, Addition { amounts, reading }, conflict, home, now_ms)
+                }
+                // Only a long collection is compared and not read.
+                None => Err(replica.probe_indexed(&key).map_or(NotStored::Lacks, |_| Failure::WrongType.into())),
+            },
             Act::Edit(edit) => {
                 let bytes_max = self.ctx.collection_bytes_max(&key, policy.n);
                 match reading {
@@ -413,7 +438,7 @@ impl<'a> Dispatch<'a> {
                         .unwrap_or(Err(NotStored::Lacks)),
                 }
             }
-            Act::Get | Act::Ask(_) | Act::Look | Act::Probe => Err(NotStored::Raced),
+            Act::Get | Act::GetString | Act::Ask(_) | Act::Look | Act::Probe => Err(NotStored::Raced),
         };
         let stored = match stored {
             Ok(stored) => stored,
@@ -437,8 +462,8 @@ impl<'a> Dispatch<'a> {
                 self.unleased = true;
                 return Op::unleased(Operation { key, ..operation });
             }
-            // Its disk has failed since that was looked at: another node has one.
-            Err(NotStored::Failed(Failure::Storage(_))) if self.may_leave => {
+            // Its disk has failed since that was looked at, or has spoilt this key: another node has one.
+            Err(NotStored::Failed(Failure::Storage(_) | Failure::Damaged)) if self.may_leave => {
                 return Op::unplaced(Operation { key, ..operation }, me);
             }
             Err(NotStored::Failed(failure)) => return Op::over(key, Outcome::Failed(failure)),

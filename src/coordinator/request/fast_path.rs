@@ -112,7 +112,7 @@ pub async fn write(coordinator: &Arc<Coordinator>, operations: &[Operation], ack
 fn is_lone(coordinator: &Coordinator, view: &View, operation: &Operation) -> bool {
     let policy = policy(view, operation);
     let is_taken = || match &operation.act {
-        Act::Edit(edit) => edit.changes_members() && !coordinator.replica.has_index(&operation.key),
+        Act::Edit(edit) => edit.goes_by_index() && !coordinator.replica.has_index(&operation.key),
         act => matches!(act, Act::Put(_)),
     };
     policy.n == 1 && policy.dw == 0 && is_taken() && is_alone(view, &operation.key, 1)

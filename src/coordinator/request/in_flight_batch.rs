@@ -15,11 +15,12 @@ use super::route::Forwarding;
 use super::waits::{Cause, WaitLog, Waits};
 use crate::causality::Hlc;
 use crate::coordinator::{Asker, Coordinator};
+use crate::env::spawn_blocking;
 use crate::key::StorageKey;
 use crate::membership::view::View;
 use crate::message::data::read_answers;
 use crate::message::forward;
-use crate::message::operation::{Failure, Operation, Outcome};
+use crate::message::operation::{Act, Failure, Operation, Outcome};
 use crate::object::Object;
 use crate::peer::handshake::KNOWS_PUTS;
 use crate::peer::link::CallError;
@@ -39,12 +40,17 @@ use tokio::time::{Instant, timeout_at};
 /// The bytes of a collection take so many times as long as those of a string.
 const MEMBERS_COST: u64 = 4;
 
+/// To read all members of a longer collection holds up a link for longer than a few milliseconds.
+const READ_ON_LINK_BYTES_MAX: usize = 256 << 10;
+
 /// The operations of a batch. See the module.
 pub struct InFlightBatch {
     coordinator: Arc<Coordinator>,
     view: Arc<View>,
     /// When its operations fail that are still undecided.
     deadline: Instant,
+    /// Whether it reads all of a collection that is too long for a link's task: others would take this node for away.
+    reads_long: bool,
     wake: Option<Arc<Notify>>,
     ration: Option<Arc<Ration>>,
     /// Alive while anything sent may still be answered: whoever waits for an answer holds it.
@@ -93,7 +99,7 @@ impl InFlightBatch {
         let view = coordinator.view();
         let mut dispatch =
             Dispatch::new(Ctx { coordinator, view: &view, ration: asker.ration, takes_packed: asker.takes_packed });
-        let (count, mut longest) = (operations.len(), 0);
+        let (count, mut longest, mut reads_long) = (operations.len(), 0, false);
         let mut ops = Vec::with_capacity(count);
         for (at, operation) in operations.into_iter().enumerate() {
             if at == 1 {
@@ -101,6 +107,10 @@ impl InFlightBatch {
             }
             // Before, for it may be deleted; and after, for it may not have been read yet.
             let before = coordinator.replica.long_bytes(&operation.key);
+            reads_long |= before > READ_ON_LINK_BYTES_MAX && matches!(operation.act, Act::Get);
+            if let Act::Edit(edit) = &operation.act {
+                longest = longest.max(edit.bytes());
+            }
             ops.push(dispatch.begin(at as u32, operation, forwarding, avoid));
             longest = longest.max(if before > 0 { before } else { coordinator.replica.long_bytes(ops[at].key()) });
         }
@@ -118,6 +128,7 @@ impl InFlightBatch {
             coordinator: coordinator.clone(),
             view,
             deadline,
+            reads_long,
             wake: asker.acks.map(AckLog::wake),
             ration: asker.ration.cloned(),
             epoch: Arc::downgrade(&epoch),
@@ -172,7 +183,7 @@ impl InFlightBatch {
 
     /// Asks another home for each read that is not decided yet. Whether any was asked.
     pub fn hedge(self: &Arc<Self>) -> bool {
-        if self.state.lock().undecided == 0 {
+        if (self.reads_long && self.state.is_locked()) || self.state.lock().undecided == 0 {
             return false;
         }
         let mut dispatch = Dispatch::new(self.ctx());
@@ -294,9 +305,14 @@ impl InFlightBatch {
             let (in_flight, epoch) = (self.clone(), self.epoch.upgrade());
             // Leave time to turn to another node, if there is one.
             let timeout = if hurry { left * 2 / 5 } else { left };
-            let done = move |result| {
-                let (_epoch, took) = (epoch, now.elapsed());
-                in_flight.answered(node, &ops, result, Timing { sent: now, took, reads });
+            let done = move |result: Result<Bytes, CallError>| {
+                let (timing, takes_long) =
+                    (Timing { sent: now, took: now.elapsed(), reads }, in_flight.reads_long && result.is_ok());
+                let answered = move || {
+                    let _epoch = epoch;
+                    in_flight.answered(node, &ops, result, timing);
+                };
+                if takes_long { drop(spawn_blocking(answered)) } else { answered() }
             };
             match &self.view.nodes[usize::from(node)].link {
                 Some(link) => {
@@ -486,13 +502,7 @@ impl InFlightBatch {
                 OpState::Away { operation, .. } => operation.as_deref(),
                 _ => None,
             });
-            let ctx = self.ctx();
-            let knows = forward::Knows {
-                heads: ctx.knows_heads(node),
-                changes: ctx.knows_changes(node),
-                probes: ctx.knows_probes(node),
-            };
-            forward::request_body(operations, knows)
+            forward::request_body(operations, self.ctx().knows(node))
         };
         let health = self.view.nodes[usize::from(node)].health.clone();
         let (in_flight, sent) = (self.clone(), Instant::now());

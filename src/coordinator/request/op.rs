@@ -7,8 +7,8 @@ use super::catch_up::{CaughtUp, Lagging, Waiting};
 use super::ctx::Ctx;
 use super::evidence::Evidence;
 use super::outbound::{Behind, Outbound, UNPLACED};
-use super::read_op::{Purpose, ReadOp};
-use super::route::first_home;
+use super::read_op::{Purpose, ReadOp, Tentative};
+use super::route::{first_home, policy};
 use crate::causality::Hlc;
 use crate::key::StorageKey;
 use crate::message::data::{Answer, Refusal};
@@ -74,6 +74,14 @@ pub enum OpState {
     },
     /// Ended before it started.
     Over,
+}
+
+impl OpState {
+    /// That of an operation which is handed to a node.
+    pub fn away(operation: Operation, node: u16, ctx: &Ctx<'_>) -> OpState {
+        let w = if operation.act.is_read() { 0 } else { policy(ctx.view, &operation).w };
+        OpState::Away { operation: Some(Box::new(operation)), node, w, written: None }
+    }
 }
 
 /// How often a write is stamped anew at most: each time it is told of a replica that has settled more than the last.
@@ -304,6 +312,12 @@ impl Op {
                     _ => self.send_copies(again.as_slice(), true, at, ctx, outbound),
                 }
             }
+            (OpState::Get(read_op), Answer::Object(_) | Answer::Refused(Refusal::Ahead | Refusal::Long))
+                if matches!(read_op.purpose, Purpose::Confirm(_)) && !self.decided =>
+            {
+                let read = (std::mem::replace(&mut read_op.purpose, Purpose::Show), read_op.machine.needed());
+                self.hand_on(read, node, at, ctx, outbound);
+            }
             (OpState::Get(_), Answer::Refused(Refusal::Ahead)) if !self.decided => match self.catch_ups_left {
                 0 => outbound.read_whole(node, &self.key, at),
                 _ => {
@@ -356,18 +370,26 @@ impl Op {
         }
     }
 
-    /// Has a home coordinate a read of what `refuser` finds too long to send. Of a collection the first home is never behind.
+    /// Has a home coordinate a read of what `refuser` finds too long to send, or knows more of. Of a collection the first home is never behind.
     fn hand_on(&mut self, (purpose, r): (Purpose, u8), refuser: u16, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
         let n = ctx.view.policies[usize::from(self.key.database())].n;
         let first = first_home(ctx.view, &self.key, n, &[])
             .filter(|first| usize::from(*first) != ctx.view.me && ctx.view.nodes[usize::from(*first)].is_in_service());
         let (act, node) = match purpose {
+            Purpose::Confirm(tentative) => {
+                let Tentative { operation, first, .. } = *tentative;
+                if !operation.act.is_read() {
+                    ctx.coordinator.last_coordinators.note(self.key.token(), first, ctx.coordinator.now_ms());
+                }
+                self.state = OpState::away(operation, first, ctx);
+                return outbound.hand_on(first, at);
+            }
+            Purpose::String => (Act::GetString, refuser),
             Purpose::Ask(request) => (Act::Ask(request), first.unwrap_or(refuser)),
             Purpose::Probe => (Act::Probe, first.unwrap_or(refuser)),
             Purpose::Show | Purpose::Add(_) => (Act::Get, refuser),
         };
-        let operation = Some(Box::new(Operation { key: self.key.clone(), act, r: Some(r), w: None }));
-        self.state = OpState::Away { operation, node, w: 0, written: None };
+        self.state = OpState::away(Operation { key: self.key.clone(), act, r: Some(r), w: None }, node, ctx);
         outbound.hand_on(node, at);
     }
 

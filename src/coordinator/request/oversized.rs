@@ -50,7 +50,7 @@ pub(in crate::coordinator) fn is_long(operation: &Operation) -> bool {
 fn outcome(view: &View, operation: &Operation) -> Option<Outcome> {
     match operation.act {
         _ if !is_long(operation) => None,
-        Act::Get | Act::Ask(_) => Some(Outcome::Got(Object::default())),
+        Act::Get | Act::GetString | Act::Ask(_) => Some(Outcome::Got(Object::default())),
         Act::Look | Act::Probe => Some(Outcome::Looked(Box::default())),
         _ if !operation.key.is_storable() => Some(Outcome::Failed(Failure::KeyTooLong)),
         // Who keeps the only copy need not send it.

@@ -5,11 +5,11 @@ use super::catch_up::CaughtUp;
 use super::ctx::Ctx;
 use super::op::OpState;
 use super::outbound::{Outbound, Ready, UNPLACED};
-use crate::causality::{Context, Hlc};
+use crate::causality::Hlc;
 use crate::collection::Request;
 use crate::key::StorageKey;
 use crate::message::data::{Refusal, looking};
-use crate::message::operation::{Act, Edited, Failure, Operation, Outcome};
+use crate::message::operation::{Act, Failure, Operation, Outcome};
 use crate::object::Object;
 use crate::object::digest::Digest;
 use crate::object::record::Record;
@@ -45,12 +45,29 @@ pub struct ReadOp<V = Bytes> {
 pub enum Purpose {
     /// To be shown.
     Show,
+    /// For an [`Act::GetString`].
+    String,
     /// To be shown to a command; whoever can answers that.
     Ask(Box<Request>),
     /// For an [`Act::Probe`].
     Probe,
     /// To be added to, or written on.
     Add(Box<Operation>),
+    /// To learn whether an outcome holds.
+    Confirm(Box<Tentative>),
+}
+
+/// What an operation comes to by this node's copy of a [quiet](Replica::judge_quiet) long collection. It holds if no home of R knows more; else the first home decides.
+#[derive(Debug)]
+pub struct Tentative {
+    /// What was asked.
+    pub operation: Operation,
+    /// What it comes to.
+    pub outcome: Outcome,
+    /// The copy, summed up.
+    pub known: Summary,
+    /// The first home.
+    pub first: u16,
 }
 
 /// What a read wants of each copy: all of it, or its head.
@@ -89,7 +106,8 @@ impl ReadValue for Bytes {
             return read_op.compared(key, ctx, outbound);
         }
         match std::mem::replace(&mut read_op.purpose, Purpose::Show) {
-            Purpose::Show | Purpose::Ask(_) => {
+            Purpose::Confirm(tentative) => Some(tentative.outcome),
+            Purpose::Show | Purpose::String | Purpose::Ask(_) => {
                 if let Some(record) = read_op.record.take() {
                     return Some(Outcome::Packed(record));
                 }
@@ -197,8 +215,8 @@ impl<V: ReadValue> ReadOp<V> {
         }
         let takes_packed = match &self.purpose {
             Purpose::Add(operation) => matches!(operation.act, Act::Edit(_)),
-            Purpose::Show => V::MAY_COMPARE && ctx.takes_packed,
-            Purpose::Ask(_) | Purpose::Probe => false,
+            Purpose::Show | Purpose::String => V::MAY_COMPARE && ctx.takes_packed,
+            Purpose::Ask(_) | Purpose::Probe | Purpose::Confirm(_) => false,
         };
         if takes_packed
             && self.machine.answers() == 0
@@ -256,14 +274,15 @@ impl ReadOp {
             gc_watermark: self.gc_watermark_of(),
             of_home: self.machine.home_answered(),
         });
-        let is_probe = matches!(self.purpose, Purpose::Probe);
+        let (is_probe, is_string) = (matches!(self.purpose, Purpose::Probe), matches!(self.purpose, Purpose::String));
         let request = match std::mem::replace(&mut self.purpose, Purpose::Show) {
             Purpose::Add(operation) => {
                 outbound.ready.push(Ready { at: UNPLACED, operation: *operation, reading });
                 return None;
             }
+            Purpose::Confirm(tentative) => return Some(tentative.outcome),
             Purpose::Ask(request) => Some(request),
-            Purpose::Show | Purpose::Probe => None,
+            Purpose::Show | Purpose::String | Purpose::Probe => None,
         };
         let replica = &ctx.coordinator.replica;
         if is_probe
@@ -272,10 +291,16 @@ impl ReadOp {
         {
             return Some(Outcome::Looked(Box::new(head)));
         }
+        if is_string
+            && reading.is_none()
+            && let Some(sample) = replica.sample_indexed(key)
+        {
+            return Some(Outcome::Got(sample));
+        }
         if let (Some(request), None) = (&request, &reading)
             && let Some(told) = replica.answer_indexed(key, request, ctx.coordinator.now_ms())
         {
-            return Some(Outcome::Edited(Box::new(Edited { told: vec![told], context: Context::new(), entry: None })));
+            return Some(Outcome::told(vec![told]));
         }
         if let (Some(request), None) = (&request, &reading)
             && let Some(listed) = ctx.listed(key, request)

@@ -6,6 +6,7 @@ use super::in_flight_batch::{InFlightBatch, Started};
 use super::large_write_limiter;
 use super::op::Ended;
 use super::oversized;
+use super::pieces;
 use super::ration::{Ration, time_to_move};
 use super::route::Forwarding;
 use super::waits::{Times, Waits};
@@ -22,14 +23,6 @@ use tokio::time::Instant;
 
 /// How often operations whose coordinator could not be reached, or could not stamp them, are placed anew.
 const PLACINGS_MAX: usize = 4;
-
-/// Whether an operation goes by an index where its key has one.
-fn uses_index(operation: &Operation) -> bool {
-    match &operation.act {
-        Act::Edit(edit) => edit.changes_members(),
-        act => matches!(act, Act::Ask(_) | Act::Probe),
-    }
-}
 
 impl Coordinator {
     /// Runs a batch. `acks` is the connection's record of what its writes were acknowledged by, for WAIT.
@@ -63,6 +56,9 @@ impl Coordinator {
             }
         }
         let written = large_write_limiter::written_bytes(&operations);
+        if large_write_limiter::is_large(written) && operations.iter().any(pieces::is_long) {
+            return self.run_in_pieces(operations, asker, now).await;
+        }
         let holder = asker.ration.map(|ration| &ration.holder).filter(|_| large_write_limiter::is_large(written));
         // Before its turn: whoever has one never waits for memory.
         if let Some(holder) = holder
@@ -145,9 +141,16 @@ impl Coordinator {
     }
 
     fn needs_loading(&self, operation: &Operation) -> bool {
-        uses_index(operation)
-            && (self.replica.has_index(&operation.key) || self.glance().nodes.len() > 1)
-            && self.replica.index_state(&operation.key) == IndexState::Cold
+        let has_index = || self.replica.has_index(&operation.key);
+        // Among several nodes it is worth a look at the record, but not for what is nearly always a string.
+        let may_be_long = || has_index() || self.glance().nodes.len() > 1;
+        let uses_index = match &operation.act {
+            Act::Edit(edit) => edit.goes_by_index() && may_be_long(),
+            Act::Ask(_) | Act::Probe => may_be_long(),
+            Act::GetString | Act::Increment(_) => has_index(),
+            _ => false,
+        };
+        uses_index && self.replica.index_state(&operation.key) == IndexState::Cold
     }
 
     /// Loads the indexes of long collections. Gives how long that has taken.

@@ -47,6 +47,11 @@ impl Indexed {
         self.newest.1
     }
 
+    /// Whether some member's own register may have passed, while a newer one holds for it.
+    pub fn may_have_passed_register(&self, now_ms: u64) -> bool {
+        self.expiry_bounds.earliest <= now_ms
+    }
+
     /// Sets the expiry or takes it away, under a dot above [`Indexed::highest`]. Gives what is to be stored, of which other replicas need the last alone; `None` if
     /// it had expired by then, and nothing was changed.
     pub fn expire(&mut self, dot: Dot, at: Option<u64>) -> Option<Vec<Delta>> {

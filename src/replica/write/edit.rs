@@ -29,7 +29,7 @@ use bytes::Bytes;
 pub const COLLECTION_BYTES_MAX: usize = 256 << 20;
 
 /// The most members it may have: whoever needs all of them takes about a microsecond for each.
-const COLLECTION_MEMBERS_MAX: usize = 3_000_000;
+pub const COLLECTION_MEMBERS_MAX: usize = 3_000_000;
 
 /// The same while nodes of an earlier release keep it, too: each change sends them the whole.
 pub const COLLECTION_BYTES_WHOLE_MAX: usize = 1 << 20;
@@ -51,7 +51,7 @@ pub(super) struct Size {
 }
 
 impl Size {
-    fn of(object: &Object<Held>) -> Size {
+    pub(super) fn of(object: &Object<Held>) -> Size {
         Size { bytes: object.encoded_bytes(), members: object.siblings.len() }
     }
 

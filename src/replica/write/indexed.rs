@@ -1,18 +1,17 @@
-//! Commands on a long collection by its [index](crate::object::indexed): they see and change the members they need, and no others.
+//! Changes of a long collection by its [index](crate::object::indexed): they see and change the members they need, and no others.
 //!
 //! # Contract
 //! - Outcome, stamps, trees and counters are those of [`Replica::edit`], which is left to do whatever needs the whole collection.
-//! - One that deletes the key [overwrites](super::overwrite) it.
+//! - One that deletes the key, or puts something in its place, [overwrites](super::overwrite) it.
 //! - Other homes are not sent the collection but the changes alone. Who has missed something before refuses them ([`Refusal::Lacks`]), and has to
 //!   [catch up](Replica::merge_difference).
-//! - Nor need they send theirs, so that R are read: they say whether they know more ([`Replica::compare`]).
 
 use super::edit::{Size, too_long};
 use super::{NotStored, Stored, keyed};
 use crate::causality::{Actor, Context, Dot, Hlc, NodeTag};
-use crate::collection::{Judge, Judgement, Kind, MEMBER_BYTES, Member, Needs, Request, Told, Write};
+use crate::collection::{Judge, Judgement, Kind, MEMBER_BYTES, Member, Request, Told, Write};
 use crate::key::StorageKey;
-use crate::message::data::{Answer, Refusal};
+use crate::message::data::Refusal;
 use crate::message::operation::{Edit, Edited, Failure, NewExpiry, Work};
 use crate::object::Object;
 use crate::object::counter::Entry;
@@ -21,10 +20,9 @@ use crate::object::edit::{Editor, NotEdited};
 use crate::object::indexed::Indexed;
 use crate::object::indexed::difference::{Difference, Outline};
 use crate::object::indexed::in_place::Unlogged;
-use crate::object::indexed::listing::Listing;
 use crate::object::record::{LONG_BYTES, Record};
 use crate::object::summary::Summary;
-use crate::object::value::{Head, Held};
+use crate::object::value::Held;
 use crate::replica::clock::{FUTURE_MS_MAX, wall_ms};
 use crate::replica::summary::backfill::Share;
 use crate::replica::summary::slot_counter::KeyState;
@@ -79,86 +77,6 @@ struct Made {
 }
 
 impl Replica {
-    /// Whether a key holds a long collection that may have an index.
-    pub fn has_index(&self, key: &StorageKey) -> bool {
-        self.store.has_index(key.as_bytes())
-    }
-
-    /// What a command that changes nothing is told of what this node holds. `None` if it has to be judged by the whole.
-    pub fn answer_indexed(&self, key: &StorageKey, request: &Request, now_ms: u64) -> Option<Told> {
-        let judge = *self.judge.get()?;
-        if matches!(request.needs, Needs::All | Needs::Each) {
-            return None;
-        }
-        self.read_indexed(key, now_ms, |indexed| {
-            match request.needs {
-                Needs::Version => return Some(Ok(indexed.watch_version(key).encoded())),
-                Needs::Siblings => {
-                    let mut told = Vec::new();
-                    indexed.part_with(BTreeSet::from([&request.words.get(2)?[..]]))?.encode(&mut told);
-                    return Some(Ok(told.into()));
-                }
-                _ => {}
-            }
-            let told = indexed.elements(request.needs).and_then(|elements| (judge.tell)(request, &elements));
-            told.map(Ok).or_else(|| Some((judge.judge)(request, &indexed.select(request)?, now_ms).told))
-        })?
-    }
-
-    /// What a command that changes nothing is told one after the other. `None` if that is short, or has to be judged by the whole.
-    pub fn list_indexed(&self, key: &StorageKey, request: &Request, now_ms: u64) -> Option<Listing> {
-        self.read_indexed(key, now_ms, |indexed| indexed.listing(request))?
-    }
-
-    /// Whether [`Replica::list_indexed`] has something to tell.
-    pub fn is_listed(&self, key: &StorageKey, request: &Request, now_ms: u64) -> bool {
-        matches!(request.needs, Needs::Ranks { .. } | Needs::Span { .. })
-            && self.read_indexed(key, now_ms, |indexed| indexed.is_listed(request)).unwrap_or_default()
-    }
-
-    /// What this node holds of a long collection, summed up. `None` if it has no index.
-    pub fn summary_indexed(&self, key: &StorageKey, now_ms: u64) -> Option<Summary> {
-        self.read_indexed(key, now_ms, |indexed| indexed.summary(key))
-    }
-
-    /// A head in which one member stands for all of a long collection. `None` if it has no index.
-    pub fn probe_indexed(&self, key: &StorageKey) -> Option<Head> {
-        self.read_indexed(key, self.clock.now_ms(), |indexed| indexed.part(&[]))?.map(Object::into_head)
-    }
-
-    /// A long collection as it is now, whatever becomes of it. `None` if it has no index.
-    pub fn snapshot_indexed(&self, key: &StorageKey) -> Option<Indexed> {
-        self.read_indexed(key, self.clock.now_ms(), Indexed::snapshot)
-    }
-
-    /// What to do for one who has read a copy, or is about to write on it: nothing, or to read this node's as well.
-    pub fn compare(&self, key: &StorageKey, known: &Summary) -> Answer {
-        if self.is_rebuilding() {
-            return Answer::Refused(Refusal::Rebuilding);
-        }
-        let own = match self.summary_indexed(key, self.clock.now_ms()) {
-            Some(own) => own,
-            None => match self.peek_as_home(key) {
-                Ok(copy) => Summary::of(&copy.into_head(), key),
-                Err(refusal) => return Answer::Refused(refusal),
-            },
-        };
-        if known.includes(&own) { Answer::Same } else { Answer::Refused(Refusal::Ahead) }
-    }
-
-    fn read_indexed<T>(&self, key: &StorageKey, now_ms: u64, read: impl FnOnce(&Indexed) -> T) -> Option<T> {
-        if self.is_rebuilding() || !self.has_index(key) {
-            return None;
-        }
-        let read = |indexed: &Indexed| self.is_current(key, indexed, now_ms).then(|| read(indexed));
-        self.store.read_indexed(key.as_bytes(), read).ok().flatten().flatten()
-    }
-
-    /// Whether nothing in it has expired or was flushed.
-    pub(super) fn is_current(&self, key: &StorageKey, indexed: &Indexed, now_ms: u64) -> bool {
-        !indexed.is_over(now_ms) && self.flushes.spares(key.database(), indexed.lowest())
-    }
-
     /// As [`Replica::edit`], at a home, after other homes were found to know no more. `None` if it needs the whole collection, and nothing was changed.
     pub fn edit_indexed(
         &self,
@@ -169,12 +87,15 @@ impl Replica {
         now_ms: u64,
     ) -> Option<Result<Stored, NotStored>> {
         let judge = *self.judge.get()?;
-        if !edit.changes_members() || self.is_rebuilding() {
+        if !edit.goes_by_index() || self.is_rebuilding() {
             return None;
         }
         batch.removing(edit.makes_room());
         if edit.work.deletes() {
             return self.delete_indexed(batch, key, edit.seen.as_ref(), now_ms);
+        }
+        if edit.work.replaces() {
+            return self.replace_indexed(batch, key, edit, bytes_max, now_ms);
         }
         let flushed = self.flushes.version();
         let mut stop = Stop::NeedsAll;

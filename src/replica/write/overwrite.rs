@@ -1,13 +1,15 @@
-//! Overwrites a long collection by its [index](crate::object::indexed): DEL and SET do not look at the members that they take away.
+//! Overwrites a long collection by its [index](crate::object::indexed): DEL, SET and who stores a result there do not look at the members that they take away.
 //!
 //! # Contract
 //! Records, outcomes, trees and counters are those of the general way; the tests run both. Where the collection has no index at hand and no pages, or anything has
 //! expired, was flushed or may be forgotten, nothing is changed here and it is left to that way.
 
+use super::edit::Size;
 use super::{NotStored, Stored, keyed, stored};
 use crate::causality::{Actor, Context, Dot, Hlc};
 use crate::key::StorageKey;
-use crate::message::operation::{Basis, Edited, Failure, Put};
+use crate::message::operation::{Basis, Edit, Edited, Failure, Put, Work};
+use crate::object::edit::Editor;
 use crate::object::indexed::Indexed;
 use crate::object::record::Record;
 use crate::object::value::Held;
@@ -71,14 +73,43 @@ impl Replica {
             let object = indexed.past().overwritten(Sibling::new(dot, self.tag, None, None));
             Some(Record { actor_epoch: Some(actor_epoch), object })
         });
-        let edited = |stored: Stored| {
-            let edited = Edited { told: Vec::new(), context: stored.context.clone(), entry: None };
-            Stored { edited: Some(Box::new(edited)), first, ..stored }
-        };
-        deleted.map(|stored| stored.map(edited)).map_err(|error| Failure::Storage(error.to_string()).into()).transpose()
+        edited(deleted, first)
     }
 
-    /// As [`Replica::merge`] at a home, of a new string or tombstone. Whether the copy was taken in.
+    /// As [`Replica::edit_indexed`], of an edit that puts something in the key's place.
+    pub(super) fn replace_indexed(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        edit: &Edit,
+        bytes_max: usize,
+        now_ms: u64,
+    ) -> Option<Result<Stored, NotStored>> {
+        let Work::Write { writes, expiry, .. } = &edit.work else { return None };
+        let mut first = None;
+        let replaced = self.overwrite(batch, key, now_ms, |indexed| {
+            let is_touched = edit.seen.as_ref().is_some_and(|seen| seen.is_touched_by(&indexed.watch_version(key)));
+            // What comes has to outbid every register that has passed, also those of members that are left out here.
+            if is_touched || indexed.may_have_passed_register(now_ms) {
+                return None;
+            }
+            let (mut object, highest) = (indexed.part(&[])?, indexed.highest());
+            let actor = self.actor(indexed.actor_epoch(), now_ms, highest).ok()?;
+            let mut stamp = |above: Hlc| {
+                let stamp = self.stamp(now_ms, above.max(highest)).ok()?;
+                first.get_or_insert(stamp);
+                Some(stamp)
+            };
+            let mut editor = Editor { actor, writer: self.tag, now_ms, stamp: &mut stamp, doubtful: &|_| false };
+            object.edit(writes.first()?, *expiry, &mut editor).ok()?;
+            let before = Size { bytes: indexed.bytes(), members: indexed.len() };
+            let has_room = !object.has_members() || !Size::of(&object).outgrows(before, bytes_max);
+            has_room.then_some(Record { actor_epoch: Some(actor.actor_epoch), object })
+        });
+        edited(replaced, first.unwrap_or_default())
+    }
+
+    /// As [`Replica::merge`] at a home, of what is all new. Whether the copy was taken in.
     #[cold]
     pub(super) fn merge_over_index(
         &self,
@@ -90,17 +121,27 @@ impl Replica {
         let Some(oldest) = copy.siblings.first().map(|sibling| sibling.dot) else { return false };
         let is_fresh = oldest.hlc > self.collectable_up_to().max(self.gc_watermark())
             && self.flushes.spares(key.database(), oldest.hlc);
-        if !is_fresh || copy.has_members() {
+        if !is_fresh {
             return false;
         }
-        let merged = self.overwrite(batch, key, self.clock.now_ms(), |indexed| {
+        let now_ms = self.clock.now_ms();
+        let merged = self.overwrite(batch, key, now_ms, |indexed| {
+            // A member that both hold would be left out here, and taken for removed.
+            if copy.siblings.iter().any(|sibling| indexed.context().covers(&sibling.dot)) {
+                return None;
+            }
             let own = indexed.unseen_by(&copy.context)?;
             // Else the members that are left out have a say in when the others expire.
-            let has_one_expiry = own.lifetime == indexed.summary(key).newest && copy.lifetime <= own.lifetime;
-            (!indexed.context().covers(&oldest) && (has_one_expiry || !own.has_members())).then(|| Record {
-                actor_epoch: indexed.actor_epoch(),
-                object: own.merged(copy.clone().into_held(), conflict),
-            })
+            let has_own_expiry = own.lifetime == indexed.summary(key).newest;
+            let is_decided = match own.has_members() {
+                true => has_own_expiry && copy.lifetime <= own.lifetime,
+                false => has_own_expiry || !copy.has_members(),
+            };
+            let mut object = is_decided.then(|| own.merged(copy.clone().into_held(), conflict))?;
+            if object.has_members() {
+                object.end_expired(now_ms);
+            }
+            Some(Record { actor_epoch: indexed.actor_epoch(), object })
         });
         // The general way meets the same error, and tells it.
         matches!(merged, Ok(Some(_)))
@@ -133,6 +174,15 @@ impl Replica {
         self.drop_flushed_since(flushed, batch, key);
         replaced
     }
+}
+
+/// What an edit that has overwritten a collection, from the stamp `first` on, comes to.
+fn edited(overwritten: Result<Option<Stored>, StorageError>, first: Hlc) -> Option<Result<Stored, NotStored>> {
+    let edited = |stored: Stored| {
+        let edited = Edited { told: Vec::new(), context: stored.context.clone(), entry: None };
+        Stored { edited: Some(Box::new(edited)), first, ..stored }
+    };
+    overwritten.map(|stored| stored.map(edited)).map_err(|error| Failure::Storage(error.to_string()).into()).transpose()
 }
 
 #[cfg(test)]

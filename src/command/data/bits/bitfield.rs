@@ -87,7 +87,7 @@ fn last_written(operations: &[FieldOperation]) -> Option<u64> {
 fn bitfield_at(target: Target, operations: Vec<FieldOperation>) -> Result<Step, Reply> {
     let Some(last) = last_written(&operations) else { return Ok(read(target, operations)) };
     let writer = target.clone();
-    Ok(target.get(move |object, now_ms| {
+    Ok(target.get_string(move |object, now_ms| {
         // Redis makes room for all operations first, also for those that then fail.
         let mut row = bitmap::grown(&string(&object, now_ms)?.unwrap_or_default(), last);
         let replies = operations.iter().map(|operation| operation.run(&mut row)).collect();
@@ -103,7 +103,7 @@ fn bitfield_ro_at(target: Target, operations: Vec<FieldOperation>) -> Result<Ste
 }
 
 fn read(target: Target, operations: Vec<FieldOperation>) -> Step {
-    target.get(move |object, now_ms| {
+    target.get_string(move |object, now_ms| {
         let row = string(&object, now_ms)?.unwrap_or_default();
         let replies = operations.iter().map(|operation| number(operation.kind.read(&row, operation.at))).collect();
         Ok(Step::Reply(Reply::Array(replies)))

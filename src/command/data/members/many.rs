@@ -16,6 +16,8 @@ pub(super) struct Many {
     pub(super) targets: Vec<Target>,
     /// What it has to see of each key, if an excerpt will do.
     pub(super) excerpt: Option<Needs>,
+    /// Whether its result takes the place of its first key.
+    pub(super) stores: bool,
 }
 
 impl Many {
@@ -25,7 +27,9 @@ impl Many {
             Some(needs) => excerpt::ask(needs, self.request.words.last().filter(|_| needs == Needs::Named).cloned()),
             None => Act::Get,
         };
-        self.targets.iter().map(|target| target.clone().operation(act())).collect()
+        // Of a destination it only matters whether it holds anything.
+        let act = |place| if place == 0 && self.stores { Act::GetString } else { act() };
+        self.targets.iter().enumerate().map(|(place, target)| target.clone().operation(act(place))).collect()
     }
 
     /// What it comes to, by what its keys hold.

@@ -1,8 +1,10 @@
 use super::*;
+use crate::collection::Kind;
 use crate::command::arguments::target::trial::{
     NOW_MS, asks, asks_many, feed, object, one, replies, target_named, words, writes,
 };
 use crate::message::operation::{Failure, Put};
+use crate::object::members::Name;
 
 const REFUSED: Failure = Failure::NoReplicas { reachable: 1, needed: 2 };
 const UNSURE: Failure = Failure::WriteUnsure { acknowledged: 1, needed: 2 };
@@ -152,4 +154,24 @@ fn options_of_copy() {
     assert_eq!(read("DB"), Err(syntax_error()));
     assert_eq!(read("DB 16"), Err(Reply::error("ERR DB index is out of range")));
     assert_eq!(read("REPLACE now"), Err(syntax_error()));
+}
+
+#[test]
+fn a_long_collection_is_deleted_by_its_digest_and_if_that_differs_as_it_was_seen() {
+    let mut long = object(&[(1, Some("value"), None); 300]);
+    for (number, sibling) in long.siblings.iter_mut().enumerate() {
+        sibling.name = Some(Name { kind: Kind::Hash, name: number.to_string().into() });
+    }
+    let carried = || [Outcome::told(Vec::new())];
+    let (deletion, then) = asks(feed(begun(transfer(true, true), long.clone(), one("w")), carried()));
+    let Act::Edit(edit) = deletion.act else { panic!("{:?}", deletion.act) };
+    let (seen, mut later) = (edit.seen.unwrap(), long.clone());
+    later.siblings.pop();
+    assert!(edit.work.deletes() && edit.is_exclusive);
+    assert_eq!([&long, &later].map(|held| seen.is_touched(&deletion.key, held, NOW_MS)), [false, true]);
+
+    let read_again = feed(then.run(smallvec![Outcome::Raced], NOW_MS), [Outcome::Got(long.clone())]);
+    let (put, reply) = writes(feed(read_again, carried()));
+    assert!(matches!(put.basis, Basis::Seen(seen) if *seen == long));
+    assert_eq!(reply, Reply::Ok);
 }

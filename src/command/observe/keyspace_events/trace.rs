@@ -266,7 +266,7 @@ impl Plan {
     fn of(operation: &mut Operation) -> Plan {
         let what = match &mut operation.act {
             Act::Ask(request) if excerpt::needs(&request.words).is_some() => What::ReadsExcerpt,
-            Act::Get | Act::Look | Act::Probe | Act::Ask(_) => What::Reads,
+            Act::Get | Act::GetString | Act::Look | Act::Probe | Act::Ask(_) => What::Reads,
             Act::Put(put) => What::Puts { is_value: put.value.is_some(), expires: put.expiry.is_some() },
             Act::Expire { at, .. } => What::Sets { expires: at.is_some() },
             Act::Increment(_) => What::Adds,

@@ -95,7 +95,7 @@ pub async fn run(
     }
     // Not collected: that would not know how many there are.
     let mut operations = Vec::with_capacity(requests.len());
-    operations.extend(requests.iter().map(|request| operation(session, request)));
+    operations.extend(requests.iter().map(|request| operation(session, request, is_of_strings)));
     let asker = Asker { acks: Some(&session.acks), ration: Some(&session.ration), takes_packed: true };
     let (mut outcomes, Times { ended, waits, .. }) = server.coordinator.run_from(operations, asker, started).await;
     if session.ration.is_over() {
@@ -118,8 +118,9 @@ pub async fn run(
 }
 
 /// What a request asks for. Its key is no longer than keys may be.
-fn operation(session: &Session, request: &Request) -> Operation {
+fn operation(session: &Session, request: &Request, is_of_strings: bool) -> Operation {
     let act = match request.words.get(2) {
+        None if is_of_strings => Act::GetString,
         None => Act::Get,
         Some(value) => Act::Put(Put { value: Some(value.clone()), expiry: None, basis: Basis::Local, id: None }),
     };

@@ -1,9 +1,11 @@
 //! Commands by index beside the same commands on the whole.
 
 use super::*;
+use crate::collection::Needs;
 use crate::collection::{Change, Kind};
 use crate::merkle::sum::Sum;
 use crate::merkle::tree::Run;
+use crate::message::data::Answer;
 use crate::message::operation::Act;
 use crate::object::flush::{FlushVector, FlushVectors};
 use crate::policy::Conflict;

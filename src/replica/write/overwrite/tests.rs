@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::causality::NodeTag;
-use crate::collection::{Change, Judge, Kind, Member, Needs, Write};
+use crate::collection::{self, Change, Collection, Judge, Kind, Member, Needs, Write};
 use crate::merkle::tree::Run;
 use crate::message::operation::{Edit, Work};
 use crate::object::edit::Editor;
@@ -88,8 +88,39 @@ proptest! {
         prop_assert_eq!((&held(&writer), &copy), (&whole, &whole));
 
         let is_taken = committed(&other, |batch| other.merge_over_index(batch, &key(), &copy, conflict));
-        prop_assert_eq!(is_taken, !copy.has_members());
+        prop_assert!(is_taken || copy.has_members());
         prop_assert_eq!(held(&other), if is_taken { its.merged(copy, conflict) } else { its.clone() });
+    }
+
+    #[test]
+    fn a_collection_in_the_place_of_another_and_its_copy_come_to_the_same_as_on_the_whole(
+        (expires, added, removes) in (any::<bool>(), 0..4usize, any::<bool>()),
+        (members, new_expires, other_lags) in (prop::sample::select(vec![0, 1, 400]), any::<bool>(), any::<bool>()),
+    ) {
+        let (seen, now) = history(expires, added, removes);
+        let (own, its) = if other_lags { (&now, &seen) } else { (&seen, &now) };
+        let (writer, other) = (holding(own), holding(its));
+        let members = (0..members).map(|number| Member { name: format!("{number:030}").into(), value: Bytes::new() });
+        let write = Write::Replace(collection::Held::Collection(Collection { kind: Kind::Set, members: members.collect() }));
+        let expiry = new_expires.then(|| wall_ms() + 60_000);
+        let work = Work::Write { writes: vec![write.clone()], expiry, if_absent: false };
+        let edit = Edit { work, seen: None, is_exclusive: false };
+        let stored = committed(&writer, |batch| writer.edit_indexed(batch, &key(), &edit, COLLECTION_BYTES_MAX, wall_ms()));
+        let stored = stored.unwrap().unwrap();
+        let copy = Object::decode(&stored.object.unwrap()).unwrap();
+
+        // The same stamps, given to an edit of the whole.
+        let (mut whole, actor) = (own.clone(), copy.siblings[0].dot.actor);
+        let register = Some(stored.first).filter(|first| *first != copy.siblings[0].dot.hlc);
+        let mut stamps = register.into_iter().chain(copy.siblings.iter().map(|sibling| sibling.dot.hlc));
+        let mut stamp = |_| stamps.next();
+        let mut editor = Editor { actor, writer: actor.node, now_ms: wall_ms(), stamp: &mut stamp, doubtful: &|_| false };
+        whole.edit(&write, expiry, &mut editor).unwrap();
+        prop_assert_eq!((&held(&writer), &copy), (&whole, &whole));
+
+        let is_taken = committed(&other, |batch| other.merge_over_index(batch, &key(), &copy, Conflict::Siblings));
+        prop_assert!(is_taken || (!other_lags && added > 0));
+        prop_assert_eq!(held(&other), if is_taken { its.merged(copy, Conflict::Siblings) } else { its.clone() });
     }
 }
 
@@ -101,7 +132,8 @@ fn a_watched_collection_is_changed_or_deleted_only_as_it_was_seen() {
     edit(&mut later, [Change::Remove("8".into())].into_iter());
     let change =
         Work::Write { writes: vec![Write::Change(Kind::Hash, vec![field(1)])], expiry: None, if_absent: false };
-    for work in [change, Work::deletion()] {
+    let string = vec![Write::Replace(collection::Held::String("string".into()))];
+    for work in [change, Work::deletion(), Work::Write { writes: string, expiry: None, if_absent: false }] {
         for (object, is_touched) in [(&untouched, false), (&later, true), (&seen, true)] {
             let (replica, edit) =
                 (holding(object), Edit { work: work.clone(), seen: Some(watched.clone()), is_exclusive: false });
@@ -110,7 +142,7 @@ fn a_watched_collection_is_changed_or_deleted_only_as_it_was_seen() {
             });
             assert_eq!(matches!(edited, Some(Ok(_))), !is_touched, "{work:?}");
             assert_eq!(held(&replica) == *object, is_touched);
-            assert_eq!(held(&replica).has_members(), is_touched || !work.deletes());
+            assert_eq!(held(&replica).has_members(), is_touched || !(work.deletes() || work.replaces()));
         }
     }
 }

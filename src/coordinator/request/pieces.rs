@@ -1,0 +1,180 @@
+//! Stores a very long collection in pieces (chunked writes): the first takes the place of what the key holds, the others are added to it.
+//!
+//! In one piece a million members keep each home from answering for seconds, and take ten times their size in memory.
+//!
+//! # Contract
+//! - Others see the collection grow. Once the outcome is there, it is what one write would have left, but for the order of members that have none.
+//! - Conditions are those of the first piece. A later one that fails leaves those before it: [`Failure::InPart`].
+
+use super::waits::Times;
+use crate::causality::Context;
+use crate::collection::{Change, Collection, Held, Kind, Member, Write};
+use crate::coordinator::{Asker, Coordinator};
+use crate::env::spawn_blocking;
+use crate::message::operation::{Act, Edit, Failure, NewExpiry, Operation, Outcome, Work};
+use crate::replica::write::edit::{COLLECTION_BYTES_MAX, COLLECTION_MEMBERS_MAX};
+use std::pin::Pin;
+use std::sync::Arc;
+use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// So many members are stored in one step: that holds a home up for a tenth of a second.
+const WHOLE_MEMBERS_MAX: usize = 65_536;
+
+/// Of more, so many at a time.
+const PIECE_MEMBERS: usize = 4096;
+
+/// How often a piece is tried whose key was read anew meanwhile.
+const ATTEMPTS_MAX: usize = 16;
+
+/// What is still to be written once the first piece is.
+struct Rest {
+    kind: Kind,
+    members: std::vec::IntoIter<Member>,
+    /// Set once more in the end: should it pass meanwhile, the next piece begins a collection that has none.
+    expiry: Option<u64>,
+}
+
+/// Whether an operation is to be cut. One beyond the limits is not: it is refused whole.
+pub(super) fn is_long(operation: &Operation) -> bool {
+    let Act::Edit(edit) = &operation.act else { return false };
+    let Work::Write { writes, .. } = &edit.work else { return false };
+    let [write @ Write::Replace(Held::Collection(Collection { members, .. }))] = &writes[..] else { return false };
+    (WHOLE_MEMBERS_MAX + 1..=COLLECTION_MEMBERS_MAX).contains(&members.len()) && write.bytes() <= COLLECTION_BYTES_MAX
+}
+
+/// Leaves the first piece in an operation that [is long](is_long), and gives the rest.
+fn cut(operation: &mut Operation) -> Option<Rest> {
+    if !is_long(operation) {
+        return None;
+    }
+    let Act::Edit(edit) = &mut operation.act else { return None };
+    let Work::Write { writes, expiry, .. } = &mut edit.work else { return None };
+    let [Write::Replace(Held::Collection(Collection { kind, members }))] = &mut writes[..] else { return None };
+    let mut first = Vec::new();
+    if *kind != Kind::List {
+        // In the order of the pages, so each of those is written once.
+        members.sort_by_cached_key(|member| xxh3_64(&member.name));
+        // Siblings of one name would replace each other in a later piece.
+        let has_sibling = |same: &[Member]| std::iter::repeat_n(same.len() > 1, same.len());
+        let mut has_sibling =
+            members.chunk_by(|one, next| one.name == next.name).flat_map(has_sibling).collect::<Vec<_>>().into_iter();
+        first.extend(
+            members.extract_if(.., |_| has_sibling.next() == Some(true)).take(WHOLE_MEMBERS_MAX - PIECE_MEMBERS),
+        );
+    }
+    let mut rest = std::mem::take(members).into_iter();
+    first.extend(rest.by_ref().take(PIECE_MEMBERS));
+    *members = first;
+    Some(Rest { kind: *kind, members: rest, expiry: *expiry })
+}
+
+impl Iterator for Rest {
+    type Item = Work;
+
+    fn next(&mut self) -> Option<Work> {
+        let kind = self.kind;
+        let change =
+            |member: Member| if kind == Kind::List { Change::PushTail(member.value) } else { Change::Put(member) };
+        let changes: Vec<Change> = self.members.by_ref().take(PIECE_MEMBERS).map(change).collect();
+        match changes.is_empty() {
+            true => self.expiry.take().map(|at| Work::Expire(NewExpiry::At(at))),
+            false => Some(Work::Write { writes: vec![Write::Change(kind, changes)], expiry: None, if_absent: false }),
+        }
+    }
+}
+
+impl Coordinator {
+    /// As [`Coordinator::run_from`], where something [is long](is_long).
+    pub(super) fn run_in_pieces<'a>(
+        self: &'a Arc<Self>,
+        mut operations: Vec<Operation>,
+        asker: Asker<'a>,
+        now: Instant,
+    ) -> Pin<Box<dyn Future<Output = (Vec<Outcome>, Times)> + Send + 'a>> {
+        Box::pin(async move {
+            let count = operations.len();
+            let cutting = spawn_blocking(move || {
+                let with_target = |operation: &mut Operation| cut(operation).map(|rest| (rest, operation.clone()));
+                let rests: Vec<_> = operations.iter_mut().map(with_target).collect();
+                (operations, rests)
+            });
+            let Ok((operations, rests)) = cutting.await else {
+                let times = Times { begun: now, ended: now, waits: Default::default() };
+                return (vec![Outcome::Failed(Failure::NoMemory); count], times);
+            };
+            let (mut outcomes, times) = self.run_from(operations, asker, Instant::now()).await;
+            for (outcome, rest) in outcomes.iter_mut().zip(rests) {
+                if let (Outcome::Edited(edited), Some((rest, first))) = (&mut *outcome, rest) {
+                    match self.add_rest(first, rest, asker).await {
+                        Ok(context) => edited.context.join(&context),
+                        Err(failure) => *outcome = Outcome::Failed(Failure::InPart(Box::new(failure))),
+                    }
+                }
+            }
+            (outcomes, Times { begun: now, ended: Instant::now(), ..times })
+        })
+    }
+
+    /// Gives what the last write had seen.
+    async fn add_rest(self: &Arc<Self>, first: Operation, rest: Rest, asker: Asker<'_>) -> Result<Context, Failure> {
+        let (Operation { key, r, w, .. }, mut context) = (first, Context::new());
+        for work in rest {
+            let (piece, mut attempts) = (Operation { key: key.clone(), act: Edit::act(work), r, w }, 1..ATTEMPTS_MAX);
+            context = loop {
+                match self.run_from(vec![piece.clone()], asker, Instant::now()).await.0.pop() {
+                    Some(Outcome::Edited(edited)) => break edited.context,
+                    Some(Outcome::Raced) if attempts.next().is_some() => {}
+                    Some(Outcome::Failed(failure)) => return Err(failure),
+                    _ => return Err(Failure::ForwardLost),
+                }
+            };
+        }
+        Ok(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::key::StorageKey;
+
+    fn member(name: usize, value: &'static str) -> Member {
+        Member { name: name.to_string().into(), value: value.into() }
+    }
+
+    fn storing(kind: Kind, members: Vec<Member>, expiry: Option<u64>) -> Operation {
+        let writes = vec![Write::Replace(Held::Collection(Collection { kind, members }))];
+        let act = Edit::act(Work::Write { writes, expiry, if_absent: true });
+        Operation { key: StorageKey::new(0, b"key").unwrap(), act, r: None, w: None }
+    }
+
+    #[test]
+    fn pieces_have_every_member_once_siblings_in_the_first_and_the_expiry_last() {
+        let mut members: Vec<Member> = (0..WHOLE_MEMBERS_MAX).map(|name| member(name, "older")).collect();
+        assert!(cut(&mut storing(Kind::Hash, members.clone(), None)).is_none());
+        members.extend((0..50).map(|name| member(name, "newer")));
+        let mut operation = storing(Kind::Hash, members.clone(), Some(7));
+        let mut rest: Vec<Work> = cut(&mut operation).unwrap().collect();
+        assert!(matches!(rest.pop(), Some(Work::Expire(NewExpiry::At(7)))));
+
+        let Act::Edit(first) = operation.act else { panic!() };
+        let Work::Write { writes, expiry: Some(7), if_absent: true } = first.work else { panic!() };
+        let [Write::Replace(Held::Collection(Collection { members: first, .. }))] = &writes[..] else { panic!() };
+        assert_eq!(first.iter().filter(|member| member.value == "newer").count(), 50);
+        let mut stored = first.clone();
+        for piece in rest {
+            let Work::Write { writes, expiry: None, if_absent: false } = piece else { panic!() };
+            let [Write::Change(Kind::Hash, changes)] = &writes[..] else { panic!() };
+            assert!(changes.len() <= PIECE_MEMBERS);
+            stored.extend(
+                changes.iter().map(|change| if let Change::Put(put) = change { put.clone() } else { panic!() }),
+            );
+        }
+        // Of one name they stay in their order.
+        for all in [&mut stored, &mut members] {
+            all.sort_by(|one, other| one.name.cmp(&other.name));
+        }
+        assert!(stored == members);
+    }
+}
