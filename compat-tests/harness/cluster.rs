@@ -205,7 +205,8 @@ fn place(network: Option<&Network>, node: usize) -> Place {
 
 /// A port of 127.0.0.1 that nobody listens on, and that no other test of this process was given.
 pub fn free_port() -> u16 {
-    let offset = (std::process::id() % u32::from(PORTS)) as u16;
+    // By the golden ratio: processes that were started one after the other begin far apart.
+    let offset = (u64::from(std::process::id()) * 6181 % u64::from(PORTS)) as u16;
     for _ in 0..PORTS {
         let port = FIRST_PORT + (offset + NEXT_PORT.fetch_add(1, Ordering::Relaxed)) % PORTS;
         if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
