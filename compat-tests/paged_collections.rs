@@ -154,7 +154,7 @@ fn who_reads_slowly_sees_one_moment_of_a_collection_that_is_deleted() {
     assert!(told.items().iter().map(|element| element.text()).eq((0..MEMBERS).map(|number| format!("{number:0500}"))));
 }
 
-/// So many members are stored in pieces.
+/// So many members are stored in chunks.
 #[test]
 fn very_long_collections_are_renamed_copied_and_stored() {
     const MANY: usize = 70_000;
@@ -183,6 +183,13 @@ fn very_long_collections_are_renamed_copied_and_stored() {
     {
         assert_eq!(cluster.connect(at % 3).run(command).to_string(), told, "{command}");
     }
+    let mut writes_of = |command: &str| {
+        let before = info::total(&cluster, "coordinated_puts");
+        assert_eq!(connection.done(command).integer(), MANY as i64, "{command}");
+        info::total(&cluster, "coordinated_puts") - before
+    };
+    assert!(writes_of("SUNIONSTORE z s") > 16, "in chunks");
+    assert!(writes_of("SUNIONSTORE z z s") <= 2, "half of it would lose the rest of its source");
     let moved = connection.done("LRANGE moved 0 -1");
     assert!(moved.items().iter().map(Value::text).eq((0..MANY).map(|number| number.to_string())));
 }

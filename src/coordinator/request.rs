@@ -22,5 +22,5 @@ pub(super) mod last_coordinators;
 mod run;
 pub(super) mod large_write_limiter;
 pub mod oversized;
-mod pieces;
+mod chunked_write;
 pub mod waits;

@@ -403,6 +403,7 @@ mod tests {
                 },
                 seen: Some(WatchVersion::of(&StorageKey::new(1, b"key").unwrap(), &object(), 7, Hlc(5))),
                 is_exclusive: false,
+                is_atomic: false,
             })),
         ];
         let key = StorageKey::new(1, b"key").unwrap();

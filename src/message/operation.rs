@@ -64,6 +64,9 @@ pub struct Edit {
     /// Whether only one of several clients is to succeed, or to be told the same: see [`Act::is_exclusive`].
     #[serde(skip)]
     pub is_exclusive: bool,
+    /// Whether it is one step however long it is: it overwrites what it was made of, which a first chunk alone would lose.
+    #[serde(skip)]
+    pub is_atomic: bool,
 }
 
 /// What an [`Edit`] does.
@@ -150,12 +153,12 @@ impl Work {
 impl Edit {
     /// The operation that does this, whatever was seen before.
     pub fn act(work: Work) -> Act {
-        Act::Edit(Box::new(Edit { work, seen: None, is_exclusive: false }))
+        Act::Edit(Box::new(Edit { work, seen: None, is_exclusive: false, is_atomic: false }))
     }
 
     /// The same, [exclusively](Act::is_exclusive).
     pub fn exclusive_act(work: Work) -> Act {
-        Act::Edit(Box::new(Edit { work, seen: None, is_exclusive: true }))
+        Act::Edit(Box::new(Edit { work, seen: None, is_exclusive: true, is_atomic: false }))
     }
 
     /// Whether it may be done by the index of a long collection: it changes members or their expiry, or removes or replaces all.
@@ -401,6 +404,6 @@ pub enum Failure {
     },
     /// A list's element would have a longer position than one may have; nothing was applied.
     PositionFull,
-    /// Of a very long collection the first pieces were stored, and the next one failed so. It never leaves its node.
+    /// Of a very long collection the first chunks were stored, and the next one failed so. It never leaves its node.
     InPart(Box<Failure>),
 }

@@ -20,7 +20,7 @@ use crate::key::StorageKey;
 use crate::membership::view::View;
 use crate::message::data::read_answers;
 use crate::message::forward;
-use crate::message::operation::{Act, Failure, Operation, Outcome};
+use crate::message::operation::{Act, Failure, Operation, Outcome, Work};
 use crate::object::Object;
 use crate::peer::handshake::KNOWS_PUTS;
 use crate::peer::link::CallError;
@@ -108,7 +108,9 @@ impl InFlightBatch {
             // Before, for it may be deleted; and after, for it may not have been read yet.
             let before = coordinator.replica.long_bytes(&operation.key);
             reads_long |= before > READ_ON_LINK_BYTES_MAX && matches!(operation.act, Act::Get);
-            if let Act::Edit(edit) = &operation.act {
+            if let Act::Edit(edit) = &operation.act
+                && matches!(edit.work, Work::Write { .. })
+            {
                 longest = longest.max(edit.bytes());
             }
             ops.push(dispatch.begin(at as u32, operation, forwarding, avoid));

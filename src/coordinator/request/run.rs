@@ -1,12 +1,12 @@
 //! Running a batch: memory and a turn for what is large, then rounds in flight, until every operation has its outcome.
 
 use super::acks::AckLog;
+use super::chunked_write;
 use super::fast_path::{self, Written};
 use super::in_flight_batch::{InFlightBatch, Started};
 use super::large_write_limiter;
 use super::op::Ended;
 use super::oversized;
-use super::pieces;
 use super::ration::{Ration, time_to_move};
 use super::route::Forwarding;
 use super::waits::{Times, Waits};
@@ -56,8 +56,8 @@ impl Coordinator {
             }
         }
         let written = large_write_limiter::written_bytes(&operations);
-        if large_write_limiter::is_large(written) && operations.iter().any(pieces::is_long) {
-            return self.run_in_pieces(operations, asker, now).await;
+        if large_write_limiter::is_large(written) && operations.iter().any(chunked_write::is_long) {
+            return self.run_in_chunks(operations, asker, now).await;
         }
         let holder = asker.ration.map(|ration| &ration.holder).filter(|_| large_write_limiter::is_large(written));
         // Before its turn: whoever has one never waits for memory.

@@ -5,7 +5,7 @@ use crate::command::arguments::target::Target;
 use crate::command::collection::Effect;
 use crate::command::failure;
 use crate::command::step::{Operations, Outcomes, Step, Then};
-use crate::message::operation::{Edit, Outcome, Work};
+use crate::message::operation::{Act, Edit, Outcome, Work};
 use crate::resp::reply::Reply;
 
 /// How often a key is tried that was read anew meanwhile.
@@ -39,13 +39,17 @@ pub(super) struct Changing {
     reply: Reply,
     changed: i64,
     attempts: u8,
+    /// Whether a key that it changes is named twice: a destination may be a source, too.
+    names_a_key_twice: bool,
 }
 
 impl Changing {
     /// The first step of a command that has decided.
     pub(super) fn begin(targets: &[Target], effect: Effect) -> Step {
         let (gaining, losing) = sorted(targets, effect.writes);
-        Changing { waiting: losing, reply: effect.reply, changed: 0, attempts: 0 }.write(gaining)
+        let is_named_twice = |(own, _): &Change| targets.iter().filter(|other| other.key() == own.key()).count() > 1;
+        let names_a_key_twice = gaining.iter().any(is_named_twice);
+        Changing { waiting: losing, reply: effect.reply, changed: 0, attempts: 0, names_a_key_twice }.write(gaining)
     }
 
     fn write(mut self, changes: Vec<Change>) -> Step {
@@ -55,7 +59,8 @@ impl Changing {
         }
         let operation = |(target, writes): &Change| {
             let work = Work::Write { writes: writes.clone(), expiry: None, if_absent: false };
-            target.clone().operation(if takes(writes) { Edit::exclusive_act(work) } else { Edit::act(work) })
+            let edit = Edit { work, seen: None, is_exclusive: takes(writes), is_atomic: self.names_a_key_twice };
+            target.clone().operation(Act::Edit(Box::new(edit)))
         };
         let operations: Operations = changes.iter().map(operation).collect();
         Step::Ask(operations, Then::Committed(Box::new(move |outcomes, _| self.written(changes, outcomes))))

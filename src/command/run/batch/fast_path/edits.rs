@@ -70,7 +70,12 @@ fn operation(session: &Session, requests: &[Request], entry: &Entry, group: &Gro
     let work = Work::Run(group.iter().map(words).map(request).collect());
     Operation {
         key: StorageKey::any(session.stored(), &words(&group[0])[1]),
-        act: Act::Edit(Box::new(Edit { work, seen: None, is_exclusive: members::is_exclusive(entry) })),
+        act: Act::Edit(Box::new(Edit {
+            work,
+            seen: None,
+            is_exclusive: members::is_exclusive(entry),
+            is_atomic: false,
+        })),
         r: session.r,
         w: session.w,
     }

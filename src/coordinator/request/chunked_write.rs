@@ -1,10 +1,10 @@
-//! Stores a very long collection in pieces (chunked writes): the first takes the place of what the key holds, the others are added to it.
+//! Chunked writes of a very long collection: the first chunk takes the place of what the key holds, the others are added to it.
 //!
-//! In one piece a million members keep each home from answering for seconds, and take ten times their size in memory.
+//! In one step a million members keep each home from answering for seconds, and take ten times their size in memory.
 //!
 //! # Contract
 //! - Others see the collection grow. Once the outcome is there, it is what one write would have left, but for the order of members that have none.
-//! - Conditions are those of the first piece. A later one that fails leaves those before it: [`Failure::InPart`].
+//! - Conditions are those of the first chunk. A later one that fails leaves those before it: [`Failure::InPart`].
 
 use super::waits::Times;
 use crate::causality::Context;
@@ -22,28 +22,28 @@ use xxhash_rust::xxh3::xxh3_64;
 const WHOLE_MEMBERS_MAX: usize = 65_536;
 
 /// Of more, so many at a time.
-const PIECE_MEMBERS: usize = 4096;
+const CHUNK_MEMBERS: usize = 4096;
 
-/// How often a piece is tried whose key was read anew meanwhile.
+/// How often a chunk is tried whose key was read anew meanwhile.
 const ATTEMPTS_MAX: usize = 16;
 
-/// What is still to be written once the first piece is.
+/// What is still to be written once the first chunk is.
 struct Rest {
     kind: Kind,
     members: std::vec::IntoIter<Member>,
-    /// Set once more in the end: should it pass meanwhile, the next piece begins a collection that has none.
+    /// Set once more in the end: should it pass meanwhile, the next chunk begins a collection that has none.
     expiry: Option<u64>,
 }
 
 /// Whether an operation is to be cut. One beyond the limits is not: it is refused whole.
 pub(super) fn is_long(operation: &Operation) -> bool {
     let Act::Edit(edit) = &operation.act else { return false };
-    let Work::Write { writes, .. } = &edit.work else { return false };
+    let Edit { work: Work::Write { writes, .. }, is_atomic: false, .. } = &**edit else { return false };
     let [write @ Write::Replace(Held::Collection(Collection { members, .. }))] = &writes[..] else { return false };
     (WHOLE_MEMBERS_MAX + 1..=COLLECTION_MEMBERS_MAX).contains(&members.len()) && write.bytes() <= COLLECTION_BYTES_MAX
 }
 
-/// Leaves the first piece in an operation that [is long](is_long), and gives the rest.
+/// Leaves the first chunk in an operation that [is long](is_long), and gives the rest.
 fn cut(operation: &mut Operation) -> Option<Rest> {
     if !is_long(operation) {
         return None;
@@ -55,16 +55,16 @@ fn cut(operation: &mut Operation) -> Option<Rest> {
     if *kind != Kind::List {
         // In the order of the pages, so each of those is written once.
         members.sort_by_cached_key(|member| xxh3_64(&member.name));
-        // Siblings of one name would replace each other in a later piece.
+        // Siblings of one name would replace each other in a later chunk.
         let has_sibling = |same: &[Member]| std::iter::repeat_n(same.len() > 1, same.len());
         let mut has_sibling =
             members.chunk_by(|one, next| one.name == next.name).flat_map(has_sibling).collect::<Vec<_>>().into_iter();
         first.extend(
-            members.extract_if(.., |_| has_sibling.next() == Some(true)).take(WHOLE_MEMBERS_MAX - PIECE_MEMBERS),
+            members.extract_if(.., |_| has_sibling.next() == Some(true)).take(WHOLE_MEMBERS_MAX - CHUNK_MEMBERS),
         );
     }
     let mut rest = std::mem::take(members).into_iter();
-    first.extend(rest.by_ref().take(PIECE_MEMBERS));
+    first.extend(rest.by_ref().take(CHUNK_MEMBERS));
     *members = first;
     Some(Rest { kind: *kind, members: rest, expiry: *expiry })
 }
@@ -76,7 +76,7 @@ impl Iterator for Rest {
         let kind = self.kind;
         let change =
             |member: Member| if kind == Kind::List { Change::PushTail(member.value) } else { Change::Put(member) };
-        let changes: Vec<Change> = self.members.by_ref().take(PIECE_MEMBERS).map(change).collect();
+        let changes: Vec<Change> = self.members.by_ref().take(CHUNK_MEMBERS).map(change).collect();
         match changes.is_empty() {
             true => self.expiry.take().map(|at| Work::Expire(NewExpiry::At(at))),
             false => Some(Work::Write { writes: vec![Write::Change(kind, changes)], expiry: None, if_absent: false }),
@@ -86,7 +86,7 @@ impl Iterator for Rest {
 
 impl Coordinator {
     /// As [`Coordinator::run_from`], where something [is long](is_long).
-    pub(super) fn run_in_pieces<'a>(
+    pub(super) fn run_in_chunks<'a>(
         self: &'a Arc<Self>,
         mut operations: Vec<Operation>,
         asker: Asker<'a>,
@@ -120,9 +120,9 @@ impl Coordinator {
     async fn add_rest(self: &Arc<Self>, first: Operation, rest: Rest, asker: Asker<'_>) -> Result<Context, Failure> {
         let (Operation { key, r, w, .. }, mut context) = (first, Context::new());
         for work in rest {
-            let (piece, mut attempts) = (Operation { key: key.clone(), act: Edit::act(work), r, w }, 1..ATTEMPTS_MAX);
+            let (chunk, mut attempts) = (Operation { key: key.clone(), act: Edit::act(work), r, w }, 1..ATTEMPTS_MAX);
             context = loop {
-                match self.run_from(vec![piece.clone()], asker, Instant::now()).await.0.pop() {
+                match self.run_from(vec![chunk.clone()], asker, Instant::now()).await.0.pop() {
                     Some(Outcome::Edited(edited)) => break edited.context,
                     Some(Outcome::Raced) if attempts.next().is_some() => {}
                     Some(Outcome::Failed(failure)) => return Err(failure),
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_have_every_member_once_siblings_in_the_first_and_the_expiry_last() {
+    fn chunks_have_every_member_once_siblings_in_the_first_and_the_expiry_last() {
         let mut members: Vec<Member> = (0..WHOLE_MEMBERS_MAX).map(|name| member(name, "older")).collect();
         assert!(cut(&mut storing(Kind::Hash, members.clone(), None)).is_none());
         members.extend((0..50).map(|name| member(name, "newer")));
@@ -163,10 +163,10 @@ mod tests {
         let [Write::Replace(Held::Collection(Collection { members: first, .. }))] = &writes[..] else { panic!() };
         assert_eq!(first.iter().filter(|member| member.value == "newer").count(), 50);
         let mut stored = first.clone();
-        for piece in rest {
-            let Work::Write { writes, expiry: None, if_absent: false } = piece else { panic!() };
+        for chunk in rest {
+            let Work::Write { writes, expiry: None, if_absent: false } = chunk else { panic!() };
             let [Write::Change(Kind::Hash, changes)] = &writes[..] else { panic!() };
-            assert!(changes.len() <= PIECE_MEMBERS);
+            assert!(changes.len() <= CHUNK_MEMBERS);
             stored.extend(
                 changes.iter().map(|change| if let Change::Put(put) = change { put.clone() } else { panic!() }),
             );
