@@ -252,6 +252,25 @@ async fn a_link_over_which_nothing_comes_back_is_dialed_again() {
 }
 
 #[tokio::test]
+async fn a_silent_link_is_dialed_again_though_nobody_calls_any_more() {
+    let limits = Limits { silence: Duration::from_millis(500), ..Limits::default() };
+    let (_node, link, mut changes) = pair(limited(identity(1), limits)).await;
+    assert_eq!(link.ask(b"!".to_vec(), Duration::from_millis(10)).await, Err(CallError::Late));
+    assert_eq!(change(&mut changes).await, (NodeId([2; 20]), false));
+    assert_eq!(change(&mut changes).await, (NodeId([2; 20]), true));
+}
+
+#[tokio::test]
+async fn a_late_answer_ends_the_silence() {
+    let limits = Limits { silence: Duration::from_secs(2), ..Limits::default() };
+    let (node, link, mut changes) = pair(limited(identity(1), limits)).await;
+    assert_eq!(link.ask(b"?".to_vec(), Duration::from_millis(10)).await, Err(CallError::Late));
+    until(|| !node.echo.kept.lock().is_empty()).await;
+    node.echo.kept.lock().pop().unwrap().send(b"too late".to_vec());
+    assert!(timeout(Duration::from_millis(2500), changes.recv()).await.is_err(), "it stays up");
+}
+
+#[tokio::test]
 async fn stopping_fails_what_is_pending_and_what_comes_after() {
     let (test_node, link, mut changes) = pair(settings(identity(1))).await;
     let (sender, mut outcomes) = mpsc::unbounded_channel();

@@ -90,8 +90,10 @@ impl Link {
         }
     }
 
-    /// Fails overdue calls. Rests while no call is pending.
+    /// Fails overdue calls, and ends a connection that stays silent after one. Rests while neither has to be watched.
     async fn expire_calls(&self) -> Result<Infallible, Ending> {
+        // Since when it has been silent, if a call has become late meanwhile. No further one may come: nobody asks who is held to be away.
+        let mut silent_since = None;
         loop {
             sleep(self.settings.limits.sweep).await;
             let late = self.take_late();
@@ -104,10 +106,11 @@ impl Link {
                 let state = self.state.lock();
                 (state.sweeping, state.unheard_since)
             };
-            if any && unheard_since.is_some_and(|since| since.elapsed() >= self.settings.limits.silence) {
+            silent_since = unheard_since.filter(|since| any || silent_since == Some(*since));
+            if silent_since.is_some_and(|since| since.elapsed() >= self.settings.limits.silence) {
                 return Err(Ending::Silent);
             }
-            if !sweeping {
+            if !sweeping && silent_since.is_none() {
                 self.sweep.notified().await;
             }
         }
