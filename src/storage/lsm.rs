@@ -26,7 +26,7 @@ pub(super) mod disk_tables;
 mod blobs;
 mod memtable;
 mod fsync_failure;
-mod flush;
+mod state;
 mod blob_gc;
 mod wal;
 mod merge;
@@ -59,10 +59,10 @@ use super::error::StorageError;
 use super::key_value::KeyValue;
 use blobs::Blobs;
 use disk_tables::{DiskTables, TablesFailed};
-use flush::{EngineState, FLUSHED_KEY, Flusher, is_misplaced};
 use readers::Readers;
 pub use settings::DiskSettings;
 use settings::MIB;
+use state::{EngineState, FLUSHED_KEY, Flusher, is_misplaced};
 use wal::{Unsynced, Wal};
 use wal_replay::Found;
 
@@ -77,7 +77,7 @@ const TIDY_ROUNDS: usize = 10;
 
 /// See the module.
 pub struct DiskEngine {
-    /// Ends first: it uses the flush.
+    /// Ends first: it uses the state.
     _flusher: Flusher,
     _readers: Readers,
     state: Arc<EngineState>,

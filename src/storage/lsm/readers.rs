@@ -4,8 +4,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use super::flush::EngineState;
 use super::read_ahead::{KEYS_A_TURN, READERS};
+use super::state::EngineState;
 
 /// The threads that read, for as long as the engine is open.
 pub(super) struct Readers {

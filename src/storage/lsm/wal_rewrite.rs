@@ -6,8 +6,8 @@
 
 use std::io;
 
-use super::flush::{EngineState, FLUSHED_KEY};
 use super::settings::MEMTABLE_BYTES;
+use super::state::{EngineState, FLUSHED_KEY};
 use super::value_files::ValueFiles;
 use super::wal::{self, Wal};
 use crate::storage::engine::{Keyspace, Write};

@@ -1,0 +1,179 @@
+//! Flushes full memtables to SSTables, one after the other, on a thread of its own.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use super::{EngineState, LoggedTable};
+use crate::storage::engine::Keyspace;
+use crate::storage::error::StorageError;
+use crate::storage::lsm::wal;
+
+/// How long is waited after a memtable could not be written out, at first and at most.
+const RETRY_PAUSES: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+
+/// How often it is looked whether there is somebody who saves a checkpoint, after an engine was opened.
+const CHECKPOINT_PAUSE: Duration = Duration::from_millis(10);
+
+/// How often it is looked whether compaction has caught up.
+const RUNS_PAUSE: Duration = Duration::from_millis(20);
+
+/// The thread that writes tables out, for as long as the engine is open.
+pub struct Flusher {
+    state: Arc<EngineState>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl Flusher {
+    /// Starts it.
+    pub fn start(state: Arc<EngineState>) -> std::io::Result<Flusher> {
+        let works_for = state.clone();
+        let thread = std::thread::Builder::new().name("flush".into()).spawn(move || run(&works_for))?;
+        Ok(Flusher { state, thread: Some(thread) })
+    }
+}
+
+impl Drop for Flusher {
+    /// A table that is being written out is finished; others stay in the log.
+    fn drop(&mut self) {
+        self.state.closing.store(true, Ordering::Release);
+        self.state.wake();
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
+fn run(state: &EngineState) {
+    loop {
+        let deferred_closes = std::mem::take(&mut *state.deferred_closes.lock());
+        drop(deferred_closes);
+        state.preallocated.fill();
+        let Some(full) = state.next_full() else { return };
+        let written = catch_unwind(AssertUnwindSafe(|| state.write_out(&full)));
+        if let Err(why) = written.unwrap_or_else(|_| Err("fjall panicked".to_owned())) {
+            tracing::error!(
+                why,
+                "a table could not be written out; its content stays in the log; see to this node's disk"
+            );
+            state.fail(&why);
+            return;
+        }
+        state.write_delay.lock().wrote_out(state.opened.elapsed());
+    }
+}
+
+impl EngineState {
+    /// The oldest full table, when there is one; `None` if it is time to go.
+    fn next_full(&self) -> Option<Arc<LoggedTable>> {
+        let mut waiting = self.waiting.lock();
+        loop {
+            if self.closing.load(Ordering::Acquire) {
+                return None;
+            }
+            let crowded = self.tables.objects().is_behind();
+            let oldest = self.memory.read().full.front().cloned();
+            if oldest.is_some() {
+                // Waiting for compaction is part of how long it takes.
+                self.write_delay.lock().begin(self.opened.elapsed());
+            }
+            match (oldest, crowded) {
+                (Some(full), false) => return Some(full),
+                (Some(_), true) => drop(self.changed.wait_for(&mut waiting, RUNS_PAUSE)),
+                (None, _) => self.changed.wait(&mut waiting),
+            }
+        }
+    }
+
+    /// Has saved what is derived from a table's records, as soon as there is somebody who does. False: it is time to go.
+    fn save_checkpoint(&self, full: &LoggedTable) -> bool {
+        let Some(checkpoint) = &self.checkpoint else { return true };
+        let mut pause = RETRY_PAUSES.0;
+        loop {
+            let goes_on = match checkpoint.save(full.last) {
+                Some(Ok(())) => return true,
+                Some(Err(error)) => {
+                    tracing::warn!(%error, "a checkpoint could not be saved; it is tried again, and memory is not written out before; see to this node's disk");
+                    self.rest(&mut pause)
+                }
+                None => {
+                    let mut short = CHECKPOINT_PAUSE;
+                    self.rest(&mut short)
+                }
+            };
+            if !goes_on {
+                return false;
+            }
+        }
+    }
+
+    /// Waits before something is tried again; the next time twice as long. False: it is time to go.
+    fn rest(&self, pause: &mut Duration) -> bool {
+        let mut waiting = self.waiting.lock();
+        if !self.closing.load(Ordering::Acquire) {
+            self.changed.wait_for(&mut waiting, *pause);
+        }
+        *pause = (*pause * 2).min(RETRY_PAUSES.1);
+        !self.closing.load(Ordering::Acquire)
+    }
+
+    /// Writes the objects of a table out. When that fails (no space, no descriptors) nothing was added, and it is tried again: what
+    /// the table has is in memory and in the log. False: it is time to go.
+    fn write_objects(&self, full: &LoggedTable) -> bool {
+        let mut pause = RETRY_PAUSES.0;
+        loop {
+            let entries = self.memtable.of_table(full.number);
+            let Err(error) = self.tables.ingest(Keyspace::Objects, entries, |entry| (entry.key(), entry.value()))
+            else {
+                return true;
+            };
+            tracing::warn!(%error, pause_ms = pause.as_millis() as u64, "a memtable could not be written out; it is tried again, and writes wait when memory is full; see to this node's disk");
+            if !self.rest(&mut pause) {
+                return false;
+            }
+        }
+    }
+
+    /// Writes a table out, then forgets it and its part of the log.
+    fn write_out(&self, full: &LoggedTable) -> Result<(), String> {
+        // Before anything on disk names them.
+        self.doubt.heard(self.blobs.sync()).map_err(|error| error.to_string())?;
+        if !self.save_checkpoint(full) || !self.write_objects(full) {
+            return Ok(());
+        }
+        let failed = |error: StorageError| error.to_string();
+        // Of records that were replaced meanwhile only the newer ones are left, and those may be in the log alone.
+        self.sync_log_after(full).map_err(|error| error.to_string())?;
+        for space in [Keyspace::Hints, Keyspace::Meta] {
+            let all = full.table.part(space, &[], None);
+            self.tables.ingest(space, all.entries(), |entry| *entry).map_err(failed)?;
+        }
+        let forgotten = self.memory.write().full.pop_front();
+        drop(forgotten);
+        self.memtable.mark_flushed(full.number);
+        self.wake();
+        wal::delete(&self.log_folder, &full.segments).map_err(|error| error.to_string())?;
+        self.values.delete(&full.segments).map_err(|error| error.to_string())?;
+        self.count_log_bytes();
+        Ok(())
+    }
+
+    /// Forces the log to disk from where a table's part of it ends.
+    fn sync_log_after(&self, full: &LoggedTable) -> std::io::Result<()> {
+        let after = |number: &u64| full.segments.last().is_none_or(|last| number > last);
+        let numbers: Vec<u64> = {
+            let memory = self.memory.read();
+            let segments = memory.full.iter().flat_map(|full| &full.segments).chain(&memory.segments);
+            segments.copied().filter(after).collect()
+        };
+        self.syncing.store(true, Ordering::Relaxed);
+        let values = self.blobs.sync().and_then(|()| self.values.reopened(&numbers));
+        let synced = values.and_then(|values| values.iter().try_for_each(|value| value.sync_data()));
+        let sync = |number: &u64| wal::sync(&[wal::reopened(&self.log_folder, *number)?]);
+        let synced = synced.and_then(|()| numbers.iter().try_for_each(sync));
+        self.syncing.store(false, Ordering::Relaxed);
+        self.doubt.heard(synced)
+    }
+}
