@@ -34,10 +34,11 @@ fn commands_after_a_start_read_few_pages(mut cluster: Cluster) {
     fill(&mut connection, "SADD s", |number| format!("m{number}"));
     fill(&mut connection, "ZADD z", |number| format!("{number} m{number}"));
     fill(&mut connection, "RPUSH l", |number| number.to_string());
-    ["stored", "renamed", "set"]
+    ["stored", "renamed", "set", "sorted", "weighed", "near"]
         .iter()
         .for_each(|key| fill(&mut connection, &format!("SADD {key}"), |number| number.to_string()));
     connection.done("SADD few m7 other");
+    connection.done("GEOADD places 13 52 Berlin");
     wait_until_written_back(&cluster);
     cluster.nodes.iter_mut().for_each(|node| assert!(node.sigterm().success()));
     cluster.start_all();
@@ -64,14 +65,20 @@ fn commands_after_a_start_read_few_pages(mut cluster: Cluster) {
         ("GET h", "WRONGTYPE"),
         ("APPEND s more", "WRONGTYPE"),
         ("INCR z", "WRONGTYPE"),
+        ("PFADD h more", "WRONGTYPE"),
+        ("PFCOUNT s", "WRONGTYPE"),
+        ("PFMERGE estimate z", "WRONGTYPE"),
         ("SETNX l value", "0"),
+        ("SORT few ALPHA STORE sorted", "3"),
+        ("SORT few BY weight-* STORE weighed", "3"),
+        ("GEORADIUS places 13 52 1 km STORE near", "1"),
         ("RENAMENX few h", "0"),
         ("SUNIONSTORE stored few", "3"),
         ("RENAME stored renamed", "OK"),
         ("SCARD renamed", "3"),
         ("SET set value XX", "OK"),
         ("GET set", "value"),
-        ("DBSIZE", "8"),
+        ("DBSIZE", "12"),
         ("DEL z", "1"),
         ("SET s plain", "OK"),
     ] {
@@ -88,7 +95,7 @@ fn commands_after_a_start_read_few_pages(mut cluster: Cluster) {
         wait::until("the tombstones are forgotten", 60, || info::total(&cluster, "tombstones_reaped") >= nodes);
     }
     let read = info::total(&cluster, "pages_read");
-    assert!((10..80 * nodes).contains(&read), "nothing reads the rest in the background: {read} pages");
+    assert!((10..100 * nodes).contains(&read), "nothing reads the rest in the background: {read} pages");
 }
 
 #[test]

@@ -34,7 +34,7 @@ use bytes::Bytes;
 use changing::Changing;
 use excerpt::Excerpt;
 use joining::Join;
-use many::{Many, answer};
+use many::{Many, answer, without_members};
 use smallvec::{SmallVec, smallvec};
 use std::sync::Arc;
 use taking::Taking;
@@ -190,8 +190,8 @@ fn begin(context: &mut CommandContext, words: &[Bytes]) -> Result<Step, Reply> {
             });
             let targets = targets.collect::<Result<Vec<Target>, Reply>>()?;
             let by_excerpts = moves(entry) && context.server.coordinator.nodes_lacking(KNOWS_EXCERPTS).is_empty();
-            let (excerpt, stores) = (by_excerpts.then_some(needs), entry.name.ends_with("store"));
-            let many = Many { request, evaluate, targets, excerpt, stores };
+            let (excerpt, without_members) = (by_excerpts.then_some(needs), without_members(entry));
+            let many = Many { request, evaluate, targets, excerpt, without_members };
             match further_keys.filter(|_| has_pattern(words)) {
                 Some(further) => {
                     let others = Others { further, database: context.session.stored(), r: context.session.r };
@@ -248,9 +248,8 @@ struct Others {
 impl Others {
     /// Reads all that the command needs, then does what it has decided on.
     async fn run(self, many: Many, coordinator: &Arc<Coordinator>, acks: &AckLog) -> Result<Reply, Reply> {
-        let reads = many.targets.iter().map(|target| target.clone().operation(Act::Get)).collect();
         let mut held = Vec::new();
-        read_into(&mut held, coordinator.run(reads, acks).await, coordinator.now_ms())?;
+        read_into(&mut held, coordinator.run(many.reads().into_vec(), acks).await, coordinator.now_ms())?;
         let Request { words, resp3, seed, .. } = &many.request;
         let call = |now_ms| Call { words, now_ms, resp3: *resp3, seed: *seed };
         loop {

@@ -4,12 +4,14 @@ use super::argument::{Argument, key, string};
 use super::build::command;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group};
+use crate::command::collection::needs;
 
 const KEY: Argument = key("key");
 
 pub(super) const COMMANDS: &[Command] = &[
     command("pfadd", -2, WRITE | DENYOOM | FAST, Group::Hyperloglog)
         .one_key(&["RW", "insert"])
+        .needs(needs::existence)
         .costs("O(N) in the number of elements")
         .help("2.8.9", "Counts elements towards an estimate of how many different ones there were.")
         .takes_arguments(&[KEY, string("element").optional().multiple()]),

@@ -48,7 +48,7 @@ pub fn number(_words: &[Bytes]) -> Needs {
     Needs::Number
 }
 
-/// Whether there is a list at all.
+/// Whether there is a collection at all, and of what kind.
 pub fn existence(_words: &[Bytes]) -> Needs {
     Needs::First(1)
 }

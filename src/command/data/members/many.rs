@@ -6,8 +6,10 @@ use crate::command::arguments::target::Target;
 use crate::command::collection::{Call, Effect, Evaluate};
 use crate::command::failure;
 use crate::command::step::{Operations, Outcomes};
+use crate::command::table::Entry;
 use crate::message::operation::{Act, Outcome};
 use crate::resp::reply::Reply;
+use std::ops::Range;
 
 /// A command that looks at all its keys before it does anything.
 pub(super) struct Many {
@@ -16,8 +18,8 @@ pub(super) struct Many {
     pub(super) targets: Vec<Target>,
     /// What it has to see of each key, if an excerpt will do.
     pub(super) excerpt: Option<Needs>,
-    /// Whether its result takes the place of its first key.
-    pub(super) stores: bool,
+    /// The places of the keys whose members it has no use for: [`without_members`].
+    pub(super) without_members: Range<usize>,
 }
 
 impl Many {
@@ -27,8 +29,7 @@ impl Many {
             Some(needs) => excerpt::ask(needs, self.request.words.last().filter(|_| needs == Needs::Named).cloned()),
             None => Act::Get,
         };
-        // Of a destination it only matters whether it holds anything.
-        let act = |place| if place == 0 && self.stores { Act::GetString } else { act() };
+        let act = |place| if self.without_members.contains(&place) { Act::GetString } else { act() };
         self.targets.iter().enumerate().map(|(place, target)| target.clone().operation(act(place))).collect()
     }
 
@@ -42,6 +43,15 @@ impl Many {
     pub(super) fn evaluate_held(&self, held: &[Held], now_ms: u64) -> Result<Effect, Reply> {
         let Request { words, resp3, seed, .. } = &self.request;
         (self.evaluate)(&Call { words, now_ms, resp3: *resp3, seed: *seed }, held)
+    }
+}
+
+/// The places, among a command's keys, of destinations, of which it only matters whether they hold anything, and of strings.
+pub(super) fn without_members(entry: &Entry) -> Range<usize> {
+    match &entry.name[..] {
+        "pfcount" | "pfmerge" => 0..usize::MAX,
+        "sort" | "georadius" | "georadiusbymember" => 1..usize::MAX,
+        name => 0..usize::from(name.ends_with("store")),
     }
 }
 

@@ -185,7 +185,7 @@ mod tests {
         let request = Request { words, resp3: false, seed: 0, makes_room: false, needs: Needs::All, reserved: 0 };
         Taking {
             many: Many {
-                stores: false,
+                without_members: 0..0,
                 request,
                 evaluate,
                 targets: keys.iter().map(|key| target_named(key)).collect(),
