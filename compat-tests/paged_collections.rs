@@ -3,10 +3,13 @@
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};
 use crate::harness::{info, wait};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Each collection has some hundred pages.
 const MEMBERS: usize = 30_000;
+
+/// So many members are stored in chunks.
+const MANY: usize = 70_000;
 
 fn fill(connection: &mut Connection, command: &str, member: impl Fn(usize) -> String) {
     for start in (0..MEMBERS).step_by(1000) {
@@ -161,10 +164,8 @@ fn who_reads_slowly_sees_one_moment_of_a_collection_that_is_deleted() {
     assert!(told.items().iter().map(|element| element.text()).eq((0..MEMBERS).map(|number| format!("{number:0500}"))));
 }
 
-/// So many members are stored in chunks.
 #[test]
 fn very_long_collections_are_renamed_copied_and_stored() {
-    const MANY: usize = 70_000;
     let cluster = Cluster::start(3, &[("request-timeout-ms", "15000")]);
     let mut connection = cluster.connect(0);
     for start in (0..MANY).step_by(1000) {
@@ -199,4 +200,34 @@ fn very_long_collections_are_renamed_copied_and_stored() {
     assert!(writes_of("SUNIONSTORE z z s") <= 2, "half of it would lose the rest of its source");
     let moved = connection.done("LRANGE moved 0 -1");
     assert!(moved.items().iter().map(Value::text).eq((0..MANY).map(|number| number.to_string())));
+}
+
+#[test]
+fn a_rename_whose_chunks_fail_says_so_and_keeps_its_source() {
+    let cluster = Cluster::start(3, &[("request-timeout-ms", "15000")]);
+    let (mut renaming, mut other) = (cluster.connect(0), cluster.connect(0));
+    // Somebody puts a string in the place of the first chunks, unless all are there by then.
+    let interrupted = (0..10).find_map(|_| {
+        other.done("DEL new");
+        for start in (0..MANY).step_by(1000) {
+            let numbers: Vec<String> = (start..start + 1000).map(|number| number.to_string()).collect();
+            other.done(&format!("SADD old {}", numbers.join(" ")));
+        }
+        renaming.send(&["RENAME", "old", "new"]).unwrap();
+        let over = Instant::now() + Duration::from_secs(60);
+        while other.done("EXISTS new").integer() == 0 {
+            assert!(Instant::now() < over, "no chunk comes");
+        }
+        other.done("SET new text");
+        Some(renaming.receive().unwrap()).filter(Value::is_error)
+    });
+    let told = interrupted.expect("it is never interrupted");
+    let line = told.error();
+    assert!(line.starts_with("NOQUORUM ") && line.contains("another kind of value"), "{line}");
+    assert!(line.contains("may hold only a part of the members; delete the destination and repeat"), "{line}");
+    assert_eq!(other.done("SCARD old").integer(), MANY as i64);
+
+    other.done("DEL new");
+    other.done("RENAME old new");
+    assert_eq!((other.done("SCARD new").integer(), other.done("EXISTS old").integer()), (MANY as i64, 0));
 }

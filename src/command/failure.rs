@@ -119,7 +119,7 @@ fn prefix(failure: &Failure, too_few: &'static str) -> &'static str {
         Failure::WriteUnsure { .. } | Failure::ForwardLost | Failure::NotHome | Failure::InPart(_) => too_few,
         Failure::ClockSpent | Failure::Storage(_) => "MISCONF",
         Failure::SiblingsFull { .. } | Failure::ContextFull { .. } => "ERR",
-        Failure::ContextFromFuture | Failure::Damaged => "ERR",
+        Failure::ContextFromFuture | Failure::Damaged | Failure::RacedOut => "ERR",
         Failure::NotInteger | Failure::Overflow => "ERR",
         Failure::WrongType => "WRONGTYPE",
         Failure::CollectionFull { .. } | Failure::PositionFull => "ERR",
@@ -136,6 +136,7 @@ fn known(failure: &Failure) -> String {
         Failure::WriteUnsure { acknowledged, needed } => format!("{acknowledged} of {needed} replicas acknowledged"),
         Failure::ForwardLost => "the node this request was forwarded to did not answer".to_owned(),
         Failure::InPart(cause) => known(cause),
+        Failure::RacedOut => "the key changed too often while this command ran".to_owned(),
         Failure::SiblingsFull { limit } => {
             format!("the key holds {limit} concurrent values, as many as max-siblings allows")
         }
@@ -163,7 +164,7 @@ fn in_doubt(failure: &Failure) -> Option<&'static str> {
     match failure {
         Failure::WriteUnsure { .. } => Some("the write may still take effect"),
         Failure::ForwardLost => Some("the write may or may not have taken effect"),
-        Failure::InPart(_) => Some("the destination holds only a part of the members"),
+        Failure::InPart(_) => Some("the destination may hold only a part of the members"),
         _ => None,
     }
 }
@@ -184,8 +185,8 @@ fn advice(failure: &Failure) -> &'static str {
         }
         Failure::Storage(_) => "write through another node and look at this one's disk and log",
         Failure::Damaged => "try again when the other nodes are up, and look at this one's disk and log",
-        Failure::NotHome => "try again in a moment",
-        Failure::InPart(_) => "delete it and repeat the command",
+        Failure::NotHome | Failure::RacedOut => "try again in a moment",
+        Failure::InPart(_) => "delete the destination and repeat the command",
         Failure::NotInteger | Failure::Overflow | Failure::WrongType => "look at the value",
         Failure::CollectionFull { .. } => "spread it over several keys",
         Failure::PositionFull => "write the list anew",
@@ -224,6 +225,7 @@ mod tests {
             Failure::ValueTooLong,
             Failure::NoMemory,
             Failure::InPart(Box::new(TOO_FEW)),
+            Failure::RacedOut,
         ]
     }
 

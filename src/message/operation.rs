@@ -404,6 +404,8 @@ pub enum Failure {
     },
     /// A list's element would have a longer position than one may have; nothing was applied.
     PositionFull,
-    /// Of a very long collection the first chunks were stored, and the next one failed so. It never leaves its node.
+    /// Of a very long collection the first chunks were stored, or may have been, and one failed so. It never leaves its node.
     InPart(Box<Failure>),
+    /// A chunk was [raced](Outcome::Raced) as often as it is tried; nothing of it was applied. It never leaves its node.
+    RacedOut,
 }

@@ -4,7 +4,9 @@
 //!
 //! # Contract
 //! - Others see the collection grow. Once the outcome is there, it is what one write would have left, but for the order of members that have none.
-//! - Conditions are those of the first chunk. A later one that fails leaves those before it: [`Failure::InPart`].
+//! - Conditions are those of the first chunk. A later one that fails leaves those before it, and a first one in doubt may stay alone:
+//!   [`Failure::InPart`].
+//! - A chunk in doubt is not repeated: it could take effect after the command, and after a removal of its members.
 
 use super::waits::Times;
 use crate::causality::Context;
@@ -105,11 +107,16 @@ impl Coordinator {
             };
             let (mut outcomes, times) = self.run_from(operations, asker, Instant::now()).await;
             for (outcome, rest) in outcomes.iter_mut().zip(rests) {
-                if let (Outcome::Edited(edited), Some((rest, first))) = (&mut *outcome, rest) {
-                    match self.add_rest(first, rest, asker).await {
-                        Ok(context) => edited.context.join(&context),
-                        Err(failure) => *outcome = Outcome::Failed(Failure::InPart(Box::new(failure))),
+                let Some((rest, first)) = rest else { continue };
+                let stored = match outcome {
+                    Outcome::Edited(edited) => {
+                        self.add_rest(first, rest, asker).await.map(|context| edited.context.join(&context))
                     }
+                    Outcome::Failed(doubt @ (Failure::WriteUnsure { .. } | Failure::ForwardLost)) => Err(doubt.clone()),
+                    _ => continue,
+                };
+                if let Err(failure) = stored {
+                    *outcome = Outcome::Failed(Failure::InPart(Box::new(failure)));
                 }
             }
             (outcomes, Times { begun: now, ended: Instant::now(), ..times })
@@ -124,9 +131,9 @@ impl Coordinator {
             context = loop {
                 match self.run_from(vec![chunk.clone()], asker, Instant::now()).await.0.pop() {
                     Some(Outcome::Edited(edited)) => break edited.context,
-                    Some(Outcome::Raced) if attempts.next().is_some() => {}
                     Some(Outcome::Failed(failure)) => return Err(failure),
-                    _ => return Err(Failure::ForwardLost),
+                    _ if attempts.next().is_some() => {}
+                    _ => return Err(Failure::RacedOut),
                 }
             };
         }

@@ -196,6 +196,10 @@ impl Replica {
             Work::Write { if_absent: true, .. } if editing.object.shown(now_ms).is_some() => {
                 return Err(NotStored::Raced);
             }
+            // Since its command has looked. Members beside another type are kept by no index.
+            Work::Write { writes, .. } if adds_other_kind(writes, &editing.object, now_ms) => {
+                return Err(Failure::WrongType.into());
+            }
             Work::Write { writes, expiry, .. } => {
                 editing.write(writes, *expiry)?.map_err(|full| full.failure(bytes_max))?;
                 Vec::new()
@@ -228,6 +232,12 @@ impl Replica {
         let made = Made { told, entry, first: first.unwrap_or_default(), changes };
         Ok((Record { actor_epoch: Some(actor.actor_epoch), object }, made))
     }
+}
+
+/// Whether these begin by adding members to a key that holds another type.
+fn adds_other_kind(writes: &[Write], object: &Object<Held>, now_ms: u64) -> bool {
+    let Some(write @ Write::Change(kind, _)) = writes.first() else { return false };
+    !write.makes_room() && object.shown(now_ms).is_some_and(|shown| shown.kind() != Some(*kind))
 }
 
 /// What an edit has come to.
