@@ -71,12 +71,12 @@ pub struct Reassembly {
 }
 
 impl Reassembly {
-    /// Takes in a chunk, and gives its acknowledgement. A acknowledgement is given back as it is.
+    /// Takes in a chunk, and gives it back. An acknowledgement is only given back.
     pub fn take_in(&mut self, chunk: Frame, bytes_max: usize) -> Result<Frame, FrameError> {
-        if chunk.payload.is_empty() {
+        if chunk.is_ack() {
             return Ok(chunk);
         }
-        let mut rest = chunk.payload;
+        let mut rest = chunk.payload.clone();
         if rest.len() <= 4 || !(self.bytes.is_empty() || self.id == chunk.id) {
             return Err(FrameError::Kind);
         }
@@ -91,7 +91,7 @@ impl Reassembly {
             self.bytes.reserve(to_come.min(ahead).max(rest.len()));
         }
         self.bytes.extend_from_slice(&rest);
-        Ok(Frame { kind: Kind::Chunk, id: chunk.id, payload: Bytes::new() })
+        Ok(chunk)
     }
 
     /// How many bytes the body of the frame will have whose chunk came last.
@@ -145,8 +145,8 @@ mod tests {
                 let short = reader.next(&mut stream).unwrap().unwrap();
                 prop_assert_eq!((short.id, &short.payload[..]), (8, &b"short"[..]));
                 if chunk < chunks {
-                    let ack = Frame { kind: Kind::Chunk, id: 7, payload: Bytes::new() };
-                    prop_assert_eq!(reader.next(&mut stream), Ok(Some(ack)));
+                    let chunk = reader.next(&mut stream).unwrap().unwrap();
+                    prop_assert!((chunk.kind, chunk.id) == (Kind::Chunk, 7) && !chunk.is_ack());
                 }
             }
             let long = reader.next(&mut stream).unwrap().unwrap();

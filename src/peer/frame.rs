@@ -71,6 +71,13 @@ pub struct Frame {
     pub payload: Bytes,
 }
 
+impl Frame {
+    /// Whether it acknowledges a chunk.
+    pub fn is_ack(&self) -> bool {
+        self.kind == Kind::Chunk && self.payload.is_empty()
+    }
+}
+
 /// Bytes that are no frame. Nothing was acted on; the stream has lost its place and has to be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
@@ -142,8 +149,8 @@ impl FrameReader {
         FrameReader { bytes_max, reassembly: Reassembly::default() }
     }
 
-    /// Takes the next frame off `buffer`, or none if it has not all come yet. For a chunk that is the acknowledgement to be sent, or
-    /// one that has come. After an error the buffer is of no more use.
+    /// Takes the next frame off `buffer`, or none if it has not all come yet. A chunk is only to be acknowledged: its bytes come
+    /// again with its frame. After an error the buffer is of no more use.
     pub fn next(&mut self, buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
         Ok(match self.cut(buffer)? {
             Some(frame) if frame.kind == Kind::Chunk => Some(self.reassembly.take_in(frame, self.bytes_max)?),

@@ -68,6 +68,9 @@ pub const KNOWS_SPANS: u32 = 2048;
 /// The same: [reads of strings](crate::message::operation::Act::GetString).
 pub const KNOWS_STRING_READS: u32 = 4096;
 
+/// The same: answers that come in [chunks](super::chunks).
+pub(super) const KNOWS_CHUNKED_ANSWERS: u32 = 8192;
+
 /// All that this program knows beyond it.
 const KNOWS: u32 = KNOWS_PUTS
     | KNOWS_HEADS
@@ -81,7 +84,8 @@ const KNOWS: u32 = KNOWS_PUTS
     | KNOWS_DIFFERENCES
     | KNOWS_EXCERPTS
     | KNOWS_SPANS
-    | KNOWS_STRING_READS;
+    | KNOWS_STRING_READS
+    | KNOWS_CHUNKED_ANSWERS;
 
 type Seal = [u8; 32];
 

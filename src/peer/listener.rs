@@ -8,13 +8,15 @@
 //! - A connection on which a long frame stops half way for `Limits::silence` is closed.
 //! - When a node dials in a new incarnation, connections of its other incarnations are closed.
 
+use super::chunks::CHUNK_BYTES;
 use super::dial::{Connection, accept};
 use super::frame::{FrameError, FrameReader, HEAD_BYTES, Kind};
-use super::handshake::Hello;
+use super::handshake::{Hello, KNOWS_CHUNKED_ANSWERS};
 use super::long_frames::LongFrames;
 use super::outbox::{Hold, NotQueued, Outbox, OutgoingFrame, Size};
 use super::settings::{PeerSettings, PeerStats};
 use super::stream::Reader;
+use crate::admission::Lane;
 use crate::causality::NodeId;
 use crate::codec::body::Body;
 use crate::env::net::{TcpListener, TcpStream};
@@ -35,6 +37,9 @@ const CALL_WEIGHT_BYTES: usize = 1024;
 /// The pause after the system refused to accept (out of file descriptors, mostly).
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
+/// A longer answer with copies goes in chunks.
+const UNCUT_BYTES_MAX: usize = 16 * CHUNK_BYTES;
+
 /// What stands behind the listener. Its methods run on the connection's task and must not block.
 pub trait Service: Send + Sync + 'static {
     /// A call of `from`. `body` keeps its read buffer alive: copy what is to be kept. Answer later from any thread.
@@ -51,6 +56,8 @@ pub struct Answer {
     outbox: Arc<Outbox>,
     id: u64,
     hold: Option<Hold>,
+    /// Whether the asker takes answers in chunks.
+    takes_chunks: bool,
     /// That of the call, until it is answered.
     _memory: Option<Share>,
 }
@@ -58,7 +65,8 @@ pub struct Answer {
 impl Answer {
     /// Answers. Never blocks; if the connection is gone, so is the answer.
     pub fn send(self, body: impl Into<Body>) {
-        let body = body.into();
+        // Each says which call it answers.
+        let body = body.into().unordered();
         let stats = &self.settings.stats;
         let fits = body.len() < self.settings.limits.frame_bytes_max - HEAD_BYTES;
         let frame = || OutgoingFrame::new(Kind::Answer, self.id, body).counted(&self.settings.memory);
@@ -69,11 +77,30 @@ impl Answer {
             Err(NotQueued::Closed) => {}
         }
     }
+
+    /// Answers with copies that may be very long. Those go in chunks, one answer after the other: in one piece they would hold up all other answers, and
+    /// fill the queue so that these are dropped. Waits until those before have left, or the connection is gone.
+    pub async fn send_copies(mut self, copies: Vec<u8>) {
+        if copies.len() <= UNCUT_BYTES_MAX || !self.takes_chunks {
+            return self.send(copies);
+        }
+        let (share, mut body) = (self.settings.memory.holder(Lane::Replica).take(copies.len() as u64), Body::default());
+        body.put(&share.cover(copies.into()));
+        // While calls weigh too much nothing is read, nor the acknowledgements that those before need.
+        self.release();
+        self.outbox.room(Size::Long).await;
+        self.send(body);
+    }
+
+    /// The call weighs no more.
+    fn release(&mut self) {
+        self.hold.take().into_iter().for_each(|hold| self.outbox.release(hold));
+    }
 }
 
 impl Drop for Answer {
     fn drop(&mut self) {
-        self.hold.take().into_iter().for_each(|hold| self.outbox.release(hold));
+        self.release();
     }
 }
 
@@ -142,7 +169,7 @@ impl ListenerState {
             biased;
             () = outbox.closed() => {}
             _ = writer.join_next() => {}
-            () = self.read(line.hello.node_id, read, line.buffer, &outbox) => {}
+            () = self.read(&line.hello, read, line.buffer, &outbox) => {}
         }
     }
 
@@ -160,11 +187,12 @@ impl ListenerState {
         InboundGuard { shared: self, number }
     }
 
-    async fn read(&self, from: NodeId, mut read: Reader, mut buffer: BytesMut, outbox: &Arc<Outbox>) {
+    async fn read(&self, hello: &Hello, mut read: Reader, mut buffer: BytesMut, outbox: &Arc<Outbox>) {
+        let from = hello.node_id;
         let mut reader = FrameReader::new(self.settings.limits.frame_bytes_max);
         let mut long_frames = LongFrames::new(self.settings.memory.clone(), outbox.clone());
         loop {
-            if let Err(error) = self.dispatch(from, &mut reader, &mut buffer, &mut long_frames, outbox).await {
+            if let Err(error) = self.dispatch(hello, &mut reader, &mut buffer, &mut long_frames, outbox).await {
                 PeerStats::add(&self.settings.stats.frames_corrupt, 1);
                 tracing::warn!(peer = %from, "closing the peer's link: {error}");
                 return;
@@ -190,12 +218,13 @@ impl ListenerState {
 
     async fn dispatch(
         &self,
-        from: NodeId,
+        hello: &Hello,
         reader: &mut FrameReader,
         buffer: &mut BytesMut,
         long_frames: &mut LongFrames,
         outbox: &Arc<Outbox>,
     ) -> Result<(), FrameError> {
+        let (from, takes_chunks) = (hello.node_id, hello.knows & KNOWS_CHUNKED_ANSWERS != 0);
         while let Some(frame) = reader.next(buffer)? {
             PeerStats::add(&self.settings.stats.frames_in, 1);
             match frame.kind {
@@ -203,9 +232,11 @@ impl ListenerState {
                     let hold = Some(outbox.hold(frame.payload.len() + CALL_WEIGHT_BYTES));
                     let (settings, outbox, _memory) =
                         (self.settings.clone(), outbox.clone(), long_frames.whole(&frame));
-                    self.service.call(from, frame.payload, Answer { settings, outbox, id: frame.id, hold, _memory });
+                    let answer = Answer { settings, outbox, id: frame.id, hold, takes_chunks, _memory };
+                    self.service.call(from, frame.payload, answer);
                 }
                 Kind::Tell => self.service.tell(from, frame.payload),
+                Kind::Chunk if frame.is_ack() => outbox.ack(),
                 Kind::Chunk => long_frames.chunk(frame.id, reader.whole_bytes()),
                 Kind::Answer | Kind::Greeting => return Err(FrameError::Kind),
             }

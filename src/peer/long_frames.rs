@@ -7,10 +7,9 @@
 //! - What has come whole counts until its [`Share`] is dropped.
 //! - Who waited as long as [`Holder::reserve`] does is let in: whoever sent it has given up, and the link must be free for others.
 
-use super::frame::{Frame, Kind};
-use super::outbox::{Outbox, OutgoingFrame};
+use super::frame::Frame;
+use super::outbox::Outbox;
 use crate::admission::Lane;
-use crate::codec::body::Body;
 use crate::memory::{Holder, LARGE_BYTES, Memory, Share};
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -46,18 +45,13 @@ impl ChunkAcks {
     fn one(&self) {
         match &mut *self.held_back.lock() {
             Some(held_back) => *held_back += 1,
-            None => self.send(),
+            None => self.outbox.push_ack(self.id),
         }
     }
 
     fn admit(&self) {
         let held_back = self.held_back.lock().take();
-        (0..held_back.unwrap_or_default()).for_each(|_| self.send());
-    }
-
-    fn send(&self) {
-        // If it is not queued, nothing is read from here any more.
-        let _ = self.outbox.push(OutgoingFrame::new(Kind::Chunk, self.id, Body::default()));
+        (0..held_back.unwrap_or_default()).for_each(|_| self.outbox.push_ack(self.id));
     }
 }
 
@@ -111,7 +105,7 @@ impl LongFrames {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::peer::frame::HEAD_BYTES;
+    use crate::peer::frame::{HEAD_BYTES, Kind};
     use bytes::Bytes;
 
     fn frame(id: u64, bytes: usize) -> Frame {

@@ -148,7 +148,8 @@ impl Outbox {
         let bytes = HEAD_BYTES + body.len();
         let head = head.filter(|_| state.slow == 0 || body.is_unordered());
         let queued_bytes = if head.is_some() { state.queued_bytes } else { self.slow_load.load(Ordering::Relaxed) };
-        if queued_bytes > self.bytes_max {
+        // Acknowledgements are few, and who misses one sends no more chunks.
+        if queued_bytes > self.bytes_max && kind != Kind::Chunk {
             return Err(NotQueued::Full);
         }
         match head {
@@ -181,7 +182,13 @@ impl Outbox {
         Ok(state.batch)
     }
 
-    /// A chunk has arrived.
+    /// Queues the acknowledgement of a chunk that has come.
+    pub fn push_ack(&self, id: u64) {
+        // Refused only when the connection is gone.
+        let _ = self.push(OutgoingFrame::new(Kind::Chunk, id, Body::default().unordered()));
+    }
+
+    /// A chunk has arrived at the other end.
     pub fn ack(&self) {
         let mut state = self.state.lock();
         state.chunks_unacked = state.chunks_unacked.saturating_sub(1);

@@ -43,7 +43,7 @@ fn limited(identity: Identity, limits: Limits) -> Arc<PeerSettings> {
     Arc::new(PeerSettings::new(identity, limits, Memory::new(1 << 30), PeerSettings::random_seed()))
 }
 
-/// Answers each call with its body; keeps calls that begin with `?`, drops those that begin with `!`.
+/// Answers each call with its body; keeps calls that begin with `?`, drops those that begin with `!`, and takes those that begin with `*` for copies.
 #[derive(Default)]
 struct Echo {
     kept: Mutex<Vec<Answer>>,
@@ -56,6 +56,7 @@ impl Service for Echo {
         match body.first() {
             Some(b'?') => self.kept.lock().push(answer),
             Some(b'!') => drop(answer),
+            Some(b'*') => drop(tokio::spawn(answer.send_copies(body.to_vec()))),
             _ => answer.send(body.to_vec()),
         }
     }
@@ -173,6 +174,27 @@ async fn only_unordered_bodies_overtake_a_long_body() {
         assert_eq!(timeout(SOON, answered.recv()).await.expect("in time"), Some((name, true)));
     }
     assert_eq!(link.queued_bytes(), 0);
+}
+
+#[tokio::test]
+async fn long_copies_come_one_after_the_other_and_no_answer_is_dropped_for_them() {
+    let limits = Limits { load_bytes_max: 1 << 20, queue_bytes_max: 2 << 20, ..Limits::default() };
+    let node = TestNode::open("127.0.0.1:0", limited(identity(2), limits)).await;
+    let (link, mut changes) = link_to(&node.address, &settings(identity(1)), 2);
+    change(&mut changes).await;
+    let copies = [1, 2, 3].map(|number| {
+        let (link, mut body) = (link.clone(), Body::from(vec![b'*']));
+        // Chunks go both ways at a time.
+        body.put(&vec![number; 40 * CHUNK_BYTES].into());
+        tokio::spawn(async move { link.ask(body.clone(), SOON).await == Ok(body.into_bytes()) })
+    });
+    while !copies.iter().all(JoinHandle::is_finished) {
+        assert_eq!(link.ask(Body::from(vec![1]).unordered(), SOON).await, Ok(Bytes::from_static(&[1])));
+    }
+    for is_same in copies {
+        assert!(is_same.await.unwrap());
+    }
+    assert_eq!(PeerStats::read(&node.settings.stats.answers_dropped), 0);
 }
 
 #[tokio::test]

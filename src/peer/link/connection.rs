@@ -47,7 +47,8 @@ impl Link {
             let next = loop {
                 match reader.next(&mut buffer) {
                     Ok(Some(frame)) if frame.kind == Kind::Answer => answers.push((frame.id, frame.payload)),
-                    Ok(Some(frame)) if frame.kind == Kind::Chunk => outbox.ack(),
+                    Ok(Some(frame)) if frame.is_ack() => outbox.ack(),
+                    Ok(Some(frame)) if frame.kind == Kind::Chunk => outbox.push_ack(frame.id),
                     Ok(Some(_)) => break Err(FrameError::Kind),
                     Ok(None) => break Ok(()),
                     Err(error) => break Err(error),
