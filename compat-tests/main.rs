@@ -37,6 +37,7 @@ mod protection;
 mod protocol;
 mod pubsub;
 mod quorum;
+mod repaired_collections;
 mod retries;
 mod scan;
 mod secrets;

@@ -32,3 +32,18 @@ pub mod flush_purge;
 pub mod reap;
 pub mod pauses;
 pub mod transfer;
+
+use crate::replica::write::edit::COLLECTION_BYTES_MAX;
+use std::time::Duration;
+
+/// How much longer an answer may take that brings so many bytes of copies, or says that they are stored. Members are the slowest: 4 MB a second.
+const fn time_to_merge(bytes: usize) -> Duration {
+    Duration::from_millis((bytes >> 12) as u64)
+}
+
+/// How long a page of another home's copies may take. One of them may be the longest collection.
+const COPIES_TIMEOUT: Duration = Duration::from_secs(30).saturating_add(time_to_merge(COLLECTION_BYTES_MAX));
+
+/// How often copies are asked for within one [epoch](crate::replica::gc::in_flight), when the GC watermark has risen while they were on their way. The epoch stops
+/// that soon; each in a new one, a long collection would be too old whenever it came.
+const ASKED_MAX: usize = 4;

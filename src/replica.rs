@@ -61,6 +61,7 @@ use slot_counter::SlotCounters;
 use smallvec::SmallVec;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use write::merge::SlowMerges;
 
 /// What this node did with its copies since it started.
 #[derive(Debug, Default)]
@@ -123,6 +124,7 @@ pub struct Replica {
     is_retired: AtomicBool,
     damaged_values: DamagedValues,
     index_loader: IndexLoader,
+    slow_merges: SlowMerges,
     /// What the copies add up to.
     pub trees: Trees,
     /// Who compares with this node now.
@@ -153,6 +155,7 @@ impl Replica {
         Replica {
             store,
             index_loader: IndexLoader::default(),
+            slow_merges: SlowMerges::default(),
             tag,
             clock: Arc::new(clock),
             actor_epochs_valid_from: AtomicU64::new(actor_epochs_valid_from.0),

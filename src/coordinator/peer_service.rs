@@ -7,6 +7,7 @@ use super::request::route;
 use crate::causality::NodeId;
 use crate::codec::Damaged;
 use crate::configuration::Phase;
+use crate::env::spawn_blocking;
 use crate::key::StorageKey;
 use crate::message::control::{Control, Refusal};
 use crate::message::data::{self, read_requests};
@@ -90,8 +91,8 @@ fn not_yet(body: &Bytes, answer: Answer) {
                 answer.send(forward::answer_body(&refused));
             }
         }
-        // There is nothing to count, list or compare yet.
-        Some(Question::Count | Question::Keys | Question::Reconcile) => answer.send(Vec::new()),
+        // There is nothing to count, list, compare or copy yet.
+        Some(Question::Count | Question::Keys | Question::Reconcile | Question::Rebuild) => answer.send(Vec::new()),
         _ => {}
     }
 }
@@ -112,8 +113,10 @@ fn control(coordinator: &Coordinator, from: NodeId, body: &[u8], answer: crate::
 fn replicate(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_puts: bool, answer: Answer) {
     let replica = &coordinator.replica;
     let reading = replica.fetch_ahead(requests.iter().map(data::Request::key));
-    if reading.is_none() && indexed_keys(&requests).all(|key| replica.index_state(key) != IndexState::Cold) {
-        return serve(coordinator, requests, are_puts, answer);
+    let is_slow = requests.iter().any(|request| replica.is_slow(request));
+    if !is_slow && reading.is_none() && indexed_keys(&requests).all(|key| replica.index_state(key) != IndexState::Cold)
+    {
+        return serve(coordinator, requests, (are_puts, false), answer);
     }
     let (epoch, coordinator) = (replica.in_flight.enter(), coordinator.clone());
     tokio::spawn(async move {
@@ -124,7 +127,9 @@ fn replicate(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_p
         for key in indexed_keys(&requests) {
             coordinator.replica.load_index(key).await;
         }
-        serve(&coordinator, requests, are_puts, answer);
+        let serving = move || serve(&coordinator, requests, (are_puts, is_slow), answer);
+        // After a panic nothing is answered, and the asker's deadline speaks.
+        if is_slow { drop(spawn_blocking(serving).await) } else { serving() }
     });
 }
 
@@ -136,7 +141,12 @@ fn indexed_keys(requests: &[data::Request]) -> impl Iterator<Item = &StorageKey>
     })
 }
 
-fn serve(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_puts: bool, answer: Answer) {
+fn serve(
+    coordinator: &Arc<Coordinator>,
+    requests: Vec<data::Request>,
+    (are_puts, is_slow): (bool, bool),
+    answer: Answer,
+) {
     let view = coordinator.view();
     // Others may hear of the switch first. Were they refused here, fallbacks would count in its place, and those have nothing.
     let copies = view.phase == Phase::Transfer && !coordinator.membership.is_complete(&view);
@@ -152,7 +162,8 @@ fn serve(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_puts:
     let runtime = tokio::runtime::Handle::current();
     coordinator.replica.serve(requests, are_puts, terms, move |mut answers, old| {
         if old.is_empty() {
-            return answer.send(data::answers_body(&answers));
+            let body = data::answers_body(&answers);
+            return if is_slow { drop(runtime.spawn(answer.send_copies(body))) } else { answer.send(body) };
         }
         let epoch = served.replica.in_flight.enter();
         runtime.spawn(async move {
@@ -196,7 +207,7 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Answer
             tokio::spawn(async move {
                 let page = rebuild::serve(&coordinator.membership, coordinator.replica.clone(), from, request).await;
                 // Nothing is no page: whoever asked turns to another home at once.
-                answer.send(page.unwrap_or_default());
+                answer.send_copies(page.unwrap_or_default()).await;
             });
         }),
         Some(Question::Exchange) => ExchangeRequest::read(&rest).map(|request| {
@@ -209,7 +220,7 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Answer
         Some(Question::Reconcile) => ReconcileRequest::read(&rest).map(|request| {
             tokio::spawn(async move {
                 let body = reconcile::serve(&coordinator.replica, &coordinator.view(), from, request).await;
-                answer.send(body.unwrap_or_default());
+                answer.send_copies(body.unwrap_or_default()).await;
             });
         }),
         Some(Question::Durable) => {

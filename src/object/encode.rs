@@ -111,6 +111,22 @@ impl<V: Value> Object<V> {
     }
 }
 
+/// As [`Object::has_members`], of an object's bytes. They are read up to the first member.
+pub(super) fn has_members(mut reader: Reader<'_>) -> Result<bool, Damaged> {
+    if reader.u8()? != VERSION_OF_MEMBERS {
+        return Ok(false);
+    }
+    read_lifetime(&mut reader)?;
+    let (context, mut siblings) = (read_entries(&mut reader)?.iter().map(entry).collect(), Vec::<Sibling>::new());
+    for _ in 0..reader.count(SIBLING_BYTES_MIN)? {
+        Sibling::read(&context, true, &mut reader, &mut siblings)?;
+        if siblings.last().is_some_and(|sibling| sibling.name.is_some()) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 impl<V: Value> Sibling<V> {
     /// A guess at its length.
     pub(super) fn encoded_bytes(&self) -> usize {

@@ -68,6 +68,11 @@ pub struct Indexed {
 impl Indexed {
     /// Indexes a record; `None` if it is no collection, or one that is not indexed.
     pub fn of(Record { actor_epoch, object }: Record) -> Option<Indexed> {
+        Indexed::of_object(&object, actor_epoch)
+    }
+
+    /// The same for who still needs the object.
+    pub fn of_object(object: &Object<Held>, actor_epoch: Option<Hlc>) -> Option<Indexed> {
         let kind = object.siblings.iter().find_map(Sibling::kind)?;
         let lowest = object.siblings.first()?.dot.hlc;
         let newest = object.deadlines().newest();
@@ -87,7 +92,7 @@ impl Indexed {
             digests: 0,
             changes: 0,
             bytes: Object::<Held> { context: object.context.clone(), ..Object::default() }.encoded_bytes(),
-            context: object.context,
+            context: object.context.clone(),
         };
         let key = |sibling| entry::key(kind, name_of(sibling).unwrap_or_default());
         let mut siblings: Vec<_> = object.siblings.iter().map(|sibling| (key(sibling), sibling)).collect();

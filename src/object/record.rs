@@ -13,7 +13,7 @@
 //! and says where they are, so nobody reads them who does not want them.
 
 use super::Object;
-use super::encode::VERSION_OF_MEMBERS;
+use super::encode::{VERSION_OF_MEMBERS, has_members};
 use super::packed::Packed;
 use super::value::{Apart, Held, Value};
 use crate::causality::Hlc;
@@ -125,6 +125,14 @@ pub fn packed_unchecked(record: &[u8]) -> Option<Packed<'_>> {
 /// A collection whose record has at least so many bytes may be changed by [deltas](super::delta) behind it. In a simulation a few members are enough.
 pub const LONG_BYTES: usize = if cfg!(feature = "simulation") { 200 } else { 8 << 10 };
 
+/// To look at all members of a longer one takes more than a few milliseconds: that is done on a thread that serves nobody, and without the key's lock.
+pub const SLOW_BYTES: usize = if cfg!(feature = "simulation") { 2 * LONG_BYTES } else { 256 << 10 };
+
+/// Whether these are the bytes of an object with members, and [many](SLOW_BYTES).
+pub fn is_slow_collection(object: &[u8]) -> bool {
+    object.len() > SLOW_BYTES && object[0] == VERSION_OF_MEMBERS
+}
+
 /// Whether it is the record of a long collection: one that has all members, or the root of their pages.
 pub fn is_long_collection(record: &[u8]) -> bool {
     is_root(record) || (record.len() >= LONG_BYTES && record[0] == WHOLE && record[HEADER_BYTES] == VERSION_OF_MEMBERS)
@@ -166,13 +174,11 @@ pub fn separate<E>(
     write: &mut dyn FnMut(&Bytes) -> Result<Apart, E>,
 ) -> Result<Option<Bytes>, E> {
     let body = record.len().checked_sub(SEAL_BYTES).filter(|bytes| *bytes >= bytes_min.max(HEADER_BYTES));
+    // Commands look at all members. To read a million would hold up every commit.
+    let body = body.filter(|body| has_members(Reader::within(&record[HEADER_BYTES..*body], record)) != Ok(true));
     let Some(Ok(read)) = body.map(|body| Record::<Held>::read(Reader::within(&record[..body], record))) else {
         return Ok(None);
     };
-    if read.object.has_members() {
-        // Commands look at all of them.
-        return Ok(None);
-    }
     let mut is_any = false;
     let object = read.object.with(|value| match value {
         Held::Here(value) if value.len() >= bytes_min => {

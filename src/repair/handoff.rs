@@ -17,7 +17,7 @@ use crate::membership::Membership;
 use crate::membership::view::{Policies, View};
 use crate::message::data::{Answer, Refusal, Requests, read_answers};
 use crate::peer::link::CallError;
-use crate::repair::hint_limits;
+use crate::repair::{hint_limits, time_to_merge};
 use crate::replica::Replica;
 use crate::replica::hints::{HintedCopy, HintedPage};
 use crate::ring::Ring;
@@ -208,7 +208,11 @@ async fn send(view: &View, kept: &[HintedCopy]) -> Sent {
         let (told, hear) = oneshot::channel::<Result<Bytes, CallError>>();
         let done = move |result| drop(told.send(result));
         match view.nodes[node].link.as_ref().filter(|_| view.nodes[node].is_reachable()) {
-            Some(link) => link.call(frame.requests.into_body(), PAGE_TIMEOUT, Box::new(done)),
+            Some(link) => {
+                let body = frame.requests.into_body();
+                let timeout = PAGE_TIMEOUT + time_to_merge(body.len());
+                link.call(body, timeout, Box::new(done));
+            }
             None => done(Err(CallError::NotSent)),
         }
         answers.push((node, frame.copies, hear));

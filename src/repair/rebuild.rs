@@ -14,11 +14,12 @@
 //!   not asked, and do not answer. When partitions are split meanwhile, all begin anew.
 //! - Pages are bounded, asked one at a time, and asked again when a home is away; a partition done stays done.
 
+use super::COPIES_TIMEOUT;
 use crate::causality::{Dot, Hlc, NodeId};
 use crate::env::spawn_blocking;
 use crate::key::{Partition, Partitions, StorageKey};
 use crate::membership::Membership;
-use crate::membership::view::View;
+use crate::membership::view::{Policies, View};
 use crate::message::data::Refusal;
 use crate::message::rebuild::{Page, RebuildRequest};
 use crate::object::Object;
@@ -33,9 +34,6 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::Xxh3;
-
-/// How long a page may take.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long to wait before homes that were away are asked again.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -224,52 +222,56 @@ async fn copy(
         let _epoch = replica.in_flight.enter();
         // Nothing can be forgotten that this node is still to be given: its GC watermark stands still.
         let gc_watermark = replica.gc_watermark().max(Hlc(1));
-        let Ok(answer) = link.ask(body, PAGE_TIMEOUT).await else { return Ok(Copied::Broken) };
+        let Ok(answer) = link.ask(body, COPIES_TIMEOUT).await else { return Ok(Copied::Broken) };
         let Ok(page) = Page::read(&answer) else { return Ok(Copied::Broken) };
         replica.throttle.take(Task::Rebuild, answer.len() as u64).await;
         after = page.objects.last().map(|(key, _)| key.clone());
         let more = page.more;
-        let (mut objects, mut damaged) = (Vec::with_capacity(page.objects.len()), Vec::new());
-        for (key, object) in page.objects {
-            match Object::decode(&object) {
-                Ok(object) => objects.push((key, object)),
-                Err(_) => damaged.push(key),
-            }
-        }
         if page.rebuilding {
             copied = Copied::Rebuilding;
-        } else {
-            given.damaged.extend(damaged);
-            for (key, object) in &objects {
-                given.siblings.extend(object.siblings.iter().map(|sibling| hash(key, &sibling.dot)));
-            }
-            if std::mem::take(&mut first) {
-                given.gc_watermark = given.gc_watermark.max(page.gc_watermark);
-            }
+        } else if std::mem::take(&mut first) {
+            given.gc_watermark = given.gc_watermark.max(page.gc_watermark);
         }
-        let gc_watermark = if page.rebuilding { Hlc(0) } else { gc_watermark };
-        store(replica, view, objects, gc_watermark).await?;
+        let (merger, policies, mut noted) = (replica.clone(), view.policies, std::mem::take(given));
+        // One copy may have a million members.
+        let merging = spawn_blocking(move || (merge(&merger, &policies, page, gc_watermark, &mut noted), noted));
+        let (batch, noted) = merging.await.map_err(|error| NotRebuilt::Storage(error.to_string()))?;
+        *given = noted;
+        commit(replica, batch?).await?;
         if !more || after.is_none() {
             return Ok(copied);
         }
     }
 }
 
-async fn store(
-    replica: &Arc<Replica>,
-    view: &View,
-    objects: Vec<(StorageKey, Object)>,
+/// Merges the copies of a page, and notes what a complete home holds.
+fn merge(
+    replica: &Replica,
+    policies: &Policies,
+    page: Page,
     gc_watermark: Hlc,
-) -> Result<(), NotRebuilt> {
-    let mut batch = Batch::new();
-    for (key, object) in objects {
-        let conflict = view.policies[usize::from(key.database())].conflict;
+    given: &mut Given,
+) -> Result<Batch, NotRebuilt> {
+    let (mut batch, gc_watermark) = (Batch::new(), if page.rebuilding { Hlc(0) } else { gc_watermark });
+    for (key, object) in page.objects {
+        let Ok(object) = Object::decode(&object) else {
+            given.damaged.extend((!page.rebuilding).then_some(key));
+            continue;
+        };
+        if !page.rebuilding {
+            given.siblings.extend(object.siblings.iter().map(|sibling| hash(&key, &sibling.dot)));
+        }
+        let conflict = policies[usize::from(key.database())].conflict;
         match replica.merge(&mut batch, &key, object, gc_watermark, conflict, None) {
             // It stays where it is, at a home that rebuilds itself: the complete ones decide.
             Ok(()) | Err(Refusal::Old | Refusal::Rebuilding) => {}
             Err(refusal) => return Err(NotRebuilt::Storage(format!("{refusal:?}"))),
         }
     }
+    Ok(batch)
+}
+
+async fn commit(replica: &Arc<Replica>, batch: Batch) -> Result<(), NotRebuilt> {
     let (told, hear) = oneshot::channel();
     // Fsynced: once the last partition is rebuilt, the loss is forgotten.
     replica.submit(batch, true, move |result| drop(told.send(result)));

@@ -5,7 +5,7 @@
 //! - Where that cannot be done (an earlier release, no index, an expiry that has passed, no complete home), the caller is told, and moves the whole.
 //! - Whatever looks at every member does so on a thread that serves nobody.
 
-use crate::causality::{Hlc, NodeId};
+use crate::causality::{Actor, Hlc, NodeId};
 use crate::env::spawn_blocking;
 use crate::key::StorageKey;
 use crate::membership::view::View;
@@ -29,6 +29,8 @@ pub struct Pulled {
     pub is_changed: bool,
     /// It is the same as the other one's.
     pub is_same: bool,
+    /// The other one had seen all that is settled of it: so it holds every settled member that is left here.
+    pub knows_settled: bool,
 }
 
 /// Takes in what another home holds. `None`: the whole has to travel.
@@ -40,7 +42,7 @@ pub async fn pull(replica: &Arc<Replica>, link: &Link, key: &StorageKey) -> Resu
     // From before the home is asked: what it says is as good as read at it.
     let gc_watermark = replica.gc_watermark().max(Hlc(1));
     replica.load_index(key).await;
-    let outline = aside(replica, key, |replica, key| replica.snapshot_indexed(key)?.outline(key)).await;
+    let outline = aside(replica, key, |replica, key| replica.outline(key)).await;
     let Some(outline) = outline else { return Ok(None) };
     let request = request_body(key, Some(&outline));
     let asked_bytes = request.len();
@@ -50,10 +52,13 @@ pub async fn pull(replica: &Arc<Replica>, link: &Link, key: &StorageKey) -> Resu
     let (told, hear) = oneshot::channel();
     let pulled = aside(replica, key, move |replica, key| {
         let difference = read_difference(&answer).ok()?;
-        let (theirs, mut batch) = (difference.summary.digest, Batch::new());
-        let merged = replica.merge_difference(&mut batch, key, (&outline, difference), gc_watermark);
+        let (theirs, seen, mut batch) = (difference.summary.digest, difference.part.context.clone(), Batch::new());
+        let merged = replica.merge_difference(&mut batch, key, (&outline, difference), gc_watermark, None);
         replica.submit(batch, false, move |result| drop(told.send(result)));
-        merged.map(|own| Pulled { is_changed: own.digest != outline.summary.digest, is_same: own.digest == theirs })
+        let own = merged?;
+        let is_seen = |(actor, hlc): &(Actor, Hlc)| seen.get(actor).is_some_and(|at| at >= gc_watermark.min(*hlc));
+        let knows_settled = own.seen.entries().iter().all(is_seen);
+        Some(Pulled { is_changed: own.digest != outline.summary.digest, is_same: own.digest == theirs, knows_settled })
     });
     let pulled = pulled.await;
     let is_committed = matches!(hear.await, Ok(Ok(_)));

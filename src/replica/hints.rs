@@ -6,7 +6,7 @@
 //! ```
 //!
 //! # Contract
-//! - A hint goes only while the object is, byte for byte, the one its home has acknowledged. With the last hint of a key
+//! - A hint goes only while the object is the one its home has acknowledged: byte for byte, or a long collection by digest and context. With the last hint of a key
 //!   the whole record goes, in the same commit, unless this node is a home itself; the actor goes with it. Which is the last
 //!   is decided when no other hint of the key is on its way to or from the disk.
 //! - A write that notes a hint and a delivery that takes one away never overlap on a key, and reach the store in the order
@@ -17,12 +17,14 @@ mod usage;
 pub mod rescan;
 
 use super::Replica;
-use crate::causality::NodeTag;
+use crate::causality::{Context, NodeTag};
 use crate::handoff::ALL_HOMES;
 use crate::handoff::hint_limits::{HintLimits, HomeHints};
 use crate::key::StorageKey;
 use crate::object::Object;
-use crate::object::record::{Record, is_same, is_whole, object_bytes, whole_bytes};
+use crate::object::digest::Digest;
+use crate::object::indexed::Indexed;
+use crate::object::record::{Record, is_long_collection, is_same, is_whole, object_bytes, whole_bytes};
 use crate::storage::batch::{Batch, Edit};
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
@@ -82,12 +84,14 @@ pub struct HintedCopy {
     record: Option<Bytes>,
     /// The object's bytes, if the record does not have them all.
     object: Option<Bytes>,
+    /// The digest and the context of a long collection: by these its index tells whether it is still the same.
+    version: Option<(Digest, Context)>,
 }
 
 impl HintedCopy {
     /// A copy of a key, as its record is now.
     pub fn new(home: NodeTag, key: StorageKey, record: Option<Bytes>) -> HintedCopy {
-        HintedCopy { home, key, record, object: None }
+        HintedCopy { home, key, record, object: None, version: None }
     }
 
     /// How many bytes it is to carry.
@@ -225,12 +229,14 @@ impl Replica {
                 continue;
             };
             let record = self.store.get(key.as_bytes())?;
-            if let Some(Err(damage)) = record.as_ref().map(Record::decode) {
-                self.note_damage(&key, &damage);
+            let decoded = record.as_ref().map(Record::decode).transpose();
+            let Ok(decoded) = decoded.map_err(|damage| self.note_damage(&key, &damage)) else {
                 page.damaged = true;
                 continue;
-            }
-            let mut kept = HintedCopy::new(home, key, record);
+            };
+            let long = decoded.filter(|_| record.as_deref().is_some_and(is_long_collection));
+            let version = long.map(|Record { object, .. }| (object.digest(&key), object.context));
+            let mut kept = HintedCopy { version, ..HintedCopy::new(home, key, record) };
             if kept.record.as_ref().is_some_and(|record| !is_whole(record)) {
                 kept.object = self.object_now(&kept.key);
                 if kept.object.is_none() {
@@ -280,6 +286,9 @@ impl Replica {
         stays: impl Fn(&[NodeTag]) -> bool,
         done: Done,
     ) -> Result<bool, StorageError> {
+        if kept.version.is_some() {
+            self.store.load_index(kept.key.as_bytes())?;
+        }
         let held = self.hints.lock(&kept.key);
         if self.hints.closed.load(Ordering::Acquire) {
             return Err(StorageError::Stopped);
@@ -294,7 +303,23 @@ impl Replica {
             },
         };
         let mut batch = Batch::making_room();
-        let same = self.store.edit(&mut batch, kept.key.as_bytes(), |now| {
+        let same = match self.release_indexed(&mut batch, kept, keeps)? {
+            Some(same) => same,
+            None => self.release(&mut batch, kept, keeps)?,
+        };
+        if same {
+            self.store.put_meta(&mut batch, Keyspace::Hints, name(kept.home, &kept.key), None);
+            self.hints.usage.release(kept.home, kept.copy_bytes());
+            self.stats.hints_delivered.fetch_add(u64::from(kept.record.is_some()), Ordering::Relaxed);
+        }
+        self.submit(batch, false, done);
+        drop(held);
+        Ok(same)
+    }
+
+    /// Whether the record is still that copy; then it is removed, unless this node `keeps` it.
+    fn release(&self, batch: &mut Batch, kept: &HintedCopy, keeps: bool) -> Result<bool, StorageError> {
+        self.store.edit(batch, kept.key.as_bytes(), |now| {
             let same = match (&now, &kept.record) {
                 (Some(now), Some(then)) => is_same(now, then),
                 (now, then) => now == then,
@@ -305,15 +330,20 @@ impl Replica {
                 self.stats.copies_given_back.fetch_add(1, Ordering::Relaxed);
             }
             (same, Edit::Remove)
-        })?;
-        if same {
-            self.store.put_meta(&mut batch, Keyspace::Hints, name(kept.home, &kept.key), None);
-            self.hints.usage.release(kept.home, kept.copy_bytes());
-            self.stats.hints_delivered.fetch_add(u64::from(kept.record.is_some()), Ordering::Relaxed);
+        })
+    }
+
+    /// The same by the index of a long collection. `None` if that cannot tell.
+    fn release_indexed(&self, batch: &mut Batch, kept: &HintedCopy, keeps: bool) -> Result<Option<bool>, StorageError> {
+        let Some((digest, context)) = &kept.version else { return Ok(None) };
+        let is_same = |indexed: &Indexed| indexed.summary(&kept.key).digest == *digest && indexed.context() == context;
+        if !keeps && self.remove_indexed(batch, &kept.key, is_same)? {
+            self.stats.copies_given_back.fetch_add(1, Ordering::Relaxed);
+            return Ok(Some(true));
         }
-        self.submit(batch, false, done);
-        drop(held);
-        Ok(same)
+        let same =
+            self.store.edit_indexed(batch, kept.key.as_bytes(), |indexed| Some((is_same(indexed), Vec::new())))?;
+        Ok(same.filter(|same| keeps || !same))
     }
 
     /// Lets go of nothing from now on: whatever counts the keys after this counts them right. Waits for deletions that

@@ -9,6 +9,7 @@ use crate::key::StorageKey;
 use crate::message::data::{Answer, LONG_BYTES, ONE_OF_SEVERAL, Refusal, Request, looking, looks_for};
 use crate::object::Object;
 use crate::object::digest::Digest;
+use crate::object::record::{SLOW_BYTES, is_slow_collection};
 use crate::policy::Policy;
 use crate::storage::batch::Batch;
 use crate::storage::deltas::IndexState;
@@ -101,6 +102,15 @@ impl Replica {
             reply(answers, old);
         };
         self.submit(batch, sync, done);
+    }
+
+    /// Whether a request may need all members of a [slow](SLOW_BYTES) collection, its own or this node's.
+    pub fn is_slow(&self, request: &Request) -> bool {
+        match request {
+            Request::Write { key, object, .. } => is_slow_collection(object) || self.long_bytes(key) > SLOW_BYTES,
+            Request::Read { key, known } => self.long_bytes(key) > SLOW_BYTES && !self.is_too_long(key, *known),
+            Request::Compare { .. } | Request::WriteHead { .. } | Request::WriteChanges { .. } => false,
+        }
     }
 
     fn serve_one(&self, batch: &mut Batch, request: &Request, are_puts: bool, terms: Terms<'_>) -> Answer {

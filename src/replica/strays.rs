@@ -89,19 +89,24 @@ impl Replica {
 
     fn delete_stray(self: &std::sync::Arc<Self>, database: u8, name: Bytes) -> Result<bool, StorageError> {
         let Some(key) = StorageKey::from_bytes(name).filter(|key| key.database() == database) else { return Ok(false) };
+        if self.has_index(&key) {
+            self.store.load_index(key.as_bytes())?;
+        }
         let held = self.hints.lock(&key);
         // Also where one is just being noted, or let go of.
         if self.is_hinted(&key, |_| true)? != Some(false) {
             return Ok(false);
         }
         let mut batch = Batch::making_room();
-        let gone = self.store.edit(&mut batch, key.as_bytes(), |now| {
+        let remove = |now: Option<Bytes>| {
             let Some(record) = now else { return (false, Edit::Keep) };
             if let Ok(record) = Record::decode(&record) {
                 self.note_change(&key, &record.object, &Object::default());
             }
             (true, Edit::Remove)
-        })?;
+        };
+        let gone = (self.has_index(&key) && self.remove_indexed(&mut batch, &key, |_| true)?)
+            || self.store.edit(&mut batch, key.as_bytes(), remove)?;
         self.submit(batch, false, drop);
         drop(held);
         Ok(gone)

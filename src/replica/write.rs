@@ -1,15 +1,17 @@
-//! Local writes: a put stamps a new dot, an expiry sets a register, a merge takes in another replica's copy; for
-//! increments see [`increment`].
+//! Local writes: a put stamps a new dot, an expiry sets a register; for increments see [`increment`], for other replicas' copies
+//! [`merge`].
 
 pub mod increment;
 pub mod edit;
 pub mod indexed;
+mod difference;
 mod fast_path;
+pub(super) mod merge;
 mod overwrite;
 
-use super::clock::{FUTURE_MS_MAX, wall_ms};
+use super::Replica;
+use super::clock::FUTURE_MS_MAX;
 use super::slot_counter::KeyState;
-use super::{Refusal, Replica, refusal};
 use crate::causality::token::ENTRIES_MAX;
 use crate::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::key::StorageKey;
@@ -75,12 +77,6 @@ pub struct Expiry<'a> {
     pub at: Option<u64>,
 }
 
-/// A copy that comes from another node.
-enum Incoming {
-    Whole(Object),
-    Head(Head),
-}
-
 /// Why a write was not made here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NotStored {
@@ -98,15 +94,6 @@ impl From<Failure> for NotStored {
     fn from(failure: Failure) -> NotStored {
         NotStored::Failed(failure)
     }
-}
-
-/// A copy that comes from another node.
-struct Arriving {
-    copy: Incoming,
-    /// What was settled where and when it was read.
-    gc_watermark: Hlc,
-    /// Whether it was written just now, by the coordinator that sends it.
-    is_put: bool,
 }
 
 impl Replica {
@@ -167,138 +154,6 @@ impl Replica {
             Bytes::from(head)
         });
         Stored { head, ..stored }
-    }
-
-    /// As [`Replica::merge`] or [`Replica::merge_put`], of a copy without its values. If one of those is not here, nothing was changed: [`Refusal::Lacks`].
-    pub fn merge_head(
-        &self,
-        batch: &mut Batch,
-        key: &StorageKey,
-        head: Head,
-        (gc_watermark, is_put): (Hlc, bool),
-        conflict: Conflict,
-        home: Option<NodeTag>,
-    ) -> Result<(), Refusal> {
-        self.take_in(batch, key, Arriving { copy: Incoming::Head(head), gc_watermark, is_put }, conflict, home)
-    }
-
-    /// Takes in another replica's copy. A damaged record is replaced by it: the copy is at least something. `gc_watermark`: what
-    /// was settled where and when it was read; a lower one than a home's own, and the copy may be older than something
-    /// forgotten here: [`Refusal::Old`], and nothing was changed.
-    pub fn merge(
-        &self,
-        batch: &mut Batch,
-        key: &StorageKey,
-        object: Object,
-        gc_watermark: Hlc,
-        conflict: Conflict,
-        home: Option<NodeTag>,
-    ) -> Result<(), Refusal> {
-        self.take_in(
-            batch,
-            key,
-            Arriving { copy: Incoming::Whole(object), gc_watermark, is_put: false },
-            conflict,
-            home,
-        )
-    }
-
-    /// As [`Replica::merge`], for what a coordinator has written just now. Whatever is new lies above all that is settled;
-    /// else whoever has forgotten more would take it for old, and what overwrites it be forgotten before all have it. So such a
-    /// write is refused, by homes and by those who stand in for them: [`Refusal::Behind`], and nothing was changed.
-    pub fn merge_put(
-        &self,
-        batch: &mut Batch,
-        key: &StorageKey,
-        object: Object,
-        gc_watermark: Hlc,
-        conflict: Conflict,
-        home: Option<NodeTag>,
-    ) -> Result<(), Refusal> {
-        self.take_in(batch, key, Arriving { copy: Incoming::Whole(object), gc_watermark, is_put: true }, conflict, home)
-    }
-
-    fn take_in(
-        &self,
-        batch: &mut Batch,
-        key: &StorageKey,
-        Arriving { copy, gc_watermark, is_put }: Arriving,
-        conflict: Conflict,
-        home: Option<NodeTag>,
-    ) -> Result<(), Refusal> {
-        let (bytes, makes_room) = match &copy {
-            Incoming::Whole(object) => {
-                self.hear(object);
-                (object.encoded_bytes(), !object.has_value() || (is_put && object.has_just_made_room()))
-            }
-            Incoming::Head(head) => {
-                self.hear(head);
-                (head.encoded_bytes() + head.value_bytes(), !head.has_value() || (is_put && head.has_just_made_room()))
-            }
-        };
-        let own_gc_watermark = if home.is_none() { self.gc_watermark() } else { Hlc(0) };
-        if home.is_none() && !self.can_judge(gc_watermark) {
-            return Err(Refusal::Rebuilding);
-        }
-        // Only copies kept for others are measured.
-        let now_ms = home.map_or(0, |_| wall_ms());
-        #[cfg(feature = "simulation")]
-        let conflict = super::fault_injection::conflict(conflict);
-        batch.removing(makes_room);
-        if let (Incoming::Whole(object), None) = (&copy, home)
-            && self.has_index(key)
-            && self.merge_over_index(batch, key, object, conflict)
-        {
-            return Ok(());
-        }
-        let _held = self.hints.hold(key, home);
-        let flushed = self.flushes.version();
-        let merged = self.store.update(batch, key.as_bytes(), |old| {
-            let read = old.as_ref().map(Record::decode).transpose();
-            let damaged =
-                read.as_ref().map_err(|damage| self.note_damage(key, damage)).is_err() || self.damaged_values.has(key);
-            let mut record = read.ok().flatten().filter(|_| !damaged).unwrap_or_default();
-            let with_flushed = self.flushes.drop_flushed_keeping(key.database(), &mut record.object);
-            let object = match copy {
-                Incoming::Whole(object) => Some(object.into_held()),
-                Incoming::Head(head) => record.object.with_values(head),
-            };
-            let Some(mut object) = object else { return (Err(Refusal::Lacks), None) };
-            self.flushes.drop_flushed(key.database(), &mut object);
-            let (held, stored) = (&record.object, with_flushed.as_ref().unwrap_or(&record.object));
-            let is_behind = is_put && object.is_stable(self.collectable_up_to()) && held.would_change(&object);
-            #[cfg(feature = "simulation")]
-            let is_behind = is_behind && !super::fault_injection::takes_settled_stamps();
-            if is_behind {
-                return (Err(Refusal::Behind), None);
-            }
-            let is_old = gc_watermark < own_gc_watermark && object.has_forgotten(own_gc_watermark, held);
-            #[cfg(feature = "simulation")]
-            let is_old = is_old && !super::fault_injection::takes_old_copies();
-            if is_old {
-                return (Err(Refusal::Old), None);
-            }
-            #[cfg(feature = "simulation")]
-            let held = &super::fault_injection::with_counts_replaced(held, &object);
-            let mut merged = held.merged(object, conflict);
-            if merged.has_members() {
-                merged.end_expired(self.clock.now_ms());
-            }
-            if merged.may_have_garbage() {
-                merged.drop_reaped(own_gc_watermark, self.clock.drift_ms_max(), stored);
-            }
-            let brings_only_past = stored.siblings.is_empty() && merged.is_garbage(own_gc_watermark);
-            if !damaged && ((merged == *stored && old.is_some()) || brings_only_past) {
-                return (Ok(()), None);
-            }
-            self.note_change(key, stored, &merged);
-            self.damaged_values.remove(key);
-            (Ok(()), Some(keyed(key, &Record { actor_epoch: record.actor_epoch, object: merged })))
-        });
-        merged.map_err(|error| refusal("storing a copy failed", &error))??;
-        self.drop_flushed_since(flushed, batch, key);
-        self.note_hint(batch, key, home, bytes, now_ms);
-        Ok(())
     }
 
     /// Gives a write that was stored here a stamp above all that is settled, as far as this node knows by now. What has been
@@ -543,18 +398,23 @@ impl Replica {
 
     /// Keeps counters and trees in step with a record. Under the key's lock.
     pub(super) fn note_change(&self, key: &StorageKey, before: &Object<Held>, after: &Object<Held>) {
-        self.note_change_from(key, (before, before.digest(key)), after);
+        self.note_change_from(key, (before, before.digest(key)), (after, None));
     }
 
-    /// The same, of an object with this digest of which a part is enough to tell whether it lived, and for how long.
-    fn note_change_from(&self, key: &StorageKey, (before, digest): (&Object<Held>, Digest), after: &Object<Held>) {
+    /// The same, of an object with this digest of which a part is enough to tell whether it lived, and for how long. The new digest may be known, too.
+    fn note_change_from(
+        &self,
+        key: &StorageKey,
+        (before, digest): (&Object<Held>, Digest),
+        (after, new_digest): (&Object<Held>, Option<Digest>),
+    ) {
         if self.backfill.counts(key, after) {
             let was = KeyState::of(before);
             if was.lapses() && self.expired.is_watched() {
                 self.expired.note(key, before, after, self.clock.now_ms());
             }
             self.counts.change(key, was, KeyState::of(after));
-            self.trees.replace(key, digest, after.digest(key));
+            self.trees.replace(key, digest, new_digest.unwrap_or_else(|| after.digest(key)));
             self.gc_candidates.change(before, after);
         }
         self.flushes.seen.note(key.database(), after, self.tag);

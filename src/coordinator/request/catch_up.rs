@@ -171,7 +171,7 @@ impl Coordinator {
 
 async fn ask(node: &Node, requests: Requests, timeout: Duration) -> Option<Answer> {
     let answers = node.link.as_ref()?.ask(requests.into_body(), timeout).await.ok()?;
-    read_answers(&answers, 1).ok()?.pop()
+    spawn_blocking(move || read_answers(&answers, 1).ok()?.pop()).await.ok()?
 }
 
 #[cfg(test)]

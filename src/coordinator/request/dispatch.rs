@@ -13,6 +13,7 @@ use crate::message::data::ONE_OF_SEVERAL;
 use crate::message::operation::{Act, Basis, Failure, Operation, Outcome};
 use crate::mutation::{Mutation, is_broken};
 use crate::object::digest::Digest;
+use crate::object::record::SLOW_BYTES;
 use crate::object::summary::Summary;
 use crate::object::value::Length;
 use crate::policy::Policy;
@@ -31,6 +32,10 @@ const HEDGE_DELAY_UNMEASURED: Duration = Duration::from_millis(20);
 
 /// The least time they wait: below it timers are too coarse.
 const HEDGE_DELAY_MIN: Duration = Duration::from_millis(1);
+
+/// A longer collection is sent to a fallback only for a write that needs one. The fallback has to be given all of it, and gives all of it back; a home that returns
+/// needs no more than what it has missed.
+const HINTED_BYTES_MAX: usize = 16 * SLOW_BYTES;
 
 /// What the start of a batch gathers.
 pub struct Dispatch<'a> {
@@ -404,10 +409,13 @@ impl<'a> Dispatch<'a> {
             // In no ring: what it acknowledged would go with it. Whoever has forwarded it turns to another node.
             return Op::over(key, Outcome::Failed(Failure::NotHome));
         }
-        let (machine, mut sends) = match put::Put::start(me, candidates, wanted) {
-            Ok(started) => started,
-            Err(few) => return self.refused(key, few),
-        };
+        let among_homes = (is_home && self.spares_fallbacks(&key, &operation.act))
+            .then(|| put::Put::start(me, candidates.clone(), put::Wanted { sloppy: false, ..wanted }).ok());
+        let (machine, mut sends) =
+            match among_homes.flatten().map_or_else(|| put::Put::start(me, candidates, wanted), Ok) {
+                Ok(started) => started,
+                Err(few) => return self.refused(key, few),
+            };
         let own = sends.iter().position(|send| send.to == me).map(|place| sends.remove(place));
         let home = self.kept_for(own, is_home, policy);
         let replica = &self.ctx.coordinator.replica;
@@ -472,6 +480,12 @@ impl<'a> Dispatch<'a> {
         let op = Op::new(key, run);
         op.send(&sends, at, &self.ctx, &mut self.outbound);
         op
+    }
+
+    /// Whether a write changes some members of a collection that is [too long for a hint](HINTED_BYTES_MAX).
+    fn spares_fallbacks(&self, key: &StorageKey, act: &Act) -> bool {
+        let Act::Edit(edit) = act else { return false };
+        self.ctx.coordinator.replica.long_bytes(key) > HINTED_BYTES_MAX && !edit.work.deletes() && !edit.work.replaces()
     }
 
     /// Goes on with a write that a replica took for older than what it has settled.

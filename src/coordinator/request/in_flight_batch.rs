@@ -22,6 +22,7 @@ use crate::message::data::read_answers;
 use crate::message::forward;
 use crate::message::operation::{Act, Failure, Operation, Outcome, Work};
 use crate::object::Object;
+use crate::object::record::SLOW_BYTES;
 use crate::peer::handshake::KNOWS_PUTS;
 use crate::peer::link::CallError;
 use crate::replica::gc::in_flight::EpochGuard;
@@ -39,9 +40,6 @@ use tokio::time::{Instant, timeout_at};
 
 /// The bytes of a collection take so many times as long as those of a string.
 const MEMBERS_COST: u64 = 4;
-
-/// To read all members of a longer collection holds up a link for longer than a few milliseconds.
-const READ_ON_LINK_BYTES_MAX: usize = 256 << 10;
 
 /// The operations of a batch. See the module.
 pub struct InFlightBatch {
@@ -107,7 +105,7 @@ impl InFlightBatch {
             }
             // Before, for it may be deleted; and after, for it may not have been read yet.
             let before = coordinator.replica.long_bytes(&operation.key);
-            reads_long |= before > READ_ON_LINK_BYTES_MAX && matches!(operation.act, Act::Get);
+            reads_long |= before > SLOW_BYTES && matches!(operation.act, Act::Get);
             if let Act::Edit(edit) = &operation.act
                 && matches!(edit.work, Work::Write { .. })
             {

@@ -12,7 +12,9 @@ use crate::merkle::tree::Run;
 use crate::message::exchange::{Asked, Asker, ExchangeRequest, Standing, Sums, read_listing};
 use crate::peer::link::Link;
 use crate::policy::Conflict;
+use crate::repair::time_to_merge;
 use crate::replica::Replica;
+use crate::replica::write::edit::COLLECTION_BYTES_MAX;
 use crate::throttle::task::Task;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -56,7 +58,12 @@ impl Peer<'_> {
 
     /// Asks, and counts the bytes.
     pub async fn ask(&self, body: impl Into<Body>) -> Result<Bytes, Broken> {
-        ask(self.link, self.replica, body.into()).await
+        ask(self.link, self.replica, body.into(), 0).await
+    }
+
+    /// The same for copies, of which one may be the longest collection.
+    pub async fn ask_for_copies(&self, body: impl Into<Body>) -> Result<Bytes, Broken> {
+        ask(self.link, self.replica, body.into(), COLLECTION_BYTES_MAX).await
     }
 }
 
@@ -133,7 +140,7 @@ async fn compare(
 /// The other's sums, unless it cannot be compared with now. Of no runs: which databases it holds.
 async fn ask_sums(link: &Link, replica: &Replica, database: u8, asker: Asker, runs: &[Run]) -> Result<Sums, Broken> {
     let request = ExchangeRequest { database, asker, asked: Asked::Sums(runs.to_vec()) };
-    let answer = Sums::read(&ask(link, replica, request.into_body().into()).await?)?;
+    let answer = Sums::read(&ask(link, replica, request.into_body().into(), 0).await?)?;
     if answer.standing == Standing::Open { Ok(answer) } else { Err(Broken::Moot) }
 }
 
@@ -165,10 +172,10 @@ pub(in crate::repair) async fn counts(
     Ok((mine, theirs))
 }
 
-/// Asks, and counts the bytes.
-async fn ask(link: &Link, replica: &Replica, body: Body) -> Result<Bytes, Broken> {
+/// Asks for an answer that may have so many bytes of copies, and counts the bytes.
+async fn ask(link: &Link, replica: &Replica, body: Body, copies_bytes: usize) -> Result<Bytes, Broken> {
     let bytes = body.len();
-    let answer = link.ask(body, ANSWER_TIMEOUT).await?;
+    let answer = link.ask(body, ANSWER_TIMEOUT + time_to_merge(bytes + copies_bytes)).await?;
     replica.stats.exchange_bytes.fetch_add((bytes + answer.len()) as u64, Ordering::Relaxed);
     Ok(answer)
 }

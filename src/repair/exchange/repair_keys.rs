@@ -10,7 +10,7 @@ use crate::object::Object;
 use crate::object::digest::Digest;
 use crate::object::summary::Summary;
 use crate::policy::Conflict;
-use crate::repair::reconcile;
+use crate::repair::{ASKED_MAX, reconcile};
 use crate::replica::Replica;
 use crate::storage::batch::Batch;
 use crate::storage::deltas::IndexState;
@@ -48,6 +48,12 @@ pub(super) async fn repair_keys(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Resul
         match repair_long(peer, &key).await? {
             Some(is_changed) => repaired += u64::from(is_changed),
             None => whole.push(key),
+        }
+    }
+    for _ in 1..ASKED_MAX {
+        match repair_whole(peer, whole.clone()).await {
+            Err(Broken::Moot) => {}
+            ended => return Ok(repaired + ended?),
         }
     }
     Ok(repaired + repair_whole(peer, whole).await?)
@@ -130,7 +136,8 @@ async fn look_again(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<Vec<Differ
     let known = known.await?;
     let mut requests = Requests::default();
     known.iter().for_each(|(key, digest)| requests.read(key, *digest));
-    let answers = read_answers(&peer.ask(requests.into_body()).await?, known.len())?;
+    let (answers, count) = (peer.ask_for_copies(requests.into_body()).await?, known.len());
+    let answers = spawn_blocking(move || read_answers(&answers, count)).await??;
     let mut differing = Vec::new();
     for ((key, _), answer) in known.into_iter().zip(answers) {
         match answer {

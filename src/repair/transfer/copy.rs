@@ -2,8 +2,9 @@
 
 use super::{AGAIN, Ctx, stale};
 use crate::causality::{Hlc, NodeTag};
+use crate::env::spawn_blocking;
 use crate::key::StorageKey;
-use crate::membership::view::View;
+use crate::membership::view::{Policies, View};
 use crate::merkle::tree::Run;
 use crate::message::change::Progress;
 use crate::message::data::Refusal;
@@ -11,6 +12,8 @@ use crate::message::rebuild::{Page, RebuildRequest};
 use crate::object::Object;
 use crate::peer::link::Link;
 use crate::repair::exchange::compare::{self, Direction};
+use crate::repair::{ASKED_MAX, COPIES_TIMEOUT};
+use crate::replica::Replica;
 use crate::storage::batch::Batch;
 use crate::throttle::task::Task;
 use crate::transfer::{Effect, Placement, Settings, Share, Transfer, shares};
@@ -24,9 +27,6 @@ use tokio::time::{Instant, timeout};
 
 /// How a node copies.
 const SETTINGS: Settings = Settings { streams_max: 4, pause_ms: 250 };
-
-/// How long a page may take.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often the others are told how far it is.
 const TELL_EVERY: Duration = Duration::from_millis(500);
@@ -231,26 +231,28 @@ async fn stream(
         if !ctx.replica.is_writable() {
             return Err(NO_ROOM.to_owned());
         }
-        let page = RebuildRequest { partition: share.partition.0, after: after.clone() };
         let _epoch = ctx.replica.in_flight.enter();
-        // From before the source looks: what it sends is no older.
-        let gc_watermark = ctx.replica.gc_watermark().max(Hlc(1));
-        let answer = link.ask(page.into_body(), PAGE_TIMEOUT).await;
-        let answer = answer.map_err(|error| format!("{}: {error}", node.address()))?;
-        ctx.replica.throttle.take(Task::Transfer, answer.len() as u64).await;
-        let page = Page::read(&answer).map_err(|error| format!("{}: {error}", node.address()))?;
-        if page.rebuilding {
-            return Err(format!("{} has lost copies itself, and fills up", node.address()));
+        for _ in 0..ASKED_MAX {
+            let page = RebuildRequest { partition: share.partition.0, after: after.clone() };
+            // From before the source looks: what it sends is no older.
+            let gc_watermark = ctx.replica.gc_watermark().max(Hlc(1));
+            let answer = link.ask(page.into_body(), COPIES_TIMEOUT).await;
+            let answer = answer.map_err(|error| format!("{}: {error}", node.address()))?;
+            ctx.replica.throttle.take(Task::Transfer, answer.len() as u64).await;
+            let page = Page::read(&answer).map_err(|error| format!("{}: {error}", node.address()))?;
+            if page.rebuilding {
+                return Err(format!("{} has lost copies itself, and fills up", node.address()));
+            }
+            let (last, more) = (page.objects.last().map(|(key, _)| key.clone()), page.more);
+            if store(ctx, &view, share.databases, page, gc_watermark).await? {
+                bytes.fetch_add(answer.len() as u64, Ordering::Relaxed);
+                if !more || last.is_none() {
+                    return Ok(());
+                }
+                *after = last;
+                break;
+            }
         }
-        let (last, more) = (page.objects.last().map(|(key, _)| key.clone()), page.more);
-        if !store(ctx, &view, share.databases, page, gc_watermark).await? {
-            continue;
-        }
-        bytes.fetch_add(answer.len() as u64, Ordering::Relaxed);
-        if !more || last.is_none() {
-            return Ok(());
-        }
-        *after = last;
     }
 }
 
@@ -266,21 +268,9 @@ async fn is_worth_it(ctx: &Ctx, view: &View, share: &Share, link: &Link) -> Resu
 /// Takes in a page; false: what is settled has risen meanwhile, and some of the page may be older. It is to be asked for again.
 async fn store(ctx: &Ctx, view: &View, databases: u16, page: Page, gc_watermark: Hlc) -> Result<bool, String> {
     ctx.replica.writable().await;
-    let mut batch = Batch::new();
-    for (key, object) in page.objects {
-        // A damaged record: another home has it, and comparing finds that.
-        let Ok(object) = Object::decode(&object) else { continue };
-        if databases >> key.database() & 1 == 0 {
-            continue;
-        }
-        let conflict = view.policies[usize::from(key.database())].conflict;
-        match ctx.replica.merge(&mut batch, &key, object, gc_watermark, conflict, None) {
-            Ok(()) => {}
-            Err(Refusal::Old) => return Ok(false),
-            Err(Refusal::Storage | Refusal::Unwritable) => return Err(NO_ROOM.to_owned()),
-            Err(refusal) => return Err(format!("this node refused a copy: {refusal:?}")),
-        }
-    }
+    let (replica, policies) = (ctx.replica.clone(), view.policies);
+    let merging = spawn_blocking(move || merge(&replica, (databases, &policies), page, gc_watermark));
+    let Some(batch) = merging.await.map_err(|error| error.to_string())?? else { return Ok(false) };
     let (told, hear) = oneshot::channel();
     ctx.replica.submit(batch, false, move |result| drop(told.send(result)));
     match hear.await {
@@ -289,6 +279,31 @@ async fn store(ctx: &Ctx, view: &View, databases: u16, page: Page, gc_watermark:
         Ok(Err(error)) => Err(format!("storing copies failed on this node: {error}")),
         Err(_) => Err("this node is stopping".to_owned()),
     }
+}
+
+/// Merges the copies of some databases; `None`: the page is to be asked for again. One of them may have a million members.
+fn merge(
+    replica: &Replica,
+    (databases, policies): (u16, &Policies),
+    page: Page,
+    gc_watermark: Hlc,
+) -> Result<Option<Batch>, String> {
+    let mut batch = Batch::new();
+    for (key, object) in page.objects {
+        // A damaged record: another home has it, and comparing finds that.
+        let Ok(object) = Object::decode(&object) else { continue };
+        if databases >> key.database() & 1 == 0 {
+            continue;
+        }
+        let conflict = policies[usize::from(key.database())].conflict;
+        match replica.merge(&mut batch, &key, object, gc_watermark, conflict, None) {
+            Ok(()) => {}
+            Err(Refusal::Old) => return Ok(None),
+            Err(Refusal::Storage | Refusal::Unwritable) => return Err(NO_ROOM.to_owned()),
+            Err(refusal) => return Err(format!("this node refused a copy: {refusal:?}")),
+        }
+    }
+    Ok(Some(batch))
 }
 
 /// Where a simulation breaks copying on purpose. Not part of a server.

@@ -10,6 +10,8 @@ use crate::env::spawn_blocking;
 use crate::key::StorageKey;
 use crate::message::data::{Answer, Refusal, Requests, read_answers};
 use crate::object::digest::Digest;
+use crate::object::record::SLOW_BYTES;
+use crate::repair::reconcile;
 use crate::throttle::task::Task;
 use crate::transfer::Share;
 use std::collections::BTreeSet;
@@ -35,7 +37,13 @@ pub(super) async fn drop_forgotten(ctx: &Ctx, share: &Share) -> Result<(), Strin
         replica.settled(&from, to.as_ref().map(|to| to.as_slice()), gc_watermark, &is_of_share)
     });
     let settled = settled.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-    for keys in settled.chunks(KEYS) {
+    let mut doubted = Vec::with_capacity(settled.len());
+    for key in settled {
+        if !is_held_elsewhere(ctx, share, &key).await {
+            doubted.push(key);
+        }
+    }
+    for keys in doubted.chunks(KEYS) {
         let known = Arc::new(known_elsewhere(ctx, share, keys).await?);
         let (replica, keys) = (ctx.replica.clone(), keys.to_vec());
         let forgetting = spawn_blocking(move || {
@@ -53,6 +61,21 @@ pub(super) async fn drop_forgotten(ctx: &Ctx, share: &Share) -> Result<(), Strin
         }
     }
     Ok(())
+}
+
+/// Whether an old home holds all that is settled here of a long collection, once that is reconciled with it. One that is being changed comes to a new
+/// home with its next change, and is never the same in two places: all members would have to come from every old home.
+async fn is_held_elsewhere(ctx: &Ctx, share: &Share, key: &StorageKey) -> bool {
+    if ctx.replica.long_bytes(key) <= SLOW_BYTES {
+        return false;
+    }
+    let view = ctx.view();
+    for link in share.sources.iter().filter_map(|source| view.nodes[view.index_of_tag(*source)?].link.as_ref()) {
+        if matches!(reconcile::pull(&ctx.replica, link, key).await, Ok(Some(pulled)) if pulled.knows_settled) {
+            return true;
+        }
+    }
+    false
 }
 
 /// What old homes have.

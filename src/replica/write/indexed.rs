@@ -18,7 +18,6 @@ use crate::object::counter::Entry;
 use crate::object::delta::{Delta, encode_changes, read_changes};
 use crate::object::edit::{Editor, NotEdited};
 use crate::object::indexed::Indexed;
-use crate::object::indexed::difference::{Difference, Outline};
 use crate::object::indexed::in_place::Unlogged;
 use crate::object::record::{LONG_BYTES, Record};
 use crate::object::summary::Summary;
@@ -197,7 +196,7 @@ impl Replica {
                 && sibling.dot.hlc <= settled
                 && sibling.increments.iter().all(|(_, hlc, _)| *hlc <= settled)
         };
-        if self.is_rebuilding() || deltas.iter().flat_map(|delta| &delta.written.siblings).any(is_settled) {
+        if deltas.iter().flat_map(|delta| &delta.written.siblings).any(is_settled) {
             return Err(Refusal::Lacks);
         }
         let now_ms = self.clock.now_ms();
@@ -219,7 +218,8 @@ impl Replica {
             true => self.store.edit_indexed(batch, key.as_bytes(), apply),
             // Where it is just about to become long here.
             false => self.store.update(batch, key.as_bytes(), |old| {
-                let record = old.and_then(|old| Record::decode(&old).ok());
+                // A copy may have come while the lock was waited for: its index is not made here.
+                let record = old.filter(|_| !self.has_index(key)).and_then(|old| Record::decode(&old).ok());
                 let Some(mut indexed) = record.and_then(Indexed::of) else { return (None, None) };
                 match apply(&mut indexed).and_then(|_| indexed.record()) {
                     Some(record) => (Some(()), Some(keyed(key, &record))),
@@ -235,40 +235,6 @@ impl Replica {
         }
         self.note_hint(batch, key, home, changes.len(), if home.is_some() { wall_ms() } else { 0 });
         Ok(())
-    }
-
-    /// As [`Replica::merge`] at a home, of what another home has answered to an outline. Gives the summary of what is held then; `None` if the whole has to be
-    /// judged, and nothing was changed.
-    pub fn merge_difference(
-        &self,
-        batch: &mut Batch,
-        key: &StorageKey,
-        (asked, mut difference): (&Outline, Difference),
-        gc_watermark: Hlc,
-    ) -> Option<Summary> {
-        self.hear(&difference.part);
-        let (flushed, now_ms) = (self.flushes.version(), self.clock.now_ms());
-        let oldest = difference.part.siblings.first();
-        let is_flushed = oldest.is_some_and(|oldest| !self.flushes.spares(key.database(), oldest.dot.hlc));
-        if is_flushed || self.is_rebuilding() || !self.can_judge(gc_watermark) {
-            return None;
-        }
-        let merged = self.store.edit_indexed(batch, key.as_bytes(), |indexed| {
-            let (own_gc_watermark, past, before) = (self.gc_watermark(), indexed.past(), indexed.summary(key));
-            let is_old = gc_watermark < own_gc_watermark && difference.part.has_forgotten(own_gc_watermark, &past);
-            if is_old || !self.is_current(key, indexed, now_ms) {
-                return None;
-            }
-            if indexed.highest().max(difference.summary.seen.highest()) <= own_gc_watermark {
-                // As `Object::drop_reaped`: homes that reap by turns would hand tombstones to each other for ever.
-                difference.part.siblings.retain(|sibling| sibling.value.is_some() || past.siblings.contains(sibling));
-            }
-            let deltas = indexed.merge_difference(key, asked, difference)?;
-            self.note_changes(key, (&before, indexed), &deltas)?;
-            Some((indexed.summary(key), deltas))
-        });
-        self.drop_flushed_since(flushed, batch, key);
-        merged.ok().flatten()
     }
 
     /// Keeps trees and counters in step with a long collection. Under the key's lock. `None` if a page was missing: then the changes do not count.

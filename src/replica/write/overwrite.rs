@@ -1,4 +1,4 @@
-//! Overwrites a long collection by its [index](crate::object::indexed): DEL, SET and who stores a result there do not look at the members that they take away.
+//! Overwrites a long collection by its [index](crate::object::indexed): DEL, SET, who stores a result there and who lets go of a copy do not look at the members that they take away.
 //!
 //! # Contract
 //! Records, outcomes, trees and counters are those of the general way; the tests run both. Where the collection has no index at hand and no pages, or anything has
@@ -20,6 +20,7 @@ use crate::replica::Replica;
 use crate::replica::clock::FUTURE_MS_MAX;
 use crate::storage::batch::Batch;
 use crate::storage::error::StorageError;
+use crate::storage::key_value::KeyValue;
 
 impl Replica {
     /// As [`Replica::put`] at a home.
@@ -115,7 +116,7 @@ impl Replica {
         &self,
         batch: &mut Batch,
         key: &StorageKey,
-        copy: &Object,
+        copy: &Object<Held>,
         conflict: Conflict,
     ) -> bool {
         let Some(oldest) = copy.siblings.first().map(|sibling| sibling.dot) else { return false };
@@ -137,7 +138,7 @@ impl Replica {
                 true => has_own_expiry && copy.lifetime <= own.lifetime,
                 false => has_own_expiry || !copy.has_members(),
             };
-            let mut object = is_decided.then(|| own.merged(copy.clone().into_held(), conflict))?;
+            let mut object = is_decided.then(|| own.merged(copy.clone(), conflict))?;
             if object.has_members() {
                 object.end_expired(now_ms);
             }
@@ -145,6 +146,22 @@ impl Replica {
         });
         // The general way meets the same error, and tells it.
         matches!(merged, Ok(Some(_)))
+    }
+
+    /// Removes the record of a long collection that is kept here no longer, if it `is_meant`. Whether it has.
+    pub(in crate::replica) fn remove_indexed(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        is_meant: impl FnOnce(&Indexed) -> bool,
+    ) -> Result<bool, StorageError> {
+        let now_ms = self.clock.now_ms();
+        let removed = self.store.replace_indexed(batch, key.as_bytes(), |indexed| {
+            let before = indexed.part(&[]).filter(|_| self.is_current(key, indexed, now_ms) && is_meant(indexed))?;
+            self.note_change_from(key, (&before, indexed.summary(key).digest), (&Object::default(), None));
+            Some(((), KeyValue::removed(key.as_bytes())))
+        });
+        Ok(removed?.is_some())
     }
 
     /// A new dot above all that a collection and its writer have seen, and the epoch of its actor.
@@ -167,7 +184,7 @@ impl Replica {
             let before =
                 indexed.part(&[]).filter(|_| !self.is_rebuilding() && self.is_current(key, indexed, now_ms))?;
             let new = replace(indexed)?;
-            self.note_change_from(key, (&before, indexed.summary(key).digest), &new.object);
+            self.note_change_from(key, (&before, indexed.summary(key).digest), (&new.object, None));
             let keyed = keyed(key, &new);
             Some((stored(&keyed.shared_value().unwrap_or_default(), new), keyed))
         });
@@ -186,4 +203,4 @@ fn edited(overwritten: Result<Option<Stored>, StorageError>, first: Hlc) -> Opti
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -31,8 +31,15 @@ pub(super) struct Chain {
 impl Chain {
     /// The blocks behind the record of a key.
     pub(super) fn read(key: &[u8], layout: Layout, get: Get<'_>) -> Result<Chain, StorageError> {
-        let mut chain = Chain { layout, blocks: Vec::new(), end: layout.first_block };
-        let mut before = layout.before;
+        Chain { layout, blocks: Vec::new(), end: layout.first_block }.read_on(key, get)
+    }
+
+    /// The same behind the same record, later: only the last block that was read may have changed, and more may follow.
+    pub(super) fn read_on(self, key: &[u8], get: Get<'_>) -> Result<Chain, StorageError> {
+        let Chain { layout, mut blocks, .. } = self;
+        blocks.pop();
+        let mut before = blocks.last().map_or(layout.before, |last| delta::hash(last));
+        let mut chain = Chain { layout, end: layout.first_block + blocks.len() as u64, blocks };
         while let Some(block) = get(&block_key(key, layout.name, chain.end))? {
             if chain.blocks.len() as u64 == chain.end - layout.first_block && delta::is_behind(&block, before) {
                 before = delta::hash(&block);

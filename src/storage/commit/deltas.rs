@@ -19,6 +19,7 @@ use super::pages::Failure;
 use super::pending_writes::KeyLock;
 use super::shared::Shared;
 use super::store::Store;
+use super::whole::Stored;
 use crate::object::delta::Delta;
 use crate::object::indexed::Indexed;
 use crate::object::indexed::root::Layout;
@@ -58,9 +59,14 @@ impl Shared {
                 None => Ok(Some(Slot::Unfit(CHANGES_UNFIT))),
             };
         };
+        Ok(Some(Slot::Open(self.opened(key, stored, indexed, losses)?)))
+    }
+
+    /// The index of what is stored, ready to be changed.
+    fn opened(&self, key: &[u8], stored: Stored, indexed: Indexed, losses: u64) -> Result<Box<Open>, StorageError> {
         let strays = self.strays(key, &stored)?;
         stored.pages.next.store(strays.next_page, Ordering::Relaxed);
-        Ok(Some(Slot::Open(Box::new(Open::new(indexed, stored.pages, losses, &stored.chain, strays)))))
+        Ok(Box::new(Open::new(indexed, stored.pages, losses, &stored.chain, strays)))
     }
 
     /// The index that was loaded; or remembers that there is none. Under the key's lock.
@@ -123,9 +129,13 @@ impl Store {
         self.shared.indexes.long_bytes(key)
     }
 
-    /// Makes the index of a long collection without holding any lock meanwhile; in vain if somebody changes the collection.
+    /// Makes the index of a long collection without holding the key's lock meanwhile; in vain if somebody changes the collection. Waits for who does so already.
     pub fn load_index(&self, key: &[u8]) -> Result<(), StorageError> {
         let shared = &*self.shared;
+        if shared.indexes.is_open(key) {
+            return Ok(());
+        }
+        let _turn = shared.indexes.turn_to_load(key);
         let losses = shared.counters.losses.load(Ordering::Acquire);
         let unchanged = shared.pending_writes.lock(key);
         let Some(ticket) = shared.indexes.begin_loading(key) else { return Ok(()) };
@@ -294,6 +304,35 @@ impl Store {
         };
         self.replace_open(batch, &changing, open, keyed);
         Ok(Some(answer))
+    }
+
+    /// Puts another long collection in the place of one that has an index, if that `is_meant`: its record, and the index that says the same. Whether it has. Who
+    /// waits for the key's lock meanwhile would else make that index on the spot.
+    pub fn replace_with_index(
+        &self,
+        batch: &mut Batch,
+        (keyed, mut indexed): (KeyValue, Indexed),
+        is_meant: impl FnOnce(&Indexed, &Indexed) -> bool,
+    ) -> Result<bool, StorageError> {
+        let (shared, key) = (&*self.shared, keyed.shared_key());
+        let Some(record) = keyed.shared_value().filter(|record| is_long_collection(record)) else { return Ok(false) };
+        self.begin_edit(batch)?;
+        let changing = shared.pending_writes.lock(&key);
+        let Some(open) = shared.open(&key)? else { return Ok(false) };
+        if !is_meant(&open.indexed, &indexed) {
+            shared.keep(&key, open);
+            return Ok(false);
+        }
+        let losses = open.losses;
+        self.replace_open(batch, &changing, open, keyed);
+        // Whoever reads the key next meets the same error, and tells it.
+        if let Ok(Some(stored)) = shared.stored(&key, &record)
+            && stored.chain.blocks.is_empty()
+        {
+            indexed.keep_in(stored.pages.clone());
+            shared.opened(&key, stored, indexed, losses).into_iter().for_each(|open| shared.keep(&key, open));
+        }
+        Ok(true)
     }
 
     fn replace_open(&self, batch: &mut Batch, changing: &KeyLock<'_>, open: Box<Open>, keyed: KeyValue) {

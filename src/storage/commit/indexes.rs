@@ -10,7 +10,7 @@ use super::delta_writer::Open;
 use bytes::Bytes;
 use foldhash::HashMap;
 use indexmap::{IndexMap, IndexSet};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// What it takes to remember a key, beside its bytes.
@@ -33,6 +33,9 @@ pub(super) const CHANGES_UNFIT: u8 = 64;
 
 /// The index of so many bytes is made in a few milliseconds.
 pub(super) const QUICK_BYTES_MAX: usize = 256 << 10;
+
+/// Keys are spread over so many locks for loading, and bits of the filter.
+const LANES: usize = u64::BITS as usize;
 
 /// How soon a key's index can be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,6 +101,8 @@ pub(super) struct Indexes {
     filter: AtomicU64,
     is_under_pressure: AtomicBool,
     slots: Mutex<Slots>,
+    /// By [`lane`]: see [`Indexes::turn_to_load`].
+    loading: [Mutex<()>; LANES],
 }
 
 #[derive(Default)]
@@ -122,8 +127,12 @@ pub(super) struct Slots {
 }
 
 /// By the last byte of a key's token, which is a hash.
+fn lane(key: &[u8]) -> usize {
+    usize::from(key.get(7).copied().unwrap_or_default()) % LANES
+}
+
 fn bit(key: &[u8]) -> u64 {
-    1 << (key.get(7).copied().unwrap_or_default() % 64)
+    1 << lane(key)
 }
 
 impl Slots {
@@ -248,7 +257,12 @@ impl Indexes {
     /// None yet, of so many bytes of memory.
     pub(super) fn new(budget: u64) -> Indexes {
         let slots = Slots { budget: usize::try_from(budget).unwrap_or(usize::MAX), ..Slots::default() };
-        Indexes { filter: AtomicU64::new(0), is_under_pressure: AtomicBool::new(false), slots: Mutex::new(slots) }
+        Indexes {
+            filter: AtomicU64::new(0),
+            is_under_pressure: AtomicBool::new(false),
+            slots: Mutex::new(slots),
+            loading: [const { Mutex::new(()) }; LANES],
+        }
     }
 
     /// The memory that is taken, and how many indexes had to go for want of more.
@@ -301,8 +315,14 @@ impl Indexes {
         match self.slots.lock().get(key) {
             Some(Slot::Known(bytes) | Slot::InUse(bytes, _)) => *bytes,
             Some(Slot::Open(open)) => open.indexed.bytes(),
-            _ => 0,
+            Some(Slot::Loading(_)) => UNKNOWN_BYTES,
+            Some(Slot::Unfit(_)) | None => 0,
         }
+    }
+
+    /// Held while an index is loaded, and taken before the key's lock: a second loader would void the ticket of the first, who would then make it on the spot.
+    pub(super) fn turn_to_load(&self, key: &[u8]) -> MutexGuard<'_, ()> {
+        self.loading[lane(key)].lock()
     }
 
     /// The ticket of [`Slot::Loading`]; `None` if there is nothing to load. Under the key's lock.

@@ -13,6 +13,7 @@ use crate::storage::error::StorageError;
 use bytes::Bytes;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// Where one of its parts is damaged, all of it is: no record has these bytes.
 const DAMAGED: Bytes = Bytes::from_static(&[0]);
@@ -64,7 +65,7 @@ impl Stored {
 }
 
 impl Shared {
-    /// What lies behind the record of a long collection, committed or not; `None` if that record is damaged. Under the key's lock.
+    /// What lies behind the record of a long collection, committed or not; `None` if that record is damaged. It counts only under the key's lock.
     pub(super) fn stored(&self, key: &[u8], record: &Bytes) -> Result<Option<Stored>, StorageError> {
         let Ok(layout) = Layout::of(record) else { return Ok(None) };
         let chain = Chain::read(key, layout, &|block| self.newest(block))?;
@@ -96,10 +97,18 @@ impl Shared {
 
     /// The newest record of a key; that of a long collection with all its members. Others may go on with that meanwhile.
     pub(super) fn newest_whole(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        // The blocks may have twice the bytes of the members: they are read before the lock is taken.
+        let losses = || self.counters.losses.load(Ordering::Acquire);
+        let (losses_before, before) = (losses(), self.newest(key)?);
+        let Some(before) = before.as_ref().filter(|record| is_long_collection(record)) else { return Ok(before) };
+        let read = self.stored(key, before)?;
         let unchanged = self.pending_writes.lock(key);
         let record = self.newest(key)?;
         let Some(long) = record.as_ref().filter(|record| is_long_collection(record)) else { return Ok(record) };
-        let stored = self.stored(key, long)?;
+        let stored = match read.filter(|_| long == before && losses() == losses_before) {
+            Some(read) => Some(Stored { chain: read.chain.read_on(key, &|block| self.newest(block))?, ..read }),
+            None => self.stored(key, long)?,
+        };
         if let Some(Stored { chain, .. }) = &stored {
             self.indexes.note(key, chain.layout.bytes + chain.bytes());
         }

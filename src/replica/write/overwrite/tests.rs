@@ -38,7 +38,7 @@ fn history(expires: bool, added: usize, removes: bool) -> (Object, Object) {
     (seen, now)
 }
 
-fn committed<T>(replica: &Arc<Replica>, write: impl FnOnce(&mut Batch) -> T) -> T {
+pub(in crate::replica::write) fn committed<T>(replica: &Arc<Replica>, write: impl FnOnce(&mut Batch) -> T) -> T {
     let mut batch = Batch::new();
     let answer = write(&mut batch);
     replica.submit(batch, false, |result| assert!(result.is_ok()));
@@ -56,7 +56,7 @@ fn holding(object: &Object) -> Arc<Replica> {
 }
 
 /// What a home holds, if its tree and counts are those of that.
-fn held(replica: &Replica) -> Object {
+pub(in crate::replica::write) fn held(replica: &Replica) -> Object {
     let sums = || {
         (replica.trees.sums(0, &[Run { bits: 0, index: 0 }]), replica.keyspace(0), replica.gc_candidates.tombstones())
     };
@@ -87,7 +87,7 @@ proptest! {
         whole.put(context, copy.siblings.last().unwrap().clone(), conflict);
         prop_assert_eq!((&held(&writer), &copy), (&whole, &whole));
 
-        let is_taken = committed(&other, |batch| other.merge_over_index(batch, &key(), &copy, conflict));
+        let is_taken = committed(&other, |batch| other.merge_over_index(batch, &key(), &copy.clone().into_held(), conflict));
         prop_assert!(is_taken || copy.has_members());
         prop_assert_eq!(held(&other), if is_taken { its.merged(copy, conflict) } else { its.clone() });
     }
@@ -118,7 +118,7 @@ proptest! {
         whole.edit(&write, expiry, &mut editor).unwrap();
         prop_assert_eq!((&held(&writer), &copy), (&whole, &whole));
 
-        let is_taken = committed(&other, |batch| other.merge_over_index(batch, &key(), &copy, Conflict::Siblings));
+        let is_taken = committed(&other, |batch| other.merge_over_index(batch, &key(), &copy.clone().into_held(), Conflict::Siblings));
         prop_assert!(is_taken || (!other_lags && added > 0));
         prop_assert_eq!(held(&other), if is_taken { its.merged(copy, Conflict::Siblings) } else { its.clone() });
     }

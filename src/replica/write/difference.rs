@@ -1,0 +1,166 @@
+//! Merges a [difference](crate::object::indexed::difference) into a long collection.
+//!
+//! # Contract
+//! The outcome is that of [`Replica::merge`] of the whole that it was taken from. It is stored as one more delta; one that brings [much](SHARE) as a new record,
+//! which is made without the key's lock.
+
+use super::keyed;
+use crate::causality::{Context, Hlc, NodeTag};
+use crate::key::StorageKey;
+use crate::object::delta::Delta;
+use crate::object::indexed::Indexed;
+use crate::object::indexed::difference::{Difference, Outline};
+use crate::object::record::SLOW_BYTES;
+use crate::object::summary::Summary;
+use crate::replica::Replica;
+use crate::replica::clock::wall_ms;
+use crate::storage::batch::Batch;
+use crate::storage::key_value::KeyValue;
+
+/// A difference brings much that is slow, and has one in so many of the bytes that are held.
+const SHARE: usize = 16;
+
+/// A difference, and by what it is taken in.
+#[derive(Clone)]
+struct Arriving<'a> {
+    asked: &'a Outline,
+    difference: Difference,
+    gc_watermark: Hlc,
+    home: Option<NodeTag>,
+}
+
+impl Replica {
+    /// What to ask another replica with, to learn what differs; `None` if the key has no index. Looks at every member.
+    pub fn outline(&self, key: &StorageKey) -> Option<Outline> {
+        self.own_snapshot(key)?.outline(key)
+    }
+
+    /// As [`Replica::merge`], of what another replica has answered to an [outline](Replica::outline). Gives the summary of what is held then; `None` if the whole has to be
+    /// judged, and nothing was changed.
+    pub fn merge_difference(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        (asked, difference): (&Outline, Difference),
+        gc_watermark: Hlc,
+        home: Option<NodeTag>,
+    ) -> Option<Summary> {
+        self.hear(&difference.part);
+        let flushed = self.flushes.version();
+        let oldest = difference.part.siblings.first();
+        let is_flushed = oldest.is_some_and(|oldest| !self.flushes.spares(key.database(), oldest.dot.hlc));
+        if is_flushed || (home.is_none() && !self.can_judge(gc_watermark)) {
+            return None;
+        }
+        let (bytes, arriving) = (difference.part.encoded_bytes(), Arriving { asked, difference, gc_watermark, home });
+        let is_much = bytes > SLOW_BYTES.max(self.long_bytes(key) / SHARE);
+        let made = is_much.then(|| self.made_beforehand(key, arriving.clone())).flatten();
+        let _held = self.hints.hold(key, home);
+        let summary = made.and_then(|made| self.store_made(batch, key, made)).or_else(|| {
+            let merged = self.store.edit_indexed(batch, key.as_bytes(), |indexed| {
+                let before = indexed.summary(key);
+                let deltas = self.take_difference(key, indexed, arriving)?;
+                self.note_changes(key, (&before, indexed), &deltas)?;
+                Some((indexed.summary(key), deltas))
+            });
+            merged.ok()?
+        })?;
+        self.drop_flushed_since(flushed, batch, key);
+        self.note_hint(batch, key, home, bytes, home.map_or(0, |_| wall_ms()));
+        Some(summary)
+    }
+
+    /// Unlike [`Replica::snapshot_indexed`] also while rebuilding: it is shown to nobody.
+    fn own_snapshot(&self, key: &StorageKey) -> Option<Indexed> {
+        let now_ms = self.clock.now_ms();
+        let snapshot = |indexed: &Indexed| self.is_current(key, indexed, now_ms).then(|| indexed.snapshot());
+        self.store.read_indexed(key.as_bytes(), snapshot).ok()??
+    }
+
+    /// Changes an index, and gives the changes.
+    fn take_difference(&self, key: &StorageKey, indexed: &mut Indexed, arriving: Arriving<'_>) -> Option<Vec<Delta>> {
+        let Arriving { asked, mut difference, gc_watermark, home } = arriving;
+        let (own_gc_watermark, past) = (if home.is_none() { self.gc_watermark() } else { Hlc(0) }, indexed.past());
+        let is_old = gc_watermark < own_gc_watermark && difference.part.has_forgotten(own_gc_watermark, &past);
+        if is_old || !self.is_current(key, indexed, self.clock.now_ms()) {
+            return None;
+        }
+        if indexed.highest().max(difference.summary.seen.highest()) <= own_gc_watermark {
+            // As `Object::drop_reaped`: homes that reap by turns would hand tombstones to each other for ever.
+            difference.part.siblings.retain(|sibling| sibling.value.is_some() || past.siblings.contains(sibling));
+        }
+        indexed.merge_difference(key, asked, difference)
+    }
+
+    /// `None` also where nothing changes.
+    fn made_beforehand(&self, key: &StorageKey, arriving: Arriving<'_>) -> Option<Made> {
+        let seen = self.own_snapshot(key)?;
+        let mut indexed = Indexed::of(seen.record()?)?;
+        let deltas = self.take_difference(key, &mut indexed, arriving).filter(|deltas| !deltas.is_empty())?;
+        Some(Made { seen: version(key, &seen), record: keyed(key, &indexed.record()?), indexed, deltas })
+    }
+
+    /// `None` if the collection has changed meanwhile, and stays so.
+    fn store_made(&self, batch: &mut Batch, key: &StorageKey, made: Made) -> Option<Summary> {
+        let Made { seen, record, indexed, deltas } = made;
+        let summary = indexed.summary(key);
+        let is_meant = |own: &Indexed, new: &Indexed| {
+            version(key, own) == seen && self.note_changes(key, (&seen.0, new), &deltas).is_some()
+        };
+        self.store.replace_with_index(batch, (record, indexed), is_meant).ok()?.then_some(summary)
+    }
+}
+
+/// By what a collection is known to be unchanged.
+type Version = (Summary, Context, Option<Hlc>);
+
+fn version(key: &StorageKey, indexed: &Indexed) -> Version {
+    (indexed.summary(key), indexed.context().clone(), indexed.actor_epoch())
+}
+
+/// What a difference makes of a collection as it was seen.
+struct Made {
+    seen: Version,
+    record: KeyValue,
+    indexed: Indexed,
+    deltas: Vec<Delta>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::policy::Conflict;
+    use crate::replica::tests::key;
+    use crate::replica::write::merge::tests::{FIELDS, edited, hash, holding};
+    use crate::replica::write::overwrite::tests::{committed, held};
+    use crate::storage::deltas::IndexState;
+
+    #[test]
+    fn much_becomes_a_new_record_with_its_index_unless_something_has_come_meanwhile() {
+        let own = hash(1, FIELDS);
+        let more: Vec<_> = (FIELDS - 9..3 * FIELDS).map(|field| (field, field >= FIELDS)).collect();
+        let (theirs, later) = (edited(own.clone(), 2, &more), edited(own.clone(), 3, &[(7, false)]));
+        for is_overtaken in [false, true] {
+            let replica = holding(&own);
+            let merge = |copy| {
+                committed(&replica, |batch| replica.merge(batch, &key(), copy, Hlc(1), Conflict::Siblings, None))
+            };
+            let asked = replica.outline(&key()).unwrap();
+            let difference =
+                Indexed::of_object(&theirs.clone().into_held(), None).unwrap().difference(&key(), &asked).unwrap();
+            let arriving = Arriving { asked: &asked, difference, gc_watermark: Hlc(1), home: None };
+            let made = replica.made_beforehand(&key(), arriving).unwrap();
+            if is_overtaken {
+                merge(later.clone()).unwrap();
+            }
+            assert_eq!(committed(&replica, |batch| replica.store_made(batch, &key(), made)).is_none(), is_overtaken);
+            assert!(matches!(replica.index_state(&key()), IndexState::Warm(_)));
+            assert!(held(&replica) == *if is_overtaken { &later } else { &theirs });
+            // Deltas go on behind the new record.
+            [later.clone(), theirs.clone()].into_iter().try_for_each(merge).unwrap();
+            let both = theirs.merged(later.clone(), Conflict::Siblings);
+            let stored = replica.store.get(key().as_bytes()).unwrap().unwrap();
+            assert!(held(&replica) == both && crate::object::record::Record::decode_whole(&stored) == Ok(both));
+        }
+    }
+}

@@ -1,0 +1,276 @@
+//! Merges another replica's copy into this node's.
+//!
+//! # Contract
+//! - Where either is a [slow](SLOW_BYTES) collection, the members are looked at without the key's lock, which other keys share; its caller is to be on a thread that
+//!   serves nobody. Into one that is held the copy goes as a [difference](crate::object::indexed::difference). Any other new record is made beforehand, and
+//!   stored if the old one is still the same.
+//! - The outcome is that of merging under the lock, which is left to do what remains; the tests run both.
+
+use super::keyed;
+use crate::causality::{Hlc, NodeTag};
+use crate::key::StorageKey;
+use crate::object::Object;
+use crate::object::indexed::Indexed;
+use crate::object::record::{Record, SLOW_BYTES};
+use crate::object::value::{Head, Held};
+use crate::policy::Conflict;
+use crate::replica::clock::wall_ms;
+#[cfg(feature = "simulation")]
+use crate::replica::fault_injection;
+use crate::replica::{Refusal, Replica, refusal};
+use crate::storage::batch::Batch;
+use crate::storage::key_value::KeyValue;
+use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
+
+/// So many slow copies may be merged at a time.
+const LANES: usize = 32;
+
+/// Several homes may send a copy of one collection at a time: the first becomes the record, the others go into it as differences.
+#[derive(Default)]
+pub(in crate::replica) struct SlowMerges([Mutex<()>; LANES]);
+
+impl SlowMerges {
+    /// Taken before any other lock.
+    fn turn(&self, key: &StorageKey) -> MutexGuard<'_, ()> {
+        self.0[key.token().0 as usize % LANES].lock()
+    }
+}
+
+/// A copy that comes from another node.
+enum Incoming {
+    Whole(Object<Held>),
+    Head(Head),
+}
+
+/// By what a copy is taken in.
+#[derive(Clone, Copy)]
+struct Terms {
+    /// What was settled where and when it was read.
+    gc_watermark: Hlc,
+    /// Whether it was written just now, by the coordinator that sends it.
+    is_put: bool,
+    conflict: Conflict,
+    /// The home that this node stands in for.
+    home: Option<NodeTag>,
+}
+
+/// A record that a copy changes.
+struct Merged {
+    before: Object<Held>,
+    after: Record,
+}
+
+impl Replica {
+    /// Takes in another replica's copy. A damaged record is replaced by it: the copy is at least something. `gc_watermark`: what
+    /// was settled where and when it was read; a lower one than a home's own, and the copy may be older than something
+    /// forgotten here: [`Refusal::Old`], and nothing was changed.
+    pub fn merge(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        object: Object,
+        gc_watermark: Hlc,
+        conflict: Conflict,
+        home: Option<NodeTag>,
+    ) -> Result<(), Refusal> {
+        self.merge_whole(batch, key, object, Terms { gc_watermark, is_put: false, conflict, home })
+    }
+
+    /// As [`Replica::merge`], for what a coordinator has written just now. Whatever is new lies above all that is settled;
+    /// else whoever has forgotten more would take it for old, and what overwrites it be forgotten before all have it. So such a
+    /// write is refused, by homes and by those who stand in for them: [`Refusal::Behind`], and nothing was changed.
+    pub fn merge_put(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        object: Object,
+        gc_watermark: Hlc,
+        conflict: Conflict,
+        home: Option<NodeTag>,
+    ) -> Result<(), Refusal> {
+        self.merge_whole(batch, key, object, Terms { gc_watermark, is_put: true, conflict, home })
+    }
+
+    /// As [`Replica::merge`] or [`Replica::merge_put`], of a copy without its values. If one of those is not here, nothing was changed: [`Refusal::Lacks`].
+    pub fn merge_head(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        head: Head,
+        (gc_watermark, is_put): (Hlc, bool),
+        conflict: Conflict,
+        home: Option<NodeTag>,
+    ) -> Result<(), Refusal> {
+        self.hear(&head);
+        if home.is_none() && !self.can_judge(gc_watermark) {
+            return Err(Refusal::Rebuilding);
+        }
+        batch.removing(!head.has_value() || (is_put && head.has_just_made_room()));
+        let bytes = head.encoded_bytes() + head.value_bytes();
+        self.merge_locked(batch, key, (Incoming::Head(head), bytes), Terms { gc_watermark, is_put, conflict, home })
+    }
+
+    fn merge_whole(&self, batch: &mut Batch, key: &StorageKey, object: Object, terms: Terms) -> Result<(), Refusal> {
+        self.hear(&object);
+        if terms.home.is_none() && !self.can_judge(terms.gc_watermark) {
+            return Err(Refusal::Rebuilding);
+        }
+        #[cfg(feature = "simulation")]
+        let terms = Terms { conflict: fault_injection::conflict(terms.conflict), ..terms };
+        batch.removing(!object.has_value() || (terms.is_put && object.has_just_made_room()));
+        let (bytes, copy) = (object.encoded_bytes(), object.into_held());
+        let is_slow = bytes > SLOW_BYTES && copy.has_members();
+        let _turn = is_slow.then(|| self.slow_merges.turn(key));
+        if self.has_index(key) && terms.home.is_none() && self.merge_over_index(batch, key, &copy, terms.conflict) {
+            return Ok(());
+        }
+        if self.long_bytes(key) > SLOW_BYTES {
+            if self.merge_as_difference(batch, key, &copy, terms).is_some() {
+                return Ok(());
+            }
+        } else if is_slow {
+            let seen = self.store.get(key.as_bytes()).map_err(|error| refusal("reading a record failed", &error))?;
+            return self.merge_beforehand(batch, key, seen, (copy, bytes), terms);
+        }
+        self.merge_locked(batch, key, (Incoming::Whole(copy), bytes), terms)
+    }
+
+    /// Reconciles a long collection with a copy that is at hand. `None` if the whole has to be judged, and nothing was changed.
+    #[cold]
+    fn merge_as_difference(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        copy: &Object<Held>,
+        terms: Terms,
+    ) -> Option<()> {
+        if terms.is_put && copy.is_stable(self.collectable_up_to()) {
+            return None;
+        }
+        let other = Indexed::of_object(copy, None).filter(|other| self.is_current(key, other, self.clock.now_ms()))?;
+        self.store.load_index(key.as_bytes()).ok()?;
+        let outline = self.outline(key)?;
+        let difference = other.difference(key, &outline)?;
+        self.merge_difference(batch, key, (&outline, difference), terms.gc_watermark, terms.home).map(drop)
+    }
+
+    /// Makes the new record of one that was `seen`, without the key's lock (optimistic concurrency control).
+    #[cold]
+    fn merge_beforehand(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        seen: Option<Bytes>,
+        (copy, bytes): (Object<Held>, usize),
+        terms: Terms,
+    ) -> Result<(), Refusal> {
+        let flushed = self.flushes.version();
+        let merged = self.merged(key, seen.as_ref(), Incoming::Whole(copy.clone()), terms)?;
+        let made = merged.as_ref().map(|merged @ Merged { before, after }| {
+            (merged, before.digest(key), after.object.digest(key), keyed(key, after))
+        });
+        let stored = self.store_merged(batch, key, (terms.home, bytes, flushed), |old| match made {
+            _ if old != seen => (Err(Refusal::Lacks), None),
+            None => (Ok(()), None),
+            Some((Merged { before, after }, digest, new_digest, keyed)) => {
+                self.note_change_from(key, (before, digest), (&after.object, Some(new_digest)));
+                self.damaged_values.remove(key);
+                (Ok(()), Some(keyed))
+            }
+        });
+        match stored {
+            Err(Refusal::Lacks) => self.merge_locked(batch, key, (Incoming::Whole(copy), bytes), terms),
+            stored => stored,
+        }
+    }
+
+    fn merge_locked(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        (copy, bytes): (Incoming, usize),
+        terms: Terms,
+    ) -> Result<(), Refusal> {
+        self.store_merged(batch, key, (terms.home, bytes, self.flushes.version()), |old| {
+            match self.merged(key, old.as_ref(), copy, terms) {
+                Ok(Some(Merged { before, after })) => {
+                    self.note_change(key, &before, &after.object);
+                    self.damaged_values.remove(key);
+                    (Ok(()), Some(keyed(key, &after)))
+                }
+                unchanged => (unchanged.map(drop), None),
+            }
+        })
+    }
+
+    /// Changes a record, and notes for which home so many bytes are kept. `flushed`: the version of the flushes from before the merge.
+    fn store_merged(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        (home, bytes, flushed): (Option<NodeTag>, usize, u64),
+        change: impl FnOnce(Option<Bytes>) -> (Result<(), Refusal>, Option<KeyValue>),
+    ) -> Result<(), Refusal> {
+        let _held = self.hints.hold(key, home);
+        self.store
+            .update(batch, key.as_bytes(), change)
+            .map_err(|error| refusal("storing a copy failed", &error))??;
+        self.drop_flushed_since(flushed, batch, key);
+        // Only copies kept for others are measured.
+        self.note_hint(batch, key, home, bytes, home.map_or(0, |_| wall_ms()));
+        Ok(())
+    }
+
+    /// What a copy makes of a record; `None`: that stays as it is.
+    fn merged(
+        &self,
+        key: &StorageKey,
+        old: Option<&Bytes>,
+        copy: Incoming,
+        Terms { gc_watermark, is_put, conflict, home }: Terms,
+    ) -> Result<Option<Merged>, Refusal> {
+        let own_gc_watermark = if home.is_none() { self.gc_watermark() } else { Hlc(0) };
+        let read = old.map(Record::decode).transpose();
+        let damaged =
+            read.as_ref().map_err(|damage| self.note_damage(key, damage)).is_err() || self.damaged_values.has(key);
+        let mut record = read.ok().flatten().filter(|_| !damaged).unwrap_or_default();
+        let with_flushed = self.flushes.drop_flushed_keeping(key.database(), &mut record.object);
+        let mut object = match copy {
+            Incoming::Whole(object) => object,
+            Incoming::Head(head) => record.object.with_values(head).ok_or(Refusal::Lacks)?,
+        };
+        self.flushes.drop_flushed(key.database(), &mut object);
+        let (held, stored) = (&record.object, with_flushed.as_ref().unwrap_or(&record.object));
+        let is_behind = is_put && object.is_stable(self.collectable_up_to()) && held.would_change(&object);
+        #[cfg(feature = "simulation")]
+        let is_behind = is_behind && !fault_injection::takes_settled_stamps();
+        if is_behind {
+            return Err(Refusal::Behind);
+        }
+        let is_old = gc_watermark < own_gc_watermark && object.has_forgotten(own_gc_watermark, held);
+        #[cfg(feature = "simulation")]
+        let is_old = is_old && !fault_injection::takes_old_copies();
+        if is_old {
+            return Err(Refusal::Old);
+        }
+        #[cfg(feature = "simulation")]
+        let held = &fault_injection::with_counts_replaced(held, &object);
+        let mut merged = held.merged(object, conflict);
+        if merged.has_members() {
+            merged.end_expired(self.clock.now_ms());
+        }
+        if merged.may_have_garbage() {
+            merged.drop_reaped(own_gc_watermark, self.clock.drift_ms_max(), stored);
+        }
+        let brings_only_past = stored.siblings.is_empty() && merged.is_garbage(own_gc_watermark);
+        if !damaged && ((merged == *stored && old.is_some()) || brings_only_past) {
+            return Ok(None);
+        }
+        let after = Record { actor_epoch: record.actor_epoch, object: merged };
+        Ok(Some(Merged { before: with_flushed.unwrap_or(record.object), after }))
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests;

@@ -1,0 +1,114 @@
+//! Slow collections merged without the key's lock, beside the same under it.
+
+use super::*;
+use crate::causality::Actor;
+use crate::collection::{Change, Kind, Member, Write};
+use crate::object::edit::Editor;
+use crate::replica::tests::{key, replica};
+use crate::replica::write::overwrite::tests::{committed, held};
+use crate::storage::deltas::IndexState;
+use proptest::prelude::*;
+use std::sync::Arc;
+
+/// With so many a hash is slow.
+pub(in crate::replica::write) const FIELDS: usize = 300;
+
+const HOME: NodeTag = NodeTag(7);
+
+fn terms(home: Option<NodeTag>) -> Terms {
+    Terms { gc_watermark: Hlc(1), is_put: false, conflict: Conflict::Siblings, home }
+}
+
+/// What a node makes of an object: it writes or removes these fields.
+pub(in crate::replica::write) fn edited(mut object: Object, node: u64, fields: &[(usize, bool)]) -> Object {
+    let (actor, now_ms) = (Actor { node: NodeTag(node), actor_epoch: Hlc(1) }, wall_ms());
+    let mut stamp = |above: Hlc| Some(Hlc(above.0 + 1).max(Hlc::from_ms(now_ms)));
+    let mut editor = Editor { actor, writer: actor.node, now_ms, stamp: &mut stamp, doubtful: &|_| false };
+    for (field, is_written) in fields {
+        let (name, value) = (field.to_string().into(), Bytes::from_static(&[b'v'; 1000]));
+        let change = if *is_written { Change::Put(Member { name, value }) } else { Change::Remove(name) };
+        object.edit(&Write::Change(Kind::Hash, vec![change]), None, &mut editor).unwrap();
+    }
+    object
+}
+
+pub(in crate::replica::write) fn hash(node: u64, fields: usize) -> Object {
+    edited(Object::default(), node, &(0..fields).map(|field| (field, true)).collect::<Vec<_>>())
+}
+
+fn merge_locked(replica: &Arc<Replica>, copy: &Object, home: Option<NodeTag>) {
+    let copy = (Incoming::Whole(copy.clone().into_held()), copy.encoded_bytes());
+    committed(replica, |batch| replica.merge_locked(batch, &key(), copy, terms(home))).unwrap();
+}
+
+pub(in crate::replica::write) fn holding(object: &Object) -> Arc<Replica> {
+    let replica = replica();
+    merge_locked(&replica, object, None);
+    replica
+}
+
+fn changes() -> impl Strategy<Value = Vec<(usize, bool)>> {
+    prop::collection::vec((FIELDS - 4..FIELDS + 4, any::<bool>()), 0..5)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    #[test]
+    fn a_copy_goes_into_a_slow_collection_as_a_difference_and_comes_to_the_same(
+        (own, its) in (changes(), changes()),
+        (expires, is_hinted, is_rebuilding) in any::<(bool, bool, bool)>(),
+    ) {
+        let mut common = hash(1, FIELDS);
+        if expires {
+            common.expire(wall_ms(), Hlc(common.highest().0 + 1), Some(wall_ms() + 3_600_000));
+        }
+        let (own, copy, home) = (edited(common.clone(), 2, &own), edited(common, 3, &its), is_hinted.then_some(HOME));
+        let (replica, model) = (holding(&own), holding(&own));
+        merge_locked(&model, &copy, home);
+        if is_rebuilding {
+            replica.start_rebuild();
+        }
+        committed(&replica, |batch| replica.merge_whole(batch, &key(), copy, terms(home))).unwrap();
+        prop_assert!(matches!(replica.index_state(&key()), IndexState::Warm(_)), "a new record has no index yet");
+        prop_assert_eq!((held(&replica), replica.hinted_homes()), (held(&model), model.hinted_homes()));
+    }
+
+    #[test]
+    fn a_record_that_is_made_beforehand_loses_nothing_that_came_meanwhile(
+        (fields, meanwhile) in (0..3usize, changes()),
+        is_hinted in any::<bool>(),
+    ) {
+        let (own, copy, home) = (hash(2, fields), hash(1, FIELDS), is_hinted.then_some(HOME));
+        let (replica, model) = (holding(&own), holding(&own));
+        let (seen, later) = (replica.store.get(key().as_bytes()).unwrap(), edited(own, 2, &meanwhile));
+        [&replica, &model].into_iter().for_each(|replica| merge_locked(replica, &later, None));
+        merge_locked(&model, &copy, home);
+        let copy = (copy.clone().into_held(), copy.encoded_bytes());
+        committed(&replica, |batch| replica.merge_beforehand(batch, &key(), seen, copy, terms(home))).unwrap();
+        prop_assert_eq!((held(&replica), replica.hinted_homes()), (held(&model), model.hinted_homes()));
+    }
+}
+
+#[test]
+fn a_difference_brings_nothing_back_that_is_forgotten() {
+    let (own, old) = (hash(2, FIELDS), hash(1, FIELDS + 1));
+    let replica = holding(&own);
+    replica.raise_gc_watermark(old.highest());
+    let merged = committed(&replica, |batch| replica.merge_whole(batch, &key(), old, terms(None)));
+    assert_eq!((merged, held(&replica)), (Err(Refusal::Old), own));
+}
+
+#[test]
+fn a_long_collection_is_let_go_of_only_as_its_home_has_it() {
+    let replica = replica();
+    let (first, given) = (hash(1, FIELDS), || replica.hinted_copies(HOME, None, 1, 1).unwrap().kept.remove(0));
+    let acked = |kept, stays: bool| replica.ack_hint(&kept, |_| stays, Box::new(drop)).unwrap();
+    merge_locked(&replica, &first, Some(HOME));
+    let (outdated, later) = (given(), edited(first, 1, &[(7, false)]));
+    merge_locked(&replica, &later, Some(HOME));
+    assert!(!acked(outdated, false));
+    assert!(acked(given(), true) && held(&replica) == later);
+    merge_locked(&replica, &later, Some(HOME));
+    assert!(acked(given(), false) && held(&replica).is_empty());
+}
