@@ -44,6 +44,6 @@ const fn time_to_merge(bytes: usize) -> Duration {
 /// How long a page of another home's copies may take. One of them may be the longest collection.
 const COPIES_TIMEOUT: Duration = Duration::from_secs(30).saturating_add(time_to_merge(COLLECTION_BYTES_MAX));
 
-/// How often copies are asked for within one [epoch](crate::replica::gc::in_flight), when the GC watermark has risen while they were on their way. The epoch stops
-/// that soon; each in a new one, a long collection would be too old whenever it came.
+/// How often copies are asked for within one [epoch](crate::replica::gc::in_flight), when the GC watermark has risen while they were on their way.
+/// An epoch that is held soon stops the watermark. With a new one for each try, a long collection could be too old every time it came.
 const ASKED_MAX: usize = 4;

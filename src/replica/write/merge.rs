@@ -1,8 +1,8 @@
 //! Merges another replica's copy into this node's.
 //!
 //! # Contract
-//! - Where either is a [slow](SLOW_BYTES) collection, the members are looked at without the key's lock, which other keys share; its caller is to be on a thread that
-//!   serves nobody. Into one that is held the copy goes as a [difference](crate::object::indexed::difference). Any other new record is made beforehand, and
+//! - Where either is a [slow](SLOW_BYTES) collection, the members are looked at without the key's lock, which other keys share. That still takes the caller's
+//!   thread, and may wait for another such merge. Into one that is held the copy goes as a [difference](crate::object::indexed::difference). Any other new record is made beforehand, and
 //!   stored if the old one is still the same.
 //! - The outcome is that of merging under the lock, which is left to do what remains; the tests run both.
 

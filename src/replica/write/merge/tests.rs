@@ -92,7 +92,8 @@ proptest! {
 
 #[test]
 fn a_difference_brings_nothing_back_that_is_forgotten() {
-    let (own, old) = (hash(2, FIELDS), hash(1, FIELDS + 1));
+    let own = hash(2, FIELDS);
+    let old = edited(own.clone(), 1, &[(FIELDS, true)]);
     let replica = holding(&own);
     replica.raise_gc_watermark(old.highest());
     let merged = committed(&replica, |batch| replica.merge_whole(batch, &key(), old, terms(None)));
