@@ -17,7 +17,7 @@ use crate::replica::Replica;
 use crate::replica::clock::{NodeClock, wall_ms};
 use crate::storage::checkpoint::Checkpoint;
 use crate::storage::data_dir::DataDir;
-use crate::storage::data_dir::checksummed_file::{self, FileError};
+use crate::storage::data_dir::checksummed_file::{self, FileError, absent_if_damaged};
 use crate::storage::error::OpenError;
 use crate::storage::lsm::DiskSettings;
 use crate::storage::open::{self, EngineChoice, Opened};
@@ -66,14 +66,14 @@ pub(super) async fn open_storage(engine: EngineChoice, config: &Config) -> Resul
     Ok(spawn_blocking(move || open_or_set_aside(settings)).await??)
 }
 
-/// Opens the storage. Files that the engine cannot recover are set aside when other members hold copies: the node starts
-/// empty and rebuilds. A node that is alone refuses instead: those files are all there is.
+/// Opens the storage. If its files are provably corrupted and other nodes hold copies, the files are set aside, and the node
+/// starts empty and rebuilds. A node that is alone refuses to start instead: those files are all there is.
 fn open_or_set_aside(settings: open::Settings) -> Result<Opened, OpenError> {
     let error = match open::open(settings.clone()) {
-        Err(error @ OpenError::Engine { .. }) => error,
+        Err(error @ OpenError::Corrupt { .. }) => error,
         opened => return opened,
     };
-    let saved = checksummed_file::read(&settings.dir, CLUSTER_FILE).ok().flatten();
+    let saved = absent_if_damaged(checksummed_file::read(&settings.dir, CLUSTER_FILE))?;
     let state = saved.and_then(|saved| ClusterState::decode(&saved).ok());
     if state.is_none_or(|state| state.present().count() < 2) {
         return Err(error);
@@ -126,9 +126,9 @@ fn actor_epochs_valid_from(data_dir: &DataDir) -> Result<Hlc, FileError> {
 }
 
 /// Whether nobody else has ever written here: no member is forgotten, not even one that was told to leave.
-fn has_always_been_alone(data_dir: &DataDir) -> bool {
-    let saved = data_dir.read_checksummed(CLUSTER_FILE).ok().flatten();
-    saved.and_then(|saved| ClusterState::decode(&saved).ok()).is_some_and(|state| state.members.len() == 1)
+fn has_always_been_alone(data_dir: &DataDir) -> Result<bool, FileError> {
+    let saved = absent_if_damaged(data_dir.read_checksummed(CLUSTER_FILE))?;
+    Ok(saved.and_then(|saved| ClusterState::decode(&saved).ok()).is_some_and(|state| state.members.len() == 1))
 }
 
 /// The highest GC watermark that earlier incarnations wrote down.
@@ -145,26 +145,24 @@ pub(super) async fn take_sums(
     opened: &Opened,
     checkpoint: &Checkpoint,
 ) -> Result<(), StartError> {
-    let saved = |name| if opened.clean { opened.data_dir.read_checksummed(name).ok().flatten() } else { None };
+    let read = |name| absent_if_damaged(opened.data_dir.read_checksummed(name));
+    let saved = |name| if opened.clean { read(name) } else { Ok(None) };
     let incarnation = opened.start_number.saturating_sub(1);
-    let trees = saved(TREES_FILE).is_some_and(|trees| replica.trees_restored(&trees, incarnation).is_ok());
-    let counts = trees && saved(COUNTS_FILE).is_some_and(|counts| replica.counts_restored(&counts).is_ok());
+    let trees = saved(TREES_FILE)?.is_some_and(|trees| replica.trees_restored(&trees, incarnation).is_ok());
+    let counts = trees && saved(COUNTS_FILE)?.is_some_and(|counts| replica.counts_restored(&counts).is_ok());
     if counts {
         replica.mark_all_gc_candidates();
     } else if !opened.fresh {
         replica.begin_backfill();
     }
-    let is_known = saved(FLUSHES_FILE).is_some_and(|flushes| replica.flushes_restored(&flushes, incarnation).is_ok());
-    if let Some(purged) =
-        opened.data_dir.read_checksummed(PURGED_FILE).ok().flatten().filter(|_| !is_known && !opened.lost)
-    {
+    let is_known = saved(FLUSHES_FILE)?.is_some_and(|flushes| replica.flushes_restored(&flushes, incarnation).is_ok());
+    if let Some(purged) = read(PURGED_FILE)?.filter(|_| !is_known && !opened.lost) {
         // A damaged one says nothing: it is swept anew.
         let _ = replica.purged_restored(&purged);
     }
-    if !is_known && !has_always_been_alone(&opened.data_dir) {
-        let (reader, saved, flushed) =
-            (replica.clone(), opened.data_dir.read_checksummed(SEEN_FILE), checkpoint.flushed());
-        spawn_blocking(move || reader.find_seen(saved.ok().flatten().as_deref(), flushed)).await??;
+    if !is_known && !has_always_been_alone(&opened.data_dir)? {
+        let (reader, saved, flushed) = (replica.clone(), read(SEEN_FILE)?, checkpoint.flushed());
+        spawn_blocking(move || reader.find_seen(saved.as_deref(), flushed)).await??;
     }
     let (data_dir, seen) = (opened.data_dir.clone(), replica.seen_saver());
     checkpoint.begin(Box::new(move |upto| data_dir.write_checksummed(SEEN_FILE, &seen(upto))));

@@ -17,12 +17,13 @@
 //! checksummed files of their own here ([`DataDir::read_checksummed`]).
 //!
 //! # Invariants
-//! - The identity is written last when a directory is first used, and before anything is put into the engine.
+//! - The identity is written last when a directory is first used: after the path to the directory is durable, and before anything is put into the engine.
 //! - The commit id never runs ahead of what is fsynced. A missing or damaged commit id counts as a truncated engine.
 
 pub mod checksummed_file;
 mod double_buffered_file;
 pub mod commit_id;
+pub(super) mod directories;
 
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -34,7 +35,7 @@ use crate::causality::{Hlc, NodeId};
 use crate::env::random_bytes;
 
 use super::error::OpenError;
-use checksummed_file::FileError;
+use checksummed_file::{At, FileError};
 use commit_id::CommitId;
 use double_buffered_file::DoubleBufferedFile;
 
@@ -66,8 +67,7 @@ impl DataDir {
     /// Opens the directory for a node of `cluster`, or makes it, with `node_id` for the new node (`None`: a random one).
     /// Changes nothing in one that is already there.
     pub fn open(dir: &Path, cluster: &str, node_id: Option<NodeId>) -> Result<DataDir, OpenError> {
-        let unreadable = |error: std::io::Error| OpenError::Unreadable { path: dir.into(), why: error.to_string() };
-        fs::create_dir_all(dir).map_err(unreadable)?;
+        fs::create_dir_all(dir).at(dir)?;
         let lock = lock(dir)?;
         let (identity, lease, lease_found) = match read_identity(dir)? {
             Some(identity) => {
@@ -76,6 +76,7 @@ impl DataDir {
             }
             None => {
                 refuse_orphans(dir)?;
+                directories::sync_ancestors(dir)?;
                 let lease = DoubleBufferedFile::create(dir, LEASE, [0; 8])?;
                 DoubleBufferedFile::create(dir, COMMIT_ID, CommitId::default().encode())?;
                 let identity = Identity {
@@ -137,9 +138,9 @@ impl DataDir {
     }
 
     /// The engine batch at which the last incarnation stopped cleanly; `None` if it did not.
-    pub fn clean_found(&self) -> Option<u64> {
-        let body = checksummed_file::read(&self.dir, CLEAN).ok()??;
-        Some(u64::from_be_bytes(body.try_into().ok()?))
+    pub fn clean_found(&self) -> Result<Option<u64>, FileError> {
+        let body = checksummed_file::absent_if_damaged(checksummed_file::read(&self.dir, CLEAN))?;
+        Ok(body.and_then(|body| body.try_into().ok()).map(u64::from_be_bytes))
     }
 
     /// Begins this incarnation, durably: notes the start number and takes the clean note away. Once, when the engine is open.
@@ -272,12 +273,11 @@ impl Identity {
 /// Three tries: a process that was just killed may hold its lock for a moment.
 fn lock(dir: &Path) -> Result<File, OpenError> {
     let path = dir.join(LOCK);
-    let unreadable = |error: std::io::Error| OpenError::Unreadable { path: path.clone(), why: error.to_string() };
-    let file = File::options().create(true).truncate(false).write(true).open(&path).map_err(unreadable)?;
+    let file = File::options().create(true).truncate(false).write(true).open(&path).at(&path)?;
     for pause_ms in [50, 100, 0] {
         match file.try_lock() {
             Ok(()) => return Ok(file),
-            Err(TryLockError::Error(error)) => return Err(unreadable(error)),
+            Err(TryLockError::Error(error)) => return Err(FileError::failed(&path, error).into()),
             Err(TryLockError::WouldBlock) => std::thread::sleep(Duration::from_millis(pause_ms)),
         }
     }
@@ -292,7 +292,8 @@ fn read_identity(dir: &Path) -> Result<Option<Identity>, OpenError> {
 
 /// Data without an identity is somebody's; a new node must not take it for its own.
 fn refuse_orphans(dir: &Path) -> Result<(), OpenError> {
-    if !dir.join(ENGINE).exists() {
+    let engine = dir.join(ENGINE);
+    if !engine.try_exists().at(&engine)? {
         return Ok(());
     }
     let why = format!("it is missing, although {ENGINE} is there and belongs to some node");

@@ -1,8 +1,8 @@
 //! What can go wrong with a store, and what with opening one.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use super::data_dir::checksummed_file::FileError;
+use super::data_dir::checksummed_file::{CHECK_THE_DISK, FileError};
 
 /// A read or a write that failed. Each sentence says what became of the data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -11,6 +11,12 @@ pub enum StorageError {
     #[error("reading from the storage engine failed: {why}; nothing was changed")]
     Read {
         /// The engine's words.
+        why: String,
+    },
+    /// The disk returned bytes that are not the ones that were written; nothing was changed.
+    #[error("reading from the storage engine failed: a file is corrupted ({why}); nothing was changed")]
+    Corrupt {
+        /// The check that failed.
         why: String,
     },
     /// A group of writes failed; it may or may not be there after a restart.
@@ -79,7 +85,7 @@ pub enum OpenError {
     },
     /// The directory belongs to a node of another cluster.
     #[error(
-        "{} belongs to a node of cluster {found:?}, not {wanted:?}; correct the cluster name, or give the node an empty directory",
+        "{} belongs to a node of cluster {found:?}, not {wanted:?}; correct the setting `cluster-name` or `dir`",
         dir.display()
     )]
     OtherCluster {
@@ -98,22 +104,67 @@ pub enum OpenError {
         /// The format it claims.
         found: u16,
     },
-    /// A file or directory that cannot be read or written, or makes no sense.
-    #[error("{} cannot be used: {why}; correct that, or give the node an empty directory", path.display())]
+    /// The operating system refused an operation. This says nothing about the state of the data.
+    #[error("{} cannot be used: {why}; no data was discarded; {remedy}, then start the node again", path.display())]
+    Io {
+        /// The file, or its directory if the storage engine does not say which file.
+        path: PathBuf,
+        /// The operating system's error.
+        why: String,
+        /// What an operator can do about it.
+        remedy: &'static str,
+    },
+    /// A file without which the node cannot run under its identity is missing or damaged.
+    #[error(
+        "{} cannot be used: {why}; no data was discarded; keep this directory, and see \"When a node does not start\" in docs/durability.md",
+        path.display()
+    )]
     Unreadable {
-        /// The file or directory.
+        /// The file.
         path: PathBuf,
         /// The reason.
         why: String,
     },
-    /// The engine could not recover its files, or its thread could not be started.
-    #[error("the storage engine cannot open {}: {why}; set the folder aside to start empty and fill up from the other nodes", path.display())]
-    Engine {
-        /// The engine's folder.
+    /// A file of the engine is provably not what was written: a checksum fails, the file is cut short, or it is missing although
+    /// another file refers to it. Only this error justifies setting the engine's directory aside.
+    #[error(
+        "{} is corrupted: {why}; keep this directory, and see \"When a node does not start\" in docs/durability.md",
+        path.display()
+    )]
+    Corrupt {
+        /// The file, or its directory if the storage engine does not say which file.
         path: PathBuf,
-        /// The engine's words.
+        /// The check that failed.
         why: String,
     },
+    /// The engine failed for a reason that is neither an I/O error nor proof of corruption, such as a panic.
+    #[error(
+        "the storage engine cannot open {}: {why}; no data was discarded; keep this directory, and see \"When a node does not start\" in docs/durability.md",
+        path.display()
+    )]
+    Engine {
+        /// The engine's directory.
+        path: PathBuf,
+        /// The engine's error.
+        why: String,
+    },
+}
+
+impl OpenError {
+    /// Proven corruption of `path`.
+    pub(super) fn corrupt(path: &Path, why: impl ToString) -> OpenError {
+        OpenError::Corrupt { path: path.into(), why: why.to_string() }
+    }
+
+    /// Classifies a failed read or write of the engine in `folder` during a start.
+    pub(super) fn of_engine(folder: &Path, error: StorageError) -> OpenError {
+        let why = match error {
+            StorageError::Corrupt { why } => return OpenError::corrupt(folder, why),
+            StorageError::Read { why } | StorageError::Write { why } | StorageError::Reopen { why } => why,
+            other => other.to_string(),
+        };
+        OpenError::Io { path: folder.into(), why, remedy: CHECK_THE_DISK }
+    }
 }
 
 impl From<FileError> for OpenError {
@@ -123,7 +174,7 @@ impl From<FileError> for OpenError {
             FileError::Damaged { path } => {
                 OpenError::Unreadable { path, why: "it is damaged: its checksum or shape is wrong".into() }
             }
-            FileError::Failed { path, why } => OpenError::Unreadable { path, why },
+            FileError::Failed { path, why, remedy } => OpenError::Io { path, why, remedy },
             FileError::Name { name } => {
                 OpenError::Unreadable { path: name.into(), why: "it is no name for a sealed file".into() }
             }

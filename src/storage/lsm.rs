@@ -22,7 +22,9 @@
 //!   come to disk is [written anew](wal_rewrite) before that: a sync that failed is not to be made good by another.
 
 mod sstables;
-pub(super) mod disk_tables;
+mod disk_tables;
+mod fjall_files;
+mod table_errors;
 mod blobs;
 mod memtable;
 mod fsync_failure;
@@ -54,11 +56,13 @@ use parking_lot::Mutex;
 
 use crate::object::value::Apart;
 
+use super::data_dir::checksummed_file::{At, FileError};
+use super::data_dir::directories;
 use super::engine::{Background, Engine, Keyspace, Pending, Visit, Write, check_key};
-use super::error::StorageError;
+use super::error::{OpenError, StorageError};
 use super::key_value::KeyValue;
 use blobs::Blobs;
-use disk_tables::{DiskTables, TablesFailed};
+use disk_tables::DiskTables;
 use readers::Readers;
 pub use settings::DiskSettings;
 use settings::MIB;
@@ -88,13 +92,14 @@ pub struct DiskEngine {
 
 impl DiskEngine {
     /// Opens or creates the engine in `folder`. May take a second: it reads the log.
-    pub fn open(folder: &Path, settings: &DiskSettings) -> Result<DiskEngine, OpenFailed> {
+    pub fn open(folder: &Path, settings: &DiskSettings) -> Result<DiskEngine, OpenError> {
         let begun = Instant::now();
+        directories::create(folder)?;
         let tables = DiskTables::open(folder, settings.tables())?;
         let tables_ms = begun.elapsed().as_millis() as u64;
         let log_folder = log_folder(folder);
-        std::fs::create_dir_all(&log_folder)?;
-        let in_tables = flushed(&tables)?;
+        directories::create(&log_folder)?;
+        let in_tables = flushed(&tables, folder)?;
         settings.checkpoint.iter().for_each(|checkpoint| checkpoint.found(in_tables));
         let flushed = in_tables.max(wal::outdated(&log_folder)?);
         let blobs = Blobs::open(folder.join("blobs"), settings.value_bytes)?;
@@ -103,21 +108,21 @@ impl DiskEngine {
         let sound = RefCell::new(HashSet::new());
         let has_values = |write: &Write| state.blobs.has_all_of(write, &mut sound.borrow_mut());
         let found = wal_replay::replay(&log_folder, flushed, &has_values, &mut |found| reading.take(found))?;
-        let log = Wal::open(&log_folder, found.next_number, found.next_sequence, reading.unsynced)?;
+        let log = Wal::open(&log_folder, found.next_number, found.next_sequence, reading.unsynced).at(&log_folder)?;
         tracing::info!(
             tables_ms,
             log_ms = begun.elapsed().as_millis() as u64 - tables_ms,
             "the storage engine was opened"
         );
-        state.values.tidy()?;
+        state.values.tidy().at(&log_folder)?;
         state.preallocated.go_on_after(log.number());
         state.begin_segment(log.number());
-        let lacks_commits = state.doubt.found(log.next_sequence() - 1);
+        let lacks_commits = state.doubt.found(log.next_sequence() - 1)?;
         state.is_replayed.store(true, Ordering::Relaxed);
         let state = Arc::new(state);
         Ok(DiskEngine {
-            _flusher: Flusher::start(state.clone())?,
-            _readers: Readers::start(state.clone())?,
+            _flusher: Flusher::start(state.clone()).at(folder)?,
+            _readers: Readers::start(state.clone()).at(folder)?,
             state,
             log: Mutex::new(log),
             lacks_commits,
@@ -212,13 +217,13 @@ struct Reading<'a> {
 }
 
 impl Reading<'_> {
-    fn take(&mut self, found: Found) -> std::io::Result<()> {
+    fn take(&mut self, found: Found) -> Result<(), FileError> {
         let segment = match found {
             Found::Segment(segment) => segment,
             Found::Commit(writes) => {
                 self.last += 1;
                 // An older release has left large values in its log.
-                let apart = self.state.blobs.put_apart(&writes)?;
+                let apart = self.state.blobs.put_apart(&writes).at(self.state.blobs.folder())?;
                 self.state.apply(apart.as_ref().map_or(&writes, |(writes, _)| writes));
                 return Ok(());
             }
@@ -226,7 +231,7 @@ impl Reading<'_> {
         self.bytes += segment.bytes;
         self.state.begin_segment(segment.number);
         self.state.values.found(segment.number, segment.values);
-        let values = self.state.values.reopened(&[segment.number])?;
+        let values = self.state.values.reopened(&[segment.number]).at(self.state.log_folder())?;
         self.unsynced.extend(values.into_iter().map(|value| (segment.number, value)));
         self.unsynced.push(segment.reopened);
         if self.state.is_full(self.bytes) {
@@ -238,10 +243,11 @@ impl Reading<'_> {
 }
 
 /// Up to which record of the log fjall's tables go.
-fn flushed(tables: &DiskTables) -> Result<u64, OpenFailed> {
-    let Some(bytes) = tables.get(Keyspace::Meta, &FLUSHED_KEY)? else { return Ok(0) };
-    let bytes = <[u8; 8]>::try_from(&bytes[..]).map_err(|_| OpenFailed::Damaged)?;
-    Ok(u64::from_be_bytes(bytes))
+fn flushed(tables: &DiskTables, folder: &Path) -> Result<u64, OpenError> {
+    let found = tables.get(Keyspace::Meta, &FLUSHED_KEY).map_err(|error| OpenError::of_engine(folder, error))?;
+    let Some(bytes) = found else { return Ok(0) };
+    let malformed = |_| OpenError::corrupt(folder, "the log position in its tables is malformed");
+    Ok(u64::from_be_bytes(<[u8; 8]>::try_from(&bytes[..]).map_err(malformed)?))
 }
 
 impl Engine for DiskEngine {
@@ -366,23 +372,6 @@ impl Engine for DiskEngine {
     fn disk_bytes(&self) -> u64 {
         self.state.disk_bytes()
     }
-}
-
-/// Why the engine could not be opened.
-#[derive(Debug, thiserror::Error)]
-pub enum OpenFailed {
-    /// The SSTables cannot be opened.
-    #[error("{0}")]
-    Tables(#[from] TablesFailed),
-    /// The log cannot be read or written.
-    #[error("its log: {0}")]
-    Wal(#[from] std::io::Error),
-    /// What the tables say of the log is none of ours.
-    #[error("its tables do not say how far they go")]
-    Damaged,
-    /// The tables cannot be read.
-    #[error("{0}")]
-    Storage(#[from] StorageError),
 }
 
 /// The folder of the log, of an engine in `folder`.

@@ -1,13 +1,14 @@
 //! Opens a node's storage, and says in what condition it was found.
 //!
 //! # Contract
-//! - [`open`] changes nothing unless it succeeds, but for making a directory that was not there.
+//! - A failed [`open`] discards nothing that a later one needs. An I/O error is an [`OpenError::Io`], and is never taken for a
+//!   missing or damaged file.
 //! - Which condition was found is told once and stays as it is until the first sync of the new incarnation. Whoever has to act
 //!   on `fresh`, `truncated` or not `clean` (fill up from peers) puts a note about it in the first batch: that is on disk
 //!   before the signs are gone.
 //!
 //! # What it refuses to do
-//! Repair. A folder the engine cannot recover is an [`OpenError::Engine`]; the caller may [`set_aside`] and open again.
+//! Repair. After an [`OpenError::Corrupt`], and only then, the caller may [`set_aside`] and open again.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -17,12 +18,11 @@ use crate::causality::{Hlc, NodeId};
 
 use super::checkpoint::Checkpoint;
 use super::data_dir::DataDir;
-use super::data_dir::checksummed_file::FileError;
+use super::data_dir::checksummed_file::{At, FileError};
 use super::data_dir::commit_id::{COMMIT_ID_KEY, CommitId, is_truncated};
 use super::engine::{Engine, Keyspace};
 use super::error::{OpenError, StorageError};
-use super::lsm::disk_tables::TablesFailed;
-use super::lsm::{DiskEngine, DiskSettings, OpenFailed};
+use super::lsm::{DiskEngine, DiskSettings};
 use super::memory::MemoryEngine;
 use super::reopen::Reopenable;
 use super::store::{Store, StoreSettings};
@@ -96,7 +96,7 @@ impl Opened {
 /// Opens or creates a node's storage. Blocks, perhaps for seconds: the engine reads its log.
 pub fn open(settings: Settings) -> Result<Opened, OpenError> {
     let data_dir = Arc::new(DataDir::open(&settings.dir, &settings.cluster, settings.node_id)?);
-    let failed = |why: String| OpenError::Engine { path: data_dir.engine_folder(), why };
+    let failed = |error: StorageError| OpenError::of_engine(&data_dir.engine_folder(), error);
     let (engine, lasting): (Arc<dyn Engine>, bool) = match settings.engine {
         EngineChoice::Disk(disk) => {
             let folder = data_dir.engine_folder();
@@ -108,33 +108,36 @@ pub fn open(settings: Settings) -> Result<Opened, OpenError> {
         EngineChoice::Memory => (Arc::new(MemoryEngine::new()), false),
         EngineChoice::Given(engine) => (engine, true),
     };
-    let last = engine.get(Keyspace::Meta, &COMMIT_ID_KEY).map_err(|error| failed(error.to_string()))?;
+    let last = engine.get(Keyspace::Meta, &COMMIT_ID_KEY).map_err(failed)?;
     let fresh = last.is_none();
     let last = last.map_or(Some(CommitId::default()), |bytes| CommitId::decode(&bytes));
     let truncated = lasting && is_truncated(last, data_dir.commit_id_found());
     let last = last.unwrap_or_default();
-    let clean = lasting && !truncated && data_dir.clean_found() == Some(last.number);
+    let clean = lasting && !truncated && data_dir.clean_found()? == Some(last.number);
     let lost =
         truncated || (fresh && data_dir.start_number() > 1) || engine.lacks_commits() || data_dir.loss_found()?;
     if lost {
         // Before the signs of it go: a crash while the loss is made good must not make it forgotten.
         data_dir.note_loss()?;
     }
-    // A disk that takes nothing is no reason to set aside what is on it.
-    let unwritable =
-        |error: StorageError| OpenError::Unreadable { path: data_dir.engine_folder(), why: error.to_string() };
     if engine.is_in_doubt() {
-        engine.reopen(&mut |_| Ok(())).map_err(unwritable)?;
+        engine.reopen(&mut |_| Ok(())).map_err(failed)?;
     }
-    data_dir.begin()?;
     // A number is never given twice, even when the engine forgot that it was.
     let marked = data_dir.commit_id_found().filter(|_| lasting).unwrap_or_default();
     let onwards = if marked.number > last.number { marked } else { last };
-    if lasting && (fresh || truncated) {
-        engine.commit(&[onwards.write()], true).map_err(unwritable)?;
+    let record_commit_id = || engine.commit(&[onwards.write()], true).map_err(failed);
+    // Before the start is counted: if a first start failed between the two, the next would take the empty engine for a loss.
+    if lasting && fresh && !lost {
+        record_commit_id()?;
     }
-    let store = Store::new(engine, settings.store, lasting.then(|| data_dir.clone()), onwards)
-        .map_err(|error| failed(format!("its threads could not be started: {error}")))?;
+    data_dir.begin()?;
+    // After the note of a clean stop is gone: it must not come to match an engine that lacks something.
+    if lasting && lost && (fresh || truncated) {
+        record_commit_id()?;
+    }
+    let store =
+        Store::new(engine, settings.store, lasting.then(|| data_dir.clone()), onwards).at(&data_dir.engine_folder())?;
     Ok(Opened {
         store: Arc::new(store),
         node_id: data_dir.node_id(),
@@ -148,31 +151,16 @@ pub fn open(settings: Settings) -> Result<Opened, OpenError> {
     })
 }
 
-/// As [`DataDir::set_aside`], for a directory that could not be opened because of its engine.
+/// As [`DataDir::set_aside`], for a directory that could not be opened because its engine is corrupted.
 pub fn set_aside(settings: &Settings, now_ms: u64) -> Result<Option<PathBuf>, OpenError> {
     Ok(DataDir::open(&settings.dir, &settings.cluster, settings.node_id)?.set_aside(now_ms)?)
 }
 
-/// fjall checks most of what it reads; what it does not may end in a panic, which must not end the node.
+/// A panic may be a bug in this program, which would strike every node alike, so it does not count as corruption.
 fn open_disk(folder: &Path, settings: &DiskSettings) -> Result<Box<dyn Engine>, OpenError> {
-    check_folder(folder)?;
-    let why = match catch_unwind(AssertUnwindSafe(|| DiskEngine::open(folder, settings))) {
-        Ok(Ok(engine)) => return Ok(Box::new(engine)),
-        Ok(Err(OpenFailed::Tables(TablesFailed::Fjall(::fjall::Error::Locked)))) => {
-            return Err(OpenError::Locked { dir: folder.into() });
-        }
-        Ok(Err(error)) => error.to_string(),
-        Err(_) => "it panicked over its files".to_owned(),
-    };
-    Err(OpenError::Engine { path: folder.into(), why })
-}
-
-/// Tells want of permission apart from damage: the first is the operator's to correct, and no reason to start empty.
-fn check_folder(folder: &Path) -> Result<(), OpenError> {
-    match std::fs::read_dir(folder) {
-        Ok(_) => Ok(()),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(FileError::failed(folder, error).into()),
+    match catch_unwind(AssertUnwindSafe(|| DiskEngine::open(folder, settings))) {
+        Ok(opened) => Ok(Box::new(opened?)),
+        Err(_) => Err(OpenError::Engine { path: folder.into(), why: "it panicked".into() }),
     }
 }
 

@@ -14,8 +14,10 @@
 //! the new content is there. One writer per name at a time is the caller's business.
 
 use std::fs::{self, File};
-use std::io::{ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
+
+use rustix::io::Errno;
 
 const MAGIC: &[u8; 8] = b"dynfile\n";
 const FORMAT: u16 = 1;
@@ -28,12 +30,14 @@ pub const BODY_BYTES_MAX: usize = 64 << 20;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FileError {
     /// The operating system refused.
-    #[error("{}: {why}", path.display())]
+    #[error("{}: {why}; {remedy}", path.display())]
     Failed {
         /// The file.
         path: PathBuf,
         /// The system's words.
         why: String,
+        /// What an operator can do about it.
+        remedy: &'static str,
     },
     /// The seal is broken.
     #[error("{} is damaged: its checksum or shape is wrong", path.display())]
@@ -58,8 +62,42 @@ pub enum FileError {
 }
 
 impl FileError {
-    pub(in crate::storage) fn failed(path: &Path, error: impl ToString) -> FileError {
-        FileError::Failed { path: path.to_path_buf(), why: error.to_string() }
+    pub(in crate::storage) fn failed(path: &Path, error: io::Error) -> FileError {
+        let remedy = match Errno::from_io_error(&error) {
+            Some(Errno::NOSPC | Errno::DQUOT) => "free some space on its file system",
+            Some(Errno::ACCESS | Errno::PERM) => {
+                "give the user that runs this node read and write access to the data directory and everything in it"
+            }
+            Some(Errno::ROFS) => "mount its file system read-write",
+            Some(Errno::MFILE | Errno::NFILE) => "raise the limit on open files (ulimit -n)",
+            Some(Errno::NOMEM | Errno::AGAIN) => "raise this process's limits on memory and threads",
+            Some(Errno::NOTDIR | Errno::ISDIR | Errno::EXIST | Errno::LOOP) => "check the setting `dir` and this path",
+            _ => CHECK_THE_DISK,
+        };
+        FileError::Failed { path: path.to_path_buf(), why: error.to_string(), remedy }
+    }
+}
+
+/// The remedy for an I/O error that has no more specific one.
+pub(in crate::storage) const CHECK_THE_DISK: &str = "check the disk, its free space and the kernel log";
+
+/// Adds a path to an I/O error.
+pub(in crate::storage) trait At<T> {
+    /// Names the file or directory that the operation was applied to.
+    fn at(self, path: &Path) -> Result<T, FileError>;
+}
+
+impl<T> At<T> for io::Result<T> {
+    fn at(self, path: &Path) -> Result<T, FileError> {
+        self.map_err(|error| FileError::failed(path, error))
+    }
+}
+
+/// Treats a damaged file as absent, for files whose content can be computed again. An I/O error stays an error.
+pub fn absent_if_damaged(read: Result<Option<Vec<u8>>, FileError>) -> Result<Option<Vec<u8>>, FileError> {
+    match read {
+        Err(FileError::Damaged { .. } | FileError::Newer { .. }) => Ok(None),
+        read => read,
     }
 }
 
@@ -82,7 +120,7 @@ pub fn read(dir: &Path, name: &str) -> Result<Option<Vec<u8>>, FileError> {
 pub fn write(dir: &Path, name: &str, body: &[u8]) -> Result<(), FileError> {
     let path = dir.join(name);
     if body.len() > BODY_BYTES_MAX {
-        return Err(FileError::failed(&path, format!("a body of {} bytes is too long", body.len())));
+        return Err(FileError::failed(&path, io::Error::other(format!("a body of {} bytes is too long", body.len()))));
     }
     replace(dir, name, &seal(name, body)).map_err(|error| FileError::failed(&path, error))
 }
@@ -119,8 +157,8 @@ fn temporary(dir: &Path, name: &str) -> PathBuf {
     dir.join(format!(".{name}.tmp"))
 }
 
-/// Makes renames and removals in a directory durable.
-pub(super) fn sync_dir(dir: &Path) -> std::io::Result<()> {
+/// Makes new entries, renames and removals in a directory durable.
+pub(in crate::storage) fn sync_dir(dir: &Path) -> std::io::Result<()> {
     File::open(dir)?.sync_all()
 }
 

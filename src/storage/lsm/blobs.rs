@@ -38,6 +38,8 @@ use super::blob_gc::{Blob, BlobGc, Gone, Named};
 use crate::env::Instant;
 use crate::object::record::{self, Record};
 use crate::object::value::{Apart, Held};
+use crate::storage::data_dir::checksummed_file::{At, FileError};
+use crate::storage::data_dir::directories;
 use crate::storage::engine::{Keyspace, Write};
 use crate::storage::key_value::KeyValue;
 
@@ -110,16 +112,16 @@ pub(super) struct Blobs {
 
 impl Blobs {
     /// Opens or creates the files in `folder`. `near_bytes`: memory for values written or read lately.
-    pub(super) fn open(folder: PathBuf, near_bytes: u64) -> io::Result<Blobs> {
-        std::fs::create_dir_all(&folder)?;
+    pub(super) fn open(folder: PathBuf, near_bytes: u64) -> Result<Blobs, FileError> {
+        directories::create(&folder)?;
         let (mut found, mut bytes) = (Vec::new(), 0);
-        for entry in std::fs::read_dir(&folder)? {
-            let entry = entry?;
+        for entry in std::fs::read_dir(&folder).at(&folder)? {
+            let entry = entry.at(&folder)?;
             let name = entry.file_name();
             let digits = name.to_str().and_then(|name| name.strip_suffix(".blob"));
             let Some(number) = digits.and_then(|digits| digits.parse::<u64>().ok()) else { continue };
             found.push(number);
-            bytes += allocated(&entry.metadata()?);
+            bytes += allocated(&entry.metadata().at(&entry.path())?);
         }
         // The oldest last: they are taken from the end.
         found.sort_unstable_by(|a, b| b.cmp(a));
@@ -137,6 +139,11 @@ impl Blobs {
             near: Cache::with_weighter(32, near_bytes, Weight),
             bytes: AtomicU64::new(bytes),
         })
+    }
+
+    /// The directory of the files.
+    pub(super) fn folder(&self) -> &Path {
+        &self.folder
     }
 
     /// What all take up on disk.
@@ -312,19 +319,27 @@ impl Blobs {
 
     /// Whether all values that a record names are there, as far as it is a head. What names them in the log is to be synced with
     /// them: who has written both may not have come to that. `sound`: those that were found whole before.
-    pub(super) fn has_all_of(&self, write: &Write, sound: &mut HashSet<Apart>) -> bool {
+    pub(super) fn has_all_of(&self, write: &Write, sound: &mut HashSet<Apart>) -> Result<bool, FileError> {
         let record =
             write.keyed.shared_value().filter(|record| write.space == Keyspace::Objects && !record::is_whole(record));
-        let Some(Ok(record)) = record.map(|record| Record::decode(&record)) else { return true };
-        record.object.apart().all(|blob| {
+        let Some(Ok(record)) = record.map(|record| Record::decode(&record)) else { return Ok(true) };
+        for blob in record.object.apart() {
             self.unsynced.lock().insert(blob.file);
-            let crc = || File::open(path(&self.folder, blob.file)).and_then(|file| sum(&file, blob));
-            let is_there = sound.contains(blob) || crc().is_ok_and(|crc| crc == blob.crc);
-            if is_there {
-                sound.insert(*blob);
+            if sound.contains(blob) {
+                continue;
             }
-            is_there
-        })
+            let path = path(&self.folder, blob.file);
+            let crc = match File::open(&path).and_then(|file| sum(&file, blob)) {
+                Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof) => None,
+                // Any other error says nothing about the value, and must not end the log here.
+                crc => Some(crc.at(&path)?),
+            };
+            if crc != Some(blob.crc) {
+                return Ok(false);
+            }
+            sound.insert(*blob);
+        }
+        Ok(true)
     }
 
     /// Reads a value. `None` if it is gone, or not what was written.

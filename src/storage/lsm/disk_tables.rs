@@ -17,21 +17,26 @@
 //! an open defect), and plain ranges, which are not isolated.
 //!
 //! # What it refuses to do
-//! Recover what does not open: the caller sets the folder aside.
+//! Repair tables that do not open: it reports whether they are corrupted, and the caller decides.
 
 use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
-use ::fjall::{AbstractTree, Database, Keyspace as FjallKeyspace, KeyspaceCreateOptions, Readable, UserKey, UserValue};
+use ::fjall::{
+    AbstractTree, Database, Keyspace as FjallKeyspace, KeyspaceCreateOptions, PersistMode, Readable, UserKey, UserValue,
+};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use lsm_tree::SeqNo;
 use lsm_tree::table::filter::standard_bloom;
 
 use super::sstables::{Adopted, Compactor, Settings, SsTables};
+use super::{fjall_files, table_errors};
+use crate::storage::data_dir::checksummed_file::{At, free_bytes_of};
 use crate::storage::engine::Keyspace;
-use crate::storage::error::StorageError;
+use crate::storage::error::{OpenError, StorageError};
 use crate::storage::open_files::small_tables;
 
 /// Where the tables of objects lie, beside fjall's own.
@@ -64,33 +69,20 @@ pub(super) struct Snapshot {
     keyspace: FjallKeyspace,
 }
 
-/// Why the tables could not be opened.
-#[derive(Debug, thiserror::Error)]
-pub enum TablesFailed {
-    /// fjall's words.
-    #[error("{0}")]
-    Fjall(#[from] ::fjall::Error),
-    /// Those of objects.
-    #[error("{0}")]
-    Objects(String),
-    /// The thread that compacts.
-    #[error("no thread for compaction: {0}")]
-    Thread(#[from] std::io::Error),
-}
-
 impl DiskTables {
     /// Opens or creates the tables in `folder`. May take seconds.
-    pub(super) fn open(folder: &Path, settings: Settings) -> Result<DiskTables, TablesFailed> {
-        let database = Database::builder(folder)
-            .cache_size(CACHE_BYTES)
-            .worker_threads(1)
-            .max_cached_files(Some(small_tables()))
-            .open()?;
-        let views = |space: Keyspace| Views::open(&database, space);
-        let (hints, meta) = (views(Keyspace::Hints)?, views(Keyspace::Meta)?);
-        let objects = Arc::new(open_objects(&database, &folder.join(OBJECTS_FOLDER), settings, &meta)?);
-        let free = crate::storage::data_dir::checksummed_file::free_bytes_of(folder);
-        let _compactor = Compactor::start(objects.clone(), Box::new(free))?;
+    pub(super) fn open(folder: &Path, settings: Settings) -> Result<DiskTables, OpenError> {
+        let (database, hints, meta) = fjall_files::open(folder, || {
+            let database = Database::builder(folder)
+                .cache_size(CACHE_BYTES)
+                .worker_threads(1)
+                .max_cached_files(Some(small_tables()))
+                .open()?;
+            let (hints, meta) = (Views::open(&database, Keyspace::Hints)?, Views::open(&database, Keyspace::Meta)?);
+            Ok((database, hints, meta))
+        })?;
+        let objects = Arc::new(open_objects(&database, folder, settings, &meta)?);
+        let _compactor = Compactor::start(objects.clone(), Box::new(free_bytes_of(folder))).at(folder)?;
         Ok(DiskTables { database, hints, meta, objects, _compactor })
     }
 
@@ -161,46 +153,52 @@ impl Views {
 }
 
 /// Opens the tables of objects. Where there are none yet, those of an older release are taken over.
-fn open_objects(
-    database: &Database,
-    folder: &Path,
-    settings: Settings,
-    meta: &Views,
-) -> Result<SsTables, TablesFailed> {
-    let failed = |error: &dyn std::fmt::Display| TablesFailed::Objects(error.to_string());
+fn open_objects(database: &Database, engine: &Path, settings: Settings, meta: &Views) -> Result<SsTables, OpenError> {
+    let folder = engine.join(OBJECTS_FOLDER);
+    let failed = |error| fjall_files::open_error(engine, error);
     let name = Keyspace::Objects.name();
     let old = database.keyspace_exists(name).then(|| database.keyspace(name, KeyspaceCreateOptions::default));
-    let old = old.transpose()?;
-    let objects = match SsTables::open(folder, settings).map_err(|error| failed(&error))? {
-        Some(objects) => objects,
-        None if old.is_none() && meta.keyspace.tree.table_count() > 0 => {
-            return Err(failed(&"the manifest of the objects' tables is missing"));
+    let old = old.transpose().map_err(failed)?;
+    let objects = match (SsTables::open(&folder, settings)?, &old) {
+        (Some(objects), _) => objects,
+        (None, None) if meta.keyspace.tree.table_count() > 0 => {
+            return Err(OpenError::corrupt(&folder, "its manifest is missing"));
         }
-        None => {
-            let runs = old.as_ref().map(runs_of).transpose()?.unwrap_or_default();
-            SsTables::create(folder, settings, &runs).map_err(|error| failed(&error))?
+        (None, None) => SsTables::create(&folder, settings, &[])?,
+        (None, Some(old)) => {
+            flush(database, old).map_err(failed)?;
+            // Held until the files have their second names: fjall may be compacting, and deletes tables that nobody holds.
+            let version = old.tree.current_version();
+            let runs = version.iter_levels().flat_map(|level| level.iter());
+            let runs: Vec<Vec<Adopted>> = runs.map(|run| run.iter().map(adopted).collect()).collect();
+            SsTables::create(&folder, settings, &runs)?
         }
     };
     // The files have a second name by now.
-    old.map(|old| database.delete_keyspace(old)).transpose()?;
+    old.map(|old| database.delete_keyspace(old)).transpose().map_err(failed)?;
     Ok(objects)
 }
 
-/// The runs of a keyspace, newest first.
-fn runs_of(keyspace: &FjallKeyspace) -> Result<Vec<Vec<Adopted>>, ::fjall::Error> {
-    // Releases before 179e777 wrote into memtables of fjall's.
-    if !keyspace.tree.active_memtable().is_empty() || keyspace.tree.sealed_memtable_count() > 0 {
-        keyspace.rotate_memtable_and_wait()?;
+/// Flushes what releases before 179e777 wrote into fjall's memtables.
+fn flush(database: &Database, keyspace: &FjallKeyspace) -> Result<(), ::fjall::Error> {
+    if !keyspace.tree.active_memtable().is_empty() {
+        keyspace.rotate_memtable()?;
     }
-    let version = keyspace.tree.current_version();
-    let runs = version.iter_levels().flat_map(|level| level.iter());
-    let adopted = |table: &lsm_tree::Table| Adopted {
+    while keyspace.tree.sealed_memtable_count() > 0 {
+        // This fails once fjall's worker has failed; fjall's own wait would never end then.
+        database.persist(PersistMode::Buffer)?;
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    Ok(())
+}
+
+fn adopted(table: &lsm_tree::Table) -> Adopted {
+    Adopted {
         path: table.path.to_path_buf(),
         id: table.id(),
         checksum: table.checksum().into_u128(),
         sequence_base: table.global_seqno(),
-    };
-    Ok(runs.map(|run| run.iter().map(adopted).collect()).collect())
+    }
 }
 
 impl Snapshot {
@@ -260,7 +258,10 @@ fn lookup(keyspace: &FjallKeyspace) -> Box<Lookup> {
 }
 
 fn read_error(error: ::fjall::Error) -> StorageError {
-    StorageError::Read { why: error.to_string() }
+    match error {
+        ::fjall::Error::Storage(error) => table_errors::read_error(error),
+        other => StorageError::Read { why: other.to_string() },
+    }
 }
 
 fn write_error(error: impl std::fmt::Display) -> StorageError {

@@ -80,13 +80,17 @@ impl FsyncFailure {
     }
 
     /// The log was read back up to record `last`. Whether some are missing that a life which left it in doubt had committed.
-    pub(super) fn found(&self, last: u64) -> bool {
+    pub(super) fn found(&self, last: u64) -> Result<bool, FileError> {
         self.committed(last);
-        let Some(noted) = checksummed_file::read(&self.folder, NAME).transpose() else { return false };
+        let committed = match checksummed_file::read(&self.folder, NAME) {
+            Ok(None) => return Ok(false),
+            Ok(Some(body)) => body.try_into().ok().map(u64::from_be_bytes),
+            // A damaged note does not say how far the log should go.
+            Err(FileError::Damaged { .. }) => None,
+            Err(error) => return Err(error),
+        };
         self.raised.store(true, Ordering::Release);
-        // A note that cannot be read says nothing else.
-        let committed = noted.ok().and_then(|body| Some(u64::from_be_bytes(body.try_into().ok()?)));
-        committed.is_none_or(|committed| committed > last)
+        Ok(committed.is_none_or(|committed| committed > last))
     }
 
     /// All that the log is needed for has been written anew.

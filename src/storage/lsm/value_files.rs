@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use crate::storage::data_dir::checksummed_file::{At, FileError};
 use crate::storage::engine::Write;
 use crate::storage::key_value::KeyValue;
 
@@ -142,9 +143,13 @@ impl ValueFiles {
 }
 
 /// Reads a value back; `None` if it is not there, or not what was written.
-pub(super) fn read(folder: &Path, value_ref: ValueRef, bytes: usize) -> Option<Bytes> {
-    let value = std::fs::read(path(folder, value_ref.number)).ok()?;
-    (value.len() == bytes && crc32fast::hash(&value) == value_ref.crc).then(|| value.into())
+pub(super) fn read(folder: &Path, value_ref: ValueRef, bytes: usize) -> Result<Option<Bytes>, FileError> {
+    let path = path(folder, value_ref.number);
+    let value = match std::fs::read(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        read => read.at(&path)?,
+    };
+    Ok((value.len() == bytes && crc32fast::hash(&value) == value_ref.crc).then(|| value.into()))
 }
 
 fn path(folder: &Path, number: u64) -> PathBuf {

@@ -218,7 +218,7 @@ pub(super) fn outdate(folder: &Path, last: u64) -> io::Result<()> {
 }
 
 /// Up to which record none counts.
-pub(super) fn outdated(folder: &Path) -> io::Result<u64> {
+pub(super) fn outdated(folder: &Path) -> Result<u64, FileError> {
     match checksummed_file::read(folder, OUTDATED) {
         Ok(body) => Ok(body.and_then(|body| body.try_into().ok()).map_or(0, u64::from_be_bytes)),
         // Where it still matters, the log will have a gap, and whoever holds the mark against it notices.
@@ -226,7 +226,7 @@ pub(super) fn outdated(folder: &Path) -> io::Result<u64> {
             tracing::error!(%error, "the note on which part of the log was replaced is damaged; what may be lost by that, other homes have; check this disk");
             Ok(0)
         }
-        Err(error) => Err(io::Error::other(error)),
+        Err(error) => Err(error),
     }
 }
 
@@ -291,15 +291,16 @@ mod tests {
         next_number: u64,
     }
 
-    fn replay(folder: &Path, flushed: u64) -> io::Result<All> {
+    fn replay(folder: &Path, flushed: u64) -> Result<All, FileError> {
         let (mut segments, mut commits) = (Vec::new(), Vec::new());
-        let Replayed { next_sequence, next_number } = wal_replay::replay(folder, flushed, &|_| true, &mut |found| {
-            match found {
-                Found::Commit(writes) => commits.push(writes),
-                Found::Segment(segment) => segments.push((segment, std::mem::take(&mut commits))),
-            }
-            Ok(())
-        })?;
+        let Replayed { next_sequence, next_number } =
+            wal_replay::replay(folder, flushed, &|_| Ok(true), &mut |found| {
+                match found {
+                    Found::Commit(writes) => commits.push(writes),
+                    Found::Segment(segment) => segments.push((segment, std::mem::take(&mut commits))),
+                }
+                Ok(())
+            })?;
         Ok(All { segments, next_sequence, next_number })
     }
 
@@ -431,6 +432,19 @@ mod tests {
             let wanted = if second { &[1][..] } else { &[1, 2] };
             assert_eq!(sequences(&replay(folder.path(), 0).unwrap(), 0), wanted, "byte {at}");
         }
+    }
+
+    #[test]
+    fn a_segment_of_a_later_release_is_refused_and_kept() {
+        let folder = tempfile::tempdir().unwrap();
+        drop(logged(folder.path(), &[3]));
+        let mut segment = std::fs::read(path(folder.path(), 1)).unwrap();
+        segment[7] = FORMAT + 1;
+        let crc = crc32fast::hash(&segment[..16]);
+        segment[16..HEADER_BYTES].copy_from_slice(&crc.to_be_bytes());
+        std::fs::write(path(folder.path(), 1), segment).unwrap();
+        assert!(matches!(replay(folder.path(), 0), Err(FileError::Newer { .. })));
+        assert_eq!(numbers(folder.path()).unwrap(), [1]);
     }
 
     #[test]

@@ -4,16 +4,18 @@
 //! - [`replay`] gives records without a gap: it ends at the first that is damaged or missing, unless what follows goes on
 //!   with the very next number (a torn end that a later life has continued). What comes after a gap is deleted, so that no
 //!   later life takes it for its own.
+//! - An I/O error is neither damage nor a gap: [`replay`] fails, and deletes nothing because of it.
 
 use std::fs::File;
 use std::io::{self, Read as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
 use super::value_files::{self, ValueRef};
 use super::wal::{FORMAT, HEADER_BYTES, MAGIC, Unsynced, path, reopened};
 use super::wal_record::{self, RECORD_HEAD_BYTES};
+use crate::storage::data_dir::checksummed_file::{At, FileError};
 use crate::storage::engine::Write;
 
 /// So much of a segment is read back at once.
@@ -52,17 +54,18 @@ pub(super) struct Replayed {
 pub(super) fn replay(
     folder: &Path,
     flushed: u64,
-    whole: &dyn Fn(&Write) -> bool,
-    take: &mut dyn FnMut(Found) -> io::Result<()>,
-) -> io::Result<Replayed> {
-    let numbers = numbers(folder)?;
+    whole: &dyn Fn(&Write) -> Result<bool, FileError>,
+    take: &mut dyn FnMut(Found) -> Result<(), FileError>,
+) -> Result<Replayed, FileError> {
+    let numbers = numbers(folder).at(folder)?;
+    let remove = |number: u64| std::fs::remove_file(path(folder, number)).at(&path(folder, number));
     let mut found = Replayed { next_sequence: flushed + 1, next_number: numbers.last().map_or(1, |number| number + 1) };
     let mut numbers = numbers.into_iter();
     for number in numbers.by_ref() {
         let mut records = Records::open(&path(folder, number))?;
         let Some(first) = records.first_sequence()? else {
             // Made ahead and never used, or its first page was lost; then the next segment does not go on with the next number.
-            std::fs::remove_file(path(folder, number))?;
+            remove(number)?;
             continue;
         };
         if first > found.next_sequence {
@@ -72,7 +75,7 @@ pub(super) fn replay(
                 wanted = found.next_sequence,
                 "the log has a gap; what follows it is dropped here, and taken from other homes; check this disk"
             );
-            std::fs::remove_file(path(folder, number))?;
+            remove(number)?;
             break;
         }
         let mut bytes_elsewhere = 0;
@@ -82,10 +85,11 @@ pub(super) fn replay(
         };
         let (bytes, values) = read(&mut records, first, &mut found.next_sequence, whole, &mut elsewhere, take)?;
         let bytes = bytes + bytes_elsewhere;
-        take(Found::Segment(Segment { number, bytes, values, reopened: reopened(folder, number)? }))?;
+        let reopened = reopened(folder, number).at(&records.path)?;
+        take(Found::Segment(Segment { number, bytes, values, reopened }))?;
     }
     for number in numbers {
-        std::fs::remove_file(path(folder, number))?;
+        remove(number)?;
     }
     Ok(found)
 }
@@ -102,12 +106,12 @@ pub(super) fn numbers(folder: &Path) -> io::Result<Vec<u64>> {
     Ok(numbers)
 }
 
-fn first_sequence(segment: &[u8]) -> Option<u64> {
+/// The format and the first sequence number of a segment whose header is sound.
+fn header(segment: &[u8]) -> Option<(u8, u64)> {
     let (header, _) = segment.split_first_chunk::<HEADER_BYTES>()?;
     let crc = u32::from_be_bytes([header[16], header[17], header[18], header[19]]);
-    let known = header[..7] == MAGIC && (1..=FORMAT).contains(&header[7]);
-    let sound = known && crc == crc32fast::hash(&header[..16]);
-    sound.then(|| u64::from_be_bytes(header[8..16].try_into().unwrap_or_default()))
+    let sound = header[..7] == MAGIC && crc == crc32fast::hash(&header[..16]);
+    sound.then(|| (header[7], u64::from_be_bytes(header[8..16].try_into().unwrap_or_default())))
 }
 
 /// Reads records until one is damaged, or not the one that must follow; moves `next_sequence` on. Gives how long the sound
@@ -116,17 +120,16 @@ fn read(
     records: &mut Records,
     first: u64,
     next_sequence: &mut u64,
-    whole: &dyn Fn(&Write) -> bool,
-    elsewhere: &mut dyn FnMut(ValueRef, usize) -> Option<Bytes>,
-    take: &mut dyn FnMut(Found) -> io::Result<()>,
-) -> io::Result<(u64, Vec<u64>)> {
+    whole: &dyn Fn(&Write) -> Result<bool, FileError>,
+    elsewhere: &mut dyn FnMut(ValueRef, usize) -> Result<Option<Bytes>, FileError>,
+    take: &mut dyn FnMut(Found) -> Result<(), FileError>,
+) -> Result<(u64, Vec<u64>), FileError> {
     let (mut at, mut sequence, mut values) = (HEADER_BYTES as u64, first, Vec::new());
     while let Some(record) = records.next(sequence)? {
         at += record.len() as u64;
         // Of others the values may be gone already.
         if sequence == *next_sequence {
-            let found = wal_record::writes(record, elsewhere).filter(|(writes, _)| writes.iter().all(whole));
-            let Some((writes, numbers)) = found else {
+            let Some((writes, numbers)) = complete_writes(record, whole, elsewhere)? else {
                 at -= record.len() as u64;
                 break;
             };
@@ -139,9 +142,35 @@ fn read(
     Ok((at, values))
 }
 
+/// The writes of a record and the numbers of its value files; `None` if one of its values is missing or damaged.
+fn complete_writes(
+    record: &[u8],
+    whole: &dyn Fn(&Write) -> Result<bool, FileError>,
+    elsewhere: &mut dyn FnMut(ValueRef, usize) -> Result<Option<Bytes>, FileError>,
+) -> Result<Option<Writes>, FileError> {
+    let mut failure = None;
+    let mut read = |value_ref, bytes| {
+        elsewhere(value_ref, bytes).unwrap_or_else(|error| {
+            failure = Some(error);
+            None
+        })
+    };
+    let Some((writes, numbers)) = wal_record::writes(record, &mut read) else { return failure.map_or(Ok(None), Err) };
+    for write in &writes {
+        if !whole(write)? {
+            return Ok(None);
+        }
+    }
+    Ok(Some((writes, numbers)))
+}
+
+/// The writes of a record, and the numbers of the value files that they refer to.
+type Writes = (Vec<Write>, Vec<u64>);
+
 /// A segment that is read a piece at a time. As a whole it would need as much memory that was never touched before, which takes
 /// longer than reading it.
 struct Records {
+    path: PathBuf,
     file: File,
     /// Bytes of the file that are not read yet.
     left: u64,
@@ -151,34 +180,39 @@ struct Records {
 }
 
 impl Records {
-    fn open(path: &Path) -> io::Result<Records> {
-        let file = File::open(path)?;
-        Ok(Records { left: file.metadata()?.len(), file, piece: Vec::new(), next: 0 })
+    fn open(path: &Path) -> Result<Records, FileError> {
+        let file = File::open(path).at(path)?;
+        Ok(Records { path: path.into(), left: file.metadata().at(path)?.len(), file, piece: Vec::new(), next: 0 })
     }
 
     /// What comes next: at least so many bytes, if there are.
-    fn ahead(&mut self, bytes: usize) -> io::Result<&[u8]> {
+    fn ahead(&mut self, bytes: usize) -> Result<&[u8], FileError> {
         let held = self.piece.len() - self.next;
         if held < bytes && self.left > 0 {
             self.piece.drain(..self.next);
             self.next = 0;
             let more = self.left.min(PIECE_BYTES.max(bytes - held) as u64);
             self.piece.resize(held + more as usize, 0);
-            self.file.read_exact(&mut self.piece[held..])?;
+            self.file.read_exact(&mut self.piece[held..]).at(&self.path)?;
             self.left -= more;
         }
         Ok(&self.piece[self.next..])
     }
 
     /// From the segment's header; `None` if it has none that is sound.
-    fn first_sequence(&mut self) -> io::Result<Option<u64>> {
-        let first = first_sequence(self.ahead(HEADER_BYTES)?);
+    fn first_sequence(&mut self) -> Result<Option<u64>, FileError> {
+        let header = header(self.ahead(HEADER_BYTES)?);
         self.next = HEADER_BYTES.min(self.piece.len());
-        Ok(first)
+        match header {
+            Some((format, _)) if format > FORMAT => {
+                Err(FileError::Newer { path: self.path.clone(), found: format.into() })
+            }
+            header => Ok(header.map(|(_, first)| first)),
+        }
     }
 
     /// The next record, if it is sound and has this number.
-    fn next(&mut self, sequence: u64) -> io::Result<Option<&[u8]>> {
+    fn next(&mut self, sequence: u64) -> Result<Option<&[u8]>, FileError> {
         let Some(bytes) = wal_record::bytes(self.ahead(RECORD_HEAD_BYTES)?) else { return Ok(None) };
         // Of a damaged one the length may be anything.
         if bytes as u64 > (self.piece.len() - self.next) as u64 + self.left {

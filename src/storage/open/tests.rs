@@ -152,7 +152,7 @@ fn an_engine_that_does_not_open_can_be_set_aside() {
     drop(opened);
     fs::write(dir.path().join("objects/version"), b"rubbish").unwrap();
     let error = open(settings(dir.path())).err().unwrap();
-    assert!(matches!(&error, OpenError::Engine { path, .. } if path.ends_with("objects")), "{error}");
+    assert!(matches!(&error, OpenError::Corrupt { path, .. } if path.ends_with("objects/version")), "{error}");
     let aside = set_aside(&settings(dir.path()), 42).unwrap().unwrap();
     assert!(aside.ends_with("objects.corrupt-42") && aside.is_dir());
     let opened = open(settings(dir.path())).unwrap();
@@ -190,7 +190,7 @@ fn what_cannot_be_read_is_named() {
     fs::remove_file(&path).unwrap();
     assert!(matches!(open(settings(dir.path())), Err(OpenError::Unreadable { path: named, .. }) if named == path));
 
-    assert!(matches!(open(settings(&dir.path().join("lock"))), Err(OpenError::Unreadable { .. })));
+    assert!(matches!(open(settings(&dir.path().join("lock"))), Err(OpenError::Io { .. })));
 }
 
 #[test]
@@ -220,7 +220,7 @@ fn a_page_lost_in_the_middle_of_the_journal_never_goes_unnoticed() {
         let file = fs::OpenOptions::new().write(true).open(journal).unwrap();
         file.write_all_at(&[0; 4096], page * 4096).unwrap();
         match open(settings(&copied)) {
-            Err(OpenError::Engine { .. }) => (),
+            Err(OpenError::Corrupt { .. }) => (),
             Ok(opened) => assert!(opened.truncated && !opened.clean),
             Err(other) => panic!("{other}"),
         }

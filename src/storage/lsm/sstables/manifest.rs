@@ -19,6 +19,7 @@ use super::table::{Facts, SsTable, TableFolder};
 use super::version::{Partition, Run, Version};
 use crate::codec::{Damaged, Reader, put_bytes, put_count, put_u8, put_u64};
 use crate::storage::data_dir::checksummed_file::{self, FileError};
+use crate::storage::error::OpenError;
 
 const NAME: &str = "manifest";
 const FORMAT: u8 = 1;
@@ -26,44 +27,42 @@ const TABLE_BYTES: usize = 32;
 const PARTITION_BYTES_MIN: usize = 8;
 const RUN_BYTES_MIN: usize = 28;
 
-/// Why a manifest could not be read.
-#[derive(Debug, thiserror::Error)]
-pub(in crate::storage) enum ManifestError {
-    /// The file cannot be read, or its seal is broken.
-    #[error("{0}")]
-    File(#[from] FileError),
-    /// It is sealed, and yet says nothing that makes sense.
-    #[error("the manifest of the tables is damaged: {0}")]
-    Damaged(#[from] Damaged),
-    /// A table that it names cannot be opened.
-    #[error("a table cannot be opened: {0}")]
-    Table(#[from] lsm_tree::Error),
-}
-
 /// Makes a version durable.
 pub(super) fn write(folder: &TableFolder, version: &Version) -> Result<(), FileError> {
     checksummed_file::write(folder.path(), NAME, &encode(version, folder.next_id()))
 }
 
 /// Reads the version that was written last and opens its tables; `None` if there is no manifest.
-pub(super) fn read(folder: &TableFolder) -> Result<Option<Version>, ManifestError> {
-    let Some(bytes) = checksummed_file::read(folder.path(), NAME)? else { return Ok(None) };
+pub(super) fn read(folder: &TableFolder) -> Result<Option<Version>, OpenError> {
+    let path = folder.path().join(NAME);
+    let bytes = match checksummed_file::read(folder.path(), NAME) {
+        Ok(Some(bytes)) => bytes,
+        Ok(None) => return Ok(None),
+        Err(FileError::Damaged { .. }) => return Err(OpenError::corrupt(&path, "its checksum is wrong")),
+        Err(error) => return Err(error.into()),
+    };
+    let malformed = |error: Damaged| OpenError::corrupt(&path, error);
     let mut reader = Reader::new(&bytes);
-    if reader.u8()? != FORMAT {
-        return Err(Damaged::Malformed("format").into());
+    let format = reader.u8().map_err(malformed)?;
+    if format != FORMAT {
+        return Err(OpenError::NewerFormat { path: path.clone(), found: format.into() });
     }
-    folder.go_on_after(reader.u64()?);
+    folder.go_on_after(reader.u64().map_err(malformed)?);
     let mut tables = HashMap::new();
-    for _ in 0..reader.count(TABLE_BYTES)? {
-        let (id, low, high, sequence_base) = (reader.u64()?, reader.u64()?, reader.u64()?, reader.u64()?);
-        let checksum = u128::from(low) | u128::from(high) << 64;
-        tables.insert(id, Arc::new(folder.open(Facts { id, checksum, sequence_base })?));
+    for _ in 0..reader.count(TABLE_BYTES).map_err(malformed)? {
+        let facts = read_facts(&mut reader).map_err(malformed)?;
+        tables.insert(facts.id, Arc::new(folder.open_at_start(facts)?));
     }
-    let count = reader.count(PARTITION_BYTES_MIN)?;
-    let partitions =
-        (0..count).map(|_| read_partition(&mut reader, &tables).map(Arc::new)).collect::<Result<_, _>>()?;
-    reader.finish()?;
+    let count = reader.count(PARTITION_BYTES_MIN).map_err(malformed)?;
+    let partitions = (0..count).map(|_| read_partition(&mut reader, &tables).map(Arc::new));
+    let partitions = partitions.collect::<Result<_, _>>().map_err(malformed)?;
+    reader.finish().map_err(malformed)?;
     Ok(Some(Version { partitions }))
+}
+
+fn read_facts(reader: &mut Reader<'_>) -> Result<Facts, Damaged> {
+    let (id, low, high, sequence_base) = (reader.u64()?, reader.u64()?, reader.u64()?, reader.u64()?);
+    Ok(Facts { id, checksum: u128::from(low) | u128::from(high) << 64, sequence_base })
 }
 
 fn encode(version: &Version, next_id: u64) -> Vec<u8> {

@@ -9,6 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::compression::AdaptiveCompression;
+use crate::storage::data_dir::checksummed_file::At;
+use crate::storage::error::OpenError;
+use crate::storage::lsm::table_errors;
 use bytes::Bytes;
 use lsm_tree::table::filter::{BloomConstructionPolicy, standard_bloom};
 use lsm_tree::table::{Table, Writer};
@@ -153,21 +156,26 @@ impl TableFolder {
         Ok(SsTable { table, path, facts, _filter: filter })
     }
 
+    /// Opens a table like [`TableFolder::open`], and tells a corrupted file from an I/O error.
+    pub(super) fn open_at_start(&self, facts: Facts) -> Result<SsTable, OpenError> {
+        self.open(facts).map_err(|error| table_errors::open_error(&self.table_path(facts.id), error))
+    }
+
     /// Makes a table of a fjall tree one of these, under a second name for its file.
-    pub(super) fn adopt(&self, adopted: &Adopted) -> Result<SsTable, lsm_tree::Error> {
+    pub(super) fn adopt(&self, adopted: &Adopted) -> Result<SsTable, OpenError> {
         let path = self.table_path(adopted.id);
         match std::fs::hard_link(&adopted.path, &path) {
             Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {}
             // A file system without second names: twice the space until the old one goes.
             Err(_) => {
-                std::fs::copy(&adopted.path, &path)?;
-                File::open(&path)?.sync_all()?;
+                std::fs::copy(&adopted.path, &path).at(&path)?;
+                File::open(&path).and_then(|file| file.sync_all()).at(&path)?;
             }
             Ok(()) => {}
         }
         self.go_on_after(adopted.id);
         let Adopted { id, checksum, sequence_base, .. } = *adopted;
-        self.open(Facts { id, checksum, sequence_base })
+        self.open_at_start(Facts { id, checksum, sequence_base })
     }
 
     /// Begins a table of about so many bytes. The oldest data is compressed: it is read least and lies longest.

@@ -10,12 +10,15 @@ use bytes::Bytes;
 use lsm_tree::{UserKey, UserValue};
 use parking_lot::{Condvar, Mutex};
 
-use super::manifest::{self, ManifestError};
+use super::manifest;
 use super::policy::{self, RunSize};
 use super::table::{Adopted, SsTable, TableFolder, TableWriter, Tier};
 use super::version::{Partition, Run, Version};
+use crate::storage::data_dir::checksummed_file::At;
+use crate::storage::data_dir::directories;
 use crate::storage::engine::Background;
-use crate::storage::error::StorageError;
+use crate::storage::error::{OpenError, StorageError};
+use crate::storage::lsm::table_errors::read_error;
 
 /// With so many runs in a partition memtables wait before they are written out: compaction is behind.
 const RUNS_BEHIND: usize = RUNS_PAUSED_MAX + policy::RUNS_MAX;
@@ -70,11 +73,11 @@ pub(super) struct Counters {
 
 impl SsTables {
     /// Opens the tree in `folder`; `None` if there is none.
-    pub(in crate::storage) fn open(folder: &Path, settings: Settings) -> Result<Option<SsTables>, ManifestError> {
+    pub(in crate::storage) fn open(folder: &Path, settings: Settings) -> Result<Option<SsTables>, OpenError> {
         let folder = TableFolder::new(folder.to_path_buf(), settings.cache_bytes, settings.open_files);
         let Some(version) = manifest::read(&folder)? else { return Ok(None) };
         let tables = version.tables();
-        folder.remove_others(|id| tables.contains_key(&id)).map_err(lsm_tree::Error::Io)?;
+        folder.remove_others(|id| tables.contains_key(&id)).at(folder.path())?;
         Ok(Some(SsTables::new(folder, settings, version)))
     }
 
@@ -83,11 +86,11 @@ impl SsTables {
         folder: &Path,
         settings: Settings,
         runs: &[Vec<Adopted>],
-    ) -> Result<SsTables, ManifestError> {
-        std::fs::create_dir_all(folder).map_err(lsm_tree::Error::Io)?;
+    ) -> Result<SsTables, OpenError> {
+        directories::create(folder)?;
         let folder = TableFolder::new(folder.to_path_buf(), settings.cache_bytes, settings.open_files);
         // What an attempt that did not end has left.
-        folder.remove_others(|_| false).map_err(lsm_tree::Error::Io)?;
+        folder.remove_others(|_| false).at(folder.path())?;
         let mut partition = Partition { from: Bytes::new(), runs: Vec::new() };
         for run in runs {
             let tables: Vec<Arc<SsTable>> =
@@ -359,10 +362,6 @@ fn shares_in(now: &Version, seen: &Version, shares: &[RunSize]) -> Vec<RunSize> 
         }
     }
     out
-}
-
-fn read_error(error: lsm_tree::Error) -> StorageError {
-    StorageError::Read { why: error.to_string() }
 }
 
 fn write_error(error: impl std::fmt::Display) -> StorageError {
