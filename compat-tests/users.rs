@@ -118,7 +118,7 @@ fn the_configuration_names_users_where_the_cluster_knows_none() {
     assert!(cluster.nodes[0].sigterm().success());
     cluster.nodes[0].restart();
     logged_in(&cluster, 0, "alice", "more");
-    assert!(cluster.nodes[0].log().contains("something else of users than the cluster"), "{}", cluster.nodes[0].log());
+    assert!(cluster.nodes[0].log().contains("users differ from the configuration"), "{}", cluster.nodes[0].log());
 }
 
 #[test]
@@ -143,6 +143,65 @@ fn an_acl_file_is_read_loaded_and_saved() {
     let refused = admin.run("ACL LOAD").to_string();
     assert!(refused.contains("Duplicate user 'alice' found on line 2") && !refused.contains("secret"), "{refused}");
     assert_eq!(admin.run("ACL USERS").items().len(), 3);
+}
+
+#[test]
+fn a_restart_applies_what_was_edited_in_the_acl_file_and_nothing_else() {
+    let mut cluster = Cluster::prepared(2, &[], None);
+    let file = cluster.nodes[0].dir.with_extension("acl");
+    let write = |text: &str| std::fs::write(&file, text).expect("a file");
+    write("user app on >old ~* +@all\nuser retired on >old +@all\nuser rotated on >old +@all\n");
+    cluster.nodes[0].set("aclfile", &file.to_string_lossy());
+    cluster.start_all();
+    cluster.connect(0).done("ACL SETUSER rotated resetpass >new");
+    cluster.connect(0).done("ACL SETUSER extra on >new +@all");
+    write("user app on >new ~* +@all\nuser added on >new +@all\nuser rotated on >old +@all\n");
+    assert!(cluster.nodes[0].sigterm().success());
+    cluster.start_all();
+    let accepts =
+        |cluster: &Cluster, at, name, password| !cluster.connect(at).ask(&["AUTH", name, password]).is_error();
+    for at in 0..2 {
+        wait::until("the edits have arrived", 10, || accepts(&cluster, at, "added", "new"));
+        for name in ["app", "rotated", "extra"] {
+            assert!(accepts(&cluster, at, name, "new") && !accepts(&cluster, at, name, "old"), "{name} at {at}");
+        }
+        assert!(!accepts(&cluster, at, "retired", "old"));
+    }
+    // An edit is applied once, so a later change through a command survives the next restart.
+    cluster.connect(1).done("ACL SETUSER app resetpass >newer");
+    cluster.nodes[0].kill9();
+    cluster.start_all();
+    assert!(accepts(&cluster, 0, "app", "newer") && !accepts(&cluster, 0, "app", "new"));
+}
+
+#[test]
+fn rules_for_commands_that_dynamis_lacks_are_accepted_and_kept() {
+    let mut cluster = Cluster::prepared(1, &[], None);
+    let file = cluster.nodes[0].dir.with_extension("acl");
+    let rules = "+@all -@stream -@json -psync -script|load -json.set";
+    std::fs::write(&file, format!("\u{feff}# Our users\r\n  # indented\r\nuser app on nopass {rules}\r\n"))
+        .expect("a file");
+    cluster.nodes[0].set("aclfile", &file.to_string_lossy());
+    cluster.start_all();
+    let mut admin = cluster.connect(0);
+    admin.done("ACL SETUSER app -@blocking");
+    assert!(admin.run("ACL SETUSER app -flushal").error().contains("Unknown command"));
+    cluster.nodes[0].kill9();
+    cluster.start_all();
+    let listed = cluster.connect(0).done("ACL LIST").items()[0].text();
+    assert_eq!(listed, format!("user app on nopass resetchannels {rules} -@blocking"));
+}
+
+#[test]
+fn one_rule_never_turns_into_two() {
+    let cluster = Cluster::single(&[]);
+    let mut admin = cluster.connect(0);
+    admin.done("ACL SETUSER app on nopass");
+    for rule in ["+select|0 +@all", "+select|0\n+@all", "(~a) +@all)", "(&a) +@all)"] {
+        assert!(admin.ask(&["ACL", "SETUSER", "app", rule]).is_error(), "{rule}");
+    }
+    assert_ne!(admin.run("ACL DRYRUN app FLUSHALL").to_string(), "+OK");
+    assert!(admin.ask(&["ACL", "SETUSER", "", "off"]).is_error());
 }
 
 #[test]

@@ -16,8 +16,6 @@ CHANGED = [
     ("unit/acl.tcl", 'start_server {tags {"acl external:skip"}} {\n    test {Connections', 'start_server {tags {"acl"}} {\n    test {Connections'),
     ("unit/acl-v2.tcl", 'start_server {tags {"acl external:skip"}} {', 'start_server {tags {"acl"}} {'),
     ("unit/auth.tcl", 'start_server {tags {"auth external:skip"}} {\n    test {AUTH fails if there', 'start_server {tags {"auth"}} {\n    test {AUTH fails if there'),
-    # The user of several tests may run scripts, which none of these does: there are no such commands here.
-    ("unit/acl.tcl", "r ACL setuser antirez +eval +multi +exec", "r ACL setuser antirez +multi +exec"),
     # Left out for servers that others started, as the harness makes no cluster of them; but its first part needs none.
     ("unit/pubsubshard.tcl", '"pubsubshard external:skip"}} {\n    test "SPUBLISH/SSUBSCRIBE basics', '"pubsubshard"}} {\n    test "SPUBLISH/SSUBSCRIBE basics'),
     # Said before every file, and functions are no subject here: a server that does not know the command can be tested all the same.

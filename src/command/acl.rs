@@ -8,10 +8,12 @@
 
 pub mod categories;
 pub mod check;
+pub mod configured;
 pub mod file;
 pub mod log;
 pub mod refusals;
 pub mod rules;
+mod unsupported;
 pub mod users;
 
 use super::arguments::{integer, is};
@@ -20,10 +22,9 @@ use super::table::{Found, find, table};
 use super::{CommandContext, Server, done, failure, help_lines, keyspace_events, text};
 use crate::env::{random_bytes, spawn_blocking};
 use crate::gossip::registers::Registers;
-use crate::membership::NotDone;
 use crate::peer::handshake::KNOWS_REGISTERS;
 use crate::resp::reply::Reply;
-use crate::session::user::{DEFAULT_USER, Rules, Selector};
+use crate::session::user::{DEFAULT_USER, Rules, Selector, User};
 use bytes::Bytes;
 use check::Denied;
 use std::path::PathBuf;
@@ -96,6 +97,10 @@ pub fn setuser(context: &mut CommandContext, words: &[Bytes]) -> Step {
     let Some(name) = std::str::from_utf8(&words[2]).ok().filter(|name| !rules::has_spaces(name)) else {
         return done(Reply::error("ERR Usernames can't contain spaces or null characters"));
     };
+    // In an ACL file, the first rule of a user without a name would be read as its name.
+    if name.is_empty() {
+        return done(Reply::error("ERR Usernames can't be empty"));
+    }
     if let Some(refusal) = lacking(context.server) {
         return done(refusal);
     }
@@ -178,7 +183,7 @@ pub fn getuser(context: &mut CommandContext, words: &[Bytes]) -> Step {
 
 /// `ACL LIST`
 pub fn list(context: &mut CommandContext, _words: &[Bytes]) -> Step {
-    let line = |user: &Arc<_>| Reply::text(file::line(user));
+    let line = |user: &Arc<User>| Reply::text(file::line(&user.name, &user.rules()));
     done(Reply::Array(context.server.users.all().iter().map(line).collect()))
 }
 
@@ -301,10 +306,15 @@ pub fn save(context: &mut CommandContext, _words: &[Bytes]) -> Step {
         Ok(path) => path,
         Err(refusal) => return done(refusal),
     };
-    let lines: String = context.server.users.all().iter().map(|user| file::line(user) + "\n").collect();
+    let users = context.server.users.all();
+    let users: Vec<_> = users.iter().map(|user| (user.name.clone(), Rules::clone(&user.rules()))).collect();
+    let (config, lines) = (context.server.config.load_full(), file::lines(&users));
     Step::Wait(Box::pin(async move {
         match spawn_blocking(move || file::write(&path, &lines)).await {
-            Ok(Ok(())) => Reply::Ok,
+            Ok(Ok(())) => {
+                configured::record(&config, &users).await;
+                Reply::Ok
+            }
             failed => {
                 tracing::warn!("the ACL file could not be written: {failed:?}");
                 Reply::error(
@@ -351,51 +361,12 @@ pub fn load(context: &mut CommandContext, _words: &[Bytes]) -> Step {
         };
         let reply = spread(server.clone(), || Reply::Ok, replace).await;
         if reply == Reply::Ok {
+            configured::record(&server.config.load_full(), &wanted).await;
             let others = server.users.all().into_iter().filter(|user| user.name != DEFAULT_USER);
             others.for_each(|user| users::disconnect(&server.clients, &user));
         }
         reply
     }))
-}
-
-/// Enters the users of the configuration where the cluster does not know them yet. An error says why the node cannot start.
-pub fn configured(config: &crate::config::Config) -> Result<Vec<(String, Rules)>, String> {
-    let manner = users::manner(config);
-    if !config.aclfile.is_empty() {
-        let path = PathBuf::from(&config.aclfile);
-        return file::read(&path, manner).map_err(|why| format!("the users of aclfile cannot be used: {why}"));
-    }
-    let lines = config.users.0.iter().map(|line| format!("user {line}\n")).collect::<String>();
-    file::parse(&lines, "user", manner).map_err(|why| format!("the users of the configuration cannot be used: {why}"))
-}
-
-/// Has the cluster know the users of a configuration, where it knows none of their names.
-pub async fn found(server: &Arc<Server>, users: &[(String, Rules)]) {
-    let by = server.coordinator.view().own().tag;
-    let known = server.coordinator.registers.get();
-    let differing: Vec<&str> = users
-        .iter()
-        .filter(|(name, rules)| {
-            let register = format!("{PREFIX}{name}");
-            known.is_known(&register) && known.get(&register) != Some(&*rules::describe(rules))
-        })
-        .map(|(name, _)| &**name)
-        .collect();
-    if !differing.is_empty() {
-        tracing::warn!(
-            "the configuration says something else of users than the cluster, which holds ({}); ACL SETUSER changes them, and ACL \
-             LOAD takes over what aclfile says",
-            differing.join(", ")
-        );
-    }
-    let enter = |registers: &mut Registers| {
-        users.iter().for_each(|(name, rules)| registers.found(&format!("{PREFIX}{name}"), rules::describe(rules), by))
-    };
-    match server.coordinator.registers.change(enter).await {
-        Ok(()) => {}
-        Err(NotDone::NothingChanged(why)) => tracing::error!("the users of the configuration do not hold: {why}"),
-        Err(NotDone::NotEverywhere(why)) => tracing::info!("the users of the configuration are on their way: {why}"),
-    }
 }
 
 /// `ACL HELP`

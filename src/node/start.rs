@@ -107,7 +107,7 @@ impl Node {
     ) -> Result<Node, StartError> {
         let tls = Arc::new(Tls::default());
         tls.load(&config)?;
-        let users: Arc<[(String, Rules)]> = acl::configured(&config).map_err(StartError::Setting)?.into();
+        let users: Arc<[(String, Rules)]> = acl::configured::read(&config).map_err(StartError::Setting)?.into();
         let entrances = entrances(&config).await?;
         let nodes = listen(&config.bind, config.cluster_port(), config.tcp_backlog).await?;
         let admin = match config.admin_port {
@@ -285,7 +285,7 @@ async fn find_cluster(
     }
     // Who has been away goes by what was known then, if nobody can be asked soon.
     let _ = tokio::join!(membership.caught_up(CATCH_UP), timeout(CATCH_UP, registers.caught_up()));
-    acl::found(server, users).await;
+    acl::configured::apply(server, users, newcomer.is_some()).await;
     if let Err(why) = tls_ports::publish(&server.coordinator, &server.config.load()).await {
         tracing::info!("the port for TLS is not known to all members yet: {why}");
     }

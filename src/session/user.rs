@@ -78,6 +78,9 @@ pub struct Selector {
     pub commands: Commands,
     /// Of other commands: with which first arguments they may be run nevertheless (`+select|0`).
     pub first_arguments: BTreeMap<u16, Vec<String>>,
+    /// The rules after `+@all` or `-@all` that produced `commands` and `first_arguments`, in order. They are stored
+    /// instead of their result, because a category covers more commands in a later release.
+    pub command_rules: Vec<String>,
     /// Which keys may be named; `None`: all.
     pub keys: Option<Vec<KeyPattern>>,
     /// By which patterns channels may be named; `None`: all.
@@ -88,12 +91,12 @@ impl Selector {
     /// Nothing is allowed.
     pub fn nothing() -> Selector {
         let (first_arguments, keys, channels) = (BTreeMap::new(), Some(Vec::new()), Some(Vec::new()));
-        Selector { commands: Commands::NONE, first_arguments, keys, channels }
+        Selector { commands: Commands::NONE, first_arguments, command_rules: Vec::new(), keys, channels }
     }
 
     /// Everything is.
     pub fn everything() -> Selector {
-        Selector { commands: Commands::ALL, first_arguments: BTreeMap::new(), keys: None, channels: None }
+        Selector { commands: Commands::ALL, keys: None, channels: None, ..Selector::nothing() }
     }
 
     /// Whether a command may be run, whatever it is about.

@@ -4,7 +4,7 @@
 //! It is written whole, or stays what it was.
 
 use super::rules::{self, Manner};
-use crate::session::user::{Rules, User};
+use crate::session::user::Rules;
 use std::fs;
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -14,8 +14,13 @@ use std::path::Path;
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// A user's line, without its end.
-pub fn line(user: &User) -> String {
-    format!("user {} {}", user.name, rules::describe(&user.rules()))
+pub fn line(name: &str, rules: &Rules) -> String {
+    format!("user {name} {}", rules::describe(rules))
+}
+
+/// The text of a file with these users.
+pub fn lines(users: &[(String, Rules)]) -> String {
+    users.iter().map(|(name, rules)| line(name, rules) + "\n").collect()
 }
 
 /// Reads a file.
@@ -32,10 +37,11 @@ pub fn read(path: &Path, manner: Manner) -> Result<Vec<(String, Rules)>, String>
 /// Reads lines; `source` says where they are from.
 pub fn parse(text: &str, source: &str, manner: Manner) -> Result<Vec<(String, Rules)>, String> {
     let (mut users, mut errors): (Vec<(String, Rules)>, Vec<String>) = Default::default();
-    for (number, line) in (1..).zip(text.lines()) {
+    for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
         let words: Vec<&str> = line.split_ascii_whitespace().collect();
         match &words[..] {
             [] => {}
+            [first, ..] if first.starts_with('#') => {}
             ["user", name, _rules @ ..] if users.iter().any(|(known, _)| known == name) => {
                 errors.push(format!("WARNING: Duplicate user '{name}' found on line {number}."));
             }
@@ -61,7 +67,9 @@ pub fn write(path: &Path, lines: &str) -> io::Result<()> {
         let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
         file.write_all(lines.as_bytes())?;
         file.sync_all()?;
-        fs::rename(&temporary, path)
+        fs::rename(&temporary, path)?;
+        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+        fs::File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
     })();
     if written.is_err() {
         // The error is told already; what is left over is only litter.
@@ -83,9 +91,6 @@ mod tests {
         let path = dir.path().join("users.acl");
         let text = "user alice on >alice ~* &* +@all\n\nuser bob on -@all +@set (+get ~rw*)\n";
         let users = parse(text, "x", MANNER).unwrap();
-        let lines = |users: &[(String, Rules)]| -> String {
-            users.iter().map(|(name, rules)| line(&User::new(name, rules.clone())) + "\n").collect()
-        };
         write(&path, &lines(&users)).unwrap();
         assert_eq!(read(&path, MANNER).unwrap(), users);
         assert!(!fs::read_to_string(&path).unwrap().contains(">alice"));

@@ -2,11 +2,11 @@
 //!
 //! # Contract
 //! - Words and errors are Redis 7.0's. A rule that is refused changes nothing; an error never shows a password.
-//! - What [`describe`] writes means the same when [`read`] reads it, also where it was written by another release: rules about
-//!   commands that are not there are skipped then ([`Unknown::Skipped`]).
+//! - [`read`] turns the output of [`describe`] into the same rules. Command rules are kept as they were given, as in Redis 7.2,
+//!   so they also mean the same to a release with more commands.
 //! - Rules are text in UTF-8; a password may hold any bytes.
 
-use super::categories::{self, CATEGORIES};
+use super::{categories, unsupported};
 use crate::command::table::{Entry, table};
 use crate::config::REDACTED;
 use crate::session::user::{Commands, KeyPattern, PasswordHash, Rules, Selector, hash};
@@ -44,13 +44,13 @@ pub enum RuleError {
     FirstArgument,
 }
 
-/// What becomes of rules about commands that are not there.
+/// How to treat a rule that names a command or category that neither Dynamis nor Redis has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unknown {
-    /// They are refused.
+    /// The rule is refused.
     Refused,
-    /// They are skipped: another release has written them.
-    Skipped,
+    /// The rule is kept and has no effect, because a later release may have written it.
+    Kept,
 }
 
 /// How rules are read.
@@ -92,11 +92,13 @@ pub fn read(text: &str, manner: Manner) -> Result<Rules, String> {
     change(&Rules::new(), &words, manner)
 }
 
-/// A rule as errors may show it.
+/// A rule or selector as an error may show it, which is without passwords.
 fn shown(word: &[u8]) -> String {
-    match word.first() {
-        Some(kind @ (b'>' | b'<' | b'#' | b'!')) => format!("{}{REDACTED}", char::from(*kind)),
-        _ => String::from_utf8_lossy(word).into_owned(),
+    let word = String::from_utf8_lossy(word);
+    let starts_rule = |at: usize| word[..at].chars().next_back().is_none_or(|before| matches!(before, '(' | ' '));
+    match word.match_indices(['>', '<', '#', '!']).find(|(at, _)| starts_rule(*at)) {
+        Some((at, _)) => format!("{}{REDACTED}", &word[..=at]),
+        None => word.into_owned(),
     }
 }
 
@@ -120,7 +122,7 @@ fn joined<W: AsRef<[u8]>>(words: &[W]) -> Result<Vec<Vec<u8>>, String> {
     match open {
         Some(selector) => {
             let begin = selector.split(|byte| *byte == b' ').next().unwrap_or_default();
-            Err(format!("Unmatched parenthesis in acl selector starting at '{}'.", String::from_utf8_lossy(begin)))
+            Err(format!("Unmatched parenthesis in acl selector starting at '{}'.", shown(begin)))
         }
         None => Ok(joined),
     }
@@ -145,6 +147,10 @@ fn apply(rules: &mut Rules, word: &[u8], manner: Manner) -> Result<(), RuleError
     if let Some(inside) = text.strip_prefix('(').and_then(|text| text.strip_suffix(')')) {
         let mut selector = manner.selector();
         for word in inside.split_ascii_whitespace() {
+            // Such a rule would end the selector early when the stored text is read again.
+            if word.ends_with(')') {
+                return Err(RuleError::Syntax);
+            }
             apply_to_selector(&mut selector, word, manner)?;
         }
         rules.selectors.push(selector);
@@ -194,18 +200,25 @@ fn apply_to_selector(selector: &mut Selector, word: &str, manner: Manner) -> Res
         "resetkeys" => selector.keys = Some(Vec::new()),
         "allchannels" | "&*" => selector.channels = None,
         "resetchannels" => selector.channels = Some(Vec::new()),
-        "allcommands" | "+@all" => (selector.commands, selector.first_arguments) = (Commands::ALL, Default::default()),
-        "nocommands" | "-@all" => (selector.commands, selector.first_arguments) = (Commands::NONE, Default::default()),
+        "allcommands" | "+@all" => reset_commands(selector, Commands::ALL),
+        "nocommands" | "-@all" => reset_commands(selector, Commands::NONE),
+        // A rule that contains a space would become two rules when the stored text is read again.
+        _ if has_spaces(word) => return Err(RuleError::Syntax),
         lower => {
             let (first, rest) = word.split_at_checked(1).ok_or(RuleError::Syntax)?;
             return match first {
                 "~" => add_keys(selector, KeyPattern { pattern: rest.to_owned(), reads: true, writes: true }),
                 "%" => add_keys(selector, parse_key_pattern(rest)?),
                 "&" => add_channels(selector, rest),
-                "+" | "-" => match change_commands(selector, first == "+", &lower[1..], rest) {
-                    Err(RuleError::Unknown) if manner.unknown == Unknown::Skipped => Ok(()),
-                    changed => changed,
-                },
+                "+" | "-" => {
+                    match change_commands(selector, first == "+", &lower[1..]) {
+                        Err(RuleError::Unknown) if manner.unknown == Unknown::Kept => {}
+                        Err(RuleError::Unknown) if unsupported::contains(&lower[1..]) => {}
+                        changed => changed?,
+                    }
+                    record_command_rule(selector, lower);
+                    Ok(())
+                }
                 _ => Err(RuleError::Syntax),
             };
         }
@@ -237,9 +250,6 @@ pub fn has_spaces(text: &str) -> bool {
 
 fn add_keys(selector: &mut Selector, key: KeyPattern) -> Result<(), RuleError> {
     let patterns = selector.keys.as_mut().ok_or(RuleError::AllKeys)?;
-    if has_spaces(&key.pattern) {
-        return Err(RuleError::Syntax);
-    }
     match patterns.iter_mut().find(|known| known.pattern == key.pattern) {
         Some(known) => (known.reads, known.writes) = (known.reads | key.reads, known.writes | key.writes),
         None => patterns.push(key),
@@ -249,17 +259,33 @@ fn add_keys(selector: &mut Selector, key: KeyPattern) -> Result<(), RuleError> {
 
 fn add_channels(selector: &mut Selector, pattern: &str) -> Result<(), RuleError> {
     let patterns = selector.channels.as_mut().ok_or(RuleError::AllChannels)?;
-    if has_spaces(pattern) {
-        return Err(RuleError::Syntax);
-    }
     if !patterns.iter().any(|known| known == pattern) {
         patterns.push(pattern.to_owned());
     }
     Ok(())
 }
 
-/// `+name`, `-name`, `+@category`, `+name|subcommand`, `+name|argument`. `name` is `given` in lower case.
-fn change_commands(selector: &mut Selector, allows: bool, name: &str, given: &str) -> Result<(), RuleError> {
+fn reset_commands(selector: &mut Selector, commands: Commands) {
+    selector.commands = commands;
+    selector.first_arguments.clear();
+    selector.command_rules.clear();
+}
+
+/// Appends a lower-case rule, and drops the rules that have no effect in any release.
+fn record_command_rule(selector: &mut Selector, rule: &str) {
+    let is_overridden = |earlier: &str| {
+        earlier[1..].strip_prefix(&rule[1..]).is_some_and(|rest| rest.is_empty() || rest.starts_with('|'))
+    };
+    let rules = &mut selector.command_rules;
+    rules.retain(|earlier| !is_overridden(earlier));
+    rules.push(rule.to_owned());
+    let initial_sign = if selector.commands.future { '+' } else { '-' };
+    let redundant = rules.iter().take_while(|rule| rule.starts_with(initial_sign)).count();
+    rules.drain(..redundant);
+}
+
+/// `+name`, `-name`, `+@category`, `+name|subcommand`, `+name|argument`. `name` is in lower case.
+fn change_commands(selector: &mut Selector, allows: bool, name: &str) -> Result<(), RuleError> {
     if let Some(category) = name.strip_prefix('@') {
         let commands = categories::commands(category).ok_or(RuleError::Unknown)?;
         commands.iter().for_each(|number| set(selector, &table().entries[usize::from(*number)], allows));
@@ -269,7 +295,7 @@ fn change_commands(selector: &mut Selector, allows: bool, name: &str, given: &st
         set(selector, entry, allows);
         return Ok(());
     }
-    let Some((command, argument)) = given.rsplit_once('|').filter(|_| allows) else { return Err(RuleError::Unknown) };
+    let Some((command, argument)) = name.rsplit_once('|').filter(|_| allows) else { return Err(RuleError::Unknown) };
     let entry = table().whole_name(command.as_bytes()).ok_or(RuleError::Unknown)?;
     match () {
         () if entry.name.contains('|') => Err(RuleError::FirstArgument),
@@ -278,7 +304,7 @@ fn change_commands(selector: &mut Selector, allows: bool, name: &str, given: &st
         () if selector.commands.has(entry.number) => Ok(()),
         () => {
             let allowed = selector.first_arguments.entry(entry.number).or_default();
-            if !allowed.iter().any(|known| known.eq_ignore_ascii_case(argument)) {
+            if !allowed.iter().any(|known| known == argument) {
                 allowed.push(argument.to_owned());
             }
             Ok(())
@@ -332,6 +358,8 @@ pub fn describe_keys(selector: &Selector) -> String {
     let one = |key: &KeyPattern| match (key.reads, key.writes) {
         (true, false) => format!("%R~{}", key.pattern),
         (false, true) => format!("%W~{}", key.pattern),
+        // `~*` would mean `allkeys`, after which no other pattern is accepted.
+        _ if key.pattern == "*" => "%RW~*".to_owned(),
         _ => format!("~{}", key.pattern),
     };
     patterns.iter().map(one).collect::<Vec<_>>().join(" ")
@@ -343,45 +371,11 @@ pub fn describe_channels(selector: &Selector) -> String {
     patterns.iter().map(|pattern| format!("&{pattern}")).collect::<Vec<_>>().join(" ")
 }
 
-/// The commands: all or none, then the categories that say most, then single commands.
+/// The command rules: `+@all` or `-@all`, then the others in the order in which they were given.
 pub fn describe_commands(selector: &Selector) -> String {
-    let adds = !selector.commands.future;
-    let (sign, all) = if adds { ('+', "-@all") } else { ('-', "+@all") };
-    let mut text = all.to_owned();
-    let mut told = Selector { commands: if adds { Commands::NONE } else { Commands::ALL }, ..Selector::nothing() };
-    // What is still to be told: commands that are told go back to how they were at first.
-    let mut left = selector.commands.clone();
-    let mut applied = [false; CATEGORIES.len()];
-    loop {
-        let count = |at: usize| {
-            let commands = categories::commands(CATEGORIES[at]).unwrap_or_default();
-            let same = commands.iter().filter(|number| left.has(**number) == adds).count();
-            (at, same, commands.len() - same)
-        };
-        let fitting =
-            (0..CATEGORIES.len()).filter(|at| !applied[*at]).map(count).filter(|(_, same, other)| same > other);
-        let Some((best, ..)) = fitting.min_by_key(|(_, same, other)| (*other, std::cmp::Reverse(*same))) else { break };
-        applied[best] = true;
-        let _ = write!(text, " {sign}@{}", CATEGORIES[best]);
-        for number in categories::commands(CATEGORIES[best]).unwrap_or_default() {
-            let entry = &table().entries[usize::from(*number)];
-            set(&mut told, entry, adds);
-            for number in [entry].into_iter().chain(table().subcommands(entry)).map(|entry| entry.number) {
-                left.set(number, !adds);
-            }
-        }
-    }
-    for entry in &table().entries {
-        let allows = selector.commands.has(entry.number);
-        if allows != told.commands.has(entry.number) {
-            let _ = write!(text, " {}{}", if allows { '+' } else { '-' }, entry.name);
-            set(&mut told, entry, allows);
-        }
-        for argument in selector.first_arguments.get(&entry.number).into_iter().flatten() {
-            let _ = write!(text, " +{}|{argument}", entry.name);
-        }
-    }
-    text
+    let initial = if selector.commands.future { "+@all" } else { "-@all" };
+    let rules = std::iter::once(initial).chain(selector.command_rules.iter().map(String::as_str));
+    rules.collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]
@@ -419,7 +413,7 @@ mod tests {
 
     #[test]
     fn each_category_is_told_by_its_name() {
-        for category in CATEGORIES.iter().filter(|category| !categories::commands(category).unwrap().is_empty()) {
+        for category in categories::CATEGORIES {
             assert_eq!(commands(&format!("+@all -@{category}")), format!("+@all -@{category}"));
             assert_eq!(commands(&format!("+@{category}")), format!("-@all +@{category}"));
         }
@@ -445,10 +439,23 @@ mod tests {
     }
 
     #[test]
-    fn what_another_release_wrote_is_read_as_far_as_it_is_known() {
-        let manner = Manner { unknown: Unknown::Skipped, ..MANNER };
-        let rules = read("on nopass ~* resetchannels -@all +get +nosuch -@nosuch", manner).unwrap();
-        assert_eq!(describe(&rules), "on nopass ~* resetchannels -@all +get");
+    fn rules_that_a_later_release_wrote_are_kept() {
+        let manner = Manner { unknown: Unknown::Kept, ..MANNER };
+        let text = "on nopass ~* resetchannels -@all +get +nosuch -@nosuch";
+        assert_eq!(describe(&read(text, manner).unwrap()), text);
+    }
+
+    #[test]
+    fn listing_every_command_of_a_category_does_not_grant_the_category() {
+        let listed = "+multi +exec +discard +watch +unwatch";
+        assert_eq!(commands(listed), format!("-@all {listed}"));
+    }
+
+    #[test]
+    fn a_password_inside_a_selector_is_not_shown() {
+        for text in ["(+get >sesame)", "(>sesame +get"] {
+            assert!(!changed(text).unwrap_err().contains("sesame"));
+        }
     }
 
     proptest! {
@@ -458,6 +465,8 @@ mod tests {
             Just("+@read"), Just("-@read"), Just("+@string"), Just("-@dangerous"), Just("+get"), Just("-get"), Just("+config"),
             Just("-config|set"), Just("+config|get"), Just("+select|1"), Just("~a"), Just("%R~b"), Just("%W~b"), Just("&c"),
             Just("resetkeys"), Just("resetchannels"), Just("(+@write ~x)"), Just("(%R~*"), Just("+@all)"), Just("clearselectors"),
+            Just("-@stream"), Just("+eval"), Just("-script|load"), Just("+select|0 +@all"), Just("(~a) +get)"), Just("%RW~*"),
+            Just("+SELECT|A"), Just("-select"), Just("+@connection"), Just("-@connection"),
         ], 0..12)) {
             if let Ok(rules) = change(&MANNER.user(), &words, MANNER) {
                 prop_assert_eq!(read(&describe(&rules), MANNER), Ok(rules));

@@ -53,7 +53,7 @@ pub fn rules_of(registers: &Registers, config: &Config, name: &str) -> Option<Ru
 
 /// Reads what some node has written. What cannot be read at all allows nothing.
 fn read(name: &str, text: &str) -> Rules {
-    let manner = Manner { all_channels: false, unknown: Unknown::Skipped };
+    let manner = Manner { all_channels: false, unknown: Unknown::Kept };
     rules::read(text, manner).unwrap_or_else(|error| {
         tracing::error!("the rules of user {name} cannot be read, so it may do nothing here: {error}");
         Rules::new()

@@ -1,0 +1,123 @@
+//! The users that the configuration names, in `user` or `aclfile`, and how a start applies them to the cluster.
+//!
+//! Users belong to the cluster, but each node has its own configuration, which may be out of date. A start therefore applies
+//! only what the operator has edited: the node records the users that it last read, and compares the configuration with that
+//! record. A user that was not edited keeps the rules that `ACL SETUSER` has given it since.
+
+use super::file;
+use super::rules::{self, Manner, Unknown};
+use super::users::{self, PREFIX};
+use crate::causality::NodeTag;
+use crate::command::Server;
+use crate::config::Config;
+use crate::env::spawn_blocking;
+use crate::gossip::registers::Registers;
+use crate::membership::NotDone;
+use crate::session::user::Rules;
+use crate::storage::data_dir::checksummed_file;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+/// The file in the data directory that holds the users that this node last read, in the syntax of an ACL file.
+const LAST_READ_FILE: &str = "acl-read";
+
+/// Reads the users of the configuration. An error says why the node cannot start.
+pub fn read(config: &Config) -> Result<Vec<(String, Rules)>, String> {
+    let manner = users::manner(config);
+    if !config.aclfile.is_empty() {
+        return file::read(Path::new(&config.aclfile), manner)
+            .map_err(|why| format!("the users of aclfile cannot be used: {why}"));
+    }
+    let lines = config.users.0.iter().map(|line| format!("user {line}\n")).collect::<String>();
+    file::parse(&lines, "user", manner).map_err(|why| format!("the users of the configuration cannot be used: {why}"))
+}
+
+/// Applies the edits since the last read, and adds the users that the cluster has never had. A node that is new to the
+/// cluster has no edits.
+pub async fn apply(server: &Server, users: &[(String, Rules)], is_new_to_cluster: bool) {
+    let config = server.config.load_full();
+    // Starting one node without the setting must not delete the users of the whole cluster.
+    if config.aclfile.is_empty() && users.is_empty() {
+        return;
+    }
+    let last_read = if is_new_to_cluster { None } else { last_read(&config).await };
+    let (now_ms, by) = (server.coordinator.now_ms(), server.coordinator.view().own().tag);
+    let change = |registers: &mut Registers| {
+        let edited = update(registers, last_read.as_deref().unwrap_or(users), users, now_ms, by);
+        if !edited.is_empty() {
+            tracing::info!(users = ?edited, "applying the users that were edited in the configuration since it was last read");
+        }
+    };
+    match server.coordinator.registers.change(change).await {
+        Ok(()) => {}
+        Err(NotDone::NotEverywhere(why)) => {
+            tracing::info!("the configured users have not reached every node yet: {why}")
+        }
+        Err(NotDone::NothingChanged(why)) => {
+            return tracing::error!(
+                "could not apply the configured users, so the previous users remain in effect: {why}; correct the cause and \
+                 restart this node"
+            );
+        }
+    }
+    record(&config, users).await;
+    let registers = server.coordinator.registers.get();
+    let differs = |(name, rules): &&(String, Rules)| users::rules_of(&registers, &config, name).as_ref() != Some(rules);
+    let differing: Vec<&String> = users.iter().filter(differs).map(|(name, _)| name).collect();
+    if !differing.is_empty() {
+        tracing::warn!(
+            users = ?differing,
+            "the cluster's users differ from the configuration, and the cluster's remain in effect; ACL SETUSER changes a \
+             user, and ACL LOAD applies all of aclfile"
+        );
+    }
+}
+
+/// Writes the difference between `before` and `now` to the registers, and returns the names of the edited users.
+fn update(
+    registers: &mut Registers,
+    before: &[(String, Rules)],
+    now: &[(String, Rules)],
+    now_ms: u64,
+    by: NodeTag,
+) -> Vec<String> {
+    let mut removed: BTreeMap<&String, &Rules> = before.iter().map(|(name, rules)| (name, rules)).collect();
+    let mut edited = Vec::new();
+    for (name, rules) in now {
+        let (register, text) = (format!("{PREFIX}{name}"), rules::describe(rules));
+        if removed.remove(name) == Some(rules) {
+            registers.found(&register, text, by);
+        } else {
+            registers.set(&register, Some(text), now_ms, by);
+            edited.push(name.clone());
+        }
+    }
+    for name in removed.into_keys() {
+        registers.set(&format!("{PREFIX}{name}"), None, now_ms, by);
+        edited.push(name.clone());
+    }
+    edited
+}
+
+/// The users that this node last read, unless there is no usable record of them.
+async fn last_read(config: &Config) -> Option<Vec<(String, Rules)>> {
+    let dir = config.dir.clone();
+    let saved = spawn_blocking(move || checksummed_file::read(&dir, LAST_READ_FILE)).await.ok()?;
+    let manner = Manner { all_channels: false, unknown: Unknown::Kept };
+    let parse = |bytes: Vec<u8>| file::parse(&String::from_utf8_lossy(&bytes), LAST_READ_FILE, manner);
+    let parsed = saved.map_err(|error| error.to_string()).and_then(|saved| saved.map(parse).transpose());
+    parsed.unwrap_or_else(|error| {
+        tracing::error!(%error, "cannot tell which configured users were edited, so no edits are applied; run ACL LOAD");
+        None
+    })
+}
+
+/// Records that the configuration names exactly these users, and that the cluster has received them.
+pub async fn record(config: &Config, users: &[(String, Rules)]) {
+    let (dir, lines) = (config.dir.clone(), file::lines(users));
+    if let Ok(Err(error)) =
+        spawn_blocking(move || checksummed_file::write(&dir, LAST_READ_FILE, lines.as_bytes())).await
+    {
+        tracing::warn!(%error, "could not record which users were read; the next start may apply the same edits again; check this node's disk");
+    }
+}

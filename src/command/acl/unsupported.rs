@@ -1,0 +1,47 @@
+//! The commands and categories of Redis 8 that Dynamis does not have.
+//!
+//! ACL rules may name them, so that a user definition written for Redis loads unchanged. Such a rule has no effect until a
+//! release adds the command. Any other unknown name is refused, because a misspelled `-flushall` must not pass unnoticed.
+
+/// Commands and subcommands, separated by spaces.
+const COMMANDS: &str = "arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop \
+    arring arscan arseek arset blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin cluster|migration \
+    cluster|slot-stats cluster|syncslots delex digest eval eval_ro evalsha evalsha_ro failover fcall fcall_ro \
+    function|delete function|dump function|kill function|list function|load function|restore function|stats \
+    hexpire hexpireat hexpiretime hgetdel hgetex hotkeys hotkeys|get hotkeys|help hotkeys|reset hotkeys|start \
+    hotkeys|stop hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl increx migrate module|load \
+    module|loadex module|unload msetex pfdebug pfselftest psync replconf replicaof restore-asking script \
+    script|debug script|exists script|flush script|help script|kill script|load slaveof sync trimslots vadd vcard \
+    vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim waitaof xack xackdel xadd \
+    xautoclaim xcfgset xclaim xdel xdelex xgroup xgroup|create xgroup|createconsumer xgroup|delconsumer \
+    xgroup|destroy xgroup|help xgroup|setid xidmprecord xinfo xinfo|consumers xinfo|groups xinfo|help xinfo|stream \
+    xlen xnack xpending xrange xread xreadgroup xrevrange xsetid xtrim";
+
+/// The command prefixes of the modules that ship with Redis 8.
+const MODULE_PREFIXES: [&str; 8] = ["bf.", "cf.", "cms.", "ft.", "json.", "tdigest.", "topk.", "ts."];
+
+const CATEGORIES: [&str; 9] = ["array", "bloom", "cms", "cuckoo", "json", "search", "tdigest", "timeseries", "topk"];
+
+/// Whether Redis has the `command`, `command|subcommand` or `@category` with this lower-case name, and Dynamis does not.
+pub fn contains(name: &str) -> bool {
+    match name.strip_prefix('@') {
+        Some(category) => CATEGORIES.contains(&category),
+        None => {
+            COMMANDS.split(' ').any(|command| command == name)
+                || MODULE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::table::table;
+
+    #[test]
+    fn a_supported_command_is_not_listed() {
+        let listed: Vec<&str> =
+            table().entries.iter().map(|entry| &*entry.name).filter(|name| contains(name)).collect();
+        assert_eq!(listed, [""; 0], "remove these from COMMANDS");
+    }
+}
