@@ -68,6 +68,24 @@ fn a_node_with_seeds_waits_for_them() {
     assert_eq!(known(&cluster, 2), 3);
 }
 
+/// §4.8.2: seeds prevent a second ring, even when the first seed loses its directory and starts before the others.
+#[test]
+fn a_cluster_is_founded_once() {
+    let mut cluster = Cluster::start(3, &[]);
+    cluster.connect(0).done("DYN.SET k v W 3");
+    let lost = cluster.connect(0).done("CLUSTER MYID").text();
+    cluster.nodes.iter_mut().for_each(|node| node.kill9());
+    std::fs::remove_dir_all(&cluster.nodes[0].dir).expect("the directory is removed");
+    cluster.nodes[0].start();
+    assert!(!serves(cluster.nodes[0].address), "the first seed founded a second cluster");
+    assert!(cluster.nodes[0].log().contains("waiting for a seed"), "{}", cluster.nodes[0].log());
+    cluster.nodes[1..].iter_mut().for_each(|node| node.start());
+    cluster.nodes[1..].iter_mut().for_each(|node| node.wait_until_serving());
+    wait::until("the lost node is forgotten", 30, || !cluster.connect(1).ask(&["CLUSTER", "FORGET", &lost]).is_error());
+    cluster.nodes[0].wait_until_serving();
+    assert_eq!(cluster.connect(0).done("GET k").text(), "v");
+}
+
 /// §4.8.1: nodes join one after the other, each asking the one that founded.
 #[test]
 fn a_cluster_is_formed_one_by_one() {

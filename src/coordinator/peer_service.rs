@@ -69,11 +69,12 @@ impl PeerService {
     }
 }
 
-/// The coordinator is not there yet. Whoever asks need not wait to hear so: there is no cluster to join here, no copy is read or
-/// taken in, and what was forwarded was not begun and can be placed elsewhere.
+/// Responds before the coordinator exists, so that the other node need not wait: no copy is read or stored, and a forwarded
+/// request was not started and can go elsewhere.
 fn not_yet(body: &Bytes, answer: Answer) {
-    if let Ok(Control::Join(_)) = Control::decode(body) {
-        return answer.send(Control::JoinAnswer(Err(Refusal::NoClusterYet)).encode());
+    if let Ok(Control::Join(_) | Control::TakePlace(_)) = Control::decode(body) {
+        // This node may be about to load a saved cluster. `NoClusterYet` would let the first seed found a second one.
+        return answer.send(Control::JoinAnswer(Err(Refusal::Busy)).encode());
     }
     let (Some(&DATA), Some(question)) = (body.first(), body.get(1)) else { return };
     let rest = body.slice(2..);

@@ -5,14 +5,14 @@
 //! through [`Bootstrap::answered`]; once all of a round have answered, the next effect comes out. [`Effect::Found`] and
 //! [`Effect::Join`] are final. One seed that lets us in ends the round at once.
 //!
-//! # What it refuses
-//! To found a cluster when seeds are given and this node is not the first of them, or when any other seed refused us:
-//! who refuses has a cluster.
+//! # Founding once
+//! Only the first seed founds a cluster, and only after every other seed has responded that it has none. A seed that is down
+//! may hold the cluster, and the only copy of its data, so silence is never enough.
 
 use crate::message::control::Refusal;
 
 /// Wait after the first fruitless round, in milliseconds; doubled after each up to [`WAIT_MS_MAX`].
-pub const WAIT_MS_MIN: u64 = 200;
+pub const WAIT_MS_MIN: u64 = 50;
 
 /// The longest wait between rounds, in milliseconds.
 pub const WAIT_MS_MAX: u64 = 3000;
@@ -24,7 +24,7 @@ pub enum SeedAnswer {
     Admitted(Vec<u8>),
     /// It is in no cluster either.
     NoClusterYet,
-    /// Nobody answers there.
+    /// No node responds there, or one that cannot tell yet whether it has a cluster.
     Unreachable,
     /// It is this very node.
     Myself,
@@ -81,11 +81,8 @@ impl Bootstrap {
 
     fn end_round(&mut self) -> Effect {
         // The own entry counts as nobody, whatever was found under that address.
-        let others = self.answers.iter().skip(usize::from(self.first_is_me));
-        let nobody = |answer: &SeedAnswer| {
-            matches!(answer, SeedAnswer::NoClusterYet | SeedAnswer::Unreachable | SeedAnswer::Myself)
-        };
-        if self.first_is_me && others.into_iter().all(nobody) {
+        let mut others = self.answers.iter().skip(usize::from(self.first_is_me));
+        if self.first_is_me && others.all(|answer| matches!(answer, SeedAnswer::NoClusterYet | SeedAnswer::Myself)) {
             return Effect::Found;
         }
         self.answers.clear();
@@ -119,9 +116,9 @@ mod tests {
         let list = seeds(&["a:1", "b:1", "c:1"]);
         let mut by_name = Bootstrap::new(&list, "a:1");
         assert_eq!(by_name.start(), Effect::Ask { after_ms: 0 });
-        assert_eq!(round(&mut by_name, &[Unreachable, Unreachable, NoClusterYet]), Some(Effect::Found));
+        assert_eq!(round(&mut by_name, &[Unreachable, NoClusterYet, NoClusterYet]), Some(Effect::Found));
         let mut by_greeting = Bootstrap::new(&list, "10.0.0.1:1");
-        assert_eq!(round(&mut by_greeting, &[Myself, NoClusterYet, Unreachable]), Some(Effect::Found));
+        assert_eq!(round(&mut by_greeting, &[Myself, NoClusterYet, NoClusterYet]), Some(Effect::Found));
     }
 
     #[test]
@@ -131,8 +128,8 @@ mod tests {
     }
 
     #[test]
-    fn the_first_seed_does_not_found_beside_a_cluster_that_refused_it() {
-        for answer in [Refused(Refusal::HoldsData), Stranger] {
+    fn the_first_seed_does_not_found_while_another_seed_may_have_a_cluster() {
+        for answer in [Refused(Refusal::HoldsData), Stranger, Unreachable] {
             let mut bootstrap = Bootstrap::new(&seeds(&["a:1", "b:1"]), "a:1");
             assert_eq!(round(&mut bootstrap, &[Myself, answer]), Some(Effect::Ask { after_ms: WAIT_MS_MIN }));
         }
@@ -142,13 +139,13 @@ mod tests {
     fn others_ask_again_and_again_ever_more_slowly() {
         let mut bootstrap = Bootstrap::new(&seeds(&["a:1", "b:1"]), "b:1");
         let mut waits = Vec::new();
-        for _ in 0..6 {
+        for _ in 0..8 {
             match round(&mut bootstrap, &[NoClusterYet, Myself]) {
                 Some(Effect::Ask { after_ms }) => waits.push(after_ms),
                 other => panic!("{other:?}"),
             }
         }
-        assert_eq!(waits, [200, 400, 800, 1600, 3000, 3000]);
+        assert_eq!(waits, [50, 100, 200, 400, 800, 1600, 3000, 3000]);
         assert_eq!(round(&mut bootstrap, &[Admitted(vec![2])]), Some(Effect::Join(vec![2])));
     }
 
@@ -177,7 +174,7 @@ mod tests {
                 let out = round(&mut bootstrap, &answers);
                 let admitted = answers.iter().any(|answer| matches!(answer, Admitted(_)));
                 prop_assert_eq!(matches!(out, Some(Effect::Join(_))), admitted);
-                let nobody = answers[1..].iter().all(|answer| matches!(answer, NoClusterYet | Unreachable | Myself));
+                let nobody = answers[1..].iter().all(|answer| matches!(answer, NoClusterYet | Myself));
                 prop_assert_eq!(out == Some(Effect::Found), !admitted && first && nobody);
                 if !matches!(out, Some(Effect::Ask { .. })) {
                     break;

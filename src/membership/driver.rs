@@ -331,6 +331,9 @@ impl Driver {
     }
 
     async fn found(&mut self) -> Result<(), Refusal> {
+        if self.state.is_some() {
+            return Ok(());
+        }
         self.locate().await;
         let Settings { partitions, policies, .. } = &self.settings;
         let id = self.random.random::<u64>().max(1);
@@ -338,6 +341,12 @@ impl Driver {
         state.admit(&self.me, false)?;
         self.adopt(state).await?;
         tracing::info!(cluster = format!("{id:016x}"), name = self.me.cluster_name, "founded a cluster");
+        if self.settings.seeds.len() == 1 {
+            tracing::warn!(
+                "seeds names only this node, so it would found a second cluster if it lost its directory; add other nodes to \
+                 seeds"
+            );
+        }
         Ok(())
     }
 
@@ -447,7 +456,9 @@ impl Driver {
     /// This node is no member any more.
     fn go(&self, why: &str) {
         if let Some(membership) = self.membership.upgrade().filter(|membership| !*membership.gone.borrow()) {
-            tracing::warn!("{why}; it stops; its directory is of no use any more and can be deleted");
+            tracing::warn!(
+                "{why}; it stops; keep its directory until you have checked that the remaining nodes hold all the data"
+            );
             membership.gone.send_replace(true);
         }
     }

@@ -37,7 +37,8 @@ impl SeedClient {
         let mut bootstrap = Bootstrap::new(&self.seeds, &address(&self.me.host, self.me.cluster_port));
         let mut effect = bootstrap.start();
         let mut mentioned = BTreeSet::new();
-        loop {
+        // CLUSTER MEET can bring this node into a cluster while it waits for its seeds.
+        while self.membership.upgrade().is_some_and(|membership| membership.view().cluster_id == 0) {
             let outcome = match effect {
                 Effect::Ask { after_ms } => {
                     sleep(Duration::from_millis(after_ms)).await;
@@ -63,11 +64,16 @@ impl SeedClient {
             for seed in &self.seeds {
                 let (answer, sentence) = self.ask(seed).await;
                 // One's own name among the seeds is as it should be.
-                if !matches!(answer, SeedAnswer::Myself) && mentioned.insert(sentence.clone()) {
+                if !matches!(answer, SeedAnswer::Myself) && mentioned.insert(format!("{seed} {sentence}")) {
                     match answer {
                         SeedAnswer::Stranger | SeedAnswer::Refused(_) => {
                             tracing::warn!(seed, "asked to join: {sentence}")
                         }
+                        SeedAnswer::Unreachable => tracing::info!(
+                            seed,
+                            "waiting for a seed: {sentence}; a new cluster is founded only after every seed has responded, so \
+                             start that node, or remove it from seeds if it does not exist"
+                        ),
                         _ => tracing::info!(seed, "asked to join: {sentence}"),
                     }
                 }
@@ -165,8 +171,11 @@ fn read_answer(bytes: &[u8]) -> (SeedAnswer, String) {
         Ok(Control::JoinAnswer(Ok(state))) => (SeedAnswer::Admitted(state), "welcome".to_owned()),
         Ok(Control::JoinAnswer(Err(refusal)) | Control::Refused(refusal)) => {
             let sentence = refusal.to_string();
-            let answer =
-                if refusal == Refusal::NoClusterYet { SeedAnswer::NoClusterYet } else { SeedAnswer::Refused(refusal) };
+            let answer = match refusal {
+                Refusal::NoClusterYet => SeedAnswer::NoClusterYet,
+                Refusal::Busy => SeedAnswer::Unreachable,
+                refusal => SeedAnswer::Refused(refusal),
+            };
             (answer, sentence)
         }
         Ok(_) => (SeedAnswer::Stranger, "the answer does not fit the question".to_owned()),
@@ -197,7 +206,7 @@ mod tests {
         assert_eq!(read(Control::JoinAnswer(Ok(vec![4]))), SeedAnswer::Admitted(vec![4]));
         assert_eq!(read(Control::JoinAnswer(Err(Refusal::NoClusterYet))), SeedAnswer::NoClusterYet);
         assert_eq!(read(Control::JoinAnswer(Err(Refusal::HoldsData))), SeedAnswer::Refused(Refusal::HoldsData));
-        assert_eq!(read(Control::Refused(Refusal::Busy)), SeedAnswer::Refused(Refusal::Busy));
+        assert_eq!(read(Control::Refused(Refusal::Busy)), SeedAnswer::Unreachable);
         assert_eq!(read(Control::Pong), SeedAnswer::Stranger);
         assert_eq!(read_answer(b"junk").0, SeedAnswer::Stranger);
     }

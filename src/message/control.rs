@@ -200,7 +200,8 @@ pub enum Refusal {
     /// Another cluster of the same name.
     #[error(
         "the directory belongs to cluster {theirs:016x}, and this is cluster {ours:016x}; two clusters do not merge; \
-         nothing changed; check seeds, or start with an empty directory to join this one"
+         nothing changed; check seeds; either cluster may hold the only copy of its data, so compare DYN.MEMBERS and DBSIZE \
+         on both and keep all directories"
     )]
     OtherCluster {
         /// The cluster here.
@@ -235,13 +236,14 @@ pub enum Refusal {
     MemberAway(NodeId),
     /// The member was told to leave, for good.
     #[error(
-        "member {0} was told to leave the cluster; nothing changed; start with an empty directory to join as a new node"
+        "member {0} was told to leave the cluster; nothing changed; to join as a new node, move this directory aside and \
+         start again"
     )]
     WasToldToLeave(NodeId),
     /// The directory is an old copy.
     #[error(
         "this is start {asked} of the node, but the cluster has seen its start {known}: the directory is an old copy; \
-         nothing changed; start with the newest directory, or an empty one"
+         nothing changed; start with the newest directory; if that is lost, move this one aside and start a new node with --replace"
     )]
     OlderIncarnation {
         /// What the request says.
@@ -267,7 +269,8 @@ pub enum Refusal {
     /// Two clusters have grown from one.
     #[error(
         "two clusters have grown from one since configuration {0} (FORGET with FORCE on both sides of a cut does that); they do \
-         not merge; nothing changed; start the nodes of one of them with empty directories"
+         not merge; nothing changed; each may hold writes that the other lacks, so copy the keys that you need to one of them, \
+         then move the other's directories aside and let its nodes join as new ones"
     )]
     Forked(u64),
     /// A wish that cannot be fulfilled.
