@@ -86,6 +86,9 @@ fn members_written_on_both_sides_of_a_cut_come_together() {
     }
     let mut connection = cluster.connect(2);
     let siblings = connection.run("DYN.GET h FIELD both");
+    crate::harness::wait::until("this node's own copy has both values", 10, || {
+        connection.run("DYN.GET h FIELD both LOCAL").items()[1] == siblings.items()[1]
+    });
     let [context, values] = siblings.items() else { panic!("{siblings}") };
     assert_eq!(sorted(values), ["l", "r"]);
     connection.ask(&["DYN.SET", "h", "FIELD", "both", "settled", "CONTEXT", &context.text(), "W", "3"]);

@@ -92,6 +92,11 @@ const LIMITED: &[Row] = &[
     ("GET l1", "-NOPERM this user has no permissions to access one of the keys used as arguments"),
     ("EXEC", "-EXECABORT Transaction discarded because of previous errors."),
     ("SORT k1 BY w*", "-ERR BY option of SORT denied due to insufficient ACL permissions."),
+    (
+        "SORT k2 STORE l1 BY store k3",
+        "-NOPERM this user has no permissions to access one of the keys used as arguments",
+    ),
+    ("SORT k2 BY store ALPHA", "[]"),
     ("DEL k1", ":1"),
     ("RESET", "+RESET"),
     ("ACL WHOAMI", "\"default\""),

@@ -24,6 +24,12 @@ pub const GEO: &[Row] = &[
     ("GEOPOS g none", "[nil]"),
     ("GEOPOS none a", "[nil]"),
     ("GEOPOS g", "[]"),
+    ("GEORADIUS g 15 37 200 km STORE store ASC", ":3"),
+    ("GEORADIUSBYMEMBER g Palermo 1 km STOREDIST storedist ASC", ":1"),
+    ("EXISTS ASC", ":0"),
+    ("DEL store storedist", ":2"),
+    ("GEORADIUS g 15 37 200 km STOREDIST store ASC", ":3"),
+    ("DEL store", ":1"),
     ("GEORADIUS g 15 37 200 km", "[\"Agrigento\", \"Palermo\", \"Catania\"]"),
     ("GEORADIUS g 15 37 200 km ASC", "[\"Catania\", \"Agrigento\", \"Palermo\"]"),
     (

@@ -13,6 +13,7 @@ pub mod flag;
 pub mod group;
 pub mod place;
 pub mod row;
+pub mod sort;
 
 mod acl;
 mod bitmap;
@@ -31,7 +32,6 @@ mod pubsub;
 mod scan;
 mod server;
 mod set;
-mod sort;
 mod sorted_set;
 mod sorted_set_range;
 mod strings;

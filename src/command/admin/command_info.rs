@@ -177,7 +177,7 @@ fn key_specification(keys: &Keys) -> Reply {
     let of_type = |kind: &str, spec| Reply::Map(vec![pair("type", Reply::text(kind)), pair("spec", Reply::Map(spec))]);
     let begin = match keys.find {
         Find::Range { .. } | Find::Counted => of_type("index", vec![number("index", keys.first)]),
-        Find::Behind(word) => {
+        Find::Behind(word, _) => {
             of_type("keyword", vec![pair("keyword", Reply::text(word)), number("startfrom", keys.first)])
         }
         Find::Hidden(_) => of_type("unknown", Vec::new()),
@@ -187,7 +187,7 @@ fn key_specification(keys: &Keys) -> Reply {
         |last, step| of_type("range", vec![number("lastkey", last), number("keystep", step), number("limit", 0)]);
     let find = match keys.find {
         Find::Range { last, step } => range(if last < 0 { last } else { last - keys.first }, step),
-        Find::Behind(_) => range(0, 1),
+        Find::Behind(..) => range(0, 1),
         Find::Counted => of_type("keynum", vec![number("keynumidx", 0), number("firstkey", 1), number("keystep", 1)]),
         Find::Hidden(_) => of_type("unknown", Vec::new()),
     };

@@ -15,7 +15,7 @@ use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, got, or_reply, put, string};
 use crate::command::arguments::{integer, is, parse_integer, syntax_error};
 use crate::command::step::{Operations, Outcomes, Step, Then};
-use crate::command::substrings::{range, replace, value_bytes_max};
+use crate::command::substrings::{clamped_range, replace, value_bytes_max};
 use crate::message::operation::{Act, Basis};
 use crate::object::Object;
 use crate::resp::reply::Reply;
@@ -102,7 +102,7 @@ fn counts_bits(unit: &[u8]) -> Result<bool, Reply> {
 /// The bits a range names: `start` and `end` count bytes, or bits. `None` if the range is empty.
 fn bits_of(start: i64, end: i64, in_bits: bool, bytes: usize) -> Option<Range<u64>> {
     let scale = if in_bits { 1 } else { 8 };
-    range(start, end, bytes as u64 * 8 / scale).map(|(from, to)| from * scale..to * scale)
+    clamped_range(start, end, bytes as u64 * 8 / scale).map(|(from, to)| from * scale..to * scale)
 }
 
 fn bitcount_at(target: Target, words: Vec<Bytes>) -> Step {
@@ -115,7 +115,7 @@ fn bitcount_at(target: Target, words: Vec<Bytes>) -> Step {
                 // Redis looks at the unit only after it has seen that the range may hold something.
                 let is_empty = start < 0 && end < 0 && start > end;
                 let in_bits = !is_empty && unit.first().map_or(Ok(false), |unit| counts_bits(unit))?;
-                bits_of(start, end, in_bits, value.len())
+                bits_of(start, end, in_bits, value.len()).filter(|_| !is_empty)
             }
             _ => return Err(syntax_error()),
         };

@@ -43,20 +43,23 @@ pub fn get(context: &mut CommandContext, words: &[Bytes]) -> Step {
 fn get_or_local(context: &mut CommandContext, words: &[Bytes]) -> Result<Step, Reply> {
     let mut target = Target::named(context, &words[1])?;
     let copies = policy::configured(context, target.key().database()).n;
-    if let Some((name, rest)) = field::named(&words[2..]) {
-        return field::get(&context.server.coordinator, target, name, GetOptions::read(rest, copies)?);
-    }
     let options = GetOptions::read(&words[2..], copies)?;
     if options.local {
         // What this node holds is no key of the round: everything before it must have been written.
         let (coordinator, key) = (context.server.coordinator.clone(), target.key().clone());
         return Ok(Step::Wait(Box::pin(async move {
             let held = coordinator.local(&key).map_err(failure::reply_to_read);
-            told(held.map(|held| context_and_values(&held, coordinator.now_ms())))
+            told(held.and_then(|held| match &options.field {
+                Some(name) => field::context_and_values(&held, name, coordinator.now_ms()),
+                None => Ok(context_and_values(&held, coordinator.now_ms())),
+            }))
         })));
     }
     target.r = options.r.or(target.r);
-    Ok(Step::Ask(smallvec![target.operation(Act::Get)], Then::Plain(got_siblings)))
+    Ok(match options.field {
+        Some(name) => field::get(&context.server.coordinator, target, name),
+        None => Step::Ask(smallvec![target.operation(Act::Get)], Then::Plain(got_siblings)),
+    })
 }
 
 /// `DYN.SET key [FIELD name] value [CONTEXT c] [W n] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL] [ID id]`: the context of the write.
@@ -207,8 +210,8 @@ mod tests {
     #[test]
     fn get_takes_an_r_or_local_and_not_both() {
         let read = |text: &str| GetOptions::read(&words(text), 3);
-        assert_eq!(read("r 3"), Ok(GetOptions { r: Some(3), local: false }));
-        assert_eq!(read("Local"), Ok(GetOptions { r: None, local: true }));
+        assert_eq!(read("r 3"), Ok(GetOptions { r: Some(3), ..GetOptions::default() }));
+        assert_eq!(read("Local"), Ok(GetOptions { local: true, ..GetOptions::default() }));
         for refused in ["r 1 local", "local r 1", "r", "w 1", "nx"] {
             assert_eq!(read(refused), Err(syntax_error()), "{refused}");
         }

@@ -20,7 +20,7 @@ use crate::command::collection::listed::listed;
 use crate::command::collection::{Call, Evaluate, FurtherKeys};
 use crate::command::failure;
 use crate::command::step::{Outcomes, Step, Then};
-use crate::command::table::{Command, Entry, Found, Keys, find, flag};
+use crate::command::table::{Command, Entry, Found, Keys, find, flag, sort};
 use crate::coordinator::Coordinator;
 use crate::coordinator::acks::AckLog;
 use crate::env::random_u64;
@@ -234,7 +234,7 @@ fn has_changed(context: &CommandContext, key: &[u8]) -> bool {
 
 /// Whether a SORT may need keys that it does not name.
 fn has_pattern(words: &[Bytes]) -> bool {
-    words.iter().skip(2).any(|word| is(word, "BY") || is(word, "GET"))
+    sort::arguments_of("BY", words).chain(sort::arguments_of("GET", words)).next().is_some()
 }
 
 /// The keys that follow from what others hold. No round can hold them for their command, so it runs when all before it are

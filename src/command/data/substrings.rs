@@ -109,6 +109,11 @@ pub fn range(start: i64, end: i64, length: u64) -> Option<(u64, u64)> {
     if start < 0 && end < 0 && start > end {
         return None;
     }
+    clamped_range(start, end, length)
+}
+
+/// As [`range`], but negative indexes are compared only after they were cut off at the first place, as in Redis's BITPOS.
+pub fn clamped_range(start: i64, end: i64, length: u64) -> Option<(u64, u64)> {
     let place = |index: i64| match index {
         0.. => index as u64,
         _ => length.saturating_sub(index.unsigned_abs()),

@@ -1,7 +1,7 @@
 //! How the rows of the table are written down: a command, then what is special about it.
 
 use super::argument::Argument;
-use super::place::Find;
+use super::place::{Find, Options};
 use super::{Command, Group, Keys};
 use crate::command::collection::needs::{self, FindNeeds};
 
@@ -96,9 +96,15 @@ impl Command {
         self.keys_found(Keys { first: place, find: Find::Counted, access, note: None })
     }
 
-    /// The word behind `keyword`, which may stand from `first` on, is a key.
-    pub const fn key_behind(self, keyword: &'static str, first: i32, access: &'static [&'static str]) -> Command {
-        self.keys_found(Keys { first, find: Find::Behind(keyword), access, note: None })
+    /// The argument of the option `keyword` is a key. The command's `options` begin at `first`.
+    pub const fn key_behind(
+        self,
+        keyword: &'static str,
+        options: Options,
+        first: i32,
+        access: &'static [&'static str],
+    ) -> Command {
+        self.keys_found(Keys { first, find: Find::Behind(keyword, options), access, note: None })
     }
 
     /// There may be keys that nobody finds among the words; `note` says why. The command names them itself.
@@ -110,10 +116,11 @@ impl Command {
     pub const fn hidden_key_behind(
         self,
         keyword: &'static str,
+        options: Options,
         access: &'static [&'static str],
         note: &'static str,
     ) -> Command {
-        self.keys_found(Keys { first: 2, find: Find::Hidden(Some(keyword)), access, note: Some(note) })
+        self.keys_found(Keys { first: 2, find: Find::Hidden(Some((keyword, options))), access, note: Some(note) })
     }
 
     const fn keys_found(mut self, keys: Keys) -> Command {

@@ -3,10 +3,12 @@
 use super::argument::{Argument, block, double, integer, key, one_of, string, token};
 use super::build::command;
 use super::flag::{DENYOOM, READONLY, WRITE};
+use super::place::Options;
 use super::{Command, Group, cost};
 use crate::command::collection::needs;
 
 const KEY: Argument = key("key");
+const RADIUS_OPTIONS: Options = Options(&[("COUNT", 1), ("STORE", 1), ("STOREDIST", 1)]);
 const NEAR: &str = "O(log N + M) for M members in the cells around the shape; O(N) where the result is stored";
 const UNIT: Argument = one_of("unit", &[token("m", "M"), token("km", "KM"), token("ft", "FT"), token("mi", "MI")]);
 const ORDER: Argument = one_of("order", &[token("asc", "ASC"), token("desc", "DESC")]).optional();
@@ -82,8 +84,8 @@ pub(super) const COMMANDS: &[Command] = &[
     command("georadius", -6, WRITE | DENYOOM, Group::Geo)
         .needs(needs::near)
         .one_key(&["RO", "access"])
-        .key_behind("STORE", 6, &["OW", "update"])
-        .key_behind("STOREDIST", 6, &["OW", "update"])
+        .key_behind("STORE", RADIUS_OPTIONS, 6, &["OW", "update"])
+        .key_behind("STOREDIST", RADIUS_OPTIONS, 6, &["OW", "update"])
         .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` argument")
         .costs(NEAR)
         .help("3.2.0", "Shows the members within a distance of a point, or keeps them under a key.")
@@ -122,8 +124,8 @@ pub(super) const COMMANDS: &[Command] = &[
     command("georadiusbymember", -5, WRITE | DENYOOM, Group::Geo)
         .needs(needs::near)
         .one_key(&["RO", "access"])
-        .key_behind("STORE", 5, &["OW", "update"])
-        .key_behind("STOREDIST", 5, &["OW", "update"])
+        .key_behind("STORE", RADIUS_OPTIONS, 5, &["OW", "update"])
+        .key_behind("STOREDIST", RADIUS_OPTIONS, 5, &["OW", "update"])
         .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` and `FROMMEMBER` arguments")
         .costs(NEAR)
         .help("3.2.0", "Shows the members within a distance of another, or keeps them under a key.")

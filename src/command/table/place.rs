@@ -28,10 +28,28 @@ pub enum Find {
     },
     /// The first word says how many keys stand behind it.
     Counted,
-    /// The key stands behind the last of these words, if there is any.
-    Behind(&'static str),
-    /// Proxies are told that they cannot find them: there is none among the words, or one behind the last of these.
-    Hidden(Option<&'static str>),
+    /// The key is the argument of this option. If the option is repeated, the last one counts.
+    Behind(&'static str, Options),
+    /// Proxies are told that they cannot find them: there is none among the words, or one as for [`Find::Behind`].
+    Hidden(Option<(&'static str, Options)>),
+}
+
+/// The options of a command that take arguments, and how many each takes.
+#[derive(Clone, Copy, Debug)]
+pub struct Options(pub &'static [(&'static str, usize)]);
+
+impl Options {
+    /// The places of the options from `first` on that are followed by all their arguments. An argument is never taken for an option,
+    /// whatever it spells.
+    pub fn places(self, words: &[Bytes], first: usize) -> impl Iterator<Item = usize> {
+        let mut next = first;
+        std::iter::from_fn(move || {
+            let (place, word) = (next, words.get(next)?);
+            let option = self.0.iter().find(|(name, _)| word.eq_ignore_ascii_case(name.as_bytes()));
+            next += 1 + option.map_or(0, |(_, arguments)| *arguments);
+            (next <= words.len()).then_some(place)
+        })
+    }
 }
 
 impl Keys {
@@ -48,9 +66,10 @@ impl Keys {
                 let count = words.get(first as usize).and_then(|word| parse_integer(word)).unwrap_or(0);
                 (first + 1, first.saturating_add(count).min(end), 1)
             }
-            Find::Behind(keyword) | Find::Hidden(Some(keyword)) => {
-                let is_it = |place: &i64| words[*place as usize].eq_ignore_ascii_case(keyword.as_bytes());
-                let place = (first..end).rev().find(is_it).map_or(end + 1, |place| place + 1);
+            Find::Behind(keyword, options) | Find::Hidden(Some((keyword, options))) => {
+                let is_it = |place: &usize| words[*place].eq_ignore_ascii_case(keyword.as_bytes());
+                let option = options.places(words, first as usize).filter(is_it).last();
+                let place = option.map_or(end + 1, |place| place as i64 + 1);
                 (place, place.min(end), 1)
             }
             Find::Hidden(None) => (1, 0, 1),
@@ -118,12 +137,15 @@ mod tests {
             assert_eq!(places(counted, none), [0; 0], "{none}");
         }
         assert_eq!(places(counted, "zunion 9223372036854775807 a"), [2]);
-        let behind = keys(2, Find::Behind("STORE"));
+        let options = Options(&[("STORE", 1), ("BY", 1), ("LIMIT", 2)]);
+        let behind = keys(2, Find::Behind("STORE", options));
         assert_eq!(places(behind, "x STORE a store b c"), [4]);
-        for none in ["x", "x STORE a", "x a b STORE"] {
+        assert_eq!(places(behind, "x a STORE store c"), [3]);
+        assert_eq!(places(behind, "x a STORE b BY store c"), [3]);
+        for none in ["x", "x STORE a", "x a b STORE", "x a LIMIT 0 store b"] {
             assert_eq!(places(behind, none), [0; 0], "{none}");
         }
         assert_eq!(places(keys(0, Find::Hidden(None)), "sort a BY b"), [0; 0]);
-        assert_eq!(places(keys(2, Find::Hidden(Some("STORE"))), "sort a BY b STORE c"), [5]);
+        assert_eq!(places(keys(2, Find::Hidden(Some(("STORE", options)))), "sort a BY b STORE c"), [5]);
     }
 }

@@ -3,19 +3,28 @@
 use super::argument::{Argument, block, integer, key, one_of, pattern, token};
 use super::build::command;
 use super::flag::{DENYOOM, READONLY, WRITE};
+use super::place::Options;
 use super::{Command, Group};
+use bytes::Bytes;
 
 const KEY: Argument = key("key");
 const PATTERNS: &str = "For the optional BY/GET keyword. It is marked 'unknown' because the key names derive from the content of the key we sort";
 const ORDER: Argument = one_of("order", &[token("asc", "ASC"), token("desc", "DESC")]).optional();
 const LIMIT: Argument = block("offset_count", &[integer("offset"), integer("count")]).after("LIMIT").optional();
 const DESTINATION: &str = "For the optional STORE keyword. It is marked 'unknown' because the keyword can appear anywhere in the argument array";
+const OPTIONS: Options = Options(&[("BY", 1), ("GET", 1), ("LIMIT", 2), ("STORE", 1)]);
+
+/// The arguments that a SORT request gives to an option that takes one: BY, GET or STORE.
+pub fn arguments_of<'a>(option: &'a str, words: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> {
+    let places = OPTIONS.places(words, 2).filter(|place| words[*place].eq_ignore_ascii_case(option.as_bytes()));
+    places.filter_map(|place| words.get(place + 1))
+}
 
 pub(super) const COMMANDS: &[Command] = &[
     command("sort", -2, WRITE | DENYOOM, Group::Generic)
         .one_key(&["RO", "access"])
         .hidden_keys(&["RO", "access"], PATTERNS)
-        .hidden_key_behind("STORE", &["OW", "update"], DESTINATION)
+        .hidden_key_behind("STORE", OPTIONS, &["OW", "update"], DESTINATION)
         .categories(&["set", "sortedset", "list", "dangerous"])
         .costs("O(N log N) in the number of elements")
         .help("1.0.0", "Sorts the elements of a list, set or sorted set, shows them or keeps them under a key.")

@@ -9,7 +9,7 @@
 //! - Where the words could also mean a string `FIELD` and its options, as they always have, they do so unless the key holds a hash, a set or
 //!   a sorted set.
 
-use super::options::{GetOptions, WriteOptions, wrote};
+use super::options::{WriteOptions, wrote};
 use crate::causality::token;
 use crate::collection::{Kind, Member, Needs, score, score_bytes};
 use crate::command::arguments::double::double;
@@ -47,19 +47,14 @@ fn kind<V: Value>(object: &Object<V>, now_ms: u64) -> Result<Option<Kind>, Reply
     }
 }
 
-/// Reads a field's siblings. `options`: what stands behind its name.
-pub fn get(coordinator: &Coordinator, mut target: Target, name: &Bytes, options: GetOptions) -> Result<Step, Reply> {
-    if options.local {
-        return Err(syntax_error());
-    }
-    target.r = options.r.or(target.r);
+/// Reads a field's siblings at R.
+pub fn get(coordinator: &Coordinator, target: Target, name: Bytes) -> Step {
     let may_be_long = coordinator.asks(target.key()) && coordinator.nodes_lacking(KNOWS_SPANS).is_empty();
     let act = if may_be_long { excerpt::ask(Needs::Siblings, [name.clone()]) } else { Act::Get };
-    let name = name.clone();
     let answer = move |outcomes: Outcomes, now_ms| {
         told(object(outcomes).and_then(|object| context_and_values(&object, &name, now_ms)))
     };
-    Ok(Step::Ask(smallvec![target.operation(act)], Then::Answer(Box::new(answer))))
+    Step::Ask(smallvec![target.operation(act)], Then::Answer(Box::new(answer)))
 }
 
 /// What was read: all that the key holds, or enough of a long collection.
@@ -68,7 +63,8 @@ fn object(outcomes: Outcomes) -> Result<Object, Reply> {
     edited.told.first().and_then(|told| Object::decode(told.as_ref().ok()?).ok()).ok_or_else(failure::out_of_step)
 }
 
-fn context_and_values(object: &Object, name: &[u8], now_ms: u64) -> Result<Reply, Reply> {
+/// The reply to `DYN.GET key FIELD name` for this copy of the key.
+pub fn context_and_values(object: &Object, name: &[u8], now_ms: u64) -> Result<Reply, Reply> {
     let context = match &object.context {
         context if context.is_empty() => Reply::Null,
         context => Reply::text(token::encode(context)),

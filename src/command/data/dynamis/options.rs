@@ -14,6 +14,7 @@ pub const ID_BYTES_MAX: usize = 256;
 /// What DYN.GET may be told.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct GetOptions {
+    pub(super) field: Option<Bytes>,
     pub(super) r: Option<u8>,
     pub(super) local: bool,
 }
@@ -25,6 +26,9 @@ impl GetOptions {
             if is(word, "LOCAL") {
                 options.local = true;
                 at += 1;
+            } else if is(word, "FIELD") {
+                options.field = Some(words.get(at + 1).ok_or_else(syntax_error)?.clone());
+                at += 2;
             } else if is(word, "R") {
                 options.r = Some(quorum(words.get(at + 1).ok_or_else(syntax_error)?, "R", copies)?);
                 at += 2;

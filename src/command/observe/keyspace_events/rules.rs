@@ -6,6 +6,7 @@
 use super::trace::{Trace, Traced, Written};
 use crate::collection::Kind;
 use crate::command::arguments::is;
+use crate::command::table::sort;
 use crate::command::table::{Entry, flag};
 use crate::key::StorageKey;
 use crate::resp::reply::Reply;
@@ -99,7 +100,7 @@ fn named(name: &str, words: &[Bytes]) -> Option<(u8, &'static str)> {
         "linsert" => (b'l', "linsert"),
         "ltrim" => (b'l', "ltrim"),
         "lrem" => (b'l', "lrem"),
-        "sort" if words.iter().skip(2).any(|word| is(word, "STORE")) => (b'l', "sortstore"),
+        "sort" if sort::arguments_of("STORE", words).next().is_some() => (b'l', "sortstore"),
         _ => return None,
     })
 }
