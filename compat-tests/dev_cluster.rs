@@ -169,6 +169,18 @@ fn a_node_killed_by_hand_does_not_stop_the_others() {
     assert!(cluster.parent.try_wait().unwrap().is_none(), "the parent goes on");
 }
 
+#[test]
+fn sighup_does_not_stop_the_cluster() {
+    let _permit = Permit::take(3);
+    let _ports = PORTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut cluster = DevCluster::start_with(&["--port", "7650"]);
+    cluster.signal(Signal::HUP);
+    let mut connection = Connection::open(cluster.nodes[2].address).unwrap();
+    connection.done("SET k v");
+    cluster.signal(Signal::TERM);
+    assert!(cluster.parent.wait().unwrap().success(), "it was still running, and stopped cleanly");
+}
+
 /// Killed outright, the parent leaves no node behind.
 #[test]
 fn the_nodes_follow_a_killed_parent() {

@@ -39,6 +39,7 @@ mod pubsub;
 mod quorum;
 mod repaired_collections;
 mod retries;
+mod running;
 mod scan;
 mod secrets;
 mod settling;

@@ -31,6 +31,7 @@ pub mod load;
 pub mod output;
 pub mod percentiles;
 pub mod range;
+pub mod redact;
 pub mod rewrite;
 pub mod table;
 pub mod value;
@@ -87,7 +88,7 @@ impl Config {
     /// A fixed fact may be set to the value it has. On an error nothing has changed.
     pub fn set(&mut self, name: &str, text: &str) -> Result<(), ConfigError> {
         if let Some(setting) = setting(name) {
-            let quoted = if setting.secret { "(hidden)" } else { text };
+            let quoted = if setting.secret { redact::HIDDEN } else { text };
             let refused = |why| ConfigError::refused(setting.name, quoted, why);
             return (setting.set)(self, text, &setting.range).map_err(refused);
         }
@@ -231,7 +232,7 @@ impl std::fmt::Debug for Config {
         for setting in SETTINGS {
             let shown = (setting.get)(self, &setting.range);
             let hidden = setting.secret && !shown.is_empty();
-            fields.field(setting.name, if hidden { &"(hidden)" } else { &shown as &dyn std::fmt::Debug });
+            fields.field(setting.name, if hidden { &redact::HIDDEN } else { &shown as &dyn std::fmt::Debug });
         }
         fields.field("database", &self.databases).finish()
     }

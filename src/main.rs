@@ -5,6 +5,7 @@ use dynamis::node::logging::LogHandle;
 use dynamis::node::threads::Threads;
 use dynamis::node::{Node, StartError, dev_cluster, hidden_flags, logging, notify, watch};
 use std::ffi::OsString;
+use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 use tokio::signal::unix::{SignalKind, signal};
@@ -99,7 +100,8 @@ fn main() -> ExitCode {
     keep_freed_memory();
     let loaded = match load::load(arguments().into_iter()) {
         Ok(Asked::Print(text)) => {
-            print!("{text}");
+            // A reader such as `head` may close the pipe early.
+            let _ = std::io::stdout().write_all(text.as_bytes());
             return ExitCode::SUCCESS;
         }
         Ok(Asked::Run(loaded)) => loaded,
@@ -118,6 +120,7 @@ fn main() -> ExitCode {
         if let Some(address) = &loaded.watch {
             return watch::run(address, &loaded.config.requirepass).await.map_err(|error| error.to_string());
         }
+        ignore_hangups().map_err(|error| error.to_string())?;
         match loaded.dev_cluster {
             Some(cluster) => dev_cluster::run(cluster, &loaded).await.map_err(|error| error.to_string()),
             None => {
@@ -148,6 +151,18 @@ fn arguments() -> Vec<OsString> {
     hidden_flags::put_back(given, std::env::var_os(hidden_flags::VARIABLE).as_deref())
 }
 
+/// Keeps SIGHUP from ending the process, as Redis does: log rotation, certificate renewal and closing a terminal all send it.
+/// Rust already ignores SIGPIPE, the other signal that Redis ignores.
+fn ignore_hangups() -> std::io::Result<()> {
+    let mut hangups = signal(SignalKind::hangup())?;
+    tokio::spawn(async move {
+        while hangups.recv().await.is_some() {
+            tracing::info!("ignoring SIGHUP; TLS files are reloaded when they change, and CONFIG SET changes settings");
+        }
+    });
+    Ok(())
+}
+
 /// Runs a node until SIGTERM, SIGINT or SHUTDOWN.
 async fn serve(Loaded { config, file, given, .. }: Loaded, log: LogHandle) -> Result<(), String> {
     let mut terminate = signal(SignalKind::terminate()).map_err(|error| error.to_string())?;
@@ -174,6 +189,6 @@ async fn serve(Loaded { config, file, given, .. }: Loaded, log: LogHandle) -> Re
 }
 
 fn refuse(error: &dyn std::fmt::Display) -> ExitCode {
-    eprintln!("dynamis-server: {error}");
+    logging::print_error(error);
     ExitCode::FAILURE
 }

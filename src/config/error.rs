@@ -1,6 +1,7 @@
 //! Configuration errors, in sentences for the person who wrote the configuration.
 
 use super::range::Refusal;
+use super::redact::redacted;
 use std::path::{Path, PathBuf};
 
 /// How much of an offending text an error repeats; the rest tells nobody more, and may be huge.
@@ -68,6 +69,12 @@ pub enum ConfigError {
     /// The file is not TOML.
     #[error("not a TOML file: {0}")]
     Syntax(String),
+    /// The file is a `redis.conf`.
+    #[error(
+        "this is a Redis configuration file (redis.conf), but Dynamis reads TOML; write each setting as name = \"value\", \
+         such as bind = \"127.0.0.1\", or pass the settings as flags; config/dynamis.toml lists them all"
+    )]
+    RedisConf,
     /// Something is wrong in that file.
     #[error("{}: {why}", path.display())]
     InFile {
@@ -77,7 +84,7 @@ pub enum ConfigError {
         why: Box<ConfigError>,
     },
     /// The file cannot be read.
-    #[error("the configuration file {} cannot be read: {why}", path.display())]
+    #[error("the configuration file {} cannot be read: {why}", redacted(&path.to_string_lossy()))]
     Unreadable {
         /// The file.
         path: PathBuf,
@@ -130,11 +137,12 @@ impl ConfigError {
     }
 }
 
-/// The first characters of a text, and a sign that there were more.
+/// The first characters of a text without its secrets, and a sign that there were more.
 fn shortened(text: &str) -> String {
+    let text = redacted(text);
     match text.char_indices().nth(QUOTED_CHARS_MAX) {
         Some((end, _)) => format!("{}…", &text[..end]),
-        None => text.to_string(),
+        None => text,
     }
 }
 

@@ -16,7 +16,7 @@ const USER: &str = "user";
 
 /// Reads a file's text over the defaults. Contradictions are not looked for yet: flags may still settle them.
 pub fn parse(text: &str) -> Result<Config, ConfigError> {
-    let table: Table = text.parse().map_err(|error| ConfigError::Syntax(syntax(text, &error)))?;
+    let table: Table = text.parse().map_err(|error| syntax(text, &error))?;
     let mut config = Config::default();
     for (key, value) in &table {
         if key == DATABASE {
@@ -38,13 +38,40 @@ pub fn keys(text: &str) -> BTreeSet<String> {
     text.parse::<Table>().map(|table| table.keys().cloned().collect()).unwrap_or_default()
 }
 
-/// The parser's words and the line, on one line.
-fn syntax(text: &str, error: &toml::de::Error) -> String {
-    let words = error.message().replace('\n', "; ");
-    match error.span().and_then(|span| text.get(..span.start)) {
-        Some(before) => format!("line {}: {words}", before.matches('\n').count() + 1),
-        None => words,
+/// Explains why the text is not TOML. It never quotes the line, which may hold a secret.
+fn syntax(text: &str, error: &toml::de::Error) -> ConfigError {
+    let directives = text.lines().filter(|line| redis_directive(line).is_some()).count();
+    let assignments =
+        text.lines().filter(|line| split_key(line).is_some_and(|(_, rest)| rest.starts_with('='))).count();
+    if directives > assignments {
+        return ConfigError::RedisConf;
     }
+    let words = error.message().replace('\n', "; ");
+    let Some(before) = error.span().and_then(|span| text.get(..span.start)) else { return ConfigError::Syntax(words) };
+    let index = before.matches('\n').count();
+    let line = text.lines().nth(index).unwrap_or_default();
+    let words = match (redis_directive(line), split_key(line)) {
+        (Some(name), _) => format!("this line has the syntax of a Redis configuration file; write {name} = \"value\""),
+        // The parser's own message may repeat the value.
+        (_, Some((key, _))) if Config::is_secret(key) => {
+            format!("{key} must appear once, with its value in quotes; single quotes keep backslashes as they are")
+        }
+        _ => words,
+    };
+    ConfigError::Syntax(format!("line {}: {words}", index + 1))
+}
+
+/// Splits a line into its leading key and the rest; `None` for comments, tables and blank lines.
+fn split_key(line: &str) -> Option<(&str, &str)> {
+    let line = line.trim_start_matches('\u{feff}').trim_start();
+    let (key, rest) = line.split_at(line.find(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c))?);
+    (!key.is_empty()).then_some((key, rest.trim_start()))
+}
+
+/// The directive's name, if the line has the form `name value` of a `redis.conf`.
+fn redis_directive(line: &str) -> Option<&'static str> {
+    let (key, _) = split_key(line).filter(|(_, rest)| !rest.is_empty() && !rest.starts_with(['=', ':']))?;
+    Config::names().chain(["include", "loadmodule", "rename-command"]).find(|name| name.eq_ignore_ascii_case(key))
 }
 
 /// Reads all `[[database]]` tables.
@@ -150,5 +177,14 @@ mod tests {
         }
         assert!(refused("port = ").starts_with("not a TOML file: line 1: "));
         assert!(refused("port = 1\nport = 2").contains("duplicate key"));
+    }
+
+    #[test]
+    fn redis_syntax_is_recognized() {
+        for text in ["# Redis\nbind 127.0.0.1 -::1\n", "\u{feff}PORT\t1\r\n", "include a.conf", "requirepass a=b"] {
+            assert!(refused(text).starts_with("this is a Redis configuration file"), "{text}");
+        }
+        assert!(refused("port = 1\nrequirepass sesame").ends_with("file; write requirepass = \"value\""));
+        assert!(!refused("port: 1").contains("Redis"));
     }
 }

@@ -2,14 +2,20 @@
 //!
 //! Its flags are the table's names, so whatever the file can say a flag can say too. Redis's fixed facts may be stated
 //! (`--appendonly yes`), and what has no effect here may be set (`--hz 100`), but neither is advertised.
+//!
+//! Flags follow Redis's rules, which clap cannot express, so clap only renders the help:
+//! - The argument after a flag is its value even if it begins with `-`, unless it is another known flag.
+//! - A flag whose value is a list takes all arguments up to the next flag: `--bind a b`.
+//! - If a flag is repeated, the last one wins. `--user` and `--client-output-buffer-limit` do so per user and per class.
+//!
+//! No error quotes an argument that may be part of a secret.
 
 use super::dev_cluster::FIRST_PORT;
+use super::range::Range;
 use super::table::{SETTINGS, Setting};
-use super::{Config, ConfigError, fixed, inert};
-use clap::builder::ValueParser;
-use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{Arg, ArgMatches, Command};
-use std::ffi::OsString;
+use super::{Config, ConfigError};
+use clap::{Arg, Command};
+use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 
 /// The file's place on the command line.
@@ -19,7 +25,17 @@ const DEV_CLUSTER: &str = "dev-cluster";
 /// The other one: it starts nothing, and shows how a cluster changes.
 const WATCH: &str = "watch";
 /// The most nodes that `--dev-cluster` starts.
-const DEV_NODES_MAX: i64 = 64;
+const DEV_NODES_MAX: u16 = 64;
+/// The settings that take several words although their [`Range`] is not a list.
+const OTHER_LISTS: [&str; 7] = [
+    "tls-protocols",
+    "save",
+    "replicaof",
+    "slaveof",
+    "oom-score-adj-values",
+    "shutdown-on-sigint",
+    "shutdown-on-sigterm",
+];
 
 /// What a command line says.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,48 +50,183 @@ pub enum Flags {
         dev_cluster: Option<u16>,
         /// The node whose cluster is to be watched, if that is all that is asked for.
         watch: Option<String>,
-        /// The settings given as flags: name and text, in the table's order.
+        /// The settings given as flags: name and text, each name once.
         overrides: Vec<(String, String)>,
+    },
+}
+
+/// One item of a command line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Item {
+    /// The configuration file.
+    File(PathBuf),
+    /// A request for help or for the version, with the text to print.
+    Print(String),
+    /// A flag with its value.
+    Flag {
+        /// The flag's name, without dashes.
+        name: &'static str,
+        /// Its words, joined as in the configuration file.
+        value: String,
+        /// The indexes of the arguments that it consists of.
+        span: std::ops::Range<usize>,
     },
 }
 
 /// Reads a command line; the first argument is the program's own name. Values are not parsed yet.
 pub fn parse(args: impl Iterator<Item = OsString>) -> Result<Flags, ConfigError> {
-    match command().try_get_matches_from(args) {
-        Ok(matches) => Ok(flags(matches)),
-        Err(error) => match error.kind() {
-            ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => Ok(Flags::Print(error.to_string())),
-            ErrorKind::UnknownArgument => Err(unknown(&error)),
-            _ => Err(usage(&error)),
-        },
+    let (mut file, mut dev_cluster, mut watch, mut overrides) = (None, None, None, Vec::new());
+    for item in items(&args.collect::<Vec<_>>())? {
+        match item {
+            Item::Print(text) => return Ok(Flags::Print(text)),
+            Item::File(path) => file = Some(path),
+            Item::Flag { name: DEV_CLUSTER, value, .. } => dev_cluster = Some(node_count(&value)?),
+            Item::Flag { name: WATCH, value, .. } => watch = Some(value),
+            Item::Flag { name, value, .. } => add_override(&mut overrides, name, value),
+        }
+    }
+    if dev_cluster.is_some() && watch.is_some() {
+        return Err(ConfigError::Usage(format!("--{WATCH} cannot be used with --{DEV_CLUSTER}")));
+    }
+    Ok(Flags::Run { file, dev_cluster, watch, overrides })
+}
+
+/// Groups the arguments into items; the first argument is the program's own name.
+pub fn items(args: &[OsString]) -> Result<Vec<Item>, ConfigError> {
+    let mut items = Vec::new();
+    let mut at = 1;
+    while let Some(argument) = args.get(at) {
+        let text = argument.to_string_lossy();
+        let has_file = items.iter().any(|item| matches!(item, Item::File(_)));
+        at += 1;
+        match &*text {
+            "-h" => return Ok(vec![Item::Print(command().render_help().to_string())]),
+            "--help" => return Ok(vec![Item::Print(command().render_long_help().to_string())]),
+            "-V" | "--version" => return Ok(vec![Item::Print(command().render_version())]),
+            "--" => {}
+            text if text.starts_with("--") => {
+                let (name, value, end) = read_flag(args, at - 1, has_file)?;
+                items.push(Item::Flag { name, value, span: at - 1..end });
+                at = end;
+            }
+            text if has_file || text.starts_with('-') => {
+                let why = format!("argument {} is neither a flag nor the one configuration file", at - 1);
+                return Err(ConfigError::Usage(why));
+            }
+            _ => items.push(Item::File(argument.into())),
+        }
+    }
+    Ok(items)
+}
+
+/// Reads the flag at index `at`. Returns its name, its value, and the index of the first argument after it.
+fn read_flag(args: &[OsString], at: usize, has_file: bool) -> Result<(&'static str, String, usize), ConfigError> {
+    let first = args[at].to_string_lossy();
+    let (given, attached) = split_flag(&first[2..]);
+    let name = known(given).ok_or_else(|| ConfigError::mistyped("flag", given, names().chain(["help", "version"])))?;
+    let usage = |problem: &str| ConfigError::Usage(format!("--{name} {problem}"));
+    let text = |at: usize| args[at].to_str().ok_or_else(|| usage("has a value that is not UTF-8"));
+    text(at)?;
+    let mut end = at + 1;
+    let mut words: Vec<&str> = match attached.strip_prefix('=') {
+        Some(value) => vec![value],
+        // Like Redis, accept "--port 7001" as one argument.
+        None => attached.split_whitespace().collect(),
+    };
+    if words.is_empty() {
+        if args.get(end).is_none_or(|next| is_known_flag(next)) {
+            return Err(usage(&format!("needs a value; if the value looks like a flag, write --{name}=VALUE")));
+        }
+        words.push(text(end)?);
+        end += 1;
+    }
+    let separator = list_separator(name);
+    // The rest of an unquoted secret must not be taken for the configuration file, whose name errors print.
+    if separator.is_some() || Config::is_secret(name) {
+        let is_word = |next: &OsString| !starts_item(next) && (has_file || !looks_like_file(next));
+        while args.get(end).is_some_and(is_word) {
+            words.push(text(end)?);
+            end += 1;
+        }
+    }
+    if separator.is_none() && words.len() > 1 {
+        return Err(usage(&format!("takes one value, but got {}; put a value with spaces in quotes", words.len())));
+    }
+    Ok((name, words.join(separator.unwrap_or_default()), end))
+}
+
+/// Splits `name=value` or `name value` before the separator.
+fn split_flag(text: &str) -> (&str, &str) {
+    text.split_at(text.find(|c: char| c == '=' || c.is_whitespace()).unwrap_or(text.len()))
+}
+
+/// The names of all flags that take a value.
+fn names() -> impl Iterator<Item = &'static str> {
+    Config::names().chain([DEV_CLUSTER, WATCH])
+}
+
+fn known(name: &str) -> Option<&'static str> {
+    names().find(|known| known.eq_ignore_ascii_case(name))
+}
+
+fn is_known_flag(argument: &OsStr) -> bool {
+    let text = argument.to_string_lossy();
+    text.strip_prefix("--").is_some_and(|flag| flag == "help" || known(split_flag(flag).0).is_some())
+}
+
+/// Whether the argument ends a list. A single dash does not: `-::1` and `-@admin` are values.
+fn starts_item(argument: &OsStr) -> bool {
+    argument.as_encoded_bytes().starts_with(b"--") || argument == "-h" || argument == "-V"
+}
+
+/// Whether an argument after a list is the configuration file. ACL rules may contain a path, but begin with a sign.
+fn looks_like_file(argument: &OsStr) -> bool {
+    let text = argument.to_string_lossy();
+    text.starts_with(|c: char| c.is_alphanumeric() || "/._".contains(c))
+        && (text.contains('/') || text.ends_with(".toml") || text.ends_with(".conf"))
+}
+
+/// The separator between the words of a setting that takes several; `None` if it takes one.
+fn list_separator(name: &str) -> Option<&'static str> {
+    match super::setting(name).map(|setting| setting.range) {
+        Some(Range::Endpoints) => Some(","),
+        Some(Range::Hosts | Range::Users | Range::OutputLimits | Range::Percentiles) => Some(" "),
+        _ => OTHER_LISTS.contains(&name).then_some(" "),
     }
 }
 
-fn flags(mut matches: ArgMatches) -> Flags {
-    let overrides = Config::names().filter_map(|name| Some((name.to_string(), matches.remove_one(name)?))).collect();
-    let (dev_cluster, watch) = (matches.remove_one(DEV_CLUSTER), matches.remove_one(WATCH));
-    Flags::Run { file: matches.remove_one(FILE), dev_cluster, watch, overrides }
+/// Adds a flag's value, which replaces what an earlier flag said about the same thing.
+fn add_override(overrides: &mut Vec<(String, String)>, name: &str, value: String) {
+    let earlier = overrides.iter().position(|(known, _)| known == name).map(|at| overrides.remove(at).1);
+    let value = match (earlier, super::setting(name).map(|setting| setting.range)) {
+        // Dropping `--user default off` because another user follows would leave the node open.
+        (Some(earlier), Some(Range::Users)) => {
+            let is_replaced =
+                |old: &str| value.lines().any(|new| new.split_whitespace().next() == old.split_whitespace().next());
+            earlier.lines().filter(|old| !is_replaced(old)).chain(value.lines()).collect::<Vec<_>>().join("\n")
+        }
+        (Some(earlier), Some(Range::OutputLimits)) => format!("{earlier} {value}"),
+        _ => value,
+    };
+    overrides.push((name.to_owned(), value));
 }
 
-/// The command, built from the table.
+fn node_count(text: &str) -> Result<u16, ConfigError> {
+    let count = text.parse().ok().filter(|count| (1..=DEV_NODES_MAX).contains(count));
+    count.ok_or_else(|| ConfigError::Usage(format!("--{DEV_CLUSTER} takes a number from 1 to {DEV_NODES_MAX}")))
+}
+
+/// The command for the help text, built from the table.
 fn command() -> Command {
-    let file = Arg::new(FILE)
-        .value_parser(ValueParser::path_buf())
-        .help("The configuration file; config/dynamis.toml explains every key");
-    let dev_cluster = Arg::new(DEV_CLUSTER)
-        .long(DEV_CLUSTER)
-        .value_name("N")
-        .value_parser(clap::value_parser!(u16).range(1..=DEV_NODES_MAX))
-        .help(format!(
-            "Start a cluster of N nodes on this machine for trying out, the first at --port [{FIRST_PORT}], the others at \
-             the ports after it; Ctrl-C stops them all"
-        ));
-    let watch = Arg::new(WATCH).long(WATCH).value_name("host:port").conflicts_with(DEV_CLUSTER).help(
+    let file = Arg::new(FILE).help("The configuration file; config/dynamis.toml explains every key");
+    let dev_cluster = Arg::new(DEV_CLUSTER).long(DEV_CLUSTER).value_name("N").help(format!(
+        "Start a cluster of N nodes on this machine for trying out, the first at --port [{FIRST_PORT}], the others at \
+         the ports after it; Ctrl-C stops them all"
+    ));
+    let watch = Arg::new(WATCH).long(WATCH).value_name("host:port").help(
         "Start no node, but show how far the change of the ring is in the cluster of the node at this address for clients; ends \
          when the ring is stable. --requirepass is that node's password",
     );
-    let fixed = fixed::facts().map(|fact| fact.name).chain(inert::names());
-    let fixed = fixed.map(|name| Arg::new(name).long(name).hide(true));
     Command::new("dynamis-server")
         .version(env!("CARGO_PKG_VERSION"))
         .about(env!("CARGO_PKG_DESCRIPTION"))
@@ -85,7 +236,6 @@ fn command() -> Command {
         .next_line_help(true)
         .args([file, dev_cluster, watch])
         .args(SETTINGS.iter().map(flag))
-        .args(fixed)
 }
 
 /// One setting as a flag.
@@ -99,25 +249,6 @@ fn flag(setting: &'static Setting) -> Arg {
         .help_heading(setting.group.split(':').next())
         .help(format!("{first} [{default}]"))
         .long_help(format!("{}\n[default: {default}{unit}] [range: {}]", setting.meaning, setting.range))
-}
-
-/// An argument nobody knows, with the nearest flag.
-fn unknown(error: &clap::Error) -> ConfigError {
-    let Some(ContextValue::String(argument)) = error.get(ContextKind::InvalidArg) else { return usage(error) };
-    match argument.strip_prefix("--") {
-        Some(name) => {
-            let name = name.split('=').next().unwrap_or_default();
-            ConfigError::mistyped("flag", name, Config::names().chain([DEV_CLUSTER, WATCH, "help", "version"]))
-        }
-        None => ConfigError::Usage(format!("{argument:?} is neither a flag nor the one configuration file")),
-    }
-}
-
-/// Clap's own sentence, without what it prints around it.
-fn usage(error: &clap::Error) -> ConfigError {
-    let text = error.to_string();
-    let sentence = text.lines().next().unwrap_or_default();
-    ConfigError::Usage(sentence.trim_start_matches("error: ").to_string())
 }
 
 #[cfg(test)]
@@ -159,10 +290,35 @@ mod tests {
             read("--cluster_port=1").unwrap_err(),
             "there is no flag cluster_port; the nearest known one is cluster-port"
         );
-        assert!(read("a.toml b.toml").unwrap_err().starts_with("\"b.toml\" is neither a flag nor"));
-        assert!(read("--port").unwrap_err().contains("value is required"));
-        assert!(read("--port 1 --port 2").unwrap_err().contains("multiple times"));
+        assert!(read("a.toml b.toml").unwrap_err().starts_with("argument 2 is neither a flag nor"));
+        assert!(read("--port").unwrap_err().starts_with("--port needs a value"));
+        assert!(read("--requirepass --port 1").unwrap_err().starts_with("--requirepass needs a value"));
+        assert!(read("--requirepass a b").unwrap_err().starts_with("--requirepass takes one value, but got 2"));
+        assert!(read("--watch a:1 --dev-cluster 3").is_err());
         assert!(read("--dev-cluster 0").is_err() && read("--dev-cluster 65").is_err());
+    }
+
+    #[test]
+    fn flags_follow_the_rules_of_redis() {
+        for (line, file, name, value) in [
+            ("--requirepass --x", None, "requirepass", "--x"),
+            ("--requirepass -h", None, "requirepass", "-h"),
+            ("--requirepass=--port", None, "requirepass", "--port"),
+            ("--PORT 1 --port 2", None, "port", "2"),
+            ("--port\t1", None, "port", "1"),
+            ("--port 1 node", Some("node"), "port", "1"),
+            ("--bind a -::1", None, "bind", "a -::1"),
+            ("--bind a b node.toml", Some("node.toml"), "bind", "a b"),
+            ("--bind a -- node", Some("node"), "bind", "a"),
+            ("--seeds a:1 b:2", None, "seeds", "a:1,b:2"),
+            ("--user a on ~a/b.toml -get", None, "user", "a on ~a/b.toml -get"),
+            ("--user a on --user b on --user a off", None, "user", "b on\na off"),
+        ] {
+            let overrides = vec![(name.to_owned(), value.to_owned())];
+            let expected = Flags::Run { file: file.map(PathBuf::from), dev_cluster: None, watch: None, overrides };
+            assert_eq!(read(line), Ok(expected), "{line}");
+        }
+        assert!(super::OTHER_LISTS.iter().all(|name| super::known(name).is_some()));
     }
 
     #[test]

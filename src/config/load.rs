@@ -72,14 +72,20 @@ pub fn load(args: impl Iterator<Item = OsString>) -> Result<Asked, ConfigError> 
 /// Reads a file of text, as far as one may be long.
 fn read(path: &Path) -> Result<String, ConfigError> {
     let unreadable = |why: String| ConfigError::Unreadable { path: path.to_path_buf(), why };
-    let mut text = String::new();
+    let mut bytes = Vec::new();
     let opened = std::fs::File::open(path).map_err(|error| unreadable(error.to_string()))?;
-    let length =
-        opened.take(FILE_BYTES_MAX + 1).read_to_string(&mut text).map_err(|error| unreadable(error.to_string()))?;
-    if length as u64 > FILE_BYTES_MAX {
+    opened.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| unreadable(error.to_string()))?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(unreadable(format!("it is longer than {FILE_BYTES_MAX} bytes")));
     }
-    Ok(text)
+    if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
+        return Err(unreadable("it is encoded in UTF-16; save it as UTF-8".to_owned()));
+    }
+    String::from_utf8(bytes).map_err(|error| {
+        let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
+        let line = valid.split(|byte| *byte == b'\n').count();
+        unreadable(format!("line {line} is not UTF-8; save the file as UTF-8"))
+    })
 }
 
 /// Enters the running settings into the file ([`rewritten`]), atomically and durably: whatever happens, the file is the old

@@ -9,11 +9,12 @@ use super::REMOVED_FILE;
 use crate::command::process::cache_bytes;
 use crate::config::load::Loaded;
 use crate::config::{CLUSTER_PORT_OFFSET, Config, DevCluster, VIEW_PORT_OFFSET};
-use crate::node::hidden_flags;
+use crate::node::{hidden_flags, logging};
 use bytes::{Buf, Bytes};
 use redis_protocol::resp2::decode::decode_bytes;
 use redis_protocol::resp2::types::BytesFrame;
 use rustix::process::{Pid, Signal, kill_process};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -107,7 +108,8 @@ async fn start_and_watch(
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    announce(nodes, &base);
+    // The nodes keep running if the terminal has been closed.
+    let _ = announce(nodes, &base);
     loop {
         tokio::time::sleep(Duration::from_millis(500)).await;
         // One node killed by hand is what a dev cluster is for; the others go on.
@@ -136,7 +138,7 @@ fn spawn(index: u16, cluster: DevCluster, base: &Path, loaded: &Loaded) -> Resul
         .filter(|(name, _)| !OWN_FLAGS.contains(&name.as_str()))
         .partition(|(name, _)| Config::is_secret(name));
     for (name, value) in flags {
-        command.arg(format!("--{name}")).arg(value);
+        command.arg(format!("--{name}={value}"));
     }
     let hidden = hidden_flags::hidden(secrets.into_iter().map(|(name, value)| (&**name, value.as_bytes())));
     command.env(hidden_flags::VARIABLE, hidden);
@@ -210,26 +212,28 @@ fn text(mut replies: Bytes) -> std::io::Result<String> {
     Ok(found)
 }
 
-fn announce(nodes: &[DevNode], base: &Path) {
-    println!("{} nodes, one keyspace:", nodes.len());
+fn announce(nodes: &[DevNode], base: &Path) -> std::io::Result<()> {
+    let mut out = std::io::stdout().lock();
+    writeln!(out, "{} nodes, one keyspace:", nodes.len())?;
     for node in nodes {
         let pid = node.child.id().unwrap_or_default();
-        println!("  127.0.0.1:{}  pid {pid}  {}", node.port, node.dir.display());
+        writeln!(out, "  127.0.0.1:{}  pid {pid}  {}", node.port, node.dir.display())?;
     }
     let port = |index: usize| nodes[index.min(nodes.len() - 1)].port;
-    println!("Try, each at another node:");
-    println!("  redis-cli -p {} SET greeting hello", port(0));
-    println!("  redis-cli -p {} GET greeting", port(1));
-    println!("  redis-cli -p {} DYN.EXPLAIN greeting", port(2));
+    writeln!(out, "Try, each at another node:")?;
+    writeln!(out, "  redis-cli -p {} SET greeting hello", port(0))?;
+    writeln!(out, "  redis-cli -p {} GET greeting", port(1))?;
+    writeln!(out, "  redis-cli -p {} DYN.EXPLAIN greeting", port(2))?;
     let (next, dir) = (port(0) + nodes.len() as u16, dir_of(base, nodes.len() as u16));
-    println!("One more node, while clients read and write:");
-    println!(
+    writeln!(out, "One more node, while clients read and write:")?;
+    writeln!(
+        out,
         "  dynamis-server --port {next} --seeds 127.0.0.1:{} --dir {}",
         port(0) + CLUSTER_PORT_OFFSET,
         dir.display()
-    );
-    println!("Redis Cluster libraries start at 127.0.0.1:{}.", port(0) + VIEW_PORT_OFFSET);
-    println!("Ctrl-C stops them all.");
+    )?;
+    writeln!(out, "Redis Cluster libraries start at 127.0.0.1:{}.", port(0) + VIEW_PORT_OFFSET)?;
+    writeln!(out, "Ctrl-C stops them all.")
 }
 
 async fn stop(nodes: &mut [DevNode]) {
@@ -242,7 +246,7 @@ async fn stop(nodes: &mut [DevNode]) {
     let deadline = Instant::now() + STOPPED;
     for node in nodes {
         if tokio::time::timeout_at(deadline, node.child.wait()).await.is_err() {
-            eprintln!("dynamis-server: node {} did not stop in time and is killed", node.port);
+            logging::print_error(&format_args!("node {} did not stop in time and is killed", node.port));
             // It ends with us in any case (kill_on_drop).
             let _ = node.child.kill().await;
         }

@@ -4,10 +4,11 @@
 //! user. So flags that hold a secret move from the one into the other ([`take_out`]), and are read there ([`put_back`]).
 
 use crate::config::Config;
+use crate::config::flags::{self, Item};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStringExt;
 
 /// Where they stand: `name=value` for each, the value in base64, separated by spaces.
 pub const VARIABLE: &str = "DYNAMIS_HIDDEN_FLAGS";
@@ -18,31 +19,20 @@ pub fn hidden<'a>(flags: impl Iterator<Item = (&'a str, &'a [u8])>) -> String {
     flags.map(one).collect::<Vec<_>>().join(" ")
 }
 
-/// The arguments without flags that hold a secret, and the value of [`VARIABLE`] for those; `None` if there are none.
+/// The arguments without flags that hold a secret, and the value of [`VARIABLE`] for those. `None` if there are none, or if
+/// the command line is invalid and the program is about to exit.
 pub fn take_out(arguments: &[OsString]) -> Option<(Vec<OsString>, String)> {
-    let (mut shown, mut flags): (Vec<OsString>, Vec<(String, Vec<u8>)>) = Default::default();
-    let mut rest = arguments.iter();
-    while let Some(argument) = rest.next() {
-        let name = argument.to_str().and_then(|argument| argument.strip_prefix("--"));
-        let (name, value) =
-            match name.map(|name| name.split_once('=').map_or((name, None), |(name, value)| (name, Some(value)))) {
-                Some((name, value)) if Config::is_secret(name) => (name, value),
-                _ => {
-                    shown.push(argument.clone());
-                    continue;
-                }
-            };
-        match value
-            .map(|value| value.as_bytes().to_vec())
-            .or_else(|| rest.next().map(|value| value.as_bytes().to_vec()))
-        {
-            Some(value) => flags.push((name.to_owned(), value)),
-            // A value is missing, and the reader of flags says so.
-            None => shown.push(argument.clone()),
-        }
+    let items = flags::items(arguments).ok()?;
+    let secrets = items.iter().filter_map(|item| match item {
+        Item::Flag { name, value, span } if Config::is_secret(name) => Some((*name, value.as_bytes(), span)),
+        _ => None,
+    });
+    let secrets: Vec<_> = secrets.collect();
+    let mut shown = arguments.to_vec();
+    for (_, _, span) in secrets.iter().rev() {
+        shown.drain(span.start..span.end);
     }
-    let hidden = hidden(flags.iter().map(|(name, value)| (&**name, &**value)));
-    (!flags.is_empty()).then_some((shown, hidden))
+    (!secrets.is_empty()).then(|| (shown, hidden(secrets.iter().map(|(name, value, _)| (*name, *value)))))
 }
 
 /// The arguments with those that stand in [`VARIABLE`].
@@ -50,7 +40,7 @@ pub fn put_back(mut arguments: Vec<OsString>, variable: Option<&OsStr>) -> Vec<O
     let words = variable.and_then(OsStr::to_str).unwrap_or_default().split(' ');
     for (name, value) in words.filter_map(|word| word.split_once('=')) {
         if let Ok(value) = STANDARD.decode(value) {
-            arguments.extend([format!("--{name}").into(), OsString::from_vec(value)]);
+            arguments.push(OsString::from_vec([format!("--{name}=").into_bytes(), value].concat()));
         }
     }
     arguments
@@ -71,8 +61,15 @@ mod tests {
         assert_eq!(shown, words(&["server", "a.toml", "--port", "1"]));
         assert!(!hidden.contains("a b"));
         let back = put_back(shown, Some(OsStr::new(&hidden)));
-        let flags = ["--requirepass", "a b=", "--cluster-secret", "x"];
+        let flags = ["--requirepass=a b=", "--cluster-secret=x"];
         assert_eq!(back, words(&[&["server", "a.toml", "--port", "1"][..], &flags].concat()));
+    }
+
+    #[test]
+    fn every_word_of_a_secret_flag_is_hidden() {
+        let (shown, hidden) = take_out(&words(&["server", "--user", "a", "on", ">b", "--port", "1"])).unwrap();
+        let back = put_back(shown, Some(OsStr::new(&hidden)));
+        assert_eq!(back, words(&["server", "--port", "1", "--user=a on >b"]));
     }
 
     #[test]

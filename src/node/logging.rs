@@ -1,12 +1,16 @@
 //! The log: lines on standard error, as detailed as `loglevel` and in the form that `log-format` says, both changeable at run time.
 //!
 //! Contract: with `log-format json` each line is one JSON object with `time` (UTC), `level`, `message` and `fields`; a panic is one, too.
+//! In both formats control characters are escaped, so callers may log any text from a client.
 
+mod escape;
 mod json;
 
 use crate::config::{LogFormat, LogLevel};
-use std::fmt::Display;
-use std::io::IsTerminal;
+use escape::{EscapedFields, Escaping};
+use std::backtrace::{Backtrace, BacktraceStatus};
+use std::fmt::{Display, Write as _};
+use std::io::{IsTerminal, Write as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tracing::{Event, Subscriber};
@@ -38,9 +42,16 @@ impl LogHandle {
     pub fn refuse(&self, error: &dyn Display) {
         match self.is_json.load(Ordering::Relaxed) {
             true => tracing::error!("{error}"),
-            false => eprintln!("dynamis-server: {error}"),
+            false => print_error(error),
         }
     }
+}
+
+/// Prints an error as one line on standard error. Unlike `eprintln!`, it does not panic if the terminal has been closed.
+pub fn print_error(error: &dyn Display) {
+    let mut line = Escaping(String::new());
+    let _ = write!(line, "dynamis-server: {error}");
+    let _ = std::io::stderr().write_all((line.0 + "\n").as_bytes());
 }
 
 /// Starts logging. Call once in a process.
@@ -48,26 +59,27 @@ pub fn start(level: LogLevel, format: LogFormat) -> LogHandle {
     let (filter, handle) = reload::Layer::new(filter(level));
     let is_json = Arc::new(AtomicBool::new(format == LogFormat::Json));
     let lines = fmt::layer()
+        .fmt_fields(EscapedFields)
         .event_format(Lines { text: fmt::format().with_target(false), is_json: is_json.clone() })
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal());
     // A second start in one process (tests) keeps the first log.
     let _ = tracing_subscriber::registry().with(filter).with(lines).try_init();
-    log_panics(is_json.clone());
+    log_panics();
     LogHandle { filter: handle, is_json }
 }
 
-/// Has panics make one line, where each line is to be an object.
-fn log_panics(is_json: Arc<AtomicBool>) {
-    let usual = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        if !is_json.load(Ordering::Relaxed) {
-            return usual(panic);
-        }
+/// Sends panics through the log, because a panic's message may contain text from a client.
+fn log_panics() {
+    std::panic::set_hook(Box::new(|panic| {
         let at = panic.location().map(ToString::to_string).unwrap_or_default();
         let why = panic.payload().downcast_ref::<String>().map(String::as_str);
         let why = why.or(panic.payload().downcast_ref::<&str>().copied()).unwrap_or_default();
-        tracing::error!(at, "a fault of this program, please report it: {why}");
+        tracing::error!(at, "a thread panicked; this is a bug, please report it: {why}");
+        let backtrace = Backtrace::capture();
+        if backtrace.status() == BacktraceStatus::Captured {
+            backtrace.to_string().lines().for_each(|frame| tracing::error!("{frame}"));
+        }
     }));
 }
 

@@ -1,5 +1,6 @@
 //! A log line as a JSON object: time, level, message, fields.
 
+use super::escape::needs_escape;
 use std::fmt::{Debug, Display, Write};
 use tracing::Event;
 use tracing::field::{Field, Visit};
@@ -83,7 +84,7 @@ fn quote(text: &str, out: &mut String) {
             '\n' => out.push_str("\\n"),
             '\t' => out.push_str("\\t"),
             // Writing to a String cannot fail.
-            c if c.is_control() => drop(write!(out, "\\u{:04x}", u32::from(c))),
+            c if needs_escape(c) => drop(write!(out, "\\u{:04x}", u32::from(c))),
             c => out.push(c),
         }
     }

@@ -1,0 +1,165 @@
+//! Running the process: signals, flags, configuration files, and the log.
+
+use crate::harness::certificates::Authority;
+use crate::harness::clients::run;
+use crate::harness::cluster::{Cluster, free_port};
+use crate::harness::node::{binary, command};
+use crate::harness::permits::Permit;
+use crate::harness::resp::Connection;
+use crate::harness::wait;
+use rustix::process::{Pid, Signal, kill_process};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::process::{Child, Stdio};
+use tempfile::TempDir;
+
+/// A node started with a literal command line. Nothing reads its standard error, as after a terminal is closed.
+struct Process {
+    child: Child,
+    address: SocketAddr,
+    _dir: TempDir,
+    _permit: Permit,
+}
+
+impl Process {
+    fn start(flags: &[&str]) -> Process {
+        let (permit, dir, port) = (Permit::take(1), tempfile::tempdir().unwrap(), free_port());
+        let mut command = command(None);
+        command.args(flags).arg("--dir").arg(dir.path()).stderr(Stdio::piped());
+        command.args(["--port", &port.to_string(), "--cluster-port", &free_port().to_string()]);
+        let mut child = command.args(["--cluster-view-port", "0"]).spawn().unwrap();
+        drop(child.stderr.take());
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        wait::until("the node answers", 30, || {
+            assert_eq!(child.try_wait().unwrap(), None, "the node exited with {flags:?}");
+            let reply = Connection::open(address).and_then(|mut client| client.try_ask(&["PING"]));
+            reply.is_ok_and(|reply| !reply.to_string().starts_with("-LOADING"))
+        });
+        Process { child, address, _dir: dir, _permit: permit }
+    }
+
+    fn connect(&self) -> Connection {
+        Connection::open(self.address).unwrap()
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// Returns the error of a start that must fail.
+fn refusal(arguments: &[&str]) -> String {
+    let said = run(&binary().to_string_lossy(), arguments);
+    assert!(!said.well && said.errors.starts_with("dynamis-server: "), "{arguments:?}: {said:?}");
+    said.errors
+}
+
+/// Returns the error of a start with this configuration file.
+fn refusal_of_file(content: impl AsRef<[u8]>) -> String {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, content).unwrap();
+    refusal(&[&file.path().to_string_lossy()])
+}
+
+#[test]
+fn sighup_sigpipe_and_a_closed_log_do_not_stop_a_node() {
+    let mut node = Process::start(&[]);
+    let pid = Pid::from_child(&node.child);
+    for signal in [Signal::HUP, Signal::PIPE, Signal::HUP] {
+        kill_process(pid, signal).unwrap();
+        node.connect().done("SET k v");
+    }
+    kill_process(pid, Signal::TERM).unwrap();
+    assert!(wait::found("the node stops", 20, || node.child.try_wait().unwrap()).success());
+}
+
+#[test]
+fn flag_values_may_begin_with_a_dash() {
+    let flags = ["--requirepass=-sesame", "--cluster-secret", "--sesame", "--slowlog-log-slower-than", "-1"];
+    let node = Process::start(&flags);
+    let mut client = node.connect();
+    client.done("AUTH -sesame");
+    assert_eq!(client.run("CONFIG GET slowlog-log-slower-than").field("slowlog-log-slower-than").text(), "-1");
+}
+
+#[test]
+fn flags_take_several_words_and_may_be_repeated() {
+    let line = "--bind 127.0.0.1 -::1 --timeout 5 --timeout 700 --save 60 1 --save= --user default off \
+        --user alice on >sesame ~* +@all -get --client-output-buffer-limit pubsub 1 2 3 \
+        --client-output-buffer-limit replica 4 5 6";
+    let node = Process::start(&line.split(' ').collect::<Vec<_>>());
+    let mut client = node.connect();
+    assert!(client.run("SET k v").error().starts_with("NOAUTH"), "the first --user still counts");
+    client.done("AUTH alice sesame");
+    assert!(client.run("GET k").error().starts_with("NOPERM"));
+    let settings = client.run("CONFIG GET *");
+    assert_eq!(settings.field("bind").text(), "127.0.0.1 -::1");
+    assert_eq!(settings.field("timeout").text(), "700");
+    let limits = settings.field("client-output-buffer-limit").text();
+    assert!(limits.contains("4 5 6") && limits.contains("pubsub 1 2 3"), "{limits}");
+    let shown = std::fs::read_to_string(format!("/proc/{}/cmdline", node.child.id())).unwrap();
+    assert!(shown.contains("--timeout") && !shown.contains("sesame"), "{shown}");
+}
+
+#[test]
+fn a_misplaced_secret_is_not_printed() {
+    let port = free_port().to_string();
+    let key = "-----BEGIN PRIVATE KEY-----\nsesame\n-----END PRIVATE KEY-----";
+    let authority = Authority::new();
+    let mut errors = Vec::new();
+    for arguments in [
+        &["--requirepass", "open", "sesame"][..],
+        &["--requirepass open sesame"],
+        &["--requirepas sesame"],
+        &["--requirepass:sesame"],
+        &["-requirepass=sesame"],
+        &["requirepass=sesame"],
+        &["--dir", "--requirepass", "sesame"],
+        &["--port", "7000 --requirepass sesame"],
+        &["--seeds", "redis://default:sesame@127.0.0.1:1"],
+        &["redis://:sesame@127.0.0.1:1"],
+        &["--dev-cluster", "3 --cluster-secret sesame"],
+        &["--tls-port", &port, "--tls-cert-file", &authority.file(), &format!("--tls-key-file={key}")],
+    ] {
+        errors.push(refusal(arguments));
+    }
+    for text in ["requirepass = 77777777777777777777", "requirepass = sesame", "port = 1\nrequirepass sesame"] {
+        errors.push(refusal_of_file(text));
+    }
+    errors.retain(|error| error.contains("sesame") || error.contains("7777777"));
+    assert_eq!(errors, [""; 0]);
+}
+
+#[test]
+fn a_file_in_another_format_is_named_as_such() {
+    let error = refusal_of_file("# Redis\nbind 127.0.0.1 -::1\nport 6379\nsave 900 1\n");
+    assert!(error.contains("this is a Redis configuration file (redis.conf)"), "{error}");
+    let error = refusal_of_file("port = 7001\ntimeout 5\n");
+    assert!(error.contains("line 2") && error.contains("write timeout = "), "{error}");
+    assert!(refusal_of_file(b"\xff\xfe#\0\n\0").contains("UTF-16"));
+    assert!(refusal_of_file(b"port = 1\n# caf\xe9\n").contains("line 2 is not UTF-8"));
+}
+
+#[test]
+fn text_from_a_client_cannot_start_a_log_line() {
+    let (authority, port) = (Authority::new(), free_port().to_string());
+    let identity = authority.sign("node");
+    let cluster = Cluster::single(&[
+        ("tls-port", &port),
+        ("cluster-view-tls-port", "0"),
+        ("tls-auth-clients", "no"),
+        ("tls-cert-file", &identity.certificate),
+        ("tls-key-file", &identity.key),
+    ]);
+    let mut client = cluster.connect(0);
+    for format in ["text", "json"] {
+        client.done(&format!("CONFIG SET log-format {format}"));
+        // The node logs the path that it cannot read.
+        assert!(client.ask(&["CONFIG", "SET", "tls-cert-file", "/a\nforged\rforged\u{2028}forged"]).is_error());
+    }
+    let log = cluster.nodes[0].log();
+    assert_eq!(log.matches("forged").count(), 6, "{log}");
+    assert!(!log.split(['\n', '\r', '\u{2028}']).any(|line| line.starts_with("forged")), "{log}");
+}

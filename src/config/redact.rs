@@ -1,0 +1,63 @@
+//! Removes secrets from the user's text before an error message quotes it.
+//!
+//! Errors never quote the value of a secret setting. This module handles secrets that ended up somewhere else by mistake: a
+//! URL in `seeds`, a private key where a path belongs, or `--requirepass x` inside another argument.
+
+use super::table::SETTINGS;
+
+/// The text that replaces a secret.
+pub const HIDDEN: &str = "(hidden)";
+
+/// Texts that a secret follows, apart from the names of secret settings.
+const MARKERS: [&str; 3] = ["masterauth", "password=", "-----begin"];
+
+/// Returns `text` without the credentials of a URL, and without anything that follows the name of a secret setting.
+pub fn redacted(text: &str) -> String {
+    let lower = text.to_ascii_lowercase();
+    let names = SETTINGS.iter().filter(|setting| setting.secret).map(|setting| setting.name);
+    let secret_starts = names.chain(MARKERS).flat_map(|marker| {
+        let ends = lower.match_indices(marker).map(move |(at, _)| at + marker.len());
+        // `user` is also part of ordinary words and paths, so it counts only with a separator after it.
+        ends.filter(move |end| match marker {
+            "user" => text[*end..].starts_with([' ', '\t', '=']),
+            _ => !text[*end..].starts_with("-file"),
+        })
+    });
+    // Two more characters are a typing error (`requirepasss`) rather than a secret.
+    let secret_start = secret_starts.filter(|start| text.len() - start > 2).min().unwrap_or(text.len());
+    // A password may contain any character, so everything up to the last `@` goes.
+    let credentials_end = text.rfind('@').filter(|at| text[..*at].contains(':'));
+    let (prefix, start) = credentials_end.map_or(("", 0), |at| (HIDDEN, at));
+    match text.get(start..secret_start) {
+        Some(shown) if secret_start == text.len() => format!("{prefix}{shown}"),
+        Some(shown) => format!("{prefix}{shown} {HIDDEN}"),
+        None => HIDDEN.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::redacted;
+
+    #[test]
+    fn secrets_are_removed() {
+        for (text, shown) in [
+            ("redis://default:ses@me@host:6379", "(hidden)@host:6379"),
+            ("redis://host?password=sesame", "redis://host?password= (hidden)"),
+            ("7000 --RequirePass sesame", "7000 --RequirePass (hidden)"),
+            ("requirepass:ses@me", "(hidden)"),
+            ("user alice on >sesame", "user (hidden)"),
+            ("-----BEGIN PRIVATE KEY-----\nsesame", "-----BEGIN (hidden)"),
+        ] {
+            assert_eq!(redacted(text), shown);
+        }
+    }
+
+    #[test]
+    fn other_text_is_kept() {
+        for text in ["", "/home/user/é.toml", "/etc/dynamis@1.toml", "users", "requirepass", "requirepasss", "a:1,b:2"]
+        {
+            assert_eq!(redacted(text), text);
+        }
+    }
+}
