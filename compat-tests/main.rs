@@ -48,5 +48,6 @@ mod slow;
 mod survival;
 mod swapdb;
 mod tls;
+mod tls_files;
 mod transactions;
 mod users;

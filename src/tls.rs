@@ -9,7 +9,10 @@
 
 pub mod ciphers;
 pub mod credentials;
+mod der;
 pub mod expiry;
+mod explain;
+mod pem;
 pub mod stream;
 mod verify;
 
@@ -19,16 +22,15 @@ use crate::env::{spawn_blocking, wall_ms};
 use arc_swap::ArcSwapOption;
 use credentials::{Stamp, TlsError};
 use rustls::pki_types::ServerName;
-use rustls::server::WebPkiClientVerifier;
-use rustls::server::danger::ClientCertVerifier;
-use rustls::sign::CertifiedKey;
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::sign::SingleCertAndKey;
+use rustls::{ClientConfig, ServerConfig};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 use stream::Stream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
+use verify::OfOurs;
 
 /// How often it is looked whether files have changed.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -135,7 +137,7 @@ impl Tls {
         };
         // Nodes are known by who signed their certificates and by their ids, not by names.
         let nobody = ServerName::from(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
-        let stream = TlsConnector::from(client.clone()).connect(nobody, stream).await?;
+        let stream = TlsConnector::from(client.clone()).connect(nobody, stream).await.map_err(explain::handshake)?;
         Ok(Stream::Tls(Box::new(stream.into())))
     }
 
@@ -206,7 +208,7 @@ async fn begins_tls(stream: &mut TcpStream) -> io::Result<bool> {
 }
 
 async fn accept(stream: TcpStream, config: Arc<ServerConfig>) -> io::Result<Stream> {
-    let stream = TlsAcceptor::from(config).accept(stream).await?;
+    let stream = TlsAcceptor::from(config).accept(stream).await.map_err(explain::handshake)?;
     Ok(Stream::Tls(Box::new(stream.into())))
 }
 
@@ -216,18 +218,12 @@ async fn stamps(config: Arc<Config>) -> Vec<Stamp> {
 
 fn load(config: &Config) -> Result<Loaded, TlsError> {
     let (provider, versions) = ciphers::provider(config)?;
-    let own = credentials::own(config)?;
-    CertifiedKey::from_der(own.certificates.clone(), own.key.clone_key(), &provider)
-        .map_err(|error| own_refused(config, &error))?;
-    let expires_s = own.certificates.first().and_then(|certificate| expiry::expires_s(certificate));
+    let own = credentials::own(config, &provider)?;
+    let expires_s = own.cert.first().and_then(|certificate| expiry::expires_s(certificate));
     let wants_authority = config.tls_cluster != TlsCluster::No || config.tls_auth_clients != TlsAuthClients::No;
     let authorities = if wants_authority { Some(Arc::new(credentials::authorities(config)?)) } else { None };
-    let verifier = |authorities: &Arc<RootCertStore>, is_optional: bool| {
-        let verifier = WebPkiClientVerifier::builder_with_provider(authorities.clone(), provider.clone());
-        let verifier = if is_optional { verifier.allow_unauthenticated() } else { verifier };
-        verifier.build().map_err(|error| TlsError::Refused(error.to_string()))
-    };
-    let server = |verifier: Option<Arc<dyn ClientCertVerifier>>| {
+    let verifier = |authorities, is_optional| OfOurs::new(authorities, &provider, is_optional);
+    let server = |verifier: Option<Arc<OfOurs>>| {
         let server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(versions)
             .map_err(|error| TlsError::Refused(error.to_string()))?;
@@ -235,9 +231,7 @@ fn load(config: &Config) -> Result<Loaded, TlsError> {
             Some(verifier) => server.with_client_cert_verifier(verifier),
             None => server.with_no_client_auth(),
         };
-        let own = own.clone();
-        let mut server =
-            server.with_single_cert(own.certificates, own.key).map_err(|error| own_refused(config, &error))?;
+        let mut server = server.with_cert_resolver(Arc::new(SingleCertAndKey::from(own.clone())));
         server.ignore_client_order = config.tls_prefer_server_ciphers;
         Ok::<_, TlsError>(Arc::new(server))
     };
@@ -246,34 +240,19 @@ fn load(config: &Config) -> Result<Loaded, TlsError> {
         (Some(authorities), TlsAuthClients::Optional) => Some(verifier(authorities, true)?),
         _ => None,
     })?;
-    let nodes = match authorities.filter(|_| config.tls_cluster != TlsCluster::No) {
+    let nodes = match authorities.as_ref().filter(|_| config.tls_cluster != TlsCluster::No) {
         Some(authorities) => {
-            let verifier = verifier(&authorities, false)?;
-            let shown = credentials::as_client(config)?.unwrap_or_else(|| own.clone());
+            let verifier = verifier(authorities, false)?;
+            let shown = credentials::as_client(config, &provider)?.unwrap_or_else(|| own.clone());
             let client = ClientConfig::builder_with_provider(provider.clone())
                 .with_protocol_versions(versions)
                 .map_err(|error| TlsError::Refused(error.to_string()))?
                 .dangerous()
-                .with_custom_certificate_verifier(Arc::new(verify::OfOurs::new(authorities, &provider)))
-                .with_client_auth_cert(shown.certificates, shown.key)
-                .map_err(|error| own_refused(config, &error))?;
+                .with_custom_certificate_verifier(verifier.clone())
+                .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(shown)));
             Some((server(Some(verifier))?, Arc::new(client)))
         }
         None => None,
     };
     Ok(Loaded { clients, nodes, is_optional: config.tls_cluster == TlsCluster::Optional, expires_s })
-}
-
-/// Why this node's own certificate and key are of no use.
-fn own_refused(config: &Config, error: &rustls::Error) -> TlsError {
-    match error {
-        rustls::Error::InconsistentKeys(_) => {
-            TlsError::Mismatch { key: config.tls_key_file.clone(), certificate: config.tls_cert_file.clone() }
-        }
-        error => TlsError::Unusable {
-            setting: "tls-cert-file or tls-key-file",
-            path: config.tls_cert_file.clone(),
-            why: error.to_string(),
-        },
-    }
 }

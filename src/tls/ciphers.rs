@@ -10,21 +10,30 @@ use rustls::version::{TLS12, TLS13};
 use rustls::{CipherSuite, SupportedCipherSuite, SupportedProtocolVersion};
 use std::sync::Arc;
 
-/// OpenSSL's names, in the order of preference.
-const NAMES: [(CipherSuite, &str); 9] = [
-    (CipherSuite::TLS13_AES_256_GCM_SHA384, "TLS_AES_256_GCM_SHA384"),
-    (CipherSuite::TLS13_AES_128_GCM_SHA256, "TLS_AES_128_GCM_SHA256"),
-    (CipherSuite::TLS13_CHACHA20_POLY1305_SHA256, "TLS_CHACHA20_POLY1305_SHA256"),
-    (CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384, "ECDHE-ECDSA-AES256-GCM-SHA384"),
-    (CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, "ECDHE-ECDSA-AES128-GCM-SHA256"),
-    (CipherSuite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256, "ECDHE-ECDSA-CHACHA20-POLY1305"),
-    (CipherSuite::TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384, "ECDHE-RSA-AES256-GCM-SHA384"),
-    (CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, "ECDHE-RSA-AES128-GCM-SHA256"),
-    (CipherSuite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256, "ECDHE-RSA-CHACHA20-POLY1305"),
+/// A cipher suite, OpenSSL's name for it, and the aliases of OpenSSL that select it and not every other one.
+type Cipher = (CipherSuite, &'static str, &'static str);
+
+/// The cipher suites of TLS 1.3, in OpenSSL's order of preference.
+const TLS13_CIPHERS: [Cipher; 3] = [
+    (CipherSuite::TLS13_AES_256_GCM_SHA384, "TLS_AES_256_GCM_SHA384", "AES256 AES AESGCM"),
+    (CipherSuite::TLS13_CHACHA20_POLY1305_SHA256, "TLS_CHACHA20_POLY1305_SHA256", "CHACHA20"),
+    (CipherSuite::TLS13_AES_128_GCM_SHA256, "TLS_AES_128_GCM_SHA256", "AES128 AES AESGCM"),
 ];
 
-/// Words of OpenSSL's that stand for all ciphers that are spoken here.
-const ALL: [&str; 6] = ["DEFAULT", "ALL", "HIGH", "SECURE", "ECDHE", "EECDH"];
+/// The cipher suites of TLS 1.2, in OpenSSL's order of preference. `RSA`, `SHA256` and `SHA384` select none of them: in
+/// OpenSSL these mean the RSA key exchange and the HMAC of a CBC cipher.
+#[rustfmt::skip]
+const TLS12_CIPHERS: [Cipher; 6] = [
+    (CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384, "ECDHE-ECDSA-AES256-GCM-SHA384", "aECDSA ECDSA AES256 AES AESGCM FIPS"),
+    (CipherSuite::TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384, "ECDHE-RSA-AES256-GCM-SHA384", "aRSA AES256 AES AESGCM FIPS"),
+    (CipherSuite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256, "ECDHE-ECDSA-CHACHA20-POLY1305", "aECDSA ECDSA CHACHA20"),
+    (CipherSuite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256, "ECDHE-RSA-CHACHA20-POLY1305", "aRSA CHACHA20"),
+    (CipherSuite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, "ECDHE-ECDSA-AES128-GCM-SHA256", "aECDSA ECDSA AES128 AES AESGCM FIPS"),
+    (CipherSuite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, "ECDHE-RSA-AES128-GCM-SHA256", "aRSA AES128 AES AESGCM FIPS"),
+];
+
+/// The aliases that select every supported cipher. OpenSSL does not know `SECURE`, but earlier releases accepted it.
+const ALL: &str = "ALL HIGH TLSv1.2 ECDH ECDHE EECDH kECDHE kEECDH SECURE";
 
 /// What the settings allow.
 pub(super) fn provider(
@@ -33,10 +42,10 @@ pub(super) fn provider(
     let versions = versions(&config.tls_protocols)?;
     let mut suites = Vec::new();
     if versions.contains(&&TLS13) {
-        suites.extend(chosen("tls-ciphersuites", &config.tls_ciphersuites, &NAMES[..3])?);
+        suites.extend(chosen("tls-ciphersuites", &config.tls_ciphersuites, &TLS13_CIPHERS)?);
     }
     if versions.contains(&&TLS12) {
-        suites.extend(chosen("tls-ciphers", &config.tls_ciphers, &NAMES[3..])?);
+        suites.extend(chosen("tls-ciphers", &config.tls_ciphers, &TLS12_CIPHERS)?);
     }
     // It lacks key exchanges that quantum computers cannot break; the provider that has them is a large build in C.
     #[expect(deprecated, reason = "see above")]
@@ -66,82 +75,124 @@ fn versions(text: &str) -> Result<&'static [&'static SupportedProtocolVersion], 
     })
 }
 
-/// Those of `known` that a list of OpenSSL's leaves, in its order: names and words to add, and with `-` or `!` to take away.
-fn chosen(
-    setting: &'static str,
-    text: &str,
-    known: &[(CipherSuite, &str)],
-) -> Result<Vec<SupportedCipherSuite>, TlsError> {
-    let mut left: Vec<CipherSuite> = Vec::new();
-    let words = text.split([':', ',', ' ']).filter(|word| !word.is_empty() && !word.starts_with('@'));
-    let words: Vec<&str> = words.collect();
-    for word in if words.is_empty() { vec!["DEFAULT"] } else { words } {
-        let (takes, word) = match word.strip_prefix(['-', '!']) {
-            Some(word) => (true, word),
-            None => (false, word.trim_start_matches('+')),
-        };
-        let meant = known.iter().filter(|(_, name)| is_meant(name, word)).map(|(suite, _)| *suite);
-        match takes {
-            true => {
-                let gone: Vec<CipherSuite> = meant.collect();
-                left.retain(|suite| !gone.contains(suite));
-            }
-            false => meant.for_each(|suite| {
-                if !left.contains(&suite) {
-                    left.push(suite)
-                }
-            }),
-        }
-    }
-    let spoken = ring::ALL_CIPHER_SUITES;
-    let suites: Vec<_> = left.iter().filter_map(|suite| spoken.iter().find(|known| known.suite() == *suite)).collect();
+/// Returns the cipher suites that a setting selects, or an error if it selects none.
+fn chosen(setting: &'static str, text: &str, known: &[Cipher]) -> Result<Vec<SupportedCipherSuite>, TlsError> {
+    let supported = |cipher: Cipher| ring::ALL_CIPHER_SUITES.iter().find(|suite| suite.suite() == cipher.0).copied();
+    let suites: Vec<_> = evaluate(text, known).into_iter().filter_map(supported).collect();
     if suites.is_empty() {
-        let names: Vec<&str> = known.iter().map(|(_, name)| *name).collect();
+        let names: Vec<&str> = known.iter().map(|(_, name, _)| *name).collect();
         let why = format!("it leaves none of {}", names.join(", "));
         return Err(TlsError::List { setting, text: text.to_owned(), why });
     }
-    Ok(suites.into_iter().copied().collect())
+    Ok(suites)
 }
 
-/// Whether a word stands for a cipher: its name, a word for all, or what it is made of, joined by `+`.
-fn is_meant(name: &str, word: &str) -> bool {
-    let is = |one: &str, other: &str| one.eq_ignore_ascii_case(other);
-    let has = |part: &str| {
-        ALL.iter().any(|all| is(all, part))
-            || name.split(['-', '_']).any(|piece| is(piece, part))
-            || (is(part, "AESGCM") && name.contains("GCM"))
-            || (is(part, "AES") && name.contains("AES"))
-            || (is(part, "aRSA") && name.contains("-RSA-"))
-            || (is(part, "aECDSA") && name.contains("-ECDSA-"))
-    };
-    is(name, word) || word.split('+').all(has)
+/// Evaluates a cipher string by the rules of `man openssl-ciphers`. Words that select no known cipher have no effect.
+fn evaluate(text: &str, known: &[Cipher]) -> Vec<Cipher> {
+    // OpenSSL needs no separator before a command, as in `DEFAULT@SECLEVEL=2`.
+    let text = text.replace('@', ":@");
+    let words = text.split([':', ',', ';', ' ']).filter(|word| !word.is_empty());
+    // `DEFAULT` has a meaning only as the first word. A list without any cipher stands for it.
+    let is_default =
+        words.clone().find(|word| !word.starts_with('@')).is_none_or(|first| first.eq_ignore_ascii_case("DEFAULT"));
+    let (mut enabled, mut disabled) =
+        if is_default { (known.to_vec(), Vec::new()) } else { (Vec::new(), known.to_vec()) };
+    let is_128_bits = |cipher: &Cipher| selects("AES128", cipher);
+    let mut security_level = 0;
+    for word in words {
+        let selector = word.strip_prefix(['-', '+', '!']).unwrap_or(word);
+        let take = |list: &mut Vec<Cipher>| list.extract_if(.., |cipher| selects(selector, cipher)).collect::<Vec<_>>();
+        if word == "@STRENGTH" {
+            enabled.sort_by_key(is_128_bits);
+        } else if let Some(level) = word.strip_prefix("@SECLEVEL=") {
+            security_level = level.parse().unwrap_or(security_level);
+        } else if word.starts_with('!') {
+            take(&mut enabled);
+            take(&mut disabled);
+        } else if word.starts_with('-') {
+            // If they are enabled again, they come before the ciphers that were never enabled.
+            disabled.splice(..0, take(&mut enabled));
+        } else {
+            let moved = take(if word.starts_with('+') { &mut enabled } else { &mut disabled });
+            enabled.extend(moved);
+        }
+    }
+    // Level 4 requires 192 bits of security.
+    enabled.retain(|cipher| security_level < 4 || !is_128_bits(cipher));
+    enabled
+}
+
+/// Whether a cipher matches every part of a selector such as `ECDHE+AESGCM`.
+fn selects(selector: &str, (_, name, aliases): &Cipher) -> bool {
+    let words = || aliases.split(' ').chain(ALL.split(' ')).chain([*name]);
+    selector.split('+').all(|part| words().any(|word| word.eq_ignore_ascii_case(part)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rand::SeedableRng;
+    use rand::rngs::StdRng;
+    use rand::seq::IndexedRandom;
+    use std::process::Command;
 
-    fn names(setting: &'static str, text: &str, known: &[(CipherSuite, &'static str)]) -> Vec<&'static str> {
-        let name = |suite: SupportedCipherSuite| NAMES.iter().find(|(known, _)| *known == suite.suite()).unwrap().1;
-        chosen(setting, text, known).map(|suites| suites.into_iter().map(name).collect()).unwrap_or_default()
+    fn names(text: &str, known: &[Cipher]) -> Vec<&'static str> {
+        evaluate(text, known).into_iter().map(|(_, name, _)| name).collect()
+    }
+
+    fn assert_same_as_openssl(text: &str) {
+        let output = Command::new("openssl").args(["ciphers", "-s", "-tls1_2", "--", text]).output();
+        let listed = String::from_utf8(output.expect("openssl is installed").stdout).unwrap();
+        let is_supported = |name: &&str| TLS12_CIPHERS.iter().any(|(_, known, _)| known == name);
+        let expected: Vec<&str> = listed.trim().split(':').filter(is_supported).collect();
+        assert_eq!(names(text, &TLS12_CIPHERS), expected, "{text}");
     }
 
     #[test]
-    fn lists_are_read_as_openssl_reads_them() {
-        let old = |text| names("tls-ciphers", text, &NAMES[3..]);
-        assert_eq!(old("").len(), 6);
-        assert_eq!(old("DEFAULT:!ECDSA:!CHACHA20"), ["ECDHE-RSA-AES256-GCM-SHA384", "ECDHE-RSA-AES128-GCM-SHA256"]);
-        assert_eq!(
-            old("ECDHE-RSA-AES128-GCM-SHA256:ECDHE-RSA-AES256-GCM-SHA384:@SECLEVEL=2"),
-            ["ECDHE-RSA-AES128-GCM-SHA256", "ECDHE-RSA-AES256-GCM-SHA384"]
-        );
-        assert_eq!(old("EECDH+AESGCM").len(), 4);
-        assert_eq!(old("DEFAULT:-AES128-SHA256").len(), 6, "what is not spoken need not be taken away");
-        assert_eq!(old("AES128-SHA256"), [""; 0]);
-        assert_eq!(
-            names("tls-ciphersuites", "TLS_CHACHA20_POLY1305_SHA256", &NAMES[..3]),
-            ["TLS_CHACHA20_POLY1305_SHA256"]
-        );
+    fn common_cipher_strings_mean_what_they_mean_in_openssl() {
+        for text in [
+            "DEFAULT:!MEDIUM",
+            "DEFAULT@SECLEVEL=2",
+            "DEFAULT:!ECDSA:!CHACHA20",
+            "DEFAULT:-AES128-SHA256",
+            "HIGH:!aNULL:!MD5:!RSA",
+            "HIGH:!SHA1:!SHA256:!SHA384:!CHACHA20",
+            "ECDH+AESGCM:ECDH+CHACHA20:!aNULL",
+            "EECDH+ECDSA+AESGCM EECDH+aRSA+AESGCM EECDH+aRSA+SHA384 !RC4",
+            "@SECLEVEL=2:ECDH+AESGCM:ECDH+CHACHA20:ECDH+AES:DHE+AES:!aNULL:!eNULL:!aDSS:!SHA1:!AESCCM",
+            "ALL:!ADH:!EXPORT56:RC4+RSA:+HIGH:+MEDIUM:+LOW:+SSLv2:+EXP",
+            "ECDHE-RSA-AES128-GCM-SHA256:ECDHE-RSA-AES256-GCM-SHA384:@SECLEVEL=2",
+            "TLSv1.2+FIPS:kRSA+FIPS:!eNULL:!aNULL",
+            "!CHACHA20:ALL",
+            "AES128:ALL@STRENGTH",
+            "ALL:@SECLEVEL=4",
+            "AES128-SHA256",
+        ] {
+            assert_same_as_openssl(text);
+        }
+    }
+
+    #[test]
+    fn random_cipher_strings_mean_what_they_mean_in_openssl() {
+        let selectors = "ALL HIGH MEDIUM FIPS TLSv1.2 SSLv3 ECDH kEECDH ECDSA aECDSA RSA aRSA kRSA AES AES128 AES256 AESGCM \
+            CHACHA20 SHA256 SHA384 ECDHE+aRSA AES128+ECDSA ECDHE-RSA-AES256-GCM-SHA384 nonsense";
+        let selectors: Vec<&str> = selectors.split(' ').collect();
+        let mut random = StdRng::seed_from_u64(1);
+        for round in 0..150 {
+            let mut word = || {
+                let operator = *["", "", "", "-", "+", "!"].choose(&mut random).unwrap();
+                [operator, selectors.choose(&mut random).unwrap()].concat()
+            };
+            let words: Vec<String> = (0..7).map(|_| word()).collect();
+            assert_same_as_openssl(&(words.join(":") + if round % 4 == 0 { ":@STRENGTH" } else { "" }));
+        }
+    }
+
+    #[test]
+    fn an_empty_list_selects_every_cipher() {
+        assert_eq!((names("", &TLS12_CIPHERS).len(), names("", &TLS13_CIPHERS).len()), (6, 3));
+        let text = "TLS_AES_128_CCM_SHA256:TLS_CHACHA20_POLY1305_SHA256";
+        assert_eq!(names(text, &TLS13_CIPHERS), ["TLS_CHACHA20_POLY1305_SHA256"]);
     }
 
     #[test]

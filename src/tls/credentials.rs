@@ -1,13 +1,17 @@
 //! Certificates and keys, read from PEM files.
 
+use super::{der, explain, pem};
+use crate::config::redact::redacted;
 use crate::config::{Config, TlsCluster};
-use pkcs8::{EncryptedPrivateKeyInfoRef, SecretDocument};
+use pkcs8::{EncryptedPrivateKeyInfoRef, pkcs5};
 use rustls::RootCertStore;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
 use std::fs;
 use std::io::{self, Read};
 use std::path::Path;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 /// The longest file that is read.
@@ -48,8 +52,12 @@ pub enum TlsError {
         why: String,
     },
     /// Key and certificate are of different pairs.
-    #[error("the key in tls-key-file ({key}) does not belong to the certificate in tls-cert-file ({certificate})")]
+    #[error(
+        "the key in {prefix}-key-file ({key}) does not belong to the certificate in {prefix}-cert-file ({certificate})"
+    )]
     Mismatch {
+        /// The common prefix of the two settings: `tls` or `tls-client`.
+        prefix: &'static str,
         /// The key's file.
         key: String,
         /// The certificate's.
@@ -70,38 +78,35 @@ pub enum TlsError {
     Refused(String),
 }
 
-/// A chain of certificates, and the key of the first.
+/// The CA certificates that this node trusts.
 #[derive(Debug)]
-pub(super) struct Credentials {
+pub(super) struct Authorities {
+    /// The trust anchors that rustls verifies chains against.
+    pub(super) roots: Arc<RootCertStore>,
+    /// The same certificates, unparsed.
     pub(super) certificates: Vec<CertificateDer<'static>>,
-    pub(super) key: PrivateKeyDer<'static>,
 }
 
-impl Clone for Credentials {
-    fn clone(&self) -> Credentials {
-        Credentials { certificates: self.certificates.clone(), key: self.key.clone_key() }
-    }
-}
+/// A setting's name and value.
+type Setting<'a> = (&'static str, &'a str);
 
 /// How a file looked: where it was, when it was written, how long it is.
 pub(super) type Stamp = (String, Option<(SystemTime, u64)>);
 
 /// What this node shows to whoever dials it.
-pub(super) fn own(config: &Config) -> Result<Credentials, TlsError> {
+pub(super) fn own(config: &Config, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, TlsError> {
     for (missing, path) in [("tls-cert-file", &config.tls_cert_file), ("tls-key-file", &config.tls_key_file)] {
         if path.is_empty() {
             let wanted_by = if config.tls_port != 0 { "tls-port" } else { "tls-cluster" };
             return Err(TlsError::Missing { missing, wanted_by });
         }
     }
-    Ok(Credentials {
-        certificates: certificates("tls-cert-file", &config.tls_cert_file)?,
-        key: key("tls-key-file", &config.tls_key_file, ("tls-key-file-pass", &config.tls_key_file_pass))?,
-    })
+    let (certificate, key) = (("tls-cert-file", &*config.tls_cert_file), ("tls-key-file", &*config.tls_key_file));
+    certified_key(config, provider, certificate, key, ("tls-key-file-pass", &config.tls_key_file_pass))
 }
 
 /// What it shows to nodes that it dials; `None`: the same.
-pub(super) fn as_client(config: &Config) -> Result<Option<Credentials>, TlsError> {
+pub(super) fn as_client(config: &Config, provider: &CryptoProvider) -> Result<Option<Arc<CertifiedKey>>, TlsError> {
     let (certificate, key_file) = (&config.tls_client_cert_file, &config.tls_client_key_file);
     match (certificate.is_empty(), key_file.is_empty()) {
         (true, true) => Ok(None),
@@ -109,34 +114,61 @@ pub(super) fn as_client(config: &Config) -> Result<Option<Credentials>, TlsError
         (false, true) => Err(TlsError::Missing { missing: "tls-client-key-file", wanted_by: "tls-client-cert-file" }),
         (false, false) => {
             let pass = ("tls-client-key-file-pass", config.tls_client_key_file_pass.as_str());
-            let certificates = certificates("tls-client-cert-file", certificate)?;
-            Ok(Some(Credentials { certificates, key: key("tls-client-key-file", key_file, pass)? }))
+            let (certificate, key) = (("tls-client-cert-file", &**certificate), ("tls-client-key-file", &**key_file));
+            certified_key(config, provider, certificate, key, pass).map(Some)
         }
     }
 }
 
+/// Reads a certificate chain and its key, and checks that they belong together.
+fn certified_key(
+    config: &Config,
+    provider: &CryptoProvider,
+    (chain_setting, chain_path): Setting<'_>,
+    (key_setting, key_path): Setting<'_>,
+    pass: Setting<'_>,
+) -> Result<Arc<CertifiedKey>, TlsError> {
+    let chain = certificates(chain_setting, chain_path)?;
+    let key = key(key_setting, key_path, pass)?;
+    let unusable_chain = |why: String| unusable(chain_setting, chain_path, why);
+    let leaf = chain.first().and_then(|leaf| der::fields(leaf));
+    let leaf = leaf.ok_or_else(|| unusable_chain("its first certificate is damaged".to_owned()))?;
+    // rustls can present a version 1 certificate to clients, but other nodes could not verify it.
+    if leaf.is_v1 && config.tls_cluster != TlsCluster::No {
+        return Err(unusable_chain(format!("with tls-cluster, {}", explain::version_1(chain_path, key_path))));
+    }
+    let signer = provider.key_provider.load_private_key(key.clone_key());
+    let signer = signer.map_err(|_| unusable(key_setting, key_path, explain::rejected_key(&key, leaf.public_key)))?;
+    if signer.public_key().is_some_and(|public_key| *public_key != *leaf.public_key) {
+        let prefix = key_setting.trim_end_matches("-key-file");
+        return Err(TlsError::Mismatch { prefix, key: key_path.to_owned(), certificate: chain_path.to_owned() });
+    }
+    Ok(Arc::new(CertifiedKey::new(chain, signer)))
+}
+
 /// Who signs the certificates of clients and nodes.
-pub(super) fn authorities(config: &Config) -> Result<RootCertStore, TlsError> {
+pub(super) fn authorities(config: &Config) -> Result<Authorities, TlsError> {
     let (file, dir) = (&config.tls_ca_cert_file, &config.tls_ca_cert_dir);
     if file.is_empty() && dir.is_empty() {
         let wanted_by = if config.tls_cluster != TlsCluster::No { "tls-cluster" } else { "tls-auth-clients" };
         return Err(TlsError::Missing { missing: "tls-ca-cert-file or tls-ca-cert-dir", wanted_by });
     }
-    let mut authorities = RootCertStore::empty();
+    let (mut roots, mut trusted) = (RootCertStore::empty(), Vec::new());
     if !file.is_empty() {
         for certificate in certificates("tls-ca-cert-file", file)? {
-            authorities.add(certificate).map_err(|error| unusable("tls-ca-cert-file", file, error.to_string()))?;
+            roots.add(certificate.clone()).map_err(|error| unusable("tls-ca-cert-file", file, error.to_string()))?;
+            trusted.push(certificate);
         }
     }
     if !dir.is_empty() {
         // Other files may lie there, too.
         let files = files_of(dir).map_err(|why| unreadable("tls-ca-cert-dir", dir, &why))?;
         let found = files.iter().filter_map(|path| certificates("tls-ca-cert-dir", path).ok());
-        authorities.add_parsable_certificates(found.flatten());
+        trusted.extend(found.flatten().filter(|certificate| roots.add(certificate.clone()).is_ok()));
     }
-    match authorities.is_empty() {
+    match roots.is_empty() {
         true => Err(unusable("tls-ca-cert-dir", dir, "no file in it holds the certificate of an authority".to_owned())),
-        false => Ok(authorities),
+        false => Ok(Authorities { roots: Arc::new(roots), certificates: trusted }),
     }
 }
 
@@ -173,7 +205,8 @@ fn text(path: std::path::PathBuf) -> Option<String> {
 }
 
 fn unreadable(setting: &'static str, path: &str, why: &io::Error) -> TlsError {
-    TlsError::Unreadable { setting, path: path.to_owned(), why: why.to_string() }
+    // The setting may hold the key itself instead of its path.
+    TlsError::Unreadable { setting, path: redacted(path), why: why.to_string() }
 }
 
 fn unusable(setting: &'static str, path: &str, why: String) -> TlsError {
@@ -191,41 +224,51 @@ fn read(setting: &'static str, path: &str) -> Result<Vec<u8>, TlsError> {
 }
 
 fn certificates(setting: &'static str, path: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let pem = read(setting, path)?;
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
+    const LABELS: [&str; 3] = ["CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE"];
+    let file = read(setting, path)?;
+    let sections = pem::sections(&file).into_iter().filter(|section| LABELS.contains(&&*section.label));
+    // OpenSSL appends its own trust settings to a `TRUSTED CERTIFICATE`.
+    let found: Option<Vec<_>> =
+        sections.map(|section| Some(der::first_element(&section.der?)?.to_vec().into())).collect();
     match found {
-        Ok(found) if found.is_empty() => Err(unusable(setting, path, "it holds no certificate in PEM".to_owned())),
-        Ok(found) => Ok(found),
-        Err(error) => Err(unusable(setting, path, error.to_string())),
+        Some(found) if found.is_empty() => {
+            Err(unusable(setting, path, explain::not_pem(path, &file, "certificate", "x509")))
+        }
+        Some(found) => Ok(found),
+        None => Err(unusable(setting, path, "a certificate in it is damaged or incomplete".to_owned())),
     }
 }
 
 /// A private key; an encrypted one is decrypted with the password that `pass` names and holds.
-fn key(setting: &'static str, path: &str, pass: (&str, &str)) -> Result<PrivateKeyDer<'static>, TlsError> {
-    let bytes = read(setting, path)?;
+fn key(setting: &'static str, path: &str, pass: Setting<'_>) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let file = read(setting, path)?;
     let unusable = |why: String| unusable(setting, path, why);
-    let pem = std::str::from_utf8(&bytes).map_err(|_| unusable("it is no PEM".to_owned()))?;
-    if pem.contains("Proc-Type: 4,ENCRYPTED") {
-        let remedy = "it is encrypted in OpenSSL's old way; convert it: openssl pkcs8 -topk8 -in OLD -out NEW";
-        return Err(unusable(remedy.to_owned()));
+    let section = pem::sections(&file).into_iter().find(|section| section.label.ends_with("PRIVATE KEY"));
+    let section = section.ok_or_else(|| unusable(explain::not_pem(path, &file, "private key", "pkey")))?;
+    if section.has_legacy_encryption {
+        return Err(unusable(explain::key_encryption(path, "the key is encrypted in OpenSSL's traditional format")));
     }
-    let Some(begin) = pem.find("-----BEGIN ENCRYPTED PRIVATE KEY-----") else {
-        return PrivateKeyDer::from_pem_slice(&bytes)
-            .map_err(|_| unusable("it holds no private key in PEM".to_owned()));
-    };
-    let (name, pass) = pass;
-    if pass.is_empty() {
-        return Err(unusable(format!("the key is encrypted, and {name} is not set")));
+    let der = section.der.ok_or_else(|| unusable("the key in it is damaged or incomplete".to_owned()))?;
+    Ok(match &*section.label {
+        "RSA PRIVATE KEY" => PrivateKeyDer::Pkcs1(der.into()),
+        "EC PRIVATE KEY" => PrivateKeyDer::Sec1(der.into()),
+        "ENCRYPTED PRIVATE KEY" => PrivateKeyDer::Pkcs8(decrypt(path, &der, pass).map_err(unusable)?.into()),
+        _ => PrivateKeyDer::Pkcs8(der.into()),
+    })
+}
+
+fn decrypt(path: &str, der: &[u8], (name, password): Setting<'_>) -> Result<Vec<u8>, String> {
+    if password.is_empty() {
+        return Err(format!("the key is encrypted, and {name} is not set"));
     }
-    const END: &str = "-----END ENCRYPTED PRIVATE KEY-----";
-    let end = pem.find(END).map_or(pem.len(), |end| end + END.len());
-    let damaged = |_| unusable("the encrypted key in it is damaged".to_owned());
-    let (_, document) = SecretDocument::from_pem(&pem[begin..end]).map_err(|error| damaged(error.to_string()))?;
-    let encrypted =
-        EncryptedPrivateKeyInfoRef::try_from(document.as_bytes()).map_err(|error| damaged(error.to_string()))?;
-    // What it says of the reason may be a wrong password or an unknown cipher.
-    let decrypted = encrypted.decrypt(pass).map_err(|_| {
-        unusable(format!("the key cannot be decrypted with {name}; is that its password, and the cipher AES-CBC?"))
-    })?;
-    Ok(PrivatePkcs8KeyDer::from(decrypted.as_bytes().to_vec()).into())
+    let unsupported =
+        || explain::key_encryption(path, "the key is encrypted with a cipher other than AES or 3DES in PBES2");
+    let encrypted = EncryptedPrivateKeyInfoRef::try_from(der).map_err(|_| unsupported())?;
+    match encrypted.decrypt(password) {
+        Ok(key) => Ok(key.as_bytes().to_vec()),
+        Err(pkcs8::Error::EncryptedPrivateKey(
+            pkcs5::Error::NoPbes1CryptSupport | pkcs5::Error::UnsupportedAlgorithm { .. },
+        )) => Err(unsupported()),
+        Err(_) => Err(format!("the key cannot be decrypted with {name}; check the password")),
+    }
 }

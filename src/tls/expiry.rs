@@ -1,35 +1,13 @@
 //! When a certificate ends, read off its DER encoding (RFC 5280, section 4.1): as much of it as that takes.
 
+use super::der::{element, fields};
+
 /// The moment after which an X.509 certificate is no longer valid, in Unix seconds; `None` if it cannot be read.
 pub fn expires_s(certificate: &[u8]) -> Option<i64> {
-    let (_, certificate, _) = element(certificate)?;
-    let (_, mut signed, _) = element(certificate)?;
-    // The version is there from 2 on; then serial number, algorithm and issuer.
-    const VERSION: u8 = 0xa0;
-    let skipped = if signed.first() == Some(&VERSION) { 4 } else { 3 };
-    for _ in 0..skipped {
-        signed = element(signed)?.2;
-    }
-    let (_, validity, _) = element(signed)?;
+    let validity = fields(certificate)?.validity;
     let (_, _, after) = element(validity)?;
     let (kind, time, _) = element(after)?;
     time_s(kind, time)
-}
-
-/// The first element: its tag, its content, and what follows it.
-fn element(bytes: &[u8]) -> Option<(u8, &[u8], &[u8])> {
-    let (tag, rest) = bytes.split_first()?;
-    let (first, rest) = rest.split_first()?;
-    let (length, rest) = match first {
-        0..=0x7f => (usize::from(*first), rest),
-        0x81..=0x84 => {
-            let (length, rest) = rest.split_at_checked(usize::from(first & 0x7f))?;
-            (length.iter().fold(0, |length, byte| length << 8 | usize::from(*byte)), rest)
-        }
-        _ => return None,
-    };
-    let (content, rest) = rest.split_at_checked(length)?;
-    Some((*tag, content, rest))
 }
 
 /// `YYMMDDHHMMSSZ` or `YYYYMMDDHHMMSSZ`.

@@ -1,23 +1,91 @@
-//! The check of another node's certificate: signed by an authority of ours, and valid now. Its names do not matter.
+//! Verifies the certificate of a client or another node: it must be valid now and signed by a trusted CA. Its names do not matter.
+//!
+//! As in OpenSSL, a trusted CA certificate may also be presented itself. That is how the self-signed certificates of
+//! `openssl req -x509` are used, and it grants nothing new: the holder of that key could sign any certificate.
 
+use super::credentials::{Authorities, TlsError};
+use super::{expiry, explain};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
-use rustls::{DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 use std::sync::Arc;
 
 /// See the module.
 #[derive(Debug)]
 pub(super) struct OfOurs {
-    authorities: Arc<RootCertStore>,
+    authorities: Arc<Authorities>,
     algorithms: WebPkiSupportedAlgorithms,
+    clients: Arc<dyn ClientCertVerifier>,
+    /// Whether a client may present no certificate at all.
+    is_optional: bool,
 }
 
 impl OfOurs {
-    pub(super) fn new(authorities: Arc<RootCertStore>, provider: &CryptoProvider) -> OfOurs {
-        OfOurs { authorities, algorithms: provider.signature_verification_algorithms }
+    pub(super) fn new(
+        authorities: &Arc<Authorities>,
+        provider: &Arc<CryptoProvider>,
+        is_optional: bool,
+    ) -> Result<Arc<OfOurs>, TlsError> {
+        let clients = WebPkiClientVerifier::builder_with_provider(authorities.roots.clone(), provider.clone());
+        let clients = clients.build().map_err(|error| TlsError::Refused(error.to_string()))?;
+        let algorithms = provider.signature_verification_algorithms;
+        Ok(Arc::new(OfOurs { authorities: authorities.clone(), algorithms, clients, is_optional }))
+    }
+
+    /// Overrides `error` if it only objects that the certificate is a CA's, and that very certificate is trusted.
+    fn allow_trusted_ca(&self, error: Error, certificate: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
+        let is_allowed = matches!(explain::verifier_error(&error), Some(webpki::Error::CaUsedAsEndEntity))
+            && self.authorities.certificates.iter().any(|trusted| **trusted == **certificate)
+            && expiry::expires_s(certificate).is_some_and(|end| now.as_secs().cast_signed() <= end);
+        if is_allowed { Ok(()) } else { Err(error) }
+    }
+}
+
+impl ClientCertVerifier for OfOurs {
+    fn client_auth_mandatory(&self) -> bool {
+        !self.is_optional
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.clients.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        if let Err(error) = self.clients.verify_client_cert(certificate, intermediates, now) {
+            self.allow_trusted_ca(error, certificate, now)?;
+        }
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.clients.verify_tls12_signature(message, certificate, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.clients.verify_tls13_signature(message, certificate, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.clients.supported_verify_schemes()
     }
 }
 
@@ -30,9 +98,15 @@ impl ServerCertVerifier for OfOurs {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let certificate = ParsedCertificate::try_from(certificate)?;
-        let algorithms = self.algorithms.all;
-        verify_server_cert_signed_by_trust_anchor(&certificate, &self.authorities, intermediates, now, algorithms)?;
+        let parsed = ParsedCertificate::try_from(certificate)?;
+        verify_server_cert_signed_by_trust_anchor(
+            &parsed,
+            &self.authorities.roots,
+            intermediates,
+            now,
+            self.algorithms.all,
+        )
+        .or_else(|error| self.allow_trusted_ca(error, certificate, now))?;
         Ok(ServerCertVerified::assertion())
     }
 
