@@ -22,6 +22,7 @@ mod flush;
 mod full_disk;
 mod handoff;
 mod harness;
+mod in_doubt;
 mod keyspace_events;
 mod large;
 mod lengths;

@@ -179,7 +179,7 @@ impl Coordinator {
     }
 
     /// Sets a database's policy on every member that can be reached; an error says what did not happen.
-    pub fn set_policy(&self, index: u8, policy: Policy) -> Pin<Box<dyn Future<Output = Result<(), String>> + Send>> {
+    pub fn set_policy(&self, index: u8, policy: Policy) -> Pin<Box<dyn Future<Output = Result<(), NotDone>> + Send>> {
         let membership = self.membership.clone();
         Box::pin(async move { membership.set_policy(index, policy).await })
     }

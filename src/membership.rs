@@ -146,7 +146,7 @@ pub enum NotDone {
     /// Nothing was changed.
     #[error("{0}")]
     NothingChanged(String),
-    /// It is done and saved here, and spreads.
+    /// Something was changed, or may have been. Usually it is saved here, and still spreads.
     #[error("{0}")]
     NotEverywhere(String),
 }
@@ -207,7 +207,7 @@ enum Command {
     LinkUp(NodeId),
     Vote { request: VoteRequest, done: oneshot::Sender<Result<VoteAnswer, Refusal>> },
     VoteEnded(Result<Proposal, Ballot>),
-    Meet { other: String, done: oneshot::Sender<Result<(), String>> },
+    Meet { other: String, done: Done },
     Wish { request: RingRequest, done: oneshot::Sender<Result<(), String>> },
     IsLatest { version: u64, done: oneshot::Sender<bool> },
     Found(oneshot::Sender<Result<(), String>>),
@@ -215,7 +215,7 @@ enum Command {
     Merge(Option<NodeId>, Vec<u8>),
     Foreign(Refusal),
     NeedsVote { w: usize, done: oneshot::Sender<bool> },
-    SetPolicy { index: u8, policy: Policy, done: oneshot::Sender<Result<(), String>> },
+    SetPolicy { index: u8, policy: Policy, done: Done },
     Flush { databases: u16, done: Done },
     Collected { databases: u16, collected: flush::Collected, done: Done },
     Swap { pair: (u8, u8), done: Done },
@@ -328,25 +328,36 @@ impl Membership {
     /// Sets a database's policy on every member. Returns once it is saved here and on every member that can be reached;
     /// the others take it when they return. An error says which of the two did not happen. Another N, R or W takes a change of
     /// the ring where there is data, and holds when this returns.
-    pub async fn set_policy(&self, index: u8, policy: Policy) -> Result<(), String> {
+    pub async fn set_policy(&self, index: u8, policy: Policy) -> Result<(), NotDone> {
         if index >= DATABASES {
-            return Err(format!("there are {DATABASES} databases, from 0; nothing changed"));
+            return Err(NotDone::NothingChanged(format!("there are {DATABASES} databases, from 0; nothing changed")));
         }
-        policy.check().map_err(|error| format!("{error}; nothing changed"))?;
-        let stopped = || "the node is stopping; nothing changed".to_owned();
+        policy.check().map_err(|error| NotDone::NothingChanged(format!("{error}; nothing changed")))?;
+        let stopped = || NotDone::NothingChanged("the node is stopping; nothing changed".to_owned());
         let quorums = Quorums::of(&policy);
         let view = self.view();
+        let mut is_voted = false;
         if quorums != Quorums::of(&view.configured[usize::from(index)]) {
             let w = view.policies[usize::from(index)].w.into();
             let (done, moves) = oneshot::channel();
             self.commands.send(Command::NeedsVote { w, done }).await.map_err(|_| stopped())?;
-            if moves.await.map_err(|_| stopped())? {
+            is_voted = moves.await.map_err(|_| stopped())?;
+            if is_voted {
                 self.change_quorums(index, quorums).await?;
             }
         }
         let (done, outcome) = oneshot::channel();
-        self.commands.send(Command::SetPolicy { index, policy, done }).await.map_err(|_| stopped())?;
-        outcome.await.unwrap_or_else(|_| Err(stopped()))
+        let unknown = || NotDone::NotEverywhere("the node is stopping, and may or may not have saved it".to_owned());
+        let set = match self.commands.send(Command::SetPolicy { index, policy, done }).await {
+            Ok(()) => outcome.await.unwrap_or_else(|_| Err(unknown())),
+            Err(_) => Err(stopped()),
+        };
+        set.map_err(|not_done| match not_done {
+            NotDone::NothingChanged(why) if is_voted => NotDone::NotEverywhere(format!(
+                "N, R and W were changed, but the other options could not be saved ({why}); repeat the command"
+            )),
+            not_done => not_done,
+        })
     }
 
     /// Figures for INFO.

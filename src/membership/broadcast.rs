@@ -74,28 +74,19 @@ pub(super) async fn push(members: Vec<Peer>, state: LongQuestion) {
     drop(send_all(members, state).await);
 }
 
-/// Sends a state to members and reports whether all have saved it.
-pub(super) async fn confirm(members: Vec<Peer>, state: LongQuestion, done: oneshot::Sender<Result<(), String>>) {
+/// Sends a state that is saved here to members, and reports whether all have saved it.
+pub(super) async fn broadcast(members: Vec<Peer>, state: LongQuestion, done: Done) {
     let failed = send_all(members, state).await;
     let outcome = if failed.is_empty() {
         Ok(())
     } else {
         let failed = failed.join("; ");
-        Err(format!(
+        Err(NotDone::NotEverywhere(format!(
             "it is set and saved on this node and will spread, but not all members have confirmed it yet: {failed}"
-        ))
+        )))
     };
     // Whoever asked may have gone away meanwhile.
     drop(done.send(outcome));
-}
-
-/// Has members save a state that is saved here, and tells whoever asked.
-pub(super) async fn broadcast(members: Vec<Peer>, state: LongQuestion, done: Done) {
-    let (told, hear) = oneshot::channel();
-    confirm(members, state, told).await;
-    let outcome = hear.await.unwrap_or_else(|_| Err("the node is stopping".to_owned()));
-    // Whoever asked may have gone away meanwhile.
-    drop(done.send(outcome.map_err(NotDone::NotEverywhere)));
 }
 
 /// Tells members that this node is about to stop; who does not answer in time finds out when it has stopped.

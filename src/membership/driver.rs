@@ -9,7 +9,7 @@ use crate::membership::long_question::LongQuestion;
 use crate::membership::peer_table::{Peer, PeerTable};
 use crate::membership::seeds::SeedClient;
 use crate::membership::view::{Rings, View};
-use crate::membership::{Command, Done, Hooks, Membership, Settings, StartError, broadcast};
+use crate::membership::{Command, Done, Hooks, Membership, NotDone, Settings, StartError, broadcast};
 use crate::message::control::{Control, JoinRequest, Refusal};
 use crate::peer::own_address::OwnAddress;
 use rand::rngs::StdRng;
@@ -292,12 +292,12 @@ impl Driver {
             Command::NeedsVote { w, done } => self.needs_vote(w, done),
             Command::SetPolicy { index, policy, done } => {
                 let Some(mut state) = self.state.clone() else {
-                    return drop(done.send(Err(Refusal::NoClusterYet.to_string())));
+                    return drop(done.send(Err(NotDone::NothingChanged(Refusal::NoClusterYet.to_string()))));
                 };
                 state.set_policy(index, policy, (self.hooks.now_ms)(), self.me.id.tag());
                 match self.adopt(state).await {
-                    Ok(()) => drop(tokio::spawn(broadcast::confirm(self.reachable(), self.news(), done))),
-                    Err(refusal) => drop(done.send(Err(refusal.to_string()))),
+                    Ok(()) => self.broadcast(done),
+                    Err(refusal) => drop(done.send(Err(NotDone::NothingChanged(refusal.to_string())))),
                 }
             }
             Command::Leave(done) => {

@@ -7,11 +7,11 @@
 
 use super::driver::Driver;
 use super::seeds::SeedClient;
-use super::{Answer, Command, Membership};
+use super::{Answer, Command, Done, Membership, NotDone};
 use crate::gossip::bootstrap::SeedAnswer;
 use crate::gossip::state::address;
 use crate::message::control::{Control, JoinRequest, Refusal};
-use crate::peer::dial::ask_address;
+use crate::peer::dial::{AskError, ask_address};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -21,11 +21,19 @@ const MEETING_TIMEOUT: Duration = Duration::from_secs(8);
 impl Membership {
     /// Becomes a member of one cluster with the node at this address (host:cluster-port). Returns once that is so; an error says
     /// why it is not.
-    pub async fn meet(&self, other: String) -> Result<(), String> {
+    pub async fn meet(&self, other: String) -> Result<(), NotDone> {
         let (done, outcome) = oneshot::channel();
-        let stopped = || "the node is stopping; nothing changed".to_owned();
-        self.commands.send(Command::Meet { other, done }).await.map_err(|_| stopped())?;
-        outcome.await.unwrap_or_else(|_| Err(stopped()))
+        let known = self.view();
+        let sent = self.commands.send(Command::Meet { other, done }).await;
+        sent.map_err(|_| NotDone::NothingChanged("the node is stopping; nothing changed".to_owned()))?;
+        match outcome.await {
+            // This node has admitted the other one, which then failed to take over the cluster's state.
+            Ok(Err(NotDone::NothingChanged(why))) if self.view().nodes.len() > known.nodes.len() => {
+                Err(NotDone::NotEverywhere(why))
+            }
+            Ok(outcome) => outcome,
+            Err(_) => Err(NotDone::NotEverywhere("the node is stopping".to_owned())),
+        }
     }
 }
 
@@ -50,12 +58,15 @@ impl Driver {
     }
 
     /// Invites the other node, or comes to it where it cannot come here.
-    pub(super) fn meet(&self, other: String, done: oneshot::Sender<Result<(), String>>) {
+    pub(super) fn meet(&self, other: String, done: Done) {
         let client = self.seed_client();
         let (is_fresh, own) = (self.is_fresh(), address(&self.me.host, self.me.cluster_port));
         tokio::spawn(async move {
             let question = Control::Invite(own).encode();
-            let refusal = match ask_address(&client.peers, &other, question, MEETING_TIMEOUT).await {
+            let invited = ask_address(&client.peers, &other, question, MEETING_TIMEOUT).await;
+            let is_reached = !matches!(invited, Err(AskError::Dial(_)));
+            let is_unanswered = matches!(invited, Err(AskError::Lost | AskError::Late));
+            let refusal = match invited {
                 Ok((_, answer)) => match Control::decode(&answer) {
                     Ok(Control::Invited(Ok(()))) => return drop(done.send(Ok(()))),
                     Ok(Control::Invited(Err(refusal)) | Control::Refused(refusal)) => refusal.to_string(),
@@ -63,7 +74,12 @@ impl Driver {
                 },
                 Err(error) => error.to_string(),
             };
-            let outcome = if is_fresh { client.come_to(&other).await } else { Err(refusal) };
+            let outcome = if is_fresh { client.come_to(&other).await } else { Err(NotDone::NothingChanged(refusal)) };
+            let outcome = outcome.map_err(|not_done| match not_done {
+                NotDone::NothingChanged(why) if is_unanswered => NotDone::NotEverywhere(why),
+                NotDone::NotEverywhere(why) if !is_reached => NotDone::NothingChanged(why),
+                not_done => not_done,
+            });
             // Whoever asked may have gone away meanwhile.
             drop(done.send(outcome));
         });
@@ -78,7 +94,7 @@ impl Driver {
         }
         let client = self.seed_client();
         tokio::spawn(async move {
-            let outcome = client.come_to(&from).await.map_err(Refusal::Impossible);
+            let outcome = client.come_to(&from).await.map_err(|why| Refusal::Impossible(why.to_string()));
             answer(Control::Invited(outcome).encode());
         });
     }
@@ -86,14 +102,20 @@ impl Driver {
 
 impl SeedClient {
     /// Asks the node at this address to be let in, and takes over its cluster.
-    async fn come_to(&self, seed: &str) -> Result<(), String> {
+    async fn come_to(&self, seed: &str) -> Result<(), NotDone> {
         match self.ask(seed).await {
             (SeedAnswer::Admitted(state), _) => {
-                let stopped = || "the node is stopping; nothing changed".to_owned();
-                self.tell(|done| Command::Join(state, done)).await.unwrap_or_else(|| Err(stopped()))
+                let joined = self.tell(|done| Command::Join(state, done)).await;
+                joined
+                    .unwrap_or_else(|| Err("the node is stopping".to_owned()))
+                    .map_err(|why| NotDone::NotEverywhere(format!("the node was admitted, but could not join ({why})")))
             }
-            (SeedAnswer::Myself, _) => Err("that is this very node; nothing changed".to_owned()),
-            (_, sentence) => Err(sentence),
+            (SeedAnswer::Myself, _) => {
+                Err(NotDone::NothingChanged("that is this very node; nothing changed".to_owned()))
+            }
+            // The request may have arrived although its response did not.
+            (SeedAnswer::Stranger, sentence) => Err(NotDone::NotEverywhere(sentence)),
+            (_, sentence) => Err(NotDone::NothingChanged(sentence)),
         }
     }
 }

@@ -245,14 +245,17 @@ async fn a_policy_is_saved_on_every_member_when_it_is_set() {
         assert_eq!(crate::gossip::state::ClusterState::decode(&saved).unwrap().policy(7), policy);
     }
     test_nodes[2].disk.broken.store(true, Ordering::Relaxed);
-    let sentence = test_nodes[1].membership.set_policy(7, Policy::default()).await.unwrap_err();
+    let outcome = test_nodes[1].membership.set_policy(7, Policy::default()).await;
+    let Err(NotDone::NotEverywhere(sentence)) = outcome else { panic!("{outcome:?}") };
     assert!(sentence.contains("not all members") && sentence.contains("disk full"), "{sentence}");
     assert_eq!(test_nodes[2].membership.view().policies[7], policy, "what cannot be saved is not shown");
     test_nodes[2].disk.broken.store(false, Ordering::Relaxed);
     until("it spreads by itself", || same_view(&test_nodes)).await;
     assert!(test_nodes[0].membership.set_policy(16, policy).await.is_err());
     let impossible = Policy { w: 9, ..policy };
-    assert!(test_nodes[0].membership.set_policy(0, impossible).await.unwrap_err().contains("must not exceed"));
+    assert!(
+        test_nodes[0].membership.set_policy(0, impossible).await.unwrap_err().to_string().contains("must not exceed")
+    );
 }
 
 #[tokio::test]

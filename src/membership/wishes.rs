@@ -5,7 +5,7 @@
 //! - What can be known to be impossible is refused, and nothing has changed then.
 
 use super::driver::Driver;
-use super::{Answer, Command, Membership, broadcast};
+use super::{Answer, Command, Membership, NotDone, broadcast};
 use crate::causality::NodeId;
 use crate::configuration::wishes::{PositionWish, Wishes};
 use crate::configuration::{Configuration, Phase, Quorums};
@@ -62,8 +62,8 @@ const CHANGE_PATIENCE: Duration = Duration::from_secs(30);
 
 impl Membership {
     /// Has a database's N, R and W changed by a vote. Returns once they hold.
-    pub(super) async fn change_quorums(&self, index: u8, quorums: Quorums) -> Result<(), String> {
-        self.wish(RingRequest::Quorums(index, quorums)).await?;
+    pub(super) async fn change_quorums(&self, index: u8, quorums: Quorums) -> Result<(), NotDone> {
+        self.wish(RingRequest::Quorums(index, quorums)).await.map_err(NotDone::NothingChanged)?;
         let mut versions = self.versions();
         let holds = async {
             loop {
@@ -78,8 +78,9 @@ impl Membership {
                 }
             }
         };
-        let late = "N, R and W are saved and will change, but do not hold yet: DYN.RING shows what that waits for";
-        timeout(CHANGE_PATIENCE, holds).await.map_err(|_| late.to_owned())
+        let late = "N, R and W are saved and will change, but do not hold yet: DYN.RING shows what that waits for; \
+                    other options were not set, so repeat the command once the ring is stable";
+        timeout(CHANGE_PATIENCE, holds).await.map_err(|_| NotDone::NotEverywhere(late.to_owned()))
     }
 }
 

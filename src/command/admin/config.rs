@@ -1,7 +1,8 @@
 //! CONFIG: reads and changes settings at run time.
 //!
 //! Contract: SET takes all pairs or none: they are tried on a copy, which is swapped in when the last one was taken and
-//! nothing contradicts anything. GET shows each setting once, however many patterns match it. Of Redis's names that are no
+//! nothing contradicts anything. Some settings also change the cluster or reload TLS files; if a later step fails after such a
+//! change, the reply is `NOQUORUM` and says what was changed. GET shows each setting once, however many patterns match it. Of Redis's names that are no
 //! settings here some have one true value and refuse others ([`crate::config::fixed`]), and some may be set to anything
 //! without effect ([`crate::config::inert`]). Another zone or weight changes the ring. What says where this node is to be found (`cluster-announce-…`) is announced to
 //! all members before it holds. REWRITE enters what runs into the file the node was started with.
@@ -11,7 +12,7 @@ use crate::command::acl::users::PREFIX;
 use crate::command::arguments::is;
 use crate::command::cluster::tls_ports;
 use crate::command::step::Step;
-use crate::command::{CommandContext, Server, acl, done, help_lines, keyspace_events, text};
+use crate::command::{CommandContext, Server, acl, done, failure, help_lines, keyspace_events, text};
 use crate::config::{Config, REDACTED, load};
 use crate::env::spawn_blocking;
 use crate::glob;
@@ -62,7 +63,8 @@ pub fn set(context: &mut CommandContext, words: &[Bytes]) -> Step {
                         Err(refusal) => refusal,
                     }
                 });
-                told.await.unwrap_or_else(|_| Reply::error("ERR the node is stopping"))
+                told.await
+                    .unwrap_or_else(|_| Reply::error("NOQUORUM the node is stopping; the change may have been saved"))
             }))
         }
         // Also what stands there already: the ring may say otherwise, since a change was taken back.
@@ -76,12 +78,12 @@ pub fn set(context: &mut CommandContext, words: &[Bytes]) -> Step {
                     let name = names.into_iter().find(|name| name == "zone" || name == "weight").unwrap_or_default();
                     return failed(&name, &why.replace(char::is_control, " "));
                 }
-                prepare(&server, &pairs).await.err().unwrap_or(Reply::Ok)
+                prepare(&server, &pairs, vec!["the zone or weight"]).await.err().unwrap_or(Reply::Ok)
             }))
         }
         Ok(after) if is_slow(context.server, &before, &after, &words[2..]) => {
             let (server, pairs) = (context.server.clone(), words[2..].to_vec());
-            Step::Wait(Box::pin(async move { prepare(&server, &pairs).await.err().unwrap_or(Reply::Ok) }))
+            Step::Wait(Box::pin(async move { prepare(&server, &pairs, Vec::new()).await.err().unwrap_or(Reply::Ok) }))
         }
         Ok(after) => {
             take(context.server, after);
@@ -123,13 +125,23 @@ fn knows_default_user(server: &Server) -> bool {
     server.coordinator.registers.get().get(&format!("{PREFIX}{DEFAULT_USER}")).is_some()
 }
 
+/// Runs the slow steps of a change. `applied` names what has been changed already, because an error must not deny that.
+async fn prepare(server: &Arc<Server>, pairs: &[Bytes], mut applied: Vec<&'static str>) -> Result<(), Reply> {
+    apply_steps(server, pairs, &mut applied).await.map_err(|reply| match reply {
+        Reply::Error(line) if !applied.is_empty() => {
+            failure::of_half_done(&format!("CONFIG SET changed {}, and then failed", applied.join(" and ")), &line)
+        }
+        reply => reply,
+    })
+}
+
 /// Reads the files that the changed settings name, changes the default user on all nodes, and then takes the settings over.
-async fn prepare(server: &Arc<Server>, pairs: &[Bytes]) -> Result<(), Reply> {
+async fn apply_steps(server: &Arc<Server>, pairs: &[Bytes], applied: &mut Vec<&'static str>) -> Result<(), Reply> {
     let (before, after) = (server.config.load_full(), changed(&server.config.load(), pairs)?);
     if tls::differs(&before, &after) {
         let (tls, wanted) = (server.tls.clone(), after.clone());
         match spawn_blocking(move || tls.load(&wanted)).await {
-            Ok(Ok(())) => {}
+            Ok(Ok(())) => applied.push("the TLS configuration"),
             Ok(Err(why)) => {
                 tracing::warn!("CONFIG SET: {why}");
                 let name = pairs.iter().step_by(2).map(|name| text(name)).find(|name| name.starts_with("tls-"));
@@ -142,14 +154,16 @@ async fn prepare(server: &Arc<Server>, pairs: &[Bytes]) -> Result<(), Reply> {
         let rule = if after.requirepass.is_empty() { "nopass".to_owned() } else { format!(">{}", after.requirepass) };
         let rules = [Bytes::from_static(b"resetpass"), Bytes::from(rule)];
         match acl::set(server.clone(), DEFAULT_USER, &rules).await {
-            Reply::Ok => {}
+            Reply::Ok => applied.push("the password"),
             refusal => return Err(refusal),
         }
     }
-    if before.announced_tls_port() != after.announced_tls_port()
-        && let Err(why) = tls_ports::publish(&server.coordinator, &after).await
-    {
-        return Err(failed("cluster-announce-tls-port", &why.to_string()));
+    if before.announced_tls_port() != after.announced_tls_port() {
+        // Once it is saved here it holds, and the nodes that missed it learn of it later.
+        if let Err(NotDone::NothingChanged(why)) = tls_ports::publish(&server.coordinator, &after).await {
+            return Err(failed("cluster-announce-tls-port", &why));
+        }
+        applied.push("the announced TLS port");
     }
     let events = after.notify_keyspace_events;
     if before.notify_keyspace_events != events
@@ -171,7 +185,7 @@ async fn announce(server: &Arc<Server>, pairs: &[Bytes]) -> Result<(), Reply> {
         return Err(failed(&name, &why));
     }
     // Other settings may have changed meanwhile.
-    prepare(server, pairs).await
+    prepare(server, pairs, vec!["the announced address"]).await
 }
 
 fn is_announced(name: &str) -> bool {

@@ -214,7 +214,10 @@ async fn two_nodes_that_run_alone_meet() {
     move_at_once(&two);
     let address = |test_node: &TestNode| format!("127.0.0.1:{}", test_node.port);
     let both = one.membership.meet(address(&two)).await.unwrap_err();
-    assert!(both.contains("nothing changed"), "{both}");
+    assert!(
+        matches!(&both, crate::membership::NotDone::NothingChanged(why) if why.contains("nothing changed")),
+        "{both}"
+    );
     // Whichever is asked, the one without data comes.
     one.disk.holds_data.store(false, Ordering::Relaxed);
     one.membership.meet(address(&two)).await.unwrap();

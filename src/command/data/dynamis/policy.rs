@@ -7,6 +7,7 @@ use crate::command::CommandContext;
 use crate::command::arguments::{integer, is, parse_integer, quorum, syntax_error};
 use crate::command::step::Step;
 use crate::key::DATABASES;
+use crate::membership::NotDone;
 use crate::policy::{Conflict, Policy};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
@@ -98,14 +99,15 @@ pub fn database(context: &mut CommandContext, words: &[Bytes]) -> Step {
     }
 }
 
-fn set_answer(index: u8, set: Result<(), String>) -> Reply {
-    match set {
-        Ok(()) => Reply::Ok,
-        Err(reason) => {
-            let reason = reason.replace(char::is_control, " ");
-            Reply::error(format!("ERR the policy of database {index} could not be set: {reason}"))
+fn set_answer(index: u8, set: Result<(), NotDone>) -> Reply {
+    let line = match set {
+        Ok(()) => return Reply::Ok,
+        Err(NotDone::NothingChanged(why)) => format!("ERR the policy of database {index} could not be set: {why}"),
+        Err(NotDone::NotEverywhere(why)) => {
+            format!("NOQUORUM the policy of database {index} is not set everywhere yet: {why}")
         }
-    }
+    };
+    Reply::Error(line.replace(char::is_control, " "))
 }
 
 fn index(word: &[u8]) -> Result<u8, Reply> {
@@ -237,6 +239,8 @@ mod tests {
     fn a_policy_that_the_cluster_did_not_take_is_one_line() {
         assert_eq!(set_answer(3, Ok(())), Reply::Ok);
         let line = "ERR the policy of database 3 could not be set: no majority";
-        assert_eq!(set_answer(3, Err("no\nmajority".to_owned())), Reply::error(line));
+        assert_eq!(set_answer(3, Err(NotDone::NothingChanged("no\nmajority".to_owned()))), Reply::error(line));
+        let line = "NOQUORUM the policy of database 3 is not set everywhere yet: it spreads";
+        assert_eq!(set_answer(3, Err(NotDone::NotEverywhere("it spreads".to_owned()))), Reply::error(line));
     }
 }

@@ -18,6 +18,7 @@ use crate::configuration::{MemberList, Phase, Quorums};
 use crate::gossip::change::Waiting;
 use crate::gossip::state::address;
 use crate::key::{DATABASES, Partition, Partitions};
+use crate::membership::NotDone;
 use crate::membership::change::ChangeStatus;
 use crate::membership::view::{Node, View};
 use crate::membership::wishes::RingRequest;
@@ -93,10 +94,14 @@ pub fn meet(context: &mut CommandContext, words: &[Bytes]) -> Step {
     let (Some(bus_port), Some(host)) = (bus_port, host) else { return invalid() };
     let (membership, other) = (context.server.coordinator.membership().clone(), address(host, bus_port));
     Step::Wait(Box::pin(async move {
-        match membership.meet(other).await {
-            Ok(()) => Reply::Ok,
-            Err(why) => Reply::error(format!("ERR {}", why.replace(char::is_control, " "))),
-        }
+        let line = match membership.meet(other).await {
+            Ok(()) => return Reply::Ok,
+            Err(NotDone::NothingChanged(why)) => format!("ERR {why}"),
+            Err(NotDone::NotEverywhere(why)) => {
+                format!("NOQUORUM one node may already list the other as a member: {why}; check DYN.MEMBERS on both")
+            }
+        };
+        Reply::Error(line.replace(char::is_control, " "))
     }))
 }
 
