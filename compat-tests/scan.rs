@@ -155,6 +155,33 @@ fn a_home_that_lacks_keys_does_not_hide_them() {
     }
 }
 
+/// Fallback nodes do not hold the keys that were written before the home nodes went down, so they cannot stand in for all of them.
+#[test]
+fn listing_keys_fails_when_no_home_node_of_a_range_answers() {
+    let mut cluster = Cluster::start(5, &[("storage-engine", "memory")]);
+    let expected: BTreeSet<Key> = (0..500).map(|at| format!("key:{at}").into_bytes()).collect();
+    set_all(&mut cluster.connect(0), &expected);
+    let down = cluster.homes(0, 0, "key:0");
+    let up: Vec<usize> = (0..5).filter(|at| !down.contains(at)).collect();
+    let mut connection = cluster.connect(up[0]);
+    // In an empty database RANDOMKEY has to visit every range before it may return nil.
+    let mut empty = cluster.connect(up[0]);
+    empty.done("SELECT 1");
+    down.iter().for_each(|at| cluster.nodes[*at].kill9());
+    for is_noticed in [false, true] {
+        if is_noticed {
+            cluster.wait_until_reachable(up[0], &up);
+        }
+        let mut page = connection.run("SCAN 0 COUNT 100");
+        while !page.is_error() && page.items()[0].text() != "0" {
+            page = connection.run(&format!("SCAN {} COUNT 100", page.items()[0].text()));
+        }
+        for reply in [page, connection.run("KEYS *"), connection.run("DBSIZE"), empty.run("RANDOMKEY")] {
+            assert!(reply.is_error() && reply.error().starts_with("NOREPLICAS "), "noticed: {is_noticed}: {reply}");
+        }
+    }
+}
+
 /// A node whose disk was wiped tells all keys from its first reply on, and hides none from the others.
 #[test]
 fn a_wiped_node_hides_nothing() {

@@ -19,6 +19,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The disk of {{ $labels.instance }} has lost or spoilt something; other nodes make it good. Replace it when that happens again"
+      - alert: DynamisDataLost
+        expr: dynamis_lost_slots > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} refuses {{ $value }} slot(s) whose data no replica can restore: put the data back if you have it, then run DYN.ACCEPTLOSS on any node"
       - alert: DynamisQuorumsMissed
         expr: rate(dynamis_quorums_missed_total[5m]) > 0
         for: 5m

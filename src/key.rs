@@ -18,6 +18,7 @@
 //! ```
 
 pub mod databases;
+pub mod slot_set;
 
 use bytes::Bytes;
 use crc::{CRC_16_XMODEM, Crc, Table};

@@ -1,7 +1,7 @@
 //! Repair: background work that makes copies whole again.
 //!
-//! [`rebuild`]: a node whose store lost writes it had fsynced, or could not be opened at all, takes every object of
-//! its partitions from the other homes, and answers no reads as a home until it has.
+//! [`rebuild`]: a node whose store lost writes it had fsynced, or could not be opened at all, copies the affected
+//! slots from the other home nodes, and answers no reads for them until it has, or until an operator accepts the loss.
 //!
 //! [`handoff`] gives the copies this node took in for absent homes to those homes, and lets go of them.
 //!

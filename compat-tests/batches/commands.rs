@@ -338,6 +338,7 @@ const ROWS: &[Row] = &[
     row("dyn.replace", &["DYN.REPLACE none"]).not_redis(OURS),
     row("dyn.split", &["DYN.SPLIT x"]).not_redis(OURS),
     row("dyn.cancel", &["DYN.CANCEL x"]).not_redis(OURS),
+    row("dyn.acceptloss", &["DYN.ACCEPTLOSS"]).not_redis(OURS),
     row("dyn.background", &["DYN.BACKGROUND"]).told(Told::Type).not_redis(OURS),
     row("dyn.background|help", &["DYN.BACKGROUND HELP"]).not_redis(OURS),
     row("dyn.background|pause", &["DYN.BACKGROUND PAUSE x"]).not_redis(OURS),

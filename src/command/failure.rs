@@ -115,7 +115,7 @@ fn redis_words(failure: &Failure) -> Option<&'static str> {
 /// What opens the line when nothing was changed.
 fn prefix(failure: &Failure, too_few: &'static str) -> &'static str {
     match failure {
-        Failure::NoReplicas { .. } | Failure::ReadShort { .. } => too_few,
+        Failure::NoReplicas { .. } | Failure::ReadShort { .. } | Failure::DataLost { .. } => too_few,
         Failure::WriteUnsure { .. } | Failure::ForwardLost | Failure::NotHome | Failure::InPart(_) => too_few,
         Failure::ClockSpent | Failure::Storage(_) => "MISCONF",
         Failure::SiblingsFull { .. } | Failure::ContextFull { .. } => "ERR",
@@ -136,6 +136,9 @@ fn known(failure: &Failure) -> String {
         Failure::WriteUnsure { acknowledged, needed } => format!("{acknowledged} of {needed} replicas acknowledged"),
         Failure::ForwardLost => "the node this request was forwarded to did not answer".to_owned(),
         Failure::InPart(cause) => known(cause),
+        Failure::DataLost { slots } => {
+            format!("data was lost in slots {slots}, and too few complete replicas remain to restore it")
+        }
         Failure::RacedOut => "the key changed too often while this command ran".to_owned(),
         Failure::SiblingsFull { limit } => {
             format!("the key holds {limit} concurrent values, as many as max-siblings allows")
@@ -173,6 +176,7 @@ fn in_doubt(failure: &Failure) -> Option<&'static str> {
 fn advice(failure: &Failure) -> &'static str {
     match failure {
         Failure::NoReplicas { .. } => "try again when more nodes are up (DYN.MEMBERS shows them)",
+        Failure::DataLost { .. } => "put the data back if you have it, or run DYN.ACCEPTLOSS to continue without it",
         Failure::ReadShort { .. } => "try again, or ask for a lower R",
         Failure::WriteUnsure { .. } | Failure::ForwardLost => "read the key before writing it again",
         Failure::SiblingsFull { .. } => {
@@ -226,6 +230,7 @@ mod tests {
             Failure::NoMemory,
             Failure::InPart(Box::new(TOO_FEW)),
             Failure::RacedOut,
+            Failure::DataLost { slots: "0-99".to_owned() },
         ]
     }
 

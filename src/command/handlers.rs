@@ -241,6 +241,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("dyn.replace", dynamis::ring::replace),
     ("dyn.split", dynamis::ring::split),
     ("dyn.cancel", dynamis::ring::cancel),
+    ("dyn.acceptloss", dynamis::cluster::accept_loss),
     ("dyn.plan", dynamis::ring::plan),
     ("dyn.slowlog", slowlog::explained),
     ("dyn.background", background::list),

@@ -171,6 +171,12 @@ impl Scan {
 }
 
 impl Coordinator {
+    /// Fails if data was lost in one of these ranges, and no operator has accepted that yet.
+    fn check_not_lost(&self, database: u8, partition_ranges: &[PartitionRange]) -> Result<(), Failure> {
+        let lost = self.replica.fenced_in(database, partition_ranges.iter().map(|range| range.slots));
+        lost.map_or(Ok(()), |slots| Err(Failure::DataLost { slots }))
+    }
+
     /// A page of each node that is asked about these ranges.
     async fn pages(
         self: &Arc<Self>,
@@ -181,6 +187,7 @@ impl Coordinator {
         partition_ranges: Vec<PartitionRange>,
         keys_max: u32,
     ) -> Result<Vec<NodePage>, Failure> {
+        self.check_not_lost(database, &partition_ranges)?;
         let deadline = Instant::now() + self.request_timeout();
         let ask = |question: Question, timeout| {
             let slots = joined(slots(&question, &partition_ranges).into_iter());

@@ -18,7 +18,7 @@ use crate::message::control::{Control, Refusal};
 use crate::peer::handshake::KNOWS_REGISTERS;
 use crate::peer::link::Link;
 use arc_swap::ArcSwap;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
@@ -47,7 +47,7 @@ pub struct SharedRegisters {
     /// Held by whoever changes them.
     turn: Mutex<()>,
     save: Save,
-    follower: OnceLock<Follower>,
+    followers: parking_lot::Mutex<Vec<Follower>>,
 }
 
 impl SharedRegisters {
@@ -62,8 +62,8 @@ impl SharedRegisters {
             Some((cluster_id, registers)) => (u64::from_le_bytes(*cluster_id), Arc::new(Registers::decode(registers)?)),
             None => Default::default(),
         };
-        let (current, turn, follower) = (ArcSwap::from_pointee(current), Mutex::default(), OnceLock::new());
-        Ok(SharedRegisters { membership, current, turn, save, follower })
+        let (current, turn) = (ArcSwap::from_pointee(current), Mutex::default());
+        Ok(SharedRegisters { membership, current, turn, save, followers: parking_lot::Mutex::default() })
     }
 
     /// All of them, as they are now.
@@ -72,9 +72,11 @@ impl SharedRegisters {
         if current.0 == self.membership.glance().cluster_id { current.1.clone() } else { Arc::default() }
     }
 
-    /// Calls `follower` now, and after each change before anybody is told that it is done. A second one is not called.
+    /// Calls `follower` now, and after each change before anybody is told that it is done.
     pub fn follow(&self, follower: Follower) {
-        self.follower.get_or_init(|| follower)(&self.get());
+        let mut followers = self.followers.lock();
+        follower(&self.get());
+        followers.push(follower);
     }
 
     /// Changes registers, and has every member that can be reached save that.
@@ -119,7 +121,7 @@ impl SharedRegisters {
         (self.save)(saved).await.map_err(Refusal::NotSaved)?;
         let registers = Arc::new(registers);
         self.current.store(Arc::new((cluster_id, registers.clone())));
-        self.follower.get().into_iter().for_each(|follower| follower(&registers));
+        self.followers.lock().iter().for_each(|follower| follower(&registers));
         Ok(encoded)
     }
 

@@ -408,4 +408,9 @@ pub enum Failure {
     InPart(Box<Failure>),
     /// A chunk was [raced](Outcome::Raced) as often as it is tried; nothing of it was applied. It never leaves its node.
     RacedOut,
+    /// Data was lost in the slot of the key, and no operator has accepted that yet; nothing was applied. It never leaves its node.
+    DataLost {
+        /// The affected slots of the database, as text.
+        slots: String,
+    },
 }

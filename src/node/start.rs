@@ -20,11 +20,11 @@ use crate::env::{restart_on_panic, spawn_blocking};
 use crate::handoff::hint_limits::HintLimits;
 use crate::membership::Membership;
 use crate::membership::view;
-use crate::membership::view::View;
 use crate::memory::Memory;
 use crate::peer::listener;
+use crate::repair::rebuild::{self, Rebuilder};
 use crate::repair::stability::{self, StabilityDriver};
-use crate::repair::{backfill, exchange, flush_purge, handoff, pauses, reap, rebuild, transfer};
+use crate::repair::{backfill, exchange, flush_purge, handoff, pauses, reap, transfer};
 use crate::replica::Replica;
 use crate::replica::clock::LEASE_RENEW_MS;
 use crate::server::{ClientServer, Entrance, admin};
@@ -33,7 +33,7 @@ use crate::session::user::Rules;
 use crate::storage::data_dir::DataDir;
 use crate::storage::data_dir::checksummed_file::FileError;
 use crate::storage::error::OpenError;
-use crate::storage::open::{EngineChoice, Opened};
+use crate::storage::open::EngineChoice;
 use crate::tls::Tls;
 use crate::tls::credentials::TlsError;
 use std::collections::BTreeSet;
@@ -114,7 +114,7 @@ impl Node {
             0 => Vec::new(),
             port => listen(&config.admin_bind, port, config.tcp_backlog).await?,
         };
-        let checkpoint = engine.checkpoint();
+        let (checkpoint, is_volatile) = (engine.checkpoint(), matches!(engine, EngineChoice::Memory));
         let opened = open_storage(engine, &config).await?;
         let (data_dir, store) = (opened.data_dir.clone(), opened.store.clone());
         let is_exposed = is_exposed(entrances.iter().flat_map(|entrance| &entrance.listeners).chain(&nodes));
@@ -123,9 +123,9 @@ impl Node {
         let tag = opened.node_id.tag();
         let replica = Arc::new(Replica::new(store, tag, clock, actor_epochs_valid_from, config.max_siblings));
         replica.throttle.set(config.background_latency_target_ms, config.background_bytes_per_s_max);
+        // Before any other node can ask: what was lost here answers no reads until it is rebuilt.
+        replica.resume_rebuild(&opened)?;
         if opened.lost {
-            // Before any other node can ask: what is here answers no reads until it is rebuilt.
-            replica.start_rebuild();
             replica.gc_watermark_unknown();
         }
         replica.watch_reopening();
@@ -176,11 +176,16 @@ impl Node {
         }));
         let shared = registers.clone();
         tasks.push(for_ever("comparing shared registers", move || shared.clone().run()));
+        rebuild::report::follow(&registers, replica.clone());
+        let rebuilder = Rebuilder { membership: membership.clone(), replica: replica.clone(), registers, is_volatile };
+        let rebuilding = rebuilder.clone();
+        tasks.push(for_ever("rebuilding", move || rebuilding.clone().run()));
+        rebuilder.decided_if_alone().await;
         if !membership.is_formed() {
             // A member that leaves, and was started anew: it serves nobody, and still hands back what it keeps for others.
-            let (members, copies, place) = (membership.clone(), replica.clone(), data_dir.clone());
+            let (members, copies) = (membership.clone(), replica.clone());
             tasks.push(for_ever("handing back before it serves", move || {
-                hand_back_unserved(members.clone(), copies.clone(), place.clone())
+                hand_back_unserved(members.clone(), copies.clone())
             }));
             tracing::info!(seeds = ?config.seeds, "looking for the cluster; clients are not served until it is found");
         }
@@ -250,13 +255,11 @@ fn repairs(
     data_dir: &Arc<DataDir>,
     stability: Arc<StabilityDriver>,
     exchange_interval: Arc<exchange::Interval>,
-) -> [JoinHandle<()>; 5] {
+) -> [JoinHandle<()>; 4] {
     let both = || (membership.clone(), replica.clone());
-    let (refilled, rebuilt, place) = (membership.clone(), replica.clone(), data_dir.clone());
     let (purged, noted) = (replica.clone(), data_dir.clone());
     let ((members, copies), (others, hints), (all, compared)) = (both(), both(), both());
     [
-        for_ever("rebuilding", move || refill(refilled.clone(), rebuilt.clone(), place.clone())),
         for_ever("purging what was flushed", move || flush_purge::run(purged.clone(), noted.clone())),
         for_ever("handoff", move || handoff::run(others.clone(), hints.clone())),
         for_ever("reaping", move || reap::run(members.clone(), copies.clone())),
@@ -293,20 +296,10 @@ async fn find_cluster(
 }
 
 /// Hands back what is kept for others until this node serves; from then on that is done [anyway](repairs).
-async fn hand_back_unserved(membership: Arc<Membership>, replica: Arc<Replica>, data_dir: Arc<DataDir>) {
-    // Who has left the ring is home of nothing, so a rebuild ends at once; but nothing is handed over until it has.
-    let rebuilding = async {
-        replica.lost().await;
-        let has_left = |view: &View| view.epoch > 0 && !view.is_in_ring(view.me);
-        while !has_left(&membership.view()) {
-            tokio::time::sleep(SHUT).await;
-        }
-        refill(membership.clone(), replica.clone(), data_dir).await;
-    };
+async fn hand_back_unserved(membership: Arc<Membership>, replica: Arc<Replica>) {
     tokio::select! {
         biased;
         () = membership.formed() => {}
-        () = rebuilding => {}
         () = async {
             while membership.view().epoch == 0 {
                 tokio::time::sleep(SHUT).await;
@@ -386,29 +379,6 @@ async fn persist_lease(replica: &Replica, data_dir: &Arc<DataDir>) -> Result<(),
     spawn_blocking(move || data_dir.write_lease(lease)).await??;
     replica.clock.extend(lease);
     Ok(())
-}
-
-/// Fills the node up whenever copies were lost, then forgets that; for ever.
-async fn refill(membership: Arc<Membership>, replica: Arc<Replica>, data_dir: Arc<DataDir>) {
-    loop {
-        replica.lost().await;
-        rebuild::run(&membership, &replica).await;
-        let (data_dir, filled) = (data_dir.clone(), replica.clone());
-        let forgotten = spawn_blocking(move || match filled.is_rebuilding() {
-            // Lost once more meanwhile.
-            true => Ok(()),
-            false => Opened::refilled(&data_dir),
-        });
-        match forgotten.await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => {
-                tracing::warn!(%error, "that lost copies were rebuilt could not be noted; the next start does it once more; see to this node's disk")
-            }
-            Err(error) => {
-                tracing::warn!(%error, "that lost copies were rebuilt could not be noted; the next start does it once more; see to this node's disk")
-            }
-        }
-    }
 }
 
 /// Persists the clock's lease ahead of use, for ever. When the disk does not answer, the clock stops stamping at the

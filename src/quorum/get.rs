@@ -79,6 +79,7 @@ pub struct Get<V = Bytes> {
     /// What fallbacks hold, as long as no home has answered.
     fallback_copies: Vec<(u16, Object<V>)>,
     used_fallbacks: bool,
+    needs_home: bool,
     me: u16,
 }
 
@@ -98,6 +99,7 @@ impl<V: Value> Get<V> {
             merged: Object::default(),
             fallback_copies: Vec::new(),
             used_fallbacks: false,
+            needs_home: false,
             me,
         };
         let mut asks = Asks::new();
@@ -183,6 +185,17 @@ impl<V: Value> Get<V> {
         self.used_fallbacks
     }
 
+    /// From now on, answers from fallback nodes alone do not win the read.
+    pub fn require_home(&mut self) {
+        self.needs_home = true;
+    }
+
+    /// A replica is up but cannot show its copy. If it is a home node, writes went to it and not to a fallback node, so
+    /// fallback nodes alone would report the key as absent. Call [`Get::failed`] next.
+    pub fn unreadable(&mut self, node: u16) {
+        self.needs_home |= self.is_home(node);
+    }
+
     /// A replica refused, broke off, or is too late: whom to ask instead.
     pub fn failed(&mut self, node: u16) -> Asks {
         if let Some(at) = self.position(node).filter(|at| !matches!(self.states[*at], State::Answered(_))) {
@@ -193,6 +206,7 @@ impl<V: Value> Get<V> {
 
     /// A replica cannot read its record: whom to ask instead. It is repaired with the others.
     pub fn damaged(&mut self, node: u16) -> Asks {
+        self.unreadable(node);
         if let Some(at) = self.position(node).filter(|at| self.states[*at] == State::Asked) {
             self.states[at] = State::Damaged;
         }
@@ -226,12 +240,27 @@ impl<V: Value> Get<V> {
     /// How it stands.
     pub fn verdict(&self) -> Verdict {
         let answered = self.answers();
+        if self.lacks_home() {
+            let is_awaited = |(candidate, state): (&Candidate, &State)| candidate.home && *state == State::Asked;
+            if !self.candidates.iter().zip(&self.states).any(is_awaited) {
+                return Verdict::Lost;
+            }
+        }
         let open = self.states.iter().filter(|state| **state == State::Asked).count();
         match usize::from(self.wanted.r) {
-            r if usize::from(answered) >= r => Verdict::Won,
+            r if usize::from(answered) >= r && !self.lacks_home() => Verdict::Won,
             r if usize::from(answered) + open < r => Verdict::Lost,
             _ => Verdict::Pending,
         }
+    }
+
+    fn lacks_home(&self) -> bool {
+        self.needs_home && !self.home_answered()
+    }
+
+    /// How many answers count: none while a required answer from a home node is missing.
+    pub fn valid_answers(&self) -> u8 {
+        if self.lacks_home() { 0 } else { self.answers() }
     }
 
     /// The digest of what a node answered with, if it has; the default where one answer is enough.

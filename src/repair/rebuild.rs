@@ -1,284 +1,317 @@
-//! Rebuilds this node's copies from the other homes after a loss on disk.
+//! Rebuilds this node's incomplete slots from the other home nodes after a loss on disk.
 //!
 //! # Contract
-//! - While a node rebuilds, its copies take in writes but answer no reads ([`Replica::is_rebuilding`]); coordinators turn to the
-//!   other homes, and it coordinates only what no other home can.
-//! - A write acknowledged W times lies on at least W−1 other homes, so N−W+1 others hold every one of them between them. A
-//!   partition is rebuilt once that many have given all they hold; absence on any of them covers nothing. Homes that fill
-//!   up themselves give what they have and count only when *all* other homes have answered: there is no more to be had.
-//! - A sibling that lies here, is settled by the highest GC watermark of those homes, and is held by no complete one of them, was
-//!   forgotten by them while what covered it here was lost: it goes ([`Replica::forget_stable`]), once all have answered.
-//!   Until then it can be neither trusted nor dropped, and the partition is not rebuilt: it would be given to others as this
-//!   node's own. That they hold the *key* says nothing: the value that overwrote it does not tell once its context has shrunk.
-//! - A page is asked for by the number of its partition, which means the same only to nodes that go by the same ring: others are
-//!   not asked, and do not answer. When partitions are split meanwhile, all begin anew.
-//! - Pages are bounded, asked one at a time, and asked again when a home is away; a partition done stays done.
+//! - An incomplete slot takes in writes but answers no reads ([`Replica::is_incomplete`]). Coordinators turn to the other home
+//!   nodes, and this node coordinates only what no other home node can.
+//! - The rebuild runs in passes. A pass first asks the other home nodes of each partition whether their copies are complete,
+//!   and reaches a [`verdict`] for each database. Then it copies what can be restored.
+//! - Slots that cannot be restored stay incomplete, and the [`report`] makes every node refuse requests for them. Once an
+//!   operator accepts the loss, this node copies whatever the others still have. A node that keeps its data in memory
+//!   needs no operator, because it is expected to start empty.
+//! - Completeness is exchanged per partition: a node with one incomplete slot counts as incomplete for all of that partition.
+//! - A page is requested by the number of its partition, which means the same only to nodes that use the same ring. Other nodes
+//!   are not asked, and do not answer.
 
-use super::COPIES_TIMEOUT;
-use crate::causality::{Dot, Hlc, NodeId};
+mod copy;
+pub mod report;
+mod verdict;
+
+use crate::causality::NodeId;
 use crate::env::spawn_blocking;
-use crate::key::{Partition, Partitions, StorageKey};
+use crate::key::Partition;
+use crate::key::slot_set::{ALL_DATABASES, DatabaseMask, SlotSet, databases_in};
 use crate::membership::Membership;
-use crate::membership::view::{Policies, View};
-use crate::message::data::Refusal;
+use crate::membership::registers::SharedRegisters;
+use crate::membership::view::View;
 use crate::message::rebuild::{Page, RebuildRequest};
-use crate::object::Object;
 use crate::peer::link::Link;
 use crate::replica::Replica;
-use crate::storage::batch::Batch;
 use crate::throttle::task::Task;
 use bytes::Bytes;
-use std::collections::HashSet;
+use copy::{Given, Wanted};
+use report::Report;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::oneshot;
-use tokio::time::Instant;
-use xxhash_rust::xxh3::Xxh3;
+use tokio::time::{Instant, sleep};
+use verdict::{Source, Verdict, verdict};
 
-/// How long to wait before homes that were away are asked again.
+/// The pause between two passes.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// How often the log says that it still waits for the same thing.
-const TELL_EVERY: Duration = Duration::from_secs(60);
+/// How often the log repeats that the rebuild still waits for the same thing.
+const LOG_EVERY: Duration = Duration::from_secs(60);
 
 /// Why a partition is not rebuilt yet.
 #[derive(Debug, thiserror::Error)]
 enum NotRebuilt {
-    #[error("{answered} of {needed} other homes have given their copies")]
-    HomesAway { answered: usize, needed: usize },
-    #[error("{keys} keys lie here that none of {answered} other homes has; another one is away that may know why")]
-    Unjudged { keys: usize, answered: usize },
-    #[error("storing the copies failed: {0}")]
-    Storage(String),
-    #[error("the number of partitions has changed")]
-    Renumbered,
+    #[error("other home nodes are down or unreachable")]
+    HomesDown,
+    #[error("{0}")]
+    Copy(#[from] copy::Failed),
+    #[error("could not report the loss to the cluster: {0}")]
+    Report(String),
 }
 
-/// Fills this node up after its last loss, then lets it answer reads. Ends when done, or when more was lost meanwhile.
-pub async fn run(membership: &Membership, replica: &Arc<Replica>) {
-    let loss = replica.losses_found();
-    let all = |partitions: Partitions| -> Vec<Partition> { (0..partitions.count() as u16).map(Partition).collect() };
-    let mut partitions = membership.view().ring.partitions();
-    let mut left = all(partitions);
-    tracing::warn!("rebuilding from the other homes; reads are left to them until that is done");
-    let mut told: Option<(String, Instant)> = None;
-    loop {
-        let mut still = Vec::new();
-        let mut reason = None;
-        for (at, partition) in left.iter().copied().enumerate() {
-            replica.rebuild_left(left.len() - at + still.len());
-            let view = membership.view();
-            let rebuilt = match view.ring.partitions() == partitions {
-                true => rebuild_partition(membership, view, replica, partition).await,
-                false => Err(NotRebuilt::Renumbered),
-            };
-            if let Err(error) = rebuilt {
-                reason = Some(error);
-                still.push(partition);
-            }
-        }
-        left = still;
-        let present = membership.view().ring.partitions();
-        if present != partitions {
-            (partitions, left, reason) = (present, all(present), Some(NotRebuilt::Renumbered));
-        }
-        let Some(reason) = reason else { break };
-        let why = reason.to_string();
-        if told.as_ref().is_none_or(|(last, at)| *last != why || at.elapsed() >= TELL_EVERY) {
-            tracing::warn!(partitions = left.len(), reason = why, "still rebuilding; see to the homes that are away");
-            told = Some((why, Instant::now()));
-        }
-        tokio::time::sleep(PAUSE).await;
-    }
-    replica.rebuild_left(0);
-    if !replica.rebuilt(loss) {
-        return;
-    }
-    tracing::warn!("rebuilt: every partition has been taken from the other homes; reads are answered again");
+/// What the rebuild works with.
+#[derive(Clone)]
+pub struct Rebuilder {
+    /// The cluster.
+    pub membership: Arc<Membership>,
+    /// This node's copies.
+    pub replica: Arc<Replica>,
+    /// Where losses are reported and accepted.
+    pub registers: Arc<SharedRegisters>,
+    /// Whether this node keeps its data in memory only.
+    pub is_volatile: bool,
 }
 
-async fn rebuild_partition(
-    membership: &Membership,
-    view: Arc<View>,
-    replica: &Arc<Replica>,
-    partition: Partition,
-) -> Result<(), NotRebuilt> {
-    let widest = view.policies.iter().map(|policy| usize::from(policy.n)).max().unwrap_or(1);
-    let homes = view.ring.homes(partition, widest);
-    if !homes.iter().any(|home| usize::from(*home) == view.me) {
-        return Ok(());
-    }
-    let needed = view.policies.iter().map(|policy| usize::from(policy.n - policy.w) + 1).max().unwrap_or(1);
-    let needed = needed.min(homes.len() - 1);
-    let (mut answered, mut rebuilding) = (0, 0);
-    let mut given = Given { gc_watermark: replica.gc_watermark(), ..Given::default() };
-    for home in homes.iter().copied().filter(|home| usize::from(*home) != view.me) {
-        let node = &view.nodes[usize::from(home)];
-        let can_answer = node.is_reachable() && membership.is_in_step(&view, &node.id);
-        let Some(link) = node.link.as_ref().filter(|_| can_answer) else { continue };
-        match copy(link, replica, &view, partition, &mut given).await? {
-            Copied::Whole => {
-                answered += 1;
-                given.by.push(home);
-            }
-            Copied::Rebuilding => rebuilding += 1,
-            Copied::Broken => {}
-        }
-    }
-    let all = answered + rebuilding == homes.len() - 1;
-    if answered < needed && !all {
-        return Err(NotRebuilt::HomesAway { answered, needed });
-    }
-    // Where every other home rebuilds, nobody has forgotten anything for certain.
-    if answered > 0 {
-        judge(replica, view.clone(), partition, given, all.then_some(answered).ok_or(answered)).await?;
-    }
-    Ok(())
-}
-
-/// What complete homes hold.
+/// What one rebuild remembers from pass to pass.
 #[derive(Default)]
-struct Given {
-    /// Which homes those are.
-    by: Vec<u16>,
-    /// Hashes of the siblings, each with its key.
-    siblings: HashSet<u128>,
-    /// Keys of damaged records: nobody knows what they held.
-    damaged: HashSet<StorageKey>,
-    /// The highest GC watermark of all that were asked, and this node's, each from before that one looked.
-    gc_watermark: Hlc,
+struct Progress {
+    /// For each partition that cannot be finished yet, by its first slot: the home nodes that were already copied from.
+    salvaged: HashMap<u16, Vec<NodeId>>,
+    waiting: Repeated,
+    unrecoverable: Repeated,
 }
 
-fn hash(key: &StorageKey, dot: &Dot) -> u128 {
-    let mut hash = Xxh3::new();
-    hash.update(key.as_bytes());
-    [dot.hlc.0, dot.actor.node.0, dot.actor.actor_epoch.0].iter().for_each(|word| hash.update(&word.to_le_bytes()));
-    hash.digest128()
+/// Limits how often the same text is logged.
+#[derive(Default)]
+struct Repeated(Option<(String, Instant)>);
+
+impl Repeated {
+    fn is_due(&mut self, text: &str) -> bool {
+        let is_due = self.0.as_ref().is_none_or(|(last, at)| last != text || at.elapsed() >= LOG_EVERY);
+        if is_due {
+            self.0 = Some((text.to_owned(), Instant::now()));
+        }
+        is_due
+    }
 }
 
-/// Forgets what is left here of a settled past that all other homes have forgotten: the loss took what covered it.
-/// `answered`: how many other homes did; an error: not all.
-async fn judge(
-    replica: &Arc<Replica>,
-    view: Arc<View>,
+/// What the other home nodes of one partition can contribute.
+struct Survey {
     partition: Partition,
-    given: Given,
-    answered: Result<usize, usize>,
-) -> Result<(), NotRebuilt> {
-    let forgetful = replica.clone();
-    let judged = spawn_blocking(move || {
-        let (from, to) = view.ring.partitions().range(partition);
-        // Absence says something only at a complete home of the key itself; of some databases there are fewer homes.
-        let is_shared = |key: &StorageKey| {
-            let homes = view.ring.homes(partition, usize::from(view.policies[usize::from(key.database())].n));
-            homes.iter().any(|home| usize::from(*home) == view.me) && homes.iter().any(|home| given.by.contains(home))
+    /// By index in the view.
+    sources: Vec<(u16, Source)>,
+}
+
+impl Survey {
+    /// The sources for one database; `None` if this node is not one of its home nodes.
+    fn sources_of(&self, view: &View, database: u8) -> Option<Vec<Source>> {
+        let homes = view.ring.homes(self.partition, usize::from(view.policies[usize::from(database)].n));
+        let sources = self.sources.iter().filter(|(home, _)| homes.contains(home)).map(|(_, source)| *source);
+        homes.contains(&(view.me as u16)).then(|| sources.collect())
+    }
+
+    /// The databases among `databases` that have this verdict.
+    fn with_verdict(&self, view: &View, databases: DatabaseMask, wanted: Verdict) -> DatabaseMask {
+        let of = |database: u8| match self.sources_of(view, database) {
+            Some(sources) => verdict(view.policies[usize::from(database)], &sources),
+            None => Verdict::Restorable,
         };
-        let is_known =
-            |key: &StorageKey, dot: &Dot| given.siblings.contains(&hash(key, dot)) || given.damaged.contains(key);
-        let may = |key: &StorageKey, dot: &Dot| is_shared(key) && !is_known(key, dot);
-        let keys = forgetful.settled(&from, to.as_ref().map(|to| to.as_slice()), given.gc_watermark, &may);
-        let keys = keys.map_err(|error| NotRebuilt::Storage(error.to_string()))?;
-        match answered {
-            Err(answered) if !keys.is_empty() => Err(NotRebuilt::Unjudged { keys: keys.len(), answered }),
-            _ => {
-                let forgotten = forgetful.forget_stable(keys, given.gc_watermark, &may);
-                forgotten.map_err(|error| NotRebuilt::Storage(error.to_string()))
+        mask_of(databases_in(databases).filter(|database| of(*database) == wanted))
+    }
+
+    /// The databases that can be finished: those that are restorable, and those whose loss is `accepted`.
+    fn finishable(&self, view: &View, databases: DatabaseMask, accepted: DatabaseMask) -> DatabaseMask {
+        self.with_verdict(view, databases, Verdict::Restorable)
+            | self.with_verdict(view, databases & accepted, Verdict::Unrecoverable)
+    }
+
+    /// The databases among `databases` that have no complete home node.
+    fn orphaned(&self, view: &View, databases: DatabaseMask) -> DatabaseMask {
+        let is_orphaned = |database: &u8| {
+            self.sources_of(view, *database).is_some_and(|sources| !sources.contains(&Source::Complete))
+        };
+        mask_of(databases_in(databases).filter(is_orphaned))
+    }
+}
+
+fn mask_of(databases: impl Iterator<Item = u8>) -> DatabaseMask {
+    databases.fold(0, |mask, database| mask | (1 << database))
+}
+
+impl Rebuilder {
+    /// Rebuilds whenever slots are incomplete. Never returns.
+    pub async fn run(self) {
+        self.knows_its_place().await;
+        let nothing = SlotSet::default();
+        let mut report = Report::new(&self.registers, &self.replica, self.membership.view().own().id);
+        loop {
+            while !self.replica.is_rebuilding() && report.update(&nothing, &nothing).await.is_err() {
+                sleep(PAUSE).await;
+            }
+            self.replica.lost().await;
+            tracing::warn!("rebuilding lost copies from the other home nodes, which answer the reads meanwhile");
+            let mut progress = Progress::default();
+            loop {
+                let outcome = self.pass(&mut report, &mut progress).await;
+                if !self.replica.is_rebuilding() {
+                    break;
+                }
+                if let Some(reason) =
+                    outcome.err().map(|why| why.to_string()).filter(|why| progress.waiting.is_due(why))
+                {
+                    tracing::warn!(
+                        partitions = self.replica.partitions_to_rebuild(),
+                        reason,
+                        "still rebuilding; will retry"
+                    );
+                }
+                sleep(PAUSE).await;
+            }
+            tracing::warn!("rebuilt: this node answers reads for all of its slots again");
+        }
+    }
+
+    /// Returns once this node is in its cluster, or has left the ring. A node that has left is a home node of nothing, so its
+    /// rebuild ends at once; but it hands nothing over until then.
+    async fn knows_its_place(&self) {
+        let has_left = |view: &View| view.epoch > 0 && !view.is_in_ring(view.me);
+        let left = async {
+            self.replica.lost().await;
+            while !has_left(&self.membership.view()) {
+                sleep(PAUSE).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.membership.formed() => self.membership.caught_up(PAUSE).await,
+            () = left => {}
+        }
+    }
+
+    /// Waits briefly until a node that is alone has either finished its rebuild or reported the loss. It needs no other node for
+    /// that, so its first client can get the final answer.
+    pub async fn decided_if_alone(&self) {
+        let begun = Instant::now();
+        let is_open = || self.replica.is_rebuilding() && self.replica.fenced_slots() == 0;
+        while is_open() && self.membership.view().nodes.len() == 1 && begun.elapsed() < PAUSE {
+            sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    /// Rebuilds what can be rebuilt now. An error is the last reason why something else could not be.
+    async fn pass(&self, report: &mut Report<'_>, progress: &mut Progress) -> Result<(), NotRebuilt> {
+        let incomplete = Arc::new(self.replica.begin_rebuild_pass());
+        let view = self.membership.view();
+        let partitions = view.ring.partitions();
+        let lost_in = |partition: Partition| incomplete.databases(partitions.run(partition));
+        let lost: Vec<Partition> =
+            (0..partitions.count() as u16).map(Partition).filter(|at| lost_in(*at) != 0).collect();
+        let mut left = lost.len();
+        self.replica.rebuild_left(left);
+
+        let (mut surveys, mut unrecoverable) = (Vec::new(), SlotSet::default());
+        for partition in lost {
+            let survey = self.survey(&view, partition).await;
+            let databases = survey.with_verdict(&view, lost_in(partition), Verdict::Unrecoverable);
+            unrecoverable.insert(partitions.run(partition), databases);
+            surveys.push(survey);
+        }
+        unrecoverable.retain(&incomplete);
+
+        let mut outcome = Ok(());
+        let accepted = match self.is_volatile {
+            true => unrecoverable.clone(),
+            false => report.update(&incomplete, &unrecoverable).await.unwrap_or_else(|why| {
+                outcome = Err(NotRebuilt::Report(why));
+                SlotSet::default()
+            }),
+        };
+        if !accepted.includes(&unrecoverable) && progress.unrecoverable.is_due(&unrecoverable.to_string()) {
+            tracing::error!(
+                slots = unrecoverable.describe(ALL_DATABASES),
+                "data was lost, and too few complete replicas remain to restore it; requests for these slots fail; \
+                 put the data back if you have it, or run DYN.ACCEPTLOSS on any node to continue without it"
+            );
+        }
+
+        let mut rebuilt = SlotSet::default();
+        for survey in surveys {
+            let (run, lost) = (partitions.run(survey.partition), lost_in(survey.partition));
+            if survey.with_verdict(&view, lost, Verdict::Undecided) != 0 {
+                outcome = Err(NotRebuilt::HomesDown);
+            }
+            let salvaged = progress.salvaged.entry(run.first).or_default();
+            match self.rebuild_partition(&view, survey, &incomplete, accepted.databases(run), salvaged).await {
+                Ok(databases) => {
+                    rebuilt.insert(run, databases);
+                    left -= usize::from(databases == lost);
+                    self.replica.rebuild_left(left);
+                }
+                Err(error) => outcome = Err(error),
             }
         }
-    });
-    let forgotten = judged.await.map_err(|error| NotRebuilt::Storage(error.to_string()))??;
-    if forgotten > 0 {
-        tracing::warn!(
-            values = forgotten,
-            "found here, stable long ago, and forgotten by all other homes: deleted or overwritten there"
-        );
+        rebuilt.retain(&incomplete);
+        let replica = self.replica.clone();
+        if let Ok(Err(error)) = spawn_blocking(move || replica.end_rebuild_pass(rebuilt)).await {
+            tracing::warn!(%error, "could not record that the rebuild finished; the next start repeats it; check this node's disk");
+        }
+        outcome
     }
-    Ok(())
-}
 
-/// What another home gave.
-enum Copied {
-    /// All it should hold.
-    Whole,
-    /// All it has; it lost copies itself.
-    Rebuilding,
-    /// Not all: it broke off.
-    Broken,
-}
-
-/// Takes all that one home holds of a partition.
-async fn copy(
-    link: &Link,
-    replica: &Arc<Replica>,
-    view: &View,
-    partition: Partition,
-    given: &mut Given,
-) -> Result<Copied, NotRebuilt> {
-    let mut after = None;
-    let mut copied = Copied::Whole;
-    let mut first = true;
-    loop {
-        let body = RebuildRequest { partition: partition.0, after: after.take() }.into_body();
-        let _epoch = replica.in_flight.enter();
-        // Nothing can be forgotten that this node is still to be given: its GC watermark stands still.
-        let gc_watermark = replica.gc_watermark().max(Hlc(1));
-        let Ok(answer) = link.ask(body, COPIES_TIMEOUT).await else { return Ok(Copied::Broken) };
-        let Ok(page) = Page::read(&answer) else { return Ok(Copied::Broken) };
-        replica.throttle.take(Task::Rebuild, answer.len() as u64).await;
-        after = page.objects.last().map(|(key, _)| key.clone());
-        let more = page.more;
-        if page.rebuilding {
-            copied = Copied::Rebuilding;
-        } else if std::mem::take(&mut first) {
-            given.gc_watermark = given.gc_watermark.max(page.gc_watermark);
-        }
-        let (merger, policies, mut noted) = (replica.clone(), view.policies, std::mem::take(given));
-        // One copy may have a million members.
-        let merging = spawn_blocking(move || (merge(&merger, &policies, page, gc_watermark, &mut noted), noted));
-        let (batch, noted) = merging.await.map_err(|error| NotRebuilt::Storage(error.to_string()))?;
-        *given = noted;
-        commit(replica, batch?).await?;
-        if !more || after.is_none() {
-            return Ok(copied);
-        }
+    /// The link to a node, if it can be asked about partitions of this view.
+    fn link<'a>(&self, view: &'a View, home: u16) -> Option<&'a Link> {
+        let node = &view.nodes[usize::from(home)];
+        node.link.as_deref().filter(|_| node.is_reachable() && self.membership.is_in_step(view, &node.id))
     }
-}
 
-/// Merges the copies of a page, and notes what a complete home holds.
-fn merge(
-    replica: &Replica,
-    policies: &Policies,
-    page: Page,
-    gc_watermark: Hlc,
-    given: &mut Given,
-) -> Result<Batch, NotRebuilt> {
-    let (mut batch, gc_watermark) = (Batch::new(), if page.rebuilding { Hlc(0) } else { gc_watermark });
-    for (key, object) in page.objects {
-        let Ok(object) = Object::decode(&object) else {
-            given.damaged.extend((!page.rebuilding).then_some(key));
-            continue;
-        };
-        if !page.rebuilding {
-            given.siblings.extend(object.siblings.iter().map(|sibling| hash(&key, &sibling.dot)));
+    /// Asks the other home nodes of a partition whether their copies are complete.
+    async fn survey(&self, view: &View, partition: Partition) -> Survey {
+        let widest = view.policies.iter().map(|policy| usize::from(policy.n)).max().unwrap_or(1);
+        let (me, homes) = (view.me as u16, view.ring.homes(partition, widest));
+        let mut sources = Vec::new();
+        for home in homes.iter().copied().filter(|home| *home != me && homes.contains(&me)) {
+            let source = match self.link(view, home) {
+                _ if view.nodes[usize::from(home)].is_dead => Source::Incomplete,
+                Some(link) => copy::probe(link, view, partition).await,
+                None => Source::Down,
+            };
+            sources.push((home, source));
         }
-        let conflict = policies[usize::from(key.database())].conflict;
-        match replica.merge(&mut batch, &key, object, gc_watermark, conflict, None) {
-            // It stays where it is, at a home that rebuilds itself: the complete ones decide.
-            Ok(()) | Err(Refusal::Old | Refusal::Rebuilding) => {}
-            Err(refusal) => return Err(NotRebuilt::Storage(format!("{refusal:?}"))),
-        }
+        Survey { partition, sources }
     }
-    Ok(batch)
-}
 
-async fn commit(replica: &Arc<Replica>, batch: Batch) -> Result<(), NotRebuilt> {
-    let (told, hear) = oneshot::channel();
-    // Fsynced: once the last partition is rebuilt, the loss is forgotten.
-    replica.submit(batch, true, move |result| drop(told.send(result)));
-    match hear.await {
-        Ok(Ok(_)) => Ok(()),
-        Ok(Err(error)) => Err(NotRebuilt::Storage(error.to_string())),
-        Err(_) => Err(NotRebuilt::Storage("the store has been stopped".to_owned())),
+    /// Copies a partition from its other home nodes, and returns the databases that are now rebuilt.
+    async fn rebuild_partition(
+        &self,
+        view: &Arc<View>,
+        mut survey: Survey,
+        incomplete: &Arc<SlotSet>,
+        accepted: DatabaseMask,
+        salvaged: &mut Vec<NodeId>,
+    ) -> Result<DatabaseMask, NotRebuilt> {
+        let partition = survey.partition;
+        let lost = incomplete.databases(view.ring.partitions().run(partition));
+        let finishable = survey.finishable(view, lost, accepted);
+        let orphaned = survey.orphaned(view, finishable);
+        let wanted = Wanted { view: view.clone(), partition, slots: incomplete.clone(), orphaned };
+        let mut given = Given::new(self.replica.gc_watermark());
+        for (home, source) in &mut survey.sources {
+            let node = &view.nodes[usize::from(*home)];
+            // While the partition cannot be finished, a complete node is copied once, so that its data gains a second copy.
+            let is_useful = finishable != 0 || (*source == Source::Complete && !salvaged.contains(&node.id));
+            if !is_useful || node.is_dead || *source == Source::Down {
+                continue;
+            }
+            *source = match self.link(view, *home) {
+                Some(link) => copy::copy(link, *home, &self.replica, &wanted, &mut given).await?,
+                None => Source::Down,
+            };
+            if *source == Source::Complete && !salvaged.contains(&node.id) {
+                salvaged.push(node.id);
+            }
+        }
+        // A node may have failed, or lost data, since the survey.
+        let finished = survey.finishable(view, finishable, accepted);
+        let finished = finished & !(survey.orphaned(view, finished) & !orphaned);
+        if finished != 0 {
+            let all_answered = survey.sources.iter().all(|(_, source)| *source != Source::Down);
+            copy::drop_forgotten(&self.replica, wanted, finished, given, all_answered).await?;
+        }
+        Ok(finished)
     }
 }
 
@@ -294,18 +327,20 @@ pub async fn serve(
     if u32::from(request.partition) >= partitions.count() || !membership.is_in_step(&view, &from) {
         return None;
     }
-    let (from, to) = partitions.range(Partition(request.partition));
+    let partition = Partition(request.partition);
+    let (from, to) = partitions.range(partition);
     let from = match &request.after {
         // The first key after it: the same bytes and a zero.
         Some(key) => Bytes::from([key.as_bytes(), &[0]].concat()),
         None => Bytes::copy_from_slice(&from),
     };
-    let rebuilding = replica.is_rebuilding();
+    let is_incomplete = || replica.is_incomplete_in(ALL_DATABASES, &[partitions.run(partition)]);
+    let was_incomplete = is_incomplete();
     let reader = replica.clone();
     let page = spawn_blocking(move || reader.page(&from, to.as_ref().map(|to| to.as_slice()))).await;
     match page {
         Ok(Ok(page)) => {
-            let body = Page { rebuilding, ..page }.into_body();
+            let body = Page { rebuilding: was_incomplete || is_incomplete(), ..page }.into_body();
             // Here, too, clients are being served.
             replica.throttle.take(Task::Transfer, body.len() as u64).await;
             Some(body)

@@ -92,7 +92,7 @@ impl Replica {
 
     /// What to do for one who has read a copy, or is about to write on it: nothing, or to read this node's as well.
     pub fn compare(&self, key: &StorageKey, known: &Summary) -> Answer {
-        if self.is_rebuilding() {
+        if self.is_incomplete(key) {
             return Answer::Refused(Refusal::Rebuilding);
         }
         let own = match self.summary_indexed(key, self.clock.now_ms()) {
@@ -106,7 +106,7 @@ impl Replica {
     }
 
     fn read_indexed<T>(&self, key: &StorageKey, now_ms: u64, read: impl FnOnce(&Indexed) -> T) -> Option<T> {
-        if self.is_rebuilding() || !self.has_index(key) {
+        if self.is_incomplete(key) || !self.has_index(key) {
             return None;
         }
         let read = |indexed: &Indexed| self.is_current(key, indexed, now_ms).then(|| read(indexed));

@@ -1,55 +1,171 @@
-//! Whether copies were lost on disk, and have been rebuilt from the other homes.
+//! Tracks the slots whose copies on this node are incomplete, from a loss on disk until they are rebuilt.
 //!
 //! # Contract
-//! - From a loss until it is made good this node answers no reads that count; it takes in writes all the same.
-//! - What was rebuilt after one loss says nothing about a later one.
+//! - An incomplete slot answers no reads that count toward a quorum, but it still takes in writes. Other slots are served.
+//! - Incomplete slots survive a restart. The storage layer's `lost` file means all slots; [`LOST_SLOTS_FILE`] lists some.
+//! - A rebuild pass only clears slots that have not been lost again since the pass began.
+//! - Separately, this module holds the slots that some node of the cluster could not rebuild ([`Replica::fence`]).
+//!   Coordinators refuse every request for those until an operator accepts the loss.
 
 use super::separated_values::Copied;
 use super::{Refusal, Replica};
-use crate::key::StorageKey;
+use crate::key::slot_set::{DatabaseMask, SlotSet};
+use crate::key::{Slots, StorageKey};
 use crate::object::Object;
+use crate::storage::data_dir::DataDir;
+use crate::storage::data_dir::checksummed_file::FileError;
+use crate::storage::open::Opened;
 use crate::storage::recovery::Reopened;
+use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::Notify;
 
-/// Losses found in this incarnation.
+/// The file that lists the incomplete slots, in the text form of [`SlotSet`].
+const LOST_SLOTS_FILE: &str = "lost-slots";
+
+/// What this node knows about lost data.
 #[derive(Default)]
 pub(super) struct Rebuild {
-    /// How many.
+    incomplete: RarelyFilled,
+    fenced: RarelyFilled,
+    /// Held while `incomplete` changes.
+    pass: Mutex<Pass>,
+    /// Where losses are recorded; `None` in unit tests. Held while the record is written.
+    data_dir: Mutex<Option<Arc<DataDir>>>,
+    /// How many losses were found in this incarnation.
     found: AtomicU64,
-    /// The number of the last one that was made good.
-    made_good: AtomicU64,
-    /// Partitions that are still to be taken from other homes.
+    /// Partitions that are still to be copied from other home nodes.
     left: AtomicU64,
     again: Notify,
 }
 
+/// What the current rebuild pass must not clear.
+#[derive(Default)]
+struct Pass {
+    lost_since_start: SlotSet,
+    /// How many calls of [`Replica::report_loss_while`] are still discarding data.
+    discarding: usize,
+}
+
+/// A set that every request consults, and that is almost always empty. Reading an empty one takes no lock.
+#[derive(Default)]
+struct RarelyFilled {
+    is_filled: AtomicBool,
+    slots: RwLock<SlotSet>,
+}
+
+impl RarelyFilled {
+    #[inline]
+    fn read<T>(&self, read: impl FnOnce(&SlotSet) -> T) -> Option<T> {
+        self.is_filled.load(Ordering::Acquire).then(|| read(&self.slots.read()))
+    }
+
+    fn change(&self, change: impl FnOnce(&mut SlotSet)) {
+        let mut slots = self.slots.write();
+        change(&mut slots);
+        self.is_filled.store(!slots.is_empty(), Ordering::Release);
+    }
+}
+
 impl Replica {
-    /// What this node may answer of a key to a read that counts: nothing while it is rebuilding.
+    /// Reads a key for a read that counts toward a quorum; refuses while its slot is incomplete.
     pub fn read_as_home(&self, key: &StorageKey) -> Result<Object, Refusal> {
-        if self.is_rebuilding() { Err(Refusal::Rebuilding) } else { self.read(key) }
+        if self.is_incomplete(key) { Err(Refusal::Rebuilding) } else { self.read(key) }
     }
 
     /// As [`Replica::read_as_home`], without reading large values.
     pub fn peek_as_home(&self, key: &StorageKey) -> Result<Copied, Refusal> {
-        if self.is_rebuilding() { Err(Refusal::Rebuilding) } else { self.peek(key) }
+        if self.is_incomplete(key) { Err(Refusal::Rebuilding) } else { self.peek(key) }
     }
 
     /// The same for a look in passing; `None` if it must not be read, or cannot. Who goes on then reads it again, and hears why.
     pub fn glance_as_home(&self, key: &StorageKey) -> Option<Object> {
-        if self.is_rebuilding() { None } else { self.copy_of(key).ok() }
+        if self.is_incomplete(key) { None } else { self.copy_of(key).ok() }
     }
 
-    /// Whether copies were lost on disk and are being taken from the other homes.
+    /// Whether any slot is incomplete.
     pub fn is_rebuilding(&self) -> bool {
-        self.rebuild.found.load(Ordering::Acquire) != self.rebuild.made_good.load(Ordering::Acquire)
+        self.rebuild.incomplete.is_filled.load(Ordering::Acquire)
     }
 
-    /// Copies were lost: no reads are answered until [`Replica::rebuilt`].
+    /// Whether this node may have lost its copy of a key.
+    #[inline]
+    pub fn is_incomplete(&self, key: &StorageKey) -> bool {
+        self.rebuild.incomplete.read(|slots| slots.contains(key)).unwrap_or(false)
+    }
+
+    /// Whether any of these slots is incomplete in any of these databases.
+    pub fn is_incomplete_in(&self, databases: DatabaseMask, runs: &[Slots]) -> bool {
+        let overlaps = |slots: &SlotSet| runs.iter().any(|run| slots.databases(*run) & databases != 0);
+        self.rebuild.incomplete.read(overlaps).unwrap_or(false)
+    }
+
+    /// Marks every slot as incomplete, in memory only.
     pub fn start_rebuild(&self) {
+        self.mark_incomplete(&SlotSet::of(&[Slots::ALL]));
+    }
+
+    fn mark_incomplete(&self, lost: &SlotSet) {
+        let mut pass = self.rebuild.pass.lock();
+        pass.lost_since_start.add(lost);
+        self.rebuild.incomplete.change(|slots| slots.add(lost));
         self.rebuild.found.fetch_add(1, Ordering::AcqRel);
         self.rebuild.again.notify_one();
+    }
+
+    /// Takes over the losses that the storage found or that an earlier incarnation recorded. Call it before any other node
+    /// can send a request.
+    pub fn resume_rebuild(&self, opened: &Opened) -> Result<(), FileError> {
+        let everything = || SlotSet::of(&[Slots::ALL]);
+        let lost = match opened.data_dir.read_checksummed(LOST_SLOTS_FILE) {
+            Ok(_) if opened.lost => Some(everything()),
+            Ok(text) => text.map(|text| SlotSet::parse(&String::from_utf8_lossy(&text)).unwrap_or_else(everything)),
+            Err(FileError::Damaged { .. }) => Some(everything()),
+            Err(error) => return Err(error),
+        };
+        lost.iter().for_each(|lost| self.mark_incomplete(lost));
+        *self.rebuild.data_dir.lock() = Some(opened.data_dir.clone());
+        Ok(())
+    }
+
+    /// Records durably that this node's copies of some slots are incomplete, in every database. Blocks for a few fsyncs, and
+    /// does not call the store. After an error the slots are marked in memory only.
+    pub fn report_loss(&self, runs: &[Slots]) -> Result<(), FileError> {
+        let reported = self.report_loss_while(runs, || ());
+        if reported.is_err() {
+            self.distrust_records();
+        }
+        reported
+    }
+
+    /// Records a loss as [`Replica::report_loss`] does, and then runs `discard`, which removes the damaged data. A rebuild pass
+    /// that began before `discard` returned does not count. If the loss cannot be recorded, `discard` does not run.
+    pub fn report_loss_while<T>(&self, runs: &[Slots], discard: impl FnOnce() -> T) -> Result<T, FileError> {
+        let discarding = Discarding::begin(self, SlotSet::of(runs));
+        self.record_losses()?;
+        let discarded = discard();
+        self.distrust_records();
+        drop(discarding);
+        Ok(discarded)
+    }
+
+    /// Records may have changed without this replica's knowledge: voids the actors, and counts the Merkle sums again.
+    fn distrust_records(&self) {
+        self.actor_epochs_valid_from.fetch_max(self.clock.last().0 + 1, Ordering::AcqRel);
+        self.begin_backfill();
+        // What was purged last may be back.
+        self.flushes.purge_again(u16::MAX);
+    }
+
+    /// Makes the data directory say which slots are incomplete now.
+    fn record_losses(&self) -> Result<(), FileError> {
+        let data_dir = self.rebuild.data_dir.lock();
+        let Some(data_dir) = &*data_dir else { return Ok(()) };
+        match self.rebuild.incomplete.read(SlotSet::to_string) {
+            Some(text) => data_dir.write_checksummed(LOST_SLOTS_FILE, text.as_bytes()),
+            None => data_dir.remove_checksummed(LOST_SLOTS_FILE),
+        }
     }
 
     /// How many losses were found in this incarnation.
@@ -57,10 +173,27 @@ impl Replica {
         self.rebuild.found.load(Ordering::Acquire)
     }
 
-    /// All copies have been taken from the other homes since loss number `loss`; false: more were lost meanwhile.
-    pub fn rebuilt(&self, loss: u64) -> bool {
-        self.rebuild.made_good.store(loss, Ordering::Release);
-        !self.is_rebuilding()
+    /// Begins a rebuild pass, and returns the slots that are incomplete. Only one task may run passes.
+    pub fn begin_rebuild_pass(&self) -> SlotSet {
+        let mut pass = self.rebuild.pass.lock();
+        pass.lost_since_start = SlotSet::default();
+        self.rebuild.incomplete.read(SlotSet::clone).unwrap_or_default()
+    }
+
+    /// Ends a rebuild pass: the slots in `rebuilt` answer reads again, unless they were lost again during the pass. Blocks for a
+    /// few fsyncs. After an error the next start rebuilds them once more.
+    pub fn end_rebuild_pass(&self, mut rebuilt: SlotSet) -> Result<(), FileError> {
+        {
+            let pass = self.rebuild.pass.lock();
+            rebuilt.remove(&pass.lost_since_start);
+            if pass.discarding > 0 || rebuilt.is_empty() {
+                return Ok(());
+            }
+            self.rebuild.incomplete.change(|slots| slots.remove(&rebuilt));
+        }
+        self.record_losses()?;
+        // The list that was just written replaces the storage layer's note, which means all slots.
+        self.rebuild.data_dir.lock().as_deref().map_or(Ok(()), Opened::refilled)
     }
 
     /// So many partitions are still to be taken from the other homes.
@@ -73,11 +206,36 @@ impl Replica {
         self.rebuild.left.load(Ordering::Relaxed)
     }
 
-    /// Waits until copies are lost that are not made good.
+    /// Waits until some slot is incomplete.
     pub async fn lost(&self) {
         while !self.is_rebuilding() {
             self.rebuild.again.notified().await;
         }
+    }
+
+    /// Sets the slots that some node could not rebuild, and whose loss no operator has accepted yet.
+    pub fn fence(&self, unrecoverable: SlotSet) {
+        self.rebuild.fenced.change(|slots| *slots = unrecoverable);
+    }
+
+    /// How many slots are fenced in at least one database.
+    pub fn fenced_slots(&self) -> usize {
+        self.rebuild.fenced.read(SlotSet::slot_count).unwrap_or(0)
+    }
+
+    /// If any of these slots is fenced in a database, returns a description of all fenced slots of that database.
+    #[inline]
+    pub fn fenced_in(&self, database: u8, mut runs: impl Iterator<Item = Slots>) -> Option<String> {
+        let mask = 1 << database;
+        let describe = |slots: &SlotSet| runs.any(|run| slots.databases(run) & mask != 0).then(|| slots.describe(mask));
+        self.rebuild.fenced.read(describe).flatten()
+    }
+
+    /// As [`Replica::fenced_in`], for the slot of a key.
+    #[inline]
+    pub fn fenced(&self, key: &StorageKey) -> Option<String> {
+        let describe = |slots: &SlotSet| slots.contains(key).then(|| slots.describe(1 << key.database()));
+        self.rebuild.fenced.read(describe).flatten()
     }
 
     /// From now on it is taken into account when the store's engine is opened again after a disk error: names given before
@@ -86,14 +244,109 @@ impl Replica {
         let replica = Arc::downgrade(self);
         self.store.on_reopened(Box::new(move |Reopened { lost }| {
             let Some(replica) = replica.upgrade() else { return };
-            replica.actor_epochs_valid_from.fetch_max(replica.clock.last().0 + 1, Ordering::AcqRel);
-            // Writes that failed were counted, and may be there or not.
-            replica.begin_backfill();
-            // What was purged last may be back.
-            replica.flushes.purge_again(u16::MAX);
-            if lost {
-                replica.start_rebuild();
+            if !lost {
+                // Writes that failed were counted, and may be there or not.
+                return replica.distrust_records();
+            }
+            // The store has written its own note, but a rebuild pass that ends right now may remove that one.
+            if let Err(error) = replica.report_loss(&[Slots::ALL]) {
+                tracing::error!(%error, "could not record which slots were lost; check this node's disk");
             }
         }));
+    }
+}
+
+/// Keeps slots incomplete while their damaged data is being discarded, even if that panics.
+struct Discarding<'a> {
+    replica: &'a Replica,
+    lost: SlotSet,
+}
+
+impl<'a> Discarding<'a> {
+    fn begin(replica: &'a Replica, lost: SlotSet) -> Discarding<'a> {
+        replica.rebuild.pass.lock().discarding += 1;
+        replica.mark_incomplete(&lost);
+        Discarding { replica, lost }
+    }
+}
+
+impl Drop for Discarding<'_> {
+    fn drop(&mut self) {
+        let mut pass = self.replica.rebuild.pass.lock();
+        pass.lost_since_start.add(&self.lost);
+        pass.discarding -= 1;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::causality::Hlc;
+    use crate::replica::tests::replica_over;
+    use crate::storage::memory::MemoryEngine;
+    use crate::storage::open::{self, EngineChoice, Settings};
+    use crate::storage::store::StoreSettings;
+    use std::path::Path;
+
+    /// The keys `a` and `b`, which are in different slots.
+    fn keys() -> [StorageKey; 2] {
+        [b"a", b"b"].map(|key| StorageKey::new(0, key).unwrap())
+    }
+
+    fn slot_of(key: &StorageKey) -> [Slots; 1] {
+        [Slots { first: key.token().slot(), last: key.token().slot() }]
+    }
+
+    fn refused(replica: &Replica) -> [bool; 2] {
+        keys().map(|key| replica.read_as_home(&key) == Err(Refusal::Rebuilding))
+    }
+
+    fn replica() -> Arc<Replica> {
+        replica_over(Arc::new(MemoryEngine::new()), Hlc(0))
+    }
+
+    /// A replica that records its losses in `dir`.
+    fn started(dir: &Path, engine: &Arc<MemoryEngine>) -> Arc<Replica> {
+        let (engine, store) = (EngineChoice::Given(engine.clone()), StoreSettings::default());
+        let opened =
+            open::open(Settings { dir: dir.into(), cluster: "c".into(), node_id: None, engine, store }).unwrap();
+        let replica = replica();
+        replica.resume_rebuild(&opened).unwrap();
+        opened.store.stop();
+        replica
+    }
+
+    #[test]
+    fn a_loss_affects_only_its_slots_and_survives_a_restart() {
+        let (dir, engine) = (tempfile::tempdir().unwrap(), Arc::new(MemoryEngine::new()));
+        started(dir.path(), &engine).report_loss(&slot_of(&keys()[0])).unwrap();
+        let replica = started(dir.path(), &engine);
+        assert_eq!(refused(&replica), [true, false]);
+        replica.end_rebuild_pass(replica.begin_rebuild_pass()).unwrap();
+        assert_eq!(refused(&replica), [false, false]);
+        drop(replica);
+        assert!(!started(dir.path(), &engine).is_rebuilding());
+    }
+
+    #[test]
+    fn a_pass_does_not_clear_slots_that_were_lost_again_meanwhile() {
+        let replica = replica();
+        replica.start_rebuild();
+        let incomplete = replica.begin_rebuild_pass();
+        replica.report_loss(&slot_of(&keys()[1])).unwrap();
+        replica.end_rebuild_pass(incomplete).unwrap();
+        assert_eq!(refused(&replica), [false, true]);
+    }
+
+    #[test]
+    fn a_pass_that_began_before_the_damaged_data_was_discarded_does_not_count() {
+        let replica = replica();
+        let discard = || {
+            replica.end_rebuild_pass(replica.begin_rebuild_pass()).unwrap();
+            replica.begin_rebuild_pass()
+        };
+        let incomplete = replica.report_loss_while(&slot_of(&keys()[0]), discard).unwrap();
+        replica.end_rebuild_pass(incomplete).unwrap();
+        assert_eq!(refused(&replica), [true, false]);
     }
 }

@@ -173,7 +173,7 @@ impl Replica {
     /// Whether who has no copy asks for a long collection: that is refused without a look at its members.
     fn is_too_long(&self, key: &StorageKey, known: Digest) -> bool {
         (known == ONE_OF_SEVERAL || known == looking(ONE_OF_SEVERAL))
-            && !self.is_rebuilding()
+            && !self.is_incomplete(key)
             && matches!(self.index_state(key), IndexState::Cold | IndexState::Warm(LONG_BYTES..))
     }
 

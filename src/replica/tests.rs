@@ -329,7 +329,7 @@ fn a_replica_that_fills_up_answers_no_reads() {
     assert_eq!((replica.read_as_home(&key()), replica.glance_as_home(&key())), (Err(Refusal::Rebuilding), None));
     let page = replica.page(&[], None).unwrap();
     assert_eq!((page.objects.len(), page.more), (1, false));
-    assert!(replica.rebuilt(1));
+    replica.end_rebuild_pass(replica.begin_rebuild_pass()).unwrap();
     assert_eq!(values(&replica.read_as_home(&key()).unwrap()), ["a"]);
 }
 

@@ -3,6 +3,8 @@
 //!
 //! # Contract
 //! - Who is asked, who stands in, and when it is enough or lost, is [`Get`]'s to say, for each range: as for a read.
+//! - At least one home node of each range must answer. A fallback node only holds what was written while the home nodes were
+//!   down, so a list made of fallback nodes alone would silently omit keys.
 //! - One question to each node for all ranges it is asked about at that moment.
 //! - What homes and fallbacks say is kept apart: a node that is both is asked twice.
 
@@ -33,7 +35,8 @@ pub struct RangeQuorum {
 
 impl RangeQuorum {
     /// Adds the next range, with its read as it started.
-    pub fn add(&mut self, (get, asks): (Get, Asks)) {
+    pub fn add(&mut self, (mut get, asks): (Get, Asks)) {
+        get.require_home();
         self.gets.push(get);
         self.ask(self.gets.len() - 1, &asks);
     }
@@ -71,7 +74,7 @@ impl RangeQuorum {
     /// Of a range about which too few have answered: how many have, and how many are needed. `None`: all have had enough.
     pub fn missed(&self) -> Option<(u8, u8)> {
         let missed = self.gets.iter().find(|get| get.verdict() != Verdict::Won);
-        missed.map(|get| (get.answers(), get.needed()))
+        missed.map(|get| (get.valid_answers(), get.needed()))
     }
 }
 
@@ -126,5 +129,16 @@ mod tests {
         survey.failed(&instead[1]);
         assert!(survey.questions().is_empty());
         assert_eq!(survey.missed(), Some((1, 2)));
+    }
+
+    #[test]
+    fn fallback_nodes_alone_are_not_enough() {
+        let mut survey = RangeQuorum::default();
+        survey.add(get([1, 2], &[3, 4]));
+        survey.questions().iter().for_each(|home| survey.failed(home));
+        let fallbacks = survey.questions();
+        assert_eq!(fallbacks.len(), 2);
+        fallbacks.iter().for_each(|fallback| survey.answered(fallback));
+        assert_eq!(survey.missed(), Some((0, 2)));
     }
 }

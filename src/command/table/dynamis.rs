@@ -81,6 +81,8 @@ pub(super) const COMMANDS: &[Command] = &[
     command("dyn.split", -1, CHANGES, Group::Dynamis).help(SINCE, "Doubles the number of partitions."),
     command("dyn.cancel", -1, CHANGES, Group::Dynamis)
         .help(SINCE, "Takes back changes of the ring that reads do not go by yet."),
+    command("dyn.acceptloss", 1, ADMIN, Group::Dynamis)
+        .help(SINCE, "Serves slots that could not be rebuilt with the data that is left, on all nodes."),
     command("dyn.plan", -2, READONLY, Group::Dynamis)
         .tips(&["nondeterministic_output"])
         .costs("O(N) in the number of partitions and nodes")

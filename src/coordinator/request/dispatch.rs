@@ -94,6 +94,10 @@ impl<'a> Dispatch<'a> {
             return Op::unleased(operation);
         }
         let asked = forwarding == Forwarding::Once;
+        // Only where the client is, because this failure is never sent to another node.
+        if asked && let Some(slots) = self.ctx.coordinator.replica.fenced(&operation.key) {
+            return Op::over(operation.key, Outcome::Failed(Failure::DataLost { slots }));
+        }
         let followed = if asked { self.followed(&operation, avoid) } else { None };
         if followed.is_none()
             && let Some(outcome) = self.ctx.shown_here(&operation)
@@ -107,7 +111,7 @@ impl<'a> Dispatch<'a> {
         let policy = policy(self.ctx.view, &operation);
         let replica = &self.ctx.coordinator.replica;
         let has_failed = avoid.contains(&(self.ctx.view.me as u16));
-        let unable = has_failed || replica.is_rebuilding() || !replica.takes(&operation.act);
+        let unable = has_failed || replica.is_incomplete(&operation.key) || !replica.takes(&operation.act);
         let is_read = operation.act.is_read();
         // Any node can count a read: one frame to each home is less than what a second coordinator would send once more.
         let counts = is_read && !unable;
@@ -281,7 +285,7 @@ impl<'a> Dispatch<'a> {
             policy.n,
             Forwarding::Never,
             &[],
-            self.ctx.coordinator.replica.is_rebuilding(),
+            self.ctx.coordinator.replica.is_incomplete(&operation.key),
         ) else {
             return None;
         };

@@ -70,7 +70,7 @@ pub async fn write(coordinator: &Arc<Coordinator>, operations: &[Operation], ack
         let view = coordinator.glance();
         let replica = &coordinator.replica;
         if !operations.iter().all(|operation| is_lone(coordinator, &view, operation))
-            || replica.is_rebuilding()
+            || operations.iter().any(|operation| replica.is_incomplete(&operation.key))
             || !operations.iter().all(|operation| replica.takes(&operation.act))
         {
             return None;

@@ -236,7 +236,10 @@ impl<V: ReadValue> ReadOp<V> {
                 get::Asks::new()
             }
             Err(Refusal::Damaged) => self.machine.damaged(me),
-            Err(_) => self.machine.failed(me),
+            Err(_) => {
+                self.machine.unreadable(me);
+                self.machine.failed(me)
+            }
         }
     }
 
@@ -248,7 +251,7 @@ impl<V: ReadValue> ReadOp<V> {
             Verdict::Pending => None,
             Verdict::Lost => {
                 ctx.coordinator.stats.quorums_missed.fetch_add(1, Ordering::Relaxed);
-                let (answered, needed) = (self.machine.answers(), self.machine.needed());
+                let (answered, needed) = (self.machine.valid_answers(), self.machine.needed());
                 Some(Outcome::Failed(Failure::ReadShort { answered, needed }))
             }
             Verdict::Won => V::won(self, key, ctx, outbound),

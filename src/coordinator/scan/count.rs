@@ -47,6 +47,7 @@ impl Coordinator {
         let view = self.view();
         let unknown = Arc::new(AtomicBool::new(false));
         let partition_ranges: Vec<PartitionRange> = cover.ahead(&Position::token(0), view.ring.partitions()).collect();
+        self.check_not_lost(database, &partition_ranges)?;
         let ask = |question: Question, timeout| {
             let count = Count { database, slots: slots(&question, &partition_ranges) };
             self.clone().count_of(view.clone(), question.node, count, timeout, unknown.clone())
@@ -105,7 +106,9 @@ impl Coordinator {
 
     /// What this node keeps count of in each run of slots; `None` if it has lost copies, has not counted them yet, or cannot read them.
     pub(in crate::coordinator) async fn count_own(self: &Arc<Self>, count: Count) -> Option<Vec<u64>> {
-        if self.replica.is_rebuilding() || !count.slots.iter().all(|run| self.replica.is_counted(*run)) {
+        if self.replica.is_incomplete_in(1 << count.database, &count.slots)
+            || !count.slots.iter().all(|run| self.replica.is_counted(*run))
+        {
             return None;
         }
         let replica = self.replica.clone();

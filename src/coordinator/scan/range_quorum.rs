@@ -24,7 +24,7 @@ pub fn policy(view: &View, database: u8, r: Option<u8>) -> (u8, Policy) {
     (database, Policy { r: r.unwrap_or(policy.r).min(policy.n), ..policy })
 }
 
-/// Asks about each range of a database until R have answered. `ask` puts a question to its node, which may take so long, and gives nothing
+/// Asks about each range of a database until R have answered, at least one of them a home node. `ask` puts a question to its node, which may take so long, and gives nothing
 /// when that refused or failed. The answers come with their questions.
 pub async fn survey<A, F>(
     view: &View,
@@ -75,6 +75,9 @@ fn start(
 ) -> Result<(Get, Asks), Failure> {
     let reachable = |node: u16| usize::from(node) == view.me || view.nodes[usize::from(node)].is_reachable();
     let mut candidates = readable(view, candidates(view, partition_range.partition, database, policy.n, reachable));
+    if !candidates.iter().any(|candidate| candidate.home && candidate.reachable) {
+        return Err(Failure::NoReplicas { reachable: 0, needed: policy.r });
+    }
     let me = view.me as u16;
     quickest_first(&mut candidates, me, |node| typical_us(view, node), |_| false);
     // Nothing is merged by it, so the GC watermark does not matter.

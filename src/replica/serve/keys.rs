@@ -3,7 +3,7 @@
 //! # Contract
 //! - What is committed is told, so everything this node has acknowledged is. Deleted keys are told as long as anything
 //!   of them is recorded here: another node may not know that they are gone.
-//! - A node that has lost copies tells nothing.
+//! - A node lists nothing if one of the requested slots is incomplete.
 
 use crate::message::keys::{KeysPage, KeysRequest, Listed, State};
 use crate::object::record::Record;
@@ -15,9 +15,9 @@ use bytes::Bytes;
 use std::ops::ControlFlow;
 
 impl Replica {
-    /// The keys of a database from a place on, until the page is full; `None` if this node is rebuilding. Reads the disk.
+    /// The keys of a database from a place on, until the page is full; `None` if one of the slots is incomplete. Reads the disk.
     pub fn keys(&self, request: &KeysRequest) -> Result<Option<KeysPage>, StorageError> {
-        if self.is_rebuilding() {
+        if self.is_incomplete_in(1 << request.database, &request.slots) {
             return Ok(None);
         }
         // Before any record: what is flushed after this makes the asker look closer.

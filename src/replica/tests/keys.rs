@@ -80,7 +80,7 @@ fn who_has_lost_copies_tells_nothing() {
     let from = Position::token(0).as_bytes().clone();
     let request = KeysRequest { database: 0, from, keys_max: 10, slots: vec![Slots::ALL] };
     assert_eq!(replica.keys(&request).unwrap(), None);
-    assert!(replica.rebuilt(replica.losses_found()));
+    replica.end_rebuild_pass(replica.begin_rebuild_pass()).unwrap();
     assert_eq!(replica.keys(&request).unwrap(), Some(KeysPage::default()));
 }
 

@@ -135,7 +135,7 @@ impl Replica {
         now_ms: u64,
     ) -> Written {
         // A complete home gains nothing by merging its record with itself. Others have to know what homes have shown.
-        let adds_nothing = |read: &Bytes| Some(read) == old.as_ref() && at_home && !self.is_rebuilding();
+        let adds_nothing = |read: &Bytes| Some(read) == old.as_ref() && at_home && !self.is_incomplete(key);
         if let Some(read) = change.reading.record.take().filter(|read| !adds_nothing(read)) {
             let Ok(object) = Record::decode_whole(&read) else { return (Err(Failure::Damaged.into()), None) };
             change.reading.object = object;
@@ -168,7 +168,7 @@ impl Replica {
                 return Err(NotStored::Raced);
             }
         }
-        let doubts = self.doubts(&reading, at_home);
+        let doubts = self.doubts(key, &reading, at_home);
         let doubtful = |sibling: &Sibling<Held>| doubts.as_ref().is_some_and(|doubts| doubts.has(sibling));
         let object = record.object.clone().merge(reading.object.into_held(), conflict);
         if edit.seen.as_ref().is_some_and(|seen| seen.is_touched(key, &object, now_ms)) {

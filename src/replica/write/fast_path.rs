@@ -42,7 +42,7 @@ impl Replica {
         key: &StorageKey,
         look: impl FnOnce(&Packed<'_>) -> T,
     ) -> Option<(Option<Bytes>, T)> {
-        if self.is_rebuilding() || self.has_index(key) {
+        if self.is_incomplete(key) || self.has_index(key) {
             return None;
         }
         let Some(record) = self.store.get_without_deltas(key.as_bytes()).ok()? else {

@@ -66,7 +66,7 @@ impl Replica {
         self.drop_flushed_siblings(key.database(), &mut addition.reading.object);
         let mut added = None;
         let stored = self.change(batch, key, (home, now_ms), |replica, record| {
-            let (record, what) = replica.add(record, addition, conflict, home.is_none(), now_ms)?;
+            let (record, what) = replica.add((key, record), addition, conflict, home.is_none(), now_ms)?;
             added = Some(what);
             Ok(Some(record))
         })?;
@@ -77,7 +77,7 @@ impl Replica {
 
     fn add(
         &self,
-        record: &Record,
+        (key, record): (&StorageKey, &Record),
         Addition { amounts, mut reading }: Addition<'_>,
         conflict: Conflict,
         at_home: bool,
@@ -89,7 +89,7 @@ impl Replica {
                 return Err(NotStored::Raced);
             }
         }
-        let doubts = self.doubts(&reading, at_home);
+        let doubts = self.doubts(key, &reading, at_home);
         let doubtful = |sibling: &Sibling<Held>| doubts.as_ref().is_some_and(|doubts| doubts.has(sibling));
         let mut object = record.object.clone().merge(reading.object.into_held(), conflict);
         let (stamp, actor_epoch) = self.name(record.actor_epoch, now_ms, object.highest())?;
@@ -122,8 +122,8 @@ impl Replica {
     }
 
     /// What nothing may be added to; `None` if there is no such thing at a complete home.
-    pub(super) fn doubts(&self, reading: &Reading, at_home: bool) -> Option<Doubts> {
-        if at_home && !self.is_rebuilding() {
+    pub(super) fn doubts(&self, key: &StorageKey, reading: &Reading, at_home: bool) -> Option<Doubts> {
+        if at_home && !self.is_incomplete(key) {
             return None;
         }
         let gc_watermark = if self.knows_gc_watermark() { self.gc_watermark() } else { Hlc(u64::MAX) };

@@ -86,7 +86,7 @@ impl Replica {
         now_ms: u64,
     ) -> Option<Result<Stored, NotStored>> {
         let judge = *self.judge.get()?;
-        if !edit.goes_by_index() || self.is_rebuilding() {
+        if !edit.goes_by_index() || self.is_incomplete(key) {
             return None;
         }
         batch.removing(edit.makes_room());

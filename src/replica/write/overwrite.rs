@@ -182,7 +182,7 @@ impl Replica {
         let flushed = self.flushes.version();
         let replaced = self.store.replace_indexed(batch, key.as_bytes(), |indexed| {
             let before =
-                indexed.part(&[]).filter(|_| !self.is_rebuilding() && self.is_current(key, indexed, now_ms))?;
+                indexed.part(&[]).filter(|_| !self.is_incomplete(key) && self.is_current(key, indexed, now_ms))?;
             let new = replace(indexed)?;
             self.note_change_from(key, (&before, indexed.summary(key).digest), (&new.object, None));
             let keyed = keyed(key, &new);

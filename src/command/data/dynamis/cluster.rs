@@ -1,4 +1,5 @@
 //! DYN.MEMBERS, DYN.RING, DYN.EXPLAIN: who the members are, who keeps what, and what each replica of a key holds.
+//! Also DYN.ACCEPTLOSS, with which an operator gives up data that no replica has any more.
 //!
 //! # Contract
 //! DYN.RING and DYN.MEMBERS tell what this node knows and ask nobody. DYN.EXPLAIN asks every replica of one key and
@@ -10,6 +11,7 @@ use crate::command::arguments::target::{Target, or_reply};
 use crate::command::arguments::{is, syntax_error};
 use crate::command::dynamis::policy;
 use crate::command::dynamis::ring::shown_change;
+use crate::command::failure;
 use crate::command::step::Step;
 use crate::coordinator::explain::{Explanation, ReplicaView};
 use crate::gossip::state::address;
@@ -18,6 +20,7 @@ use crate::membership::view::View;
 use crate::object::lifetime::Deadlines;
 use crate::object::members::Name;
 use crate::object::{Object, Sibling};
+use crate::repair::rebuild::report;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
@@ -67,6 +70,17 @@ pub fn explain(context: &mut CommandContext, words: &[Bytes]) -> Step {
             }
             shown_explanation(&explanation, now_ms)
         }))
+    }))
+}
+
+/// `DYN.ACCEPTLOSS`: accepts every loss that a node has reported as unrecoverable. Returns the number of those nodes.
+pub fn accept_loss(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+    let coordinator = context.server.coordinator.clone();
+    Step::Wait(Box::pin(async move {
+        match report::accept(coordinator.membership(), coordinator.replica(), &coordinator.registers).await {
+            Ok(nodes) => Reply::Integer(nodes as i64),
+            Err(not_done) => failure::of_all_nodes(Err(not_done), "acceptance", "accepted"),
+        }
     }))
 }
 

@@ -78,6 +78,7 @@ pub(super) fn dynamo(server: &Arc<Server>, out: &mut String) {
         "clock_correction_ms": replica.clock.time.correction_ms(),
         "rebuilding": u8::from(replica.is_rebuilding()),
         "filling": u8::from(replica.is_rebuilding()),
+        "lost_slots": replica.fenced_slots(),
         "backfill_running": u8::from(replica.is_backfilling()),
         "backfill_percent": backfilled.0,
         "backfill_keys": backfilled.1,

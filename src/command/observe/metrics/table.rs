@@ -192,6 +192,7 @@ pub const METRICS: &[Metric] = &[
     gauge("background_waiting", "dynamis_background_waiting", "Tasks that wait for their share of it."),
     counter("background_bytes", "dynamis_background_bytes_total", "What they have moved."),
     gauge("rebuilding", "dynamis_rebuilding", "1 while this node takes lost copies from the others."),
+    gauge("lost_slots", "dynamis_lost_slots", "Slots that lost data and are refused until DYN.ACCEPTLOSS is run."),
     gauge("backfill_running", "dynamis_backfill_running", "1 while keys are counted after an unclean stop."),
     gauge("backfill_percent", "dynamis_backfill_ratio", "How far that is, from 0 to 1.").per(100.0),
     gauge("backfill_keys", "dynamis_backfill_keys", "Keys counted."),

@@ -1,0 +1,216 @@
+//! Copies the incomplete slots of one partition from another home node.
+//!
+//! # Contract
+//! - Pages are bounded, and requested one at a time.
+//! - A sibling that is stored here, is at or below the highest GC watermark of the complete home nodes, and is held by none of
+//!   them, was garbage-collected there while this node lost what covered it. It is dropped ([`Replica::forget_stable`]) once
+//!   all home nodes have answered. Until then it can be neither trusted nor dropped, and the partition is not rebuilt. That
+//!   the others hold the *key* proves nothing: the value that overwrote the sibling no longer says so once its context has shrunk.
+//! - Where no home node is complete, nothing proves that a value was deleted. Everything that any of them holds is kept.
+
+use super::verdict::Source;
+use crate::causality::{Dot, Hlc};
+use crate::env::spawn_blocking;
+use crate::key::slot_set::{DatabaseMask, SlotSet};
+use crate::key::{DATABASES, Partition, StorageKey, Token};
+use crate::membership::view::View;
+use crate::message::data::Refusal;
+use crate::message::rebuild::{Page, RebuildRequest};
+use crate::object::Object;
+use crate::peer::link::Link;
+use crate::repair::COPIES_TIMEOUT;
+use crate::replica::Replica;
+use crate::storage::batch::Batch;
+use crate::throttle::task::Task;
+use std::collections::HashSet;
+use std::sync::Arc;
+use tokio::sync::oneshot;
+use xxhash_rust::xxh3::Xxh3;
+
+/// Why the copies of a partition are not complete yet.
+#[derive(Debug, thiserror::Error)]
+pub enum Failed {
+    /// A node that is down may still hold these keys.
+    #[error("{0} keys are stored here but on no other home node that answered, and one home node is down")]
+    Unjudged(usize),
+    /// This node's store failed.
+    #[error("storing the copies failed: {0}")]
+    Storage(String),
+}
+
+/// What to copy.
+#[derive(Clone)]
+pub struct Wanted {
+    /// The ring that numbers the partition.
+    pub view: Arc<View>,
+    /// The partition.
+    pub partition: Partition,
+    /// Keys outside of these slots are left alone.
+    pub slots: Arc<SlotSet>,
+    /// Databases without a complete home node, whose loss has been accepted.
+    pub orphaned: DatabaseMask,
+}
+
+/// What the complete home nodes hold.
+#[derive(Default)]
+pub struct Given {
+    /// Which home nodes those are.
+    by: Vec<u16>,
+    /// Hashes of the siblings, each with its key.
+    siblings: HashSet<u128>,
+    /// Keys of damaged records: nobody knows what they held.
+    damaged: HashSet<StorageKey>,
+    /// The highest GC watermark of all that were asked, and this node's, each from before that one looked.
+    gc_watermark: Hlc,
+}
+
+impl Given {
+    /// Starts with this node's own GC watermark.
+    pub fn new(gc_watermark: Hlc) -> Given {
+        Given { gc_watermark, ..Given::default() }
+    }
+}
+
+fn hash(key: &StorageKey, dot: &Dot) -> u128 {
+    let mut hash = Xxh3::new();
+    hash.update(key.as_bytes());
+    [dot.hlc.0, dot.actor.node.0, dot.actor.actor_epoch.0].iter().for_each(|word| hash.update(&word.to_le_bytes()));
+    hash.digest128()
+}
+
+async fn request_page(link: &Link, partition: Partition, after: Option<StorageKey>) -> Option<(Page, usize)> {
+    let answer = link.ask(RebuildRequest { partition: partition.0, after }.into_body(), COPIES_TIMEOUT).await.ok()?;
+    Some((Page::read(&answer).ok()?, answer.len()))
+}
+
+/// Finds out whether a node's copy of a partition is complete, by requesting the empty page behind its last token.
+pub async fn probe(link: &Link, view: &View, partition: Partition) -> Source {
+    let last_token = Token::first_of(view.ring.partitions().run(partition).last).0 | ((1 << Token::SLOT_SHIFT) - 1);
+    let last_key = StorageKey::from_bytes([&last_token.to_be_bytes()[..], &[DATABASES - 1, 0, 0]].concat().into());
+    match request_page(link, partition, last_key).await {
+        Some((page, _)) if page.rebuilding => Source::Incomplete,
+        Some(_) => Source::Complete,
+        None => Source::Down,
+    }
+}
+
+/// Copies all that one home node holds of the wanted slots. Returns [`Source::Down`] if the copy was interrupted.
+pub async fn copy(
+    link: &Link,
+    home: u16,
+    replica: &Arc<Replica>,
+    wanted: &Wanted,
+    given: &mut Given,
+) -> Result<Source, Failed> {
+    let (mut after, mut source) = (None, Source::Complete);
+    loop {
+        let _epoch = replica.in_flight.enter();
+        // Nothing can be forgotten that this node is still to be given: its GC watermark stands still.
+        let gc_watermark = replica.gc_watermark().max(Hlc(1));
+        let Some((page, bytes)) = request_page(link, wanted.partition, after.clone()).await else {
+            return Ok(Source::Down);
+        };
+        replica.throttle.take(Task::Rebuild, bytes as u64).await;
+        if page.rebuilding {
+            source = Source::Incomplete;
+        } else if after.is_none() {
+            given.gc_watermark = given.gc_watermark.max(page.gc_watermark);
+        }
+        let next = page.objects.last().filter(|_| page.more).map(|(key, _)| key.clone());
+        let (merger, wanted, mut noted) = (replica.clone(), wanted.clone(), std::mem::take(given));
+        // One copy may have a million members.
+        let merging = spawn_blocking(move || (merge(&merger, &wanted, page, gc_watermark, &mut noted), noted));
+        let (batch, noted) = merging.await.map_err(|error| Failed::Storage(error.to_string()))?;
+        *given = noted;
+        commit(replica, batch?).await?;
+        if replica.gc_watermark() > gc_watermark {
+            // It rises once, when this node takes over the cluster's. Copies may have been refused as too old, so repeat the page.
+            continue;
+        }
+        if next.is_none() {
+            given.by.extend((source == Source::Complete).then_some(home));
+            return Ok(source);
+        }
+        after = next;
+    }
+}
+
+/// Merges the wanted copies of a page, and notes what a complete home node holds.
+fn merge(
+    replica: &Replica,
+    wanted: &Wanted,
+    page: Page,
+    gc_watermark: Hlc,
+    given: &mut Given,
+) -> Result<Batch, Failed> {
+    let mut batch = Batch::new();
+    for (key, object) in page.objects.into_iter().filter(|(key, _)| wanted.slots.contains(key)) {
+        let Ok(object) = Object::decode(&object) else {
+            given.damaged.extend((!page.rebuilding).then_some(key));
+            continue;
+        };
+        if !page.rebuilding {
+            given.siblings.extend(object.siblings.iter().map(|sibling| hash(&key, &sibling.dot)));
+        }
+        let is_trusted = !page.rebuilding || wanted.orphaned & (1 << key.database()) != 0;
+        let conflict = wanted.view.policies[usize::from(key.database())].conflict;
+        match replica.merge(&mut batch, &key, object, if is_trusted { gc_watermark } else { Hlc(0) }, conflict, None) {
+            // It stays on the incomplete node that sent it: the complete ones decide.
+            Ok(()) | Err(Refusal::Old | Refusal::Rebuilding) => {}
+            Err(refusal) => return Err(Failed::Storage(format!("{refusal:?}"))),
+        }
+    }
+    Ok(batch)
+}
+
+async fn commit(replica: &Arc<Replica>, batch: Batch) -> Result<(), Failed> {
+    let (told, hear) = oneshot::channel();
+    // Fsynced: once the last partition is rebuilt, the loss is forgotten.
+    replica.submit(batch, true, move |result| drop(told.send(result)));
+    match hear.await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(error)) => Err(Failed::Storage(error.to_string())),
+        Err(_) => Err(Failed::Storage("the store has been stopped".to_owned())),
+    }
+}
+
+/// Drops the siblings of some databases that the complete home nodes have garbage-collected.
+pub async fn drop_forgotten(
+    replica: &Arc<Replica>,
+    wanted: Wanted,
+    databases: DatabaseMask,
+    given: Given,
+    all_answered: bool,
+) -> Result<(), Failed> {
+    if given.by.is_empty() {
+        return Ok(());
+    }
+    let replica = replica.clone();
+    let judged = spawn_blocking(move || {
+        let Wanted { view, partition, slots, .. } = wanted;
+        let (from, to) = view.ring.partitions().range(partition);
+        let is_rebuilt = |key: &StorageKey| slots.contains(key) && databases & (1 << key.database()) != 0;
+        // Absence says something only at a complete home of the key itself; of some databases there are fewer homes.
+        let is_shared = |key: &StorageKey| {
+            let homes = view.ring.homes(partition, usize::from(view.policies[usize::from(key.database())].n));
+            homes.iter().any(|home| usize::from(*home) == view.me) && homes.iter().any(|home| given.by.contains(home))
+        };
+        let is_known =
+            |key: &StorageKey, dot: &Dot| given.siblings.contains(&hash(key, dot)) || given.damaged.contains(key);
+        let may = |key: &StorageKey, dot: &Dot| is_rebuilt(key) && is_shared(key) && !is_known(key, dot);
+        let keys = replica.settled(&from, to.as_ref().map(|to| to.as_slice()), given.gc_watermark, &may);
+        let keys = keys.map_err(|error| Failed::Storage(error.to_string()))?;
+        if !all_answered && !keys.is_empty() {
+            return Err(Failed::Unjudged(keys.len()));
+        }
+        replica.forget_stable(keys, given.gc_watermark, &may).map_err(|error| Failed::Storage(error.to_string()))
+    });
+    let forgotten = judged.await.map_err(|error| Failed::Storage(error.to_string()))??;
+    if forgotten > 0 {
+        tracing::warn!(
+            values = forgotten,
+            "found here, stable long ago, and forgotten by all other homes: deleted or overwritten there"
+        );
+    }
+    Ok(())
+}

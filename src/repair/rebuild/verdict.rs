@@ -1,0 +1,70 @@
+//! Decides whether the other home nodes of a partition can restore what this node has lost.
+//!
+//! A write that W nodes acknowledged is on at least W−1 other home nodes, so any N−W+1 complete ones hold all such writes
+//! between them. With W = 1 no number of them does, but that policy has already accepted that one failed node may take its
+//! latest writes with it, so all other home nodes are enough.
+
+use crate::policy::Policy;
+
+/// What another home node can contribute.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// It holds everything that it ever acknowledged.
+    Complete,
+    /// It has lost data too, or it has been declared dead.
+    Incomplete,
+    /// It did not answer.
+    Down,
+}
+
+/// Whether one database of a partition can be rebuilt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// The complete home nodes hold every acknowledged write.
+    Restorable,
+    /// It depends on a node that is down.
+    Undecided,
+    /// Every home node is accounted for, and acknowledged writes may be gone.
+    Unrecoverable,
+}
+
+/// The verdict for a database with this policy, whose other home nodes are `others`.
+pub fn verdict(policy: Policy, others: &[Source]) -> Verdict {
+    let needed = (usize::from(policy.n - policy.w) + 1).min(others.len()).max(1);
+    if others.iter().filter(|source| **source == Source::Complete).count() >= needed {
+        Verdict::Restorable
+    } else if others.contains(&Source::Down) {
+        // Even if that node cannot complete the quorum, it may hold data that no other node has.
+        Verdict::Undecided
+    } else {
+        Verdict::Unrecoverable
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Source::{Complete, Down, Incomplete};
+    use super::Verdict::{Restorable, Undecided, Unrecoverable};
+    use super::*;
+
+    #[test]
+    fn a_loss_is_restorable_when_the_complete_nodes_cover_every_write_quorum() {
+        let cases: [(u8, &[Source], Verdict); 11] = [
+            (2, &[Complete, Complete], Restorable),
+            (2, &[Complete, Down], Undecided),
+            (2, &[Incomplete, Down], Undecided),
+            (2, &[Complete, Incomplete], Unrecoverable),
+            (2, &[Incomplete, Incomplete], Unrecoverable),
+            (3, &[Complete, Incomplete], Restorable),
+            (3, &[Complete, Down], Restorable),
+            (1, &[Complete, Complete], Restorable),
+            (1, &[Complete, Incomplete], Unrecoverable),
+            (1, &[], Unrecoverable),
+            (3, &[Complete, Incomplete, Complete, Complete], Restorable),
+        ];
+        for (w, others, expected) in cases {
+            let policy = Policy { n: others.len() as u8 + 1, w, ..Policy::default() };
+            assert_eq!(verdict(policy, others), expected, "W = {w}, {others:?}");
+        }
+    }
+}
