@@ -86,6 +86,12 @@ impl Admission {
         self.lanes.iter().map(|lane| lane.waiting.len()).sum()
     }
 
+    /// Whether a holder has the overdraft of its lane while others wait in that lane.
+    pub fn blocks_others(&self, lane: Lane, holder: HolderId) -> bool {
+        let queue = &self.lanes[lane as usize];
+        queue.overdraft == Some(holder) && !queue.waiting.is_empty()
+    }
+
     /// Asks for more. False: it waits, until [`Admission::release`] or [`Admission::give_up`] names it. Who waits asks for
     /// nothing else.
     pub fn ask(&mut self, lane: Lane, holder: HolderId, bytes: u64) -> bool {

@@ -7,6 +7,10 @@
 //! - Only what has [`LARGE_BYTES`] or more is counted: nobody else asks, or waits.
 //! - A wait ends after [`WAIT_MAX`] at the latest, with [`NoRoom`]; nothing has been taken then.
 //! - A value that is covered by its share ([`Share::cover`]) counts until the last copy of it is let go, wherever that is.
+//! - Nothing that outlives a request may keep a share or a reservation. Its holder may have the overdraft, and then all others wait until it lets go.
+
+pub mod allowed;
+pub mod sizes;
 
 use crate::admission::{Admission, HolderId, Lane};
 use bytes::Bytes;
@@ -31,6 +35,7 @@ pub struct NoRoom;
 /// The memory for large values. See the module.
 pub struct Memory {
     state: Mutex<State>,
+    request_bytes_max: u64,
     next: AtomicU64,
     waits: AtomicU64,
     refusals: AtomicU64,
@@ -61,7 +66,13 @@ pub struct MemoryStats {
 impl Memory {
     /// So many bytes, all free.
     pub fn new(limit_bytes: u64) -> Arc<Memory> {
+        Memory::with_request_limit(limit_bytes, limit_bytes.max(sizes::REQUEST_BYTES_USUAL))
+    }
+
+    /// A budget of `limit_bytes`, in which a single request may hold at most `request_bytes_max`.
+    pub fn with_request_limit(limit_bytes: u64, request_bytes_max: u64) -> Arc<Memory> {
         Arc::new(Memory {
+            request_bytes_max,
             state: Mutex::new(State { admission: Admission::new(limit_bytes), hearing: HashMap::new() }),
             next: AtomicU64::new(0),
             waits: AtomicU64::new(0),
@@ -80,6 +91,11 @@ impl Memory {
             spare_bytes: AtomicU64::new(0),
             is_used: AtomicBool::new(false),
         })
+    }
+
+    /// The most that a single request may hold, even with the overdraft.
+    pub fn request_bytes_max(&self) -> u64 {
+        self.request_bytes_max
     }
 
     /// Whether anybody waits.
@@ -148,14 +164,13 @@ impl Holder {
             self.memory.is_wanted.store(true, Ordering::Relaxed);
         }
         self.memory.waits.fetch_add(1, Ordering::Relaxed);
-        let waiting = Waiting(self);
+        let waiting = Waiting { holder: self, bytes };
         let heard = tokio::time::timeout(allowed, hear).await;
         drop(waiting);
         if !matches!(heard, Ok(Ok(()))) {
             self.memory.refusals.fetch_add(1, Ordering::Relaxed);
             return Err(NoRoom);
         }
-        self.spare_bytes.fetch_add(bytes, Ordering::AcqRel);
         Ok(())
     }
 
@@ -185,9 +200,14 @@ impl Holder {
         self.memory.state.lock().admission.held(self.id)
     }
 
-    /// What may be held by all before everybody has to wait.
-    pub fn limit_bytes(&self) -> u64 {
-        self.memory.state.lock().admission.limit()
+    /// The most that a single request may hold, even with the overdraft.
+    pub fn request_bytes_max(&self) -> u64 {
+        self.memory.request_bytes_max
+    }
+
+    /// Whether others wait for the overdraft that this holder has.
+    pub fn blocks_others(&self) -> bool {
+        self.is_used() && self.memory.state.lock().admission.blocks_others(self.lane, self.id)
     }
 
     /// For whom it holds something.
@@ -227,20 +247,26 @@ impl Holder {
 impl Drop for Holder {
     fn drop(&mut self) {
         if self.is_used() {
-            // No share is left, but what was reserved may be, and what was granted to a wait that nobody ended.
+            // No share is left, but a reservation may be.
             self.release(u64::MAX);
         }
     }
 }
 
 /// Ends a wait that is over, or of which nobody wants to know any more.
-struct Waiting<'a>(&'a Holder);
+struct Waiting<'a> {
+    holder: &'a Holder,
+    bytes: u64,
+}
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        let Holder { memory, id, .. } = self.0;
+        let Holder { memory, id, spare_bytes, .. } = self.holder;
         memory.change(|admission| admission.give_up(*id));
-        memory.state.lock().hearing.remove(id);
+        // A grant may arrive just as the wait is abandoned. It becomes a reservation, so that `give_back` releases it.
+        if memory.state.lock().hearing.remove(id).is_none() {
+            spare_bytes.fetch_add(self.bytes, Ordering::AcqRel);
+        }
     }
 }
 
@@ -338,6 +364,20 @@ mod tests {
         drop((first, overdraft, second, third));
         let stats = memory.stats();
         assert_eq!((stats.used_bytes, stats.waiting, stats.waits, stats.refusals), (0, 0, 2, 0));
+    }
+
+    #[tokio::test]
+    async fn a_grant_to_an_abandoned_wait_can_be_given_back() {
+        let memory = Memory::new(100);
+        let [first, second] = [(); 2].map(|()| memory.holder(Lane::Client));
+        first.reserve(200).await.unwrap();
+        let mut waiting = Box::pin(second.reserve(300));
+        assert!(tokio::time::timeout(Duration::ZERO, &mut waiting).await.is_err() && first.blocks_others());
+        first.give_back();
+        drop(waiting);
+        assert_eq!(used(&memory), 300);
+        second.give_back();
+        assert_eq!(used(&memory), 0);
     }
 
     #[tokio::test]

@@ -5,10 +5,10 @@ use super::cluster::CLUSTER_FILE;
 use super::start::StartError;
 use super::{COUNTS_FILE, FLUSHES_FILE, TREES_FILE};
 use crate::causality::Hlc;
-use crate::command::process::{cache_bytes, index_bytes};
 use crate::config::{AppendFsync, Config, StorageEngine};
 use crate::env::spawn_blocking;
 use crate::gossip::state::ClusterState;
+use crate::memory::sizes::Sizes;
 #[cfg(feature = "simulation")]
 use crate::mutation::{Mutation, is_broken};
 use crate::repair::flush_purge::PURGED_FILE;
@@ -37,8 +37,8 @@ pub(super) fn engine(config: &Config) -> EngineChoice {
         StorageEngine::Fjall => {
             // An eighth for blocks of tables, five sixteenths for records: the system keeps files in memory, too, so that a
             // missing record costs far more than a missing block. The rest goes to the gaps between them, as measured.
-            let bytes = cache_bytes(config.cache_bytes);
-            let settings = DiskSettings::caching(bytes / 8, bytes / 16 * 5);
+            let Sizes { cache_bytes: bytes, unflushed_bytes, .. } = Sizes::of(config);
+            let settings = DiskSettings::sized(bytes / 8, bytes / 16 * 5, unflushed_bytes);
             let settings = DiskSettings { checkpoint: Some(Checkpoint::default()), ..settings };
             EngineChoice::Disk(match config.memtable_bytes {
                 0 => settings,
@@ -50,6 +50,7 @@ pub(super) fn engine(config: &Config) -> EngineChoice {
 }
 
 pub(super) async fn open_storage(engine: EngineChoice, config: &Config) -> Result<Opened, StartError> {
+    let sizes = Sizes::of(config);
     let settings = open::Settings {
         dir: config.dir.clone(),
         cluster: config.cluster_name.clone(),
@@ -59,7 +60,8 @@ pub(super) async fn open_storage(engine: EngineChoice, config: &Config) -> Resul
             fsync: fsync(config.appendfsync),
             free_bytes_min: config.free_space_min_bytes,
             stall_max: Duration::from_millis(config.request_timeout_ms),
-            index_bytes: index_bytes(config),
+            index_bytes: sizes.index_bytes,
+            queued_bytes_max: sizes.queued_bytes,
             ..StoreSettings::default()
         },
     };

@@ -15,7 +15,7 @@ use crate::command::{Server, failure};
 use crate::config::Config;
 use crate::env::Instant;
 use crate::env::net::is_gone;
-use crate::memory::{LARGE_BYTES, NoRoom, Share};
+use crate::memory::{Holder, LARGE_BYTES, NoRoom, Share};
 use crate::message::operation::Failure;
 use crate::peer::outbox::Size;
 use crate::resp::reply::Reply;
@@ -34,6 +34,9 @@ use tokio::sync::{Mutex, watch};
 
 /// How often a connection that waits in a command looks whether its client is still there.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
+
+/// A connection that waits in a command is closed once it has blocked other clients' memory for this many checks in a row.
+const BLOCKING_LOOKS_MAX: u32 = 5;
 
 /// How long a command that waits may go on when the node stops.
 const LAST_CHANCE: Duration = Duration::from_secs(1);
@@ -218,7 +221,8 @@ impl Connection {
         }
         self.server.coordinator.writable(Size::Short).await;
         loop {
-            let presence = Watched::new(&mut self.writer, &self.stop);
+            let holder = self.session.ration.holder.clone();
+            let presence = Watched::new(&mut self.writer, &self.stop, Some(holder));
             let count = self.requests.len();
             let ran = batch::run(&self.server, &mut self.session, &mut self.requests, &presence).await;
             if let Some(ended) = presence.ended() {
@@ -233,7 +237,8 @@ impl Connection {
             self.let_go();
             // None is left, but for those that a pause holds up, or large values before them did.
             let Some(held) = self.requests.first() else { return Ok(()) };
-            let presence = Watched::new(&mut self.writer, &self.stop);
+            // A pause is the operator's choice, so the client is not closed for the memory that it holds meanwhile.
+            let presence = Watched::new(&mut self.writer, &self.stop, None);
             if !batch::released(&self.server, &self.session, held, &presence).await {
                 return Err(Ended::Closed);
             }
@@ -248,10 +253,11 @@ impl Connection {
         if !self.session.ration.holder.is_used() {
             return;
         }
-        match self.incoming {
-            Some(_) => self.session.ration.renew(),
+        // Dropping the ration would not release its reservation: writes that are remembered for WAIT keep it alive.
+        self.session.ration.renew();
+        if self.incoming.is_none() {
             // What is still on its way to other nodes counts for the old one.
-            None => self.session.ration = self.server.coordinator.ration(),
+            self.session.ration = self.server.coordinator.ration();
         }
     }
 
@@ -263,6 +269,7 @@ impl Connection {
             let holder = self.session.ration.holder.clone();
             let reserved = tokio::select! {
                 biased;
+                () = std::future::ready(()), if 2 * coming > holder.request_bytes_max() => Err(NoRoom),
                 // For the request, and for what is made of it.
                 reserved = holder.reserve(2 * (coming - has)) => reserved,
                 () = self.session.client.killed() => return Err(Ended::Asked),
@@ -353,11 +360,13 @@ struct Watched<'a> {
     writer: Mutex<(&'a mut ReplyWriter, Option<Ended>)>,
     /// Cloned only by who waits: the count of receivers is shared by all connections.
     stop: &'a watch::Receiver<bool>,
+    /// The memory of the batch. A command such as WAIT may never end, and must not keep other clients waiting for it.
+    holder: Option<Arc<Holder>>,
 }
 
 impl<'a> Watched<'a> {
-    fn new(writer: &'a mut ReplyWriter, stop: &'a watch::Receiver<bool>) -> Watched<'a> {
-        Watched { writer: Mutex::new((writer, None)), stop }
+    fn new(writer: &'a mut ReplyWriter, stop: &'a watch::Receiver<bool>, holder: Option<Arc<Holder>>) -> Watched<'a> {
+        Watched { writer: Mutex::new((writer, None)), stop, holder }
     }
 
     /// Why the connection has to end, if it has to.
@@ -368,7 +377,7 @@ impl<'a> Watched<'a> {
 
 impl Presence for Watched<'_> {
     async fn gone(&self) {
-        let mut stop = self.stop.clone();
+        let (mut stop, mut blocking_looks) = (self.stop.clone(), 0);
         loop {
             let stops = tokio::select! {
                 biased;
@@ -379,7 +388,14 @@ impl Presence for Watched<'_> {
                 tokio::time::sleep(LAST_CHANCE).await;
                 return;
             }
-            if is_gone(self.writer.lock().await.0.stream.tcp()).await {
+            let (writer, ended) = &mut *self.writer.lock().await;
+            if is_gone(writer.stream.tcp()).await {
+                return;
+            }
+            let is_blocking = self.holder.as_deref().is_some_and(Holder::blocks_others);
+            blocking_looks = if is_blocking { blocking_looks + 1 } else { 0 };
+            if blocking_looks == BLOCKING_LOOKS_MAX {
+                *ended = Some(Ended::InTheWay);
                 return;
             }
         }

@@ -3,6 +3,8 @@
 //! Contract: numbers come from /proc; where there is none they are 0, and never an error.
 
 use crate::config::Config;
+use crate::memory::allowed;
+use crate::memory::sizes::Sizes;
 use std::fs::read_to_string;
 
 /// Bytes in a page, as Linux counts memory in /proc/self/statm on the machines we run on.
@@ -73,60 +75,24 @@ pub fn system() -> String {
         .join(" ")
 }
 
-/// The least memory for reading that is taken unasked.
-const CACHE_BYTES_LEAST: u64 = 64 << 20;
-
 /// All memory of the machine, in bytes.
 pub fn machine_bytes() -> u64 {
-    let info = read_to_string("/proc/meminfo").unwrap_or_default();
-    let line = info.lines().find_map(|line| line.strip_prefix("MemTotal:"));
-    line.and_then(|line| field(line, 0)).unwrap_or(0) * 1024
+    allowed::machine_bytes().unwrap_or(0)
 }
 
-/// Bytes of memory for reading: what `cache-bytes` says, or a quarter of what this process may use.
+/// Bytes of memory for reading, when `cache-bytes` has this value.
 pub fn cache_bytes(cache_bytes: u64) -> u64 {
-    match cache_bytes {
-        0 => (allowed_bytes() / 4).max(CACHE_BYTES_LEAST),
-        bytes => bytes,
-    }
+    Sizes::of(&Config { cache_bytes, ..Config::default() }).cache_bytes
 }
 
-/// The least memory for indexes that is taken unasked: one of a million short members fits in.
-const INDEX_BYTES_LEAST: u64 = 256 << 20;
-
-/// Bytes of memory for the indexes of long collections: what `index-bytes` says, or half of what there is for reading.
+/// Bytes of memory for the indexes of large collections.
 pub fn index_bytes(config: &Config) -> u64 {
-    match config.index_bytes {
-        0 => (cache_bytes(config.cache_bytes) / 2).max(INDEX_BYTES_LEAST),
-        bytes => bytes,
-    }
+    Sizes::of(config).index_bytes
 }
 
-/// Large values that are being read, written or sent have a share of so many parts of that, beside it.
-const LARGE_VALUE_SHARE: u64 = 2;
-
-/// Bytes of memory for large values on their way: half of what there is for reading.
-pub fn large_value_bytes(configured: u64) -> u64 {
-    (cache_bytes(configured) / LARGE_VALUE_SHARE).max(CACHE_BYTES_LEAST)
-}
-
-/// The machine's memory, or less where the process is confined (a container, a service with a limit, `ulimit -v`).
-fn allowed_bytes() -> u64 {
-    let groups = read_to_string("/proc/self/cgroup").unwrap_or_default();
-    // Inside a container its own group is the root.
-    let own = groups.lines().filter_map(|line| line.strip_prefix("0::/")).map(|group| format!("{group}/"));
-    let limits = own.chain([String::new()]).filter_map(|group| {
-        let limit = read_to_string(format!("/sys/fs/cgroup/{group}memory.max")).ok()?;
-        limit.trim().parse().ok()
-    });
-    limits.chain(address_space_bytes()).fold(machine_bytes(), u64::min)
-}
-
-/// `ulimit -v`.
-fn address_space_bytes() -> Option<u64> {
-    let limits = read_to_string("/proc/self/limits").ok()?;
-    let line = limits.lines().find_map(|line| line.strip_prefix("Max address space"))?;
-    field(line, 0)
+/// Bytes of memory for large values, when `cache-bytes` has this value.
+pub fn large_value_bytes(cache_bytes: u64) -> u64 {
+    Sizes::of(&Config { cache_bytes, ..Config::default() }).large_value_bytes
 }
 
 fn field(text: &str, place: usize) -> Option<u64> {
@@ -141,8 +107,7 @@ mod tests {
     fn the_process_has_a_size_below_its_peak_and_the_machine() {
         assert!(resident_bytes() > 1 << 20);
         assert!(resident_peak_bytes() <= machine_bytes());
-        assert!(allowed_bytes() <= machine_bytes() && cache_bytes(0) >= CACHE_BYTES_LEAST);
-        assert_eq!(cache_bytes(7), 7);
+        assert!(allowed::allowed_bytes() <= machine_bytes());
         let before = cpu();
         let after = cpu();
         assert!(after.system >= before.system && after.user >= before.user);

@@ -351,9 +351,7 @@ impl Op {
                 read_op.failed(&self.key, (node, true), at, ctx, outbound);
             }
             (OpState::Get(_), Answer::Refused(Refusal::Long)) if !self.decided && !ctx.expects_long() => {
-                self.state = OpState::Over;
-                self.ended = Some(Ended::Outcome(Outcome::Crowded));
-                self.decided = true;
+                self.conclude(Outcome::Crowded);
             }
             (OpState::Get(read_op), Answer::Refused(Refusal::Long)) if !self.decided => {
                 let read = (std::mem::replace(&mut read_op.purpose, Purpose::Show), read_op.machine.needed());
@@ -454,7 +452,8 @@ impl Op {
     /// one may not have heard of a flush yet.
     pub fn end(&mut self, mut outcome: Outcome, ctx: &Ctx<'_>) {
         let is_shown = matches!(outcome, Outcome::Got(_) | Outcome::Looked(_));
-        if matches!(self.state, OpState::Get(_) | OpState::Look(_)) && (self.decided || !is_shown) {
+        let is_taken_over = matches!(self.state, OpState::Get(_) | OpState::Look(_) | OpState::Over);
+        if is_taken_over && (self.decided || !is_shown) {
             return;
         }
         // An older release sends whole objects.
@@ -480,6 +479,15 @@ impl Op {
             if written.is_none() {
                 *w = 0;
             }
+        }
+        self.conclude(outcome);
+    }
+
+    /// Records the outcome. A read drops its copies and ignores late answers: the batch may be remembered for WAIT indefinitely, and must not hold
+    /// memory for large values meanwhile.
+    fn conclude(&mut self, outcome: Outcome) {
+        if matches!(self.state, OpState::Get(_) | OpState::Look(_)) {
+            self.state = OpState::Over;
         }
         self.ended = Some(Ended::Outcome(outcome));
         self.decided = true;
@@ -508,8 +516,7 @@ impl Op {
             }
             OpState::Away { .. } | OpState::Continued(_) | OpState::Over => Failure::ForwardLost,
         };
-        self.ended = Some(Ended::Outcome(Outcome::Failed(failure)));
-        self.decided = true;
+        self.conclude(Outcome::Failed(failure));
     }
 
     /// Draws the outcome as soon as the machine has a verdict.
@@ -530,8 +537,7 @@ impl Op {
             OpState::Get(_) | OpState::Look(_) | OpState::Away { .. } | OpState::Continued(_) | OpState::Over => None,
         };
         let Some(outcome) = outcome else { return };
-        self.decided = true;
-        self.ended = Some(Ended::Outcome(outcome));
+        self.conclude(outcome);
     }
 }
 

@@ -22,9 +22,6 @@ const FIRST_BYTES: u64 = 8 << 20;
 /// By how much the ration grows when it was too small for a single request.
 const GROWTH: u64 = 8;
 
-/// As much a single request may have, even if the node allows less for all: the largest request, and the largest value beside it.
-const ALONE_BYTES_MIN: u64 = (1024 + 512) << 20;
-
 /// What even a slow network and disk take in a millisecond (16 MB/s).
 const BYTES_PER_MS_MIN: u64 = 16 << 10;
 
@@ -141,7 +138,7 @@ impl Ration {
     pub async fn widen(&self, got_on: bool) -> bool {
         let wanted = self.wanted_bytes.swap(0, Relaxed);
         let most = if got_on { FIRST_BYTES } else { self.most_bytes.load(Relaxed).saturating_mul(GROWTH) };
-        let alone_max = self.holder.limit_bytes().max(ALONE_BYTES_MIN);
+        let alone_max = self.holder.request_bytes_max();
         self.holder.give_back();
         let left = alone_max.saturating_sub(self.holder.held_bytes());
         let most = most.max(wanted).min(left);
@@ -221,6 +218,6 @@ mod tests {
                 break held.len();
             }
         };
-        assert_eq!(widened as u64, ALONE_BYTES_MIN / (100 << 20));
+        assert_eq!(widened as u64, memory.request_bytes_max() / (100 << 20));
     }
 }

@@ -61,9 +61,15 @@ impl Default for DiskSettings {
 impl DiskSettings {
     /// So many bytes for cached blocks, and so many for records read or written lately.
     pub fn caching(cache_bytes: u64, record_cache_bytes: u64) -> DiskSettings {
+        DiskSettings::sized(cache_bytes, record_cache_bytes, UNFLUSHED_BYTES)
+    }
+
+    /// As [`DiskSettings::caching`], with at most `unflushed_bytes` reserved for memtables beside the cached records.
+    pub fn sized(cache_bytes: u64, record_cache_bytes: u64, unflushed_bytes: u64) -> DiskSettings {
+        let unflushed_bytes = unflushed_bytes.min(UNFLUSHED_BYTES);
         let value_bytes = record_cache_bytes / VALUE_SHARE;
-        let record_bytes = record_cache_bytes - value_bytes + UNFLUSHED_BYTES;
-        let (least, most) = MEMTABLE_BYTES;
+        let record_bytes = record_cache_bytes - value_bytes + unflushed_bytes;
+        let (least, most) = (unflushed_bytes / (FULL_TABLES_MAX as u64 + 1), MEMTABLE_BYTES.1);
         let memtable_bytes = (record_bytes / MEMTABLE_SHARE).clamp(least, most);
         DiskSettings { cache_bytes, record_bytes, value_bytes, memtable_bytes, checkpoint: None }
     }
