@@ -10,6 +10,7 @@
 //! # Invariants
 //! No node but the root is empty, all leaves lie equally deep, and each branch knows how many entries lie under each child. Above a node without a page none has one.
 
+mod bulk_load;
 mod eviction;
 mod node;
 mod page;

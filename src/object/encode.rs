@@ -25,12 +25,13 @@
 
 use super::lifetime::Register;
 use super::members::Name;
-use super::value::{KINDS, Value};
+use super::value::{Held, KINDS, Value};
 use super::{Object, Sibling};
 use crate::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::codec::{Damaged, Reader, put_bytes, put_count, put_i64, put_u8, put_u32, put_u64};
 use crate::collection::Kind;
 use bytes::Bytes;
+use std::ops::Range;
 
 pub(super) const VERSION: u8 = 1;
 pub(super) const VERSION_OF_MEMBERS: u8 = 2;
@@ -108,6 +109,67 @@ impl<V: Value> Object<V> {
             Sibling::read(&context, has_members, reader, &mut siblings)?;
         }
         Ok(Object { context, siblings, lifetime })
+    }
+}
+
+/// Passes the dot of each sibling in an encoded object to `see`. A collection is not decoded as a whole for this.
+pub fn for_each_dot(object: &Bytes, mut see: impl FnMut(&Dot)) -> Result<(), Damaged> {
+    if object.first() == Some(&VERSION_OF_MEMBERS) {
+        return Siblings::of(object)?.1.for_each(|sibling, _| see(&sibling.dot));
+    }
+    Object::<Bytes>::decode(object)?.siblings.iter().for_each(|sibling| see(&sibling.dot));
+    Ok(())
+}
+
+/// The siblings in the encoding of a collection, decoded one at a time.
+pub(super) struct Siblings<'a> {
+    bytes: &'a Bytes,
+    context: Context,
+    count: usize,
+    /// The position of the first sibling.
+    first: usize,
+}
+
+impl<'a> Siblings<'a> {
+    /// Splits the encoding of a collection into an object without siblings, and the siblings.
+    pub(super) fn of(bytes: &'a Bytes) -> Result<(Object<Held>, Siblings<'a>), Damaged> {
+        let mut reader = Reader::over(bytes);
+        if reader.u8()? != VERSION_OF_MEMBERS {
+            return Err(Damaged::Malformed("version of a collection"));
+        }
+        let lifetime = read_lifetime(&mut reader)?;
+        let context: Context = read_entries(&mut reader)?.iter().map(entry).collect();
+        let count = reader.count(SIBLING_BYTES_MIN)?;
+        let empty = Object { context: context.clone(), siblings: Vec::new(), lifetime };
+        Ok((empty, Siblings { bytes, context, count, first: bytes.len() - reader.remaining() }))
+    }
+
+    /// Passes each sibling to `see`, with the positions of its bytes. Fails where [`Object::decode`] would.
+    pub(super) fn for_each(&self, mut see: impl FnMut(&Sibling<Held>, Range<usize>)) -> Result<(), Damaged> {
+        let (mut reader, mut last) = (self.reader_at(self.first), Vec::with_capacity(2));
+        for _ in 0..self.count {
+            let from = self.bytes.len() - reader.remaining();
+            Sibling::read(&self.context, true, &mut reader, &mut last)?;
+            if last.len() > 1 {
+                last.swap_remove(0);
+            }
+            see(&last[0], from..self.bytes.len() - reader.remaining());
+        }
+        reader.finish()
+    }
+
+    /// The sibling at a position. `register_at` is the position of the sibling that spells out its expiry register, which may be itself.
+    pub(super) fn at(&self, at: usize, register_at: usize) -> Result<Sibling<Held>, Damaged> {
+        let mut read = Vec::with_capacity(2);
+        if register_at != at {
+            Sibling::read(&self.context, true, &mut self.reader_at(register_at), &mut read)?;
+        }
+        Sibling::read(&self.context, true, &mut self.reader_at(at), &mut read)?;
+        Ok(read.swap_remove(read.len() - 1))
+    }
+
+    fn reader_at(&self, at: usize) -> Reader<'a> {
+        Reader::within(&self.bytes[at..], self.bytes)
     }
 }
 

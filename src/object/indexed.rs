@@ -73,10 +73,30 @@ impl Indexed {
 
     /// The same for who still needs the object.
     pub fn of_object(object: &Object<Held>, actor_epoch: Option<Hlc>) -> Option<Indexed> {
+        let mut indexed = Indexed::without_siblings(object, actor_epoch)?;
+        let kind = indexed.kind;
+        let key = |sibling| entry::key(kind, name_of(sibling).unwrap_or_default());
+        let mut siblings: Vec<_> = object.siblings.iter().map(|sibling| (key(sibling), sibling)).collect();
+        // In their order they take little time, and little room.
+        siblings.sort_unstable_by_key(|(key, _)| *key);
+        for (_, sibling) in siblings {
+            indexed.put_unscored(sibling)?;
+        }
+        if kind == Kind::SortedSet {
+            let mut scores = Vec::with_capacity(indexed.len());
+            indexed.members.for_each(|entry| scores.push(indexed.scored_pair(entry)))?;
+            scores.sort_unstable_by(|one, other| one.0.cmp(&other.0).then_with(|| one.1.name().cmp(other.1.name())));
+            indexed.scores = scores.into_iter().collect();
+        }
+        Some(indexed)
+    }
+
+    /// The index of an object before any of its siblings is added.
+    fn without_siblings(object: &Object<Held>, actor_epoch: Option<Hlc>) -> Option<Indexed> {
         let kind = object.siblings.iter().find_map(Sibling::kind)?;
         let lowest = object.siblings.first()?.dot.hlc;
         let newest = object.deadlines().newest();
-        let mut indexed = Indexed {
+        Some(Indexed {
             actor_epoch,
             kind,
             seen: object.seen(),
@@ -93,21 +113,7 @@ impl Indexed {
             changes: 0,
             bytes: Object::<Held> { context: object.context.clone(), ..Object::default() }.encoded_bytes(),
             context: object.context.clone(),
-        };
-        let key = |sibling| entry::key(kind, name_of(sibling).unwrap_or_default());
-        let mut siblings: Vec<_> = object.siblings.iter().map(|sibling| (key(sibling), sibling)).collect();
-        // In their order they take little time, and little room.
-        siblings.sort_unstable_by_key(|(key, _)| *key);
-        for (_, sibling) in siblings {
-            indexed.put_unscored(sibling)?;
-        }
-        if kind == Kind::SortedSet {
-            let mut scores = Vec::with_capacity(indexed.len());
-            indexed.members.for_each(|entry| scores.push(indexed.scored_pair(entry)))?;
-            scores.sort_unstable_by(|one, other| one.0.cmp(&other.0).then_with(|| one.1.name().cmp(other.1.name())));
-            indexed.scores = scores.into_iter().collect();
-        }
-        Some(indexed)
+        })
     }
 
     /// The record that says the same; `None` if it [has failed](Indexed::has_failed).
@@ -530,6 +536,7 @@ fn order(score: &[u8]) -> u64 {
 }
 
 pub mod difference;
+pub mod encoded;
 mod entry;
 mod expiry;
 mod gc;

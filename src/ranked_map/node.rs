@@ -67,6 +67,12 @@ impl Around {
     pub(super) const ROOT: Around = Around { from: None, to: None };
 }
 
+/// The shortest separator between two neighbouring entries.
+pub(super) fn separator<T: Entry>((before, lower): (u64, &T), (number, upper): (u64, &T)) -> Separator {
+    let common = lower.name().iter().zip(upper.name()).take_while(|(one, other)| one == other).count();
+    (number, if before < number { Bytes::new() } else { Bytes::copy_from_slice(&upper.name()[..=common]) })
+}
+
 fn size_of_entries<T: Entry>(bytes: usize, entries: usize) -> Size {
     Size { bytes, memory_bytes: bytes + entries * T::MEMORY_BYTES }
 }
@@ -120,15 +126,12 @@ impl<T: Entry> Leaf<T> {
             _ if put == last && around.to.is_none() => last,
             _ => self.middle().clamp(1, last),
         };
-        let ((before, lower), (number, upper)) = (self.at(at - 1), self.at(at));
-        let common = lower.name().iter().zip(upper.name()).take_while(|(one, other)| one == other).count();
-        // The shortest that tells them apart.
-        let name = if before < number { Bytes::new() } else { Bytes::copy_from_slice(&upper.name()[..=common]) };
+        let separator = separator(self.at(at - 1), self.at(at));
         let upper = Leaf::of(self.numbers.split_off(at), self.entries.split_off(at));
         self.bytes -= upper.bytes;
         self.numbers.shrink_to(LEAF_ENTRIES_MAX + 1);
         self.entries.shrink_to(LEAF_ENTRIES_MAX + 1);
-        Some(Child::dirty((number, name), Node::Leaf(upper)))
+        Some(Child::dirty(separator, Node::Leaf(upper)))
     }
 
     /// How many entries have half of its bytes.
@@ -244,7 +247,7 @@ impl<T: Entry> Child<T> {
         Child::dirty(Separator::default(), Node::Leaf(Leaf::of(VecDeque::new(), VecDeque::new())))
     }
 
-    fn dirty(separator: Separator, node: Node<T>) -> Child<T> {
+    pub(super) fn dirty(separator: Separator, node: Node<T>) -> Child<T> {
         Child { separator, length: node.length(), page: None, node: Arc::new(node).into(), is_used: true.into() }
     }
 

@@ -166,6 +166,25 @@ proptest! {
     }
 }
 
+#[test]
+fn a_bulk_load_makes_the_same_map_as_inserting() {
+    for (entries, bytes) in [(0, 20), (1, 20), (129, 20), (3000, 20), (3000, 900), (65, 12_000)] {
+        let number = |key: u16| u64::from(key / 300);
+        let mut naive: BTreeMap<u16, Item> = (0..entries).map(|key: u16| (key, (key.to_be_bytes(), bytes))).collect();
+        let (mut next, mut unwritten) = (0, Vec::new());
+        let sorted = naive.iter().map(|(key, item)| (number(*key), *item));
+        let map = RankedMap::bulk_load(sorted, &mut next, &mut |page| unwritten.push(page));
+        let mut paged = Paged { next, ..Paged::of(map) };
+        paged.pages.write(unwritten, &[]);
+        check(&paged.map, &naive);
+        for key in (0..entries).filter(|key| key % 5 > 0) {
+            assert_eq!(paged.map.remove((number(key), &key.to_be_bytes())), naive.remove(&key));
+        }
+        check_node(&paged.map.root, None);
+        check(&paged.write_back(), &naive);
+    }
+}
+
 fn filled(entries: u16, bytes: u32) -> Paged {
     Paged::of((0..entries).map(|key| (key.into(), (key.to_be_bytes(), bytes))).collect())
 }

@@ -12,6 +12,7 @@ mod overwrite;
 use super::Replica;
 use super::clock::FUTURE_MS_MAX;
 use super::slot_counter::KeyState;
+use super::summary::backfill::Share;
 use crate::causality::token::ENTRIES_MAX;
 use crate::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::key::StorageKey;
@@ -408,13 +409,14 @@ impl Replica {
         (before, digest): (&Object<Held>, Digest),
         (after, new_digest): (&Object<Held>, Option<Digest>),
     ) {
-        if self.backfill.counts(key, after) {
+        let new_digest = || new_digest.unwrap_or_else(|| after.digest(key));
+        if self.backfill.counts_share(key, || Share::with(after, new_digest())) {
             let was = KeyState::of(before);
             if was.lapses() && self.expired.is_watched() {
                 self.expired.note(key, before, after, self.clock.now_ms());
             }
             self.counts.change(key, was, KeyState::of(after));
-            self.trees.replace(key, digest, new_digest.unwrap_or_else(|| after.digest(key)));
+            self.trees.replace(key, digest, new_digest());
             self.gc_candidates.change(before, after);
         }
         self.flushes.seen.note(key.database(), after, self.tag);

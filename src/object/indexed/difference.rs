@@ -46,6 +46,26 @@ fn bucket(dot: &Dot, buckets: usize) -> usize {
     (xxh3_64(&dot.hlc.0.to_le_bytes()) % buckets as u64) as usize
 }
 
+/// Adds a member's digest to the sum of its bucket, if `context` covers the member.
+pub(super) fn add_to_bucket(sums: &mut [u64], context: &Context, dot: &Dot, digest: u128) {
+    if context.covers(dot) {
+        let sum = &mut sums[bucket(dot, sums.len())];
+        *sum = sum.wrapping_add(digest as u64);
+    }
+}
+
+/// Whether the sums fail to show that both replicas hold a member.
+pub(super) fn is_disputed(dot: &Dot, asked: &Outline, differs: &[bool]) -> bool {
+    !asked.context.covers(dot) || differs[bucket(dot, differs.len())]
+}
+
+impl Outline {
+    /// For each bucket, whether another replica's sum differs from this one's.
+    pub(super) fn differs_from(&self, sums: &[u64]) -> Vec<bool> {
+        sums.iter().zip(&self.sums).map(|(other, own)| own != other).collect()
+    }
+}
+
 impl Indexed {
     /// What to ask another replica with. Looks at every member; `None` if one could not be read.
     pub fn outline(&self, key: &StorageKey) -> Option<Outline> {
@@ -58,13 +78,22 @@ impl Indexed {
         if !self.can_merge(asked.summary.newest) {
             return None;
         }
-        let sums = self.sums(&asked.context, asked.sums.len())?;
-        let differs: Vec<bool> = sums.iter().zip(&asked.sums).map(|(own, other)| own != other).collect();
-        let mut siblings = self.disputed(asked, &differs)?;
+        let differs = asked.differs_from(&self.sums(&asked.context, asked.sums.len())?);
+        let disputed = self.disputed(asked, &differs)?;
+        Some(self.difference_of(key, differs, disputed))
+    }
+
+    /// The difference that carries these members.
+    pub(super) fn difference_of(
+        &self,
+        key: &StorageKey,
+        differs: Vec<bool>,
+        mut siblings: Vec<Sibling<Held>>,
+    ) -> Difference {
         siblings.extend(self.tombstones.iter().cloned());
         siblings.sort_unstable_by_key(|sibling| sibling.dot);
         let part = Object { context: self.context.clone(), siblings, lifetime: self.lifetime };
-        Some(Difference { summary: self.summary(key), differs, part })
+        Difference { summary: self.summary(key), differs, part }
     }
 
     /// Takes in the answer to an outline of this replica. Gives what that has changed here, or `None` as [`Indexed::apply`] does.
@@ -103,12 +132,7 @@ impl Indexed {
     /// The sums of the members that a context covers.
     fn sums(&self, context: &Context, buckets: usize) -> Option<Vec<u64>> {
         let mut sums = vec![0u64; buckets];
-        let mut add = |dot: &Dot, digest: u128| {
-            if context.covers(dot) {
-                let sum = &mut sums[bucket(dot, buckets)];
-                *sum = sum.wrapping_add(digest as u64);
-            }
-        };
+        let mut add = |dot: &Dot, digest: u128| add_to_bucket(&mut sums, context, dot, digest);
         self.members.for_each(|entry| add(&entry.dot, entry.digest()))?;
         self.rivals.iter().for_each(|rival| add(&rival.dot, rival.digest()));
         Some(sums)
@@ -116,6 +140,6 @@ impl Indexed {
 
     /// The members of which the sums do not show that both hold them.
     fn disputed(&self, asked: &Outline, differs: &[bool]) -> Option<Vec<Sibling<Held>>> {
-        self.siblings_where(|dot| !asked.context.covers(dot) || differs[bucket(dot, differs.len())])
+        self.siblings_where(|dot| is_disputed(dot, asked, differs))
     }
 }

@@ -5,9 +5,10 @@
 
 use super::Indexed;
 use crate::causality::{Context, Dot, Hlc};
-use crate::object::Object;
 use crate::object::delta::{Delta, Removed};
 use crate::object::gc::GcBounds;
+use crate::object::value::Held;
+use crate::object::{Object, Sibling};
 use std::collections::BTreeSet;
 
 /// So many context entries are not worth reading all members to see which of them are needed.
@@ -18,6 +19,16 @@ impl Indexed {
     pub fn collectable_from(&self) -> Option<Hlc> {
         let from = if self.tombstones.is_empty() { Hlc::from_ms(self.expiry()?) } else { Hlc(0) };
         Some(self.highest().max(from))
+    }
+
+    /// Whether [`Object::drop_stable`] would take out any sibling. Returns `None` if a page could not be read.
+    pub fn has_stable(&self, gc_watermark: Hlc, may: impl Fn(&Dot) -> bool) -> Option<bool> {
+        let goes = |sibling: &Sibling<Held>| sibling.highest() <= gc_watermark && may(&sibling.dot);
+        let mut is_any = self.rivals.iter().chain(&self.tombstones).any(goes);
+        if self.lowest <= gc_watermark {
+            self.members.for_each(|entry| is_any = is_any || goes(&entry.sibling(self.kind)))?;
+        }
+        Some(is_any)
     }
 
     /// Forgets what is settled, and gives the change. `None` if the whole has to be judged, and nothing was changed.

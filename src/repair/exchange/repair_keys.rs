@@ -125,10 +125,8 @@ async fn look_again(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<Vec<Differ
     let gc_watermark = replica.gc_watermark().max(Hlc(1));
     let known = spawn_blocking(move || {
         let known = |key: StorageKey| {
-            let indexed = replica.summary_indexed(&key, replica.clock.now_ms()).map(|summary| summary.digest);
             // A damaged record is as good as none: whatever the other holds replaces it.
-            let digest = || replica.peek(&key).map_or(Digest(0), |copy| copy.digest(&key));
-            let digest = indexed.unwrap_or_else(digest);
+            let digest = own_digest(&replica, &key).map_or(Digest(0), |(digest, _)| digest);
             (key, digest)
         };
         keys.into_iter().map(known).collect::<Vec<_>>()
@@ -152,12 +150,18 @@ async fn look_again(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<Vec<Differ
     Ok(differing)
 }
 
+/// The digest of this node's copy, and whether the copy is empty; `None` if it is damaged. A large collection is not read for this.
+fn own_digest(replica: &Replica, key: &StorageKey) -> Option<(Digest, bool)> {
+    let indexed = replica.summary_indexed(key, replica.clock.now_ms()).map(|summary| (summary.digest, false));
+    indexed.or_else(|| replica.peek(key).ok().map(|copy| (copy.digest(key), copy.is_empty())))
+}
+
 /// Takes in what the other holds.
 fn merge(replica: &Arc<Replica>, differing: Vec<Differing>, conflict: Conflict) -> Result<Merged, Broken> {
     let mut merged =
         Merged { batch: Batch::new(), changed: 0, give: Vec::new(), gc_watermark: replica.gc_watermark_sent() };
     for Differing { key, theirs, gc_watermark } in differing {
-        let before = replica.peek(&key).map(|copy| copy.digest(&key));
+        let before = own_digest(replica, &key);
         let digest = theirs.as_ref().map(|theirs| theirs.digest(&key));
         if let Some(theirs) = theirs.filter(|theirs| !theirs.is_empty()) {
             replica.merge(&mut merged.batch, &key, theirs, gc_watermark, conflict, None).map_err(|refusal| {
@@ -169,12 +173,11 @@ fn merge(replica: &Arc<Replica>, differing: Vec<Differing>, conflict: Conflict) 
             })?;
         }
         // Damaged here and absent there: nothing to be done between these two.
-        let Ok(copy) = replica.peek(&key) else { continue };
-        let after = copy.digest(&key);
-        let changed = before != Ok(after);
+        let Some((after, is_empty)) = own_digest(replica, &key) else { continue };
+        let changed = before.is_none_or(|(before, _)| before != after);
         merged.changed += u64::from(changed);
         if digest != Some(after)
-            && !copy.is_empty()
+            && !is_empty
             && let Some(object) = replica.object_now(&key)
         {
             merged.give.push((key, object, changed));

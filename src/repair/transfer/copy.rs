@@ -9,7 +9,6 @@ use crate::merkle::tree::Run;
 use crate::message::change::Progress;
 use crate::message::data::Refusal;
 use crate::message::rebuild::{Page, RebuildRequest};
-use crate::object::Object;
 use crate::peer::link::Link;
 use crate::repair::exchange::compare::{self, Direction};
 use crate::repair::{ASKED_MAX, COPIES_TIMEOUT};
@@ -244,8 +243,11 @@ async fn stream(
                 return Err(format!("{} has lost copies itself, and fills up", node.address()));
             }
             let (last, more) = (page.objects.last().map(|(key, _)| key.clone()), page.more);
+            let answer_bytes = answer.len() as u64;
+            // The page is then the last to refer to it, so it is freed before the commit.
+            drop(answer);
             if store(ctx, &view, share.databases, page, gc_watermark).await? {
-                bytes.fetch_add(answer.len() as u64, Ordering::Relaxed);
+                bytes.fetch_add(answer_bytes, Ordering::Relaxed);
                 if !more || last.is_none() {
                     return Ok(());
                 }
@@ -290,14 +292,13 @@ fn merge(
 ) -> Result<Option<Batch>, String> {
     let mut batch = Batch::new();
     for (key, object) in page.objects {
-        // A damaged record: another home has it, and comparing finds that.
-        let Ok(object) = Object::decode(&object) else { continue };
         if databases >> key.database() & 1 == 0 {
             continue;
         }
         let conflict = policies[usize::from(key.database())].conflict;
-        match replica.merge(&mut batch, &key, object, gc_watermark, conflict, None) {
-            Ok(()) => {}
+        match replica.merge_encoded(&mut batch, &key, &object, (gc_watermark, false), conflict, None) {
+            // A damaged record: another home has it, and comparing finds that.
+            Ok(()) | Err(Refusal::Malformed) => {}
             Err(Refusal::Old) => return Ok(None),
             Err(Refusal::Storage | Refusal::Unwritable) => return Err(NO_ROOM.to_owned()),
             Err(refusal) => return Err(format!("this node refused a copy: {refusal:?}")),

@@ -19,7 +19,6 @@ use crate::replica::Replica;
 use crate::replica::write::keyed;
 use crate::storage::batch::{Batch, Edit};
 use crate::storage::deltas::Skip;
-use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
 use std::ops::ControlFlow;
@@ -258,16 +257,27 @@ impl Replica {
     ) -> Result<Vec<StorageKey>, StorageError> {
         self.store.commit_barrier()?;
         let mut keys = Vec::new();
-        self.store.scan(Keyspace::Objects, from, to, &mut |key, value| {
-            let key = StorageKey::from_bytes(Bytes::copy_from_slice(key));
-            let record = Record::decode(&Bytes::copy_from_slice(value));
-            if let (Some(key), Ok(mut record)) = (key, record)
-                && record.object.drop_stable(gc_watermark, |dot| may(&key, dot)) > 0
-            {
-                keys.push(key);
+        let has_settled = |key: &StorageKey, record: Bytes| {
+            Record::decode(&record)
+                .is_ok_and(|mut record| record.object.drop_stable(gc_watermark, |dot| may(key, dot)) > 0)
+        };
+        let mut indexed = Vec::new();
+        self.store.scan_objects(from, to, Skip::Indexed, &mut |key, value| {
+            match (StorageKey::from_bytes(Bytes::copy_from_slice(key)), value) {
+                (Some(key), None) => indexed.push(key),
+                (Some(key), Some(value)) if has_settled(&key, Bytes::copy_from_slice(value)) => keys.push(key),
+                _ => {}
             }
             ControlFlow::Continue(())
         })?;
+        for key in indexed {
+            let snapshot = self.store.read_indexed(key.as_bytes(), Indexed::snapshot)?;
+            let is_settled = match snapshot.and_then(|index| index.has_stable(gc_watermark, |dot| may(&key, dot))) {
+                Some(is_settled) => is_settled,
+                None => self.store.get(key.as_bytes())?.is_some_and(|record| has_settled(&key, record)),
+            };
+            keys.extend(is_settled.then_some(key));
+        }
         Ok(keys)
     }
 

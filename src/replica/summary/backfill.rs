@@ -95,12 +95,8 @@ impl Default for Backfill {
 }
 
 impl Backfill {
-    /// A key's record changes, under its lock. Returns whether the difference is to be added to the sums now.
-    pub fn counts<V: Value>(&self, key: &StorageKey, after: &Object<V>) -> bool {
-        self.counts_share(key, || Share::of(key, after))
-    }
-
-    /// As [`Backfill::counts`], by what the record adds to the sums afterwards.
+    /// A key's record changes, under its lock; `after` gives what the record then adds to the sums. Returns whether the difference is to be added to the
+    /// sums now.
     pub fn counts_share(&self, key: &StorageKey, after: impl FnOnce() -> Share) -> bool {
         !self.is_running() || self.frontier.lock().changes(key.as_bytes(), after)
     }

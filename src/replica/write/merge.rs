@@ -4,15 +4,21 @@
 //! - Where either is a [slow](SLOW_BYTES) collection, the members are looked at without the key's lock, which other keys share. That still takes the caller's
 //!   thread, and may wait for another such merge. Into one that is held the copy goes as a [difference](crate::object::indexed::difference). Any other new record is made beforehand, and
 //!   stored if the old one is still the same.
+//! - A slow copy is not decoded as a whole if the key has no record, or a collection with the same history: it is read from its
+//!   [encoding](crate::object::indexed::encoded), and becomes pages or a difference.
 //! - The outcome is that of merging under the lock, which is left to do what remains; the tests run both.
 
 use super::keyed;
 use crate::causality::{Hlc, NodeTag};
 use crate::key::StorageKey;
 use crate::object::Object;
+use crate::object::delta;
+use crate::object::digest::Digest;
 use crate::object::indexed::Indexed;
-use crate::object::record::{Record, SLOW_BYTES};
-use crate::object::value::{Head, Held};
+use crate::object::indexed::difference::{Difference, Outline};
+use crate::object::indexed::encoded::Encoded;
+use crate::object::record::{Record, SLOW_BYTES, is_slow_collection};
+use crate::object::value::{Head, Held, Value};
 use crate::policy::Conflict;
 use crate::replica::clock::wall_ms;
 #[cfg(feature = "simulation")]
@@ -92,6 +98,20 @@ impl Replica {
         self.merge_whole(batch, key, object, Terms { gc_watermark, is_put: true, conflict, home })
     }
 
+    /// As [`Replica::merge`] or [`Replica::merge_put`], of a copy that is still encoded. This takes much less memory for a large collection.
+    /// Fails with [`Refusal::Malformed`] if the copy cannot be decoded.
+    pub fn merge_encoded(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        object: &Bytes,
+        (gc_watermark, is_put): (Hlc, bool),
+        conflict: Conflict,
+        home: Option<NodeTag>,
+    ) -> Result<(), Refusal> {
+        self.merge_bytes(batch, key, object, Terms { gc_watermark, is_put, conflict, home })
+    }
+
     /// As [`Replica::merge`] or [`Replica::merge_put`], of a copy without its values. If one of those is not here, nothing was changed: [`Refusal::Lacks`].
     pub fn merge_head(
         &self,
@@ -102,31 +122,101 @@ impl Replica {
         conflict: Conflict,
         home: Option<NodeTag>,
     ) -> Result<(), Refusal> {
-        self.hear(&head);
-        if home.is_none() && !self.can_judge(gc_watermark) {
-            return Err(Refusal::Rebuilding);
-        }
-        batch.removing(!head.has_value() || (is_put && head.has_just_made_room()));
+        let terms = Terms { gc_watermark, is_put, conflict, home };
+        self.begin_merge(batch, &head, terms)?;
         let bytes = head.encoded_bytes() + head.value_bytes();
-        self.merge_locked(batch, key, (Incoming::Head(head), bytes), Terms { gc_watermark, is_put, conflict, home })
+        self.merge_locked(batch, key, (Incoming::Head(head), bytes), terms)
     }
 
     fn merge_whole(&self, batch: &mut Batch, key: &StorageKey, object: Object, terms: Terms) -> Result<(), Refusal> {
-        self.hear(&object);
+        let bytes = object.encoded_bytes();
+        if bytes <= SLOW_BYTES || !object.has_members() {
+            return self.merge_decoded(batch, key, object, terms);
+        }
+        let mut encoded = Vec::with_capacity(bytes);
+        object.encode(&mut encoded);
+        drop(object);
+        self.merge_bytes(batch, key, &encoded.into(), terms)
+    }
+
+    fn merge_bytes(&self, batch: &mut Batch, key: &StorageKey, object: &Bytes, terms: Terms) -> Result<(), Refusal> {
+        let turn = is_slow_collection(object).then(|| self.slow_merges.turn(key));
+        if turn.is_some() && self.merge_without_decoding(batch, key, object, terms)? {
+            return Ok(());
+        }
+        self.merge_decoded(batch, key, Object::decode(object).map_err(|_| Refusal::Malformed)?, terms)
+    }
+
+    /// Prepares for a copy, or refuses it.
+    fn begin_merge<V: Value>(&self, batch: &mut Batch, copy: &Object<V>, terms: Terms) -> Result<(), Refusal> {
+        self.hear(copy);
         if terms.home.is_none() && !self.can_judge(terms.gc_watermark) {
             return Err(Refusal::Rebuilding);
         }
+        batch.removing(!copy.has_value() || (terms.is_put && copy.has_just_made_room()));
+        Ok(())
+    }
+
+    /// Takes in a slow collection from its encoding. Returns false if it has to be decoded, and nothing was changed.
+    #[cold]
+    fn merge_without_decoding(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        object: &Bytes,
+        terms: Terms,
+    ) -> Result<bool, Refusal> {
+        let (flushed, now_ms) = (self.flushes.version(), self.clock.now_ms());
+        let Some(mut copy) = Encoded::read(object).filter(|copy| self.is_current(key, copy.header(), now_ms)) else {
+            return Ok(false);
+        };
+        self.begin_merge(batch, copy.sample(), terms)?;
+        if self.long_bytes(key) > SLOW_BYTES {
+            // A copy that shares no history with this one is likely to replace it, which a difference does slowly.
+            let is_related = |own: &Outline| copy.sample().siblings.iter().any(|one| own.context.covers(&one.dot));
+            let difference = |own: &Outline| is_related(own).then(|| copy.difference(key, own))?;
+            return Ok(self.merge_as_difference(batch, key, (copy.sample(), difference), terms).is_some());
+        }
+        if self.store.has_index(key.as_bytes()) || self.damaged_values.has(key) {
+            return Ok(false);
+        }
+        // The sample is refused whenever the whole would be, and loses the same tombstones.
+        let Ok(Some(Merged { before, after })) = self.merged(key, None, Incoming::Whole(copy.sample().clone()), terms)
+        else {
+            return Ok(false);
+        };
+        if after.object != *copy.sample() {
+            copy.drop_tombstones();
+        }
+        if after.object != *copy.sample() {
+            return Ok(false);
+        }
+        let digest = copy.summary(key).digest;
+        let note = || self.note_change_from(key, (&before, Digest(0)), (&after.object, Some(digest)));
+        let _held = self.hints.hold(key, terms.home);
+        let stored = self.store.put_paged(batch, key.as_bytes(), (&copy, delta::hash(object)), note);
+        if !stored.map_err(|error| refusal("storing a copy failed", &error))? {
+            return Ok(false);
+        }
+        self.drop_flushed_since(flushed, batch, key);
+        self.note_hint(batch, key, terms.home, object.len(), terms.home.map_or(0, |_| wall_ms()));
+        Ok(true)
+    }
+
+    /// The caller holds the key's [turn](SlowMerges::turn) if the copy is a slow collection.
+    fn merge_decoded(&self, batch: &mut Batch, key: &StorageKey, object: Object, terms: Terms) -> Result<(), Refusal> {
+        self.begin_merge(batch, &object, terms)?;
         #[cfg(feature = "simulation")]
         let terms = Terms { conflict: fault_injection::conflict(terms.conflict), ..terms };
-        batch.removing(!object.has_value() || (terms.is_put && object.has_just_made_room()));
         let (bytes, copy) = (object.encoded_bytes(), object.into_held());
         let is_slow = bytes > SLOW_BYTES && copy.has_members();
-        let _turn = is_slow.then(|| self.slow_merges.turn(key));
         if self.has_index(key) && terms.home.is_none() && self.merge_over_index(batch, key, &copy, terms.conflict) {
             return Ok(());
         }
         if self.long_bytes(key) > SLOW_BYTES {
-            if self.merge_as_difference(batch, key, &copy, terms).is_some() {
+            let is_current = |other: &Indexed| self.is_current(key, other, self.clock.now_ms());
+            let difference = |own: &Outline| Indexed::of_object(&copy, None).filter(is_current)?.difference(key, own);
+            if self.merge_as_difference(batch, key, (&copy, difference), terms).is_some() {
                 return Ok(());
             }
         } else if is_slow {
@@ -142,16 +232,15 @@ impl Replica {
         &self,
         batch: &mut Batch,
         key: &StorageKey,
-        copy: &Object<Held>,
+        (copy, difference): (&Object<Held>, impl FnOnce(&Outline) -> Option<Difference>),
         terms: Terms,
     ) -> Option<()> {
         if terms.is_put && copy.is_stable(self.collectable_up_to()) {
             return None;
         }
-        let other = Indexed::of_object(copy, None).filter(|other| self.is_current(key, other, self.clock.now_ms()))?;
         self.store.load_index(key.as_bytes()).ok()?;
         let outline = self.outline(key)?;
-        let difference = other.difference(key, &outline)?;
+        let difference = difference(&outline)?;
         self.merge_difference(batch, key, (&outline, difference), terms.gc_watermark, terms.home).map(drop)
     }
 

@@ -16,9 +16,9 @@ fn is_listed(layout: &Layout) -> bool {
 }
 
 /// What is to be written, or removed, when a record with one layout gives way to one with another, or to something else.
-pub(super) fn change(key: &[u8], before: &Layout, after: Option<&Layout>) -> Option<(Bytes, Option<Bytes>)> {
+pub(super) fn change(key: &[u8], before: Option<&Layout>, after: Option<&Layout>) -> Option<(Bytes, Option<Bytes>)> {
     let is_to_be = after.is_some_and(is_listed);
-    (is_listed(before) != is_to_be).then(|| ([PREFIX, key].concat().into(), is_to_be.then(Bytes::new)))
+    (before.is_some_and(is_listed) != is_to_be).then(|| ([PREFIX, key].concat().into(), is_to_be.then(Bytes::new)))
 }
 
 /// Has its keys remembered, as far as there is room.

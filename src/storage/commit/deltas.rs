@@ -11,7 +11,7 @@
 
 use super::batch::Batch;
 use super::catalog;
-use super::delta_chain::note_key;
+use super::delta_chain::{note_key, page_key};
 use super::delta_writer::{Open, PIECE_BYTES, Written};
 use super::indexes::{CHANGES_UNFIT, Slot};
 pub use super::indexes::{IndexState, Skip};
@@ -22,6 +22,7 @@ use super::store::Store;
 use super::whole::Stored;
 use crate::object::delta::Delta;
 use crate::object::indexed::Indexed;
+use crate::object::indexed::encoded::Encoded;
 use crate::object::indexed::root::Layout;
 use crate::object::record::{Record, is_long_collection, is_root};
 use crate::storage::engine::{Keyspace, check_key};
@@ -94,12 +95,18 @@ impl Shared {
         uncommitted.for_each(|(entry_id, bytes)| batch.parts.wait_for(entry_id, bytes));
     }
 
-    /// What a batch builds on must not be committed later: the record with its note, and its blocks.
+    /// Makes a batch wait for the uncommitted pages of a root. Only the root of a [new collection](Store::put_paged) has any.
+    pub(super) fn wait_for_pages(&self, batch: &mut Batch, key: &[u8], layout: &Layout) {
+        self.wait_for(batch, (0..layout.next_page).rev().map(|number| page_key(key, layout.name, number)));
+    }
+
+    /// What a batch builds on must not be committed later: the record with its note and pages, and its blocks.
     fn wait_for_chain(&self, batch: &mut Batch, key: &[u8], open: &Open) {
         self.wait_for(batch, open.blocks(key));
         if self.pending_writes.entry_of(key).is_some() {
             self.wait_for(batch, [key]);
             self.wait_for(batch, [note_key(key, &open.layout)]);
+            self.wait_for_pages(batch, key, &open.layout);
         }
     }
 
@@ -204,6 +211,51 @@ impl Store {
         Ok(Some(answer))
     }
 
+    /// Stores a collection directly as pages under a root, if the key has no record. `name` must differ between collections with different pages.
+    /// `stored` is called under the key's lock. Returns false if nothing was changed.
+    pub fn put_paged(
+        &self,
+        batch: &mut Batch,
+        key: &[u8],
+        (collection, name): (&Encoded<'_>, u64),
+        stored: impl FnOnce(),
+    ) -> Result<bool, StorageError> {
+        let shared = &*self.shared;
+        check_key(key)?;
+        // An uncommitted removal may still take pages of the same name along.
+        let is_vacant =
+            || Ok::<_, StorageError>(shared.pending_writes.entry_of(key).is_none() && shared.committed(key)?.is_none());
+        if !is_vacant()? {
+            return Ok(false);
+        }
+        let (mut layout, mut pages) =
+            (Layout { name, first_block: 0, before: name, next_page: 0, bytes: 0 }, Vec::new());
+        let root = collection.write_pages(&mut layout, &mut |page| {
+            let key = page_key(key, name, page.number);
+            pages.push(KeyValue::new(page.sealed_behind(&key).into(), key.len()));
+        });
+        let Some(root) = root else { return Ok(false) };
+        self.begin_edit(batch)?;
+        let changing = shared.pending_writes.lock(key);
+        if !is_vacant()? {
+            return Ok(false);
+        }
+        stored();
+        shared.pages.written.fetch_add(pages.len() as u64, Ordering::Relaxed);
+        for page in pages {
+            let bytes = page.bytes();
+            batch.parts.touch(shared.pending_writes.put_behind(page), bytes);
+        }
+        if let Some((name, value)) = catalog::change(key, None, Some(&layout)) {
+            self.put_meta(batch, Keyspace::Meta, name, value);
+        }
+        shared.indexes.changed(key, Some(layout.bytes));
+        let root = KeyValue::copied(key, root);
+        let bytes = root.bytes();
+        batch.parts.touch(changing.put_with(root, Vec::new()), bytes);
+        Ok(true)
+    }
+
     /// The keys of the collections that wait to be [written back](Store::write_back); they are told again for as long as they do.
     pub fn take_dirty_keys(&self) -> Vec<Bytes> {
         self.shared.indexes.take_queue()
@@ -278,7 +330,7 @@ impl Store {
         gone: &[Bytes],
     ) {
         self.shared.pages.keep_for_readers(key, gone);
-        if let Some((name, value)) = catalog::change(key, before, after) {
+        if let Some((name, value)) = catalog::change(key, Some(before), after) {
             self.put_meta(batch, Keyspace::Meta, name, value);
         }
     }

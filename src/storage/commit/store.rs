@@ -173,7 +173,10 @@ impl Store {
         let keyed = match edit {
             Edit::Keep => {
                 uncommitted.into_iter().for_each(|entry_id| batch.parts.touch(entry_id, key.len()));
-                stored.iter().for_each(|stored| shared.wait_for(batch, stored.blocks(key)));
+                if let Some(stored) = &stored {
+                    shared.wait_for(batch, stored.blocks(key));
+                    shared.wait_for_pages(batch, key, &stored.chain.layout);
+                }
                 return Ok(answer);
             }
             Edit::Put(keyed) => {

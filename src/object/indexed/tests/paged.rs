@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::object::delta::read_block;
+use crate::object::indexed::encoded::Encoded;
 use crate::object::indexed::root::{Layout, Shadow, writes_in};
 use crate::ranked_map::tests::MemoryPages;
 use std::sync::atomic::Ordering::Relaxed;
@@ -127,6 +128,34 @@ proptest! {
         prop_assert_eq!((kept.indexed.record(), kept.indexed.bytes()), (plain.record(), plain.bytes()));
         prop_assert_eq!(kept.indexed.summary(&key), plain.summary(&key));
         prop_assert!(kept.indexed.scores.range(0..usize::MAX).eq(fresh.scores.range(0..usize::MAX)));
+    }
+
+    #[test]
+    fn an_encoding_gives_the_same_pages_and_difference_as_an_index(
+        kind in prop_oneof![Just(Kind::Hash), Just(Kind::SortedSet), Just(Kind::List)],
+        steps in proptest::collection::vec((0u8..12, any::<usize>()), 0..40),
+    ) {
+        let (key, mut plain) = (StorageKey::new(0, b"key").unwrap(), Indexed::of(long(kind, 300)).unwrap());
+        let outline = plain.outline(&key).unwrap();
+        (0u64..).zip(steps).for_each(|(at, step)| drop(change(&mut plain, step, Hlc(1000 + 10 * at))));
+        let (object, mut bytes) = (plain.record().unwrap().object, Vec::new());
+        object.encode(&mut bytes);
+        let (bytes, fresh) = (Bytes::from(bytes), Indexed::of_object(&object, None).unwrap());
+        let encoded = Encoded::read(&bytes).unwrap();
+        prop_assert!(Encoded::read(&bytes.slice(..bytes.len() - 1)).is_none());
+        prop_assert_eq!(encoded.difference(&key, &outline), fresh.difference(&key, &outline));
+        prop_assert_eq!(encoded.sample().highest(), object.highest());
+
+        let (pages, mut layout) = (Arc::new(MemoryPages::default()), Layout::of(b"").unwrap());
+        let root = encoded.write_pages(&mut layout, &mut |page| pages.write(vec![page], &[])).unwrap();
+        let paged = Indexed::read(&root, pages).unwrap();
+        prop_assert_eq!((paged.record(), paged.bytes(), paged.lowest()), (fresh.record(), fresh.bytes(), fresh.lowest()));
+        prop_assert_eq!((paged.summary(&key), paged.held()), (fresh.summary(&key), fresh.held()));
+        prop_assert!(paged.scores.range(0..usize::MAX).eq(fresh.scores.range(0..usize::MAX)));
+        for gc_watermark in [Hlc(0), Hlc(5), Hlc(1200)] {
+            let may = |dot: &Dot| dot.actor != ACTOR || dot.hlc == Hlc(3);
+            prop_assert_eq!(paged.has_stable(gc_watermark, may), Some(object.clone().drop_stable(gc_watermark, may) > 0));
+        }
     }
 }
 

@@ -75,6 +75,25 @@ proptest! {
     }
 
     #[test]
+    fn a_first_copy_goes_straight_into_pages_and_comes_to_the_same(
+        changes in changes(),
+        (expires, is_hinted, is_settled) in any::<(bool, bool, bool)>(),
+    ) {
+        let (mut copy, home) = (edited(hash(1, FIELDS), 2, &changes), is_hinted.then_some(HOME));
+        if expires {
+            copy.expire(wall_ms(), Hlc(copy.highest().0 + 1), Some(wall_ms() + 3_600_000));
+        }
+        let (replica, model) = (replica(), replica());
+        let terms = Terms { gc_watermark: if is_settled { copy.highest() } else { Hlc(1) }, ..terms(home) };
+        [&replica, &model].into_iter().for_each(|replica| replica.raise_gc_watermark(terms.gc_watermark));
+        let whole = (Incoming::Whole(copy.clone().into_held()), copy.encoded_bytes());
+        committed(&model, |batch| model.merge_locked(batch, &key(), whole, terms)).unwrap();
+        committed(&replica, |batch| replica.merge_whole(batch, &key(), copy, terms)).unwrap();
+        prop_assert!(replica.store.stats().pages_written > 0);
+        prop_assert_eq!((held(&replica), replica.hinted_homes()), (held(&model), model.hinted_homes()));
+    }
+
+    #[test]
     fn a_record_that_is_made_beforehand_loses_nothing_that_came_meanwhile(
         (fields, meanwhile) in (0..3usize, changes()),
         is_hinted in any::<bool>(),
@@ -98,6 +117,24 @@ fn a_difference_brings_nothing_back_that_is_forgotten() {
     replica.raise_gc_watermark(old.highest());
     let merged = committed(&replica, |batch| replica.merge_whole(batch, &key(), old, terms(None)));
     assert_eq!((merged, held(&replica)), (Err(Refusal::Old), own));
+}
+
+#[test]
+fn a_first_copy_brings_nothing_back_that_is_forgotten() {
+    let (old, replica) = (hash(1, FIELDS), replica());
+    replica.raise_gc_watermark(old.siblings[0].dot.hlc);
+    let merged = committed(&replica, |batch| replica.merge_whole(batch, &key(), old, terms(None)));
+    assert_eq!((merged, held(&replica)), (Err(Refusal::Old), Object::default()));
+}
+
+#[test]
+fn a_batch_that_builds_on_an_uncommitted_first_copy_commits_its_pages_too() {
+    let first = hash(1, FIELDS);
+    let (replica, later, mut unsubmitted) = (replica(), edited(first.clone(), 1, &[(7, false)]), Batch::new());
+    replica.merge_whole(&mut unsubmitted, &key(), first, terms(None)).unwrap();
+    committed(&replica, |batch| replica.merge_whole(batch, &key(), later, terms(None))).unwrap();
+    replica.store.commit_barrier().unwrap();
+    assert_eq!(replica.store.uncommitted_keys(), Vec::<Bytes>::new());
 }
 
 #[test]
