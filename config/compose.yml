@@ -11,6 +11,8 @@ x-node: &node
   restart: unless-stopped
   # A node forces everything to disk before it ends.
   stop_grace_period: 60s
+  # The node sizes its caches and buffers to fit this limit; 256m is the least.
+  mem_limit: 2g
   ulimits: { nofile: 65536 }
   command:
     - --seeds
