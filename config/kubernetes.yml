@@ -6,7 +6,10 @@
 #   kubectl create secret generic dynamis --from-literal=password=… --from-literal=secret=…
 #   kubectl apply -f config/kubernetes.yml
 #
-# More nodes: kubectl scale statefulset dynamis --replicas=4. Fewer: DYN.LEAVE on the last pod first, and scale once it has ended.
+# To add a node: kubectl scale statefulset dynamis --replicas=4. To remove one: send DYN.LEAVE to the last pod, wait until its
+# container has exited, and scale down. Kubernetes keeps the pod's volume, and scaling up again reuses it for a new node. To free
+# the volume instead: kubectl delete pvc data-dynamis-3. Volumes are never deleted automatically, because scaling to 0 would then
+# delete all data.
 apiVersion: v1
 kind: Service
 metadata:
@@ -70,6 +73,28 @@ spec:
                 topologyKey: kubernetes.io/hostname
                 labelSelector:
                   matchLabels: { app: dynamis }
+      initContainers:
+        # A node that has left its cluster can never rejoin, and leaves the file "removed" behind. Moving its files aside lets a
+        # new node start on the volume. This runs only for a new pod, so the container restarts between DYN.LEAVE and scaling
+        # down do not bring the node back. You can delete the former-member-* directories.
+        - name: reuse-volume
+          image: dynamis
+          command:
+            - sh
+            - -ec
+            - |
+              cd /data
+              [ -e removed ] || exit 0
+              aside=`mktemp -d former-member-XXXXXX`
+              for name in *; do
+                case "$name" in removed | former-member-* | lost+found) ;; *) mv "$name" "$aside" ;; esac
+              done
+              # The marker moves last, so that an interrupted run is repeated.
+              sync .
+              mv removed "$aside"
+              sync .
+          volumeMounts:
+            - { name: data, mountPath: /data }
       containers:
         - name: dynamis
           image: dynamis
@@ -80,10 +105,8 @@ spec:
             - $(POD_IP)
             - --cluster-announce-hostname
             - $(POD_NAME).dynamis-nodes
-            - --requirepass
-            - $(PASSWORD)
-            - --cluster-secret
-            - $(SECRET)
+            - --requirepass=$(PASSWORD)
+            - --cluster-secret=$(SECRET)
           env:
             - name: POD_IP
               valueFrom: { fieldRef: { fieldPath: status.podIP } }
@@ -98,12 +121,16 @@ spec:
             - { name: cluster-view, containerPort: 7379 }
             - { name: nodes, containerPort: 16379 }
             - { name: metrics, containerPort: 9121 }
+          # A node answers probes only after it has opened its store and replayed its log. This allows it an hour.
+          startupProbe:
+            httpGet: { path: /healthz, port: metrics }
+            periodSeconds: 5
+            failureThreshold: 720
           readinessProbe:
             httpGet: { path: /readyz, port: metrics }
             periodSeconds: 2
           livenessProbe:
             httpGet: { path: /healthz, port: metrics }
-            initialDelaySeconds: 30
             periodSeconds: 10
             failureThreshold: 6
           volumeMounts:
