@@ -5,6 +5,7 @@
 
 mod admin;
 mod batches;
+mod bit_rot;
 mod clients;
 mod clocks;
 mod collections;

@@ -17,6 +17,8 @@
 //!
 //! [`transfer`] copies partitions to this node, or hands them over, when the ring changes.
 //!
+//! [`scrub`] reads all data periodically to find bit rot, and [`damage`] drops what is damaged so that it is rebuilt.
+//!
 //! [`pauses`] heeds what an operator paused, as long as that is safe.
 //!
 //! [`stability`] finds out what every home has for good, and [`reap`] forgets what that covers.
@@ -31,6 +33,8 @@ pub mod hint_limits;
 pub mod flush_purge;
 pub mod reap;
 pub mod pauses;
+pub mod damage;
+pub mod scrub;
 pub mod transfer;
 
 use crate::replica::write::edit::COLLECTION_BYTES_MAX;

@@ -5,7 +5,7 @@
 //!   acknowledged only when its batch has left the process.
 //! - Every new dot is named by the key's actor in this node's record, or by a one of a new epoch when there is no valid one:
 //!   records written before an unclean stop, or before this store lost a batch, carry none.
-//! - A damaged record is never read as absent: reading and writing that key fails until a peer's copy has replaced it.
+//! - A damaged record is never read as absent: reading and writing that key fails until its slot is [reported as lost](damage).
 //!
 //! # What it refuses to do
 //! It knows no other node, no quorum and no client.
@@ -15,6 +15,7 @@ pub mod gc;
 mod summary;
 pub mod clock;
 mod rebuild;
+pub mod damage;
 pub mod flush;
 pub mod hints;
 #[cfg(feature = "simulation")]
@@ -47,6 +48,7 @@ use crate::storage::store::{Committed, Done, Store};
 use crate::throttle::RepairThrottle;
 use backfill::Backfill;
 use clock::NodeClock;
+use damage::Suspects;
 use expired::ExpiredKeys;
 use flush::Flushes;
 use gc::candidates::GcCandidates;
@@ -68,6 +70,10 @@ use write::merge::SlowMerges;
 pub struct ReplicaStats {
     /// Records that failed their CRC.
     pub damaged: AtomicU64,
+    /// Passes of the scrub that have ended.
+    pub scrubs: AtomicU64,
+    /// The share of the scrub's current pass that is left.
+    pub scrub_percent_left: AtomicU64,
     /// Batches the store could not commit.
     pub commits_failed: AtomicU64,
     /// The most siblings ever stored in one object.
@@ -123,6 +129,7 @@ pub struct Replica {
     strays_gone: AtomicU64,
     is_retired: AtomicBool,
     damaged_values: DamagedValues,
+    suspects: Suspects,
     index_loader: IndexLoader,
     slow_merges: SlowMerges,
     /// What the copies add up to.
@@ -173,6 +180,7 @@ impl Replica {
             strays_gone: AtomicU64::new(0),
             is_retired: AtomicBool::new(false),
             damaged_values: DamagedValues::default(),
+            suspects: Suspects::default(),
             trees: Trees::default(),
             repair_lock: RepairLock::default(),
             throttle: RepairThrottle::default(),
@@ -329,6 +337,7 @@ impl Replica {
 
     fn note_damage(&self, key: &StorageKey, damage: &Damaged) -> Refusal {
         self.stats.damaged.fetch_add(1, Ordering::Relaxed);
+        self.suspects.add(key);
         // When it was added up it may have been sound.
         self.trees.mark_dirty(key.database(), Run::leaf_of(key.token()));
         tracing::error!(key = %key.user_key().escape_ascii(), %damage, "a record is damaged, and is taken from other homes; see to this node's disk when that happens again");
@@ -344,7 +353,10 @@ enum Trouble {
 
 /// What to answer when the store failed. What it says of every key as long as it lasts is not logged for each.
 fn refusal(what: &str, error: &StorageError) -> Refusal {
-    if !matches!(error, StorageError::DiskFull { .. } | StorageError::Poisoned | StorageError::Closed) {
+    if !matches!(
+        error,
+        StorageError::DiskFull { .. } | StorageError::Poisoned | StorageError::Closed | StorageError::Corrupt { .. }
+    ) {
         tracing::error!(%error, "{what}");
     }
     if error.is_in_doubt() { Refusal::Storage } else { Refusal::Unwritable }

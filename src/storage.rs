@@ -7,6 +7,7 @@
 //!   `group_commit`, `inline_committer`, `io_worker`.
 //! - [`deltas`]: long collections, whose pages and latest changes lie behind their records.
 //! - [`reopen`], [`recovery`]: after a disk error the engine is opened again in place, and looked through.
+//! - [`damage`], [`damage_log`]: checking and counting damaged files; the engine repairs them, and reports which slots lost data.
 //! - [`checkpoint`]: what callers derive from records, saved before the log forgets them; `hint_count`: how many hints there are.
 //! - [`data_dir`]: the data directory: lock, identity, lease, commit ids, other modules' checksummed files; built on [`checksummed_file`](data_dir::checksummed_file), `double_buffered_file`.
 //! - [`open`](mod@open): puts them together and says in what condition the directory was found.
@@ -26,6 +27,9 @@
 mod commit;
 pub mod error;
 pub mod key_value;
+mod uncached_file;
+pub mod damage_log;
+pub mod damage;
 pub mod engine;
 pub mod checkpoint;
 pub mod lsm;

@@ -382,6 +382,9 @@ settings! {
             mutable,
             "The most that handoff, exchange, rebuilding and reaping may move together in a second while clients are \
              served in time. Lower leaves disks and links to clients; higher makes a returned node whole sooner.";
+        scrub_interval_ms("scrub-interval-ms"): u64 = "604800000", "ms", Range::Between(0, 31_536_000_000), mutable,
+            "How often the scrub reads all of this node's data to find damaged files. The default is one week, and 0 \
+             turns the scrub off. Lower finds damage sooner; higher saves disk reads.";
         probe_period_ms("probe-period-ms"): u64 = "400", "ms", Range::Between(20, 60_000), at_start,
             "How often this node asks one other member, each in turn, whether it is there. Lower finds silent members \
              sooner, for more packets and more false alarms on busy machines; a refused connection or late answers are \

@@ -24,7 +24,7 @@ use crate::memory::Memory;
 use crate::peer::listener;
 use crate::repair::rebuild::{self, Rebuilder};
 use crate::repair::stability::{self, StabilityDriver};
-use crate::repair::{backfill, exchange, flush_purge, handoff, pauses, reap, transfer};
+use crate::repair::{backfill, damage, exchange, flush_purge, handoff, pauses, reap, scrub, transfer};
 use crate::replica::Replica;
 use crate::replica::clock::LEASE_RENEW_MS;
 use crate::server::{ClientServer, Entrance, admin};
@@ -128,6 +128,7 @@ impl Node {
         if opened.lost {
             replica.gc_watermark_unknown();
         }
+        replica.report_log_damage()?;
         replica.watch_reopening();
         take_gc_watermark(&replica, &data_dir)?;
         take_sums(&replica, &opened, &checkpoint).await?;
@@ -146,6 +147,12 @@ impl Node {
         tasks.push(for_ever("writing back collections", move || writing.clone().write_back()));
         #[cfg(not(feature = "simulation"))]
         tasks.push(tokio::spawn(replica.store().run_inline()));
+        // The simulated disk has no files that could rot.
+        let has_files = !cfg!(feature = "simulation");
+        if has_files {
+            let damaged = replica.clone();
+            tasks.push(for_ever("repairing damaged data", move || damage::run(damaged.clone())));
+        }
         for socket in nodes {
             tasks.push(tokio::spawn(listener::serve(socket, peers.clone(), peer_service.clone())));
         }
@@ -212,6 +219,13 @@ impl Node {
         let client_server = open_to_clients(found, entrances, &server, membership.gone()).await?;
         keyspace_events::setting::found(&server, events).await;
         tracing::info!(%id, port, cluster_port, "ready");
+        if has_files {
+            let (scrubbed, place, configured) = (replica.clone(), data_dir.clone(), server.clone());
+            tasks.push(for_ever("scrubbing", move || {
+                let configured = configured.clone();
+                scrub::run(scrubbed.clone(), place.clone(), move || configured.config.load().scrub_interval_ms)
+            }));
+        }
         let following = stability.clone();
         tasks.extend(repairs(&membership, &replica, &data_dir, stability, exchange_interval));
         let watched = server.clone();

@@ -29,3 +29,4 @@ pub mod batch;
 pub mod store;
 pub mod deltas;
 mod object_scan;
+mod verify;

@@ -117,6 +117,12 @@ impl DataDir {
         self.dir.join(ENGINE)
     }
 
+    /// When the directory was first used, in milliseconds since the Unix epoch; 0 if the file system does not say.
+    pub fn created_ms(&self) -> u64 {
+        let created = self._lock.metadata().and_then(|lock| lock.modified()).ok();
+        created.and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok()).map_or(0, |age| age.as_millis() as u64)
+    }
+
     /// The node this directory belongs to.
     pub fn node_id(&self) -> NodeId {
         self.node_id
@@ -156,11 +162,15 @@ impl DataDir {
         }
     }
 
-    /// Persists a lease ahead of use. Blocks for an fsync. After an error assume nothing: the old or the new one holds.
+    /// Persists a lease ahead of use. Blocks for two fsyncs. After an error assume nothing: the old or the new one holds.
     pub fn write_lease(&self, lease: Hlc) -> Result<(), FileError> {
         let mut slots = self.lease.lock();
-        slots.write(lease.0.to_be_bytes())?;
-        slots.sync()
+        // Both slots get it. If one is damaged later, an older lease in the other would let the clock repeat timestamps.
+        for _ in 0..2 {
+            slots.write(lease.0.to_be_bytes())?;
+            slots.sync()?;
+        }
+        Ok(())
     }
 
     pub(super) fn write_commit_id(&self, commit_id: CommitId) -> Result<(), FileError> {
@@ -340,6 +350,22 @@ mod tests {
         drop(data_dir);
         let data_dir = DataDir::open(dir.path(), "north", Some(NodeId([1; 20]))).unwrap();
         assert_eq!((data_dir.node_id(), data_dir.start_number(), data_dir.lease_found()), (node_id, 2, Hlc(78)));
+    }
+
+    #[test]
+    fn a_flipped_bit_never_takes_the_lease_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::open(dir.path(), "north", None).unwrap();
+        data_dir.write_lease(Hlc(77)).unwrap();
+        data_dir.write_lease(Hlc(78)).unwrap();
+        drop(data_dir);
+        let intact = fs::read(dir.path().join(LEASE)).unwrap();
+        for at in (0..30).chain(512..542) {
+            let mut damaged = intact.clone();
+            damaged[at] ^= 4;
+            fs::write(dir.path().join(LEASE), damaged).unwrap();
+            assert_eq!(DataDir::open(dir.path(), "north", None).unwrap().lease_found(), Hlc(78), "byte {at}");
+        }
     }
 
     #[test]

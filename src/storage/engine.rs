@@ -17,6 +17,7 @@ use bytes::Bytes;
 
 use crate::object::value::Apart;
 
+use super::damage::{LogDamage, ReportLoss, TableCheck};
 use super::error::StorageError;
 use super::key_value::KeyValue;
 
@@ -209,6 +210,44 @@ pub trait Engine: Send + Sync + 'static {
     /// Gives back, before it returns, the room of all large values that were replaced or removed until now.
     fn give_back(&self) -> Result<(), StorageError> {
         Ok(())
+    }
+
+    /// The damage that the engine worked around when it replayed its log.
+    fn log_damage(&self) -> LogDamage {
+        LogDamage::default()
+    }
+
+    /// Whether a read, a compaction or a check has found damage that [`Engine::repair`] has not dealt with yet. Cheap.
+    fn has_damage(&self) -> bool {
+        false
+    }
+
+    /// Replaces the damaged files with what is intact in them. Objects are dropped only through `report`.
+    fn repair(&self, _report: &mut ReportLoss<'_>) -> Result<(), StorageError> {
+        Ok(())
+    }
+
+    /// The ids of the tables of objects, in ascending order.
+    fn table_ids(&self) -> Vec<u64> {
+        Vec::new()
+    }
+
+    /// Starts the check of a table; `None` if the table no longer exists.
+    fn check_table(&self, _id: u64) -> Result<Option<TableCheck>, StorageError> {
+        Ok(None)
+    }
+
+    /// Schedules the repair of a table that failed its check.
+    fn mark_table_damaged(&self, _id: u64) {}
+
+    /// Checks the log, the hints and the metadata, and schedules their repair if necessary. Returns the number of bytes read.
+    fn check_log_and_metadata(&self) -> Result<u64, StorageError> {
+        Ok(0)
+    }
+
+    /// Whether a value that is stored apart from its record is intact on the disk, whatever the caches hold.
+    fn is_value_intact(&self, apart: &Apart) -> Result<bool, StorageError> {
+        Ok(self.value(apart)?.is_some())
     }
 
     /// Roughly how many bytes the engine takes up where it keeps things. May wait for a running commit.

@@ -24,6 +24,7 @@
 mod sstables;
 mod disk_tables;
 mod fjall_files;
+mod fjall_reset;
 mod table_errors;
 mod blobs;
 mod memtable;
@@ -40,6 +41,7 @@ mod settings;
 mod wal_record;
 mod wal_replay;
 mod wal_rewrite;
+mod wal_salvage;
 mod preallocated_segments;
 mod meta_memtable;
 mod value_files;
@@ -48,7 +50,7 @@ use std::cell::RefCell;
 use std::collections::HashSet;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -56,19 +58,23 @@ use parking_lot::Mutex;
 
 use crate::object::value::Apart;
 
-use super::data_dir::checksummed_file::{At, FileError};
+use super::damage::{HINTS_LOST_KEY, LogDamage, ReportLoss, TableCheck};
+use super::damage_log;
+use super::data_dir::checksummed_file::{self, At, FileError};
+use super::data_dir::commit_id::{COMMIT_ID_KEY, CommitId};
 use super::data_dir::directories;
 use super::engine::{Background, Engine, Keyspace, Pending, Visit, Write, check_key};
 use super::error::{OpenError, StorageError};
 use super::key_value::KeyValue;
 use blobs::Blobs;
-use disk_tables::DiskTables;
+use disk_tables::{DiskTables, FLUSHED_KEY, OBJECTS_FOLDER};
 use readers::Readers;
 pub use settings::DiskSettings;
 use settings::MIB;
-use state::{EngineState, FLUSHED_KEY, Flusher, is_misplaced};
+use state::{EngineState, Flusher, is_misplaced};
 use wal::{Unsynced, Wal};
 use wal_replay::Found;
+use wal_salvage::Salvager;
 
 /// So long a value that no record names waits for a table to be written out; then one is, full or not.
 const GIVEN_BACK_AFTER: Duration = Duration::from_secs(10);
@@ -88,26 +94,43 @@ pub struct DiskEngine {
     log: Mutex<Wal>,
     /// It was opened without some commits of an earlier incarnation.
     lacks_commits: bool,
+    log_damage: LogDamage,
+    /// The log has a damaged record whose effect is in memory. A flush makes that part of the log unnecessary.
+    is_log_damaged: AtomicBool,
 }
 
 impl DiskEngine {
     /// Opens or creates the engine in `folder`. May take a second: it reads the log.
     pub fn open(folder: &Path, settings: &DiskSettings) -> Result<DiskEngine, OpenError> {
+        DiskEngine::open_after(folder, settings, None)
+    }
+
+    /// As [`DiskEngine::open`], given the last commit that is known to be fsynced. That lets the engine work around damage in its
+    /// log and its metadata; see [`Engine::log_damage`].
+    pub fn open_after(
+        folder: &Path,
+        settings: &DiskSettings,
+        synced: Option<CommitId>,
+    ) -> Result<DiskEngine, OpenError> {
         let begun = Instant::now();
         directories::create(folder)?;
-        let tables = DiskTables::open(folder, settings.tables())?;
-        let tables_ms = begun.elapsed().as_millis() as u64;
         let log_folder = log_folder(folder);
+        let tables = fjall_reset::open_tables(folder, &log_folder, settings.tables(), synced)?;
+        let tables_ms = begun.elapsed().as_millis() as u64;
         directories::create(&log_folder)?;
         let in_tables = flushed(&tables, folder)?;
         settings.checkpoint.iter().for_each(|checkpoint| checkpoint.found(in_tables));
         let flushed = in_tables.max(wal::outdated(&log_folder)?);
+        let commit_id =
+            tables.get(Keyspace::Meta, &COMMIT_ID_KEY).map_err(|error| OpenError::of_engine(folder, error))?;
+        let mut salvager = Salvager::new(synced, commit_id.and_then(|id| CommitId::decode(&id)));
         let blobs = Blobs::open(folder.join("blobs"), settings.value_bytes)?;
         let state = EngineState::new(tables, blobs, log_folder.clone(), settings);
         let mut reading = Reading { state: &state, last: flushed, bytes: 0, unsynced: Vec::new() };
         let sound = RefCell::new(HashSet::new());
         let has_values = |write: &Write| state.blobs.has_all_of(write, &mut sound.borrow_mut());
-        let found = wal_replay::replay(&log_folder, flushed, &has_values, &mut |found| reading.take(found))?;
+        let found =
+            wal_replay::replay(&log_folder, flushed, &has_values, &mut salvager, &mut |found| reading.take(found))?;
         let log = Wal::open(&log_folder, found.next_number, found.next_sequence, reading.unsynced).at(&log_folder)?;
         tracing::info!(
             tables_ms,
@@ -126,6 +149,8 @@ impl DiskEngine {
             state,
             log: Mutex::new(log),
             lacks_commits,
+            log_damage: salvager.damage,
+            is_log_damaged: AtomicBool::new(salvager.has_found_damage),
         })
     }
 
@@ -191,6 +216,34 @@ impl DiskEngine {
             self.enter(&mut log, &[Write { space: Keyspace::Objects, keyed }], false)?;
         }
         Ok(record.len() as u64)
+    }
+
+    /// Checks the records of the log that are not flushed yet. Returns the number of bytes read.
+    fn check_log(&self) -> Result<u64, StorageError> {
+        let folder = self.state.log_folder();
+        let needed_from = self.state.needed_from();
+        let flushed = self.state.tables.get(Keyspace::Meta, &FLUSHED_KEY)?;
+        let flushed = flushed.and_then(|bytes| bytes[..].try_into().ok()).map_or(0, u64::from_be_bytes);
+        let wanted = flushed.max(wal::outdated(folder).map_err(read_failed)?) + 1..self.log.lock().next_sequence();
+        let mut bytes = 0;
+        let is_intact = wal_replay::is_intact(folder, wanted, &mut bytes);
+        // A flush deletes segments, and a failed write leaves a gap. Neither is damage.
+        let is_settled = self.state.needed_from() == needed_from && self.state.check().is_ok();
+        if is_settled && !is_intact.map_err(read_failed)? && !self.is_log_damaged.swap(true, Ordering::Relaxed) {
+            damage_log::record(folder, "flushing the memtables, which hold the same data");
+        }
+        Ok(bytes)
+    }
+
+    /// Drops the hints or the metadata if one of their tables is damaged.
+    fn repair_metadata(&self) -> Result<(), StorageError> {
+        for space in [Keyspace::Hints, Keyspace::Meta] {
+            let Some(path) = self.state.tables.damaged_table(space)? else { continue };
+            damage_log::record(&path, "dropping hints or metadata that the node can derive again; no objects are lost");
+            self.commit(&[Write::put(Keyspace::Meta, HINTS_LOST_KEY, [])], true)?;
+            self.state.tables.reset(space)?;
+        }
+        Ok(())
     }
 
     /// Puts the full table away and begins another; waits while too many wait.
@@ -369,9 +422,65 @@ impl Engine for DiskEngine {
         Ok(())
     }
 
+    fn log_damage(&self) -> LogDamage {
+        self.log_damage.clone()
+    }
+
+    fn has_damage(&self) -> bool {
+        let tables = &self.state.tables;
+        tables.objects().has_damage() || tables.is_suspect() || self.is_log_damaged.load(Ordering::Relaxed)
+    }
+
+    fn repair(&self, report: &mut ReportLoss<'_>) -> Result<(), StorageError> {
+        let tables = &self.state.tables;
+        let objects = tables
+            .objects()
+            .repair(&mut |slots, discard| report(slots, &mut || discard().inspect(|()| self.state.forget_cached())));
+        if tables.is_suspect() {
+            tables.set_suspect(false);
+            self.repair_metadata().inspect_err(|_| tables.set_suspect(true))?;
+        }
+        if self.is_log_damaged.load(Ordering::Relaxed) && self.state.has_room() {
+            self.rotate(&mut self.log.lock())?;
+            self.is_log_damaged.store(false, Ordering::Relaxed);
+        }
+        objects
+    }
+
+    fn table_ids(&self) -> Vec<u64> {
+        self.state.tables.objects().ids()
+    }
+
+    fn check_table(&self, id: u64) -> Result<Option<TableCheck>, StorageError> {
+        self.state.tables.objects().check(id).map_err(read_failed)
+    }
+
+    fn mark_table_damaged(&self, id: u64) {
+        self.state.tables.objects().mark_damaged(id);
+    }
+
+    fn check_log_and_metadata(&self) -> Result<u64, StorageError> {
+        let (tables, log_folder) = (&self.state.tables, self.state.log_folder());
+        if tables.damaged_table(Keyspace::Hints)?.or(tables.damaged_table(Keyspace::Meta)?).is_some() {
+            tables.set_suspect(true);
+        }
+        for folder in [log_folder, &log_folder.with_file_name(OBJECTS_FOLDER)] {
+            checksummed_file::check_all(folder).map_err(read_failed)?;
+        }
+        Ok(self.check_log()? + tables.fjall_bytes())
+    }
+
+    fn is_value_intact(&self, apart: &Apart) -> Result<bool, StorageError> {
+        self.state.blobs.is_intact(apart).map_err(read_failed)
+    }
+
     fn disk_bytes(&self) -> u64 {
         self.state.disk_bytes()
     }
+}
+
+fn read_failed(error: impl std::fmt::Display) -> StorageError {
+    StorageError::Read { why: error.to_string() }
 }
 
 /// The folder of the log, of an engine in `folder`.

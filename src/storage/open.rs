@@ -101,8 +101,9 @@ pub fn open(settings: Settings) -> Result<Opened, OpenError> {
         EngineChoice::Disk(disk) => {
             let folder = data_dir.engine_folder();
             let disk = disk.staggered(data_dir.node_id().0[0]);
-            let engine = open_disk(&folder, &disk)?;
-            let again = move || open_disk(&folder, &disk).map_err(|error| error.to_string());
+            let engine = open_disk(&folder, &disk, data_dir.commit_id_found())?;
+            // Without a commit id the engine works around no damage, so the check after reopening notices what is missing.
+            let again = move || open_disk(&folder, &disk, None).map_err(|error| error.to_string());
             (Arc::new(Reopenable::new(engine, Box::new(again))), true)
         }
         EngineChoice::Memory => (Arc::new(MemoryEngine::new()), false),
@@ -113,7 +114,8 @@ pub fn open(settings: Settings) -> Result<Opened, OpenError> {
     let last = last.map_or(Some(CommitId::default()), |bytes| CommitId::decode(&bytes));
     let truncated = lasting && is_truncated(last, data_dir.commit_id_found());
     let last = last.unwrap_or_default();
-    let clean = lasting && !truncated && data_dir.clean_found()? == Some(last.number);
+    let is_whole = !truncated && engine.log_damage().lost.is_empty();
+    let clean = lasting && is_whole && data_dir.clean_found()? == Some(last.number);
     let lost =
         truncated || (fresh && data_dir.start_number() > 1) || engine.lacks_commits() || data_dir.loss_found()?;
     if lost {
@@ -157,8 +159,8 @@ pub fn set_aside(settings: &Settings, now_ms: u64) -> Result<Option<PathBuf>, Op
 }
 
 /// A panic may be a bug in this program, which would strike every node alike, so it does not count as corruption.
-fn open_disk(folder: &Path, settings: &DiskSettings) -> Result<Box<dyn Engine>, OpenError> {
-    match catch_unwind(AssertUnwindSafe(|| DiskEngine::open(folder, settings))) {
+fn open_disk(folder: &Path, settings: &DiskSettings, synced: Option<CommitId>) -> Result<Box<dyn Engine>, OpenError> {
+    match catch_unwind(AssertUnwindSafe(|| DiskEngine::open_after(folder, settings, synced))) {
         Ok(opened) => Ok(Box::new(opened?)),
         Err(_) => Err(OpenError::Engine { path: folder.into(), why: "it panicked".into() }),
     }

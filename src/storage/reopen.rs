@@ -17,6 +17,7 @@ use bytes::Bytes;
 use crate::env::Instant;
 use crate::object::value::Apart;
 
+use super::damage::{LogDamage, ReportLoss, TableCheck};
 use super::engine::{Admit, Background, Engine, Keyspace, Pending, Visit, Write};
 use super::error::StorageError;
 use super::key_value::KeyValue;
@@ -151,6 +152,42 @@ impl Engine for Reopenable {
 
     fn give_back(&self) -> Result<(), StorageError> {
         self.with(|engine| engine.give_back())
+    }
+
+    fn log_damage(&self) -> LogDamage {
+        self.with(|engine| Ok(engine.log_damage())).unwrap_or_default()
+    }
+
+    fn has_damage(&self) -> bool {
+        self.with(|engine| Ok(engine.has_damage())).unwrap_or_default()
+    }
+
+    fn repair(&self, report: &mut ReportLoss<'_>) -> Result<(), StorageError> {
+        self.with(|engine| engine.repair(report))
+    }
+
+    fn table_ids(&self) -> Vec<u64> {
+        self.with(|engine| Ok(engine.table_ids())).unwrap_or_default()
+    }
+
+    fn check_table(&self, id: u64) -> Result<Option<TableCheck>, StorageError> {
+        self.with(|engine| engine.check_table(id))
+    }
+
+    fn mark_table_damaged(&self, id: u64) {
+        // If the engine is closed, the next read or check of that table finds the damage again.
+        let _ = self.with(|engine| {
+            engine.mark_table_damaged(id);
+            Ok(())
+        });
+    }
+
+    fn check_log_and_metadata(&self) -> Result<u64, StorageError> {
+        self.with(|engine| engine.check_log_and_metadata())
+    }
+
+    fn is_value_intact(&self, apart: &Apart) -> Result<bool, StorageError> {
+        self.with(|engine| engine.is_value_intact(apart))
     }
 
     fn disk_bytes(&self) -> u64 {

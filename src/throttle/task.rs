@@ -19,6 +19,8 @@ pub enum Task {
     Count,
     /// Sorted tables are merged.
     Compaction,
+    /// All stored data is read and compared with its checksums.
+    Scrub,
 }
 
 /// Whether a task may be paused.
@@ -34,7 +36,7 @@ pub enum Pausing {
 
 impl Task {
     /// All of them.
-    pub const ALL: [Task; 8] = [
+    pub const ALL: [Task; 9] = [
         Task::Handoff,
         Task::Exchange,
         Task::Transfer,
@@ -43,6 +45,7 @@ impl Task {
         Task::Flush,
         Task::Count,
         Task::Compaction,
+        Task::Scrub,
     ];
 
     /// What operators call it.
@@ -56,6 +59,7 @@ impl Task {
             Task::Flush => "flush",
             Task::Count => "count",
             Task::Compaction => "compaction",
+            Task::Scrub => "scrub",
         }
     }
 
@@ -83,6 +87,7 @@ impl Task {
                 "where reads have to look through many sorted tables these are merged all the same; ends when \
                  the disk gets full",
             ),
+            Task::Scrub => Pausing::Free("damage in data that nobody reads stays undetected"),
             Task::Rebuild => Pausing::Never("copies are missing here until it has ended"),
             Task::Flush => Pausing::Never("it makes room, and FLUSHALL SYNC waits for it"),
             Task::Count => Pausing::Never("DBSIZE, exchange and reaping wait for it"),

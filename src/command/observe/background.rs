@@ -19,6 +19,7 @@ use crate::throttle::steering::TaskStats;
 use crate::throttle::task::{Pausing, Task};
 use bytes::Bytes;
 use pace::{Pace, Sample};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// How long a pause lasts unless that is said, in seconds.
@@ -72,6 +73,7 @@ fn backlog(server: &Server, task: Task) -> Option<u64> {
         Task::Flush => Some(replica.slots_to_purge().into()),
         Task::Count => Some(replica.slots_to_count().into()),
         Task::Compaction => None,
+        Task::Scrub => Some(replica.stats.scrub_percent_left.load(Ordering::Relaxed)),
     }
 }
 
@@ -83,6 +85,7 @@ fn unit(task: Task) -> &'static str {
         Task::Transfer | Task::Rebuild => "partitions",
         Task::Reap => "keys",
         Task::Flush | Task::Count => "slots",
+        Task::Scrub => "percent",
     }
 }
 

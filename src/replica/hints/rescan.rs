@@ -113,14 +113,21 @@ impl Replica {
         Ok((bytes, olds))
     }
 
-    fn set_orphans(self: &Arc<Self>, home: NodeTag) -> Result<(), StorageError> {
-        if self.hints.usage.has_orphans(home) {
-            return Ok(());
-        }
+    /// Records durably that copies for `home` may have no hint, which schedules a search for them.
+    pub(in crate::replica) fn seek_unhinted(self: &Arc<Self>, home: NodeTag) -> Result<(), StorageError> {
         let mut batch = Batch::making_room();
         self.store.put_meta(&mut batch, Keyspace::Meta, orphans_name(home), Some(Bytes::new()));
         self.commit_now(batch, true)?;
         self.hints.usage.set_orphans(home, true);
+        self.hints.usage.add(home);
+        Ok(())
+    }
+
+    fn set_orphans(self: &Arc<Self>, home: NodeTag) -> Result<(), StorageError> {
+        if self.hints.usage.has_orphans(home) {
+            return Ok(());
+        }
+        self.seek_unhinted(home)?;
         tracing::warn!(
             home = format!("{:016x}", home.0),
             "hints for this home are dropped for their number or age; the copies stay, and are sought when it is back; see to that node"
@@ -217,7 +224,7 @@ impl Replica {
         self.hints.usage.with_orphans()
     }
 
-    fn commit_now(self: &Arc<Self>, batch: Batch, sync: bool) -> Result<(), StorageError> {
+    pub(in crate::replica) fn commit_now(self: &Arc<Self>, batch: Batch, sync: bool) -> Result<(), StorageError> {
         let (told, hear) = mpsc::sync_channel(1);
         self.submit(batch, sync, move |result| drop(told.send(result.map(drop))));
         hear.recv().unwrap_or(Err(StorageError::Stopped))

@@ -68,7 +68,7 @@ struct Merged {
 }
 
 impl Replica {
-    /// Takes in another replica's copy. A damaged record is replaced by it: the copy is at least something. `gc_watermark`: what
+    /// Takes in another replica's copy. It replaces a damaged record, whose slot is then rebuilt. `gc_watermark`: what
     /// was settled where and when it was read; a lower one than a home's own, and the copy may be older than something
     /// forgotten here: [`Refusal::Old`], and nothing was changed.
     pub fn merge(
@@ -355,6 +355,9 @@ impl Replica {
         let brings_only_past = stored.siblings.is_empty() && merged.is_garbage(own_gc_watermark);
         if !damaged && ((merged == *stored && old.is_some()) || brings_only_past) {
             return Ok(None);
+        }
+        if damaged {
+            self.report_replaced(key).map_err(|error| refusal("replacing a damaged record failed", &error))?;
         }
         let after = Record { actor_epoch: record.actor_epoch, object: merged };
         Ok(Some(Merged { before: with_flushed.unwrap_or(record.object), after }))

@@ -406,6 +406,8 @@ impl GroupCommit {
         // Only what this incarnation has synced is marked: a commit id found ahead of the engine must be found again.
         let marked = self.unsaved.take().map_or(Ok(()), |commit_id| data_dir.write_commit_id(commit_id));
         let synced = marked.and_then(|()| data_dir.sync_commit_id());
+        // After a loss the next start must void the actors too, which it does only after an unclean stop.
+        let clean = clean && shared.counters.losses.load(Ordering::Acquire) == 0;
         let noted = if clean { synced.and_then(|()| data_dir.write_clean(self.last.number)) } else { synced };
         if let Err(error) = noted {
             tracing::warn!(%error, "the stop could not be noted; the next start counts as one after a crash; see to this node's disk");

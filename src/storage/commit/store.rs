@@ -57,7 +57,7 @@ struct Threads {
 /// The store. See the module.
 pub struct Store {
     pub(super) shared: Arc<Shared>,
-    committer: Arc<Committer>,
+    pub(super) committer: Arc<Committer>,
     threads: Mutex<Option<Threads>>,
     hint_count: Mutex<Option<HintCount>>,
 }
@@ -212,7 +212,7 @@ impl Store {
         self.committer.clone().run_inline()
     }
 
-    /// How many groups could not be committed in this incarnation. Whoever reads a record that such a group would have changed
+    /// How many groups could not be committed in this incarnation, plus how often damaged blocks were dropped. Whoever reads a record that such a group would have changed
     /// finds the group counted here afterwards, though its writers may not have been told yet.
     pub fn losses(&self) -> u64 {
         self.shared.counters.losses.load(Ordering::Acquire)

@@ -27,7 +27,7 @@ pub(super) struct Stored {
 
 impl Stored {
     /// The index under its root, without the deltas.
-    fn root(&self, pages: Arc<dyn Pages>) -> Option<Indexed> {
+    pub(super) fn root(&self, pages: Arc<dyn Pages>) -> Option<Indexed> {
         Indexed::read(&self.record, pages).inspect_err(|_| self.pages.note_damage()).ok()
     }
 

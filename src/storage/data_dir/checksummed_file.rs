@@ -6,8 +6,10 @@
 //! 8..10   format, big-endian u16: 1
 //! 10..14  length of the body, big-endian u32
 //! 14..    body
-//! then    CRC32 of the file's name and of everything before, big-endian u32; nothing follows
+//! then    CRC32 of the file's name and of everything before, big-endian u32
 //! ```
+//! The file holds these bytes twice, one copy after the other, because no other node can supply a node's identity, its vote or
+//! the list of its tables. [`read`] repairs a damaged copy from the intact one. Releases up to 36286b7 wrote a single copy.
 //!
 //! # Contract
 //! [`write`](fn@write) goes through a temporary file, fsync, rename, and fsync of the directory: after a crash the old or
@@ -15,9 +17,13 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
+
+use crate::storage::damage_log;
+use crate::storage::uncached_file::evict_from_page_cache;
 
 const MAGIC: &[u8; 8] = b"dynfile\n";
 const FORMAT: u16 = 1;
@@ -111,9 +117,51 @@ pub fn read(dir: &Path, name: &str) -> Result<Option<Vec<u8>>, FileError> {
         Err(error) => return Err(failed(error)),
     };
     let mut bytes = Vec::new();
-    let most = (HEADER_BYTES + BODY_BYTES_MAX + 4) as u64;
-    file.take(most + 1).read_to_end(&mut bytes).map_err(failed)?;
+    let most = 2 * (HEADER_BYTES + BODY_BYTES_MAX + 4) as u64;
+    (&file).take(most + 1).read_to_end(&mut bytes).map_err(failed)?;
+    let (first, second) = bytes.split_at(bytes.len() / 2);
+    for (copy, other, other_at) in [(first, second, first.len()), (second, first, 0)] {
+        let Ok(body) = unseal(&path, name, copy.to_vec()) else { continue };
+        if copy != other {
+            damage_log::record(&path, "repairing it from its second copy");
+            if let Err(error) = overwrite(&path, &file, copy, other_at as u64) {
+                tracing::warn!(%error, path = %path.display(), "could not repair the file; the next read will try again");
+            }
+        }
+        return Ok(Some(body));
+    }
     unseal(&path, name, bytes).map(Some)
+}
+
+/// Writes into the file that was `read`, unless a writer has put a new file at `path` since.
+fn overwrite(path: &Path, read: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
+    let file = File::options().write(true).open(path)?;
+    if file.metadata()?.ino() != read.metadata()?.ino() {
+        return Ok(());
+    }
+    file.write_all_at(bytes, offset)?;
+    file.sync_data()
+}
+
+/// Reads every checksummed file in `dir` from the disk, which repairs those that have an intact copy, and counts the others.
+pub fn check_all(dir: &Path) -> Result<(), FileError> {
+    for entry in fs::read_dir(dir).at(dir)? {
+        let (path, mut start) = (entry.at(dir)?.path(), [0; MAGIC.len()]);
+        let Some(name) = path.file_name().and_then(|name| name.to_str()).filter(|name| !name.contains('.')) else {
+            continue;
+        };
+        // The directory may also hold files of the operator, and a file may be removed at any time.
+        let Some(file) = path.is_file().then(|| File::open(&path).ok()).flatten() else { continue };
+        evict_from_page_cache(&file);
+        let middle = file.metadata().at(&path)?.len() / 2;
+        if [0, middle].into_iter().any(|at| file.read_exact_at(&mut start, at).is_ok() && start == *MAGIC) {
+            match read(dir, name) {
+                Err(FileError::Damaged { path }) => damage_log::record(&path, "it has no intact copy"),
+                read => drop(read?),
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Writes the checksummed file `name` in `dir`, replacing what was there.
@@ -122,13 +170,13 @@ pub fn write(dir: &Path, name: &str, body: &[u8]) -> Result<(), FileError> {
     if body.len() > BODY_BYTES_MAX {
         return Err(FileError::failed(&path, io::Error::other(format!("a body of {} bytes is too long", body.len()))));
     }
-    replace(dir, name, &seal(name, body)).map_err(|error| FileError::failed(&path, error))
+    replace(dir, name, &seal(name, body).repeat(2)).map_err(|error| FileError::failed(&path, error))
 }
 
 /// As [`write`](fn@write), but without waiting for the disk: it survives the process, not the machine.
 pub(in crate::storage) fn jot(dir: &Path, name: &str, body: &[u8]) -> Result<(), FileError> {
     let (path, temporary) = (dir.join(name), temporary(dir, name));
-    let jotted = fs::write(&temporary, seal(name, body)).and_then(|()| fs::rename(&temporary, &path));
+    let jotted = fs::write(&temporary, seal(name, body).repeat(2)).and_then(|()| fs::rename(&temporary, &path));
     jotted.map_err(|error| FileError::failed(&path, error))
 }
 
@@ -223,6 +271,23 @@ mod tests {
         assert_eq!(read(dir.path(), "a").unwrap(), Some(b"two".to_vec()));
         fs::rename(dir.path().join("a"), dir.path().join("b")).unwrap();
         assert_eq!(read(dir.path(), "b"), Err(FileError::Damaged { path: dir.path().join("b") }));
+    }
+
+    #[test]
+    fn any_flipped_byte_is_repaired_and_a_single_copy_is_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a");
+        write(dir.path(), "a", b"body").unwrap();
+        let intact = fs::read(&path).unwrap();
+        for at in 0..intact.len() {
+            let mut damaged = intact.clone();
+            damaged[at] ^= 0xff;
+            fs::write(&path, damaged).unwrap();
+            check_all(dir.path()).unwrap();
+            assert_eq!(fs::read(&path).unwrap(), intact, "byte {at}");
+        }
+        fs::write(&path, seal("a", b"older")).unwrap();
+        assert_eq!(read(dir.path(), "a").unwrap(), Some(b"older".to_vec()));
     }
 
     #[test]

@@ -19,6 +19,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use super::checksummed_file::{self, FileError};
+use crate::storage::damage_log;
 
 const MAGIC: &[u8; 8] = b"dynslot\n";
 const FORMAT: u16 = 1;
@@ -59,6 +60,7 @@ impl<const N: usize> DoubleBufferedFile<N> {
             Err(error) => return Err(failed(error)),
         };
         let mut newest: Option<(u64, [u8; N])> = None;
+        let (mut newer, mut is_damaged) = (None, false);
         for at in [0, SLOT_BYTES] {
             let mut bytes = vec![0; BODY_AT + N + 4];
             match file.read_exact_at(&mut bytes, at as u64) {
@@ -66,10 +68,15 @@ impl<const N: usize> DoubleBufferedFile<N> {
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => continue,
                 Err(error) => return Err(failed(error)),
             }
-            let slot = decode(&path, name, &bytes)?;
+            // A flipped bit can look like a newer format, so that error counts only if the other slot is unusable too.
+            let slot = decode(&path, name, &bytes).map_err(|error| newer = Some(error)).unwrap_or_default();
+            is_damaged |= slot.is_none() && bytes.iter().any(|byte| *byte != 0);
             newest = newest.into_iter().chain(slot).max_by_key(|(counter, _)| *counter);
         }
-        let (counter, body) = newest.ok_or_else(|| FileError::Damaged { path: path.clone() })?;
+        let (counter, body) = newest.ok_or_else(|| newer.unwrap_or(FileError::Damaged { path: path.clone() }))?;
+        if is_damaged {
+            damage_log::record(&path, "using its other slot");
+        }
         Ok(Some((DoubleBufferedFile { file, path, name, counter, body, unsynced: false, forgotten: false }, body)))
     }
 

@@ -38,10 +38,12 @@ use super::blob_gc::{Blob, BlobGc, Gone, Named};
 use crate::env::Instant;
 use crate::object::record::{self, Record};
 use crate::object::value::{Apart, Held};
+use crate::storage::damage_log;
 use crate::storage::data_dir::checksummed_file::{At, FileError};
 use crate::storage::data_dir::directories;
 use crate::storage::engine::{Keyspace, Write};
 use crate::storage::key_value::KeyValue;
+use crate::storage::uncached_file::UncachedFile;
 
 /// A value of at least so many bytes lies apart from its record. Smaller ones are read sooner with it than a file is opened.
 pub(super) const BLOB_BYTES_MIN: usize = 64 << 10;
@@ -342,6 +344,24 @@ impl Blobs {
         Ok(true)
     }
 
+    /// Whether a value is on the disk as it was written. Reads it in chunks, past the caches.
+    pub(super) fn is_intact(&self, blob: &Apart) -> io::Result<bool> {
+        let mut file = match UncachedFile::open(&path(&self.folder, blob.file)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+            file => file?,
+        };
+        let (mut crc, mut at, end) = (crc32fast::Hasher::new(), blob.offset, blob.offset + u64::from(blob.bytes));
+        while at < end {
+            let chunk = file.read_at(at, end - at)?;
+            if chunk.is_empty() {
+                return Ok(false);
+            }
+            crc.update(chunk);
+            at += chunk.len() as u64;
+        }
+        Ok(crc.finalize() == blob.crc)
+    }
+
     /// Reads a value. `None` if it is gone, or not what was written.
     pub(super) fn read(&self, blob: &Apart) -> io::Result<Option<Bytes>> {
         if let Some(value) = self.near.get(blob) {
@@ -440,11 +460,9 @@ impl Blobs {
                     *looking = None;
                 }
                 Next::Damage => {
-                    tracing::warn!(
-                        file = found.number,
-                        at = found.at,
-                        "a file of large values is damaged; what is lost is taken from other homes; check this disk"
-                    );
+                    // Records locate their values without these headers, and each value has a checksum of its own.
+                    let outcome = "a blob header is unreadable, so the space of this file is not fully reclaimed";
+                    damage_log::record(&path(&self.folder, found.number), outcome);
                     *looking = None;
                 }
             }

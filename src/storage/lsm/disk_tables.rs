@@ -19,9 +19,11 @@
 //! # What it refuses to do
 //! Repair tables that do not open: it reports whether they are corrupted, and the caller decides.
 
+use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use ::fjall::{
@@ -31,16 +33,25 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use lsm_tree::SeqNo;
 use lsm_tree::table::filter::standard_bloom;
+use parking_lot::Mutex;
 
 use super::sstables::{Adopted, Compactor, Settings, SsTables};
 use super::{fjall_files, table_errors};
+use crate::storage::damage::{HINTS_LOST_KEY, TableCheck};
 use crate::storage::data_dir::checksummed_file::{At, free_bytes_of};
+use crate::storage::data_dir::commit_id::COMMIT_ID_KEY;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::{OpenError, StorageError};
 use crate::storage::open_files::small_tables;
 
 /// Where the tables of objects lie, beside fjall's own.
-const OBJECTS_FOLDER: &str = "sstables";
+pub(super) const OBJECTS_FOLDER: &str = "sstables";
+
+/// The key in [`Keyspace::Meta`] under which fjall's tables say up to which record of the log they go.
+pub(super) const FLUSHED_KEY: Bytes = Bytes::from_static(b"flushed");
+
+/// The metadata that a start needs.
+const ESSENTIAL_KEYS: [Bytes; 2] = [COMMIT_ID_KEY, FLUSHED_KEY];
 
 /// Bytes for cached blocks of hints and metadata.
 const CACHE_BYTES: u64 = 4 << 20;
@@ -54,6 +65,10 @@ pub(super) struct DiskTables {
     hints: Views,
     meta: Views,
     objects: Arc<SsTables>,
+    /// A copy of the entries under [`ESSENTIAL_KEYS`], for [`DiskTables::reset`]. Locked while hints or metadata are ingested.
+    essential: Mutex<BTreeMap<Bytes, Bytes>>,
+    /// Set when the tables of hints or metadata may be damaged.
+    is_suspect: Arc<AtomicBool>,
     _compactor: Compactor,
 }
 
@@ -67,6 +82,7 @@ struct Views {
 pub(super) struct Snapshot {
     snapshot: ::fjall::Snapshot,
     keyspace: FjallKeyspace,
+    is_suspect: Arc<AtomicBool>,
 }
 
 impl DiskTables {
@@ -81,9 +97,72 @@ impl DiskTables {
             let (hints, meta) = (Views::open(&database, Keyspace::Hints)?, Views::open(&database, Keyspace::Meta)?);
             Ok((database, hints, meta))
         })?;
+        if let Some(path) = meta.damaged_table().at(folder)? {
+            return Err(OpenError::corrupt(&path, "it does not match its checksum"));
+        }
+        let mut essential = BTreeMap::new();
+        for key in ESSENTIAL_KEYS {
+            let value = meta.shown.get(&key).map_err(|error| OpenError::of_engine(folder, error))?;
+            essential.extend(value.map(|value| (key, value)));
+        }
         let objects = Arc::new(open_objects(&database, folder, settings, &meta)?);
         let _compactor = Compactor::start(objects.clone(), Box::new(free_bytes_of(folder))).at(folder)?;
-        Ok(DiskTables { database, hints, meta, objects, _compactor })
+        Ok(DiskTables {
+            database,
+            hints,
+            meta,
+            objects,
+            essential: essential.into(),
+            is_suspect: Arc::default(),
+            _compactor,
+        })
+    }
+
+    /// Whether the objects in `folder` are stored outside fjall's database.
+    pub(super) fn has_objects_apart(folder: &Path) -> Result<bool, OpenError> {
+        SsTables::exists(&folder.join(OBJECTS_FOLDER))
+    }
+
+    /// Whether the tables of hints or metadata need a check.
+    pub(super) fn is_suspect(&self) -> bool {
+        self.is_suspect.load(Ordering::Relaxed)
+    }
+
+    /// Requests that check, or notes that it has begun.
+    pub(super) fn set_suspect(&self, is_suspect: bool) {
+        self.is_suspect.store(is_suspect, Ordering::Relaxed);
+    }
+
+    /// Reads all tables of hints or metadata, and returns the first that does not match its checksum.
+    pub(super) fn damaged_table(&self, space: Keyspace) -> Result<Option<PathBuf>, StorageError> {
+        let found = self.views(space).map_or(Ok(None), Views::damaged_table);
+        found.map_err(|error| StorageError::Read { why: error.to_string() })
+    }
+
+    /// The size of the tables of hints and metadata.
+    pub(super) fn fjall_bytes(&self) -> u64 {
+        self.hints.keyspace.disk_space() + self.meta.keyspace.disk_space()
+    }
+
+    /// Drops all tables of hints or metadata. Of the metadata, the essential entries and [`HINTS_LOST_KEY`] remain.
+    pub(super) fn reset(&self, space: Keyspace) -> Result<(), StorageError> {
+        let Some(views) = self.views(space) else { return Ok(()) };
+        let essential = self.essential.lock();
+        let version = views.keyspace.tree.current_version();
+        let Some(last) = version.iter_tables().map(|table| table.metadata.key_range.max().to_vec()).max() else {
+            return Ok(());
+        };
+        if space == Keyspace::Meta {
+            let mut kept: BTreeMap<_, _> =
+                essential.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect();
+            kept.insert(HINTS_LOST_KEY, Some(Bytes::new()));
+            // fjall drops the tables that lie wholly inside a range. This key makes the new table reach beyond it.
+            kept.insert([&last[..], &[0]].concat().into(), Some(Bytes::new()));
+            views.ingest(kept.iter(), |(key, value)| (key, value.as_deref()))?;
+        }
+        views.keyspace.tree.drop_range::<Vec<u8>, _>(..=last).map_err(write_error)?;
+        views.shown.renew(&views.keyspace);
+        Ok(())
     }
 
     /// Those of objects.
@@ -102,13 +181,14 @@ impl DiskTables {
 
     /// The value of a key.
     pub(super) fn get(&self, space: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.views(space).map_or_else(|| self.objects.get(key), |views| views.shown.get(key))
+        let Some(views) = self.views(space) else { return self.objects.get(key) };
+        views.shown.get(key).inspect_err(|error| suspect(&self.is_suspect, error))
     }
 
     /// Hints or metadata as they are now; `None`: objects have a [`snapshot`](SsTables::snapshot) of their own.
     pub(super) fn snapshot(&self, space: Keyspace) -> Option<Snapshot> {
         let keyspace = self.views(space)?.keyspace.clone();
-        Some(Snapshot { snapshot: self.database.snapshot(), keyspace })
+        Some(Snapshot { snapshot: self.database.snapshot(), keyspace, is_suspect: self.is_suspect.clone() })
     }
 
     /// Adds entries, in key order, each key once; none removes a key. Blocks until they are on disk.
@@ -118,7 +198,44 @@ impl DiskTables {
         entries: impl Iterator<Item = E>,
         read: impl Fn(&E) -> (&[u8], Option<&[u8]>),
     ) -> Result<(), StorageError> {
-        let Some(Views { keyspace, shown }) = self.views(space) else { return self.objects.ingest(entries, read) };
+        let Some(views) = self.views(space) else { return self.objects.ingest(entries, read) };
+        let mut essential = self.essential.lock();
+        let mut next = essential.clone();
+        let entries = entries.inspect(|entry| {
+            if let (Keyspace::Meta, (key, Some(value))) = (space, read(entry))
+                && let Some(key) = ESSENTIAL_KEYS.into_iter().find(|essential| essential[..] == *key)
+            {
+                next.insert(key, Bytes::copy_from_slice(value));
+            }
+        });
+        views.ingest(entries, &read)?;
+        *essential = next;
+        let runs = views.keyspace.tree.l0_run_count();
+        // fjall's compaction ends at a damaged block without telling anyone.
+        if runs > RUNS_MAX / 2 {
+            self.set_suspect(true);
+        }
+        if runs > RUNS_MAX { Err(write_error("fjall does not compact any more")) } else { Ok(()) }
+    }
+
+    /// What the tables take up on disk.
+    pub(super) fn disk_bytes(&self) -> u64 {
+        self.database.disk_space().unwrap_or_default() + self.objects.disk_bytes()
+    }
+}
+
+impl Views {
+    fn open(database: &Database, space: Keyspace) -> Result<Views, ::fjall::Error> {
+        let keyspace = database.keyspace(space.name(), KeyspaceCreateOptions::default)?;
+        Ok(Views { shown: ReadView::new(&keyspace), keyspace })
+    }
+
+    fn ingest<E>(
+        &self,
+        entries: impl Iterator<Item = E>,
+        read: impl Fn(&E) -> (&[u8], Option<&[u8]>),
+    ) -> Result<(), StorageError> {
+        let Views { keyspace, shown } = self;
         let mut entries = entries.peekable();
         if entries.peek().is_none() {
             return Ok(());
@@ -133,22 +250,16 @@ impl DiskTables {
         }
         ingestion.finish().map_err(write_error)?;
         shown.renew(keyspace);
-        match keyspace.tree.l0_run_count() {
-            ..=RUNS_MAX => Ok(()),
-            _ => Err(write_error("fjall does not compact any more")),
+        Ok(())
+    }
+
+    fn damaged_table(&self) -> std::io::Result<Option<PathBuf>> {
+        for table in self.keyspace.tree.current_version().iter_tables() {
+            if !TableCheck::open(&table.path, table.checksum().into_u128())?.is_intact()? {
+                return Ok(Some(table.path.to_path_buf()));
+            }
         }
-    }
-
-    /// What the tables take up on disk.
-    pub(super) fn disk_bytes(&self) -> u64 {
-        self.database.disk_space().unwrap_or_default() + self.objects.disk_bytes()
-    }
-}
-
-impl Views {
-    fn open(database: &Database, space: Keyspace) -> Result<Views, ::fjall::Error> {
-        let keyspace = database.keyspace(space.name(), KeyspaceCreateOptions::default)?;
-        Ok(Views { shown: ReadView::new(&keyspace), keyspace })
+        Ok(None)
     }
 }
 
@@ -210,7 +321,9 @@ impl Snapshot {
     ) -> impl Iterator<Item = Result<(UserKey, UserValue), StorageError>> + use<> {
         let bounds = (Bound::Included(from), to.map_or(Bound::Unbounded, Bound::Excluded));
         let entries = self.snapshot.range::<&[u8], _>(&self.keyspace, bounds);
-        entries.map(|entry| entry.into_inner().map_err(read_error))
+        let is_suspect = self.is_suspect.clone();
+        entries
+            .map(move |entry| entry.into_inner().map_err(read_error).inspect_err(|error| suspect(&is_suspect, error)))
     }
 }
 
@@ -255,6 +368,12 @@ fn lookup(keyspace: &FjallKeyspace) -> Box<Lookup> {
         }
         Ok(None)
     })
+}
+
+fn suspect(is_suspect: &AtomicBool, error: &StorageError) {
+    if matches!(error, StorageError::Corrupt { .. }) {
+        is_suspect.store(true, Ordering::Relaxed);
+    }
 }
 
 fn read_error(error: ::fjall::Error) -> StorageError {

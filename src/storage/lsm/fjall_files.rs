@@ -29,19 +29,29 @@ const CURRENT: &str = "current";
 /// Runs `open`, which opens or creates the database in `folder` and its keyspaces, and makes their directories durable.
 pub(super) fn open<T>(folder: &Path, open: impl FnOnce() -> Result<T, ::fjall::Error>) -> Result<T, OpenError> {
     prepare(folder)?;
-    let error = match catch_unwind(AssertUnwindSafe(open)) {
+    // fjall would accept some damage in these lists, and then show old values.
+    verify_table_lists(folder)?;
+    match catch_unwind(AssertUnwindSafe(open)) {
         Ok(Ok(opened)) => {
             let keyspaces = folder.join(KEYSPACES);
             sync_dir(&keyspaces).at(&keyspaces)?;
-            return Ok(opened);
+            Ok(opened)
         }
-        Ok(Err(error)) => open_error(folder, error),
-        Err(_) => OpenError::Engine { path: folder.into(), why: "fjall panicked".into() },
-    };
-    if matches!(error, OpenError::Engine { .. } | OpenError::Corrupt { .. }) {
-        verify_table_lists(folder)?;
+        Ok(Err(error)) => Err(open_error(folder, error)),
+        Err(_) => Err(OpenError::Engine { path: folder.into(), why: "fjall panicked".into() }),
     }
-    Err(error)
+}
+
+/// Removes the database from `folder`, and leaves the engine's other files.
+pub(super) fn remove(folder: &Path) -> Result<(), FileError> {
+    let keyspaces = folder.join(KEYSPACES);
+    if_present(fs::remove_dir_all(&keyspaces)).at(&keyspaces)?;
+    for path in entries(folder)? {
+        if path.ends_with(VERSION) || path.extension().is_some_and(|extension| extension == "jnl") {
+            fs::remove_file(&path).at(&path)?;
+        }
+    }
+    sync_dir(folder).at(folder)
 }
 
 /// Classifies an error of the database in `folder` during a start.

@@ -254,6 +254,17 @@ impl Memtable {
         self.make_room(self.bytes_max - self.spare_bytes, 2 * buckets_most * self.shards.len());
     }
 
+    /// Evicts all clean entries, and keeps reads that are under way from adding theirs.
+    pub(super) fn forget_clean(&self) {
+        for Shard(buckets) in &self.shards {
+            let mut buckets = buckets.lock();
+            buckets.changes += 1;
+            // An entry that was read recently survives the first visit to its bucket.
+            let freed = (0..2 * buckets.buckets.len()).map(|_| buckets.make_room()).sum();
+            self.bytes.fetch_sub(freed, Ordering::Relaxed);
+        }
+    }
+
     /// Throws clean entries away until all have `bytes_max` at most, or so many buckets were looked through. Those that were wanted
     /// go the second time.
     fn make_room(&self, bytes_max: u64, buckets_max: usize) {

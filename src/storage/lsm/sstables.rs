@@ -12,6 +12,7 @@
 //! - [`policy`]: which runs are merged next: plain numbers in, a decision out.
 //! - [`compaction`]: the thread that does it.
 //! - [`tree`]: adding, reading, exchanging.
+//! - [`blocks`], [`salvage`]: reading what is intact in a damaged table, and replacing that table.
 //!
 //! # Contract
 //! - What [`SsTables::ingest`] has added is durable, newer than all there was, and seen at once.
@@ -20,11 +21,13 @@
 //! - Compaction ends with the tree only: whatever goes wrong in one merge (no space, no descriptors, a damaged block, a panic)
 //!   costs that merge. It is tried again after a pause, others go on meanwhile.
 
+mod blocks;
 mod compaction;
 mod compression;
 mod manifest;
 mod merge;
 mod policy;
+mod salvage;
 mod table;
 mod tree;
 mod version;

@@ -13,7 +13,7 @@ use parking_lot::{Condvar, Mutex, RwLock};
 
 use super::blob_gc::{Blob, Named};
 use super::blobs::{BLOB_BYTES_MIN, Blobs};
-use super::disk_tables::{DiskTables, Snapshot};
+use super::disk_tables::{DiskTables, FLUSHED_KEY, Snapshot};
 use super::fsync_failure::FsyncFailure;
 use super::memtable::Memtable;
 use super::merge;
@@ -30,9 +30,6 @@ use crate::storage::engine::{Keyspace, Pending, Visit, Write};
 use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
 pub(super) use flush::Flusher;
-
-/// The key in [`Keyspace::Meta`] under which fjall's tables say up to which record of the log they go.
-pub(super) const FLUSHED_KEY: Bytes = Bytes::from_static(b"flushed");
 
 /// The longest wait for room in memory.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -179,6 +176,11 @@ impl EngineState {
             self.memtable.remember(key, found.as_deref(), sign);
         }
         Ok(found)
+    }
+
+    /// Empties the row cache after the tables have lost entries. A cached record would hide that loss from the rebuild.
+    pub(super) fn forget_cached(&self) {
+        self.memtable.forget_clean();
     }
 
     /// Where the log lies.

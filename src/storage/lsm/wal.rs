@@ -294,7 +294,7 @@ mod tests {
     fn replay(folder: &Path, flushed: u64) -> Result<All, FileError> {
         let (mut segments, mut commits) = (Vec::new(), Vec::new());
         let Replayed { next_sequence, next_number } =
-            wal_replay::replay(folder, flushed, &|_| Ok(true), &mut |found| {
+            wal_replay::replay(folder, flushed, &|_| Ok(true), &mut Default::default(), &mut |found| {
                 match found {
                     Found::Commit(writes) => commits.push(writes),
                     Found::Segment(segment) => segments.push((segment, std::mem::take(&mut commits))),
@@ -413,7 +413,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         drop(logged(folder.path(), &[4, 4]));
         let first = File::options().write(true).open(path(folder.path(), 1)).unwrap();
-        first.write_all_at(&[0; 8], 0).unwrap();
+        first.write_all_at(&[0; 40], 0).unwrap();
         assert!(sequences(&replay(folder.path(), 0).unwrap(), 0).is_empty());
         assert!(numbers(folder.path()).unwrap().is_empty());
     }

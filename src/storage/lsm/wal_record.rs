@@ -134,6 +134,12 @@ pub(super) fn first(rest: &[u8], sequence: u64) -> Option<&[u8]> {
     sound.then_some(record)
 }
 
+/// The sequence number of a record, if the record is intact.
+pub(super) fn sequence(record: &[u8]) -> Option<u64> {
+    let sequence = u64::from_be_bytes(*record.get(CRC_FROM..)?.first_chunk()?);
+    first(record, sequence).map(|_| sequence)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,10 +4,13 @@
 //! - [`replay`] gives records without a gap: it ends at the first that is damaged or missing, unless what follows goes on
 //!   with the very next number (a torn end that a later life has continued). What comes after a gap is deleted, so that no
 //!   later life takes it for its own.
+//! - A damaged record that was fsynced does not end the log if its keys can be [found out](super::wal_salvage). Neither does a
+//!   damaged segment header, or a damaged blob that an fsynced record refers to.
 //! - An I/O error is neither damage nor a gap: [`replay`] fails, and deletes nothing because of it.
 
 use std::fs::File;
 use std::io::{self, Read as _};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -15,8 +18,11 @@ use bytes::Bytes;
 use super::value_files::{self, ValueRef};
 use super::wal::{FORMAT, HEADER_BYTES, MAGIC, Unsynced, path, reopened};
 use super::wal_record::{self, RECORD_HEAD_BYTES};
+use super::wal_salvage::Salvager;
+use crate::storage::damage_log;
 use crate::storage::data_dir::checksummed_file::{At, FileError};
 use crate::storage::engine::Write;
+use crate::storage::uncached_file::evict_from_page_cache;
 
 /// So much of a segment is read back at once.
 const PIECE_BYTES: usize = 1 << 20;
@@ -55,13 +61,14 @@ pub(super) fn replay(
     folder: &Path,
     flushed: u64,
     whole: &dyn Fn(&Write) -> Result<bool, FileError>,
+    salvager: &mut Salvager,
     take: &mut dyn FnMut(Found) -> Result<(), FileError>,
 ) -> Result<Replayed, FileError> {
     let numbers = numbers(folder).at(folder)?;
     let remove = |number: u64| std::fs::remove_file(path(folder, number)).at(&path(folder, number));
     let mut found = Replayed { next_sequence: flushed + 1, next_number: numbers.last().map_or(1, |number| number + 1) };
     let mut numbers = numbers.into_iter();
-    for number in numbers.by_ref() {
+    while let Some(number) = numbers.next() {
         let mut records = Records::open(&path(folder, number))?;
         let Some(first) = records.first_sequence()? else {
             // Made ahead and never used, or its first page was lost; then the next segment does not go on with the next number.
@@ -83,7 +90,13 @@ pub(super) fn replay(
             bytes_elsewhere += bytes as u64;
             value_files::read(folder, value_ref, bytes)
         };
-        let (bytes, values) = read(&mut records, first, &mut found.next_sequence, whole, &mut elsewhere, take)?;
+        if records.has_damaged_header {
+            damage_log::record(&records.path, "its header is unreadable, but its records are intact");
+            salvager.has_found_damage = true;
+        }
+        let later = numbers.as_slice();
+        let mut checks = Checks { whole, salvager, next_segment: &|| first_sequence_of(folder, later) };
+        let (bytes, values) = read(&mut records, first, &mut found.next_sequence, &mut checks, &mut elsewhere, take)?;
         let bytes = bytes + bytes_elsewhere;
         let reopened = reopened(folder, number).at(&records.path)?;
         take(Found::Segment(Segment { number, bytes, values, reopened }))?;
@@ -92,6 +105,36 @@ pub(super) fn replay(
         remove(number)?;
     }
     Ok(found)
+}
+
+/// The sequence number at which the log in `folder` begins; `None` if it has no usable segment.
+pub(super) fn oldest_sequence(folder: &Path) -> Result<Option<u64>, FileError> {
+    first_sequence_of(folder, &numbers(folder).at(folder)?)
+}
+
+/// The sequence number at which the first usable one of these segments begins.
+fn first_sequence_of(folder: &Path, segments: &[u64]) -> Result<Option<u64>, FileError> {
+    let mut firsts = segments.iter().map(|number| Records::open(&path(folder, *number))?.first_sequence());
+    firsts.find_map(Result::transpose).transpose()
+}
+
+/// Whether the disk has all `wanted` records intact. Changes nothing, and adds the bytes that it reads to `bytes`.
+pub(super) fn is_intact(folder: &Path, wanted: Range<u64>, bytes: &mut u64) -> Result<bool, FileError> {
+    let mut next = wanted.start;
+    for number in numbers(folder).at(folder)? {
+        let mut records = Records::open(&path(folder, number))?;
+        evict_from_page_cache(&records.file);
+        let Some(mut sequence) = records.first_sequence()? else { continue };
+        if sequence > next || records.has_damaged_header {
+            break;
+        }
+        while let Some(record) = records.next(sequence)? {
+            *bytes += record.len() as u64;
+            sequence += 1;
+        }
+        next = next.max(sequence);
+    }
+    Ok(next >= wanted.end)
 }
 
 /// The numbers of the segments in a folder, rising.
@@ -114,27 +157,63 @@ fn header(segment: &[u8]) -> Option<(u8, u64)> {
     sound.then(|| (header[7], u64::from_be_bytes(header[8..16].try_into().unwrap_or_default())))
 }
 
+/// What decides whether a record is replayed.
+struct Checks<'a> {
+    whole: &'a dyn Fn(&Write) -> Result<bool, FileError>,
+    salvager: &'a mut Salvager,
+    /// The sequence number at which the next segment begins.
+    next_segment: &'a dyn Fn() -> Result<Option<u64>, FileError>,
+}
+
+impl Checks<'_> {
+    /// Whether the record with this number was fsynced in this segment. If a later segment has that number, an earlier start
+    /// found this record torn and continued without it.
+    fn was_synced(&self, sequence: u64) -> Result<bool, FileError> {
+        Ok(self.salvager.is_next_synced() && (self.next_segment)()?.is_none_or(|first| first > sequence))
+    }
+}
+
 /// Reads records until one is damaged, or not the one that must follow; moves `next_sequence` on. Gives how long the sound
 /// part is, and the numbers of the values that the records speak of that were wanted.
 fn read(
     records: &mut Records,
     first: u64,
     next_sequence: &mut u64,
-    whole: &dyn Fn(&Write) -> Result<bool, FileError>,
+    checks: &mut Checks<'_>,
     elsewhere: &mut dyn FnMut(ValueRef, usize) -> Result<Option<Bytes>, FileError>,
     take: &mut dyn FnMut(Found) -> Result<(), FileError>,
 ) -> Result<(u64, Vec<u64>), FileError> {
     let (mut at, mut sequence, mut values) = (HEADER_BYTES as u64, first, Vec::new());
-    while let Some(record) = records.next(sequence)? {
-        at += record.len() as u64;
-        // Of others the values may be gone already.
-        if sequence == *next_sequence {
-            let Some((writes, numbers)) = complete_writes(record, whole, elsewhere)? else {
-                at -= record.len() as u64;
-                break;
-            };
-            values.extend(numbers);
+    while !records.is_at_end() {
+        let (bytes, writes) = match records.next(sequence)? {
+            // Of others the values may be gone already.
+            Some(record) if sequence != *next_sequence => (record.len(), None),
+            Some(record) => {
+                let bytes = record.len();
+                let Some((writes, numbers)) = writes_of(record, elsewhere)? else { break };
+                if !has_blobs(&writes, sequence, &records.path, checks)? {
+                    break;
+                }
+                values.extend(numbers);
+                (bytes, Some(writes))
+            }
+            None if sequence != *next_sequence || !checks.was_synced(sequence)? => break,
+            None => {
+                let record = records.skip_damaged(sequence)?;
+                let salvaged = record.and_then(|record| Some((record.len(), checks.salvager.salvage(&record)?)));
+                let Some((bytes, writes)) = salvaged else {
+                    damage_log::record(&records.path, "the log ends at a record whose keys are unreadable");
+                    break;
+                };
+                damage_log::record(&records.path, "dropping the keys of one log record");
+                checks.salvager.has_found_damage = true;
+                (bytes, Some(writes))
+            }
+        };
+        at += bytes as u64;
+        if let Some(writes) = writes {
             *next_sequence += 1;
+            checks.salvager.replayed(&writes);
             take(Found::Commit(writes))?;
         }
         sequence += 1;
@@ -142,10 +221,9 @@ fn read(
     Ok((at, values))
 }
 
-/// The writes of a record and the numbers of its value files; `None` if one of its values is missing or damaged.
-fn complete_writes(
+/// The writes of a record and the numbers of its value files; `None` if one of those files is missing or damaged.
+fn writes_of(
     record: &[u8],
-    whole: &dyn Fn(&Write) -> Result<bool, FileError>,
     elsewhere: &mut dyn FnMut(ValueRef, usize) -> Result<Option<Bytes>, FileError>,
 ) -> Result<Option<Writes>, FileError> {
     let mut failure = None;
@@ -155,13 +233,22 @@ fn complete_writes(
             None
         })
     };
-    let Some((writes, numbers)) = wal_record::writes(record, &mut read) else { return failure.map_or(Ok(None), Err) };
-    for write in &writes {
-        if !whole(write)? {
-            return Ok(None);
+    let writes = wal_record::writes(record, &mut read);
+    failure.map_or(Ok(writes), Err)
+}
+
+/// Whether the blobs of a record reached the disk. Those of an fsynced record did, so a mismatch there is damage to one key.
+fn has_blobs(writes: &[Write], sequence: u64, segment: &Path, checks: &mut Checks<'_>) -> Result<bool, FileError> {
+    for write in writes {
+        if !(checks.whole)(write)? {
+            if !checks.was_synced(sequence)? {
+                return Ok(false);
+            }
+            damage_log::record(segment, "a blob that it refers to failed its checksum, so that key is checked");
+            checks.salvager.damage.suspects.push(Bytes::copy_from_slice(write.key()));
         }
     }
-    Ok(Some((writes, numbers)))
+    Ok(true)
 }
 
 /// The writes of a record, and the numbers of the value files that they refer to.
@@ -177,12 +264,14 @@ struct Records {
     /// What is read, and where in it the next record begins.
     piece: Vec<u8>,
     next: usize,
+    has_damaged_header: bool,
 }
 
 impl Records {
     fn open(path: &Path) -> Result<Records, FileError> {
         let file = File::open(path).at(path)?;
-        Ok(Records { path: path.into(), left: file.metadata().at(path)?.len(), file, piece: Vec::new(), next: 0 })
+        let left = file.metadata().at(path)?.len();
+        Ok(Records { path: path.into(), left, file, piece: Vec::new(), next: 0, has_damaged_header: false })
     }
 
     /// What comes next: at least so many bytes, if there are.
@@ -199,7 +288,7 @@ impl Records {
         Ok(&self.piece[self.next..])
     }
 
-    /// From the segment's header; `None` if it has none that is sound.
+    /// From the segment's header or, if that is damaged, from its first record; `None` if neither is intact.
     fn first_sequence(&mut self) -> Result<Option<u64>, FileError> {
         let header = header(self.ahead(HEADER_BYTES)?);
         self.next = HEADER_BYTES.min(self.piece.len());
@@ -207,18 +296,43 @@ impl Records {
             Some((format, _)) if format > FORMAT => {
                 Err(FileError::Newer { path: self.path.clone(), found: format.into() })
             }
-            header => Ok(header.map(|(_, first)| first)),
+            Some((_, first)) => Ok(Some(first)),
+            None => {
+                let Some(first) = self.peek()?.and_then(wal_record::sequence) else { return Ok(None) };
+                self.has_damaged_header = true;
+                Ok(Some(first))
+            }
         }
     }
 
-    /// The next record, if it is sound and has this number.
-    fn next(&mut self, sequence: u64) -> Result<Option<&[u8]>, FileError> {
+    fn is_at_end(&self) -> bool {
+        self.left == 0 && self.next == self.piece.len()
+    }
+
+    /// The bytes that the next record claims to have, if the file has that many.
+    fn peek(&mut self) -> Result<Option<&[u8]>, FileError> {
         let Some(bytes) = wal_record::bytes(self.ahead(RECORD_HEAD_BYTES)?) else { return Ok(None) };
         // Of a damaged one the length may be anything.
         if bytes as u64 > (self.piece.len() - self.next) as u64 + self.left {
             return Ok(None);
         }
-        self.ahead(bytes)?;
+        Ok(Some(&self.ahead(bytes)?[..bytes]))
+    }
+
+    /// Returns the next record, which is damaged, provided that its length is right: the segment ends after it, or continues with
+    /// the following sequence number.
+    fn skip_damaged(&mut self, sequence: u64) -> Result<Option<Vec<u8>>, FileError> {
+        let Some(record) = self.peek()?.map(<[u8]>::to_vec) else { return Ok(None) };
+        self.next += record.len();
+        let continues = self.peek()?.and_then(wal_record::sequence) == Some(sequence + 1);
+        Ok((continues || self.is_at_end()).then_some(record))
+    }
+
+    /// The next record, if it is sound and has this number.
+    fn next(&mut self, sequence: u64) -> Result<Option<&[u8]>, FileError> {
+        if self.peek()?.is_none() {
+            return Ok(None);
+        }
         let from = self.next;
         let record = wal_record::first(&self.piece[from..], sequence);
         self.next += record.map_or(0, <[u8]>::len);

@@ -6,8 +6,9 @@
 
 use std::io;
 
+use super::disk_tables::FLUSHED_KEY;
 use super::settings::MEMTABLE_BYTES;
-use super::state::{EngineState, FLUSHED_KEY};
+use super::state::EngineState;
 use super::value_files::ValueFiles;
 use super::wal::{self, Wal};
 use crate::storage::engine::{Keyspace, Write};

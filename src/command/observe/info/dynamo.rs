@@ -4,6 +4,7 @@ use super::lines::{facts, line};
 use crate::command::{Server, background, process};
 use crate::configuration::Phase;
 use crate::repair::stability;
+use crate::storage::damage_log;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -82,7 +83,8 @@ pub(super) fn dynamo(server: &Arc<Server>, out: &mut String) {
         "backfill_running": u8::from(replica.is_backfilling()),
         "backfill_percent": backfilled.0,
         "backfill_keys": backfilled.1,
-        "records_damaged": replica.stats.damaged.load(Relaxed),
+        "records_damaged": replica.stats.damaged.load(Relaxed) + damage_log::found(),
+        "scrubs_completed": replica.stats.scrubs.load(Relaxed),
         "cache_bytes": process::cache_bytes(server.config.load().cache_bytes),
         "records_bytes": store.background.record_bytes,
         "filters_bytes": store.background.filter_bytes,

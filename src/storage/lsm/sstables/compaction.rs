@@ -2,7 +2,8 @@
 //!
 //! # Contract
 //! - Nothing ends the thread but the end of the tree. A merge that fails (no space, no descriptors, a damaged block, a panic) leaves
-//!   everything as it was, and that partition alone for a while; what it had written is removed.
+//!   everything as it was, and that partition alone for a while; what it had written is removed. A damaged table is
+//!   [replaced](super::salvage) meanwhile, so the next attempt succeeds.
 //! - When there is no room for all that a merge may write, the partition is cut until a part of it fits: so a nearly full disk slows
 //!   compaction down. Of a part that cannot be cut any smaller as many of the newest runs are merged as there is room for.
 //! - Paused by an operator, it merges only partitions that have so many runs that writes would soon have to wait; nor does a limit on
@@ -17,6 +18,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::MutexGuard;
 
 use super::merge::Merge;
 use super::policy::{self, RunSize};
@@ -91,8 +93,8 @@ enum Failed {
     NoRoom,
     #[error("it panicked")]
     Panicked,
-    #[error("the tree is closing")]
-    Closing,
+    #[error("the tree is closing, or a repair is waiting")]
+    Interrupted,
 }
 
 struct Worker {
@@ -104,12 +106,17 @@ struct Worker {
 
 impl Worker {
     fn run(&mut self) {
+        let tree = self.tree.clone();
         while !self.tree.closing.load(Ordering::Acquire) {
+            let merging = tree.merging.lock();
             let version = self.tree.current();
             match self.choose(&version) {
-                Some(job) => self.work(&version, job),
+                Some(job) => {
+                    self.work(&version, job);
+                    MutexGuard::unlock_fair(merging);
+                }
                 None => {
-                    drop(version);
+                    drop((version, merging));
                     self.rest();
                 }
             }
@@ -173,7 +180,7 @@ impl Worker {
                 self.failed.remove(from);
                 self.tree.stuck.lock().remove(from);
             }
-            Err(Failed::Closing) => {}
+            Err(Failed::Interrupted) => {}
             Err(error) => {
                 let pause = self.failed.get(from).map_or(PAUSES.0, |(_, pause)| (*pause * 2).min(PAUSES.1));
                 self.failed.insert(from.clone(), (Instant::now() + pause, pause));
@@ -229,8 +236,8 @@ impl Worker {
                 self.keep_pace(looked, written);
                 looked = Instant::now();
             }
-            if size.entries.is_multiple_of(ENTRIES_A_LOOK) && self.tree.closing.load(Ordering::Relaxed) {
-                return Err(Failed::Closing);
+            if size.entries.is_multiple_of(ENTRIES_A_LOOK) && self.must_stop() {
+                return Err(Failed::Interrupted);
             }
             if value.is_none() && is_oldest {
                 continue;
@@ -247,9 +254,13 @@ impl Worker {
         Ok(())
     }
 
+    fn must_stop(&self) -> bool {
+        self.tree.closing.load(Ordering::Relaxed) || self.tree.is_repair_waiting.load(Ordering::Relaxed)
+    }
+
     /// Waits until so many bytes may have been written since then, if an operator has set a limit.
     fn keep_pace(&self, since: Instant, bytes: u64) {
-        while !self.tree.closing.load(Ordering::Relaxed) && !self.tree.is_urgent() {
+        while !self.must_stop() && !self.tree.is_urgent() {
             let most = self.tree.bytes_per_s_max.load(Ordering::Relaxed);
             let left_s = bytes as f64 / most as f64 - since.elapsed().as_secs_f64();
             if most == 0 || left_s <= 0.0 {

@@ -12,13 +12,14 @@
 //! ```
 
 use std::collections::HashMap;
+use std::path::Path;
 use std::sync::Arc;
 
 use super::policy::RunSize;
 use super::table::{Facts, SsTable, TableFolder};
 use super::version::{Partition, Run, Version};
 use crate::codec::{Damaged, Reader, put_bytes, put_count, put_u8, put_u64};
-use crate::storage::data_dir::checksummed_file::{self, FileError};
+use crate::storage::data_dir::checksummed_file::{self, At, FileError};
 use crate::storage::error::OpenError;
 
 const NAME: &str = "manifest";
@@ -26,6 +27,11 @@ const FORMAT: u8 = 1;
 const TABLE_BYTES: usize = 32;
 const PARTITION_BYTES_MIN: usize = 8;
 const RUN_BYTES_MIN: usize = 28;
+
+/// Whether `folder` has a manifest.
+pub(super) fn exists(folder: &Path) -> Result<bool, FileError> {
+    folder.join(NAME).try_exists().at(folder)
+}
 
 /// Makes a version durable.
 pub(super) fn write(folder: &TableFolder, version: &Version) -> Result<(), FileError> {
@@ -51,13 +57,18 @@ pub(super) fn read(folder: &TableFolder) -> Result<Option<Version>, OpenError> {
     let mut tables = HashMap::new();
     for _ in 0..reader.count(TABLE_BYTES).map_err(malformed)? {
         let facts = read_facts(&mut reader).map_err(malformed)?;
-        tables.insert(facts.id, Arc::new(folder.open_at_start(facts)?));
+        tables.insert(facts.id, Arc::new(folder.open_or_copy(facts)?));
     }
     let count = reader.count(PARTITION_BYTES_MIN).map_err(malformed)?;
     let partitions = (0..count).map(|_| read_partition(&mut reader, &tables).map(Arc::new));
     let partitions = partitions.collect::<Result<_, _>>().map_err(malformed)?;
     reader.finish().map_err(malformed)?;
-    Ok(Some(Version { partitions }))
+    let version = Version { partitions };
+    // A table that had to be copied has a new id, and the damaged file is about to be removed.
+    if tables.iter().any(|(id, table)| *id != table.facts().id) {
+        write(folder, &version)?;
+    }
+    Ok(Some(version))
 }
 
 fn read_facts(reader: &mut Reader<'_>) -> Result<Facts, Damaged> {

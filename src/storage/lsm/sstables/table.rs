@@ -2,13 +2,17 @@
 //!
 //! The format is that of fjall's tables (the crate lsm-tree): blocks of 4 KiB with checksums, an index, a Bloom filter.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::blocks::Blocks;
 use super::compression::AdaptiveCompression;
+use crate::storage::damage::TableCheck;
+use crate::storage::damage_log;
 use crate::storage::data_dir::checksummed_file::At;
 use crate::storage::error::OpenError;
 use crate::storage::lsm::table_errors;
@@ -18,6 +22,7 @@ use lsm_tree::table::{Table, Writer};
 use lsm_tree::{
     Cache, Checksum, CompressionType, DescriptorTable, InternalValue, SeqNo, UserKey, UserValue, ValueType,
 };
+use parking_lot::Mutex;
 
 /// All tables of this tree are one tree's to the cache, which is theirs alone.
 const TREE_ID: u64 = 0;
@@ -54,7 +59,35 @@ pub(in crate::storage) struct SsTable {
     table: Table,
     path: PathBuf,
     facts: Facts,
+    damaged: DamagedTables,
     _filter: FilterMemory,
+}
+
+/// The ids of the tables that have failed a checksum and wait to be replaced.
+#[derive(Clone, Default)]
+pub(super) struct DamagedTables(Arc<Mutex<BTreeSet<u64>>>);
+
+impl DamagedTables {
+    pub(super) fn ids(&self) -> Vec<u64> {
+        self.0.lock().iter().copied().collect()
+    }
+
+    pub(super) fn remove(&self, id: u64) {
+        self.0.lock().remove(&id);
+    }
+
+    fn add(&self, id: u64, path: &Path) {
+        if self.0.lock().insert(id) {
+            damage_log::record(path, "replacing it with a copy of its intact blocks");
+        }
+    }
+
+    #[cold]
+    fn add_if_corrupted(&self, table: &Table, error: &lsm_tree::Error) {
+        if table_errors::is_corruption(error) {
+            self.add(table.id(), &table.path);
+        }
+    }
 }
 
 /// The memory that one table's Bloom filter takes up, counted among all of them while the table is open.
@@ -107,6 +140,7 @@ pub(super) struct TableFolder {
     filter_bytes: Arc<AtomicU64>,
     filter_bytes_max: u64,
     compression: AdaptiveCompression,
+    damaged: DamagedTables,
 }
 
 impl TableFolder {
@@ -122,11 +156,16 @@ impl TableFolder {
             filter_bytes: Arc::default(),
             filter_bytes_max: cache_bytes,
             compression: AdaptiveCompression::default(),
+            damaged: DamagedTables::default(),
         }
     }
 
     pub(super) fn path(&self) -> &Path {
         &self.path
+    }
+
+    pub(super) fn damaged(&self) -> &DamagedTables {
+        &self.damaged
     }
 
     /// New tables get greater ids than this.
@@ -153,12 +192,48 @@ impl TableFolder {
         let descriptors = Some(self.descriptors.clone());
         let table = recover(&path, facts, self.cache.clone(), descriptors, true)?;
         let filter = FilterMemory::count(table.pinned_filter_size() as u64, &self.filter_bytes);
-        Ok(SsTable { table, path, facts, _filter: filter })
+        Ok(SsTable { table, path, facts, damaged: self.damaged.clone(), _filter: filter })
     }
 
     /// Opens a table like [`TableFolder::open`], and tells a corrupted file from an I/O error.
     pub(super) fn open_at_start(&self, facts: Facts) -> Result<SsTable, OpenError> {
         self.open(facts).map_err(|error| table_errors::open_error(&self.table_path(facts.id), error))
+    }
+
+    /// Opens a table that the manifest names. If its filter, index or footer is damaged but all its data blocks are intact, the
+    /// result is a copy with a new id.
+    pub(super) fn open_or_copy(&self, facts: Facts) -> Result<SsTable, OpenError> {
+        let error = match self.open_at_start(facts) {
+            Err(error @ OpenError::Corrupt { .. }) => error,
+            opened => return opened,
+        };
+        let path = self.table_path(facts.id);
+        match self.copy_unopened(&path) {
+            Ok(Some(copy)) => {
+                damage_log::record(&path, "replaced it with a copy; its data blocks were intact");
+                Ok(copy)
+            }
+            Ok(None) => Err(error),
+            Err(failed) => Err(table_errors::open_error(&path, failed)),
+        }
+    }
+
+    /// Returns `None` if a data block is damaged too. Without the footer nothing says which keys that would lose.
+    fn copy_unopened(&self, path: &Path) -> Result<Option<SsTable>, lsm_tree::Error> {
+        // An earlier start may have left a table with the next id.
+        while self.table_path(self.next_id()).try_exists()? {
+            self.go_on_after(self.next_id());
+        }
+        let (mut writer, mut last) = (self.begin(std::fs::metadata(path)?.len(), Tier::Large)?, None);
+        for block in Blocks::open(path, None)? {
+            let Some(entries) = block? else { return Ok(None) };
+            for (key, value) in entries {
+                if last.replace(key.clone()).is_none_or(|last| last < key) {
+                    writer.add(key, value)?;
+                }
+            }
+        }
+        writer.finish().map(Some)
     }
 
     /// Makes a table of a fjall tree one of these, under a second name for its file.
@@ -229,11 +304,12 @@ impl TableFolder {
         from: &[u8],
         to: Option<&[u8]>,
     ) -> Result<Entries, lsm_tree::Error> {
+        let watch = |error: &lsm_tree::Error| table.damaged.add_if_corrupted(&table.table, error);
         if from <= table.first() && to.is_none_or(|to| table.last() < to) {
-            return Ok(Box::new(table.table.scan()?.map(entry)));
+            return Ok(table.watched(table.table.scan().inspect_err(watch)?));
         }
-        let table = recover(&table.path, table.facts, self.merge_cache.clone(), None, false)?;
-        Ok(Box::new(table.range(bounds(from, to)).map(entry)))
+        let reopened = recover(&table.path, table.facts, self.merge_cache.clone(), None, false).inspect_err(watch)?;
+        Ok(table.watched(reopened.range(bounds(from, to))))
     }
 }
 
@@ -289,7 +365,8 @@ impl SsTable {
 
     /// What it says of a key, if anything.
     pub(super) fn get(&self, key: &[u8], hash: u64) -> Result<Option<Option<Bytes>>, lsm_tree::Error> {
-        let found = self.table.get(key, SeqNo::MAX, hash)?;
+        let found = self.table.get(key, SeqNo::MAX, hash);
+        let found = found.inspect_err(|error| self.damaged.add_if_corrupted(&self.table, error))?;
         Ok(found.map(|item| (!item.is_tombstone()).then(|| Bytes::copy_from_slice(&item.value))))
     }
 
@@ -301,7 +378,28 @@ impl SsTable {
 
     /// All entries between two keys (the first included, the last not; `None`: to the end).
     pub(super) fn range(&self, from: &[u8], to: Option<&[u8]>) -> Entries {
-        Box::new(self.table.range(bounds(from, to)).map(entry))
+        self.watched(self.table.range(bounds(from, to)))
+    }
+
+    /// Converts the items of this table, and schedules its repair when one fails a checksum.
+    fn watched(&self, items: impl Iterator<Item = Result<InternalValue, lsm_tree::Error>> + Send + 'static) -> Entries {
+        let (table, damaged) = (self.table.clone(), self.damaged.clone());
+        Box::new(items.map(move |item| entry(item.inspect_err(|error| damaged.add_if_corrupted(&table, error)))))
+    }
+
+    /// Schedules this table's repair.
+    pub(super) fn mark_damaged(&self) {
+        self.damaged.add(self.facts.id, &self.path);
+    }
+
+    /// Starts comparing the file with its checksum.
+    pub(super) fn check(&self) -> std::io::Result<TableCheck> {
+        TableCheck::open(&self.path, self.facts.checksum)
+    }
+
+    /// Reads the data blocks from the file, past any that are damaged.
+    pub(super) fn blocks(&self) -> Result<Blocks, lsm_tree::Error> {
+        Blocks::open(&self.path, Some(&self.table))
     }
 }
 

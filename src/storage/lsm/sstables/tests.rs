@@ -13,7 +13,10 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::table::TableFolder;
 use super::{Compactor, Settings, SsTables};
+use crate::key::Slots;
+use crate::storage::damage::{Discard, slot_of};
 use crate::storage::engine::Background;
+use crate::storage::error::StorageError;
 
 const TINY: Settings =
     Settings { cache_bytes: 1 << 20, open_files: 100, table_bytes: 4_000, partition_bytes: 16_000, partitions_max: 6 };
@@ -201,6 +204,70 @@ fn a_damaged_block_holds_nobody_up() {
     assert_eq!(tree.get(&150u32.to_be_bytes()).unwrap().as_deref(), Some(&[7; 20][..]));
 }
 
+/// The newer table overwrites a third of the keys and removes another third.
+#[test]
+fn a_flipped_bit_anywhere_in_a_table_loses_only_reported_slots_and_uncovers_nothing() {
+    let settings = Settings { table_bytes: 1 << 20, ..TINY };
+    let key = |number: u64| (number << 55).to_be_bytes().to_vec();
+    let older = (0..300).map(|number| (key(number), Some(vec![1; 150]))).collect();
+    let newer = (0..300).filter(|number| number % 3 > 0);
+    let newer = newer.map(|number| (key(number), (number % 3 == 1).then(|| vec![2; 150]))).collect();
+    let (original, mut model) = (tempfile::tempdir().unwrap(), Model::new());
+    let tree = SsTables::create(original.path(), settings, &[]).unwrap();
+    ingest(&tree, &mut model, &older);
+    ingest(&tree, &mut model, &newer);
+    assert!(tree.check(2).unwrap().unwrap().is_intact().unwrap());
+    let intact = std::fs::read(original.path().join("2.sst")).unwrap();
+    let (tail, mut losses) = (intact.len() - 2000, 0);
+    for at in (0..33).step_by(4).chain((40..tail).step_by(1500)).chain((tail..intact.len()).step_by(23)) {
+        let (folder, mut damaged) = (tempfile::tempdir().unwrap(), intact.clone());
+        for name in ["manifest", "1.sst"] {
+            std::fs::copy(original.path().join(name), folder.path().join(name)).unwrap();
+        }
+        damaged[at] ^= 1 << (at % 8);
+        std::fs::write(folder.path().join("2.sst"), damaged).unwrap();
+        let tree = SsTables::open(folder.path(), settings).unwrap().unwrap();
+        if let Some(check) = tree.check(2).unwrap() {
+            assert!(!check.is_intact().unwrap());
+            tree.mark_damaged(2);
+        }
+        let mut lost = Vec::new();
+        let mut report = |slots: &[Slots], discard: &mut Discard<'_>| {
+            lost.extend_from_slice(slots);
+            discard()
+        };
+        tree.repair(&mut report).unwrap();
+        assert!(!tree.has_damage() && !tree.ids().contains(&2), "byte {at}");
+        drop(tree);
+        let found: Model =
+            listing(&SsTables::open(folder.path(), settings).unwrap().unwrap(), &[], None).into_iter().collect();
+        assert!(found.iter().all(|(key, value)| model.get(key) == Some(value)), "byte {at} uncovered an older version");
+        let is_reported = |key: &[u8]| lost.iter().any(|slots| (slots.first..=slots.last).contains(&slot_of(key)));
+        assert!(model.keys().all(|key| found.contains_key(key) || is_reported(key)), "byte {at}");
+        assert!(model.len() - found.len() < 35, "byte {at} lost more than one block");
+        losses += usize::from(!lost.is_empty());
+    }
+    assert!(losses >= 15, "{losses}");
+}
+
+#[test]
+fn a_damaged_table_stays_until_its_loss_is_recorded_and_then_compaction_continues() {
+    let folder = tempfile::tempdir().unwrap();
+    let (tree, mut model) = (create(folder.path()), Model::new());
+    ingest(&tree, &mut model, &numbered(0, 3, Some(20)));
+    let damaged = folder.path().join("1.sst");
+    let mut bytes = std::fs::read(&damaged).unwrap();
+    bytes[60] ^= 1;
+    std::fs::write(&damaged, bytes).unwrap();
+    let _compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
+    (0..25).for_each(|round| ingest(&tree, &mut model, &numbered(100 + round, 3, Some(20))));
+    wait_until("compaction finds the damage", || tree.has_damage());
+    assert_eq!(tree.repair(&mut |_, _| Err(StorageError::Poisoned)), Err(StorageError::Poisoned));
+    assert!(tree.has_damage() && tree.get(&1u32.to_be_bytes()).is_err());
+    tree.repair(&mut |_, discard| discard()).unwrap();
+    wait_until("compaction continues", || tree.background().compactions > 0 && !damaged.exists());
+}
+
 #[test]
 fn files_that_no_manifest_names_are_removed_and_a_damaged_manifest_is_told() {
     let folder = tempfile::tempdir().unwrap();
@@ -211,7 +278,9 @@ fn files_that_no_manifest_names_are_removed_and_a_damaged_manifest_is_told() {
     assert_eq!((files(folder.path()), listing(&tree, &[], None).len()), (1, 10));
     let manifest = folder.path().join("manifest");
     let mut bytes = std::fs::read(&manifest).unwrap();
+    let second_copy = bytes.len() / 2;
     bytes[20] ^= 1;
+    bytes[second_copy + 20] ^= 1;
     std::fs::write(&manifest, bytes).unwrap();
     assert!(SsTables::open(folder.path(), TINY).is_err());
     assert!(SsTables::open(tempfile::tempdir().unwrap().path(), TINY).unwrap().is_none());

@@ -61,6 +61,10 @@ pub(in crate::storage) struct SsTables {
     pub(super) bytes_per_s_max: AtomicU64,
     /// The least keys of partitions that cannot be merged, for a damaged block perhaps.
     pub(super) stuck: Mutex<HashSet<Bytes>>,
+    /// Held by a merge and by the repair of a table, because each replaces runs that the other may be reading.
+    pub(super) merging: Mutex<()>,
+    /// Tells a running merge to give up, so that a repair can start.
+    pub(super) is_repair_waiting: AtomicBool,
 }
 
 #[derive(Default)]
@@ -79,6 +83,11 @@ impl SsTables {
         let tables = version.tables();
         folder.remove_others(|id| tables.contains_key(&id)).at(folder.path())?;
         Ok(Some(SsTables::new(folder, settings, version)))
+    }
+
+    /// Whether `folder` holds a tree.
+    pub(in crate::storage) fn exists(folder: &Path) -> Result<bool, OpenError> {
+        Ok(manifest::exists(folder)?)
     }
 
     /// Creates a tree in `folder`, of the runs of a fjall tree, newest first.
@@ -117,6 +126,8 @@ impl SsTables {
             is_paused: AtomicBool::new(false),
             bytes_per_s_max: AtomicU64::new(0),
             stuck: Mutex::default(),
+            merging: Mutex::new(()),
+            is_repair_waiting: AtomicBool::new(false),
         }
     }
 

@@ -114,7 +114,12 @@ impl Version {
 
     /// Entries of a partition between two keys, removed keys among them.
     pub(super) fn range(&self, partition: usize, from: &[u8], to: Option<&[u8]>) -> Merge {
-        let runs = self.partitions[partition].runs.iter().map(|run| -> Entries {
+        Version::range_of(&self.partitions[partition].runs, from, to)
+    }
+
+    /// The entries of these runs between two keys, including tombstones.
+    pub(super) fn range_of(runs: &[Run], from: &[u8], to: Option<&[u8]>) -> Merge {
+        let runs = runs.iter().map(|run| -> Entries {
             let tables = run.between(from, to).to_vec();
             let (from, to) = (Bytes::copy_from_slice(from), to.map(Bytes::copy_from_slice));
             Box::new(tables.into_iter().flat_map(move |table| table.range(&from, to.as_deref())))
@@ -159,6 +164,21 @@ impl Version {
             partition.runs.splice(first..first + runs.len(), merged);
         }
         self.with_partitions(at, [partition])
+    }
+
+    /// This version with `copy` in place of the table `id`, in every run that has it. The copy stays within that table's key range.
+    pub(super) fn with_replaced(&self, id: u64, copy: &[Arc<SsTable>]) -> Version {
+        let replace = |(at, partition): (usize, &Arc<Partition>)| {
+            let runs = partition.runs.iter().filter_map(|run| {
+                let Some(damaged) = run.tables.iter().position(|table| table.facts().id == id) else {
+                    return Some(run.clone());
+                };
+                let tables = [&run.tables[..damaged], copy, &run.tables[damaged + 1..]].concat();
+                Run { tables: tables.into(), size: run.size }.cut(&partition.from, self.end_of(at), 1.0)
+            });
+            Arc::new(Partition { from: partition.from.clone(), runs: runs.collect() })
+        };
+        Version { partitions: self.partitions.iter().enumerate().map(replace).collect() }
     }
 
     /// This with other partitions in place of one.

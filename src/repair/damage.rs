@@ -1,0 +1,36 @@
+//! Runs the repair of damaged files and records as soon as a read, a compaction or the scrub has found some.
+//!
+//! It cannot be paused, because reads of the damaged data fail until it has run.
+
+use crate::env::spawn_blocking;
+use crate::replica::Replica;
+use crate::storage::error::StorageError;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// How often the task polls for damage.
+const POLL: Duration = Duration::from_millis(200);
+
+/// The longest pause after a repair has failed.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// Repairs forever. The first round handles what the start has found.
+pub async fn run(replica: Arc<Replica>) {
+    let mut pause = POLL;
+    loop {
+        let repairing = replica.clone();
+        let repaired = spawn_blocking(move || repairing.repair_damage()).await.unwrap_or(Err(StorageError::Stopped));
+        if let Err(error) = repaired {
+            tracing::warn!(%error, "could not repair damaged data; will retry; check this node's disk and its free space");
+            sleep(pause).await;
+            pause = (pause * 2).min(PAUSE_MAX);
+            continue;
+        }
+        pause = POLL;
+        sleep(POLL).await;
+        while !replica.has_damage() {
+            sleep(POLL).await;
+        }
+    }
+}
