@@ -2,6 +2,7 @@
 
 mod damage;
 pub mod load;
+mod loss;
 mod queue;
 mod refusals;
 

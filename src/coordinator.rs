@@ -165,7 +165,12 @@ impl Coordinator {
         if !key.is_storable() {
             return Ok(Object::default());
         }
-        self.replica.read(key).map_err(|_| Failure::Damaged)
+        let held = self.replica.read(key).map_err(|_| Failure::Damaged)?;
+        // An operator may want to see what is left of lost data, but a missing copy proves nothing there.
+        match self.replica.fenced(key).filter(|_| held.is_empty()) {
+            Some(slots) => Err(Failure::DataLost { slots }),
+            None => Ok(held),
+        }
     }
 
     /// This node's view of the cluster.

@@ -13,10 +13,12 @@ pub mod redirect;
 
 use super::arguments::integer;
 use super::step::Step;
-use super::{CommandContext, done, help_lines, text};
+use super::{CommandContext, done, failure, help_lines, text};
 use crate::env::spawn_blocking;
 use crate::key;
 use crate::membership::view::Node;
+use crate::message::operation::Failure;
+use crate::replica::Replica;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use cluster_map::ClusterMap;
@@ -141,10 +143,9 @@ pub fn countkeysinslot(context: &mut CommandContext, words: &[Bytes]) -> Step {
     match integer(&words[2]).map(slot) {
         Err(reply) => done(reply),
         Ok(None) => done(Reply::error("ERR Invalid slot")),
-        Ok(Some(slot)) => {
-            let replica = context.server.coordinator.replica().clone();
-            look(move || Ok(Reply::Integer(replica.count_slot(slot, 0)?.try_into().unwrap_or(i64::MAX))))
-        }
+        Ok(Some(slot)) => look(context, slot, move |replica| {
+            Ok(Reply::Integer(replica.count_slot(slot, 0)?.try_into().unwrap_or(i64::MAX)))
+        }),
     }
 }
 
@@ -153,10 +154,9 @@ pub fn getkeysinslot(context: &mut CommandContext, words: &[Bytes]) -> Step {
     let read = integer(&words[2]).map(slot).and_then(|slot| Ok((slot, usize::try_from(integer(&words[3])?).ok())));
     match read {
         Err(reply) => done(reply),
-        Ok((Some(slot), Some(most))) => {
-            let replica = context.server.coordinator.replica().clone();
-            look(move || Ok(Reply::Array(replica.keys_of_slot(slot, 0, most)?.into_iter().map(Reply::Bulk).collect())))
-        }
+        Ok((Some(slot), Some(most))) => look(context, slot, move |replica| {
+            Ok(Reply::Array(replica.keys_of_slot(slot, 0, most)?.into_iter().map(Reply::Bulk).collect()))
+        }),
         Ok(_) => done(Reply::error("ERR Invalid slot or number of keys")),
     }
 }
@@ -165,8 +165,22 @@ fn slot(number: i64) -> Option<u16> {
     u16::try_from(number).ok().filter(|slot| *slot < key::SLOTS)
 }
 
-/// Looks into this node's own copies, off the connection's thread.
-fn look(look: impl FnOnce() -> Result<Reply, crate::storage::error::StorageError> + Send + 'static) -> Step {
+/// Looks into this node's own copies of a slot, off the connection's thread. Fails if some of them may have been lost.
+fn look(
+    context: &CommandContext,
+    slot: u16,
+    look: impl FnOnce(&Replica) -> Result<Reply, crate::storage::error::StorageError> + Send + 'static,
+) -> Step {
+    let (replica, run) = (context.server.coordinator.replica().clone(), key::Slots { first: slot, last: slot });
+    if let Some(slots) = replica.fenced_in(0, std::iter::once(run)) {
+        return done(failure::reply_to_read(Failure::DataLost { slots }));
+    }
+    if replica.is_incomplete_in(1, &[run]) {
+        return done(Reply::error(
+            "NOREPLICAS this node is rebuilding that slot; nothing was changed; ask another home node",
+        ));
+    }
+    let look = move || look(&replica);
     let unreadable = |why: &dyn std::fmt::Display| {
         let why = why.to_string().replace(char::is_control, " ");
         Reply::Error(format!(

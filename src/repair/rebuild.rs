@@ -4,7 +4,7 @@
 //! - An incomplete slot takes in writes but answers no reads ([`Replica::is_incomplete`]). Coordinators turn to the other home
 //!   nodes, and this node coordinates only what no other home node can.
 //! - The rebuild runs in passes. A pass first asks the other home nodes of each partition whether their copies are complete,
-//!   and reaches a [`verdict`] for each database. Then it copies what can be restored.
+//!   and reaches a verdict for each database. Then it copies what can be restored.
 //! - Slots that cannot be restored stay incomplete, and the [`report`] makes every node refuse requests for them. Once an
 //!   operator accepts the loss, this node copies whatever the others still have. A node that keeps its data in memory
 //!   needs no operator, because it is expected to start empty.
@@ -33,11 +33,15 @@ use report::Report;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use verdict::{Source, Verdict, verdict};
 
 /// The pause between two passes.
 const PAUSE: Duration = Duration::from_millis(500);
+
+/// How many partitions are surveyed at the same time.
+const SURVEYS_AT_ONCE: usize = 8;
 
 /// How often the log repeats that the rebuild still waits for the same thing.
 const LOG_EVERY: Duration = Duration::from_secs(60);
@@ -203,12 +207,11 @@ impl Rebuilder {
         let mut left = lost.len();
         self.replica.rebuild_left(left);
 
-        let (mut surveys, mut unrecoverable) = (Vec::new(), SlotSet::default());
-        for partition in lost {
-            let survey = self.survey(&view, partition).await;
+        let (surveys, mut unrecoverable) = (self.survey_all(&view, &lost).await, SlotSet::default());
+        for survey in &surveys {
+            let partition = survey.partition;
             let databases = survey.with_verdict(&view, lost_in(partition), Verdict::Unrecoverable);
             unrecoverable.insert(partitions.run(partition), databases);
-            surveys.push(survey);
         }
         unrecoverable.retain(&incomplete);
 
@@ -256,6 +259,20 @@ impl Rebuilder {
     fn link<'a>(&self, view: &'a View, home: u16) -> Option<&'a Link> {
         let node = &view.nodes[usize::from(home)];
         node.link.as_deref().filter(|_| node.is_reachable() && self.membership.is_in_step(view, &node.id))
+    }
+
+    /// Surveys several partitions at a time, because each takes a round trip to every other home node.
+    async fn survey_all(&self, view: &Arc<View>, partitions: &[Partition]) -> Vec<Survey> {
+        let mut surveys = Vec::with_capacity(partitions.len());
+        for some in partitions.chunks(SURVEYS_AT_ONCE) {
+            let mut tasks = JoinSet::new();
+            for partition in some.iter().copied() {
+                let (rebuilder, view) = (self.clone(), view.clone());
+                tasks.spawn(async move { rebuilder.survey(&view, partition).await });
+            }
+            surveys.extend(tasks.join_all().await);
+        }
+        surveys
     }
 
     /// Asks the other home nodes of a partition whether their copies are complete.

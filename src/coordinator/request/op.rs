@@ -364,6 +364,8 @@ impl Op {
             (OpState::Put { .. }, Answer::Behind(settled)) => self.fell_behind(node, settled, at, ctx, outbound),
             // Its store failed: the copy may be there after a restart.
             (OpState::Put { .. }, Answer::Refused(Refusal::Storage)) => self.failed(node, true, at, ctx, outbound),
+            (OpState::Get(read_op), Answer::Refused(_)) => read_op.refused(&self.key, node, at, ctx, outbound),
+            (OpState::Look(read_op), Answer::Refused(_)) => read_op.refused(&self.key, node, at, ctx, outbound),
             _ => self.failed(node, false, at, ctx, outbound),
         }
     }

@@ -186,6 +186,12 @@ impl<V: ReadValue> ReadOp<V> {
         self.ask(key, asks, at, ctx, outbound);
     }
 
+    /// A replica has answered that it cannot show its copy: asks another.
+    pub fn refused(&mut self, key: &StorageKey, node: u16, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
+        self.machine.unreadable(node);
+        self.failed(key, (node, false), at, ctx, outbound);
+    }
+
     /// Adds questions to the frames; this node answers its own at once.
     pub fn ask(&mut self, key: &StorageKey, mut asks: get::Asks, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
         let mut asked = 0;
