@@ -107,7 +107,7 @@ pub fn cluster_state(bytes: &[u8]) {
         assert_eq!(Registers::decode(&registers.encode()).as_ref(), Ok(&registers));
     }
     if let Ok(text) = std::str::from_utf8(bytes) {
-        let manner = Manner { all_channels: false, unknown: Unknown::Skipped };
+        let manner = Manner { all_channels: false, unknown: Unknown::Kept };
         if let Ok(rules) = read(text, manner) {
             assert_eq!(read(&describe(&rules), manner), Ok(rules));
         }
