@@ -217,6 +217,22 @@ fn dyn_commands() {
     }
 }
 
+/// Redis 7 pads the trailer of a listpack entry of 16,383 bytes; Redis 8 keeps the type of a hash whose fields once expired.
+#[test]
+fn restore_opens_padded_listpack_entries_and_hashes_that_no_longer_expire() {
+    let cluster = Cluster::single(&[]);
+    let mut connection = cluster.connect(0);
+    let value = "v".repeat(16_378);
+    let listpack = [&b"\x09\x40\0\0\x01\0\xf0\xfa\x3f\0\0"[..], value.as_bytes(), b"\0\xff\xff\xff"].concat();
+    let list = [&b"\x12\x01\x02\x80\0\0\x40\x09"[..], &listpack, b"\x0a\0"].concat();
+    let hash = b"\x19\xe3\x43\xde\xb1\xa2\x01\0\0\x0f\x0f\0\0\0\x03\0\x81f\x02\x81v\x02\0\x01\xff\x0c\0".to_vec();
+    for (key, mut payload) in [("list", list), ("hash", hash)] {
+        payload.extend(crc::Crc::<u64>::new(&crc::CRC_64_REDIS).checksum(&payload).to_le_bytes());
+        assert_eq!(connection.ask(&[&b"RESTORE"[..], key.as_bytes(), b"0", &payload]).to_string(), "+OK", "{key}");
+    }
+    assert_eq!((connection.run("LINDEX list 0").text(), connection.run("HGET hash f").text()), (value, "v".to_owned()));
+}
+
 /// Every command the documentation names is listed by COMMAND, and nothing is listed that does not work.
 #[test]
 fn command_lists_what_works_and_nothing_else() {

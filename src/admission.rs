@@ -114,6 +114,15 @@ impl Admission {
         granted
     }
 
+    /// Asks for more, if that can be had at once; also by the overdraft, if that is free.
+    pub fn try_overdraw(&mut self, lane: Lane, holder: HolderId, bytes: u64) -> bool {
+        let granted = self.admit(lane, holder, bytes);
+        if granted {
+            self.charge(holder, bytes);
+        }
+        granted
+    }
+
     /// Counts what is held already.
     pub fn charge(&mut self, holder: HolderId, bytes: u64) {
         self.used += bytes;

@@ -7,6 +7,7 @@
 //!   others write at the same time to other members stays.
 //! - Members are in the order of their last write, those of a list in the list's order.
 
+use crate::allowance::Allowance;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -245,6 +246,9 @@ pub struct Request {
     pub needs: Needs,
     /// Always 0: nodes of earlier releases read a number here.
     pub reserved: usize,
+    /// Where it claims memory. The node that evaluates it sets this.
+    #[serde(skip)]
+    pub allowance: Allowance,
 }
 
 impl Request {

@@ -38,6 +38,7 @@ pub use observe::{
 };
 pub use run::{batch, scheduler, timings, watch_guard};
 
+use crate::allowance::Allowance;
 use crate::config::Config;
 use crate::coordinator::Coordinator;
 use crate::env::{Instant, random_bytes};
@@ -227,6 +228,11 @@ pub struct CommandContext<'a> {
 }
 
 impl CommandContext<'_> {
+    /// Where a handler, or a [`Step::Wait`], claims memory. Steps that follow a read use their target's allowance, which can wait.
+    pub fn allowance(&self) -> Allowance {
+        Allowance::immediate(self.session.ration.clone())
+    }
+
     /// An operation on a key of the session's database, with the session's quorums. A key that is too long to be stored can be
     /// read, and holds nothing; writing it is an error.
     pub fn operation(&self, key: &Bytes, act: Act) -> Result<Operation, Reply> {

@@ -20,8 +20,9 @@
 //! machines  merkle, message, gossip, quorum, scan,      state machines: event + now → effects
 //!           handoff, rate_limit, admission, stability,
 //!           transfer, slot_owners, expiry_events
-//! types     mutation, key, causality, policy,           values and their laws
-//!           collection, object, ring, configuration
+//! types     mutation, allowance, key, causality,        values and their laws
+//!           policy, collection, object, ring,
+//!           configuration
 //! base      codec, glob, striped, histogram,            no Dynamo idea in here
 //!           ranked_map, prefetch, config
 //! ```
@@ -39,6 +40,7 @@ pub mod prefetch;
 pub mod config;
 
 pub mod mutation;
+pub mod allowance;
 pub mod key;
 pub mod causality;
 pub mod policy;

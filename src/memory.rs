@@ -4,7 +4,7 @@
 //! as long as somebody uses it. The rules are those of [`admission`](crate::admission).
 //!
 //! # Contract
-//! - Only what has [`LARGE_BYTES`] or more is counted: nobody else asks, or waits.
+//! - Only what has [`LARGE_BYTES`] or more is counted, and small values when one batch has many: nobody else asks, or waits.
 //! - A wait ends after [`WAIT_MAX`] at the latest, with [`NoRoom`]; nothing has been taken then.
 //! - A value that is covered by its share ([`Share::cover`]) counts until the last copy of it is let go, wherever that is.
 //! - Nothing that outlives a request may keep a share or a reservation. Its holder may have the overdraft, and then all others wait until it lets go.
@@ -193,6 +193,17 @@ impl Holder {
     pub fn try_take(self: &Arc<Self>, bytes: u64) -> Option<Share> {
         let has = self.take_spare(bytes) || self.books().admission.try_ask(self.lane, self.id, bytes);
         has.then(|| Share { holder: self.clone(), bytes })
+    }
+
+    /// As [`Holder::try_take`], and also by the overdraft of its lane if no other holder has that.
+    pub fn try_overdraw(self: &Arc<Self>, bytes: u64) -> Option<Share> {
+        let has = self.take_spare(bytes) || self.books().admission.try_overdraw(self.lane, self.id, bytes);
+        has.then(|| Share { holder: self.clone(), bytes })
+    }
+
+    /// What it holds without what is only reserved.
+    pub fn used_bytes(&self) -> u64 {
+        self.held_bytes().saturating_sub(self.spare_bytes.load(Ordering::Acquire))
     }
 
     /// All that it holds, in use or not.

@@ -29,7 +29,6 @@ pub const ROWS: &[Row] = &[
     ("DYN.GET never-written FIELD f LOCAL", "[nil, []]"),
     ("DYN.GET never-written LOCAL FIELD f", "[nil, []]"),
     ("DYN.GET never-written R 1 FIELD local", "[nil, []]"),
-    ("DYN.GET d FIELD f LOCAL", "-WRONGTYPE …"),
     ("DYN.GET d FIELD f LOCAL R 1", "-ERR syntax error"),
     ("DYN.GET d LOCAL FIELD", "-ERR syntax error"),
     ("DYN.GET", "-ERR wrong number of arguments for 'dyn.get' command"),

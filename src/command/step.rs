@@ -1,5 +1,6 @@
 //! A command as a state machine: it answers, or it says what it must read or write first, and how it goes on.
 
+use crate::allowance::{Claim, Refused};
 use crate::message::operation::{Operation, Outcome};
 use crate::resp::reply::Reply;
 use smallvec::SmallVec;
@@ -29,6 +30,21 @@ pub enum Step {
     Start(Box<dyn FnOnce() -> Waiting + Send>),
 }
 
+impl Step {
+    /// The same step, which keeps a claim until its operations have run.
+    pub fn holding(self, claim: Claim) -> Step {
+        match self {
+            Step::Ask(operations, then) if !claim.is_empty() => Step::Ask(operations, then.holding(claim)),
+            step => step,
+        }
+    }
+
+    /// Whether the command has to wait for memory and start again.
+    pub fn is_deferred(&self) -> bool {
+        matches!(self, Step::Reply(Reply::Error(line)) if line == Refused::Deferred.line())
+    }
+}
+
 /// A reply to come.
 pub type Waiting = Pin<Box<dyn Future<Output = Reply> + Send>>;
 
@@ -55,6 +71,21 @@ impl Then {
             Then::Plain(then) => Step::Reply(then(outcomes, now_ms)),
             Then::Answer(then) => Step::Reply(then(outcomes, now_ms)),
             Then::With(then) | Then::Committed(then) => then(outcomes, now_ms),
+        }
+    }
+
+    fn holding(self, claim: Claim) -> Then {
+        fn keeping<T>(claim: Claim, then: impl FnOnce(Outcomes, u64) -> T) -> impl FnOnce(Outcomes, u64) -> T {
+            move |outcomes, now_ms| {
+                drop(claim);
+                then(outcomes, now_ms)
+            }
+        }
+        match self {
+            Then::Plain(then) => Then::Answer(Box::new(keeping(claim, then))),
+            Then::Answer(then) => Then::Answer(Box::new(keeping(claim, then))),
+            Then::With(then) => Then::With(Box::new(keeping(claim, then))),
+            Then::Committed(then) => Then::Committed(Box::new(keeping(claim, then))),
         }
     }
 

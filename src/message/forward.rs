@@ -362,7 +362,7 @@ mod tests {
 
     fn request(needs: Needs) -> Request {
         let words = vec![Bytes::from_static(b"hset"), Bytes::from_static(b"key")];
-        Request { words, resp3: true, seed: 7, makes_room: false, needs, reserved: 0 }
+        Request { words, resp3: true, seed: 7, makes_room: false, needs, reserved: 0, allowance: Default::default() }
     }
 
     #[test]

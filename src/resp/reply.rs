@@ -1,6 +1,7 @@
 //! What a command answers. A handler returns a [`Reply`]; only the connection writes.
 
 use super::listed::Listed;
+use crate::allowance::Refused;
 use bytes::Bytes;
 
 /// One reply, in RESP3's terms; RESP2 gets the nearest shape Redis would give it.
@@ -57,5 +58,34 @@ impl Reply {
     /// A bulk string of text.
     pub fn text(text: impl Into<String>) -> Reply {
         Reply::Bulk(Bytes::from(text.into()))
+    }
+
+    /// About how much memory it takes, which is also about the most that it takes once it is encoded. [`Reply::Listed`] counts as empty.
+    pub fn bytes(&self) -> usize {
+        self.bytes_without(usize::MAX)
+    }
+
+    /// As [`Reply::bytes`], without the values of `large` bytes or more.
+    pub fn bytes_without(&self, large: usize) -> usize {
+        let of_pairs = |pairs: &[(Reply, Reply)]| -> usize {
+            pairs.iter().map(|(name, value)| name.bytes_without(large) + value.bytes_without(large)).sum()
+        };
+        let own = match self {
+            Reply::Bulk(value) | Reply::Encoded(value) if value.len() < large => value.len(),
+            Reply::Status(text) | Reply::Error(text) | Reply::Verbatim(text) => text.len(),
+            Reply::Array(items) | Reply::Set(items) | Reply::Push(items) | Reply::Several(items) => {
+                items.iter().map(|item| item.bytes_without(large)).sum()
+            }
+            Reply::Map(pairs) => of_pairs(pairs),
+            Reply::Attributed(pairs, reply) => of_pairs(pairs) + reply.bytes_without(large),
+            _ => 0,
+        };
+        size_of::<Reply>() + own
+    }
+}
+
+impl From<Refused> for Reply {
+    fn from(refused: Refused) -> Reply {
+        Reply::error(refused.line())
     }
 }

@@ -161,6 +161,11 @@ impl RequestParser {
         self.wanted
     }
 
+    /// How many words of the unfinished request are complete.
+    pub fn complete_words(&self) -> usize {
+        self.spans.len()
+    }
+
     /// Makes room at the end of `buffer` for the next read: at least [`USUAL_ROOM`] / 4. When it has to grow, by what is
     /// [`RequestParser::wanted`], but at most by [`LARGEST_ROOM`] or [`ROOM_SHARE`] times what came (and what a vector adds by doubling).
     /// Where the last read has left no room, more is likely to wait, and the buffer grows to [`KEPT_ROOM`]: each read is a batch, and each batch

@@ -38,6 +38,12 @@ const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// A connection that waits in a command is closed once it has blocked other clients' memory for this many checks in a row.
 const BLOCKING_LOOKS_MAX: u32 = 5;
 
+/// The memory that a word of a request takes beside its bytes. As much again is reserved for the operation and the reply that it may cause.
+const WORD_BYTES: usize = 128;
+
+/// A request with no more words counts only with its bytes.
+const UNCOUNTED_WORDS: usize = 4096;
+
 /// How long a command that waits may go on when the node stops.
 const LAST_CHANCE: Duration = Duration::from_secs(1);
 
@@ -233,6 +239,7 @@ impl Connection {
                 return Err(Ended::Closed);
             }
             let bytes = self.writer.write(ran.answers, self.session.closing).await?;
+            drop(ran.claim);
             self.batch_limit.replied(count - self.requests.len(), bytes);
             self.let_go();
             // None is left, but for those that a pause holds up, or large values before them did.
@@ -250,12 +257,9 @@ impl Connection {
         if self.requests.is_empty() && self.session.transaction.is_none() {
             self.incoming = None;
         }
-        if !self.session.ration.holder.is_used() {
-            return;
-        }
         // Dropping the ration would not release its reservation: writes that are remembered for WAIT keep it alive.
         self.session.ration.renew();
-        if self.incoming.is_none() {
+        if self.incoming.is_none() && self.session.ration.holder.is_used() {
             // What is still on its way to other nodes counts for the old one.
             self.session.ration = self.server.coordinator.ration();
         }
@@ -263,9 +267,14 @@ impl Connection {
 
     /// Waits for memory when a large request is on its way. When there is none for too long, the request is skipped.
     async fn make_room(&mut self) -> Result<(), Ended> {
-        let coming = (self.input.len() + self.parser.wanted()) as u64;
+        let words = self.parser.complete_words();
+        let of_words = words.saturating_sub(UNCOUNTED_WORDS) * WORD_BYTES;
+        // Halved, because twice what is coming is reserved, and the queue is there already.
+        let queued = self.session.transaction.as_ref().map_or(0, Transaction::bytes) / 2;
+        let queued = if queued >= BATCH_BYTES_MAX { queued } else { 0 };
+        let coming = (self.input.len() + self.parser.wanted() + of_words + queued) as u64;
         let has = self.incoming.as_ref().map_or(0, Share::bytes);
-        if self.parser.wanted() > 0 && coming >= LARGE_BYTES as u64 && coming > has {
+        if (self.parser.wanted() > 0 || words > 0) && coming >= LARGE_BYTES as u64 && coming > has {
             let holder = self.session.ration.holder.clone();
             let reserved = tokio::select! {
                 biased;

@@ -26,6 +26,9 @@ const KEPT_BYTES: usize = 64 * 1024;
 /// How long answers may take to leave when the connection ends in a command that waits.
 const FAREWELL: Duration = Duration::from_millis(100);
 
+/// The most that is encoded of such answers.
+const PARTING_BYTES_MAX: usize = 8 * 1024 * 1024;
+
 /// How often a connection that cannot write looks whether that is too much for too long.
 const LIMIT_CHECK: Duration = Duration::from_millis(500);
 
@@ -98,7 +101,12 @@ impl ReplyWriter {
     /// Writes what the socket still takes: the client may be gone, or may not read.
     pub(super) async fn part(&mut self, answers: &[Answer]) {
         let mut out = Body::default();
-        answers.iter().for_each(|answer| answer.reply.encode(answer.protocol, &mut out));
+        // No socket takes more in the time that is left.
+        for answer in answers {
+            if answer.reply.encode_from(0, PARTING_BYTES_MAX, answer.protocol, &mut out).is_some() {
+                break;
+            }
+        }
         if !out.is_broken_off() {
             let _ = tokio::time::timeout(FAREWELL, write_all(&mut self.stream, &out, &self.progress)).await;
         }

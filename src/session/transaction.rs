@@ -19,6 +19,9 @@ use parking_lot::Mutex;
 /// A request this large lies in memory of its own anyway, in bytes ([`crate::resp::request_parser::KEPT_ROOM`]).
 const OWN_MEMORY_BYTES: usize = crate::resp::request_parser::KEPT_ROOM;
 
+/// The memory that EXEC takes for each command beside its words: the scheduler's state, an operation and a small reply.
+const COMMAND_BYTES: usize = 512;
+
 /// The commands between MULTI and EXEC.
 #[derive(Debug, Default)]
 pub struct Transaction {
@@ -62,6 +65,11 @@ impl Transaction {
     /// About how much memory the queue takes, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// About how much memory EXEC takes to run the queue, beside large values and replies.
+    pub fn running_bytes(&self) -> usize {
+        self.bytes + self.queue.len() * COMMAND_BYTES
     }
 
     /// The queued requests, in order.

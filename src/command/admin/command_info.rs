@@ -3,6 +3,7 @@
 //! Contract: everything here is read off [`crate::command::table`]; nothing is said of a command that the dispatcher does not use.
 //! Shapes are Redis 7's: ten elements for each command, maps for its documentation.
 
+use crate::command::arguments::target::told;
 use crate::command::arguments::{is, syntax_error};
 use crate::command::step::Step;
 use crate::command::table::argument::Argument;
@@ -28,17 +29,28 @@ pub fn info(context: &mut CommandContext, words: &[Bytes]) -> Step {
     if words.len() == 2 {
         return all(context, words);
     }
-    let named = words[2..].iter().map(|name| table().whole_name(name).map_or(Reply::Null, entry));
-    done(Reply::Array(named.collect()))
+    let mut meter = context.allowance().meter();
+    let named = words[2..].iter().map(|name| {
+        let reply = table().whole_name(name).map_or(Reply::Null, entry);
+        meter.add(reply.bytes())?;
+        Ok(reply)
+    });
+    done(told(named.collect::<Result<_, Reply>>().map(Reply::Array)))
 }
 
 /// `COMMAND DOCS [name …]`
-pub fn docs(_context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let pair = |entry: &'static Entry| (Reply::text(&*entry.name), documentation(entry));
-    done(Reply::Map(match &words[2..] {
+pub fn docs(context: &mut CommandContext, words: &[Bytes]) -> Step {
+    let mut meter = context.allowance().meter();
+    let pair = |entry: &'static Entry| {
+        let documentation = documentation(entry);
+        meter.add(documentation.bytes())?;
+        Ok((Reply::text(&*entry.name), documentation))
+    };
+    let pairs: Result<_, Reply> = match &words[2..] {
         [] => table().commands().map(pair).collect(),
         names => names.iter().filter_map(|name| table().whole_name(name)).map(pair).collect(),
-    }))
+    };
+    done(told(pairs.map(Reply::Map)))
 }
 
 /// `COMMAND LIST [FILTERBY MODULE name|ACLCAT category|PATTERN pattern]`

@@ -6,6 +6,7 @@
 //! - The runner gives one outcome for each operation and keeps [`Outcome::Raced`] to itself. Should either not hold, the
 //!   client gets an error that claims nothing about its key; nothing panics.
 
+use crate::allowance::Allowance;
 use crate::causality::Context;
 use crate::collection::{Held, Write};
 use crate::command::CommandContext;
@@ -27,17 +28,20 @@ pub struct Target {
     pub r: Option<u8>,
     /// W for the writes of this command; `None`: the database's.
     pub w: Option<u8>,
+    /// Where a step that follows a read of the key claims memory.
+    pub allowance: Allowance,
 }
 
 impl Target {
     /// The target of an operation.
     pub fn of(operation: Operation) -> Target {
-        Target { key: operation.key, r: operation.r, w: operation.w }
+        Target { key: operation.key, r: operation.r, w: operation.w, allowance: Allowance::default() }
     }
 
     /// The key a client named. One that is too long to be stored can be read, and holds nothing; writing it fails.
     pub fn named(context: &mut CommandContext, key: &Bytes) -> Result<Target, Reply> {
-        context.operation(key, Act::Get).map(Target::of)
+        let Operation { key, r, w, .. } = context.operation(key, Act::Get)?;
+        Ok(Target { key, r, w, allowance: Allowance::deferring(context.session.ration.clone()) })
     }
 
     /// The key a client named, in another database than its own.
@@ -211,7 +215,12 @@ pub mod trial {
 
     /// A key of database 0.
     pub fn target_named(key: &str) -> Target {
-        Target { key: StorageKey::new(0, key.as_bytes()).unwrap(), r: None, w: None }
+        Target {
+            key: StorageKey::new(0, key.as_bytes()).unwrap(),
+            r: None,
+            w: None,
+            allowance: super::Allowance::default(),
+        }
     }
 
     /// A request's words.

@@ -118,7 +118,15 @@ pub fn list(context: &mut CommandContext, words: &[Bytes]) -> Step {
         }
         _ => return done(syntax_error()),
     }
-    done(Reply::Verbatim(wanted.iter().map(|client| describe(client)).collect()))
+    // One client with a long name may be named many times.
+    let (mut meter, mut lines) = (context.allowance().meter(), String::new());
+    for line in wanted.iter().map(|client| describe(client)) {
+        if let Err(refused) = meter.add(line.len()) {
+            return done(refused.into());
+        }
+        lines.push_str(&line);
+    }
+    done(Reply::Verbatim(lines))
 }
 
 /// Redis's types of clients.

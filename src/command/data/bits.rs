@@ -77,8 +77,9 @@ fn setbit_at(target: Target, words: &[Bytes], limit: u64) -> Result<Step, Reply>
     Ok(target.get_string(move |object, now_ms| {
         let old = string(&object, now_ms)?.unwrap_or_default();
         let was = bitmap::bit(&old, at);
+        let claim = writer.allowance.claim(bitmap::grown_bytes(&old, at))?;
         let value = bitmap::with_bit(&old, at, on);
-        Ok(replace(writer, object, now_ms, value, Reply::Integer(was.into())))
+        Ok(replace(writer, object, now_ms, value, Reply::Integer(was.into())).holding(claim))
     }))
 }
 
@@ -161,7 +162,8 @@ fn bitop_at(join: Join, targets: Vec<Target>) -> Step {
         or_reply(objects.and_then(|mut objects| {
             let values = objects[1..].iter().map(|object| string(object, now_ms).map(Option::unwrap_or_default));
             let values = values.collect::<Result<Vec<Bytes>, Reply>>()?;
-            Ok(keep(writer, objects.swap_remove(0), join.of(&values), now_ms))
+            let claim = writer.allowance.claim(values.iter().map(Bytes::len).max().unwrap_or(0))?;
+            Ok(keep(writer, objects.swap_remove(0), join.of(&values), now_ms).holding(claim))
         }))
     };
     Step::Ask(reads, Then::With(Box::new(then)))

@@ -20,6 +20,7 @@ pub mod geo;
 pub mod hyperloglog;
 pub mod evaluators;
 
+use crate::allowance::Allowance;
 use crate::collection::{Held, Write};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
@@ -35,6 +36,8 @@ pub struct Call<'a> {
     pub resp3: bool,
     /// Chance, for SPOP and its like: another number for each request.
     pub seed: u64,
+    /// Where it claims memory for results that can be much larger than its words and keys.
+    pub allowance: &'a Allowance,
 }
 
 /// What became of a request.
@@ -52,7 +55,7 @@ pub type Evaluate = fn(&Call<'_>, keys: &[Held]) -> Result<Effect, Reply>;
 
 /// The keys that a request needs beyond those that it names, given what those hold. They are read and added to `keys` in this order, then it
 /// is called again, until it names no more. Only SORT has such keys: those of its patterns.
-pub type FurtherKeys = fn(&Call<'_>, keys: &[Held]) -> Vec<Bytes>;
+pub type FurtherKeys = fn(&Call<'_>, keys: &[Held]) -> Result<Vec<Bytes>, Reply>;
 
 impl Effect {
     /// A reply that changes nothing.

@@ -10,6 +10,7 @@ pub mod lzf;
 pub mod payload;
 mod reader;
 
+use crate::allowance::{Allowance, Claim, Refused};
 use crate::collection::Held;
 use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, or_reply, put, put_held};
@@ -17,19 +18,22 @@ use crate::command::arguments::{Form, integer, is, syntax_error};
 use crate::command::members;
 use crate::command::step::Step;
 use crate::command::substrings::value_bytes_max;
-use crate::message::operation::{Act, Basis};
+use crate::message::operation::Basis;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
 /// `DUMP key`: the value in Redis's format, or nil.
 pub fn dump(context: &mut CommandContext, words: &[Bytes]) -> Step {
     or_reply(Target::named(context, &words[1]).map(|target| {
-        target.get(|object, now_ms| {
-            Ok(Step::Reply(match object.held(now_ms) {
-                Held::Nothing => Reply::Null,
-                Held::String(value) => Reply::Bulk(payload::pack(&value).into()),
-                Held::Collection(collection) => Reply::Bulk(payload::pack_collection(&collection).into()),
-            }))
+        let allowance = target.allowance.clone();
+        target.get(move |object, now_ms| {
+            let claim = allowance.claim(object.encoded_bytes())?;
+            let payload = match object.held(now_ms) {
+                Held::Nothing => return Ok(Step::Reply(Reply::Null)),
+                Held::String(value) => payload::pack(&value),
+                Held::Collection(collection) => payload::pack_collection(&collection),
+            };
+            Ok(Step::Reply(Reply::Bulk(claim.cover(payload.into()))))
         })
     }))
 }
@@ -86,27 +90,39 @@ struct Restored {
     held: Held,
     /// Absolute Unix milliseconds.
     expiry: Option<u64>,
+    /// The memory of `held`.
+    claim: Claim,
 }
 
 impl Restored {
-    fn open(words: &[Bytes], absolute: bool, now_ms: u64, limit: u64) -> Result<Restored, Reply> {
+    fn open(
+        words: &[Bytes],
+        absolute: bool,
+        now_ms: u64,
+        limit: u64,
+        allowance: &Allowance,
+    ) -> Result<Restored, Reply> {
         let amount = integer(&words[2])?;
         if amount < 0 {
             return Err(Reply::error("ERR Invalid TTL value, must be >= 0"));
         }
-        let held = payload::open(&words[3], limit).map_err(|error| Reply::error(format!("ERR {error}")))?;
+        let mut meter = allowance.meter();
+        let held = payload::open_metered(&words[3], limit, &mut meter);
+        let claim = meter.finish()?;
+        let held = held.map_err(|error| Reply::error(format!("ERR {error}")))?;
         let form = if absolute { Form::PxAt } else { Form::Px };
         // So far ahead that it does not fit is never.
         let expiry = form.absolute_ms(amount, now_ms).filter(|_| amount > 0).and_then(|at| u64::try_from(at).ok());
-        Ok(Restored { held, expiry })
+        Ok(Restored { held, expiry, claim })
     }
 
     /// Puts it down. `basis`: what a string has seen.
-    fn put(self, basis: Basis, if_absent: bool) -> Act {
-        match self.held {
+    fn put(self, writer: Target, basis: Basis, if_absent: bool) -> Step {
+        let act = match self.held {
             Held::String(value) => put(Some(value), self.expiry, basis),
             held => put_held(held, self.expiry, if_absent),
-        }
+        };
+        writer.change(act, Reply::Ok).holding(self.claim)
     }
 
     fn is_past(&self, now_ms: u64) -> bool {
@@ -130,18 +146,32 @@ fn restore_at(
             if object.shown(looked_ms).is_some() {
                 return Err(Reply::error("BUSYKEY Target key name already exists."));
             }
-            let restored = Restored::open(&words, options.absolute, now_ms, limit)?;
+            let restored = Restored::open(&words, options.absolute, now_ms, limit, &writer.allowance)?;
             if restored.is_past(looked_ms) {
                 return Ok(Step::Reply(Reply::Ok));
             }
             writable(&restored.held)?;
-            Ok(writer.change(restored.put(Basis::seen(object), true), Reply::Ok))
+            Ok(restored.put(writer, Basis::seen(object), true))
         }));
     }
-    let restored = Restored::open(words, options.absolute, now_ms, limit)?;
+    match Restored::open(words, options.absolute, now_ms, limit, &target.allowance) {
+        // Only a command that has read something can wait for memory and start again.
+        Err(reply) if reply == Refused::Deferred.into() => Ok(target.probe(|_, _| Err(Refused::Deferred.into()))),
+        restored => replace(target, restored?, now_ms, writable),
+    }
+}
+
+/// RESTORE with REPLACE.
+fn replace(
+    target: Target,
+    restored: Restored,
+    now_ms: u64,
+    writable: impl Fn(&Held) -> Result<(), Reply>,
+) -> Result<Step, Reply> {
+    let writer = target.clone();
     if !restored.is_past(now_ms) {
         writable(&restored.held)?;
-        return Ok(writer.change(restored.put(Basis::Local, false), Reply::Ok));
+        return Ok(restored.put(writer, Basis::Local, false));
     }
     Ok(target.get_string(move |object, now_ms| match object.shown(now_ms) {
         Some(_) => Ok(writer.change(put(None, None, Basis::seen_string(object, now_ms)), Reply::Ok)),

@@ -47,7 +47,12 @@ fn get_or_local(context: &mut CommandContext, words: &[Bytes]) -> Result<Step, R
     if options.local {
         // What this node holds is no key of the round: everything before it must have been written.
         let (coordinator, key) = (context.server.coordinator.clone(), target.key().clone());
+        let allowance = context.allowance();
         return Ok(Step::Wait(Box::pin(async move {
+            let _claim = match allowance.claim(coordinator.replica().decoded_bytes(&key)) {
+                Ok(claim) => claim,
+                Err(refused) => return refused.into(),
+            };
             let held = coordinator.local(&key).map_err(failure::reply_to_read);
             told(held.and_then(|held| match &options.field {
                 Some(name) => field::context_and_values(&held, name, coordinator.now_ms()),

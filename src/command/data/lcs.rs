@@ -7,6 +7,7 @@
 
 pub mod chart;
 
+use crate::allowance::Allowance;
 use crate::command::CommandContext;
 use crate::command::arguments::target::{got, or_reply, string};
 use crate::command::arguments::{integer, is, syntax_error};
@@ -26,9 +27,10 @@ const CELL_BYTES: u64 = 4;
 /// `LCS key1 key2 [LEN|IDX] [MINMATCHLEN n] [WITHMATCHLEN]`
 pub fn lcs(context: &mut CommandContext, words: &[Bytes]) -> Step {
     let limit = value_bytes_max(context);
+    let allowance = Allowance::deferring(context.session.ration.clone());
     let reads: Result<Operations, Reply> =
         words[1..3].iter().map(|key| context.operation(key, Act::GetString)).collect();
-    or_reply(reads.and_then(|reads| Ok(read(reads, Options::read(&words[3..])?, limit))))
+    or_reply(reads.and_then(|reads| Ok(read(reads, Options::read(&words[3..])?, limit, allowance))))
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -63,7 +65,7 @@ impl Options {
     }
 }
 
-fn read(reads: Operations, options: Options, limit: u64) -> Step {
+fn read(reads: Operations, options: Options, limit: u64, allowance: Allowance) -> Step {
     let then = move |outcomes: Outcomes, now_ms| {
         let values: Result<Vec<Bytes>, Reply> = outcomes
             .into_iter()
@@ -75,22 +77,27 @@ fn read(reads: Operations, options: Options, limit: u64) -> Step {
             })
             .collect();
         or_reply(values.and_then(|values| match &values[..] {
-            [a, b] => compare(a.clone(), b.clone(), options, limit),
+            [a, b] => compare(a.clone(), b.clone(), options, limit, &allowance),
             _ => Err(crate::command::failure::out_of_step()),
         }))
     };
     Step::Ask(reads, Then::With(Box::new(then)))
 }
 
-fn compare(a: Bytes, b: Bytes, options: Options, limit: u64) -> Result<Step, Reply> {
+fn compare(a: Bytes, b: Bytes, options: Options, limit: u64, allowance: &Allowance) -> Result<Step, Reply> {
     let cells = (a.len() as u64 + 1).saturating_mul(b.len() as u64 + 1);
     if cells.saturating_mul(CELL_BYTES) > limit {
         return Err(Reply::error("ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len"));
     }
+    // One bit for each cell, and one row of numbers.
+    let claim = allowance.claim((cells / 8) as usize + b.len() * size_of::<u32>())?;
     if cells <= CELLS_AT_ONCE {
         return Ok(Step::Reply(answer(&a, &b, options)));
     }
-    let drawn = tokio::task::spawn_blocking(move || answer(&a, &b, options));
+    let drawn = tokio::task::spawn_blocking(move || {
+        let _claim = claim;
+        answer(&a, &b, options)
+    });
     Ok(Step::Wait(Box::pin(async move {
         drawn.await.unwrap_or_else(|_| Reply::error("ERR this node is stopping; nothing was changed"))
     })))
@@ -131,7 +138,7 @@ mod tests {
     fn asked(options: &str, a: Object, b: Object, limit: u64) -> Step {
         let reads = ["a", "b"].map(|key| target_named(key).operation(Act::GetString)).into_iter().collect();
         let options: Vec<Bytes> = if options.is_empty() { vec![] } else { words(options) };
-        let step = or_reply(Options::read(&options).map(|options| read(reads, options, limit)));
+        let step = or_reply(Options::read(&options).map(|options| read(reads, options, limit, Allowance::default())));
         if matches!(step, Step::Reply(_)) { step } else { feed(step, [Outcome::Got(a), Outcome::Got(b)]) }
     }
 

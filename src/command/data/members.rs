@@ -8,6 +8,7 @@
 //! - Of a long collection among several keys only an [excerpt] is read, where that is enough.
 //! - While a node of an earlier release is in the cluster they all answer an error that names it.
 
+use crate::allowance::{Allowance, Meter};
 use crate::codec::integer::parse_integer;
 use crate::collection::{Held, Judgement, Needs, Request, Selection};
 use crate::command::CommandContext;
@@ -23,6 +24,7 @@ use crate::command::step::{Outcomes, Step, Then};
 use crate::command::table::{Command, Entry, Found, Keys, find, flag, sort};
 use crate::coordinator::Coordinator;
 use crate::coordinator::acks::AckLog;
+use crate::coordinator::ration::{READS_AT_ONCE, Ration};
 use crate::env::random_u64;
 use crate::key::StorageKey;
 use crate::message::operation::{Act, Edit, Operation, Outcome, Work};
@@ -53,9 +55,9 @@ pub fn run(context: &mut CommandContext, words: &[Bytes]) -> Step {
 /// What a request of one key comes to, by what that key holds.
 pub fn judge(request: &Request, selection: &Selection, now_ms: u64) -> Judgement {
     let Selection { held, beside, words } = selection;
-    let Request { resp3, seed, .. } = request;
+    let Request { resp3, seed, allowance, .. } = request;
     let words = words.as_ref().unwrap_or(&request.words);
-    let call = Call { words, now_ms, resp3: *resp3, seed: *seed };
+    let call = Call { words, now_ms, resp3: *resp3, seed: *seed, allowance };
     let effect = match evaluated(words) {
         Some((entry, evaluate)) => evaluate(&call, std::slice::from_ref(held)).map(|mut effect| {
             match &mut effect.reply {
@@ -71,14 +73,18 @@ pub fn judge(request: &Request, selection: &Selection, now_ms: u64) -> Judgement
         // Another release sent it.
         None => Err(Reply::error("ERR the node that keeps this key does not know this command; nothing was changed")),
     };
-    let protocol = protocol(request);
-    match effect {
-        Ok(effect) => Judgement {
-            told: Ok(effect.reply.encoded(protocol)),
-            writes: effect.writes.into_iter().map(|(_, write)| write).collect(),
+    let (reply, writes) = match effect {
+        Ok(effect) => (effect.reply, effect.writes),
+        Err(Reply::Error(line)) => return Judgement { told: Err(line), writes: Vec::new() },
+        Err(reply) => (reply, Vec::new()),
+    };
+    // A reply shares its values, however often it names them; encoding copies each.
+    match allowance.claim(reply.bytes()) {
+        Ok(claim) => Judgement {
+            told: Ok(claim.cover(reply.encoded(protocol(request)))),
+            writes: writes.into_iter().map(|(_, write)| write).collect(),
         },
-        Err(Reply::Error(line)) => Judgement { told: Err(line), writes: Vec::new() },
-        Err(reply) => Judgement { told: Ok(reply.encoded(protocol)), writes: Vec::new() },
+        Err(refused) => Judgement { told: Err(refused.line().to_owned()), writes: Vec::new() },
     }
 }
 
@@ -97,7 +103,11 @@ pub fn tell(request: &Request, elements: &[&[u8]]) -> Option<Bytes> {
         Needs::Ranks { .. } => 0..elements.len(),
         _ => places(parse_integer(start)?, parse_integer(end)?, elements.len()),
     };
-    Some(array_of_bulks(&elements[told]))
+    let elements = &elements[told];
+    // Without memory the request takes the general path, which returns the error.
+    let claim =
+        request.allowance.claim(elements.iter().map(|element| element.len() + size_of::<Reply>()).sum()).ok()?;
+    Some(claim.cover(array_of_bulks(elements)))
 }
 
 /// What a request with these words has to see of its key.
@@ -139,6 +149,7 @@ pub fn request(entry: &Entry, words: &[Bytes], needs: Needs, protocol: Protocol)
         makes_room: !entry.command.is(flag::DENYOOM),
         needs,
         reserved: 0,
+        allowance: Default::default(),
     }
 }
 
@@ -191,10 +202,12 @@ fn begin(context: &mut CommandContext, words: &[Bytes]) -> Result<Step, Reply> {
             let targets = targets.collect::<Result<Vec<Target>, Reply>>()?;
             let by_excerpts = moves(entry) && context.server.coordinator.nodes_lacking(KNOWS_EXCERPTS).is_empty();
             let (excerpt, without_members) = (by_excerpts.then_some(needs), without_members(entry));
+            let request = Request { allowance: Allowance::deferring(context.session.ration.clone()), ..request };
             let many = Many { request, evaluate, targets, excerpt, without_members };
             match further_keys.filter(|_| has_pattern(words)) {
                 Some(further) => {
-                    let others = Others { further, database: context.session.stored(), r: context.session.r };
+                    let ration = context.session.ration.clone();
+                    let others = Others { further, database: context.session.stored(), r: context.session.r, ration };
                     let (coordinator, acks) = (context.server.coordinator.clone(), context.session.acks.clone());
                     Ok(Step::Wait(Box::pin(async move {
                         others.run(many, &coordinator, &acks).await.unwrap_or_else(|error| error)
@@ -243,24 +256,30 @@ struct Others {
     further: FurtherKeys,
     database: u8,
     r: Option<u8>,
+    ration: Arc<Ration>,
 }
 
 impl Others {
     /// Reads all that the command needs, then does what it has decided on.
     async fn run(self, many: Many, coordinator: &Arc<Coordinator>, acks: &AckLog) -> Result<Reply, Reply> {
-        let mut held = Vec::new();
-        read_into(&mut held, coordinator.run(many.reads().into_vec(), acks).await, coordinator.now_ms())?;
+        let allowance = &Allowance::immediate(self.ration.clone());
+        let (mut held, mut meter) = (Vec::new(), allowance.meter());
+        let outcomes = coordinator.read_within(many.reads().into_vec(), acks, &self.ration).await;
+        read_into(&mut held, outcomes, coordinator.now_ms(), &mut meter)?;
         let Request { words, resp3, seed, .. } = &many.request;
-        let call = |now_ms| Call { words, now_ms, resp3: *resp3, seed: *seed };
+        let call = |now_ms| Call { words, now_ms, resp3: *resp3, seed: *seed, allowance };
         loop {
-            let keys = (self.further)(&call(coordinator.now_ms()), &held);
+            let keys = (self.further)(&call(coordinator.now_ms()), &held)?;
             if keys.is_empty() {
                 break;
             }
             let read =
                 |key: &Bytes| Operation { key: StorageKey::any(self.database, key), act: Act::Get, r: self.r, w: None };
-            let reads = keys.iter().map(read).collect();
-            read_into(&mut held, coordinator.run(reads, acks).await, coordinator.now_ms())?;
+            let _names = allowance.claim(keys.iter().map(|key| key.len() + size_of::<Bytes>()).sum())?;
+            for keys in keys.chunks(READS_AT_ONCE) {
+                let outcomes = coordinator.read_within(keys.iter().map(read).collect(), acks, &self.ration).await;
+                read_into(&mut held, outcomes, coordinator.now_ms(), &mut meter)?;
+            }
         }
         let effect = (many.evaluate)(&call(coordinator.now_ms()), &held)?;
         let mut step = Changing::begin(&many.targets, effect);
@@ -268,7 +287,7 @@ impl Others {
             step = match step {
                 Step::Reply(reply) => return Ok(reply),
                 Step::Ask(operations, then) => {
-                    let outcomes = coordinator.run(operations.into_vec(), acks).await;
+                    let outcomes = coordinator.run_timed(operations.into_vec(), acks, &self.ration).await.0;
                     then.run(outcomes.into(), coordinator.now_ms())
                 }
                 Step::Wait(_) | Step::Start(_) => return Err(failure::out_of_step()),
@@ -278,7 +297,8 @@ impl Others {
 }
 
 /// Adds what was read.
-fn read_into(held: &mut Vec<Held>, outcomes: Vec<Outcome>, now_ms: u64) -> Result<(), Reply> {
+fn read_into(held: &mut Vec<Held>, outcomes: Vec<Outcome>, now_ms: u64, meter: &mut Meter) -> Result<(), Reply> {
+    meter.add(outcomes.len() * size_of::<Held>())?;
     for outcome in outcomes {
         held.push(got(outcome)?.held(now_ms));
     }

@@ -8,7 +8,7 @@
 //! - On the cluster view SCAN covers more while a node's return is recent ([`crate::command::cluster::returned_slots`]); the others are exact.
 //! - SCAN is bounded: it ends after COUNT live keys or so, after ten times as many keys of any kind, or after [`STEPS_MAX`]
 //!   steps; it may have found nothing by then. What it had found when a step failed it answers; the next call says why.
-//! - KEYS answers everything at once, as Redis does, and holds it in memory until then.
+//! - KEYS answers everything at once, as Redis does, and holds it in memory until then; beyond what a request may use it fails with `OOM`.
 
 use super::keys::type_name;
 use crate::command::arguments::is;
@@ -26,6 +26,7 @@ use crate::scan::cursor::{Cursor, Next};
 use crate::scan::slot_ranges::SlotRanges;
 use crate::session::PortKind;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use std::sync::Arc;
 
 /// One SCAN looks at so many keys at least, if there are so many that are dead.
@@ -182,9 +183,15 @@ pub fn keys(context: &mut CommandContext, words: &[Bytes]) -> Step {
     let (coordinator, cover) = (context.server.coordinator.clone(), cover(context));
     let (database, r, pattern) = (context.session.stored(), context.session.r, words[1].clone());
     let is_all = pattern == "*";
-    let keep = Arc::new(move |key: &[u8]| is_all || glob::matches(&pattern, key, false));
+    let meter = Arc::new(Mutex::new(context.allowance().meter()));
+    let counted = meter.clone();
+    let has_room = move |key: &[u8]| counted.lock().add(key.len() + size_of::<Bytes>() + size_of::<Reply>()).is_ok();
+    let keep = Arc::new(move |key: &[u8]| (is_all || glob::matches(&pattern, key, false)) && has_room(key));
     Step::Wait(Box::pin(async move {
         let keys = coordinator.keys(database, r, &cover, keep).await;
+        if let Err(refused) = meter.lock().finish() {
+            return refused.into();
+        }
         answer(keys, |keys| Reply::Array(keys.into_iter().map(Reply::Bulk).collect()))
     }))
 }

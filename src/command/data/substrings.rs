@@ -56,9 +56,11 @@ fn append_at(target: Target, tail: Bytes, limit: u64) -> Step {
         if let Some(old) = &old {
             check_length(old.len() as u64, tail.len(), limit)?;
         }
-        let value = [&old.unwrap_or_default()[..], &tail[..]].concat();
+        let old = old.unwrap_or_default();
+        let claim = writer.allowance.claim(old.len() + tail.len())?;
+        let value = [&old[..], &tail[..]].concat();
         let reply = Reply::Integer(value.len() as i64);
-        Ok(replace(writer, object, now_ms, value, reply))
+        Ok(replace(writer, object, now_ms, value, reply).holding(claim))
     })
 }
 
@@ -71,9 +73,10 @@ fn setrange_at(target: Target, words: &[Bytes], limit: u64) -> Result<Step, Repl
             return Ok(Step::Reply(Reply::Integer(old.len() as i64)));
         }
         check_length(offset, patch.len(), limit)?;
+        let claim = writer.allowance.claim(old.len().max(offset as usize + patch.len()))?;
         let value = patched(&old, offset as usize, &patch);
         let reply = Reply::Integer(value.len() as i64);
-        Ok(replace(writer, object, now_ms, value, reply))
+        Ok(replace(writer, object, now_ms, value, reply).holding(claim))
     }))
 }
 

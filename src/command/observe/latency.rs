@@ -136,9 +136,14 @@ fn advice(event: &str, config: &Config) -> &'static str {
 
 /// `LATENCY HISTOGRAM [command …]`
 pub fn histogram(context: &mut CommandContext, words: &[Bytes]) -> Step {
+    let mut seen = vec![false; table().entries.len()];
+    let is_new = |entry: &&Entry| !std::mem::replace(&mut seen[usize::from(entry.number)], true);
+    // A command that is named twice is shown once, so the reply cannot outgrow the table.
     let named: Vec<&Entry> = match &words[2..] {
         [] => table().entries.iter().collect(),
-        names => names.iter().filter_map(|name| table().whole_name(name)).flat_map(with_subcommands).collect(),
+        names => {
+            names.iter().filter_map(|name| table().whole_name(name)).flat_map(with_subcommands).filter(is_new).collect()
+        }
     };
     let told = named.into_iter().filter_map(|entry| {
         let buckets = histogram_of(context.server, entry)?.by_doubling();

@@ -21,10 +21,12 @@ mod fast_path;
 mod early_replies;
 mod pending_reply;
 mod presence;
+mod reply_memory;
 
 use super::scheduler::{self, Begun, Ended, Host};
 use super::timings::Timings;
 use super::watch_guard::{self, NOT_RUN, WatchGuard};
+use crate::allowance::{Claim, Refused};
 use crate::command::cluster::redirect;
 use crate::command::connection::transaction::{GO, QUEUED};
 use crate::command::failure::LOOKING;
@@ -46,6 +48,7 @@ use lookups::Lookups;
 pub use pending_reply::Answer;
 use pending_reply::{PendingReply, SubCommand, add_request, answers};
 pub use presence::Presence;
+use reply_memory::ReplyMemory;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -56,9 +59,11 @@ pub struct Batched {
     pub answers: Vec<Answer>,
     /// Whether the client is still there. When it is not, the answers are those that came before the command it waited in.
     pub is_here: bool,
+    /// The memory of the answers, to be kept until they are written.
+    pub claim: Claim,
 }
 
-/// Runs the requests of one read buffer, and leaves in `requests` those that a CLIENT PAUSE holds up, from the first such one
+/// Runs the requests of one read buffer, and leaves in `requests` those that a CLIENT PAUSE or large replies hold up, from the first such one
 /// on: [`released`] tells when they may run.
 pub async fn run<P: Presence + Sync>(
     server: &Arc<Server>,
@@ -73,7 +78,7 @@ pub async fn run<P: Presence + Sync>(
         // Large values may have left others out: those come next.
         requests.drain(..answers.len());
         if !answers.is_empty() {
-            return Batched { answers, is_here: true };
+            return Batched { answers, is_here: true, claim: Claim::default() };
         }
     }
     let now_ms = server.coordinator.now_ms();
@@ -98,7 +103,9 @@ pub async fn run<P: Presence + Sync>(
         *requests = done;
     }
     session.transaction.iter_mut().for_each(Transaction::keep);
-    Batched { answers: answers(pending, asked), is_here: ended != Ended::Gone }
+    let mut claim = Claim::default();
+    pending.iter_mut().for_each(|pending_reply| claim.join(std::mem::take(&mut pending_reply.claim)));
+    Batched { answers: answers(pending, asked), is_here: ended != Ended::Gone, claim }
 }
 
 /// Waits until a request that was held up may run; false: the client is gone.
@@ -141,6 +148,9 @@ struct Batch<'a, P> {
     /// How many slots are those of requests of this batch; the others are children of EXECs.
     asked: usize,
     early_replies: EarlyReplies,
+    reply_memory: ReplyMemory,
+    /// Whether reads without memory may wait for the writes of their round: once for each answer, so that the batch ends.
+    may_postpone: bool,
     sub_commands: Vec<SubCommand>,
     /// What the EXEC that runs saw of its watched keys.
     watch_guard: WatchGuard,
@@ -184,6 +194,8 @@ impl<'a, P> Batch<'a, P> {
             timings,
             asked: pending.len(),
             early_replies: EarlyReplies::default(),
+            reply_memory: ReplyMemory::default(),
+            may_postpone: true,
             pending,
             sub_commands,
             watch_guard: WatchGuard::default(),
@@ -258,6 +270,9 @@ impl<'a, P> Batch<'a, P> {
         {
             return Step::Reply(refusal);
         }
+        if pending_reply.child && pending_reply.found.is_some_and(|entry| self.reply_memory.refuses(entry)) {
+            return Step::Reply(Refused::NoMemory.into());
+        }
         let (may_wait, writes) = (!pending_reply.child, pending_reply.is(flag::WRITE));
         let mut context = CommandContext { session: self.session, server: self.server, now_ms: self.now_ms, may_wait };
         let step = match sub_command.word {
@@ -288,6 +303,10 @@ impl<'a, P> Batch<'a, P> {
         client.queued.store(i32::try_from(transaction.len()).unwrap_or(i32::MAX), Relaxed);
         client.queued_bytes.store(transaction.bytes(), Relaxed);
         if transaction.bytes() as u64 <= limit {
+            if transaction.running_bytes() as u64 > self.session.ration.holder.request_bytes_max() {
+                transaction.spoil();
+                return Refused::NoMemory.into();
+            }
             return QUEUED;
         }
         tracing::warn!("connection {} queued more than client-query-buffer-limit after MULTI; it is closed", client.id);
@@ -390,9 +409,9 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
 
     fn is_held(&self, next: usize) -> bool {
         let pause = &self.server.pause;
-        pause.is_on()
-            && self.can_be_held(next)
-            && pause.holds(may_write(self.session, &self.requests[self.sub_commands[next].pending_reply]))
+        let writes = || may_write(self.session, &self.requests[self.sub_commands[next].pending_reply]);
+        let is_full = self.reply_memory.is_full();
+        (is_full || pause.is_on()) && self.can_be_held(next) && (is_full || pause.holds(writes()))
     }
 
     fn looks_around(&self, next: usize) -> bool {
@@ -401,8 +420,9 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
         pending_reply.found.is_some_and(|entry| entry.command.looks_around()) && !is_queueing()
     }
 
-    fn answer(&mut self, number: usize, reply: Reply) {
+    fn answer(&mut self, number: usize, mut reply: Reply) {
         self.early_replies.got_on = true;
+        self.may_postpone = true;
         let SubCommand { pending_reply, word } = self.sub_commands[number];
         self.pending[pending_reply].answered = self.timings.now();
         if self.pending[pending_reply].runs_queue() && !self.pending[pending_reply].rejected {
@@ -424,16 +444,28 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
             let events = watching.answered(number, found, words, &reply);
             watching.publish(&self.server.coordinator, &events);
         }
-        self.pending[pending_reply].take(reply, word > 0);
+        let pending_reply = &mut self.pending[pending_reply];
+        if let Some(entry) = pending_reply.found {
+            let claim = self.reply_memory.count(&self.session.ration, entry, pending_reply.child, &mut reply);
+            pending_reply.claim.join(claim);
+        }
+        pending_reply.take(reply, word > 0);
     }
 
     async fn run(&mut self, operations: Vec<Operation>) -> Vec<Outcome> {
         let has_room = !self.session.ration.is_over()
             || self.early_replies.send(&mut self.pending[..self.asked], self.session, self.presence).await;
         let Session { acks, ration, .. } = &*self.session;
+        // Writes release their memory when they are done, so what was left out gets another try after them.
+        let is_postponed =
+            !has_room && self.may_postpone && operations.iter().any(|operation| !operation.act.is_read());
+        if is_postponed {
+            self.may_postpone = false;
+            ration.close();
+        }
         let (mut outcomes, Times { begun, ended, waits }) =
             self.server.coordinator.run_timed(operations, acks, ration).await;
-        if !has_room {
+        if !has_room && !is_postponed {
             early_replies::fail(&mut outcomes);
         }
         self.timings.note(begun);
@@ -462,6 +494,7 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
         };
         self.timings.read();
         self.now_ms();
+        self.reply_memory.was_waited_for = true;
         reply
     }
 

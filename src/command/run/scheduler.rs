@@ -25,6 +25,7 @@
 //! - A command of which an operation raced begins again, at most [`ATTEMPTS_MAX`] times; one that has changed something by
 //!   then ([`Then::Committed`]) is told and goes on itself.
 //! - A command of which a read was left out, since there was no room for its answer yet ([`Outcome::Crowded`]), begins again, too.
+//!   So does one whose claim for memory was [deferred](Step::is_deferred).
 //! - [`Step::Wait`] begins when everything before it is answered; nothing after it begins meanwhile.
 //! - [`Step::Start`] begins then, too; what is after it goes on at once, and its reply is waited for at the end.
 //! - At a command that the host holds up ([`Host::is_held`]) the rounds end, once everything before it is answered.
@@ -67,7 +68,7 @@ pub trait Host {
     /// Whether neither this command nor any after it is to begin (the connection closes).
     fn is_closing(&self, next: usize) -> bool;
 
-    /// Whether a command must not begin yet (CLIENT PAUSE).
+    /// Whether a command must not begin yet (CLIENT PAUSE, or large replies that are to be written first).
     fn is_held(&self, next: usize) -> bool;
 
     /// Whether what a command does or answers depends on more than the connection and keys that it names.
@@ -396,7 +397,10 @@ fn advance<H: Host>(
         let outcomes = if begins_again { outcomes } else { without_crowded(outcomes) };
         host.came(task.number, &outcomes, now_ms);
         let step = task.then.run(outcomes, now_ms);
-        (Begun { step, reads_only: task.reads_only }, task.attempts)
+        match begins_again && step.is_deferred() {
+            true => (host.begin(task.number, true), task.attempts),
+            false => (Begun { step, reads_only: task.reads_only }, task.attempts),
+        }
     };
     take(host, tasks, task.number, begun, task.declared, attempts)
 }

@@ -4,13 +4,13 @@ use super::fast_path;
 use super::ration::Ration;
 use super::route::{self, homes, policy};
 use crate::causality::NodeTag;
-use crate::collection::Request;
+use crate::collection::{Request, Told};
 use crate::coordinator::Coordinator;
 use crate::key::StorageKey;
 use crate::membership::view::{Node, View};
 use crate::memory::LARGE_BYTES;
 use crate::message::forward::Knows;
-use crate::message::operation::{Act, Operation, Outcome, Work};
+use crate::message::operation::{Act, Failure, Operation, Outcome, Work};
 use crate::object::Object;
 use crate::peer::handshake::{
     KNOWS_DELTAS, KNOWS_DIFFERENCES, KNOWS_EXCERPTS, KNOWS_HEADS, KNOWS_MEMBERS, KNOWS_STRING_READS,
@@ -59,18 +59,21 @@ impl Ctx<'_> {
             let copy = self.coordinator.replica.peek_as_home(key).ok()?;
             return Some(Outcome::Looked(Box::new(copy.into_head())));
         }
+        if self.is_over() {
+            return Some(Outcome::Crowded);
+        }
         if let Act::Ask(request) = act
             && let Some(told) = self.coordinator.replica.answer_indexed(key, request, self.coordinator.now_ms())
         {
-            return Some(Outcome::told(vec![told]));
+            return Some(self.answered(told));
         }
         if let Act::Ask(request) = act
             && let Some(listed) = self.listed(key, request)
         {
             return Some(listed);
         }
-        if self.is_over() {
-            return Some(Outcome::Crowded);
+        if !matches!(act, Act::GetString) && self.is_too_large(key) {
+            return Some(Outcome::Failed(Failure::NoMemory));
         }
         if self.takes_packed
             && let Some((record, ())) = self.coordinator.replica.read_packed(key, |_| ())
@@ -88,6 +91,17 @@ impl Ctx<'_> {
         let listing = self.coordinator.replica.list_indexed(key, request, self.coordinator.now_ms())?;
         let kept = if ration.is_over() { None } else { ration.keep_listing(listing) };
         Some(kept.map_or(Outcome::Crowded, |listing| Outcome::Listed(Box::new(listing))))
+    }
+
+    /// The outcome of a read that was evaluated here. If its claim for memory was deferred, it is left out.
+    pub fn answered(&self, told: Told) -> Outcome {
+        if told.is_err() && self.is_over() { Outcome::Crowded } else { Outcome::told(vec![told]) }
+    }
+
+    /// Whether decoding this node's copy of a large collection would take more memory than a request may use.
+    pub fn is_too_large(&self, key: &StorageKey) -> bool {
+        let replica = &self.coordinator.replica;
+        self.ration.is_some_and(|ration| replica.decoded_bytes(key) as u64 > ration.holder.request_bytes_max())
     }
 
     /// Whether this node is the only home of a key that is kept `n` times.
@@ -126,6 +140,14 @@ impl Ctx<'_> {
         match self.ration {
             Some(ration) => ration.take_in(object),
             None => object,
+        }
+    }
+
+    /// Keeps what another coordinator has answered. The answer to a read is left out if the client holds too much with it.
+    pub fn take_in_outcome(&self, outcome: Outcome, is_read: bool) -> Outcome {
+        match self.ration {
+            Some(ration) => ration.take_in_outcome(outcome, is_read),
+            None => outcome,
         }
     }
 

@@ -1,23 +1,33 @@
-//! The read budget of a client: how much its requests may keep of large values that are read for them.
+//! The memory account of a client: how much its requests may keep of what is read for them, and of what they [claim](crate::allowance).
 //!
 //! # Contract
 //! - Large values are kept as long as they fit the ration and the node's [`Memory`](crate::memory); one alone always fits the ration.
 //!   The rest is *left out* ([`Outcome::Crowded`](crate::message::operation::Outcome::Crowded)), mostly unread.
 //! - After [`Ration::widen`] what was left out can be asked for again. Nobody has to wait for it while holding on to what others
 //!   need: see [`admission`](crate::admission).
-//! - Small values are neither counted nor left out, unless they are read behind a large one that was.
+//! - The first [`SMALL_BYTES_FREE`] of small values in a batch are neither counted nor left out, unless they are read behind a large one that was.
+//! - A collection counts with what it takes decoded, which can be ten times its stored size.
+//! - A client never gets more than [`Holder::request_bytes_max`].
 
 use crate::admission::Lane;
+use crate::allowance::{Account, Claim, DECODED_MEMBER_BYTES, Refused};
 use crate::memory::{Holder, LARGE_BYTES, Memory, Share};
+use crate::message::operation::Outcome;
 use crate::object::Object;
 use crate::object::indexed::listing::Listing;
 use bytes::Bytes;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 /// What is kept at a time to begin with.
 const FIRST_BYTES: u64 = 8 << 20;
+
+/// The bytes of small values that a batch may have without asking the budget, and so without its lock.
+const SMALL_BYTES_FREE: u64 = 2 << 20;
+
+/// The most reads that one client has in flight.
+pub const READS_AT_ONCE: usize = 1024;
 
 /// By how much the ration grows when it was too small for a single request.
 const GROWTH: u64 = 8;
@@ -38,13 +48,19 @@ pub struct Ration {
     kept_bytes: AtomicU64,
     /// What the first value that was left out takes.
     wanted_bytes: AtomicU64,
+    /// What commands have claimed since the ration was last widened.
+    claimed_bytes: AtomicU64,
+    small_bytes: AtomicU64,
+    /// The ration could not be widened, so deferring a claim is of no use.
+    is_last_try: AtomicBool,
 }
 
 impl Ration {
     /// The ration of whoever holds nothing yet.
     pub fn new(holder: Arc<Holder>) -> Arc<Ration> {
-        let [kept_bytes, wanted_bytes] = [0, 0].map(AtomicU64::new);
-        Arc::new(Ration { holder, most_bytes: AtomicU64::new(FIRST_BYTES), kept_bytes, wanted_bytes })
+        let [kept_bytes, wanted_bytes, claimed_bytes, small_bytes] = [0; 4].map(AtomicU64::new);
+        let (most_bytes, is_last_try) = (AtomicU64::new(FIRST_BYTES), AtomicBool::new(false));
+        Arc::new(Ration { holder, most_bytes, kept_bytes, wanted_bytes, claimed_bytes, small_bytes, is_last_try })
     }
 
     /// A ration of whatever there is.
@@ -64,7 +80,7 @@ impl Ration {
 
     /// Keeps what was read; `None` if it is left out.
     pub(super) fn keep(&self, object: Object) -> Option<Object> {
-        match self.share(large_bytes(&object)) {
+        match self.share(decoded_bytes(&object)) {
             None => Some(object),
             Some(share) => Some(covered(object, share?)),
         }
@@ -72,15 +88,30 @@ impl Ration {
 
     /// The share of something that was read; `None` if that is small, and `Some(None)` if it is left out.
     fn share(&self, bytes: u64) -> Option<Option<Share>> {
-        if bytes < LARGE_BYTES as u64 {
+        if self.is_free(bytes) {
             return None;
         }
         let kept = self.kept_bytes.load(Relaxed);
         let fits = kept == 0 || kept + bytes <= self.most_bytes.load(Relaxed);
-        let share = if fits { self.holder.try_take(bytes) } else { None };
+        let share = if fits && self.is_within_limit(bytes) { self.holder.try_take(bytes) } else { None };
         let counted = if share.is_some() { &self.kept_bytes } else { &self.wanted_bytes };
         counted.fetch_add(bytes, Relaxed);
         Some(share)
+    }
+
+    /// Whether something is small, and among the first small things of its batch.
+    fn is_free(&self, bytes: u64) -> bool {
+        bytes == 0 || (bytes < LARGE_BYTES as u64 && self.small_bytes.fetch_add(bytes, Relaxed) < SMALL_BYTES_FREE)
+    }
+
+    /// Whether the client may hold `bytes` more.
+    fn is_within_limit(&self, bytes: u64) -> bool {
+        self.holder.used_bytes().saturating_add(bytes) <= self.holder.request_bytes_max()
+    }
+
+    /// Counts memory that is in use already and cannot be refused.
+    pub fn charge(&self, bytes: u64) -> Claim {
+        if self.is_free(bytes) { Claim::default() } else { Claim::of(self.holder.take(bytes)) }
     }
 
     /// Whether it is a client of this node that asks: others cannot be told members one after the other.
@@ -101,18 +132,21 @@ impl Ration {
     pub fn renew(&self) {
         self.holder.give_back();
         self.most_bytes.store(FIRST_BYTES, Relaxed);
-        self.kept_bytes.store(0, Relaxed);
-        self.wanted_bytes.store(0, Relaxed);
+        self.small_bytes.store(0, Relaxed);
+        self.is_last_try.store(false, Relaxed);
+        self.read_anew();
     }
 
     /// What was kept since the last time is not, after all.
     pub(super) fn read_anew(&self) {
+        self.claimed_bytes.store(0, Relaxed);
         self.kept_bytes.store(0, Relaxed);
         self.wanted_bytes.store(0, Relaxed);
     }
 
-    /// Leaves out all that is read from now on.
+    /// Leaves out all that is read, and defers all that is claimed, until the ration is widened.
     pub fn close(&self) {
+        self.is_last_try.store(false, Relaxed);
         self.wanted_bytes.store(1, Relaxed);
     }
 
@@ -127,10 +161,45 @@ impl Ration {
 
     /// Keeps what came from another node, and cannot be left out any more.
     pub(super) fn take_in(&self, object: Object) -> Object {
-        match large_bytes(&object) {
-            0 => object,
-            bytes => covered(object, self.holder.take(bytes)),
+        match self.arrived(decoded_bytes(&object)) {
+            None => object,
+            Some(share) => covered(object, share),
         }
+    }
+
+    /// The same for what another coordinator has answered. The answer to a read is left out if the client would exceed its limit with it.
+    pub(super) fn take_in_outcome(&self, mut outcome: Outcome, is_read: bool) -> Outcome {
+        let bytes = match &outcome {
+            Outcome::Got(object) => decoded_bytes(object),
+            Outcome::Edited(edited) => edited.told.iter().flatten().map(|told| told.len() as u64).sum(),
+            _ => 0,
+        };
+        let Some(mut share) = self.arrived(bytes) else { return outcome };
+        match &mut outcome {
+            _ if is_read && !self.is_within_limit(0) => return Outcome::Crowded,
+            Outcome::Got(object) => *object = covered(std::mem::take(object), share),
+            Outcome::Edited(edited) => {
+                for told in edited.told.iter_mut().flatten() {
+                    *told = share.part(told.len() as u64).cover(std::mem::take(told));
+                }
+            }
+            _ => {}
+        }
+        outcome
+    }
+
+    /// The share of something that another node has sent; `None` if it is free. Without room for it, the reads that follow are left out.
+    fn arrived(&self, bytes: u64) -> Option<Share> {
+        if self.is_free(bytes) {
+            return None;
+        }
+        let is_within_limit = self.is_within_limit(bytes);
+        let share = if is_within_limit { self.holder.try_take(bytes) } else { None };
+        // For a large value the budget was asked before it was sent.
+        if !is_within_limit || (share.is_none() && bytes < LARGE_BYTES as u64) {
+            self.wanted_bytes.fetch_max(bytes, Relaxed);
+        }
+        Some(share.unwrap_or_else(|| self.holder.take(bytes)))
     }
 
     /// Makes room for what was left out; waits for it. `got_on`: something could be answered since the last time. False: it is more
@@ -145,34 +214,60 @@ impl Ration {
         let is_enough = most >= wanted && (got_on || most > self.most_bytes.load(Relaxed));
         self.most_bytes.store(most, Relaxed);
         self.kept_bytes.store(0, Relaxed);
-        is_enough && self.holder.reserve(most).await.is_ok()
+        self.claimed_bytes.store(0, Relaxed);
+        let has_room = is_enough && self.holder.reserve(most).await.is_ok();
+        self.is_last_try.store(!has_room, Relaxed);
+        has_room
     }
 }
 
-/// Bytes of the large values of an object; a collection is one.
-fn large_bytes(object: &Object) -> u64 {
-    if object.has_members() {
-        let bytes = object.encoded_bytes();
-        return if bytes >= LARGE_BYTES { bytes as u64 } else { 0 };
-    }
-    let values = object.siblings.iter().filter_map(|sibling| sibling.value.as_ref());
-    values.map(Bytes::len).filter(|bytes| *bytes >= LARGE_BYTES).sum::<usize>() as u64
-}
-
-/// The object, whose large values count as long as anybody has one of them.
-fn covered(mut object: Object, mut share: Share) -> Object {
-    if object.has_members() {
-        let bytes = object.encoded_bytes() as u64;
-        // Whoever reads one member reads them all.
-        if let Some(name) = object.siblings.iter_mut().find_map(|sibling| sibling.name.as_mut()) {
-            name.name = share.part(bytes).cover(std::mem::take(&mut name.name));
+impl Account for Ration {
+    fn claim(&self, bytes: u64, may_defer: bool) -> Result<Claim, Refused> {
+        if self.is_free(bytes) {
+            return Ok(Claim::default());
         }
-        return object;
+        if bytes > self.holder.request_bytes_max() {
+            return Err(Refused::NoMemory);
+        }
+        let take = || self.is_within_limit(bytes).then(|| self.holder.try_overdraw(bytes)).flatten();
+        if !may_defer || self.is_last_try.load(Relaxed) {
+            // It cannot wait for other clients, so it does not fail because of them while it holds little.
+            let holds_little = self.holder.used_bytes() + bytes <= FIRST_BYTES.min(self.holder.request_bytes_max());
+            let share = if holds_little { Some(self.holder.take(bytes)) } else { take() };
+            return share.map(Claim::of).ok_or(Refused::NoMemory);
+        }
+        if self.is_over() {
+            return Err(Refused::Deferred);
+        }
+        let claimed = self.claimed_bytes.load(Relaxed);
+        let fits = claimed == 0 || claimed + bytes <= self.most_bytes.load(Relaxed);
+        let share = if fits { take() } else { None };
+        let counted = if share.is_some() { &self.claimed_bytes } else { &self.wanted_bytes };
+        counted.fetch_add(bytes, Relaxed);
+        share.map(Claim::of).ok_or(Refused::Deferred)
     }
-    let values = object.siblings.iter_mut().filter_map(|sibling| sibling.value.as_mut());
-    for value in values.filter(|value| value.len() >= LARGE_BYTES) {
-        let own = share.part(value.len() as u64);
-        *value = own.cover(std::mem::take(value));
+}
+
+/// The memory that an object takes while a command works on it.
+fn decoded_bytes(object: &Object) -> u64 {
+    if object.has_members() {
+        return (object.encoded_bytes() + object.siblings.len() * DECODED_MEMBER_BYTES) as u64;
+    }
+    object.siblings.iter().filter_map(|sibling| sibling.value.as_ref()).map(Bytes::len).sum::<usize>() as u64
+}
+
+/// The object with its share. Each large name or value counts for as long as a copy of it exists, and the rest as long as the first one does.
+fn covered(mut object: Object, mut share: Share) -> Object {
+    let mut pieces = object
+        .siblings
+        .iter_mut()
+        .flat_map(|sibling| sibling.name.as_mut().map(|name| &mut name.name).into_iter().chain(sibling.value.as_mut()));
+    let first = pieces.next();
+    for piece in pieces.filter(|piece| piece.len() >= LARGE_BYTES) {
+        *piece = share.part(piece.len() as u64).cover(std::mem::take(piece));
+    }
+    if let Some(first) = first {
+        *first = share.cover(std::mem::take(first));
     }
     object
 }

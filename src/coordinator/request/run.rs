@@ -7,10 +7,11 @@ use super::in_flight_batch::{InFlightBatch, Started};
 use super::large_write_limiter;
 use super::op::Ended;
 use super::oversized;
-use super::ration::{Ration, time_to_move};
+use super::ration::{READS_AT_ONCE, Ration, time_to_move};
 use super::route::Forwarding;
 use super::waits::{Times, Waits};
 use crate::admission::Lane;
+use crate::allowance::Allowance;
 use crate::coordinator::{Asker, Coordinator};
 use crate::message::operation::{Act, Failure, Operation, Outcome};
 use crate::peer::outbox::Size;
@@ -38,8 +39,52 @@ impl Coordinator {
         acks: &AckLog,
         ration: &Arc<Ration>,
     ) -> (Vec<Outcome>, Times) {
-        self.run_from(operations, Asker { acks: Some(acks), ration: Some(ration), takes_packed: false }, Instant::now())
-            .await
+        let asker = Asker { acks: Some(acks), ration: Some(ration), takes_packed: false };
+        if operations.len() > READS_AT_ONCE {
+            return Box::pin(self.run_in_slices(operations, asker)).await;
+        }
+        self.run_from(operations, asker, Instant::now()).await
+    }
+
+    /// Runs at most [`READS_AT_ONCE`] reads at a time, in order. Other nodes answer all reads that they are sent, so only between two slices can the
+    /// ration stop the rest.
+    async fn run_in_slices(self: &Arc<Self>, operations: Vec<Operation>, asker: Asker<'_>) -> (Vec<Outcome>, Times) {
+        let now = Instant::now();
+        let mut times = Times { begun: now, ended: now, waits: Waits::default() };
+        let mut outcomes = Vec::with_capacity(operations.len());
+        let mut rest = operations.into_iter();
+        while !rest.as_slice().is_empty() {
+            let mut reads = rest.as_slice().iter().enumerate().filter(|(_, operation)| operation.act.is_read());
+            let count = reads.nth(READS_AT_ONCE).map_or(rest.len(), |(place, _)| place);
+            let (more, slice) = self.run_from(rest.by_ref().take(count).collect(), asker, Instant::now()).await;
+            let begun = if outcomes.is_empty() { slice.begun } else { times.begun };
+            times = Times { begun, ended: slice.ended, waits: times.waits.and(slice.waits) };
+            outcomes.extend(more);
+        }
+        (outcomes, times)
+    }
+
+    /// Runs reads for a command that the scheduler cannot restart: waits for memory itself, and repeats those that were left out.
+    pub async fn read_within(
+        self: &Arc<Self>,
+        reads: Vec<Operation>,
+        acks: &AckLog,
+        ration: &Arc<Ration>,
+    ) -> Vec<Outcome> {
+        let mut outcomes = vec![Outcome::Failed(Failure::NoMemory); reads.len()];
+        let (mut left, mut got_on): (Vec<usize>, bool) = ((0..reads.len()).collect(), true);
+        while !left.is_empty() && (!ration.is_over() || ration.widen(got_on).await) {
+            let asked = std::mem::take(&mut left);
+            let operations = asked.iter().map(|place| reads[*place].clone()).collect();
+            for (place, outcome) in asked.iter().zip(self.run_timed(operations, acks, ration).await.0) {
+                match outcome {
+                    Outcome::Crowded => left.push(*place),
+                    outcome => outcomes[*place] = outcome,
+                }
+            }
+            got_on = left.len() < asked.len();
+        }
+        outcomes
     }
 
     /// As [`Coordinator::run_timed`], for who has read the clock just now.
@@ -62,7 +107,7 @@ impl Coordinator {
         let holder = asker.ration.map(|ration| &ration.holder).filter(|_| large_write_limiter::is_large(written));
         // Before its turn: whoever has one never waits for memory.
         if let Some(holder) = holder
-            && holder.ensure(written as u64).await.is_err()
+            && (written as u64 > holder.request_bytes_max() || holder.ensure(written as u64).await.is_err())
         {
             let ended = Instant::now();
             let waits = Waits { turn_us: (ended - now).as_micros() as u64, ..Waits::default() };
@@ -106,11 +151,12 @@ impl Coordinator {
 
     pub(in crate::coordinator) async fn run_placed(
         self: &Arc<Self>,
-        operations: Vec<Operation>,
+        mut operations: Vec<Operation>,
         asker: Asker<'_>,
         forwarding: Forwarding,
         mut deadline: Instant,
     ) -> (Vec<Outcome>, Waits) {
+        asker.ration.inspect(|ration| set_allowances(&mut operations, ration));
         if let Some(reading) = self.replica.fetch_ahead(operations.iter().map(|operation| &operation.key)) {
             let _ = reading.await;
         }
@@ -211,5 +257,14 @@ impl Coordinator {
     /// How long operations that write so much may take: on a slow network large values need more than `request-timeout-ms`.
     pub(in crate::coordinator) fn time_for(&self, written_bytes: usize) -> Duration {
         self.request_timeout() + time_to_move(written_bytes as u64)
+    }
+}
+
+/// Lets the commands among the operations claim memory from a ration. One that is part of an edit cannot be deferred: those behind it would
+/// overtake it.
+fn set_allowances(operations: &mut [Operation], ration: &Arc<Ration>) {
+    for operation in operations {
+        let allowance = if matches!(operation.act, Act::Ask(_)) { Allowance::deferring } else { Allowance::immediate };
+        operation.act.requests().iter_mut().for_each(|request| request.allowance = allowance(ration.clone()));
     }
 }

@@ -2,6 +2,7 @@
 
 use super::Indexed;
 use super::entry::{self, HASH_BITS};
+use crate::allowance::DECODED_MEMBER_BYTES;
 use crate::collection::{Collection, Ends, FindRanges, Held, Kind, Member, Needs, Request, Selection};
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -17,6 +18,11 @@ const SEARCHED_MAX: usize = 64 * SHOWN_MAX;
 const SEARCHED_AT_ONCE: usize = 256;
 
 impl Indexed {
+    /// About how much memory a command takes that has to see all members.
+    pub fn decoded_bytes(&self) -> usize {
+        self.bytes() + self.len() * DECODED_MEMBER_BYTES
+    }
+
     /// What a command has to see. `None` if it has to see more.
     pub fn select(&self, request: &Request) -> Option<Selection> {
         let (mut members, mut beside, mut words) = (Vec::new(), None, None);

@@ -355,7 +355,15 @@ fn names(indexed: &Indexed) -> Vec<Bytes> {
 }
 
 fn request(needs: Needs) -> Request {
-    Request { words: Vec::new(), resp3: false, seed: 0, makes_room: false, needs, reserved: 0 }
+    Request {
+        words: Vec::new(),
+        resp3: false,
+        seed: 0,
+        makes_room: false,
+        needs,
+        reserved: 0,
+        allowance: Default::default(),
+    }
 }
 
 /// A collection of so many members.

@@ -270,8 +270,12 @@ impl Replica {
 
 impl IndexEdit<'_> {
     fn run(&mut self, request: &Request, judge: Judge) -> Result<Told, Stop> {
-        let selection = self.indexed.select(request).or_else(|| Some(self.indexed.held()?.into()));
-        let selection = selection.ok_or(Stop::NeedsAll)?;
+        let selection = self.indexed.select(request);
+        let _claim = match request.allowance.claim(if selection.is_none() { self.indexed.decoded_bytes() } else { 0 }) {
+            Ok(claim) => claim,
+            Err(refused) => return Ok(Err(refused.line().to_owned())),
+        };
+        let selection = selection.or_else(|| Some(self.indexed.held()?.into())).ok_or(Stop::NeedsAll)?;
         let Judgement { told, writes } = (judge.judge)(request, &selection, self.now_ms);
         if writes.is_empty() {
             return Ok(told);

@@ -88,10 +88,12 @@ fn bitfield_at(target: Target, operations: Vec<FieldOperation>) -> Result<Step, 
     let Some(last) = last_written(&operations) else { return Ok(read(target, operations)) };
     let writer = target.clone();
     Ok(target.get_string(move |object, now_ms| {
+        let old = string(&object, now_ms)?.unwrap_or_default();
+        let claim = writer.allowance.claim(bitmap::grown_bytes(&old, last))?;
         // Redis makes room for all operations first, also for those that then fail.
-        let mut row = bitmap::grown(&string(&object, now_ms)?.unwrap_or_default(), last);
+        let mut row = bitmap::grown(&old, last);
         let replies = operations.iter().map(|operation| operation.run(&mut row)).collect();
-        Ok(replace(writer, object, now_ms, row, Reply::Array(replies)))
+        Ok(replace(writer, object, now_ms, row, Reply::Array(replies)).holding(claim))
     }))
 }
 

@@ -75,9 +75,14 @@ pub fn with_bit(row: &[u8], at: u64, on: bool) -> Vec<u8> {
     new
 }
 
+/// The length of the row once it reaches at least to bit `at`.
+pub fn grown_bytes(row: &[u8], at: u64) -> usize {
+    row.len().max((at / 8) as usize + 1)
+}
+
 /// A copy of the row that reaches at least to bit `at`.
 pub fn grown(row: &[u8], at: u64) -> Vec<u8> {
-    let bytes = row.len().max((at / 8) as usize + 1);
+    let bytes = grown_bytes(row, at);
     let mut new = Vec::with_capacity(bytes);
     new.extend_from_slice(row);
     new.resize(bytes, 0);

@@ -79,6 +79,9 @@ fn tell(
         return Err(Reply::error("ERR value is out of range"));
     }
     let members = members(keys, 0, kind)?;
+    let repeated = if wanted < 0 && !members.is_empty() { number.min(REPEATED_BYTES_MAX / MEMBER_BYTES) } else { 0 };
+    // A pair is three replies; one more stands for the list of the members that are drawn.
+    let _claim = call.allowance.claim(repeated * size_of::<Reply>() * if is_paired { 4 } else { 2 })?;
     let drawn = if wanted < 0 { draw_repeated(call, members, number)? } else { draw(call, members, number) };
     Effect::reply(match is_paired {
         true => pairs(call.resp3, drawn.iter().map(|member| (member.name.clone(), other(member)))),

@@ -8,12 +8,16 @@ use super::held::{store_at, wrong_type};
 use super::scored::Scored;
 use super::sorted_set::ranked;
 use super::{Call, Effect};
+use crate::allowance::Claim;
 use crate::collection::{Held, Kind, Member};
 use crate::command::arguments::double::sort_weight;
 use crate::command::arguments::{integer, is, syntax_error};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use std::cmp::Ordering;
+
+/// The memory that one element takes for one pattern, beside the name of its key: as a reference, as a value and as a reply.
+const REFERENCE_BYTES: usize = 192;
 
 /// The options.
 #[derive(Debug)]
@@ -97,6 +101,14 @@ impl Reference {
             _ => None,
         }
     }
+}
+
+/// Claims the memory for putting each of the elements into each of the patterns.
+fn claim_references(call: &Call<'_>, patterns: &[&Bytes], elements: &[&Bytes]) -> Result<Claim, Reply> {
+    let for_each_element: usize = patterns.iter().map(|pattern| pattern.len() + REFERENCE_BYTES).sum();
+    let starred = patterns.iter().filter(|pattern| pattern.contains(&b'*')).count();
+    let copied = elements.iter().map(|element| element.len()).sum::<usize>().saturating_mul(starred);
+    Ok(call.allowance.claim(for_each_element.saturating_mul(elements.len()).saturating_add(copied))?)
 }
 
 /// A request, and what is to be sorted.
@@ -189,23 +201,25 @@ impl<'a> Sorting<'a> {
 }
 
 /// The keys that are needed beyond those that were read; `None` if it can be evaluated. An error shows then.
-pub fn further_keys(call: &Call<'_>, keys: &[Held]) -> Vec<Bytes> {
-    let Ok(sorting) = Sorting::new(call, keys) else { return Vec::new() };
+pub fn further_keys(call: &Call<'_>, keys: &[Held]) -> Result<Vec<Bytes>, Reply> {
+    let Ok(sorting) = Sorting::new(call, keys) else { return Ok(Vec::new()) };
     let read = keys.len().saturating_sub(sorting.options.named());
     let weights = match sorting.weighed_by() {
         Some(pattern) if read == 0 => {
+            let _claim = claim_references(call, &[pattern], &sorting.elements)?;
             let key = |element: &&Bytes| Reference::new(pattern, element).map(|reference| reference.key);
-            return sorting.elements.iter().filter_map(key).collect();
+            return Ok(sorting.elements.iter().filter_map(key).collect());
         }
         Some(_) => sorting.elements.len(),
         None => 0,
     };
     if read > weights {
-        return Vec::new();
+        return Ok(Vec::new());
     }
-    let Ok(elements) = sorting.sorted(&keys[keys.len() - read..]) else { return Vec::new() };
+    let Ok(elements) = sorting.sorted(&keys[keys.len() - read..]) else { return Ok(Vec::new()) };
+    let _claim = claim_references(call, &sorting.options.gets, &elements)?;
     let references = sorting.references(&elements).into_iter();
-    references.filter_map(|(reference, _)| reference).map(|reference| reference.key).collect()
+    Ok(references.filter_map(|(reference, _)| reference).map(|reference| reference.key).collect())
 }
 
 /// `SORT key [BY pattern] [LIMIT offset count] [GET pattern …] [ASC|DESC] [ALPHA] [STORE destination]`
@@ -215,6 +229,7 @@ pub fn sort(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let weights = if sorting.weighed_by().is_some() { sorting.elements.len() } else { 0 };
     let (weights, rest) = further.split_at(weights.min(further.len()));
     let elements = sorting.sorted(weights)?;
+    let _claim = claim_references(call, &sorting.options.gets, &elements)?;
     let told: Vec<Option<Bytes>> = if sorting.options.gets.is_empty() {
         elements.into_iter().cloned().map(Some).collect()
     } else {

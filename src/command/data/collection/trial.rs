@@ -23,9 +23,9 @@ pub fn evaluate(
     }
     let places: Vec<usize> = command.key_places(words).collect();
     let mut keys: Vec<Held> = places.iter().map(|place| held(&words[*place])).collect();
-    let call = Call { words, now_ms: 0, resp3: protocol == Protocol::Resp3, seed };
+    let call = Call { words, now_ms: 0, resp3: protocol == Protocol::Resp3, seed, allowance: &Default::default() };
     while let Some(further_keys) = evaluators::further_keys(entry) {
-        let further = further_keys(&call, &keys);
+        let further = further_keys(&call, &keys)?;
         if further.is_empty() {
             break;
         }

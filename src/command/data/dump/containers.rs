@@ -14,7 +14,7 @@
 //! ```
 //! All that is not said otherwise is little-endian. A container lies in a string of the payload. Whatever does not fit is none.
 
-use super::reader::{open_string, take, take_bytes, take_length};
+use super::reader::{Limits, open_string, take, take_bytes, take_length};
 use crate::collection::{Collection, Kind, Member, score_bytes};
 use bytes::{Buf, Bytes};
 use std::collections::HashSet;
@@ -22,7 +22,7 @@ use std::collections::HashSet;
 const END: u8 = 0xff;
 
 /// Reads what follows this number: of which kind it is, and its strings one after the other.
-pub fn open(number: u8, bytes: &mut Bytes, limit: u64) -> Option<(Kind, Vec<Bytes>)> {
+pub fn open(number: u8, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<(Kind, Vec<Bytes>)> {
     let kind = match number {
         10 | 14 | 18 => Kind::List,
         11 | 20 => Kind::Set,
@@ -31,23 +31,23 @@ pub fn open(number: u8, bytes: &mut Bytes, limit: u64) -> Option<(Kind, Vec<Byte
         _ => return None,
     };
     let items = match number {
-        11 => intset(open_string(bytes, limit)?)?,
-        10 | 12 | 13 => ziplist(open_string(bytes, limit)?)?,
+        11 => intset(open_string(bytes, limits)?, limits)?,
+        10 | 12 | 13 => ziplist(open_string(bytes, limits)?, limits)?,
         14 | 18 => {
             let mut items = Vec::new();
             for _ in 0..take_length(bytes)? {
                 let form = if number == 14 { 0 } else { take_length(bytes)? };
-                let node = open_string(bytes, limit)?;
+                let node = open_string(bytes, limits)?;
                 match form {
-                    0 => items.extend(ziplist(node)?),
+                    0 => items.extend(ziplist(node, limits)?),
                     1 => items.push(node),
-                    2 => items.extend(listpack(node)?),
+                    2 => items.extend(listpack(node, limits)?),
                     _ => return None,
                 }
             }
             items
         }
-        _ => listpack(open_string(bytes, limit)?)?,
+        _ => listpack(open_string(bytes, limits)?, limits)?,
     };
     Some((kind, items))
 }
@@ -100,14 +100,15 @@ fn number(bytes: &mut Bytes, width: usize) -> Option<Bytes> {
     (bytes.len() >= width).then(|| digits(bytes.get_int_le(width)))
 }
 
-fn intset(mut bytes: Bytes) -> Option<Vec<Bytes>> {
+fn intset(mut bytes: Bytes, limits: &mut Limits<'_>) -> Option<Vec<Bytes>> {
     let width = u32::from_le_bytes(take(&mut bytes)?) as usize;
     let count = u32::from_le_bytes(take(&mut bytes)?) as usize;
     let is_sound = matches!(width, 2 | 4 | 8) && count.checked_mul(width) == Some(bytes.len());
-    is_sound.then(|| (0..count).map(|_| digits(bytes.get_int_le(width))).collect())
+    is_sound.then(|| limits.count_items(count))??;
+    Some((0..count).map(|_| digits(bytes.get_int_le(width))).collect())
 }
 
-fn ziplist(mut bytes: Bytes) -> Option<Vec<Bytes>> {
+fn ziplist(mut bytes: Bytes, limits: &mut Limits<'_>) -> Option<Vec<Bytes>> {
     take::<10>(&mut bytes)?;
     let mut items = Vec::new();
     loop {
@@ -117,6 +118,7 @@ fn ziplist(mut bytes: Bytes) -> Option<Vec<Bytes>> {
             _ => {}
         }
         let [head] = take(&mut bytes)?;
+        limits.count_items(1)?;
         items.push(match head {
             0..=0x3f => take_bytes(&mut bytes, head.into())?,
             0x40..=0x7f => {
@@ -138,12 +140,14 @@ fn ziplist(mut bytes: Bytes) -> Option<Vec<Bytes>> {
     }
 }
 
-fn listpack(mut bytes: Bytes) -> Option<Vec<Bytes>> {
+/// The strings of a listpack.
+pub fn listpack(mut bytes: Bytes, limits: &mut Limits<'_>) -> Option<Vec<Bytes>> {
     take::<6>(&mut bytes)?;
     let mut items = Vec::new();
     loop {
         let before = bytes.len();
         let [head] = take(&mut bytes)?;
+        limits.count_items(1)?;
         items.push(match head {
             END => return bytes.is_empty().then_some(items),
             0..=0x7f => digits(head.into()),
@@ -169,7 +173,9 @@ fn listpack(mut bytes: Bytes) -> Option<Vec<Bytes>> {
         });
         let length = before - bytes.len();
         let back = [0x7f, 0x3fff, 0x1f_ffff, 0xfff_ffff].iter().filter(|most| length > **most).count() + 1;
-        take_bytes(&mut bytes, back as u64)?;
+        // Redis 7 writes the largest length that fits two, three or four bytes with a zero before it; later releases and Valkey do not.
+        let is_padded = matches!(length, 0x3fff | 0x1f_ffff | 0xfff_ffff) && bytes.first() == Some(&0);
+        take_bytes(&mut bytes, back as u64 + u64::from(is_padded))?;
     }
 }
 

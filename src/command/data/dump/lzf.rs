@@ -8,7 +8,7 @@
 //! Packing is left out: Redis opens what is not packed, too.
 
 /// The most that one packed byte can become.
-const EXPANSION_MAX: usize = 264;
+pub(super) const EXPANSION_MAX: usize = 264;
 
 /// Unpacks exactly `length` bytes; `None` if the bytes are no such thing.
 pub fn unpack(packed: &[u8], length: usize) -> Option<Vec<u8>> {

@@ -13,11 +13,18 @@
 //! u16 little-endian                    RDB version
 //! u64 little-endian                    CRC-64/REDIS (Jones) of everything before it
 //! ```
+//! Hashes whose fields may expire are opened if no field does:
+//! ```text
+//! 24 (Redis)    u64 the earliest deadline, a length, then for each field its deadline as a length (0: none), its name and its value
+//! 25 (Redis)    u64 the earliest deadline, then a listpack of name, value and deadline (0: none) by turns
+//! 22 (Valkey)   a length, then for each field its name, its value and its deadline as an i64 (-1: none)
+//! ```
 //! What follows a whole value before the version is passed over, as Redis does. Strings have been written like this in every
 //! version; what later ones add is other types, and what modules note of a key.
 
 use super::containers;
-use super::reader::{INT8, INT16, INT32, open_string, take, take_bytes, take_length};
+use super::reader::{INT8, INT16, INT32, Limits, open_string, take, take_bytes, take_length};
+use crate::allowance::{Allowance, Meter};
 use crate::collection::{self, Collection, Held, Kind, Member};
 use crate::command::arguments::parse_integer;
 use bytes::Bytes;
@@ -38,6 +45,11 @@ const TYPE_SET: u8 = 2;
 const TYPE_HASH: u8 = 4;
 const TYPE_SORTED_SET: u8 = 5;
 const TYPE_SORTED_SET_OF_TEXT: u8 = 3;
+const TYPE_VALKEY_EXPIRING_HASH: u8 = 22;
+const TYPE_EXPIRING_HASH: u8 = 24;
+const TYPE_EXPIRING_LISTPACK: u8 = 25;
+
+const EXPIRING_HASH: &str = "hash with fields that expire";
 
 /// Version and checksum.
 pub const FOOTER_BYTES: usize = 10;
@@ -124,6 +136,11 @@ fn put_string(out: &mut Vec<u8>, value: &[u8]) {
 
 /// Opens a payload. `limit`: the longest string there may be, in bytes.
 pub fn open(payload: &Bytes, limit: u64) -> Result<Held, Unopened> {
+    open_metered(payload, limit, &mut Allowance::default().meter())
+}
+
+/// As [`open`], and counts the memory that it takes. It fails as soon as the meter refuses.
+pub fn open_metered(payload: &Bytes, limit: u64, meter: &mut Meter) -> Result<Held, Unopened> {
     let body = payload.len().checked_sub(FOOTER_BYTES).ok_or(Unopened::Footer)?;
     let version = u16::from_le_bytes([payload[body], payload[body + 1]]);
     let (signed, checksum) = payload.split_at(body + 2);
@@ -133,19 +150,56 @@ pub fn open(payload: &Bytes, limit: u64) -> Result<Held, Unopened> {
     if version > REDIS_VERSION_MAX && version != VALKEY_VERSION {
         return Err(Unopened::Version(version));
     }
-    if let Some(name) = signed[..body].first().and_then(|number| other_type(*number)) {
+    let (mut bytes, mut limits) = (payload.slice(..body), Limits { string_bytes: limit, meter });
+    let [number] = take(&mut bytes).ok_or(Unopened::Content)?;
+    let fields_may_expire = match version {
+        VALKEY_VERSION => number == TYPE_VALKEY_EXPIRING_HASH,
+        _ => matches!(number, TYPE_EXPIRING_HASH | TYPE_EXPIRING_LISTPACK),
+    };
+    if fields_may_expire {
+        let (items, expires) = open_expiring_hash(number, &mut bytes, &mut limits).ok_or(Unopened::Content)?;
+        if expires {
+            return Err(Unopened::Type(EXPIRING_HASH));
+        }
+        return containers::collected(Kind::Hash, items).map(Held::Collection).ok_or(Unopened::Content);
+    }
+    if let Some(name) = other_type(number) {
         return Err(Unopened::Type(name));
     }
-    open_value(&mut payload.slice(..body), limit).ok_or(Unopened::Content)
+    open_value(number, &mut bytes, &mut limits).ok_or(Unopened::Content)
+}
+
+/// Reads the names and values of a hash whose fields may expire, and whether any field does.
+fn open_expiring_hash(number: u8, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<(Vec<Bytes>, bool)> {
+    let (mut items, mut expires) = (Vec::new(), false);
+    if number != TYPE_VALKEY_EXPIRING_HASH {
+        // The earliest deadline stays when its field is made permanent, so it says nothing.
+        take::<8>(bytes)?;
+    }
+    if number == TYPE_EXPIRING_LISTPACK {
+        for field in containers::listpack(open_string(bytes, limits)?, limits)?.chunks(3) {
+            let [name, value, deadline] = field else { return None };
+            items.extend([name.clone(), value.clone()]);
+            expires |= parse_integer(deadline)? != 0;
+        }
+        return Some((items, expires));
+    }
+    for _ in 0..take_length(bytes)? {
+        expires |= number == TYPE_EXPIRING_HASH && take_length(bytes)? != 0;
+        items.extend([open_string(bytes, limits)?, open_string(bytes, limits)?]);
+        expires |= number == TYPE_VALKEY_EXPIRING_HASH && i64::from_le_bytes(take(bytes)?) != -1;
+    }
+    Some((items, expires))
 }
 
 /// What a payload holds whose first byte is this; `None`: something that is kept here, or nothing known.
 fn other_type(number: u8) -> Option<&'static str> {
     Some(match number {
         9 => "hash of Redis 2.4",
-        22..=25 => "hash with fields that expire",
+        22..=25 => EXPIRING_HASH,
         6 | 7 => "module's value",
-        15 | 19 | 21 | 26 => "stream",
+        15 | 19 | 21 | 26 | 27 => "stream",
+        28 => "Redis array",
         243 => "key with a module's metadata",
         _ => return None,
     })
@@ -181,32 +235,31 @@ fn put_length(out: &mut Vec<u8>, length: u64) {
     }
 }
 
-/// Reads the value at the start of `bytes`.
-fn open_value(bytes: &mut Bytes, limit: u64) -> Option<Held> {
-    let [number] = take::<1>(bytes)?;
+/// Reads the value at the start of `bytes`, whose type has this number.
+fn open_value(number: u8, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<Held> {
     let (kind, items) = match number {
-        TYPE_STRING => return open_string(bytes, limit).map(Held::String),
-        TYPE_LIST => (Kind::List, open_strings(bytes, 1, limit)?),
-        TYPE_SET => (Kind::Set, open_strings(bytes, 1, limit)?),
-        TYPE_HASH => (Kind::Hash, open_strings(bytes, 2, limit)?),
-        TYPE_SORTED_SET | TYPE_SORTED_SET_OF_TEXT => return open_scores(bytes, number, limit),
-        number => containers::open(number, bytes, limit)?,
+        TYPE_STRING => return open_string(bytes, limits).map(Held::String),
+        TYPE_LIST => (Kind::List, open_strings(bytes, 1, limits)?),
+        TYPE_SET => (Kind::Set, open_strings(bytes, 1, limits)?),
+        TYPE_HASH => (Kind::Hash, open_strings(bytes, 2, limits)?),
+        TYPE_SORTED_SET | TYPE_SORTED_SET_OF_TEXT => return open_scores(bytes, number, limits),
+        number => containers::open(number, bytes, limits)?,
     };
     containers::collected(kind, items).map(Held::Collection)
 }
 
 /// Reads a length, and as many strings, or groups of them.
-fn open_strings(bytes: &mut Bytes, each: u64, limit: u64) -> Option<Vec<Bytes>> {
+fn open_strings(bytes: &mut Bytes, each: u64, limits: &mut Limits<'_>) -> Option<Vec<Bytes>> {
     let count = take_length(bytes)?.checked_mul(each).filter(|count| *count <= bytes.len() as u64)?;
-    (0..count).map(|_| open_string(bytes, limit)).collect()
+    (0..count).map(|_| open_string(bytes, limits)).collect()
 }
 
 /// Reads a sorted set whose scores stand beside its members.
-fn open_scores(bytes: &mut Bytes, number: u8, limit: u64) -> Option<Held> {
+fn open_scores(bytes: &mut Bytes, number: u8, limits: &mut Limits<'_>) -> Option<Held> {
     let count = take_length(bytes)?.checked_mul(2).filter(|count| *count <= bytes.len() as u64)? / 2;
-    let mut items = Vec::with_capacity(count as usize * 2);
+    let mut items = Vec::new();
     for _ in 0..count {
-        items.push(open_string(bytes, limit)?);
+        items.push(open_string(bytes, limits)?);
         let score = if number == TYPE_SORTED_SET { f64::from_le_bytes(take(bytes)?) } else { take_text_score(bytes)? };
         items.push(Some(collection::score_bytes(score)).filter(|_| !score.is_nan())?);
     }

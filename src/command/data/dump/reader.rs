@@ -1,6 +1,7 @@
 //! Reads the strings and lengths of a payload ([`payload`](super::payload)).
 
 use super::lzf;
+use crate::allowance::Meter;
 use bytes::Bytes;
 
 pub(super) const INT8: u8 = 0xc0;
@@ -8,8 +9,28 @@ pub(super) const INT16: u8 = 0xc1;
 pub(super) const INT32: u8 = 0xc2;
 const LZF: u8 = 0xc3;
 
+/// The memory that a string of a collection takes beside its bytes: in the list of strings, as a member, and in the check for repeated names.
+const ITEM_BYTES: usize = 192;
+
+/// What a payload may unpack to. A few bytes can stand for millions of members.
+pub(super) struct Limits<'a> {
+    /// The longest string there may be.
+    pub(super) string_bytes: u64,
+    /// Counts all that is unpacked.
+    pub(super) meter: &'a mut Meter,
+}
+
+impl Limits<'_> {
+    /// Counts `count` more strings; `None` if there is no memory for them.
+    pub(super) fn count_items(&mut self, count: usize) -> Option<()> {
+        self.meter.add(count.saturating_mul(ITEM_BYTES)).ok()
+    }
+}
+
 /// Reads the string at the start of `bytes`; what is not packed is a slice of them.
-pub(super) fn open_string(bytes: &mut Bytes, limit: u64) -> Option<Bytes> {
+pub(super) fn open_string(bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<Bytes> {
+    let limit = limits.string_bytes;
+    limits.count_items(1)?;
     let value = match *bytes.first()? {
         INT8 => digits(take::<2>(bytes)?[1] as i8),
         INT16 => {
@@ -24,7 +45,9 @@ pub(super) fn open_string(bytes: &mut Bytes, limit: u64) -> Option<Bytes> {
             take::<1>(bytes)?;
             let (packed, length) = (take_length(bytes)?, take_length(bytes)?);
             let length = usize::try_from(length).ok().filter(|length| *length as u64 <= limit)?;
-            lzf::unpack(&take_bytes(bytes, packed)?, length)?.into()
+            let packed = take_bytes(bytes, packed)?;
+            limits.meter.add(length.min(packed.len().saturating_mul(lzf::EXPANSION_MAX))).ok()?;
+            lzf::unpack(&packed, length)?.into()
         }
         _ => {
             let length = take_length(bytes)?;

@@ -59,7 +59,15 @@ impl Excerpt {
 /// The read of an excerpt. Of a key that has no index it gets all.
 pub fn ask(needs: Needs, names: impl IntoIterator<Item = Bytes>) -> Act {
     let words = [Bytes::new(), encoded(&needs)].into_iter().chain(names).collect();
-    Act::Ask(Box::new(Request { words, resp3: false, seed: 0, makes_room: false, needs, reserved: 0 }))
+    Act::Ask(Box::new(Request {
+        words,
+        resp3: false,
+        seed: 0,
+        makes_room: false,
+        needs,
+        reserved: 0,
+        allowance: Default::default(),
+    }))
 }
 
 /// Reads a key for who is content with so many members of a long collection: the first in the order of its index, which for all but lists is by chance.

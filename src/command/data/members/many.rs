@@ -41,8 +41,8 @@ impl Many {
 
     /// The same, by what was made of the reads.
     pub(super) fn evaluate_held(&self, held: &[Held], now_ms: u64) -> Result<Effect, Reply> {
-        let Request { words, resp3, seed, .. } = &self.request;
-        (self.evaluate)(&Call { words, now_ms, resp3: *resp3, seed: *seed }, held)
+        let Request { words, resp3, seed, allowance, .. } = &self.request;
+        (self.evaluate)(&Call { words, now_ms, resp3: *resp3, seed: *seed, allowance }, held)
     }
 }
 

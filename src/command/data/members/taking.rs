@@ -182,7 +182,15 @@ mod tests {
         let words = words(line);
         let Found::Command(entry) = find(&words) else { panic!("{line}") };
         let evaluate = evaluator(entry).unwrap();
-        let request = Request { words, resp3: false, seed: 0, makes_room: false, needs: Needs::All, reserved: 0 };
+        let request = Request {
+            words,
+            resp3: false,
+            seed: 0,
+            makes_room: false,
+            needs: Needs::All,
+            reserved: 0,
+            allowance: Default::default(),
+        };
         Taking {
             many: Many {
                 without_members: 0..0,

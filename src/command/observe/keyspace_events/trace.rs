@@ -302,6 +302,7 @@ fn surround(requests: &mut Vec<Request>) -> What {
         seed: request.seed,
         makes_room: true,
         reserved: 0,
+        allowance: Default::default(),
     };
     let counts = || asks(vec![Bytes::from_static(counting.as_bytes()), key.clone()]);
     let tells_score = name == "zincrby" || (name == "zadd" && words.iter().skip(2).any(|word| is(word, "INCR")));
@@ -411,7 +412,15 @@ mod tests {
 
     fn request(line: &str) -> Request {
         let words = words(line);
-        Request { needs: members::needs(&words), words, resp3: false, seed: 0, makes_room: false, reserved: 0 }
+        Request {
+            needs: members::needs(&words),
+            words,
+            resp3: false,
+            seed: 0,
+            makes_room: false,
+            reserved: 0,
+            allowance: Default::default(),
+        }
     }
 
     /// What a command that is judged where its key lies asks for, what its client is told when that is answered so, and what is known then.

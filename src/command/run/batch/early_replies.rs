@@ -6,6 +6,7 @@
 
 use super::pending_reply::PendingReply;
 use super::presence::Presence;
+use crate::allowance::Claim;
 use crate::message::operation::{Failure, Outcome};
 use crate::session::{PortKind, Session};
 
@@ -35,15 +36,17 @@ impl EarlyReplies {
     ) -> bool {
         let got_on = std::mem::take(&mut self.got_on);
         let ready = requests.iter_mut().skip(self.handed_over).take_while(|pending_reply| pending_reply.is_whole());
-        let mut answers = Vec::new();
+        let (mut answers, mut claim) = (Vec::new(), Claim::default());
         for pending_reply in ready {
             self.handed_over += 1;
             if session.port_kind == PortKind::ClusterView {
                 pending_reply.tell_in_cluster_words();
             }
             answers.extend(pending_reply.hand_over());
+            claim.join(std::mem::take(&mut pending_reply.claim));
         }
         let is_here = answers.is_empty() || presence.hand_over(answers).await;
+        drop(claim);
         let has_room = tokio::select! {
             biased;
             () = std::future::ready(()), if !is_here => None,

@@ -3,6 +3,7 @@
 //! Contract: a reply is complete once all subcommands of its request are answered; counts add up, and the worst error speaks. The slots of the
 //! requests asked for come first; those of the children of EXECs follow, in the order of their EXECs.
 
+use crate::allowance::Claim;
 use crate::command::acl::check::Denied;
 use crate::command::cluster::redirect;
 use crate::command::failure;
@@ -34,6 +35,8 @@ pub struct PendingReply {
     /// What the units' integers add up to.
     pub sum: i64,
     pub reply: Option<Reply>,
+    /// The memory of the reply.
+    pub claim: Claim,
     pub protocol: Protocol,
     /// See [`Answer::after`].
     pub after: u64,
@@ -75,6 +78,7 @@ impl PendingReply {
             left: 0,
             sum: 0,
             reply: None,
+            claim: Claim::default(),
             protocol,
             after: 0,
             database: 0,

@@ -72,7 +72,7 @@ fn judge(request: &Request, selection: &Selection, _: u64) -> Judgement {
 
 fn request(line: &'static str) -> Request {
     let (words, needs) = (line.split(' ').map(Bytes::from).collect(), Needs::Paired { is_second: false });
-    Request { words, resp3: false, seed: 0, makes_room: false, needs, reserved: 0 }
+    Request { words, resp3: false, seed: 0, makes_room: false, needs, reserved: 0, allowance: Default::default() }
 }
 
 /// Two replicas that hold the same: one for the fast path, one for the general way.

@@ -45,7 +45,15 @@ fn request_of(words: &[Bytes]) -> Request {
         b"rush" => Needs::All,
         _ => Needs::First(1),
     };
-    Request { words: words.to_vec(), resp3: false, seed: 0, makes_room: false, needs, reserved: 0 }
+    Request {
+        words: words.to_vec(),
+        resp3: false,
+        seed: 0,
+        makes_room: false,
+        needs,
+        reserved: 0,
+        allowance: Default::default(),
+    }
 }
 
 /// Runs a command as a home does that has read the others; whether that was done by index.

@@ -99,3 +99,48 @@ fn a_name_that_stands_twice_and_an_empty_collection_are_refused() {
     assert_eq!(refused(Kind::SortedSet, &["a=NaN"]), Err(Unopened::Content));
     assert!(refused(Kind::List, &["=a", "=a"]).is_ok());
 }
+
+/// A payload of this body.
+fn sealed(body: &[u8], version: u16) -> Bytes {
+    let signed = [body, &version.to_le_bytes()].concat();
+    let checksum = crc::Crc::<u64>::new(&crc::CRC_64_REDIS).checksum(&signed);
+    [&signed[..], &checksum.to_le_bytes()].concat().into()
+}
+
+/// Around each length at which the trailer of an entry grows, as Redis 7 writes it and as later releases do.
+#[test]
+fn listpack_entries_open_with_either_trailer() {
+    for (length, trailer) in [
+        (127, &b"\x7f"[..]),
+        (128, b"\x01\x80"),
+        (16_382, b"\x7f\xfe"),
+        (16_383, b"\x7f\xff"),
+        (16_383, b"\0\xff\xff"),
+        (16_384, b"\x01\x80\x80"),
+        (2_097_151, b"\x7f\xff\xff"),
+        (2_097_151, b"\0\xff\xff\xff"),
+        (2_097_152, b"\x01\x80\x80\x80"),
+    ] {
+        let value = "v".repeat(length - 5);
+        let entry = [&[0xf0][..], &(value.len() as u32).to_le_bytes(), value.as_bytes(), trailer].concat();
+        // The number 0 follows: its first byte must not be taken for a part of the trailer.
+        let listpack = [&[0; 6][..], &entry, b"\0\x01\xff"].concat();
+        let body = [&b"\x12\x01\x02\x80"[..], &(listpack.len() as u32).to_be_bytes(), &listpack].concat();
+        let expected = collection(Kind::List, &[&format!("={value}"), "=0"]);
+        assert!(payload::open(&sealed(&body, 10), LIMIT) == Ok(expected), "{length} bytes, then {trailer:?}");
+    }
+}
+
+#[test]
+fn hashes_with_field_expiry_open_only_if_no_field_expires() {
+    let open = |parts: &[&[u8]], version| payload::open(&sealed(&parts.concat(), version), LIMIT);
+    let (hash, expiring) = (Ok(collection(Kind::Hash, &["f=v"])), Err(Unopened::Type("hash with fields that expire")));
+    let (earliest, field) = (&[7; 8][..], &b"\x01f\x01v"[..]);
+    for (deadline, expected) in [(0, &hash), (9, &expiring)] {
+        assert_eq!(&open(&[b"\x18", earliest, &[1, deadline], field], 12), expected);
+        let listpack = b"\x0f\x0f\0\0\0\x03\0\x81f\x02\x81v\x02";
+        assert_eq!(&open(&[b"\x19", earliest, listpack, &[deadline, 1, 0xff]], 12), expected);
+    }
+    assert_eq!(open(&[b"\x16\x01", field, &[0xff; 8]], 80), hash);
+    assert_eq!(open(&[b"\x16\x01", field, earliest], 80), expiring);
+}

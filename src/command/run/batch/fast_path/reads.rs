@@ -29,7 +29,13 @@ pub fn hgetall(outcome: Outcome, protocol: Protocol, now_ms: impl Fn() -> u64) -
     {
         return Reply::Encoded(map_of_bulks(pairs, protocol));
     }
-    let call = Call { words: &[], now_ms: now_ms(), resp3: protocol == Protocol::Resp3, seed: 0 };
+    let call = Call {
+        words: &[],
+        now_ms: now_ms(),
+        resp3: protocol == Protocol::Resp3,
+        seed: 0,
+        allowance: &Default::default(),
+    };
     told(decoded(outcome).and_then(|object| Ok(hash::hgetall(&call, &[object.held(call.now_ms)])?.reply)))
 }
 

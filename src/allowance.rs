@@ -1,0 +1,168 @@
+//! How a command asks for memory before it builds something that may be much larger than its request.
+//!
+//! # Contract
+//! - What a command reads, and the reply that it returns, are counted for it. It has to [claim](Allowance::claim) only what it builds in
+//!   between: a value of a length that the client chose, an unpacked payload, a product of two counts.
+//! - A claim never waits. It comes before the command changes anything, so a [`Refused`] command has changed nothing.
+//! - The memory counts until the [`Claim`] is dropped.
+
+use bytes::Bytes;
+use std::fmt;
+use std::sync::Arc;
+
+/// The memory that a member of a collection takes beside its name and value once it is decoded: as a sibling, and as a command sees it.
+pub const DECODED_MEMBER_BYTES: usize = 224;
+
+/// Smaller claims are not counted: every command takes about this much anyway.
+pub const UNCOUNTED_BYTES: usize = 1024;
+
+/// Why a command does not get memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Refused {
+    /// It needs more than one request may use, or other requests hold the memory and it cannot wait.
+    NoMemory,
+    /// It is to start again once its connection has waited for the memory.
+    Deferred,
+}
+
+impl Refused {
+    /// The error line. A command that returns the line of [`Refused::Deferred`] is restarted by the scheduler.
+    pub const fn line(self) -> &'static str {
+        match self {
+            Refused::NoMemory => {
+                "OOM this request needs more memory than is available to it; nothing was changed; ask for less at a time, or try \
+                 again later (INFO shows request_bytes_max and large_values_bytes)"
+            }
+            Refused::Deferred => {
+                "OOM other requests hold the memory that this one needs; nothing was changed; try again"
+            }
+        }
+    }
+}
+
+/// The memory account of one client's requests.
+pub trait Account: Send + Sync {
+    /// Counts `bytes` until the claim is dropped. `may_defer`: the command can be restarted.
+    fn claim(&self, bytes: u64, may_defer: bool) -> Result<Claim, Refused>;
+}
+
+/// A command's access to its client's [`Account`]. The default one has no limit.
+#[derive(Clone, Default)]
+pub struct Allowance {
+    account: Option<Arc<dyn Account>>,
+    may_defer: bool,
+}
+
+impl Allowance {
+    /// For a step that follows a read and has changed nothing: the scheduler can restart its command.
+    pub fn deferring(account: Arc<dyn Account>) -> Allowance {
+        Allowance { account: Some(account), may_defer: true }
+    }
+
+    /// For code that cannot be restarted: it gets the memory now or fails.
+    pub fn immediate(account: Arc<dyn Account>) -> Allowance {
+        Allowance { account: Some(account), may_defer: false }
+    }
+
+    /// Asks for `bytes` before they are allocated.
+    pub fn claim(&self, bytes: usize) -> Result<Claim, Refused> {
+        match &self.account {
+            Some(account) if bytes >= UNCOUNTED_BYTES => account.claim(bytes as u64, self.may_defer),
+            _ => Ok(Claim::default()),
+        }
+    }
+
+    /// For a result whose size is known only while it is built.
+    pub fn meter(&self) -> Meter {
+        Meter { allowance: self.clone(), claim: Claim::default(), claimed: UNCOUNTED_BYTES, used: 0, refused: None }
+    }
+}
+
+/// An allowance is not part of what a request means.
+impl PartialEq for Allowance {
+    fn eq(&self, _: &Allowance) -> bool {
+        true
+    }
+}
+
+impl Eq for Allowance {}
+
+impl fmt::Debug for Allowance {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Allowance")
+    }
+}
+
+/// Memory that counts against the budget until this is dropped.
+#[derive(Default)]
+pub struct Claim(Vec<Box<dyn Send + Sync>>);
+
+impl Claim {
+    /// A claim that lasts as long as `guard` does.
+    pub fn of(guard: impl Send + Sync + 'static) -> Claim {
+        Claim(vec![Box::new(guard)])
+    }
+
+    /// Whether nothing is counted.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Takes over another claim.
+    pub fn join(&mut self, other: Claim) {
+        self.0.extend(other.0);
+    }
+
+    /// The same bytes, which keep the claim until their last copy is dropped. Not for values that are stored: a cache may keep those.
+    pub fn cover(self, bytes: Bytes) -> Bytes {
+        if self.is_empty() { bytes } else { Bytes::from_owner(Covered { bytes, _claim: self }) }
+    }
+}
+
+impl fmt::Debug for Claim {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Claim")
+    }
+}
+
+struct Covered {
+    bytes: Bytes,
+    _claim: Claim,
+}
+
+impl AsRef<[u8]> for Covered {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// A claim that grows with a result.
+pub struct Meter {
+    allowance: Allowance,
+    claim: Claim,
+    claimed: usize,
+    used: usize,
+    refused: Option<Refused>,
+}
+
+impl Meter {
+    /// Counts `bytes` more. After one refusal it refuses everything.
+    pub fn add(&mut self, bytes: usize) -> Result<(), Refused> {
+        self.used = self.used.saturating_add(bytes);
+        if self.used > self.claimed && self.refused.is_none() {
+            // In growing steps, so that many small additions take the budget's lock only a few times.
+            let step = (self.used - self.claimed).max(self.claimed / 8).max(UNCOUNTED_BYTES);
+            match self.allowance.claim(step) {
+                Ok(claim) => self.claim.join(claim),
+                Err(refused) => self.refused = Some(refused),
+            }
+            self.claimed = self.claimed.saturating_add(step);
+        }
+        self.refused.map_or(Ok(()), Err)
+    }
+
+    /// Takes the claim on all that was counted, unless something was refused.
+    pub fn finish(&mut self) -> Result<Claim, Refused> {
+        self.refused.map_or_else(|| Ok(std::mem::take(&mut self.claim)), Err)
+    }
+}
