@@ -1,6 +1,9 @@
 //! A node's disk fills up, fails, or is slow: writes go on at the other nodes, reads everywhere, and when the disk is well
 //! again so is the node, without a human.
 
+mod set_aside;
+mod start_errors;
+
 use crate::harness::cluster::Cluster;
 use crate::harness::disk::{BadDisk, Gone, SmallDisk};
 use crate::harness::info::number as info;

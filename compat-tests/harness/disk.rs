@@ -6,8 +6,10 @@
 //! node's process (`LD_PRELOAD`) that makes its fsyncs slow or fail, and knows what a real disk would have then: it needs a C
 //! compiler. Where either is missing, they say so loudly and give none.
 
+mod calls;
 mod memory;
 
+pub use calls::{Call, Interceptor};
 pub use memory::Gone;
 
 use std::io::Write;
@@ -93,17 +95,8 @@ pub struct BadDisk {
 impl BadDisk {
     /// A disk that is not bad yet; none where there is no C compiler.
     pub fn new() -> Option<BadDisk> {
-        let home = tempfile::Builder::new().prefix("dynamis-test-").tempdir().expect("a directory for the test");
-        let (source, library, orders) =
-            (home.path().join("disk.c"), home.path().join("disk.so"), home.path().join("orders"));
-        std::fs::write(&source, SOURCE).expect("the source can be written");
-        let mut compiler = Command::new("cc");
-        compiler.args(["-shared", "-fPIC", "-O1", "-o"]).arg(&library).arg(&source);
-        match compiler.output() {
-            Ok(output) if output.status.success() => Some(BadDisk { library, orders, _home: home }),
-            Ok(output) => skipped(String::from_utf8_lossy(&output.stderr).trim()),
-            Err(error) => skipped(&error.to_string()),
-        }
+        let (home, library) = compile(SOURCE)?;
+        Some(BadDisk { library, orders: home.path().join("orders"), _home: home })
     }
 
     /// What a node's process needs in its environment to be on this disk.
@@ -136,6 +129,20 @@ impl BadDisk {
     fn order(&self, order: &str) {
         let new = self.orders.with_extension("new");
         std::fs::write(&new, order).and_then(|()| std::fs::rename(&new, &self.orders)).expect("orders can be given");
+    }
+}
+
+/// Compiles C source into a library in a new temporary directory; `None` where there is no C compiler.
+fn compile(source: &str) -> Option<(TempDir, PathBuf)> {
+    let home = tempfile::Builder::new().prefix("dynamis-test-").tempdir().expect("a directory for the test");
+    let (file, library) = (home.path().join("disk.c"), home.path().join("disk.so"));
+    std::fs::write(&file, source).expect("the source can be written");
+    let mut compiler = Command::new("cc");
+    compiler.args(["-shared", "-fPIC", "-O1", "-o"]).arg(&library).arg(&file);
+    match compiler.output() {
+        Ok(output) if output.status.success() => Some((home, library)),
+        Ok(output) => skipped(String::from_utf8_lossy(&output.stderr).trim()),
+        Err(error) => skipped(&error.to_string()),
     }
 }
 

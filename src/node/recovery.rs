@@ -81,7 +81,7 @@ fn open_or_set_aside(settings: open::Settings) -> Result<Opened, OpenError> {
         return Err(error);
     }
     let aside = open::set_aside(&settings, wall_ms())?;
-    tracing::error!(%error, ?aside, "the storage was set aside; starting empty, to be rebuilt from the other nodes; see to this node's disk before it happens again");
+    tracing::error!(%error, ?aside, "the corrupted store was set aside; this node starts empty and rebuilds from the other nodes; keep the set-aside directory until the rebuild has finished, and check this disk");
     open::open(settings)
 }
 
@@ -164,7 +164,8 @@ pub(super) async fn take_sums(
     }
     if !is_known && !has_always_been_alone(&opened.data_dir)? {
         let (reader, saved, flushed) = (replica.clone(), read(SEEN_FILE)?, checkpoint.flushed());
-        spawn_blocking(move || reader.find_seen(saved.as_deref(), flushed)).await??;
+        let found = spawn_blocking(move || reader.find_seen(saved.as_deref(), flushed)).await?;
+        found.map_err(|error| OpenError::of_engine(&opened.data_dir.engine_folder(), error))?;
     }
     let (data_dir, seen) = (opened.data_dir.clone(), replica.seen_saver());
     checkpoint.begin(Box::new(move |upto| data_dir.write_checksummed(SEEN_FILE, &seen(upto))));

@@ -157,7 +157,7 @@ impl OpenError {
     }
 
     /// Classifies a failed read or write of the engine in `folder` during a start.
-    pub(super) fn of_engine(folder: &Path, error: StorageError) -> OpenError {
+    pub fn of_engine(folder: &Path, error: StorageError) -> OpenError {
         let why = match error {
             StorageError::Corrupt { why } => return OpenError::corrupt(folder, why),
             StorageError::Read { why } | StorageError::Write { why } | StorageError::Reopen { why } => why,

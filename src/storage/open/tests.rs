@@ -160,6 +160,31 @@ fn an_engine_that_does_not_open_can_be_set_aside() {
     assert_eq!((opened.node_id, get(&opened.store, "a")), (node_id, None));
 }
 
+/// A directory with one key, stopped cleanly.
+fn stopped_with_a_key() -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    let opened = open(settings(dir.path())).unwrap();
+    put(&opened.store, "a", "1");
+    opened.store.stop();
+    dir
+}
+
+#[test]
+fn a_removed_lock_file_is_no_corruption() {
+    let dir = stopped_with_a_key();
+    fs::remove_file(dir.path().join("objects/lock")).unwrap();
+    let opened = open(settings(dir.path())).unwrap();
+    assert_eq!((opened.lost, get(&opened.store, "a")), (false, Some("1".into())));
+}
+
+#[test]
+fn a_manifest_of_a_later_release_is_no_corruption() {
+    let dir = stopped_with_a_key();
+    let tables = dir.path().join("objects/sstables");
+    crate::storage::data_dir::checksummed_file::write(&tables, "manifest", &[2]).unwrap();
+    assert!(matches!(open(settings(dir.path())), Err(OpenError::NewerFormat { found: 2, .. })));
+}
+
 #[test]
 fn a_directory_in_use_or_of_another_cluster_is_refused() {
     let dir = tempfile::tempdir().unwrap();
