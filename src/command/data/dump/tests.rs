@@ -1,5 +1,6 @@
 use super::*;
 use crate::command::arguments::target::trial::{NOW_MS, after_get, object, one, replies, target, writes};
+use crate::message::operation::Act;
 use crate::object::Object;
 
 const LIMIT: u64 = 1000;
