@@ -14,7 +14,7 @@ const FIELDS: usize = 1500;
 
 /// Small memtables, so that most data is in tables. The scrub is off until a test turns it on.
 const SETTINGS: [(&str, &str); 3] =
-    [("memtable-bytes", "256kb"), ("scrub-interval-ms", "0"), ("appendfsync", "always")];
+    [("memtable-bytes", "256kb"), ("scrub-interval-ms", "0"), ("request-timeout-ms", "10000")];
 
 fn string(number: usize) -> String {
     format!("{number:08}").repeat(12)
@@ -263,6 +263,28 @@ fn a_single_node_names_the_lost_slots_and_serves_the_rest() {
         });
         assert_eq!(reply.integer(), 0, "an older version of {key} is back");
     }
+}
+
+/// Keyspace 1 holds the hints. A fallback node gives a copy back only after a home node has acknowledged it.
+#[test]
+fn copies_whose_hints_are_damaged_still_reach_their_home_node() {
+    let mut cluster = Cluster::start(4, &SETTINGS);
+    cluster.nodes[3].sigterm();
+    (0..3).for_each(|node| cluster.wait_until_reachable(node, &[0, 1, 2]));
+    let writes = (0..600).map(|number| format!("SET k{number} {}", string(number).repeat(10)));
+    assert!(!pipeline(&mut cluster.connect(0), writes).iter().any(Value::is_error));
+    let hints = cluster.nodes[2].dir.join("objects/keyspaces/1/tables");
+    wait::until("hints are flushed", 10, || files(&hints).first().is_some_and(|table| size(table) > 0));
+    let taken = info::number(&cluster, 2, "hints_pending");
+    flip(&largest(&hints, ""), 40);
+    scrub(&cluster, 2);
+    wait::until("the hints are dropped", 10, || info::number(&cluster, 2, "records_damaged") > 0);
+    cluster.nodes[3].restart();
+    wait::until("all copies are handed off", 30, || {
+        let number = |name| info::number(&cluster, 2, name);
+        number("copies_given_back") >= taken && number("hints_pending") == 0 && number("hints_homes_marked") == 0
+    });
+    assert_eq!(info::number(&cluster, 2, "disk_losses"), 0);
 }
 
 /// The row of the scrub in DYN.BACKGROUND, after a subcommand.
