@@ -18,7 +18,7 @@ use crate::replica::clock::{NodeClock, wall_ms};
 use crate::storage::checkpoint::Checkpoint;
 use crate::storage::data_dir::DataDir;
 use crate::storage::data_dir::checksummed_file::{self, FileError, absent_if_damaged};
-use crate::storage::error::OpenError;
+use crate::storage::error::{OpenError, StorageError};
 use crate::storage::lsm::DiskSettings;
 use crate::storage::open::{self, EngineChoice, Opened};
 use crate::storage::store::{Fsync, StoreSettings};
@@ -164,7 +164,14 @@ pub(super) async fn take_sums(
     }
     if !is_known && !has_always_been_alone(&opened.data_dir)? {
         let (reader, saved, flushed) = (replica.clone(), read(SEEN_FILE)?, checkpoint.flushed());
-        let found = spawn_blocking(move || reader.find_seen(saved.as_deref(), flushed)).await?;
+        let find = move || loop {
+            match reader.find_seen(saved.as_deref(), flushed) {
+                // A damaged table would fail every start, so its repair cannot wait for the background task.
+                Err(StorageError::Corrupt { .. }) if reader.store().engine().has_damage() => reader.repair_files()?,
+                found => return found,
+            }
+        };
+        let found = spawn_blocking(find).await?;
         found.map_err(|error| OpenError::of_engine(&opened.data_dir.engine_folder(), error))?;
     }
     let (data_dir, seen) = (opened.data_dir.clone(), replica.seen_saver());

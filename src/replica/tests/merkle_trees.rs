@@ -88,6 +88,8 @@ fn a_record_that_became_damaged_is_absent_once_its_leaf_is_counted_anew() {
     assert_eq!(sum(&replica, 0), Sum::default());
     assert_eq!(replica.trees.take_dirty(), [], "it is settled");
     merge(&replica, &key(), whole);
+    assert!(replica.is_incomplete(&key()), "one other node's copy may be older than the damaged one");
+    while replica.backfill_page().unwrap().is_some() {}
     assert_eq!(sum(&replica, 0), sound);
     let doubts = replica.trees.take_dirty();
     put(&replica, &value("b", Basis::Local)).unwrap();

@@ -150,9 +150,9 @@ fn an_engine_that_does_not_open_can_be_set_aside() {
     let node_id = opened.node_id;
     put(&opened.store, "a", "1");
     drop(opened);
-    fs::write(dir.path().join("objects/version"), b"rubbish").unwrap();
+    fs::write(dir.path().join("objects/sstables/manifest"), b"rubbish").unwrap();
     let error = open(settings(dir.path())).err().unwrap();
-    assert!(matches!(&error, OpenError::Corrupt { path, .. } if path.ends_with("objects/version")), "{error}");
+    assert!(matches!(&error, OpenError::Corrupt { path, .. } if path.ends_with("sstables/manifest")), "{error}");
     let aside = set_aside(&settings(dir.path()), 42).unwrap().unwrap();
     assert!(aside.ends_with("objects.corrupt-42") && aside.is_dir());
     let opened = open(settings(dir.path())).unwrap();
@@ -206,10 +206,11 @@ fn what_cannot_be_read_is_named() {
 
     let mut newer = sound.clone();
     newer[9] = 7;
+    newer[sound.len() / 2 + 9] = 7;
     fs::write(&path, newer).unwrap();
     assert!(matches!(open(settings(dir.path())), Err(OpenError::NewerFormat { found: 7, .. })));
 
-    fs::write(&path, &sound[1..]).unwrap();
+    fs::write(&path, &sound[1..sound.len() / 2]).unwrap();
     assert!(matches!(open(settings(dir.path())), Err(OpenError::Unreadable { path: named, .. }) if named == path));
 
     fs::remove_file(&path).unwrap();
