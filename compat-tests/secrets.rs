@@ -122,6 +122,8 @@ fn errors_at_the_start_show_no_secret() {
         ("requirepass", "sesame".repeat(100)),
         ("user", "alice on >sesame +nosuch".to_owned()),
         ("user", "alice on #sesame".to_owned()),
+        ("user", "alice on sesame".to_owned()),
+        ("user", "alice on >open sesame".to_owned()),
         ("user", "alice on >sesame\nalice off".to_owned()),
     ] {
         let mut cluster = Cluster::prepared(1, &[(name, &value)], None);

@@ -52,6 +52,9 @@ fn syntax(text: &str, error: &toml::de::Error) -> ConfigError {
     let line = text.lines().nth(index).unwrap_or_default();
     let words = match (redis_directive(line), split_key(line)) {
         (Some(name), _) => format!("this line has the syntax of a Redis configuration file; write {name} = \"value\""),
+        _ if line.contains(|c: char| c.is_whitespace() && !c.is_ascii()) => {
+            "this line contains a non-breaking or other Unicode space; use ordinary spaces".to_owned()
+        }
         // The parser's own message may repeat the value.
         (_, Some((key, _))) if Config::is_secret(key) => {
             format!("{key} must appear once, with its value in quotes; single quotes keep backslashes as they are")

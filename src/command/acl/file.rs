@@ -45,7 +45,7 @@ pub fn parse(text: &str, source: &str, manner: Manner) -> Result<Vec<(String, Ru
             ["user", name, _rules @ ..] if users.iter().any(|(known, _)| known == name) => {
                 errors.push(format!("WARNING: Duplicate user '{name}' found on line {number}."));
             }
-            ["user", name, rules @ ..] => match rules::change(&manner.user(), rules, manner) {
+            ["user", name, rules @ ..] => match rules::read_configured(rules, manner) {
                 Ok(rules) => users.push(((*name).to_owned(), rules)),
                 Err(why) => errors.push(format!("{source}:{number}: {why}.")),
             },

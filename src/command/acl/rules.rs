@@ -77,9 +77,28 @@ impl Manner {
 
 /// Changes a user by rules, all or none. The error is Redis's sentence.
 pub fn change<W: AsRef<[u8]>>(before: &Rules, words: &[W], manner: Manner) -> Result<Rules, String> {
+    apply_all(before, words, manner, |_, word| format!("'{}'", shown(word)))
+}
+
+/// Reads a user's rules from a configuration, whose errors are logged. An invalid rule may be part of a password that contains
+/// a space or lacks its `>`, so the error gives its position, and quotes it only if it names a command.
+pub fn read_configured(words: &[&str], manner: Manner) -> Result<Rules, String> {
+    apply_all(&manner.user(), words, manner, |position, word| match word.first() {
+        Some(b'+' | b'-') => format!("'{}'", shown(word)),
+        _ => format!("number {position}"),
+    })
+}
+
+/// Applies all rules or none. `name` describes a rule for the error, given its position and its text.
+fn apply_all<W: AsRef<[u8]>>(
+    before: &Rules,
+    words: &[W],
+    manner: Manner,
+    name: fn(usize, &[u8]) -> String,
+) -> Result<Rules, String> {
     let mut rules = before.clone();
-    for word in joined(words)? {
-        let refused = |error| format!("Error in ACL SETUSER modifier '{}': {error}", shown(&word));
+    for (position, word) in (1..).zip(joined(words)?) {
+        let refused = |error| format!("Error in ACL SETUSER modifier {}: {error}", name(position, &word));
         apply(&mut rules, &word, manner).map_err(refused)?;
     }
     Ok(rules)
