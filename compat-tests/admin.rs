@@ -211,3 +211,16 @@ fn other_machines_are_answered_when_clients_are() {
     assert_eq!((status, prometheus::read(&page).get("dynamis_members")), (200, Some(&1.0)));
     assert!(matches!(node.connect().run("PING"), Value::Error(_)), "clients need it, too");
 }
+
+#[test]
+fn metrics_auth_no_opens_the_metrics_and_nothing_else() {
+    let port = free_port();
+    let cluster = Cluster::single(&[("admin-port", &port.to_string()), ("metrics-auth", "no")]);
+    let (admin, mut client) = (SocketAddr::from((Ipv4Addr::LOCALHOST, port)), cluster.connect(0));
+    client.done("CONFIG SET requirepass sesame");
+    assert_eq!(get(admin, "/metrics", "").0, 200);
+    assert!(cluster.connect(0).run("INFO").error().starts_with("NOAUTH"));
+    client.done("AUTH sesame");
+    client.done("CONFIG SET metrics-auth yes");
+    assert_eq!(get(admin, "/metrics", "").0, 401);
+}

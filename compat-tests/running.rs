@@ -138,6 +138,7 @@ fn a_file_in_another_format_is_named_as_such() {
     assert!(error.contains("this is a Redis configuration file (redis.conf)"), "{error}");
     let error = refusal_of_file("port = 7001\ntimeout 5\n");
     assert!(error.contains("line 2") && error.contains("write timeout = "), "{error}");
+    assert!(refusal_of_file("port =\u{a0}1\n").contains("non-breaking"));
     assert!(refusal_of_file(b"\xff\xfe#\0\n\0").contains("UTF-16"));
     assert!(refusal_of_file(b"port = 1\n# caf\xe9\n").contains("line 2 is not UTF-8"));
 }
@@ -162,4 +163,18 @@ fn text_from_a_client_cannot_start_a_log_line() {
     let log = cluster.nodes[0].log();
     assert_eq!(log.matches("forged").count(), 6, "{log}");
     assert!(!log.split(['\n', '\r', '\u{2028}']).any(|line| line.starts_with("forged")), "{log}");
+}
+
+/// The Kubernetes manifest reuses a volume only if it has this marker.
+#[test]
+fn a_node_that_crashed_while_leaving_still_marks_its_directory() {
+    let mut cluster = Cluster::start(2, &[("n", "1"), ("r", "1"), ("w", "1")]);
+    let node = &mut cluster.nodes[1];
+    node.connect().done("DYN.LEAVE");
+    assert!(node.wait_until_ended().success());
+    let marker = node.dir.join("removed");
+    std::fs::remove_file(&marker).unwrap();
+    node.start();
+    node.wait_until_ended();
+    assert!(marker.exists());
 }

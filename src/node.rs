@@ -98,9 +98,7 @@ impl Node {
             () = self.membership.gone() => {}
             () = self.retire() => {}
         }
-        if let Err(error) = self.data_dir.write_checksummed(REMOVED_FILE, &[]) {
-            tracing::warn!(%error, "it could not be noted that this node is no member any more; the others know");
-        }
+        note_removal(&self.data_dir);
     }
 
     /// Closes to clients once this node has no place in the ring any more; never returns.
@@ -177,6 +175,13 @@ impl Node {
                 cluster_maps.cluster_clients()
             );
         }
+    }
+}
+
+/// Records that this node has left its cluster, for `--dev-cluster` and for the init container in `config/kubernetes.yml`.
+fn note_removal(data_dir: &DataDir) {
+    if let Err(error) = data_dir.write_checksummed(REMOVED_FILE, &[]) {
+        tracing::warn!(%error, "could not record that this node has left its cluster; the other nodes know");
     }
 }
 

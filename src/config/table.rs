@@ -133,9 +133,9 @@ settings! {
              connections made from then on. Once ACL SETUSER has changed the user default, what that says holds, on all nodes, \
              and CONFIG SET requirepass changes that.";
         users("user"): UserLines = "", "", Range::Users, at_start,
-            "Users and what they may do, each as in Redis's ACL: user = [\"alice on >secret ~app:* +@read\"]. They are read where \
-             the cluster does not know a user of that name yet; from then on ACL SETUSER changes them, on all nodes. A password \
-             may stand as its SHA-256: #, then 64 hex digits.";
+            "Users and what they may do, each as in Redis's ACL: user = [\"alice on >secret ~app:* +@read\"]. A start adds \
+             the users that the cluster does not know, and applies what you have edited here since the last start. ACL \
+             SETUSER changes a user on all nodes. A password may be given as its SHA-256: #, then 64 hex digits.";
         aclfile("aclfile"): String = "", "", Range::Text(4096), at_start,
             "A file with users, a line for each as ACL LIST shows it; empty: none. It is read as user is. ACL LOAD has all nodes \
              take over what it says now, ACL SAVE writes what holds into it.";
@@ -228,6 +228,10 @@ settings! {
              requirepass /metrics asks for that, as the password of the user default.";
         admin_bind("admin-bind"): Vec<String> = "127.0.0.1", "", Range::Hosts, at_start,
             "The addresses to listen on at admin-port, as in bind. Prometheus on another machine wants one that it reaches.";
+        metrics_auth("metrics-auth"): bool = "yes", "", Range::YesNo, mutable,
+            "Whether /metrics requires a user's name and password when the default user has a password. Set it to no for \
+             scrapers that cannot send one, such as Prometheus with Kubernetes annotations. The metrics contain no keys or \
+             values, and protected-mode still applies.";
         enable_debug_command("enable-debug-command"): DebugCommand = "no", "", Range::OneOf(DebugCommand::WORDS), at_start,
             "Who may run DEBUG, with which tests hold connections and let expired keys lie. no: nobody. local: clients \
              that come from 127.0.0.1 or ::1. yes: everyone who may come in.";
@@ -351,10 +355,10 @@ settings! {
             "What nodes prove to each other that they know before anything else is said, and by which they protect all that \
              follows from changes on the way; empty: anyone who reaches the bus may join. The same on all nodes.";
         seeds("seeds"): Vec<String> = "", "", Range::Endpoints, at_start,
-            "Bus addresses (host:cluster-port) of nodes to ask to join when the directory is empty; names are \
-             resolved again at each try. Empty: found a cluster of one. Give all nodes of a new cluster the same \
-             list: the first of it founds the cluster when it finds none at the others. Ignored once the node is a \
-             member.";
+            "Bus addresses (host:cluster-port) of nodes to ask to join when the directory is empty; names are resolved \
+             again at each try. Empty: found a cluster of one. Give all nodes of a new cluster the same list: the first of \
+             it founds the cluster once all the others have responded that they have none. List at least three, so that a \
+             seed that loses its directory cannot found a second cluster. Ignored once the node is a member.";
         replace("replace"): String = "", "", Range::Word(0, 40), at_start,
             "The id of a dead member whose place in the ring this node takes when it first comes to the cluster: it keeps the \
              same partitions, and nothing else moves. Empty: it gets a place of its own. Ignored once the node is a member; \

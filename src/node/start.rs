@@ -1,12 +1,12 @@
 //! Starts a node, step by step.
 
-use super::Node;
 use super::cluster::{CLUSTER_FILE, peer_settings, shared_registers, start_membership};
 use super::listen::{ListenError, listen};
 use super::logging::LogHandle;
 use super::notify;
 use super::protection::{self, Protection, is_exposed};
 use super::recovery::{engine, fsync, open_storage, take_gc_watermark, take_sums, wind_clock};
+use super::{Node, note_removal};
 use crate::collection::Judge;
 use crate::command::cluster::tls_ports;
 use crate::command::connection::pubsub::local_subscribers::LocalSubscribers;
@@ -216,7 +216,11 @@ impl Node {
         // Also one that was started anew while it waited for its place.
         let newcomer = newcomer || !membership.is_formed();
         let found = find_cluster(&server, &users, newcomer.then_some(&*stability), &data_dir);
-        let client_server = open_to_clients(found, entrances, &server, membership.gone()).await?;
+        let gone = async {
+            membership.gone().await;
+            note_removal(&data_dir);
+        };
+        let client_server = open_to_clients(found, entrances, &server, gone).await?;
         keyspace_events::setting::found(&server, events).await;
         tracing::info!(%id, port, cluster_port, "ready");
         if has_files {

@@ -3,8 +3,8 @@
 //! # Contract
 //! - `GET` and `HEAD` of `/metrics`, `/healthz` and `/readyz`; one request for each connection.
 //! - It is guarded as clients are: in protected mode and without a password nobody from another machine is answered. Where the
-//!   default user has a password, `/metrics` asks for a user who may run INFO. The other two say no more than yes or no, and ask
-//!   nobody.
+//!   default user has a password, `/metrics` asks for a user who may run INFO, unless `metrics-auth` is off. The other two say no
+//!   more than yes or no, and ask nobody.
 //! - At most [`CONNECTIONS_MAX`] connections, each for [`CONNECTION_MAX`] at most, with a request of at most
 //!   [`request::BYTES_MAX`]. Who comes when all are taken waits.
 
@@ -162,11 +162,14 @@ fn guard(request: &Request<'_>, from: SocketAddr, config: &Config, users: &Users
         let allows = |rules: &Rules| rules.selectors.iter().any(|one| info.is_some_and(|info| one.allows(info, None)));
         users.log_in(&name, &password).is_some_and(|user| allows(&user.rules()))
     };
-    let is_open = request.path != "/metrics" || users.default().rules().needs_no_password();
+    let is_open = request.path != "/metrics" || !config.metrics_auth || users.default().rules().needs_no_password();
     if is_open || request.login().is_some_and(may_ask) {
         return None;
     }
-    let answer = Answer::plain("401 Unauthorized", "give the name and password of a user who may run INFO");
+    let answer = Answer::plain(
+        "401 Unauthorized",
+        "give the name and password of a user who may run INFO, or set metrics-auth no",
+    );
     Some(Answer { header: "WWW-Authenticate: Basic realm=\"dynamis\", charset=\"UTF-8\"\r\n", ..answer })
 }
 
