@@ -225,7 +225,10 @@ fn a_node_killed_while_fsyncs_fail_says_what_became_of_its_writes() {
         disk.mend();
         assert!(crash(&mut cluster, 0, &disk, Gone::Forgotten) > 0);
         // Until then it answers no reads.
-        wait::until("a loss is made good", WHOLE_SECONDS, || !cluster.nodes[0].dir.join("lost").exists());
+        wait::until("the loss is accepted", WHOLE_SECONDS, || {
+            cluster.connect(0).done("DYN.ACCEPTLOSS");
+            info(&cluster, 0, "rebuilding") == 0
+        });
         let missing = told.missing_at(&cluster, 0);
         assert!(missing.is_empty() || appendfsync == "everysec", "acknowledged once on disk: {missing:?}");
         assert!(missing.is_empty() || info(&cluster, 0, "disk_losses") == 1, "not a word of {missing:?}");
