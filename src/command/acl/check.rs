@@ -3,10 +3,9 @@
 //! Contract: one selector must allow all of it. When none does, the error is Redis's: about the command if no selector allows that,
 //! else about the last word that stopped one.
 
-use crate::command::arguments::is;
 use crate::command::collection::evaluators::further_keys;
 use crate::command::command_info::access;
-use crate::command::table::{Entry, flag};
+use crate::command::table::{Entry, flag, sort};
 use crate::resp::reply::Reply;
 use crate::session::user::{KeyAccess, Rules, Selector};
 use bytes::Bytes;
@@ -81,8 +80,7 @@ pub fn refused_patterns(rules: &Rules, entry: &Entry, words: &[Bytes]) -> Option
     let allows =
         |selector: &Selector| selector.allows_all_keys(reading) && check_selector(selector, entry, words).is_ok();
     let option = |name: &'static str, wants: fn(&[u8]) -> bool| {
-        let mut pairs = words.windows(2).skip(2);
-        pairs.any(|pair| is(&pair[0], name) && wants(&pair[1])).then_some(name)
+        sort::arguments_of(name, words).any(|argument| wants(argument)).then_some(name)
     };
     let used = option("BY", |pattern| pattern.contains(&b'*')).or_else(|| option("GET", |_| true))?;
     if rules.selectors.iter().any(allows) {
