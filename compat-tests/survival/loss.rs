@@ -96,15 +96,13 @@ fn one_command_accepts_the_loss_of_all_home_nodes() {
     assert_eq!(readable(&mut cluster.connect(4)), KEYS);
 }
 
-/// With W = 2 a write may have been on the two wiped nodes only. Accepting the loss keeps what the third node has.
 #[test]
-fn one_complete_node_of_three_is_not_enough() {
+fn one_complete_node_of_three_restores_the_others_without_an_operator() {
     let mut cluster = Cluster::start(3, &[FEW_PARTITIONS]);
     fill(&mut cluster.connect(0), 3);
     wipe(&mut cluster, 0..2);
-    wait_until_reported(&cluster);
-    assert!((0..3).all(|at| is_lost(&cluster.connect(at).run("GET key:0"))));
-    accept(&cluster, 2);
+    wait::until("both nodes are rebuilt", 30, || info::total(&cluster, "rebuilding") == 0);
+    cluster.nodes[2].kill9();
     assert_eq!(readable(&mut cluster.connect(0)), KEYS);
 }
 

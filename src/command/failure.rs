@@ -137,7 +137,7 @@ fn known(failure: &Failure) -> String {
         Failure::ForwardLost => "the node this request was forwarded to did not answer".to_owned(),
         Failure::InPart(cause) => known(cause),
         Failure::DataLost { slots } => {
-            format!("data was lost in slots {slots}, and too few complete replicas remain to restore it")
+            format!("data was lost in slots {slots}, and no complete replica remains to restore it")
         }
         Failure::RacedOut => "the key changed too often while this command ran".to_owned(),
         Failure::SiblingsFull { limit } => {

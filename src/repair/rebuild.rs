@@ -226,7 +226,7 @@ impl Rebuilder {
         if !accepted.includes(&unrecoverable) && progress.unrecoverable.is_due(&unrecoverable.to_string()) {
             tracing::error!(
                 slots = unrecoverable.describe(ALL_DATABASES),
-                "data was lost, and too few complete replicas remain to restore it; requests for these slots fail; \
+                "data was lost, and no complete replica remains to restore it; requests for these slots fail; \
                  put the data back if you have it, or run DYN.ACCEPTLOSS on any node to continue without it"
             );
         }

@@ -1,8 +1,9 @@
 //! Decides whether the other home nodes of a partition can restore what this node has lost.
 //!
 //! A write that W nodes acknowledged is on at least W−1 other home nodes, so any N−W+1 complete ones hold all such writes
-//! between them. With W = 1 no number of them does, but that policy has already accepted that one failed node may take its
-//! latest writes with it, so all other home nodes are enough.
+//! between them. With fewer, the rebuild waits for every home node that is down. Once all are accounted for, one complete
+//! replica is enough: it lacks at most the latest writes, which only nodes with lost data had stored, and waiting cannot bring
+//! those back. Only when no replica is complete does an operator have to decide.
 
 use crate::policy::Policy;
 
@@ -20,22 +21,25 @@ pub enum Source {
 /// Whether one database of a partition can be rebuilt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The complete home nodes hold every acknowledged write.
+    /// The complete home nodes hold every acknowledged write that still exists.
     Restorable,
     /// It depends on a node that is down.
     Undecided,
-    /// Every home node is accounted for, and acknowledged writes may be gone.
+    /// Every home node is accounted for, and none is complete.
     Unrecoverable,
 }
 
 /// The verdict for a database with this policy, whose other home nodes are `others`.
 pub fn verdict(policy: Policy, others: &[Source]) -> Verdict {
     let needed = (usize::from(policy.n - policy.w) + 1).min(others.len()).max(1);
-    if others.iter().filter(|source| **source == Source::Complete).count() >= needed {
+    let complete = others.iter().filter(|source| **source == Source::Complete).count();
+    if complete >= needed {
         Verdict::Restorable
     } else if others.contains(&Source::Down) {
         // Even if that node cannot complete the quorum, it may hold data that no other node has.
         Verdict::Undecided
+    } else if complete > 0 {
+        Verdict::Restorable
     } else {
         Verdict::Unrecoverable
     }
@@ -48,17 +52,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_loss_is_restorable_when_the_complete_nodes_cover_every_write_quorum() {
+    fn a_loss_is_restorable_from_a_complete_node_unless_one_that_is_down_may_know_more() {
         let cases: [(u8, &[Source], Verdict); 11] = [
             (2, &[Complete, Complete], Restorable),
             (2, &[Complete, Down], Undecided),
             (2, &[Incomplete, Down], Undecided),
-            (2, &[Complete, Incomplete], Unrecoverable),
+            (2, &[Complete, Incomplete], Restorable),
             (2, &[Incomplete, Incomplete], Unrecoverable),
             (3, &[Complete, Incomplete], Restorable),
             (3, &[Complete, Down], Restorable),
             (1, &[Complete, Complete], Restorable),
-            (1, &[Complete, Incomplete], Unrecoverable),
+            (1, &[Complete, Incomplete], Restorable),
             (1, &[], Unrecoverable),
             (3, &[Complete, Incomplete, Complete, Complete], Restorable),
         ];
