@@ -1,6 +1,7 @@
 //! Flipped bytes in a node's files are counted and repaired, whether a client, a start or the scrub finds them.
 
 use crate::harness::cluster::Cluster;
+use crate::harness::node::Node;
 use crate::harness::random::Random;
 use crate::harness::resp::{Connection, Value};
 use crate::harness::{info, wait};
@@ -46,13 +47,23 @@ fn fill(cluster: &Cluster) {
     let fields = (0..FIELDS / 100).map(|batch| {
         (batch * 100..batch * 100 + 100).fold("HSET hash".to_owned(), |all, at| format!("{all} f{at} {}", string(at)))
     });
-    let current = (0..STRINGS).map(|number| match is_deleted(number) {
+    let current = (0..STRINGS).rev().map(|number| match is_deleted(number) {
         true => format!("DEL k{number}"),
         false => format!("SET k{number} {}", string(number)),
     });
+    // Compaction would compress the values that the tests search for, and reaping would rewrite records.
+    for node in 0..cluster.nodes.len() {
+        cluster.connect(node).done("DYN.BACKGROUND PAUSE compaction");
+        cluster.connect(node).done("DYN.BACKGROUND PAUSE reap");
+    }
     let mut connection = cluster.connect(0);
     let replies = pipeline(&mut connection, stale.chain(blobs).chain(fields).chain(current));
     assert_eq!(replies.iter().find(|reply| reply.is_error()), None);
+    let has_last = |path: &PathBuf| {
+        std::fs::read(path).is_ok_and(|table| memchr::memmem::find(&table, string(STRINGS - 1).as_bytes()).is_some())
+    };
+    let is_flushed = |node: &Node| files(&node.dir.join("objects/sstables")).iter().any(has_last);
+    wait::until("the highest key is flushed", 20, || cluster.nodes.iter().all(is_flushed));
     fill_log(cluster);
 }
 
@@ -211,7 +222,6 @@ fn the_metadata_is_repaired() {
 fn the_scrub_finds_damage_that_nobody_reads() {
     let mut cluster = three_filled();
     let dir = cluster.nodes[2].dir.clone();
-    cluster.connect(2).done("DYN.BACKGROUND PAUSE compaction");
     scrub(&cluster, 2);
     assert_eq!(info::number(&cluster, 2, "records_damaged"), 0);
     flip_text(&dir, "objects/sstables", &string(FIELDS / 2));
@@ -237,14 +247,14 @@ fn a_single_node_names_the_lost_slots_and_serves_the_rest() {
     fill(&cluster);
     let dir = cluster.nodes[0].dir.clone();
     cluster.nodes[0].sigterm();
-    flip_text(&dir, "objects/sstables", &string(FIELDS + 1));
+    flip_text(&dir, "objects/sstables", &string(STRINGS - 1));
     flip_text(&dir, "objects/blobs", &blob(1));
     flip_text(&dir, "objects/log", &string(19));
     flip(&largest(&dir, "objects/keyspaces/2/tables"), 40);
     cluster.nodes[0].restart();
     errors_of_reads(&cluster, 0);
     scrub(&cluster, 0);
-    let damaged = [format!("k{}", FIELDS + 1), "blob1".to_owned(), "k19".to_owned()];
+    let damaged = [format!("k{}", STRINGS - 1), "blob1".to_owned(), "k19".to_owned()];
     for _ in 0..2 {
         let errors = wait::found("the errors name the lost slots", 20, || {
             let errors = errors_of_reads(&cluster, 0);
