@@ -116,6 +116,10 @@ spec:
               valueFrom: { secretKeyRef: { name: dynamis, key: password } }
             - name: SECRET
               valueFrom: { secretKeyRef: { name: dynamis, key: secret } }
+          # The node sizes its caches and buffers to fit the limit; 256Mi is the least.
+          resources:
+            requests: { memory: 2Gi }
+            limits: { memory: 2Gi }
           ports:
             - { name: redis, containerPort: 6379 }
             - { name: cluster-view, containerPort: 7379 }
