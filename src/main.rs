@@ -1,6 +1,7 @@
 //! `dynamis-server [CONFIG.toml] [--key value …]`: one node, or with `--dev-cluster N` a few of them to try things out.
 
 use dynamis::config::load::{self, Asked, Loaded};
+use dynamis::memory::sizes::Sizes;
 use dynamis::node::logging::LogHandle;
 use dynamis::node::threads::Threads;
 use dynamis::node::{Node, StartError, dev_cluster, hidden_flags, logging, notify, watch};
@@ -96,6 +97,17 @@ fn keep_freed_memory() {
 #[cfg(not(feature = "mimalloc"))]
 fn keep_freed_memory() {}
 
+/// The smallest cache for which the process uses transparent huge pages.
+const HUGE_PAGES_FROM_BYTES: u64 = 1 << 30;
+
+/// Huge pages speed up a large cache, but each thread then takes memory 2 MiB at a time: an idle node needs 48 MB instead of 6.
+fn choose_page_size(sizes: Sizes) {
+    if sizes.cache_bytes < HUGE_PAGES_FROM_BYTES {
+        // If the kernel refuses, the node only takes more memory.
+        let _ = rustix::thread::disable_transparent_huge_pages(true);
+    }
+}
+
 fn main() -> ExitCode {
     keep_freed_memory();
     let loaded = match load::load(arguments().into_iter()) {
@@ -107,6 +119,7 @@ fn main() -> ExitCode {
         Ok(Asked::Run(loaded)) => loaded,
         Err(error) => return refuse(&error),
     };
+    choose_page_size(Sizes::of(&loaded.config));
     let log = logging::start(loaded.config.loglevel, loaded.config.log_format);
     let threads = match Threads::start(loaded.config.io_threads.into(), leave_memory) {
         Ok(threads) => threads,

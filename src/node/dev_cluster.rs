@@ -6,9 +6,9 @@
 //! killed outright, the nodes follow it ([`follow_parent`]).
 
 use super::REMOVED_FILE;
-use crate::command::process::cache_bytes;
 use crate::config::load::Loaded;
 use crate::config::{CLUSTER_PORT_OFFSET, Config, DevCluster, VIEW_PORT_OFFSET};
+use crate::memory::sizes::Sizes;
 use crate::node::{hidden_flags, logging};
 use bytes::{Buf, Bytes};
 use redis_protocol::resp2::decode::decode_bytes;
@@ -151,7 +151,8 @@ fn spawn(index: u16, cluster: DevCluster, base: &Path, loaded: &Loaded) -> Resul
     }
     if loaded.config.cache_bytes == 0 {
         // Together they take what one would.
-        command.args(["--cache-bytes", &(cache_bytes(0) / u64::from(cluster.nodes)).to_string()]);
+        command
+            .args(["--cache-bytes", &(Sizes::of(&loaded.config).cache_bytes / u64::from(cluster.nodes)).to_string()]);
     }
     command.env(PARENT_VARIABLE, std::process::id().to_string()).kill_on_drop(true);
     // A process group of its own: Ctrl-C reaches this process, which then stops the nodes one clean way.
