@@ -80,16 +80,6 @@ pub fn machine_bytes() -> u64 {
     allowed::machine_bytes().unwrap_or(0)
 }
 
-/// Bytes of memory for reading, when `cache-bytes` has this value.
-pub fn cache_bytes(cache_bytes: u64) -> u64 {
-    Sizes::of(&Config { cache_bytes, ..Config::default() }).cache_bytes
-}
-
-/// Bytes of memory for the indexes of large collections.
-pub fn index_bytes(config: &Config) -> u64 {
-    Sizes::of(config).index_bytes
-}
-
 /// Bytes of memory for large values, when `cache-bytes` has this value.
 pub fn large_value_bytes(cache_bytes: u64) -> u64 {
     Sizes::of(&Config { cache_bytes, ..Config::default() }).large_value_bytes

@@ -1,8 +1,9 @@
 //! INFO's section of what only Dynamis has: members, copies, repair, causal stability, the disk.
 
 use super::lines::{facts, line};
-use crate::command::{Server, background, process};
+use crate::command::{Server, background};
 use crate::configuration::Phase;
+use crate::memory::sizes::Sizes;
 use crate::repair::stability;
 use crate::storage::damage_log;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ pub(super) fn dynamo(server: &Arc<Server>, out: &mut String) {
     let backfilled = replica.backfilled();
     let throttle = replica.throttle.stats();
     let large = server.coordinator.memory.stats();
+    let sizes = Sizes::of(&server.config.load());
     let stable = server.coordinator.stability().status();
     let holder = view.index_of_tag(stable.holder).map(|at| view.nodes[at].id.to_string()).unwrap_or_default();
     let watermark_lag_ms =
@@ -85,10 +87,13 @@ pub(super) fn dynamo(server: &Arc<Server>, out: &mut String) {
         "backfill_keys": backfilled.1,
         "records_damaged": replica.stats.damaged.load(Relaxed) + damage_log::found(),
         "scrubs_completed": replica.stats.scrubs.load(Relaxed),
-        "cache_bytes": process::cache_bytes(server.config.load().cache_bytes),
+        "memory_limit_bytes": sizes.allowed_bytes,
+        "memory_bound_bytes": sizes.bound_bytes(),
+        "request_bytes_max": sizes.request_bytes(),
+        "cache_bytes": sizes.cache_bytes,
         "records_bytes": store.background.record_bytes,
         "filters_bytes": store.background.filter_bytes,
-        "indexes_bytes_max": process::index_bytes(&server.config.load()),
+        "indexes_bytes_max": sizes.index_bytes,
         "indexes_bytes": store.index_bytes,
         "indexes_evicted": store.indexes_evicted,
         "pages_read": store.pages_read,
