@@ -155,13 +155,8 @@ impl Replica {
                 }
             }
             Request::Write { key, object, home, gc_watermark, .. } => {
-                let Ok(object) = Object::decode(object) else { return Answer::Refused(Refusal::Malformed) };
                 let conflict = policies[usize::from(key.database())].conflict;
-                let taken = match are_puts {
-                    true => self.merge_put(batch, key, object, *gc_watermark, conflict, *home),
-                    false => self.merge(batch, key, object, *gc_watermark, conflict, *home),
-                };
-                match taken {
+                match self.merge_encoded(batch, key, object, (*gc_watermark, are_puts), conflict, *home) {
                     Ok(()) => Answer::Applied { durable: false },
                     Err(Refusal::Behind) => Answer::Behind(self.collectable_up_to()),
                     Err(refusal) => Answer::Refused(refusal),

@@ -16,7 +16,7 @@ use crate::key::{DATABASES, Partition, StorageKey, Token};
 use crate::membership::view::View;
 use crate::message::data::Refusal;
 use crate::message::rebuild::{Page, RebuildRequest};
-use crate::object::Object;
+use crate::object::encode::for_each_dot;
 use crate::peer::link::Link;
 use crate::repair::COPIES_TIMEOUT;
 use crate::replica::Replica;
@@ -145,18 +145,16 @@ fn merge(
 ) -> Result<Batch, Failed> {
     let mut batch = Batch::new();
     for (key, object) in page.objects.into_iter().filter(|(key, _)| wanted.slots.contains(key)) {
-        let Ok(object) = Object::decode(&object) else {
-            given.damaged.extend((!page.rebuilding).then_some(key));
+        if !page.rebuilding && for_each_dot(&object, |dot| _ = given.siblings.insert(hash(&key, dot))).is_err() {
+            given.damaged.insert(key);
             continue;
-        };
-        if !page.rebuilding {
-            given.siblings.extend(object.siblings.iter().map(|sibling| hash(&key, &sibling.dot)));
         }
         let is_trusted = !page.rebuilding || wanted.orphaned & (1 << key.database()) != 0;
         let conflict = wanted.view.policies[usize::from(key.database())].conflict;
-        match replica.merge(&mut batch, &key, object, if is_trusted { gc_watermark } else { Hlc(0) }, conflict, None) {
+        let gc_watermark = if is_trusted { gc_watermark } else { Hlc(0) };
+        match replica.merge_encoded(&mut batch, &key, &object, (gc_watermark, false), conflict, None) {
             // It stays on the incomplete node that sent it: the complete ones decide.
-            Ok(()) | Err(Refusal::Old | Refusal::Rebuilding) => {}
+            Ok(()) | Err(Refusal::Old | Refusal::Rebuilding | Refusal::Malformed) => {}
             Err(refusal) => return Err(Failed::Storage(format!("{refusal:?}"))),
         }
     }
