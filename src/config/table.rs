@@ -300,22 +300,26 @@ settings! {
              nodes', and other nodes take its place; reads go on, and writes too once there is space again. It keeps \
              room for the work that makes room. 0: writes go on until the disk is full.";
         memtable_bytes("memtable-bytes"): u64 = "0", "bytes", Range::Memory(0, 1 << 30), at_start,
-            "How much is collected in memory before it is written out as a sorted table; up to four times as much is held. 0: \
-             a quarter of the room for records, 24mb to 128mb. Higher writes each byte to disk less often and makes a \
-             start after a crash longer; a very low one (64kb) makes small tables, for tests of what a store does when it has grown.";
+            "How much is collected in memory before it is written out as a sorted table; up to four times as much is \
+             held. 0: a quarter of the room for records, 24mb to 128mb, and less under a memory limit below 1.5gb. \
+             Higher writes each byte to disk less often and makes a start after a crash longer; a very low one (64kb) \
+             makes small tables, for tests of what a store does when it has grown.";
         cache_bytes("cache-bytes"): u64 = "0", "bytes", Range::Memory(0, 1 << 40), at_start,
-            "The memory for reading: for records read or written lately, and for blocks and Bloom filters of the disk's tables. 0: a \
-             quarter of the memory this process may use, at least 64mb; several nodes on one machine want less. Higher \
-             spares reads of keys that are no longer in memory (a cold read costs about six times a hot one); lower \
-             leaves memory to others. INFO shows it. With small values the process took up to 300mb more. Beside it, half \
-             as much again (at least 64mb) is for large values, of 64kb and more, on their way: requests, answers, and \
-             copies from and for other nodes. When that is taken, those who need more wait, for a minute at most, and are \
-             then told that nothing was changed (OOM); one client and one copy at a time get what they need nevertheless.";
+            "The memory for reading: for records read or written lately, and for blocks and Bloom filters of the \
+             disk's tables. 0: a quarter of the memory this process may use (the machine's, or the limit of its \
+             cgroup); several nodes on one machine want less. Higher spares reads of keys that are no longer in memory \
+             (a cold read costs about six times a hot one); lower leaves memory to others. INFO shows it. The section \
+             on sizing memory in docs/operations.md gives the total for the process. Beside it, half as much again (at \
+             least 64mb, or an eighth of the memory if that is less) is for large values, of 64kb and more, on their \
+             way: requests, answers, and copies from and for other nodes. When that is taken, those who need more \
+             wait, for a minute at most, and are then told that nothing was changed (OOM); one client and one copy at \
+             a time get what they need nevertheless.";
         index_bytes("index-bytes"): u64 = "0", "bytes", Range::Memory(0, 1 << 40), at_start,
             "The memory for the pages of hashes, sets, sorted sets and lists of 8kb and more, beside cache-bytes. A \
              member there takes its own bytes and 200 more; in a sorted set its bytes twice, and 280 more. 0: half of \
-             cache-bytes, at least 256mb. Beyond it the pages go that were not used for the longest. A command then reads \
-             its page again, and a change writes it: raise it when pages_read in INFO rises fast.";
+             cache-bytes, but at least 256mb or an eighth of the memory this process may use, whichever is less. \
+             Beyond it the pages go that were not used for the longest. A command then reads its page again, and a \
+             change writes it: raise it when pages_read in INFO rises fast.";
     }
     "Cluster" {
         cluster_port("cluster-port"): u16 = "0", "", Range::Between(0, 65535), at_start,

@@ -10,7 +10,6 @@ use super::{Node, note_removal};
 use crate::collection::Judge;
 use crate::command::cluster::tls_ports;
 use crate::command::connection::pubsub::local_subscribers::LocalSubscribers;
-use crate::command::process::large_value_bytes;
 use crate::command::{self, Apply, Server, acl, keyspace_events, latency, members};
 use crate::config::Config;
 use crate::coordinator::Coordinator;
@@ -21,6 +20,7 @@ use crate::handoff::hint_limits::HintLimits;
 use crate::membership::Membership;
 use crate::membership::view;
 use crate::memory::Memory;
+use crate::memory::sizes::Sizes;
 use crate::peer::listener;
 use crate::repair::rebuild::{self, Rebuilder};
 use crate::repair::stability::{self, StabilityDriver};
@@ -133,7 +133,8 @@ impl Node {
         take_gc_watermark(&replica, &data_dir)?;
         take_sums(&replica, &opened, &checkpoint).await?;
         let newcomer = data_dir.read_checksummed(CLUSTER_FILE)?.is_none();
-        let memory = Memory::new(large_value_bytes(config.cache_bytes));
+        let sizes = Sizes::of(&config);
+        let memory = Memory::with_request_limit(sizes.large_value_bytes, sizes.request_bytes());
         let peers = peer_settings(&config, &opened, memory.clone(), tls.clone());
         let peer_service = Arc::new(PeerService::default());
         let (stamping, place, steered, counting) =

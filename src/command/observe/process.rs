@@ -2,9 +2,7 @@
 //!
 //! Contract: numbers come from /proc; where there is none they are 0, and never an error.
 
-use crate::config::Config;
 use crate::memory::allowed;
-use crate::memory::sizes::Sizes;
 use std::fs::read_to_string;
 
 /// Bytes in a page, as Linux counts memory in /proc/self/statm on the machines we run on.
@@ -78,11 +76,6 @@ pub fn system() -> String {
 /// All memory of the machine, in bytes.
 pub fn machine_bytes() -> u64 {
     allowed::machine_bytes().unwrap_or(0)
-}
-
-/// Bytes of memory for large values, when `cache-bytes` has this value.
-pub fn large_value_bytes(cache_bytes: u64) -> u64 {
-    Sizes::of(&Config { cache_bytes, ..Config::default() }).large_value_bytes
 }
 
 fn field(text: &str, place: usize) -> Option<u64> {
