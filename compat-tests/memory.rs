@@ -3,7 +3,8 @@
 use crate::harness::cluster::Cluster;
 use crate::harness::info::number as info;
 use crate::harness::permits::alone;
-use crate::harness::resp::Connection;
+use crate::harness::resp::{Connection, Value};
+use crate::harness::wait;
 use std::io::{ErrorKind, Read};
 use std::time::Duration;
 
@@ -118,4 +119,123 @@ fn who_holds_what_others_wait_for_and_does_nothing_is_shown_out() {
     assert_eq!(other.ask(&["SET", "b", &"v".repeat(100 * MIB)]).to_string(), "+OK");
     let told = idle.receive().expect_err("it has sent no request");
     assert!(![ErrorKind::WouldBlock, ErrorKind::TimedOut].contains(&told.kind()), "it is still there: {told}");
+}
+
+/// Stores values that together exceed what a request keeps at first, so that reading them all takes the overdraft. Returns that request.
+fn overdrawing_read(connection: &mut Connection) -> String {
+    let keys: Vec<String> = (0..9).map(|key| format!("large:{key}")).collect();
+    keys.iter().for_each(|key| assert!(!connection.ask(&["SET", key, &"v".repeat(MIB)]).is_error()));
+    format!("MGET {}", keys.join(" "))
+}
+
+fn assert_all_found(reply: &Value) {
+    assert!(reply.items().iter().all(|value| value.text().len() == MIB));
+}
+
+/// A connection remembers its unconfirmed writes for WAIT. They must not keep the memory that a later read reserved.
+#[test]
+fn an_idle_client_with_an_unconfirmed_write_holds_no_memory() {
+    let cluster = Cluster::start(3, SETTINGS);
+    let read = overdrawing_read(&mut cluster.connect(0));
+    let mut idle = cluster.connect(0);
+    idle.done("DYN.QUORUM R 1");
+    cluster.nodes[2].freeze();
+    idle.done("SET small v");
+    cluster.nodes[2].thaw();
+    assert_all_found(&idle.done(&read));
+    wait::until("all memory is free", 10, || info(&cluster, 0, "large_values_bytes") == 0);
+    assert_all_found(&cluster.connect(0).done(&read));
+}
+
+#[test]
+fn a_client_that_waits_forever_is_closed_when_others_need_its_memory() {
+    let cluster = Cluster::single(SETTINGS);
+    let (mut waiting, mut other) = (cluster.connect(0), cluster.connect(0));
+    let read = overdrawing_read(&mut other);
+    waiting.write(format!("{read}\r\nWAIT 5 0\r\n").as_bytes()).expect("it is taken");
+    wait::until("it has the overdraft", 10, || info(&cluster, 0, "large_values_bytes") >= 64 << 20);
+    other.socket().set_read_timeout(Some(Duration::from_secs(30))).expect("a timeout can be set");
+    assert_all_found(&other.done(&read));
+    assert_eq!(info(&cluster, 0, "large_values_refused"), 0);
+}
+
+/// Adds so many members of 64 bytes to a set.
+fn fill_set(connection: &mut Connection, key: &str, members: usize) {
+    for first in (0..members).step_by(2000) {
+        let names: String = (first..first + 2000).map(|member| format!(" {member:064}")).collect();
+        let command = format!("SADD {key}{names}");
+        assert_eq!(connection.ask(&command.split(' ').collect::<Vec<_>>()).integer(), 2000);
+    }
+}
+
+#[test]
+fn a_first_copy_of_a_collection_takes_at_most_five_times_its_size() {
+    const MEMBERS: usize = 160_000;
+    /// A member is stored with about 22 bytes beside its own.
+    const STORED_KIB: u64 = MEMBERS as u64 * (64 + 22) / 1024;
+    let mut cluster = Cluster::single(SETTINGS);
+    let empty_kib = cluster.nodes[0].peak_kib();
+    fill_set(&mut cluster.connect(0), "set", MEMBERS);
+    let seeds = cluster.nodes[0].bus.to_string();
+    cluster.add(&seeds, SETTINGS).start();
+    let mut grown = Vec::new();
+    for case in ["joining", "rebuilding"] {
+        if case == "rebuilding" {
+            cluster.nodes[1].kill9();
+            std::fs::remove_dir_all(cluster.nodes[1].dir.join("objects")).expect("it has a store");
+            cluster.nodes[1].restart();
+        }
+        cluster.nodes[1].wait_until_serving();
+        wait::until("it has its copy", 120, || {
+            let mut own = cluster.connect(1);
+            own.done("INFO keyspace").text().contains("keys=1,")
+                && own.done("DYN.RING CHANGE").field("state").text() == "stable"
+                && info(&cluster, 1, "rebuilding") == 0
+        });
+        let mut own = cluster.connect(1);
+        own.socket().set_read_timeout(Some(Duration::from_secs(120))).expect("a timeout can be set");
+        own.done("DYN.QUORUM R 1");
+        assert_eq!(own.done("SCARD set").integer(), MEMBERS as i64);
+        assert_eq!(own.done(&format!("SISMEMBER set {:064}", MEMBERS / 2)).integer(), 1);
+        grown.push((case, cluster.nodes[1].peak_kib().saturating_sub(empty_kib)));
+    }
+    println!("{grown:?} KiB for {STORED_KIB} KiB");
+    assert!(grown.iter().all(|(_, kib)| *kib <= 5 * STORED_KIB), "{grown:?} KiB for {STORED_KIB} KiB");
+}
+
+/// A node that reads this memory limit in a cgroup file; `None` where the test may not mount one.
+fn limited(file: &'static str, bytes: u64) -> Option<Cluster> {
+    if !std::process::Command::new("unshare").args(["--mount", "true"]).status().is_ok_and(|status| status.success()) {
+        eprintln!("skipped: a private mount namespace needs root");
+        return None;
+    }
+    let mut cluster = Cluster::prepared(1, &[("cache-bytes", "0"), ("request-timeout-ms", "60000")], None);
+    cluster.nodes[0].memory_limit = Some((file, bytes));
+    cluster.start_all();
+    Some(cluster)
+}
+
+#[test]
+fn the_default_budgets_follow_a_cgroup_limit_of_either_version() {
+    for file in ["memory.max", "memory.high", "memory/memory.limit_in_bytes"] {
+        let Some(cluster) = limited(file, 512 << 20) else { return };
+        let budgets = ["cache_bytes", "indexes_bytes_max", "large_values_bytes_max"];
+        assert_eq!(budgets.map(|field| info(&cluster, 0, field) >> 20), [128, 64, 64], "{file}");
+    }
+}
+
+#[test]
+fn a_node_stays_below_a_limit_of_256_mib() {
+    let Some(cluster) = limited("memory.max", 256 << 20) else { return };
+    let mut connection = cluster.connect(0);
+    (0..16).for_each(|set| fill_set(&mut connection, &format!("set:{set}"), 10_000));
+    let value = "v".repeat(4000);
+    for batch in 0..200 {
+        (0..200).for_each(|key| connection.send(&["SET", &format!("{batch}:{key}"), &value]).expect("it is taken"));
+        (0..200).for_each(|_| assert!(!connection.receive().expect("it answers").is_error()));
+    }
+    let too_large = connection.ask(&["SET", "large", &"v".repeat(100 * MIB)]);
+    assert_eq!(connection.ask(&["SET", "large", &"v".repeat(8 * MIB)]).to_string(), "+OK");
+    assert!(cluster.nodes[0].peak_kib() < 256 << 10, "{} KiB", cluster.nodes[0].peak_kib());
+    assert!(too_large.error().starts_with("OOM"));
 }

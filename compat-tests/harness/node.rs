@@ -40,6 +40,8 @@ pub struct Node {
     pub file: Option<PathBuf>,
     /// How many files its process may have open: to begin with, and when it raises that; none: as many as ours.
     pub open_files: Option<(u32, u32)>,
+    /// A cgroup file, relative to `/sys/fs/cgroup`, and the memory limit that its process reads there. The limit is not enforced. Needs root.
+    pub memory_limit: Option<(&'static str, u64)>,
     /// The file that says how wrong its clock is, if it goes by a clock of its own.
     clock: Option<PathBuf>,
     process: Option<Child>,
@@ -68,6 +70,7 @@ impl Node {
             environment,
             file: None,
             open_files: None,
+            memory_limit: None,
             clock: None,
             process: None,
         }
@@ -80,6 +83,9 @@ impl Node {
         let mut command = command(self.namespace.as_deref());
         if let Some((begin, most)) = self.open_files {
             command = with_open_files(&command, begin, most);
+        }
+        if let Some((file, bytes)) = self.memory_limit {
+            command = with_memory_limit(&command, file, bytes);
         }
         command.envs(self.environment.iter().cloned());
         command.args(&self.file).arg("--dir").arg(&self.dir);
@@ -251,6 +257,11 @@ impl Node {
         self.status_kib("VmRSS:")
     }
 
+    /// The most memory that was ever resident, in KiB.
+    pub fn peak_kib(&self) -> u64 {
+        self.status_kib("VmHWM:")
+    }
+
     fn status_kib(&self, name: &str) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).expect("/proc is there");
         let line = status.lines().find_map(|line| line.strip_prefix(name)).expect("/proc tells it");
@@ -290,6 +301,16 @@ fn with_open_files(command: &Command, begin: u32, most: u32) -> Command {
     let mut limited = Command::new("prlimit");
     limited.arg(format!("--nofile={begin}:{most}")).args(["setpriv", "--bounding-set", "-sys_resource", "--"]);
     limited.arg(command.get_program()).args(command.get_args());
+    limited
+}
+
+/// A command that sees a private `/sys/fs/cgroup`, in which one file states a memory limit.
+fn with_memory_limit(command: &Command, file: &str, bytes: u64) -> Command {
+    let script = format!(
+        "mount -t tmpfs cgroup /sys/fs/cgroup && mkdir /sys/fs/cgroup/memory && echo {bytes} > /sys/fs/cgroup/{file} && exec \"$@\""
+    );
+    let mut limited = Command::new("unshare");
+    limited.args(["--mount", "sh", "-c", &script, "sh"]).arg(command.get_program()).args(command.get_args());
     limited
 }
 
