@@ -38,6 +38,7 @@ use excerpt::Excerpt;
 use joining::Join;
 use many::{Many, answer, without_members};
 use smallvec::{SmallVec, smallvec};
+use std::collections::HashSet;
 use std::sync::Arc;
 use taking::Taking;
 
@@ -193,7 +194,7 @@ fn begin(context: &mut CommandContext, words: &[Bytes]) -> Result<Step, Reply> {
             Ok(Step::Ask(smallvec![operation], Then::Plain(answer)))
         }
         _ => {
-            let targets = places.iter().map(|place| {
+            let targets = without_repeats(entry, words, &places).map(|place| {
                 if writes {
                     crate::command::storable(&words[*place])?;
                 }
@@ -222,6 +223,24 @@ fn begin(context: &mut CommandContext, words: &[Bytes]) -> Result<Step, Reply> {
             }
         }
     }
+}
+
+/// The places of the keys that a command has to read. A source that is named again adds nothing to a union, an intersection or a difference of sets.
+fn without_repeats<'a>(
+    entry: &Entry,
+    words: &'a [Bytes],
+    places: &'a [usize],
+) -> impl Iterator<Item = &'a usize> + use<'a> {
+    // Destinations and the first key of a difference have a role of their own.
+    let first_source = match &entry.name[..] {
+        "sunion" | "sinter" | "sintercard" => 0,
+        "sunionstore" | "sinterstore" | "sdiff" => 1,
+        "sdiffstore" => 2,
+        _ => places.len(),
+    };
+    let (own, sources) = places.split_at(first_source.min(places.len()));
+    let mut seen = HashSet::new();
+    own.iter().chain(sources.iter().filter(move |place| seen.insert(&words[**place])))
 }
 
 /// Whether only one of several clients may be told the same: who takes a member, and who adds a field that was not there.

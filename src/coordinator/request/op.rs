@@ -468,13 +468,15 @@ impl Op {
             outcome => outcome,
         };
         match &mut outcome {
-            Outcome::Got(object) => {
-                ctx.coordinator.replica.drop_flushed_siblings(self.key.database(), object);
-                *object = ctx.take_in(std::mem::take(object));
-            }
+            Outcome::Got(object) => ctx.coordinator.replica.drop_flushed_siblings(self.key.database(), object),
             Outcome::Looked(head) => ctx.coordinator.replica.drop_flushed_siblings(self.key.database(), head),
             _ => {}
         }
+        let is_read = match &self.state {
+            OpState::Away { operation, .. } => operation.as_ref().is_some_and(|operation| operation.act.is_read()),
+            _ => is_taken_over,
+        };
+        let outcome = ctx.take_in_outcome(outcome, is_read);
         if let OpState::Away { operation, written, w, .. } = &mut self.state {
             *written = Evidence::of(operation.take().as_deref(), &outcome, ctx.coordinator.now_ms());
             // What failed is not waited for.

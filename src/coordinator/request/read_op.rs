@@ -309,12 +309,15 @@ impl ReadOp {
         if let (Some(request), None) = (&request, &reading)
             && let Some(told) = replica.answer_indexed(key, request, ctx.coordinator.now_ms())
         {
-            return Some(Outcome::told(vec![told]));
+            return Some(ctx.answered(told));
         }
         if let (Some(request), None) = (&request, &reading)
             && let Some(listed) = ctx.listed(key, request)
         {
             return Some(listed);
+        }
+        if !is_probe && !is_string && ctx.is_too_large(key) {
+            return Some(Outcome::Failed(Failure::NoMemory));
         }
         let Ok(mut object) = replica.read_as_home(key) else { return Some(Outcome::Failed(Failure::Damaged)) };
         if let Some(reading) = reading {
