@@ -19,6 +19,7 @@ mod keyspace_events;
 mod lists;
 mod long_keys;
 mod pubsub;
+mod request_memory;
 mod scan;
 mod server;
 mod sorted_sets;
