@@ -60,6 +60,8 @@ spec:
   template:
     metadata:
       labels: { app: dynamis }
+      # These annotations cannot carry a password, so the pods run with --metrics-auth=no. The metrics contain no keys or values.
+      # To require the password, remove that flag and add basic_auth to the Prometheus job.
       annotations: { prometheus.io/scrape: "true", prometheus.io/port: "9121" }
     spec:
       # A node forces everything to disk before it ends.
@@ -105,6 +107,7 @@ spec:
             - $(POD_IP)
             - --cluster-announce-hostname
             - $(POD_NAME).dynamis-nodes
+            - --metrics-auth=no
             - --requirepass=$(PASSWORD)
             - --cluster-secret=$(SECRET)
           env:
