@@ -121,8 +121,9 @@ impl DiskEngine {
         let in_tables = flushed(&tables, folder)?;
         settings.checkpoint.iter().for_each(|checkpoint| checkpoint.found(in_tables));
         let flushed = in_tables.max(wal::outdated(&log_folder)?);
-        let commit_id =
-            tables.get(Keyspace::Meta, &COMMIT_ID_KEY).map_err(|error| OpenError::of_engine(folder, error))?;
+        let meta = |key: Bytes| tables.get(Keyspace::Meta, &key).map_err(|error| OpenError::of_engine(folder, error));
+        // Recreated metadata has the newest commit id, which does not say how far the log was fsynced.
+        let commit_id = if meta(HINTS_LOST_KEY)?.is_some() { None } else { meta(COMMIT_ID_KEY)? };
         let mut salvager = Salvager::new(synced, commit_id.and_then(|id| CommitId::decode(&id)));
         let blobs = Blobs::open(folder.join("blobs"), settings.value_bytes)?;
         let state = EngineState::new(tables, blobs, log_folder.clone(), settings);
@@ -140,7 +141,7 @@ impl DiskEngine {
         state.values.tidy().at(&log_folder)?;
         state.preallocated.go_on_after(log.number());
         state.begin_segment(log.number());
-        let lacks_commits = state.doubt.found(log.next_sequence() - 1)?;
+        let lacks_commits = state.doubt.found(log.next_sequence() - 1)? || salvager.has_cut_log;
         state.is_replayed.store(true, Ordering::Relaxed);
         let state = Arc::new(state);
         Ok(DiskEngine {

@@ -203,6 +203,7 @@ fn read(
                 let salvaged = record.and_then(|record| Some((record.len(), checks.salvager.salvage(&record)?)));
                 let Some((bytes, writes)) = salvaged else {
                     damage_log::record(&records.path, "the log ends at a record whose keys are unreadable");
+                    checks.salvager.has_cut_log = true;
                     break;
                 };
                 damage_log::record(&records.path, "dropping the keys of one log record");

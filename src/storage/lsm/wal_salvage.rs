@@ -21,6 +21,8 @@ pub(super) struct Salvager {
     pub damage: LogDamage,
     /// Whether a segment is damaged, and should be flushed soon.
     pub has_found_damage: bool,
+    /// Whether the replay ended at an fsynced record, so that later commits are missing.
+    pub has_cut_log: bool,
 }
 
 impl Salvager {
