@@ -8,7 +8,7 @@
 //! 14..    body
 //! then    CRC32 of the file's name and of everything before, big-endian u32
 //! ```
-//! The file holds these bytes twice, one copy after the other, because no other node can supply a node's identity, its vote or
+//! A file below 4 MiB holds these bytes twice, one copy after the other, because no other node can supply a node's identity, its vote or
 //! the list of its tables. [`read`] repairs a damaged copy from the intact one. Releases up to 36286b7 wrote a single copy.
 //!
 //! # Contract
@@ -164,19 +164,24 @@ pub fn check_all(dir: &Path) -> Result<(), FileError> {
     Ok(())
 }
 
+/// The bytes of a file. Only sums that can be recounted reach 4 MiB, and a second copy of those is not worth its space.
+fn content(name: &str, body: &[u8]) -> Vec<u8> {
+    seal(name, body).repeat(if body.len() < 4 << 20 { 2 } else { 1 })
+}
+
 /// Writes the checksummed file `name` in `dir`, replacing what was there.
 pub fn write(dir: &Path, name: &str, body: &[u8]) -> Result<(), FileError> {
     let path = dir.join(name);
     if body.len() > BODY_BYTES_MAX {
         return Err(FileError::failed(&path, io::Error::other(format!("a body of {} bytes is too long", body.len()))));
     }
-    replace(dir, name, &seal(name, body).repeat(2)).map_err(|error| FileError::failed(&path, error))
+    replace(dir, name, &content(name, body)).map_err(|error| FileError::failed(&path, error))
 }
 
 /// As [`write`](fn@write), but without waiting for the disk: it survives the process, not the machine.
 pub(in crate::storage) fn jot(dir: &Path, name: &str, body: &[u8]) -> Result<(), FileError> {
     let (path, temporary) = (dir.join(name), temporary(dir, name));
-    let jotted = fs::write(&temporary, seal(name, body).repeat(2)).and_then(|()| fs::rename(&temporary, &path));
+    let jotted = fs::write(&temporary, content(name, body)).and_then(|()| fs::rename(&temporary, &path));
     jotted.map_err(|error| FileError::failed(&path, error))
 }
 
