@@ -87,7 +87,7 @@ fn compressed_list() -> Vec<u8> {
 fn a_request_beyond_the_limit_gets_oom_and_changes_nothing() {
     let Some(cluster) = start(2) else { return };
     let mut connection = cluster.connect(0);
-    connection.done("DYN.DATABASE 0 N 1 R 1 W 1");
+    connection.done("DYN.DATABASE 0 N 1 R 1 W 1 SLOPPY no");
     let numbers = (0..2000).map(|number| number.to_string()).collect::<Vec<_>>().join(" ");
     connection.done(&format!("SADD set {numbers}"));
     connection.done(&format!("RPUSH list {numbers}"));
@@ -107,6 +107,7 @@ fn a_request_beyond_the_limit_gets_oom_and_changes_nothing() {
             repeating("MGET", "large", 500),
             repeating("EXISTS", "k", 500_000),
             repeating("SETRANGE out 500000000", "x", 1),
+            repeating("SETBIT out 4000000000", "1", 1),
             repeating("SRANDMEMBER set", "-900000", 1),
             repeating("COMMAND DOCS", "acl", 20_000),
         ] {
@@ -160,4 +161,21 @@ fn keys_gets_oom_where_its_reply_exceeds_the_limit() {
     assert!(!pipeline(&mut connection, &(0..450).map(set).collect::<Vec<_>>()).iter().any(Value::is_error));
     assert!(is_oom(&connection.run("KEYS *")));
     assert_eq!(connection.run("KEYS 7:*").items().len(), 1);
+}
+
+/// A home node that has no memory for a forwarded read is not down, so a fallback node must not answer for it.
+#[test]
+fn a_read_that_the_home_node_has_no_memory_for_never_looks_absent() {
+    let Some(cluster) = start(2) else { return };
+    let mut connection = cluster.connect(0);
+    connection.done("DYN.DATABASE 0 N 1 R 1 W 1");
+    let members = (0..8000).map(|number| number.to_string()).collect::<Vec<_>>().join(" ");
+    let reads: Vec<Vec<String>> = (0..12).map(|set| vec!["SMEMBERS".to_owned(), format!("{{a}}{set}")]).collect();
+    for read in &reads {
+        connection.done(&format!("SADD {} {members}", read[1]));
+    }
+    for at in 0..2 {
+        let replies = pipeline(&mut cluster.connect(at), &reads);
+        assert_eq!(replies.iter().map(|reply| reply.items().len()).collect::<Vec<_>>(), [8000; 12], "node {at}");
+    }
 }

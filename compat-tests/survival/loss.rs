@@ -178,9 +178,8 @@ fn fallback_nodes_do_not_answer_for_a_home_node_that_lost_its_store() {
     assert_eq!(cluster.connect(wiped).run("GET key").to_string(), "\"value\"");
 }
 
-/// A node that has been declared dead is not waited for.
 #[test]
-fn a_loss_can_be_accepted_after_the_missing_home_node_is_forgotten() {
+fn a_rebuild_ends_once_the_missing_home_node_is_forgotten() {
     let mut cluster = Cluster::start(3, &[FEW_PARTITIONS]);
     fill(&mut cluster.connect(0), 3);
     let dead = cluster.connect(2).done("CLUSTER MYID").text();
@@ -189,11 +188,10 @@ fn a_loss_can_be_accepted_after_the_missing_home_node_is_forgotten() {
     std::fs::remove_dir_all(cluster.nodes[1].dir.join("objects")).expect("the store can be removed");
     cluster.nodes[1].restart();
     cluster.wait_until_reachable(0, &[0, 1]);
-    assert_eq!(cluster.connect(0).run("DYN.ACCEPTLOSS").to_string(), ":0", "the third node may still return");
+    assert_eq!(info::number(&cluster, 1, "rebuilding"), 1, "the third node may still return");
     cluster.connect(0).done(&format!("CLUSTER FORGET {dead}"));
     cluster.nodes.truncate(2);
-    wait_until_reported(&cluster);
-    accept(&cluster, 0);
+    wait::until("the node is rebuilt", 20, || info::total(&cluster, "rebuilding") == 0);
     wait::until("both nodes serve the keys", 20, || readable(&mut cluster.connect(1)) == KEYS);
 }
 

@@ -158,6 +158,7 @@ fn serve(
         policies: &view.policies,
         takes_hints: view.is_in_ring(view.me),
         is_copying: copies.then_some(&is_copying),
+        read_bytes_max: coordinator.memory.request_bytes_max(),
     };
     let served = coordinator.clone();
     let runtime = tokio::runtime::Handle::current();

@@ -8,6 +8,7 @@
 
 use super::value::Value;
 use super::{Object, Sibling};
+use crate::allowance::DECODED_MEMBER_BYTES;
 use crate::codec::integer::parse_integer;
 use crate::collection::{self, Collection, Held, Kind, Member, Request, Selection};
 use bytes::Bytes;
@@ -161,5 +162,15 @@ fn keep_last_of_each_name<V>(siblings: &mut Vec<&Sibling<V>>) {
     if last.len() < siblings.len() {
         let mut at = 0..;
         siblings.retain(|sibling| last.get(&sibling.name).copied() == at.next());
+    }
+}
+
+impl Object {
+    /// The memory that it takes while a command works on it.
+    pub fn decoded_bytes(&self) -> u64 {
+        if self.has_members() {
+            return (self.encoded_bytes() + self.siblings.len() * DECODED_MEMBER_BYTES) as u64;
+        }
+        self.siblings.iter().filter_map(|sibling| sibling.value.as_ref()).map(Bytes::len).sum::<usize>() as u64
     }
 }

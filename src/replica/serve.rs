@@ -40,12 +40,14 @@ pub struct Terms<'a> {
     pub takes_hints: bool,
     /// Whether it still copies what it is to hold of a key, and must not be read; `None`: it copies nothing.
     pub is_copying: Option<&'a dyn Fn(&StorageKey) -> bool>,
+    /// The memory that the copies read for one frame may take. Further reads of the frame are refused.
+    pub read_bytes_max: u64,
 }
 
 impl<'a> Terms<'a> {
     /// Those of a node whose place is not about to change.
     pub fn of(policies: &'a [Policy; 16]) -> Terms<'a> {
-        Terms { policies, takes_hints: true, is_copying: None }
+        Terms { policies, takes_hints: true, is_copying: None, read_bytes_max: u64::MAX }
     }
 }
 
@@ -65,6 +67,7 @@ impl Replica {
         let mut answers: Vec<Answer> = Vec::with_capacity(requests.len());
         let mut old = Vec::new();
         let now_ms = LazyCell::new(|| self.clock.now_ms());
+        let mut read_bytes = 0;
         for request in &requests {
             sync |= matches!(
                 request,
@@ -73,6 +76,8 @@ impl Replica {
                     | Request::WriteChanges { sync: true, .. }
             );
             let answer = match request {
+                // The coordinator treats this as a copy that exists but cannot be read, and never as an absent key.
+                Request::Read { .. } if read_bytes > terms.read_bytes_max => Answer::Refused(Refusal::Rebuilding),
                 Request::Write { key, object, home: None, gc_watermark, .. }
                     if are_puts && self.merge_packed(&mut batch, key, (object, *gc_watermark), *now_ms) =>
                 {
@@ -84,6 +89,9 @@ impl Replica {
                 && let Ok(object) = Object::decode(object)
             {
                 old.push(OldCopy { at: answers.len(), key: key.clone(), object, sync: *sync, is_put: are_puts });
+            }
+            if let Answer::Object(object) = &answer {
+                read_bytes += object.decoded_bytes();
             }
             answers.push(answer);
         }

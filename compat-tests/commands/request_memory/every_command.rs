@@ -145,7 +145,7 @@ fn no_command_exceeds_the_limit_alone_or_in_a_transaction() {
         }
     }
     // The requests are valid and large enough to reach the limit.
-    for name in ["mget", "hmget", "zunion", "sort", "setrange", "setbit", "lrange", "get", "command|docs"] {
+    for name in ["mget", "hmget", "zunion", "zinter", "setrange", "lrange", "get", "command|docs"] {
         assert!(refused.contains(name), "{name} never got OOM, unlike {refused:?}");
     }
     wait_until_nothing_is_held(&cluster);

@@ -465,7 +465,7 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
         }
         let (mut outcomes, Times { begun, ended, waits }) =
             self.server.coordinator.run_timed(operations, acks, ration).await;
-        if !has_room && !is_postponed {
+        if self.early_replies.is_exhausted() && !is_postponed {
             early_replies::fail(&mut outcomes);
         }
         self.timings.note(begun);

@@ -114,6 +114,11 @@ impl Ctx<'_> {
         self.ration.is_some_and(|ration| ration.is_over())
     }
 
+    /// Whether the client holds more than one request may, because other nodes have sent that much.
+    pub fn exceeds_limit(&self) -> bool {
+        self.ration.is_some_and(|ration| ration.is_over() && !ration.is_within_limit(0))
+    }
+
     /// Keeps what was read here; `None` if there is no room for it.
     pub fn keep(&self, object: Object) -> Option<Object> {
         match self.ration {

@@ -113,6 +113,10 @@ impl<'a> Dispatch<'a> {
         let has_failed = avoid.contains(&(self.ctx.view.me as u16));
         let unable = has_failed || replica.is_incomplete(&operation.key) || !replica.takes(&operation.act);
         let is_read = operation.act.is_read();
+        // A home node may have refused a forwarded read only for lack of memory. Avoiding too many of them would leave the read
+        // to fallback nodes, which do not have the key, so they are asked for their copies instead.
+        let asks_all_homes = is_read && !avoid.is_empty() && !reaches(self.ctx.view, &operation.key, policy, avoid);
+        let (forwarding, avoid) = if asks_all_homes { (Forwarding::Never, &[][..]) } else { (forwarding, avoid) };
         // Any node can count a read: one frame to each home is less than what a second coordinator would send once more.
         let counts = is_read && !unable;
         let (forwarding, own) = match forwarding {

@@ -42,13 +42,14 @@ pub fn read(
     }
     let view = coordinator.glance();
     let ctx = Ctx { coordinator, view: &view, ration, takes_packed };
+    let was_over = ctx.is_over();
     // Not collected: that would not know how many there are.
     let mut shown = Vec::with_capacity(operations.len());
     for operation in operations {
         let Some(outcome) = ctx.shown_here(operation) else {
-            // What was kept is let go, and read again.
+            // These reads are repeated on the general path. An earlier read that was deferred stays deferred.
             drop(shown);
-            ration.inspect(|ration| ration.read_anew());
+            ration.filter(|_| !was_over).inspect(|ration| ration.read_anew());
             return None;
         };
         shown.push(outcome);

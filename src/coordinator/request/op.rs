@@ -342,6 +342,9 @@ impl Op {
                 // It may not have heard of a flush yet.
                 ctx.coordinator.replica.drop_flushed_siblings(self.key.database(), &mut object);
                 let object = ctx.take_in(object);
+                if !self.decided && read_op.purpose.only_reads() && ctx.exceeds_limit() {
+                    return self.conclude(Outcome::Crowded);
+                }
                 read_op.machine.answered(&self.key, node, read_op.own, Some(object));
             }
             (OpState::Get(read_op), Answer::Refused(Refusal::Damaged)) => {
@@ -364,6 +367,12 @@ impl Op {
             (OpState::Put { .. }, Answer::Behind(settled)) => self.fell_behind(node, settled, at, ctx, outbound),
             // Its store failed: the copy may be there after a restart.
             (OpState::Put { .. }, Answer::Refused(Refusal::Storage)) => self.failed(node, true, at, ctx, outbound),
+            // The replica may have stopped reading because of what it has sent already.
+            (OpState::Get(read_op), Answer::Refused(_))
+                if !self.decided && read_op.purpose.only_reads() && ctx.is_over() =>
+            {
+                self.conclude(Outcome::Crowded);
+            }
             (OpState::Get(read_op), Answer::Refused(_)) => read_op.refused(&self.key, node, at, ctx, outbound),
             (OpState::Look(read_op), Answer::Refused(_)) => read_op.refused(&self.key, node, at, ctx, outbound),
             _ => self.failed(node, false, at, ctx, outbound),

@@ -10,7 +10,7 @@
 //! - A client never gets more than [`Holder::request_bytes_max`].
 
 use crate::admission::Lane;
-use crate::allowance::{Account, Claim, DECODED_MEMBER_BYTES, Refused};
+use crate::allowance::{Account, Claim, Refused};
 use crate::memory::{Holder, LARGE_BYTES, Memory, Share};
 use crate::message::operation::Outcome;
 use crate::object::Object;
@@ -29,6 +29,9 @@ const SMALL_BYTES_FREE: u64 = 2 << 20;
 /// The most reads that one client has in flight.
 pub const READS_AT_ONCE: usize = 1024;
 
+/// How many reads one read of a whole collection counts as, since a decoded collection is many times its stored size.
+pub(super) const COLLECTION_READ_WEIGHT: usize = 16;
+
 /// By how much the ration grows when it was too small for a single request.
 const GROWTH: u64 = 8;
 
@@ -38,6 +41,15 @@ const BYTES_PER_MS_MIN: u64 = 16 << 10;
 /// How much more time a request has that reads or writes so many bytes.
 pub(super) fn time_to_move(bytes: u64) -> Duration {
     Duration::from_millis(bytes / BYTES_PER_MS_MIN)
+}
+
+/// What a holder may read before it has to ask for more. Under a small limit this leaves a client memory for what its commands
+/// build. A forwarded request cannot ask again, so it may read up to the limit.
+fn first_bytes(holder: &Holder) -> u64 {
+    match holder.lane() {
+        Lane::Forwarded => holder.request_bytes_max(),
+        _ => FIRST_BYTES.min(holder.request_bytes_max() / 4),
+    }
 }
 
 /// A ration. See the module.
@@ -59,7 +71,7 @@ impl Ration {
     /// The ration of whoever holds nothing yet.
     pub fn new(holder: Arc<Holder>) -> Arc<Ration> {
         let [kept_bytes, wanted_bytes, claimed_bytes, small_bytes] = [0; 4].map(AtomicU64::new);
-        let (most_bytes, is_last_try) = (AtomicU64::new(FIRST_BYTES), AtomicBool::new(false));
+        let (most_bytes, is_last_try) = (AtomicU64::new(first_bytes(&holder)), AtomicBool::new(false));
         Arc::new(Ration { holder, most_bytes, kept_bytes, wanted_bytes, claimed_bytes, small_bytes, is_last_try })
     }
 
@@ -80,7 +92,7 @@ impl Ration {
 
     /// Keeps what was read; `None` if it is left out.
     pub(super) fn keep(&self, object: Object) -> Option<Object> {
-        match self.share(decoded_bytes(&object)) {
+        match self.share(object.decoded_bytes()) {
             None => Some(object),
             Some(share) => Some(covered(object, share?)),
         }
@@ -105,7 +117,7 @@ impl Ration {
     }
 
     /// Whether the client may hold `bytes` more.
-    fn is_within_limit(&self, bytes: u64) -> bool {
+    pub(super) fn is_within_limit(&self, bytes: u64) -> bool {
         self.holder.used_bytes().saturating_add(bytes) <= self.holder.request_bytes_max()
     }
 
@@ -131,7 +143,7 @@ impl Ration {
     /// What was kept is written: as much may be kept again.
     pub fn renew(&self) {
         self.holder.give_back();
-        self.most_bytes.store(FIRST_BYTES, Relaxed);
+        self.most_bytes.store(first_bytes(&self.holder), Relaxed);
         self.small_bytes.store(0, Relaxed);
         self.is_last_try.store(false, Relaxed);
         self.read_anew();
@@ -144,7 +156,7 @@ impl Ration {
         self.wanted_bytes.store(0, Relaxed);
     }
 
-    /// Leaves out all that is read, and defers all that is claimed, until the ration is widened.
+    /// Leaves out all that is read until the ration is widened.
     pub fn close(&self) {
         self.is_last_try.store(false, Relaxed);
         self.wanted_bytes.store(1, Relaxed);
@@ -161,7 +173,7 @@ impl Ration {
 
     /// Keeps what came from another node, and cannot be left out any more.
     pub(super) fn take_in(&self, object: Object) -> Object {
-        match self.arrived(decoded_bytes(&object)) {
+        match self.arrived(object.decoded_bytes()) {
             None => object,
             Some(share) => covered(object, share),
         }
@@ -170,7 +182,7 @@ impl Ration {
     /// The same for what another coordinator has answered. The answer to a read is left out if the client would exceed its limit with it.
     pub(super) fn take_in_outcome(&self, mut outcome: Outcome, is_read: bool) -> Outcome {
         let bytes = match &outcome {
-            Outcome::Got(object) => decoded_bytes(object),
+            Outcome::Got(object) => object.decoded_bytes(),
             Outcome::Edited(edited) => edited.told.iter().flatten().map(|told| told.len() as u64).sum(),
             _ => 0,
         };
@@ -206,7 +218,8 @@ impl Ration {
     /// than one request may have, or others held the memory for too long.
     pub async fn widen(&self, got_on: bool) -> bool {
         let wanted = self.wanted_bytes.swap(0, Relaxed);
-        let most = if got_on { FIRST_BYTES } else { self.most_bytes.load(Relaxed).saturating_mul(GROWTH) };
+        let most =
+            if got_on { first_bytes(&self.holder) } else { self.most_bytes.load(Relaxed).saturating_mul(GROWTH) };
         let alone_max = self.holder.request_bytes_max();
         self.holder.give_back();
         let left = alone_max.saturating_sub(self.holder.held_bytes());
@@ -236,9 +249,7 @@ impl Account for Ration {
             let share = if holds_little { Some(self.holder.take(bytes)) } else { take() };
             return share.map(Claim::of).ok_or(Refused::NoMemory);
         }
-        if self.is_over() {
-            return Err(Refused::Deferred);
-        }
+        // A deferred read does not defer this claim: answering the commands that have read is what frees memory for it.
         let claimed = self.claimed_bytes.load(Relaxed);
         let fits = claimed == 0 || claimed + bytes <= self.most_bytes.load(Relaxed);
         let share = if fits { take() } else { None };
@@ -246,14 +257,6 @@ impl Account for Ration {
         counted.fetch_add(bytes, Relaxed);
         share.map(Claim::of).ok_or(Refused::Deferred)
     }
-}
-
-/// The memory that an object takes while a command works on it.
-fn decoded_bytes(object: &Object) -> u64 {
-    if object.has_members() {
-        return (object.encoded_bytes() + object.siblings.len() * DECODED_MEMBER_BYTES) as u64;
-    }
-    object.siblings.iter().filter_map(|sibling| sibling.value.as_ref()).map(Bytes::len).sum::<usize>() as u64
 }
 
 /// The object with its share. Each large name or value counts for as long as a copy of it exists, and the rest as long as the first one does.

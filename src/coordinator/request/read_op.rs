@@ -57,6 +57,13 @@ pub enum Purpose {
     Confirm(Box<Tentative>),
 }
 
+impl Purpose {
+    /// Whether the read is not part of a write, so that it can be deferred and repeated.
+    pub fn only_reads(&self) -> bool {
+        matches!(self, Purpose::Show | Purpose::String | Purpose::Ask(_))
+    }
+}
+
 /// What an operation comes to by this node's copy of a [quiet](Replica::judge_quiet) long collection. It holds if no home of R knows more; else the first home decides.
 #[derive(Debug)]
 pub struct Tentative {

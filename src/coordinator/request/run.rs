@@ -7,7 +7,7 @@ use super::in_flight_batch::{InFlightBatch, Started};
 use super::large_write_limiter;
 use super::op::Ended;
 use super::oversized;
-use super::ration::{READS_AT_ONCE, Ration, time_to_move};
+use super::ration::{COLLECTION_READ_WEIGHT, READS_AT_ONCE, Ration, time_to_move};
 use super::route::Forwarding;
 use super::waits::{Times, Waits};
 use crate::admission::Lane;
@@ -40,7 +40,7 @@ impl Coordinator {
         ration: &Arc<Ration>,
     ) -> (Vec<Outcome>, Times) {
         let asker = Asker { acks: Some(acks), ration: Some(ration), takes_packed: false };
-        if operations.len() > READS_AT_ONCE {
+        if operations.len() * COLLECTION_READ_WEIGHT > READS_AT_ONCE && first_slice(&operations) < operations.len() {
             return Box::pin(self.run_in_slices(operations, asker)).await;
         }
         self.run_from(operations, asker, Instant::now()).await
@@ -54,8 +54,7 @@ impl Coordinator {
         let mut outcomes = Vec::with_capacity(operations.len());
         let mut rest = operations.into_iter();
         while !rest.as_slice().is_empty() {
-            let mut reads = rest.as_slice().iter().enumerate().filter(|(_, operation)| operation.act.is_read());
-            let count = reads.nth(READS_AT_ONCE).map_or(rest.len(), |(place, _)| place);
+            let count = first_slice(rest.as_slice());
             let (more, slice) = self.run_from(rest.by_ref().take(count).collect(), asker, Instant::now()).await;
             let begun = if outcomes.is_empty() { slice.begun } else { times.begun };
             times = Times { begun, ended: slice.ended, waits: times.waits.and(slice.waits) };
@@ -258,6 +257,19 @@ impl Coordinator {
     pub(in crate::coordinator) fn time_for(&self, written_bytes: usize) -> Duration {
         self.request_timeout() + time_to_move(written_bytes as u64)
     }
+}
+
+/// How many of the operations may be in flight together.
+fn first_slice(operations: &[Operation]) -> usize {
+    let mut reads = 0;
+    let is_beyond = |operation: &Operation| {
+        reads += match operation.act {
+            Act::Get | Act::Ask(_) => COLLECTION_READ_WEIGHT,
+            _ => usize::from(operation.act.is_read()),
+        };
+        reads > READS_AT_ONCE
+    };
+    operations.iter().position(is_beyond).unwrap_or(operations.len())
 }
 
 /// Lets the commands among the operations claim memory from a ration. One that is part of an edit cannot be deferred: those behind it would

@@ -17,6 +17,8 @@ pub struct EarlyReplies {
     pub got_on: bool,
     /// How many of the requests had their answers handed over.
     handed_over: usize,
+    /// Whether the last attempt to get more memory failed.
+    was_refused: bool,
 }
 
 /// What was left out once more has failed.
@@ -26,6 +28,12 @@ pub fn fail(outcomes: &mut [Outcome]) {
 }
 
 impl EarlyReplies {
+    /// Whether restarting a command is pointless: more memory was refused, and no reply has freed any since. This outlasts a
+    /// round, because a command may run out of memory only in its second round.
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.was_refused && !self.got_on
+    }
+
     /// Makes room for what was left out, by handing over the first of the requests' replies. False: there is none; or nobody any more who
     /// would want it, and then nothing more is read.
     pub(super) async fn send<P: Presence + Sync>(
@@ -57,6 +65,7 @@ impl EarlyReplies {
         if has_room.is_none() {
             session.ration.close();
         }
-        has_room.unwrap_or_default()
+        self.was_refused = has_room != Some(true);
+        !self.was_refused
     }
 }
