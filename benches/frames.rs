@@ -6,12 +6,12 @@ mod inputs;
 
 use bytes::{Bytes, BytesMut};
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use dynamis::causality::Hlc;
-use dynamis::codec::body::Body;
-use dynamis::key::StorageKey;
-use dynamis::message::data::{Answer, Requests, read_answers, read_requests};
-use dynamis::object::digest::Digest;
+use dynamis::domain::causality::Hlc;
+use dynamis::domain::key::StorageKey;
+use dynamis::domain::object::digest::Digest;
+use dynamis::dynamo::message::data::{Answer, Requests, read_answers, read_requests};
 use dynamis::peer::frame::{FrameReader, Kind, encode_into};
+use dynamis::util::codec::body::Body;
 use inputs::{PIPELINE as KEYS, keys, plain};
 use std::hint::black_box;
 

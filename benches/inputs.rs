@@ -2,11 +2,11 @@
 #![allow(dead_code, reason = "each bench uses some of it")]
 
 use bytes::Bytes;
-use dynamis::causality::{Actor, Context, Dot, Hlc, NodeTag};
-use dynamis::key::StorageKey;
-use dynamis::object::{Object, Sibling};
-use dynamis::policy::Conflict;
-use dynamis::quorum::{Candidate, Candidates};
+use dynamis::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
+use dynamis::domain::key::StorageKey;
+use dynamis::domain::object::{Object, Sibling};
+use dynamis::domain::policy::Conflict;
+use dynamis::dynamo::quorum::{Candidate, Candidates};
 
 /// Commands in one read of a client that pipelines; keys in one frame to a peer.
 pub const PIPELINE: usize = 16;

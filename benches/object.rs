@@ -6,10 +6,10 @@
 mod inputs;
 
 use criterion::{BatchSize, Criterion, criterion_group, criterion_main};
-use dynamis::causality::{Context, Hlc};
-use dynamis::object::record::Record;
-use dynamis::object::{Object, Sibling};
-use dynamis::policy::Conflict;
+use dynamis::domain::causality::{Context, Hlc};
+use dynamis::domain::object::record::Record;
+use dynamis::domain::object::{Object, Sibling};
+use dynamis::domain::policy::Conflict;
 use inputs::{key, plain, sibling, siblings};
 use std::hint::black_box;
 

@@ -3,9 +3,9 @@
 //!
 //! It measures no time, so any build will do: `cargo test --bench placement`.
 
-use dynamis::causality::NodeId;
-use dynamis::key::{Partition, Partitions};
-use dynamis::ring::{Ring, RingMember};
+use dynamis::domain::causality::NodeId;
+use dynamis::domain::key::{Partition, Partitions};
+use dynamis::domain::ring::{Ring, RingMember};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

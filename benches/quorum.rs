@@ -3,10 +3,10 @@
 mod inputs;
 
 use criterion::{BatchSize, Criterion, criterion_group, criterion_main};
-use dynamis::causality::Hlc;
-use dynamis::object::Object;
-use dynamis::policy::Conflict;
-use dynamis::quorum::{Verdict, get, put};
+use dynamis::domain::causality::Hlc;
+use dynamis::domain::object::Object;
+use dynamis::domain::policy::Conflict;
+use dynamis::dynamo::quorum::{Verdict, get, put};
 use inputs::{candidates, key, plain};
 use std::hint::black_box;
 

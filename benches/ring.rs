@@ -1,9 +1,9 @@
 //! What a changed member list costs: every node computes the whole ring anew. And what each request pays to use it.
 
 use criterion::{Criterion, criterion_group, criterion_main};
-use dynamis::causality::NodeId;
-use dynamis::key::{Partitions, Token};
-use dynamis::ring::{Ring, RingMember};
+use dynamis::domain::causality::NodeId;
+use dynamis::domain::key::{Partitions, Token};
+use dynamis::domain::ring::{Ring, RingMember};
 use std::hint::black_box;
 
 /// Nodes that joined one after the other, spread over three zones, every fourth twice as large.

@@ -3,53 +3,68 @@
 //! One test program, so that it is linked once. `cargo test --test compat quorum::` runs the tests of one file.
 //! `compat-tests/run` installs the clients these tests need and runs everything.
 
-mod admin;
-mod batches;
-mod bit_rot;
-mod clients;
-mod clocks;
-mod collections;
-mod cluster_view;
-mod commands;
-mod counters;
-mod dev_cluster;
-mod detection;
-mod disk;
-mod everywhere;
-mod exchange;
-mod expiry;
-mod faults;
-mod flush;
-mod full_disk;
-mod handoff;
 mod harness;
-mod in_doubt;
-mod keyspace_events;
-mod large;
-mod lengths;
-mod limits;
-mod long_collections;
-mod memory;
-mod moving;
-mod moving_ring;
-mod overload;
-mod paged_collections;
-mod paper;
-mod protection;
-mod protocol;
-mod pubsub;
-mod quorum;
-mod repaired_collections;
-mod retries;
-mod running;
-mod scan;
-mod secrets;
-mod settling;
-mod siblings;
-mod slow;
-mod survival;
-mod swapdb;
-mod tls;
-mod tls_files;
-mod transactions;
-mod users;
+
+mod redis {
+    mod batches;
+    mod clients;
+    mod cluster_view;
+    mod commands;
+    mod keyspace_events;
+    mod protocol;
+    mod pubsub;
+    mod rename;
+    mod scan;
+    mod swapdb;
+    mod transactions;
+    mod users;
+}
+
+mod cluster {
+    mod clocks;
+    mod counters;
+    mod detection;
+    mod exchange;
+    mod expiry;
+    mod faults;
+    mod flush;
+    mod handoff;
+    mod in_doubt;
+    mod paper;
+    mod quorum;
+    mod retries;
+    mod ring_change;
+    mod siblings;
+    mod slow;
+    mod tombstone_gc;
+    mod wildcard_bind;
+}
+
+mod collections {
+    mod basics;
+    mod lengths;
+    mod long_collections;
+    mod paged_collections;
+    mod repaired_collections;
+}
+
+mod storage {
+    mod bit_rot;
+    mod crash_recovery;
+    mod disk;
+    mod full_disk;
+    mod large;
+    mod memory;
+    mod overload;
+}
+
+mod node {
+    mod admin;
+    mod dev_cluster;
+    mod limits;
+    mod protection;
+    mod running;
+    mod secrets;
+    mod tls;
+    mod tls_files;
+}

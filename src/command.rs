@@ -7,7 +7,7 @@
 //! # Contract
 //! - A handler is `fn(&mut CommandContext, &[Bytes]) -> Step`; the first word is the command's name, and the number of words has
 //!   been held against the table's arity. It may change the session and the server, and never waits.
-//! - A handler may be called again for the same request ([`crate::message::operation::Outcome::Raced`]), so one whose
+//! - A handler may be called again for the same request ([`crate::dynamo::message::operation::Outcome::Raced`]), so one whose
 //!   first step asks for operations changes nothing else.
 //!
 //! It refuses to read sockets, to know nodes' addresses on the wire, and to decide quorums.
@@ -15,53 +15,43 @@
 pub mod step;
 pub mod failure;
 pub mod arguments;
-mod run;
-mod data;
-mod admin;
-mod observe;
+pub mod run;
+pub mod string;
+pub mod generic;
+pub mod collection;
+pub mod dynamis;
+pub mod admin;
+pub mod observe;
 pub mod acl;
 pub mod connection;
 pub mod cluster;
 pub mod table;
 pub mod handlers;
 
-pub use admin::{
-    command_info, config, debug, flush, function, lolwut, maxclients, module, save, server, shutdown, swapdb,
-};
-pub use data::{
-    bits, collection, counters, dump, dynamis, expiry, keys, lcs, long_double, members, object, scan, strings,
-    substrings, transfer,
-};
-pub use observe::{
-    background, info, keyspace_events, latency, memory, metrics, monitor, observers, phases, process, rate, redact,
-    slowlog, stats,
-};
-pub use run::{batch, scheduler, timings, watch_guard};
-
-use crate::allowance::Allowance;
 use crate::config::Config;
 use crate::coordinator::Coordinator;
-use crate::env::{Instant, random_bytes};
-use crate::key::{KEY_BYTES_MAX, StorageKey};
-use crate::message::operation::{Act, Failure, Operation};
+use crate::domain::allowance::Allowance;
+use crate::domain::key::{KEY_BYTES_MAX, StorageKey};
+use crate::dynamo::message::operation::{Act, Failure, Operation};
 use crate::resp::reply::Reply;
+use crate::runtime::env::{Instant, random_bytes};
+use crate::runtime::tls::Tls;
 use crate::session::Session;
 use crate::session::clients::Clients;
 use crate::session::pause::Pause;
-use crate::tls::Tls;
 use acl::users::Users;
+use admin::save::saves::Saves;
+use admin::shutdown::signal::Shutdown;
 use arc_swap::ArcSwap;
-use background::Paces;
 use bytes::Bytes;
 use cluster::cluster_map::{ClusterMap, ClusterMapCache};
-use info::lifetimes::Lifetimes;
-use latency::events::Events;
+use observe::background::Paces;
+use observe::info::lifetimes::Lifetimes;
+use observe::latency::events::Events;
+use observe::rate::Rates;
+use observe::slowlog::log::SlowLog;
+use observe::stats::Stats;
 use parking_lot::Mutex;
-use rate::Rates;
-use save::saves::Saves;
-use shutdown::signal::Shutdown;
-use slowlog::log::SlowLog;
-use stats::Stats;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -95,7 +85,7 @@ pub struct Server {
     /// What was counted.
     pub stats: Stats,
     /// Which keyspace events are published.
-    pub keyspace_events: keyspace_events::Switch,
+    pub keyspace_events: observe::keyspace_events::Switch,
     /// The commands that took long.
     pub slow_log: Mutex<SlowLog>,
     /// What took long, by event.
@@ -132,7 +122,7 @@ impl Server {
     /// Keeps an eye on how much is happening, and on what the cluster view's clients are told: what this node leads meanwhile
     /// must be known even if nobody asks it just then. For ever.
     pub async fn watch_rates(self: Arc<Self>) {
-        let mut ticks = tokio::time::interval(rate::SAMPLE_EVERY);
+        let mut ticks = tokio::time::interval(observe::rate::SAMPLE_EVERY);
         for tick in 0_u64.. {
             ticks.tick().await;
             self.rates.sample(&self.stats);
@@ -163,12 +153,12 @@ impl Server {
             tls,
             cluster_maps: ClusterMapCache::default(),
             pause: Pause::default(),
-            keyspace_events: keyspace_events::Switch::default(),
+            keyspace_events: observe::keyspace_events::Switch::default(),
             stats: Stats::new(table::table().entries.len()),
             slow_log: Mutex::default(),
             events: Mutex::default(),
             started: Instant::now(),
-            startup_bytes: process::resident_bytes(),
+            startup_bytes: observe::process::resident_bytes(),
             rates: Rates::default(),
             paces: Mutex::default(),
             lifetimes: Arc::default(),

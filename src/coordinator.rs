@@ -7,7 +7,7 @@
 //!   commands of a connection are.
 //! - A node that is no home of a key forwards a write, once; the receiver never forwards again. Reads it counts itself: each
 //!   home gets one frame with all of a batch. It forwards a read that follows such a write, or finds a long value
-//!   ([`Refusal::Long`](crate::message::data::Refusal::Long)), or not enough homes within its reach.
+//!   ([`Refusal::Long`](crate::dynamo::message::data::Refusal::Long)), or not enough homes within its reach.
 //! - Where any home will do, a read asks one that gets a frame from here anyway.
 //! - Every rule of counting is in `quorum`, every rule of merging in `object`; here are only hands and feet.
 //! - Large batches take turns ([`large_write_limiter`]): many at once are slowed down, not failed.
@@ -16,39 +16,37 @@
 //! # What it refuses to do
 //! No isolation across keys, and no retry of a write that may have been applied.
 
-mod request;
+pub mod request;
 pub mod peer_service;
 pub mod expiry_events;
 pub mod explain;
 pub mod pubsub;
 pub mod scan;
 
-pub use request::{acks, fast_path, hedge_timer, oversized, ration, waits};
-
-use crate::admission::Lane;
-use crate::key::StorageKey;
-use crate::key::databases::Databases;
+use crate::domain::key::StorageKey;
+use crate::domain::key::databases::Databases;
+use crate::domain::object::Object;
+use crate::domain::policy::Policy;
+use crate::dynamo::message::operation::Failure;
 use crate::membership::registers::SharedRegisters;
 use crate::membership::view::{self, View};
 use crate::membership::{Membership, NotDone};
-use crate::memory::Memory;
-use crate::message::operation::Failure;
-use crate::object::Object;
 use crate::peer::outbox::Size;
-use crate::policy::Policy;
 use crate::repair::stability::StabilityDriver;
 use crate::replica::Replica;
-use crate::striped::StripedCounter;
-use acks::AckLog;
+use crate::runtime::memory_budget::Memory;
+use crate::runtime::memory_budget::policy::Lane;
+use crate::util::striped::StripedCounter;
 use arc_swap::Guard;
-use hedge_timer::HedgeTimer;
 use parking_lot::ReentrantMutex;
 use pubsub::Subscribers;
-use ration::Ration;
+use request::acks::AckLog;
 use request::catch_up::CatchUps;
+use request::hedge_timer::HedgeTimer;
 use request::large_write_limiter::LargeWriteLimiter;
 use request::last_coordinators::LastCoordinators;
 use request::overdue::Overdue;
+use request::ration::Ration;
 use scan::local_scans::LocalScans;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -90,7 +88,7 @@ pub struct Asker<'a> {
     pub acks: Option<&'a AckLog>,
     /// What it may keep of large values; `None`: all of them, uncounted.
     pub ration: Option<&'a Arc<Ration>>,
-    /// Whether what it reads may come [undecoded](crate::message::operation::Outcome::Packed).
+    /// Whether what it reads may come [undecoded](crate::dynamo::message::operation::Outcome::Packed).
     pub takes_packed: bool,
 }
 
@@ -226,7 +224,7 @@ impl Coordinator {
         view.nodes.iter().filter(lacks).map(|node| format!("{}:{}", node.host, node.port)).collect()
     }
 
-    /// Whether a command that reads some members of a key's collection is to be [asked](crate::message::operation::Act::Ask) for its answer: the
+    /// Whether a command that reads some members of a key's collection is to be [asked](crate::dynamo::message::operation::Act::Ask) for its answer: the
     /// collection is long, or lies elsewhere.
     pub fn asks(&self, key: &StorageKey) -> bool {
         let view = self.glance();

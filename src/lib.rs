@@ -7,7 +7,7 @@
 //!
 //! # The map
 //!
-//! Modules are listed bottom-up. **A module names only modules listed above it**; `compat-tests/layers.rs` holds that.
+//! Modules are listed bottom-up. **A module names only modules listed above it**; `compat-tests/checks/layers.rs` holds that.
 //!
 //! ```text
 //! process   node                                        assemble, start, stop
@@ -31,44 +31,15 @@
 //! operations, `coordinator` runs a `quorum` machine for each operation, `replica` stamps and stores the local copy
 //! through `storage`, `peer` carries the object to the other homes, and the reply goes back up.
 
-pub mod codec;
-pub mod glob;
-pub mod striped;
-pub mod histogram;
-pub mod ranked_map;
-pub mod prefetch;
+pub mod util;
 pub mod config;
+pub mod domain;
+pub mod dynamo;
 
-pub mod mutation;
-pub mod allowance;
-pub mod key;
-pub mod causality;
-pub mod policy;
-pub mod collection;
-pub mod object;
-pub mod ring;
-pub mod configuration;
-
-pub mod merkle;
-pub mod message;
-pub mod gossip;
-pub mod quorum;
-pub mod scan;
-pub mod handoff;
-pub mod rate_limit;
-pub mod admission;
-pub mod stability;
-pub mod transfer;
-pub mod slot_owners;
-pub mod expiry_events;
-
-pub mod env;
-pub mod tls;
-pub mod memory;
+pub mod runtime;
 pub mod storage;
 pub mod peer;
 
-pub mod throttle;
 pub mod replica;
 pub mod membership;
 pub mod repair;

@@ -1,10 +1,10 @@
 //! `dynamis-server [CONFIG.toml] [--key value …]`: one node, or with `--dev-cluster N` a few of them to try things out.
 
 use dynamis::config::load::{self, Asked, Loaded};
-use dynamis::memory::sizes::Sizes;
 use dynamis::node::logging::LogHandle;
 use dynamis::node::threads::Threads;
 use dynamis::node::{Node, StartError, dev_cluster, hidden_flags, logging, notify, watch};
+use dynamis::runtime::memory_budget::sizes::Sizes;
 use std::ffi::OsString;
 use std::io::Write;
 use std::os::unix::process::CommandExt;

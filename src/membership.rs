@@ -3,9 +3,9 @@
 //!
 //! # Contract
 //! - [`Membership::view`] is cheap, never blocks, and consistent in itself. Indexes of [`View::nodes`] are
-//!   those of [`Ring::members`](crate::ring::Ring::members).
+//!   those of [`Ring::members`](crate::domain::ring::Ring::members).
 //! - [`Membership::start`] takes what was saved in an earlier incarnation. With it, the node is at once what it was. Without, it
-//!   looks for its cluster (see [`bootstrap`](crate::gossip::bootstrap)) until [`Membership::formed`] returns; up to then the
+//!   looks for its cluster (see [`bootstrap`](crate::dynamo::gossip::bootstrap)) until [`Membership::formed`] returns; up to then the
 //!   view shows the node alone, nothing may be served from it, and whoever asks to join is told to ask again.
 //! - [`Membership::handle`] takes the control messages of other nodes.
 //! - [`Membership::announce`] says something else of where this node is to be found, to all members.
@@ -40,17 +40,17 @@ pub mod registers;
 #[cfg(test)]
 mod tests;
 
-use crate::causality::NodeId;
-use crate::configuration::Quorums;
-use crate::gossip::detector;
-use crate::gossip::state::StateError;
-use crate::key::databases::Shown;
-use crate::key::{DATABASES, Partitions};
-use crate::message::change::{Ballot, Progress, Proposal, VoteAnswer, VoteRequest};
-use crate::message::control::{Control, JoinRequest, Reached, Refusal};
-use crate::object::flush::FlushVectors;
+use crate::domain::causality::NodeId;
+use crate::domain::key::databases::Shown;
+use crate::domain::key::{DATABASES, Partitions};
+use crate::domain::object::flush::FlushVectors;
+use crate::domain::policy::Policy;
+use crate::domain::ring_config::Quorums;
+use crate::dynamo::gossip::detector;
+use crate::dynamo::gossip::state::StateError;
+use crate::dynamo::message::change::{Ballot, Progress, Proposal, VoteAnswer, VoteRequest};
+use crate::dynamo::message::control::{Control, JoinRequest, Reached, Refusal};
 use crate::peer::settings::PeerSettings;
-use crate::policy::Policy;
 use crate::replica::clock::{NodeClock, wall_ms};
 use announced_address::AnnouncedAddress;
 use arc_swap::{ArcSwap, Guard};

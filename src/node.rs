@@ -20,14 +20,14 @@ pub mod threads;
 pub mod watch;
 
 use crate::command::Server;
-use crate::configuration::Phase;
 use crate::coordinator::Coordinator;
-use crate::env::spawn_blocking;
+#[cfg(feature = "simulation")]
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::ring_config::Phase;
 use crate::membership::Membership;
 use crate::membership::view::View;
-#[cfg(feature = "simulation")]
-use crate::mutation::{Mutation, is_broken};
 use crate::replica::Replica;
+use crate::runtime::env::spawn_blocking;
 use crate::server::ClientServer;
 use crate::storage::data_dir::DataDir;
 use crate::storage::data_dir::checksummed_file::FileError;

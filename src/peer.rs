@@ -13,7 +13,7 @@
 //! - Where there is a secret, all that follows carries a MAC ([`seal`]); with `tls-cluster` it goes by TLS instead.
 //! - Every call ends exactly once: an answer, `NotSent`, `Lost` or `Late`.
 //! - Every buffer is bounded ([`Limits`](settings::Limits)); memory is reserved for bytes that came, not for bytes promised. All long
-//!   frames together wait for [`Memory`](crate::memory::Memory).
+//!   frames together wait for [`Memory`](crate::runtime::memory_budget::Memory).
 //!
 //! # What it refuses to do
 //! It does not know what a body means, and never sends a call twice. Without TLS whoever sees the packets can read them.

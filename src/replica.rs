@@ -12,7 +12,7 @@
 
 pub mod separated_values;
 pub mod gc;
-mod summary;
+pub mod summary;
 pub mod clock;
 mod rebuild;
 pub mod damage;
@@ -28,41 +28,39 @@ pub mod strays;
 pub mod write;
 mod write_back;
 
-pub use summary::{backfill, count, expired, expiry_estimate, merkle_trees, slot_counter};
-
 #[cfg(test)]
 pub(crate) mod tests;
 
-use crate::causality::{Hlc, NodeTag};
-use crate::codec::Damaged;
-use crate::collection::Judge;
-use crate::key::StorageKey;
-use crate::merkle::tree::Run;
-use crate::message::data::Refusal;
-use crate::message::operation::Act;
-use crate::object::Object;
-use crate::storage::batch::Batch;
+use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::collection::Judge;
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::dynamo::merkle::tree::Run;
+use crate::dynamo::message::data::Refusal;
+use crate::dynamo::message::operation::Act;
+use crate::runtime::throttle::RepairThrottle;
+use crate::storage::commit::batch::Batch;
+use crate::storage::commit::store::{Committed, Done, Store};
 use crate::storage::engine::Pending;
 use crate::storage::error::StorageError;
-use crate::storage::store::{Committed, Done, Store};
-use crate::throttle::RepairThrottle;
-use backfill::Backfill;
+use crate::util::codec::Damaged;
 use clock::NodeClock;
 use damage::Suspects;
-use expired::ExpiredKeys;
 use flush::Flushes;
 use gc::candidates::GcCandidates;
 use gc::in_flight::InFlightEpochs;
 use hints::Hints;
 use index_loader::IndexLoader;
-use merkle_trees::Trees;
 use rebuild::Rebuild;
 use repair_lock::RepairLock;
 use separated_values::DamagedValues;
-use slot_counter::SlotCounters;
 use smallvec::SmallVec;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use summary::backfill::Backfill;
+use summary::expired::ExpiredKeys;
+use summary::merkle_trees::Trees;
+use summary::slot_counter::SlotCounters;
 use write::merge::SlowMerges;
 
 /// What this node did with its copies since it started.
@@ -211,7 +209,7 @@ impl Replica {
     }
 
     /// The highest GC watermark this node has written down: everything at or below it is on the disks of all homes
-    /// ([`crate::stability`]).
+    /// ([`crate::dynamo::stability`]).
     pub fn gc_watermark(&self) -> Hlc {
         Hlc(self.gc_watermark.load(Ordering::Acquire))
     }
@@ -252,7 +250,7 @@ impl Replica {
         Hlc(self.gc_watermark_max.load(Ordering::Acquire)).max(self.gc_watermark())
     }
 
-    /// No GC watermark of any home is higher ([`crate::stability::StabilityTracker::cluster_watermark_max`]).
+    /// No GC watermark of any home is higher ([`crate::dynamo::stability::StabilityTracker::cluster_watermark_max`]).
     pub fn raise_gc_watermark_max(&self, gc_watermark: Hlc) {
         self.gc_watermark_max.fetch_max(gc_watermark.0, Ordering::AcqRel);
     }

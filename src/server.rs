@@ -7,7 +7,7 @@
 //! - At a port for TLS a client counts from before its handshake, which may take [`HANDSHAKE_MAX`].
 //! - [`ClientServer::stop`] takes no one new, lets batches that run finish for at most [`STOP_PATIENCE`], then closes what is left.
 //!
-//! It refuses to know commands: requests go to [`crate::command::batch`].
+//! It refuses to know commands: requests go to [`crate::command::run::batch`].
 
 pub mod admin;
 pub mod connection;
@@ -18,12 +18,12 @@ mod progress;
 use crate::command::Server;
 use crate::command::acl::users::Users;
 use crate::config::Config;
-use crate::env::net::{self, Keepalive, TcpListener, TcpStream};
-use crate::env::{wall_ms, yield_to_ready};
 use crate::resp::reply::Reply;
+use crate::runtime::env::net::{self, Keepalive, TcpListener, TcpStream};
+use crate::runtime::env::{wall_ms, yield_to_ready};
+use crate::runtime::tls::stream::Stream;
 use crate::session::client::Client;
 use crate::session::{PortKind, Session};
-use crate::tls::stream::Stream;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -16,10 +16,10 @@ pub mod clients;
 pub mod pause;
 pub mod transaction;
 
-use crate::coordinator::acks::AckLog;
-use crate::coordinator::ration::Ration;
-use crate::key::StorageKey;
-use crate::key::databases::Databases;
+use crate::coordinator::request::acks::AckLog;
+use crate::coordinator::request::ration::Ration;
+use crate::domain::key::StorageKey;
+use crate::domain::key::databases::Databases;
 use crate::resp::encode::Protocol;
 use client::NO_TRANSACTION;
 use clients::Entry;
@@ -34,7 +34,7 @@ use user::User;
 pub struct Scope {
     /// What the indexes mean to the command.
     pub databases: Databases,
-    /// Redis's SELECT index, below [`crate::key::DATABASES`].
+    /// Redis's SELECT index, below [`crate::domain::key::DATABASES`].
     pub database: u8,
     /// R for plain commands (`DYN.QUORUM`); `None`: the database's.
     pub r: Option<u8>,

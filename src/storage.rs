@@ -13,7 +13,7 @@
 //! - [`open`](mod@open): puts them together and says in what condition the directory was found.
 //!
 //! # Contract
-//! - What was answered [`Committed`](store::Committed) has left user space; with `durable` it has been fsynced.
+//! - What was answered [`Committed`](commit::store::Committed) has left user space; with `durable` it has been fsynced.
 //! - Per key, what is committed last is what was changed last.
 //! - A disk that forgot something it had fsynced is noticed at open (`truncated`), as far as commit ids can tell.
 //! - Below the floor of free space, and after a disk error, edits are refused and reads go on, until there is room again and
@@ -24,7 +24,7 @@
 //! into a record for two things, where its large values are, and what pages and deltas make of it; telling a damaged record from a sound one is the business of whoever
 //! encodes it.
 
-mod commit;
+pub mod commit;
 pub mod error;
 pub mod key_value;
 mod uncached_file;
@@ -39,5 +39,3 @@ pub mod data_dir;
 pub mod reopen;
 pub mod stats;
 pub mod open;
-
-pub use commit::{batch, deltas, recovery, store};

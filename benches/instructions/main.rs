@@ -14,17 +14,17 @@
 mod inputs;
 
 use bytes::{Bytes, BytesMut};
-use dynamis::causality::{Context, Hlc};
-use dynamis::codec::body::Body;
-use dynamis::key::StorageKey;
-use dynamis::message::data::{Requests, read_requests};
-use dynamis::object::Object;
-use dynamis::object::digest::Digest;
-use dynamis::object::record::Record;
+use dynamis::domain::causality::{Context, Hlc};
+use dynamis::domain::key::StorageKey;
+use dynamis::domain::object::Object;
+use dynamis::domain::object::digest::Digest;
+use dynamis::domain::object::record::Record;
+use dynamis::domain::policy::Conflict;
+use dynamis::dynamo::message::data::{Requests, read_requests};
+use dynamis::dynamo::quorum::{get, put};
 use dynamis::peer::frame::{Frame, FrameReader, Kind, encode_into};
-use dynamis::policy::Conflict;
-use dynamis::quorum::{get, put};
 use dynamis::resp::request_parser::{Limits, RequestParser};
+use dynamis::util::codec::body::Body;
 use gungraun::prelude::*;
 use inputs::{PIPELINE, candidates, gets, key, keys, plain, sibling, siblings};
 use std::hint::black_box;

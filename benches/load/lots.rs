@@ -4,7 +4,7 @@
 //! connections then ask for keys of these slots only, as the cluster clients of Redis do.
 
 use crate::batch::key;
-use dynamis::key::{SLOTS, slot};
+use dynamis::domain::key::{SLOTS, slot};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;

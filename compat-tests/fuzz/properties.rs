@@ -5,20 +5,20 @@
 #![allow(dead_code, reason = "each fuzz target uses one of them")]
 
 use bytes::{Bytes, BytesMut};
-use dynamis::causality::token;
-use dynamis::codec;
 use dynamis::command::acl::rules::{Manner, Unknown, describe, read};
-use dynamis::command::dump::payload;
-use dynamis::gossip::registers::Registers;
-use dynamis::gossip::state::ClusterState;
-use dynamis::message::control::Control;
-use dynamis::message::{data, forward, reconcile};
-use dynamis::object::Object;
-use dynamis::object::record::Record;
+use dynamis::command::generic::dump::payload;
+use dynamis::domain::causality::token;
+use dynamis::domain::object::Object;
+use dynamis::domain::object::record::Record;
+use dynamis::dynamo::gossip::registers::Registers;
+use dynamis::dynamo::gossip::state::ClusterState;
+use dynamis::dynamo::message::control::Control;
+use dynamis::dynamo::message::{data, forward, reconcile};
 use dynamis::peer::frame::FrameReader;
 use dynamis::peer::seal::Opener;
 use dynamis::resp::request::Request;
 use dynamis::resp::request_parser::{Limits, RequestParser};
+use dynamis::util::codec;
 
 /// The longest frame that is taken here.
 const FRAME_BYTES_MAX: usize = 1 << 20;

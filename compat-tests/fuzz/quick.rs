@@ -6,17 +6,17 @@
 mod properties;
 
 use bytes::{Bytes, BytesMut};
-use dynamis::causality::{Actor, Context, Dot, Hlc, NodeId, NodeTag, token};
-use dynamis::command::dump::payload;
-use dynamis::gossip::registers::Registers;
-use dynamis::gossip::state::ClusterState;
-use dynamis::key::Partitions;
-use dynamis::message::control::{Announced, Control, JoinRequest, Reached, Summary};
-use dynamis::object::record::Record;
-use dynamis::object::value::Held;
-use dynamis::object::{Object, Sibling};
+use dynamis::command::generic::dump::payload;
+use dynamis::domain::causality::{Actor, Context, Dot, Hlc, NodeId, NodeTag, token};
+use dynamis::domain::key::Partitions;
+use dynamis::domain::object::record::Record;
+use dynamis::domain::object::value::Held;
+use dynamis::domain::object::{Object, Sibling};
+use dynamis::domain::policy::{Conflict, Policy};
+use dynamis::dynamo::gossip::registers::Registers;
+use dynamis::dynamo::gossip::state::ClusterState;
+use dynamis::dynamo::message::control::{Announced, Control, JoinRequest, Reached, Summary};
 use dynamis::peer::frame::{Kind, encode_into};
-use dynamis::policy::{Conflict, Policy};
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -6,12 +6,12 @@
 
 use crate::clients::{History, Outcome, Written};
 use crate::machine::Machine;
-use dynamis::causality::{Dot, token};
-use dynamis::configuration::Phase;
 use dynamis::coordinator::Coordinator;
-use dynamis::env::simulation::{Minted, all_minted};
-use dynamis::key::StorageKey;
-use dynamis::object::Object;
+use dynamis::domain::causality::{Dot, token};
+use dynamis::domain::key::StorageKey;
+use dynamis::domain::object::Object;
+use dynamis::domain::ring_config::Phase;
+use dynamis::runtime::env::simulation::{Minted, all_minted};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;

@@ -5,7 +5,7 @@ use crate::histories::{History, three};
 use crate::resp::Reply;
 use crate::run::Run;
 use Step::{Ask, Cut, Heal, Pass, Shows, Start, Stop};
-use dynamis::mutation::Mutation;
+use dynamis::domain::fault_injection::Mutation;
 
 const A: usize = 0;
 const B: usize = 1;

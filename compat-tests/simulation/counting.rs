@@ -4,8 +4,8 @@
 //! was acknowledged and what was sent, and what was refused is not in it.
 
 use crate::clients::Outcome;
-use dynamis::key::StorageKey;
-use dynamis::object::Object;
+use dynamis::domain::key::StorageKey;
+use dynamis::domain::object::Object;
 use std::collections::BTreeMap;
 
 /// Counters in a run that counts.

@@ -4,9 +4,9 @@
 //! out, and what was taken out never comes back, however late a copy of it turns up.
 
 use crate::clients::Outcome;
-use dynamis::collection::Held;
-use dynamis::key::StorageKey;
-use dynamis::object::Object;
+use dynamis::domain::collection::Held;
+use dynamis::domain::key::StorageKey;
+use dynamis::domain::object::Object;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Sets in a run that gathers.

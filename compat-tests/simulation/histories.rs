@@ -3,8 +3,8 @@
 use crate::faults::{End, Fault, Plan};
 use crate::resp::Reply;
 use crate::run::Run;
-use dynamis::env::simulation;
-use dynamis::mutation::{Mutation, mutate};
+use dynamis::domain::fault_injection::{Mutation, mutate};
+use dynamis::runtime::env::simulation;
 
 /// A history. An error tells which promise was broken.
 pub type History = fn() -> Result<(), String>;

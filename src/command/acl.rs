@@ -17,13 +17,14 @@ mod unsupported;
 pub mod users;
 
 use super::arguments::{integer, is};
+use super::observe::keyspace_events;
 use super::step::Step;
 use super::table::{Found, find, table};
-use super::{CommandContext, Server, done, failure, help_lines, keyspace_events, text};
-use crate::env::{random_bytes, spawn_blocking};
-use crate::gossip::registers::Registers;
+use super::{CommandContext, Server, done, failure, help_lines, text};
+use crate::dynamo::gossip::registers::Registers;
 use crate::peer::handshake::KNOWS_REGISTERS;
 use crate::resp::reply::Reply;
+use crate::runtime::env::{random_bytes, spawn_blocking};
 use crate::session::user::{DEFAULT_USER, Rules, Selector, User};
 use bytes::Bytes;
 use check::Denied;

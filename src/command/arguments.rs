@@ -8,11 +8,11 @@ pub mod double;
 pub mod scan;
 pub mod target;
 
-use crate::key::DATABASES;
+use crate::domain::key::DATABASES;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
-pub use crate::codec::integer::parse_integer;
+pub use crate::util::codec::integer::parse_integer;
 
 /// `ERR syntax error`
 pub fn syntax_error() -> Reply {

@@ -13,10 +13,10 @@
 //!
 //! A failed read changed nothing and therefore never says `NOQUORUM`. No text contains a line break.
 
-use crate::coordinator::oversized::SENT_BYTES_MAX;
-use crate::key::KeyTooLong;
+use crate::coordinator::request::oversized::SENT_BYTES_MAX;
+use crate::domain::key::KeyTooLong;
+use crate::dynamo::message::operation::Failure;
 use crate::membership::NotDone;
-use crate::message::operation::Failure;
 use crate::replica::write::edit::{TOO_DEEP, too_long};
 use crate::resp::reply::Reply;
 

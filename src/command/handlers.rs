@@ -2,20 +2,21 @@
 //!
 //! Contract: every command that can be run stands here once, by its whole name (`client|id`), and nothing else does.
 
+use super::admin::{command_info, config, debug, flush, function, lolwut, module, save, server, shutdown, swapdb};
+use super::generic::{dump, expiry, keys, object, rename, scan};
+use super::observe::{background, info, latency, memory, monitor, slowlog};
+use super::run::collection;
 use super::step::Step;
+use super::string::{bits, counters, lcs, strings, substrings};
 use super::table::{EVALUATED, Entry, table};
-use super::{
-    CommandContext, acl, background, bits, cluster, command_info, config, connection, counters, debug, dump, dynamis,
-    expiry, flush, function, info, keys, latency, lcs, lolwut, members, memory, module, monitor, object, save, scan,
-    server, shutdown, slowlog, strings, substrings, swapdb, transfer,
-};
+use super::{CommandContext, acl, cluster, connection, dynamis};
 use bytes::Bytes;
 use std::sync::LazyLock;
 
 /// Runs a command. The first word is its name.
 pub type Handler = for<'a, 'b, 'c> fn(&'a mut CommandContext<'b>, &'c [Bytes]) -> Step;
 
-/// Those of the commands on collections are missing: [`members::run`] runs them all.
+/// Those of the commands on collections are missing: [`collection::run`] runs them all.
 const HANDLERS: &[(&str, Handler)] = &[
     // strings
     ("get", strings::get),
@@ -72,10 +73,10 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("randomkey", scan::randomkey),
     ("dbsize", scan::dbsize),
     // transfer
-    ("rename", transfer::rename),
-    ("renamenx", transfer::renamenx),
-    ("copy", transfer::copy),
-    ("move", transfer::move_to),
+    ("rename", rename::rename),
+    ("renamenx", rename::renamenx),
+    ("copy", rename::copy),
+    ("move", rename::move_to),
     ("swapdb", swapdb::swapdb),
     // dump
     ("object|encoding", object::encoding),
@@ -260,7 +261,7 @@ static BY_NUMBER: LazyLock<Vec<Option<Handler>>> = LazyLock::new(|| {
         }
     };
     HANDLERS.iter().for_each(|(name, handler)| bind(name, *handler));
-    EVALUATED.iter().copied().flatten().for_each(|command| bind(command.name, members::run));
+    EVALUATED.iter().copied().flatten().for_each(|command| bind(command.name, collection::run));
     handlers
 });
 

@@ -6,3 +6,4 @@ pub mod timings;
 pub mod scheduler;
 pub mod watch_guard;
 pub mod batch;
+pub mod collection;

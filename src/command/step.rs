@@ -1,7 +1,7 @@
 //! A command as a state machine: it answers, or it says what it must read or write first, and how it goes on.
 
-use crate::allowance::{Claim, Refused};
-use crate::message::operation::{Operation, Outcome};
+use crate::domain::allowance::{Claim, Refused};
+use crate::dynamo::message::operation::{Operation, Outcome};
 use crate::resp::reply::Reply;
 use smallvec::SmallVec;
 use std::future::Future;
@@ -18,7 +18,7 @@ pub enum Step {
     /// It is done.
     Reply(Reply),
     /// Run these operations, then go on with their outcomes. Whatever keys the command may touch later, its first such step
-    /// names ([`super::scheduler`]). An [`Outcome::Raced`] reaches no [`Then`] but
+    /// names ([`super::run::scheduler`]). An [`Outcome::Raced`] reaches no [`Then`] but
     /// [`Then::Committed`]: the runner starts the whole command again instead.
     Ask(Operations, Then),
     /// Something of the whole cluster or of time (WAIT, DBSIZE, DYN.EXPLAIN …). Runs after all earlier commands of the
@@ -50,7 +50,7 @@ pub type Waiting = Pin<Box<dyn Future<Output = Reply> + Send>>;
 
 /// How a command goes on. The number is the coordinator's wall clock in Unix milliseconds, one reading for the round.
 ///
-/// One that answers cannot ask again: by that [`super::scheduler`] knows a command's last step when it sees it, and lets what
+/// One that answers cannot ask again: by that [`super::run::scheduler`] knows a command's last step when it sees it, and lets what
 /// comes after it go along. What may go on keeps the keys of its first step to itself until it is done.
 pub enum Then {
     /// Answers, without anything to remember: no allocation on the hot path.

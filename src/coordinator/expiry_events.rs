@@ -1,18 +1,18 @@
 //! Says that keys have expired: looks for them among this node's copies, and publishes what falls to this node.
 //!
 //! # Contract
-//! - Which home says it is decided by [`crate::expiry_events`]: the first that can be reached.
+//! - Which home says it is decided by [`crate::dynamo::expiry_events`]: the first that can be reached.
 //! - What has expired here alone is not said: R homes are asked first, since the expiry may have been put off elsewhere.
 //! - It runs only while somebody wants to know, and rests as long as it works.
 
 use super::Coordinator;
-use super::acks::AckLog;
+use super::request::acks::AckLog;
 use super::request::route::first_home;
-use crate::expiry_events::{Expiry, ExpiryEvents};
-use crate::key::StorageKey;
-use crate::message::keys::State;
-use crate::message::operation::{Act, Operation, Outcome};
-use crate::object::value::Head;
+use crate::domain::key::StorageKey;
+use crate::domain::object::value::Head;
+use crate::dynamo::expiry_events::{Expiry, ExpiryEvents};
+use crate::dynamo::message::keys::State;
+use crate::dynamo::message::operation::{Act, Operation, Outcome};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};

@@ -3,10 +3,10 @@
 use super::Coordinator;
 use super::request::evidence::Evidence;
 use super::request::route;
-use crate::key::StorageKey;
-use crate::message::data::{Answer, Requests, read_answers};
-use crate::object::Object;
-use crate::object::digest::Digest;
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::domain::object::digest::Digest;
+use crate::dynamo::message::data::{Answer, Requests, read_answers};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;

@@ -9,7 +9,7 @@
 //! - A member that does not answer within `request-timeout-ms` counts no receivers. The message itself waits for nothing.
 
 use super::Coordinator;
-use crate::message::publish::{Published, Subscribed, Survey, read_surveyed};
+use crate::dynamo::message::publish::{Published, Subscribed, Survey, read_surveyed};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::future::Future;

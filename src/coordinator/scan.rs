@@ -1,4 +1,4 @@
-//! Drives a scan over all keys of a database ([`crate::scan`]).
+//! Drives a scan over all keys of a database ([`crate::dynamo::scan`]).
 //!
 //! # Contract
 //! - [`Scan::step`] asks about the next few partitions and gives the live keys of as much of them as all who were asked have
@@ -12,19 +12,19 @@ pub mod all_keys;
 pub(super) mod local_scans;
 mod range_quorum;
 
-use super::ration::Ration;
+use super::request::ration::Ration;
 use super::request::route::Forwarding;
 use super::{Asker, Coordinator};
-use crate::admission::Lane;
-use crate::key::StorageKey;
+use crate::domain::key::StorageKey;
+use crate::dynamo::message::keys::{KeysPage, KeysRequest};
+use crate::dynamo::message::operation::{Act, Failure, Operation, Outcome};
+use crate::dynamo::scan::Position;
+use crate::dynamo::scan::merge::{Found, Merged, NodePage, merge};
+use crate::dynamo::scan::page::PAGE_KEYS;
+use crate::dynamo::scan::range_quorum::Question;
+use crate::dynamo::scan::slot_ranges::{PartitionRange, SlotRanges, joined};
 use crate::membership::view::View;
-use crate::message::keys::{KeysPage, KeysRequest};
-use crate::message::operation::{Act, Failure, Operation, Outcome};
-use crate::scan::Position;
-use crate::scan::merge::{Found, Merged, NodePage, merge};
-use crate::scan::page::PAGE_KEYS;
-use crate::scan::range_quorum::Question;
-use crate::scan::slot_ranges::{PartitionRange, SlotRanges, joined};
+use crate::runtime::memory_budget::policy::Lane;
 use range_quorum::{policy, slots, survey};
 use std::sync::Arc;
 use std::time::Duration;

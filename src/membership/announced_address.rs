@@ -13,7 +13,7 @@
 use super::driver::Driver;
 use super::{Command, Membership, broadcast};
 use crate::config::Config;
-use crate::message::control::{Announced, JoinRequest, Refusal};
+use crate::dynamo::message::control::{Announced, JoinRequest, Refusal};
 use tokio::sync::oneshot;
 
 /// Where a node is to be found.

@@ -1,9 +1,9 @@
 //! Messages to many members that the driver does not wait for: state pushes, confirmations, surveys.
 
+use crate::dynamo::message::control::{Control, JoinRequest, Refusal, Summary};
 use crate::membership::long_question::LongQuestion;
 use crate::membership::peer_table::Peer;
 use crate::membership::{Answer, Command, Done, Membership, NotDone};
-use crate::message::control::{Control, JoinRequest, Refusal, Summary};
 use crate::peer::link::{CallError, Link};
 use crate::replica::clock::NodeClock;
 use std::sync::{Arc, Weak};

@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! - A configuration is saved here before it is acted on or told to anybody, and so is what this node votes.
-//! - Whatever [`crate::gossip::change`] says is due is proposed by one of the voters: the first that can be reached at once,
+//! - Whatever [`crate::dynamo::gossip::change`] says is due is proposed by one of the voters: the first that can be reached at once,
 //!   the next ones later, should it not have happened by then.
 //! - [`Membership::versions`] wakes after the view with that version can be seen.
 
@@ -13,13 +13,15 @@ use super::long_question::LongQuestion;
 use super::peer_table::Peer;
 use super::view::View;
 use super::{Command, Membership, broadcast};
-use crate::causality::NodeId;
-use crate::configuration::{Configuration, Phase};
-use crate::gossip::change::{self, Facts, Waiting};
-use crate::gossip::state::ClusterState;
-use crate::gossip::vote::{Acceptor, Counted, Proposer};
-use crate::message::change::{Ballot, ChangeReport, Progress, Proposal, TROUBLE_BYTES_MAX, VoteAnswer, VoteRequest};
-use crate::message::control::{Control, Refusal};
+use crate::domain::causality::NodeId;
+use crate::domain::ring_config::{Configuration, Phase};
+use crate::dynamo::gossip::change::{self, Facts, Waiting};
+use crate::dynamo::gossip::state::ClusterState;
+use crate::dynamo::gossip::vote::{Acceptor, Counted, Proposer};
+use crate::dynamo::message::change::{
+    Ballot, ChangeReport, Progress, Proposal, TROUBLE_BYTES_MAX, VoteAnswer, VoteRequest,
+};
+use crate::dynamo::message::control::{Control, Refusal};
 use crate::peer::handshake::KNOWS_CHANGES;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};

@@ -1,9 +1,9 @@
 //! Answers the control messages of other nodes: joins, state comparisons, pings, clock readings.
 
-use crate::causality::NodeId;
+use crate::domain::causality::NodeId;
+use crate::dynamo::message::control::{Control, JoinRequest, Patched, Refusal};
 use crate::membership::driver::Driver;
 use crate::membership::{Answer, broadcast};
-use crate::message::control::{Control, JoinRequest, Patched, Refusal};
 use crate::replica::clock::wall_ms;
 
 /// Answers a request that cannot be carried out; messages that want no answer get none.

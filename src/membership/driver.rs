@@ -1,17 +1,17 @@
 //! The membership driver: the one task that owns the cluster state, the failure detector and the links.
 
-use crate::causality::NodeId;
-use crate::env::{catch_panic, restart_on_panic};
-use crate::gossip::detector::{Detector, Effect};
-use crate::gossip::state::{ClusterState, NotMerged};
+use crate::domain::causality::NodeId;
+use crate::dynamo::gossip::detector::{Detector, Effect};
+use crate::dynamo::gossip::state::{ClusterState, NotMerged};
+use crate::dynamo::message::control::{Control, JoinRequest, Refusal};
 use crate::membership::change::Changes;
 use crate::membership::long_question::LongQuestion;
 use crate::membership::peer_table::{Peer, PeerTable};
 use crate::membership::seeds::SeedClient;
 use crate::membership::view::{Rings, View};
 use crate::membership::{Command, Done, Hooks, Membership, NotDone, Settings, StartError, broadcast};
-use crate::message::control::{Control, JoinRequest, Refusal};
 use crate::peer::own_address::OwnAddress;
+use crate::runtime::env::{catch_panic, restart_on_panic};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::BTreeSet;

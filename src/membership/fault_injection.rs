@@ -4,13 +4,13 @@ use super::Membership;
 use super::change::{ChangeStatus, Changes};
 use super::driver::Driver;
 use super::view::{Rings, View};
-use crate::causality::NodeId;
-use crate::configuration::wishes::Wishes;
-use crate::configuration::{Configuration, Phase};
-use crate::gossip::change::Waiting;
-use crate::gossip::state::ClusterState;
-use crate::message::change::{ChangeReport, Progress};
-use crate::mutation::{Mutation, is_broken};
+use crate::domain::causality::NodeId;
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::ring_config::wishes::Wishes;
+use crate::domain::ring_config::{Configuration, Phase};
+use crate::dynamo::gossip::change::Waiting;
+use crate::dynamo::gossip::state::ClusterState;
+use crate::dynamo::message::change::{ChangeReport, Progress};
 use std::sync::Arc;
 
 /// Whether the next configuration holds as soon as somebody proposes it.

@@ -14,7 +14,7 @@
 //! Everything that is read for each request is a single atomic access. Whoever asks a member something reports
 //! [`Health::answered`] or [`Health::late`], and once for each frame how long it took.
 
-use crate::quorum::latency::Latency;
+use crate::dynamo::quorum::latency::Latency;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;

@@ -3,11 +3,11 @@
 //! In a cluster of hundreds the state takes tens of kilobytes, and each step of a change goes to everybody. Who has the state that the
 //! step follows needs a few hundred bytes; who has another one, or runs an older release, is asked in full.
 
-use crate::codec::patch;
+use crate::dynamo::message::control::{Control, Patched};
 use crate::membership::broadcast::answer_to;
-use crate::message::control::{Control, Patched};
 use crate::peer::handshake::KNOWS_PATCHES;
 use crate::peer::link::Link;
+use crate::util::codec::patch;
 use bytes::Bytes;
 use std::time::Duration;
 

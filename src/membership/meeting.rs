@@ -8,9 +8,9 @@
 use super::driver::Driver;
 use super::seeds::SeedClient;
 use super::{Answer, Command, Done, Membership, NotDone};
-use crate::gossip::bootstrap::SeedAnswer;
-use crate::gossip::state::address;
-use crate::message::control::{Control, JoinRequest, Refusal};
+use crate::dynamo::gossip::bootstrap::SeedAnswer;
+use crate::dynamo::gossip::state::address;
+use crate::dynamo::message::control::{Control, JoinRequest, Refusal};
 use crate::peer::dial::{AskError, ask_address};
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -51,7 +51,7 @@ impl Driver {
 
     /// Whether this node can come to another cluster.
     fn is_fresh(&self) -> bool {
-        let is_alone = |state: &crate::gossip::state::ClusterState| {
+        let is_alone = |state: &crate::dynamo::gossip::state::ClusterState| {
             state.members.len() == 1 && state.configuration.as_ref().is_none_or(|known| known.removed.is_empty())
         };
         self.state.as_ref().is_none_or(is_alone) && !(self.hooks.holds_data)()

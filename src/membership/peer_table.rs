@@ -1,11 +1,11 @@
 //! The table of peers: one link and one health record for each other member, kept while the member keeps its address.
 
-use crate::causality::NodeId;
-use crate::configuration::Configuration;
-use crate::gossip::state::{ClusterState, Member};
+use crate::domain::causality::NodeId;
+use crate::domain::ring_config::Configuration;
+use crate::dynamo::gossip::state::{ClusterState, Member};
+use crate::dynamo::message::control::Control;
 use crate::membership::health::Health;
 use crate::membership::{Command, Membership};
-use crate::message::control::Control;
 use crate::peer::link::{Link, OnChange};
 use crate::peer::settings::PeerSettings;
 use crate::replica::clock::wall_ms;

@@ -1,4 +1,4 @@
-//! Shared registers between members: how [their texts](crate::gossip::registers) reach every node, and survive restarts.
+//! Shared registers between members: how [their texts](crate::dynamo::gossip::registers) reach every node, and survive restarts.
 //!
 //! # Contract
 //! - [`SharedRegisters::change`] is done when every member that can be reached has saved the change. One that cannot learns of
@@ -11,10 +11,10 @@
 
 use super::broadcast::ask;
 use super::{Membership, NotDone, Saving};
-use crate::causality::NodeId;
-use crate::gossip::registers::{Registers, RegistersError};
+use crate::domain::causality::NodeId;
+use crate::dynamo::gossip::registers::{Registers, RegistersError};
+use crate::dynamo::message::control::{Control, Refusal};
 use crate::membership::Answer;
-use crate::message::control::{Control, Refusal};
 use crate::peer::handshake::KNOWS_REGISTERS;
 use crate::peer::link::Link;
 use arc_swap::ArcSwap;

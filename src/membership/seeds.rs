@@ -1,11 +1,11 @@
 //! Asks the seeds: drives the [`Bootstrap`] machine, and finds the way back for a member whose peers have all moved.
 
-use crate::causality::NodeId;
-use crate::gossip::bootstrap::{Bootstrap, Effect, SeedAnswer};
-use crate::gossip::state::address;
+use crate::domain::causality::NodeId;
+use crate::dynamo::gossip::bootstrap::{Bootstrap, Effect, SeedAnswer};
+use crate::dynamo::gossip::state::address;
+use crate::dynamo::message::control::{Control, JoinRequest, PlaceRequest, Refusal};
 use crate::membership::announced_address::AnnouncedAddress;
 use crate::membership::{Command, Membership};
-use crate::message::control::{Control, JoinRequest, PlaceRequest, Refusal};
 use crate::peer::dial::{AskError, DialError, ask_address, identify};
 use crate::peer::handshake::{self, HandshakeError};
 use crate::peer::settings::PeerSettings;

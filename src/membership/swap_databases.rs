@@ -1,4 +1,4 @@
-//! SWAPDB over the whole cluster: one more entry in the replicated log ([`crate::gossip::swaps`]), shown once it is
+//! SWAPDB over the whole cluster: one more entry in the replicated log ([`crate::dynamo::gossip::swaps`]), shown once it is
 //! saved.
 //!
 //! # Contract
@@ -8,9 +8,9 @@
 
 use super::driver::Driver;
 use super::{Command, Done, Membership, NotDone};
-use crate::gossip::swaps::{Full, SWAPS_MAX};
-use crate::key::databases::Databases;
-use crate::message::control::Refusal;
+use crate::domain::key::databases::Databases;
+use crate::dynamo::gossip::swaps::{Full, SWAPS_MAX};
+use crate::dynamo::message::control::Refusal;
 use tokio::sync::oneshot;
 
 /// So many members that are waited for are named.

@@ -4,14 +4,14 @@ mod large_cluster;
 mod ring;
 
 use super::*;
-use crate::causality::Hlc;
-use crate::env::net::TcpListener;
-use crate::gossip::swaps::{PROMISE_EVERY, SWAPS_MAX};
-use crate::memory::Memory;
-use crate::message::control::Announced;
+use crate::domain::causality::Hlc;
+use crate::dynamo::gossip::swaps::{PROMISE_EVERY, SWAPS_MAX};
+use crate::dynamo::message::control::Announced;
 use crate::peer::handshake::Hello;
 use crate::peer::listener::{self, Service, serve};
 use crate::peer::settings::{Identity, Limits};
+use crate::runtime::env::net::TcpListener;
+use crate::runtime::memory_budget::Memory;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::sync::atomic::AtomicBool;
@@ -242,7 +242,7 @@ async fn a_policy_is_saved_on_every_member_when_it_is_set() {
     for test_node in &test_nodes {
         assert_eq!(test_node.membership.view().policies[7], policy);
         let saved = test_node.disk.saved.lock().clone().unwrap();
-        assert_eq!(crate::gossip::state::ClusterState::decode(&saved).unwrap().policy(7), policy);
+        assert_eq!(crate::dynamo::gossip::state::ClusterState::decode(&saved).unwrap().policy(7), policy);
     }
     test_nodes[2].disk.broken.store(true, Ordering::Relaxed);
     let outcome = test_nodes[1].membership.set_policy(7, Policy::default()).await;
@@ -325,7 +325,7 @@ async fn a_flush_strikes_out_what_anyone_reachable_wrote_or_has_of_others() {
         let line = &lines[&1];
         assert_eq!((lines.len(), line.len()), (1, 3), "one database, three nodes");
         assert_eq!([0, 1, 2].map(|at| line.of(test_nodes[at].id.tag())), [Hlc(50), Hlc(40), Hlc(9)]);
-        let saved = crate::gossip::state::ClusterState::decode(&test_node.disk.saved.lock().clone().unwrap());
+        let saved = crate::dynamo::gossip::state::ClusterState::decode(&test_node.disk.saved.lock().clone().unwrap());
         assert_eq!(saved.unwrap().flushes, lines, "it is saved");
     }
     reach(&test_nodes[0], 51, &[]);

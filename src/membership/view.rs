@@ -5,16 +5,16 @@
 //!   ring: newcomers wait for one, and leavers still hand over.
 //! - A view never changes, except for the health ([`Health`]) of its members.
 
-use crate::causality::{NodeId, NodeTag};
-use crate::configuration::{Configuration, MemberList, Phase, Quorums, RingPosition};
-use crate::gossip::state::{ClusterState, Member, address};
-use crate::gossip::swaps::Places;
-use crate::key::{DATABASES, Partition, Partitions};
+use crate::domain::causality::{NodeId, NodeTag};
+use crate::domain::key::{DATABASES, Partition, Partitions};
+use crate::domain::policy::Policy;
+use crate::domain::ring::Ring;
+use crate::domain::ring_config::{Configuration, MemberList, Phase, Quorums, RingPosition};
+use crate::dynamo::gossip::state::{ClusterState, Member, address};
+use crate::dynamo::gossip::swaps::Places;
+use crate::dynamo::message::control::{Announced, JoinRequest};
 use crate::membership::health::Health;
-use crate::message::control::{Announced, JoinRequest};
 use crate::peer::link::Link;
-use crate::policy::Policy;
-use crate::ring::Ring;
 use std::sync::Arc;
 
 /// One policy for each database.
@@ -40,7 +40,7 @@ pub struct View {
     pub founded: Partitions,
     /// Rises with every change of the members; 0 while the node is in no cluster.
     pub epoch: u64,
-    /// What watermarks are about ([`crate::stability`]); 0 while the node is in no cluster.
+    /// What watermarks are about ([`crate::dynamo::stability`]); 0 while the node is in no cluster.
     pub membership_fingerprint: u64,
     /// Which stored database each index means.
     pub places: Places,
@@ -363,8 +363,8 @@ impl View {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::configuration::wishes::PositionWish;
-    use crate::gossip::state::tests::state_of;
+    use crate::domain::ring_config::wishes::PositionWish;
+    use crate::dynamo::gossip::state::tests::state_of;
     use std::collections::BTreeSet;
 
     #[test]

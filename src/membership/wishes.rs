@@ -6,12 +6,12 @@
 
 use super::driver::Driver;
 use super::{Answer, Command, Membership, NotDone, broadcast};
-use crate::causality::NodeId;
-use crate::configuration::wishes::{PositionWish, Wishes};
-use crate::configuration::{Configuration, Phase, Quorums};
-use crate::gossip::change::Waiting;
-use crate::gossip::state::ClusterState;
-use crate::message::control::{Control, PlaceRequest, Refusal};
+use crate::domain::causality::NodeId;
+use crate::domain::ring_config::wishes::{PositionWish, Wishes};
+use crate::domain::ring_config::{Configuration, Phase, Quorums};
+use crate::dynamo::gossip::change::Waiting;
+use crate::dynamo::gossip::state::ClusterState;
+use crate::dynamo::message::control::{Control, PlaceRequest, Refusal};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -257,7 +257,7 @@ impl Driver {
         }
     }
 
-    fn founded(&self, state: &ClusterState) -> Result<crate::key::Partitions, Refusal> {
+    fn founded(&self, state: &ClusterState) -> Result<crate::domain::key::Partitions, Refusal> {
         state.founded().ok_or_else(|| Refusal::Malformed("partitions".to_owned()))
     }
 

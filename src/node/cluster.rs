@@ -2,22 +2,22 @@
 //! registers, with the files in which these are kept.
 
 use super::start::StartError;
-use crate::causality::NodeId;
 use crate::config::{Config, Conflict as ConfiguredConflict};
-use crate::env::{random_u64, spawn_blocking};
-use crate::gossip::detector;
-use crate::key::Partitions;
+use crate::domain::causality::NodeId;
+use crate::domain::key::Partitions;
+use crate::domain::policy::{Conflict, Policy};
+use crate::dynamo::gossip::detector;
+use crate::dynamo::message::control::JoinRequest;
 use crate::membership::announced_address::AnnouncedAddress;
 use crate::membership::registers::SharedRegisters;
 use crate::membership::{Hooks, Membership, Saving, Settings as MembershipSettings};
-use crate::memory::Memory;
-use crate::message::control::JoinRequest;
 use crate::peer::settings::{Identity, Limits, PeerSettings};
-use crate::policy::{Conflict, Policy};
 use crate::replica::Replica;
+use crate::runtime::env::{random_u64, spawn_blocking};
+use crate::runtime::memory_budget::Memory;
+use crate::runtime::tls::Tls;
 use crate::storage::data_dir::DataDir;
 use crate::storage::open::Opened;
-use crate::tls::Tls;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -8,8 +8,8 @@
 use super::REMOVED_FILE;
 use crate::config::load::Loaded;
 use crate::config::{CLUSTER_PORT_OFFSET, Config, DevCluster, VIEW_PORT_OFFSET};
-use crate::memory::sizes::Sizes;
 use crate::node::{hidden_flags, logging};
+use crate::runtime::memory_budget::sizes::Sizes;
 use bytes::{Buf, Bytes};
 use redis_protocol::resp2::decode::decode_bytes;
 use redis_protocol::resp2::types::BytesFrame;

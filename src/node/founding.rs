@@ -6,8 +6,8 @@
 
 use super::cluster::policies;
 use crate::config::Config;
-use crate::key::DATABASES;
-use crate::policy::{Conflict, Policy};
+use crate::domain::key::DATABASES;
+use crate::domain::policy::{Conflict, Policy};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The value of one of a policy's settings, as the configuration writes it.

@@ -1,6 +1,6 @@
 //! The sockets a node listens on, opened before anything else: a port in use is the commonest reason not to start.
 
-use crate::env::net::{TcpListener, listen_at, resolve};
+use crate::runtime::env::net::{TcpListener, listen_at, resolve};
 use std::io;
 use std::net::SocketAddr;
 

@@ -6,9 +6,9 @@
 //! - Whoever only listens at 127.0.0.1 or ::1 hears nothing of it.
 
 use crate::config::Config;
-use crate::env::net::{TcpListener, is_loopback};
-use crate::env::spawn_blocking;
 use crate::peer::settings::PeerSettings;
+use crate::runtime::env::net::{TcpListener, is_loopback};
+use crate::runtime::env::spawn_blocking;
 use crate::storage::data_dir::DataDir;
 use crate::storage::data_dir::checksummed_file::FileError;
 use std::collections::BTreeSet;

@@ -4,24 +4,24 @@
 use super::cluster::CLUSTER_FILE;
 use super::start::StartError;
 use super::{COUNTS_FILE, FLUSHES_FILE, TREES_FILE};
-use crate::causality::Hlc;
 use crate::config::{AppendFsync, Config, StorageEngine};
-use crate::env::spawn_blocking;
-use crate::gossip::state::ClusterState;
-use crate::memory::sizes::Sizes;
+use crate::domain::causality::Hlc;
 #[cfg(feature = "simulation")]
-use crate::mutation::{Mutation, is_broken};
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::dynamo::gossip::state::ClusterState;
 use crate::repair::flush_purge::PURGED_FILE;
 use crate::repair::stability::GC_WATERMARK_FILE;
 use crate::replica::Replica;
 use crate::replica::clock::{NodeClock, wall_ms};
+use crate::runtime::env::spawn_blocking;
+use crate::runtime::memory_budget::sizes::Sizes;
 use crate::storage::checkpoint::Checkpoint;
+use crate::storage::commit::store::{Fsync, StoreSettings};
 use crate::storage::data_dir::DataDir;
 use crate::storage::data_dir::checksummed_file::{self, FileError, absent_if_damaged};
 use crate::storage::error::{OpenError, StorageError};
 use crate::storage::lsm::DiskSettings;
 use crate::storage::open::{self, EngineChoice, Opened};
-use crate::storage::store::{Fsync, StoreSettings};
 use std::sync::Arc;
 use std::time::Duration;
 

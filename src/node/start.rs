@@ -7,26 +7,30 @@ use super::notify;
 use super::protection::{self, Protection, is_exposed};
 use super::recovery::{engine, fsync, open_storage, take_gc_watermark, take_sums, wind_clock};
 use super::{Node, note_removal};
-use crate::collection::Judge;
 use crate::command::cluster::tls_ports;
 use crate::command::connection::pubsub::local_subscribers::LocalSubscribers;
-use crate::command::{self, Apply, Server, acl, keyspace_events, latency, members};
+use crate::command::observe::{keyspace_events, latency};
+use crate::command::run::collection;
+use crate::command::{self, Apply, Server, acl};
 use crate::config::Config;
 use crate::coordinator::Coordinator;
 use crate::coordinator::expiry_events::Tell;
 use crate::coordinator::peer_service::PeerService;
-use crate::env::{restart_on_panic, spawn_blocking};
-use crate::handoff::hint_limits::HintLimits;
+use crate::domain::collection::Judge;
+use crate::dynamo::handoff::hint_limits::HintLimits;
 use crate::membership::Membership;
 use crate::membership::view;
-use crate::memory::Memory;
-use crate::memory::sizes::Sizes;
 use crate::peer::listener;
 use crate::repair::rebuild::{self, Rebuilder};
 use crate::repair::stability::{self, StabilityDriver};
 use crate::repair::{backfill, damage, exchange, flush_purge, handoff, pauses, reap, scrub, transfer};
 use crate::replica::Replica;
 use crate::replica::clock::LEASE_RENEW_MS;
+use crate::runtime::env::{restart_on_panic, spawn_blocking};
+use crate::runtime::memory_budget::Memory;
+use crate::runtime::memory_budget::sizes::Sizes;
+use crate::runtime::tls::Tls;
+use crate::runtime::tls::credentials::TlsError;
 use crate::server::{ClientServer, Entrance, admin};
 use crate::session::PortKind;
 use crate::session::user::Rules;
@@ -34,8 +38,6 @@ use crate::storage::data_dir::DataDir;
 use crate::storage::data_dir::checksummed_file::FileError;
 use crate::storage::error::OpenError;
 use crate::storage::open::EngineChoice;
-use crate::tls::Tls;
-use crate::tls::credentials::TlsError;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -92,7 +94,7 @@ impl Node {
         given: &BTreeSet<String>,
         log: Option<LogHandle>,
     ) -> Result<Node, StartError> {
-        let config = command::maxclients::fitted(config);
+        let config = command::admin::maxclients::fitted(config);
         let engine = engine(&config);
         Node::start_on(engine, config, file, given, log).await
     }
@@ -203,7 +205,11 @@ impl Node {
         let events = config.notify_keyspace_events;
         let server = Server::new(coordinator.clone(), config, file, tls.clone(), apply);
         keyspace_events::setting::take(&server, events);
-        coordinator.replica().judge_by(Judge { judge: members::judge, tell: members::tell, needs: members::needs });
+        coordinator.replica().judge_by(Judge {
+            judge: collection::judge,
+            tell: collection::tell,
+            needs: collection::needs,
+        });
         coordinator.set_subscribers(Box::new(LocalSubscribers::new(&server)));
         acl::follow(&server);
         let watched = server.clone();

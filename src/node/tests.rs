@@ -2,12 +2,12 @@
 //! replies, stored objects and counters.
 
 use super::*;
-use crate::command::batch::{Answer, Presence, run};
+use crate::command::run::batch::{Answer, Presence, run};
 use crate::command::table::table;
 use crate::config::Config;
-use crate::coordinator::fast_path;
-use crate::coordinator::ration::Ration;
-use crate::key::{KEY_BYTES_MAX, StorageKey};
+use crate::coordinator::request::fast_path;
+use crate::coordinator::request::ration::Ration;
+use crate::domain::key::{KEY_BYTES_MAX, StorageKey};
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;

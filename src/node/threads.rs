@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 use tokio::runtime::{Builder, Handle, Runtime, RuntimeMetrics, worker_index};
 
-use crate::env::yield_to_ready;
+use crate::runtime::env::yield_to_ready;
 
 /// Longer than anything that is served takes, but for what holds others up.
 const HELD_UP: Duration = Duration::from_millis(10);

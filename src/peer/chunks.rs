@@ -12,7 +12,7 @@
 //! - Memory is reserved for what came, and at most [`AHEAD_BYTES`] or [`AHEAD_SHARE`] times that ahead.
 
 use super::frame::{Frame, FrameError, Kind, head_of};
-use crate::codec::body::Body;
+use crate::util::codec::body::Body;
 use bytes::{Buf, Bytes, BytesMut};
 use std::collections::VecDeque;
 

@@ -6,9 +6,9 @@ use super::handshake::{Acceptor, Dialer, HandshakeError, Hello, Refusal, refuse}
 use super::seal::SealKeys;
 use super::settings::{PeerSettings, PeerStats};
 use super::stream::{Reader, Writer, split};
-use crate::causality::NodeId;
-use crate::env::net::{self, Keepalive, TcpStream};
-use crate::tls::stream::Stream;
+use crate::domain::causality::NodeId;
+use crate::runtime::env::net::{self, Keepalive, TcpStream};
+use crate::runtime::tls::stream::Stream;
 use bytes::{Bytes, BytesMut};
 use std::io;
 use std::sync::Arc;

@@ -16,7 +16,7 @@
 //! - A payload is a slice of the read buffer, not a copy. It keeps that buffer alive: copy what is to be kept for long.
 
 use super::chunks::{AHEAD_BYTES, AHEAD_SHARE, Reassembly};
-use crate::codec::body::Body;
+use crate::util::codec::body::Body;
 use bytes::{Buf, Bytes, BytesMut};
 
 /// Bytes before the payload.

@@ -17,7 +17,7 @@
 
 use super::seal::SealKeys;
 use super::settings::Identity;
-use crate::causality::NodeId;
+use crate::domain::causality::NodeId;
 use hmac::{Hmac, KeyInit, Mac};
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
@@ -26,46 +26,46 @@ use subtle::ConstantTimeEq;
 /// The protocol this program speaks.
 pub const PROTOCOL_VERSION: u16 = 1;
 
-/// What a node may know beyond the protocol's first release: [`Question::Put`](crate::message::data_plane::Question::Put).
+/// What a node may know beyond the protocol's first release: [`Question::Put`](crate::dynamo::message::data_plane::Question::Put).
 pub const KNOWS_PUTS: u32 = 1;
 
 /// The same: writes and answers without values
-/// ([`Request::WriteHead`](crate::message::data::Request::WriteHead)).
+/// ([`Request::WriteHead`](crate::dynamo::message::data::Request::WriteHead)).
 pub const KNOWS_HEADS: u32 = 2;
 
-/// The same: objects with [members](crate::object::members).
+/// The same: objects with [members](crate::domain::object::members).
 pub const KNOWS_MEMBERS: u32 = 4;
 
 /// The same: [`Refusal::Protected`].
 const KNOWS_PROTECTED: u32 = 8;
 
-/// The same: changes of the ring ([`crate::message::change`]), and [`Refusal::Removed`].
+/// The same: changes of the ring ([`crate::dynamo::message::change`]), and [`Refusal::Removed`].
 pub const KNOWS_CHANGES: u32 = 16;
 
 /// The same: what was changed of long collections, without these, and questions about them
-/// ([`Request::WriteChanges`](crate::message::data::Request::WriteChanges)).
+/// ([`Request::WriteChanges`](crate::dynamo::message::data::Request::WriteChanges)).
 pub const KNOWS_DELTAS: u32 = 32;
 
-/// The same: shared registers ([`Control::Registers`](crate::message::control::Control::Registers)).
+/// The same: shared registers ([`Control::Registers`](crate::dynamo::message::control::Control::Registers)).
 pub const KNOWS_REGISTERS: u32 = 64;
 
 /// The same: [records with a MAC](super::seal).
 const KNOWS_SEALS: u32 = 128;
 
-/// The same: questions told as what differs from the cluster state ([`Control::Patched`](crate::message::control::Control::Patched)).
+/// The same: questions told as what differs from the cluster state ([`Control::Patched`](crate::dynamo::message::control::Control::Patched)).
 pub const KNOWS_PATCHES: u32 = 256;
 
-/// The same: differences of long collections ([`crate::message::reconcile`]), and [probes](crate::message::operation::Act::Probe).
+/// The same: differences of long collections ([`crate::dynamo::message::reconcile`]), and [probes](crate::dynamo::message::operation::Act::Probe).
 pub const KNOWS_DIFFERENCES: u32 = 512;
 
-/// The same: [lazy expiries](crate::message::operation::Work::Expire) of collections, and requests for excerpts of them.
+/// The same: [lazy expiries](crate::dynamo::message::operation::Work::Expire) of collections, and requests for excerpts of them.
 pub const KNOWS_EXCERPTS: u32 = 1024;
 
-/// The same: requests for the [version](crate::collection::Needs::Version) of a collection, for [siblings](crate::collection::Needs::Siblings) in it and for
-/// excerpts by [span](crate::collection::Needs::Span); and lazy expiries that say [never](crate::message::operation::NewExpiry::Never).
+/// The same: requests for the [version](crate::domain::collection::Needs::Version) of a collection, for [siblings](crate::domain::collection::Needs::Siblings) in it and for
+/// excerpts by [span](crate::domain::collection::Needs::Span); and lazy expiries that say [never](crate::dynamo::message::operation::NewExpiry::Never).
 pub const KNOWS_SPANS: u32 = 2048;
 
-/// The same: [reads of strings](crate::message::operation::Act::GetString).
+/// The same: [reads of strings](crate::dynamo::message::operation::Act::GetString).
 pub const KNOWS_STRING_READS: u32 = 4096;
 
 /// The same: answers that come in [chunks](super::chunks).

@@ -4,7 +4,7 @@
 //! A connection counts from before its first message is handed over until its last one has been.
 
 use super::outbox::Outbox;
-use crate::causality::NodeId;
+use crate::domain::causality::NodeId;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -9,8 +9,8 @@
 
 use super::frame::Frame;
 use super::outbox::Outbox;
-use crate::admission::Lane;
-use crate::memory::{Holder, LARGE_BYTES, Memory, Share};
+use crate::runtime::memory_budget::policy::Lane;
+use crate::runtime::memory_budget::{Holder, LARGE_BYTES, Memory, Share};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::task::JoinSet;

@@ -2,11 +2,11 @@
 
 use super::inbound_connections::InboundConnections;
 use super::own_address::OwnAddress;
-use crate::causality::NodeId;
-use crate::env::net::is_from_here;
-use crate::memory::Memory;
-use crate::tls::Tls;
-use crate::tls::stream::Stream;
+use crate::domain::causality::NodeId;
+use crate::runtime::env::net::is_from_here;
+use crate::runtime::memory_budget::Memory;
+use crate::runtime::tls::Tls;
+use crate::runtime::tls::stream::Stream;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -179,7 +179,7 @@ impl PeerSettings {
 
     /// A seed from the operating system.
     pub fn random_seed() -> [u8; 32] {
-        crate::env::random_bytes()
+        crate::runtime::env::random_bytes()
     }
 
     /// Whether the other end of a connection may be no node of this cluster, whatever it says: anybody could say it. By TLS it has

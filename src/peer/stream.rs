@@ -2,8 +2,8 @@
 
 use super::frame::FrameReader;
 use super::seal::{HEAD_BYTES, Opener, RECORD_BYTES_MAX, SealKeys, Sealer};
-use crate::env::net::{OwnedReadHalf, OwnedWriteHalf};
-use crate::tls::stream::Stream;
+use crate::runtime::env::net::{OwnedReadHalf, OwnedWriteHalf};
+use crate::runtime::tls::stream::Stream;
 use bytes::BytesMut;
 use std::io::{self, IoSlice};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -1,14 +1,14 @@
-//! Drives the online backfill of counts and trees after an unclean stop ([`crate::replica::backfill`]).
+//! Drives the online backfill of counts and trees after an unclean stop ([`crate::replica::summary::backfill`]).
 //!
 //! # Contract
-//! - Like all background work it waits for its share of the node's budget ([`crate::throttle`]) after each page, but not while
+//! - Like all background work it waits for its share of the node's budget ([`crate::runtime::throttle`]) after each page, but not while
 //!   somebody waits for its end.
 //! - Where the store cannot be read it tries again later; nothing is taken for counted meanwhile.
 
-use crate::env::{Instant, spawn_blocking};
 use crate::replica::Replica;
+use crate::runtime::env::{Instant, spawn_blocking};
+use crate::runtime::throttle::task::Task;
 use crate::storage::error::StorageError;
-use crate::throttle::task::Task;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -2,8 +2,8 @@
 //!
 //! It cannot be paused, because reads of the damaged data fail until it has run.
 
-use crate::env::spawn_blocking;
 use crate::replica::Replica;
+use crate::runtime::env::spawn_blocking;
 use crate::storage::error::StorageError;
 use std::sync::Arc;
 use std::time::Duration;

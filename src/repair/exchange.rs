@@ -25,14 +25,14 @@ mod repair_keys;
 pub mod serve;
 pub(super) mod compare;
 
-use crate::causality::NodeId;
-use crate::env::{Instant, random_u64, spawn_blocking};
+use crate::domain::causality::NodeId;
+use crate::dynamo::stability::begins;
 use crate::membership::Membership;
 use crate::membership::view::View;
 use crate::repair::stability::StabilityDriver;
 use crate::replica::Replica;
-use crate::stability::begins;
-use crate::throttle::task::Task;
+use crate::runtime::env::{Instant, random_u64, spawn_blocking};
+use crate::runtime::throttle::task::Task;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -80,7 +80,7 @@ pub(super) enum Broken {
     #[error("the other node did not answer: {0}")]
     Link(#[from] crate::peer::link::CallError),
     #[error("the other node's answer could not be read: {0}")]
-    Answer(#[from] crate::codec::Damaged),
+    Answer(#[from] crate::util::codec::Damaged),
     #[error("reading or storing copies failed here: {0}")]
     Storage(#[from] crate::storage::error::StorageError),
     #[error("the other node could not read or store its copies")]

@@ -3,17 +3,17 @@
 //! # Contract
 //! - One pass over all records for each flush, or for several that come while one is under way. That it ended is noted on disk, so that
 //!   a crash begins none anew.
-//! - Like all background work it waits for its share of the node's budget ([`crate::throttle`]) after each page.
+//! - Like all background work it waits for its share of the node's budget ([`crate::runtime::throttle`]) after each page.
 //! - It makes room, so a full disk does not stop it. Where the store refuses writes all the same it tries again later; what
 //!   was flushed stays invisible meanwhile.
 
-use crate::env::{Instant, spawn_blocking};
 use crate::replica::Replica;
 use crate::replica::flush::Purge;
-use crate::storage::batch::Batch;
+use crate::runtime::env::{Instant, spawn_blocking};
+use crate::runtime::throttle::task::Task;
+use crate::storage::commit::batch::Batch;
 use crate::storage::data_dir::DataDir;
 use crate::storage::error::StorageError;
-use crate::throttle::task::Task;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;

@@ -7,22 +7,22 @@
 //!   key any more, goes to all homes of the key instead, and is let go of when all have it.
 //! - Nothing is let go of when the members changed while a page was under way: who is home may have changed with them. Nor before
 //!   more than half of the voters have said that the ring this node knows is the latest.
-//! - Reading and deleting happen on threads that may block; one page at a time for each home, see [`crate::handoff`].
+//! - Reading and deleting happen on threads that may block; one page at a time for each home, see [`crate::dynamo::handoff`].
 
-use crate::causality::{Hlc, NodeTag};
-use crate::env::{spawn_blocking, wall_ms};
-use crate::handoff::{End, Handoff, Page, Settings};
-use crate::key::{Partition, StorageKey};
+use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::key::{Partition, StorageKey};
+use crate::domain::ring::Ring;
+use crate::dynamo::handoff::{End, Handoff, Page, Settings};
+use crate::dynamo::message::data::{Answer, Refusal, Requests, read_answers};
 use crate::membership::Membership;
 use crate::membership::view::{Policies, View};
-use crate::message::data::{Answer, Refusal, Requests, read_answers};
 use crate::peer::link::CallError;
 use crate::repair::{hint_limits, time_to_merge};
 use crate::replica::Replica;
 use crate::replica::hints::{HintedCopy, HintedPage};
-use crate::ring::Ring;
+use crate::runtime::env::{spawn_blocking, wall_ms};
+use crate::runtime::throttle::task::Task;
 use crate::storage::error::StorageError;
-use crate::throttle::task::Task;
 use bytes::Bytes;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -308,7 +308,7 @@ async fn delete_delivered(
 #[cfg(feature = "simulation")]
 mod fault_injection {
     use super::Sent;
-    use crate::mutation::{Mutation, is_broken};
+    use crate::domain::fault_injection::{Mutation, is_broken};
 
     /// Everyone is as good as there.
     pub(super) fn is_reachable() -> bool {
@@ -333,7 +333,7 @@ mod fault_injection {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::handoff::ALL_HOMES;
+    use crate::dynamo::handoff::ALL_HOMES;
 
     #[test]
     fn a_copy_goes_to_its_home_or_to_all_homes_when_that_is_none_any_more() {
@@ -364,7 +364,7 @@ mod tests {
     async fn what_cannot_be_sent_is_left_and_only_a_home_of_its_own_ends_the_page() {
         let view = View::five();
         let key = (0..50u8).map(|at| StorageKey::new(0, &[at]).unwrap()).find(|key| !is_home(&view, key)).unwrap();
-        let record = crate::object::record::Record::default().encode();
+        let record = crate::domain::object::record::Record::default().encode();
         let home = homes(&view, &key)[0];
         let single = send(&view, &[HintedCopy::new(view.nodes[home].tag, key.clone(), Some(record.clone()))]).await;
         assert_eq!((single.taken, single.failed, single.broke_off), (vec![false], true, true));

@@ -1,22 +1,22 @@
-//! Keeps hints within their limits: runs [`crate::handoff::hint_limits`] (§4.6).
+//! Keeps hints within their limits: runs [`crate::dynamo::handoff::hint_limits`] (§4.6).
 //!
 //! # Contract
 //! - Which copies are orphans is decided by the members as they are: every copy of a key this node is no home of. When the
 //!   members change during a search, the search is given up and begins anew later; the mark stays until one has ended.
 //! - A search goes no faster than the background's budget allows and the home takes what is found.
 
-use crate::causality::NodeTag;
-use crate::env::{spawn_blocking, wall_ms};
-use crate::handoff::ALL_HOMES;
-use crate::handoff::hint_limits::{HintLimits, HintScheduler, HintTask, HomeHints};
-use crate::key::StorageKey;
+use crate::domain::causality::NodeTag;
+use crate::domain::key::StorageKey;
+use crate::dynamo::handoff::ALL_HOMES;
+use crate::dynamo::handoff::hint_limits::{HintLimits, HintScheduler, HintTask, HomeHints};
 use crate::membership::Membership;
 use crate::membership::view::View;
 use crate::repair::handoff::{homes, is_home, is_reachable};
 use crate::replica::Replica;
 use crate::replica::hints::rescan::HintFor;
+use crate::runtime::env::{spawn_blocking, wall_ms};
+use crate::runtime::throttle::task::Task;
 use crate::storage::error::StorageError;
-use crate::throttle::task::Task;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,10 +1,10 @@
 //! Ends pauses of background work that are not safe any more, and has compaction heed what an operator wants.
 //!
-//! Contract: what makes room on the disk goes on once the disk is [short of it](crate::storage::store::Store::is_short_of_room),
+//! Contract: what makes room on the disk goes on once the disk is [short of it](crate::storage::commit::store::Store::is_short_of_room),
 //! whoever paused it, and the log says so. An engine that was opened again hears within a second how it is steered.
 
 use crate::replica::Replica;
-use crate::throttle::task::{Pausing, Task};
+use crate::runtime::throttle::task::{Pausing, Task};
 use std::time::Duration;
 
 /// How often is looked.

@@ -1,25 +1,25 @@
 //! The reaper: garbage-collects tombstones, expired values and long contexts below the watermark, in the background
-//! ([`crate::stability`]).
+//! ([`crate::dynamo::stability`]).
 //!
 //! # Contract
 //! - Only what lies at or below this node's GC watermark, only of keys it is a complete home of, and only while it keeps no copies
 //!   for others: such a copy is the last thing that may still need what is forgotten here.
 //! - It rests while the ring changes: a new home may still hold what is forgotten here ([`crate::repair::transfer`]).
-//! - It rests while candidates are still being looked for after an unclean stop ([`crate::replica::backfill`]).
+//! - It rests while candidates are still being looked for after an unclean stop ([`crate::replica::summary::backfill`]).
 //! - It passes when something is collectable ([`GcCandidates::collectable_from`](crate::replica::gc::candidates::GcCandidates::collectable_from)), and now and then for what
 //!   was collectable and had to wait. It draws from the budget of the background, and rests as long as it works.
 
-use crate::causality::{Actor, Hlc};
-use crate::configuration::Phase;
-use crate::env::spawn_blocking;
-use crate::key::{DATABASES, StorageKey};
+use crate::domain::causality::{Actor, Hlc};
+use crate::domain::key::{DATABASES, StorageKey};
+use crate::domain::object::gc::GcBounds;
+use crate::domain::ring_config::Phase;
 use crate::membership::Membership;
 use crate::membership::view::View;
-use crate::object::gc::GcBounds;
 use crate::replica::Replica;
 use crate::replica::gc::candidates::Reaped;
+use crate::runtime::env::spawn_blocking;
+use crate::runtime::throttle::task::Task;
 use crate::storage::error::StorageError;
-use crate::throttle::task::Task;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -101,10 +101,10 @@ fn reap(
 /// Where a simulation breaks the reaper on purpose. Not part of a server.
 #[cfg(feature = "simulation")]
 mod fault_injection {
-    use crate::causality::Hlc;
-    use crate::env::wall_ms;
-    use crate::mutation::{Mutation, is_broken};
+    use crate::domain::causality::Hlc;
+    use crate::domain::fault_injection::{Mutation, is_broken};
     use crate::replica::Replica;
+    use crate::runtime::env::wall_ms;
 
     /// Takes for settled what is older than half a second, as Cassandra and Riak do after ten days.
     pub(super) fn settle_by_timer(replica: &Replica) {

@@ -1,19 +1,19 @@
-//! Reconciles a long collection between two homes, by its [difference](crate::object::indexed::difference).
+//! Reconciles a long collection between two homes, by its [difference](crate::domain::object::indexed::difference).
 //!
 //! # Contract
 //! - When [`pull`] has ended well, this node has committed all that the other held at its beginning; [`push`] is the same the other way.
 //! - Where that cannot be done (an earlier release, no index, an expiry that has passed, no complete home), the caller is told, and moves the whole.
 //! - Whatever looks at every member does so on a thread that serves nobody.
 
-use crate::causality::{Actor, Hlc, NodeId};
-use crate::env::spawn_blocking;
-use crate::key::StorageKey;
+use crate::domain::causality::{Actor, Hlc, NodeId};
+use crate::domain::key::StorageKey;
+use crate::dynamo::message::reconcile::{ReconcileRequest, TAKEN, difference_body, read_difference, request_body};
 use crate::membership::view::View;
-use crate::message::reconcile::{ReconcileRequest, TAKEN, difference_body, read_difference, request_body};
 use crate::peer::handshake::KNOWS_DIFFERENCES;
 use crate::peer::link::{CallError, Link};
 use crate::replica::Replica;
-use crate::storage::batch::Batch;
+use crate::runtime::env::spawn_blocking;
+use crate::storage::commit::batch::Batch;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;

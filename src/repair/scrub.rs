@@ -7,14 +7,14 @@
 //! - Its position is saved every second, so a restart continues the pass.
 //! - A step that keeps failing is skipped, so that one unreadable sector does not hide the rest.
 
-use crate::env::{Instant, spawn_blocking};
-use crate::key::{SLOTS, Token};
+use crate::domain::key::{SLOTS, Token};
 use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
+use crate::runtime::env::{Instant, spawn_blocking};
+use crate::runtime::throttle::task::Task;
 use crate::storage::damage::{Checked, TableCheck};
 use crate::storage::data_dir::{DataDir, checksummed_file};
 use crate::storage::error::StorageError;
-use crate::throttle::task::Task;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Drives causal stability ([`crate::stability`]): raises and persists the watermark below which tombstones may be
+//! Drives causal stability ([`crate::dynamo::stability`]): raises and persists the watermark below which tombstones may be
 //! collected.
 //!
 //! # Contract
@@ -10,19 +10,19 @@
 //! - Costs a report to each member each second, and about one fsync each second on each, which `appendfsync everysec` makes
 //!   anyway.
 
-use crate::causality::{Hlc, NodeId, NodeTag};
-use crate::configuration::Phase;
-use crate::env::spawn_blocking;
+use crate::domain::causality::{Hlc, NodeId, NodeTag};
+use crate::domain::ring_config::Phase;
+use crate::dynamo::message::control::Control;
+use crate::dynamo::message::data_plane::{DATA, Question};
+use crate::dynamo::message::stability::Report;
+use crate::dynamo::stability::{Action, ClockGoal, Inputs, StabilityTracker};
 use crate::membership::Membership;
 use crate::membership::view::View;
-use crate::message::control::Control;
-use crate::message::data_plane::{DATA, Question};
-use crate::message::stability::Report;
 use crate::peer::settings::PeerSettings;
 use crate::replica::Replica;
 use crate::replica::gc::in_flight::EarlierEpochs;
-use crate::stability::{Action, ClockGoal, Inputs, StabilityTracker};
-use crate::storage::batch::Batch;
+use crate::runtime::env::spawn_blocking;
+use crate::storage::commit::batch::Batch;
 use crate::storage::data_dir::DataDir;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -179,7 +179,7 @@ async fn fsync(replica: &Arc<Replica>) -> bool {
     commit_nothing(replica, true).await.is_some_and(|committed| committed.durable)
 }
 
-async fn commit_nothing(replica: &Arc<Replica>, sync: bool) -> Option<crate::storage::store::Committed> {
+async fn commit_nothing(replica: &Arc<Replica>, sync: bool) -> Option<crate::storage::commit::store::Committed> {
     let (told, hear) = oneshot::channel();
     replica.submit(Batch::new(), sync, move |result| drop(told.send(result)));
     hear.await.ok()?.ok()
@@ -380,10 +380,10 @@ pub fn lag_ms(cluster_watermark: Hlc, last: Hlc) -> Option<u64> {
 /// Where a simulation breaks causal stability on purpose. Not part of a server.
 #[cfg(feature = "simulation")]
 mod fault_injection {
-    use crate::causality::Hlc;
-    use crate::message::stability::{Report, Stage};
-    use crate::mutation::{Mutation, is_broken};
-    use crate::stability::{Action, ClockGoal, Inputs, StabilityTracker};
+    use crate::domain::causality::Hlc;
+    use crate::domain::fault_injection::{Mutation, is_broken};
+    use crate::dynamo::message::stability::{Report, Stage};
+    use crate::dynamo::stability::{Action, ClockGoal, Inputs, StabilityTracker};
     use std::collections::BTreeSet;
 
     fn waits_for_nothing(machine: &StabilityTracker) -> bool {
@@ -448,12 +448,12 @@ mod fault_injection {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::memory::Memory;
-    use crate::message::operation::{Basis, Put};
-    use crate::object::Object;
+    use crate::domain::object::Object;
+    use crate::domain::policy::Conflict;
+    use crate::dynamo::message::operation::{Basis, Put};
     use crate::peer::settings::{Identity, Limits};
-    use crate::policy::Conflict;
     use crate::replica::tests::{key, put, replica, value};
+    use crate::runtime::memory_budget::Memory;
 
     const A: NodeId = NodeId([1; 20]);
     const B: NodeId = NodeId([2; 20]);

@@ -1,5 +1,5 @@
 //! Takes this node through a change of the ring: says how far it is, copies the partitions that it is to be a home of, and hands
-//! over those that it no longer is (§4.9). What to copy from whom says [`crate::transfer`].
+//! over those that it no longer is (§4.9). What to copy from whom says [`crate::dynamo::transfer`].
 //!
 //! # Contract
 //! - Each version of the configuration begins anew: nothing that was copied or said under another counts. What lies here stays, so
@@ -7,7 +7,7 @@
 //! - A version is *known* here once every request has ended that began under an earlier one.
 //! - Copying begins when all members know the version: until then somebody may write without the new homes. A share is complete
 //!   when it was compared with enough old homes, leaf by leaf, and all of it is fsynced.
-//! - Everything that moves draws from the node's budget ([`crate::throttle`]), on both sides. At most
+//! - Everything that moves draws from the node's budget ([`crate::runtime::throttle`]), on both sides. At most
 //!   [`STREAMS`](self) pages of 1 MiB are in memory.
 //! - Where this node's disk takes nothing, or too few old homes answer, it waits, says so, and goes on by itself.
 
@@ -15,10 +15,10 @@ mod copy;
 mod hand_over;
 mod stale;
 
-use crate::configuration::Phase;
+use crate::domain::ring_config::Phase;
+use crate::dynamo::message::change::Progress;
 use crate::membership::Membership;
 use crate::membership::view::View;
-use crate::message::change::Progress;
 use crate::repair::stability::StabilityDriver;
 use crate::replica::Replica;
 use std::future::pending;
@@ -141,7 +141,7 @@ use fault_injection::knows_at_once;
 /// Where a simulation breaks a change of the ring on purpose. Not part of a server.
 #[cfg(feature = "simulation")]
 mod fault_injection {
-    use crate::mutation::{Mutation, is_broken};
+    use crate::domain::fault_injection::{Mutation, is_broken};
 
     /// Whether copying begins before all know that there are new homes.
     pub(super) fn copies_early() -> bool {

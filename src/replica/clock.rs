@@ -2,9 +2,9 @@
 
 pub mod cluster_time;
 
-use crate::causality::clock::LeaseSpent;
-use crate::causality::{Hlc, HybridClock, NodeId};
-use crate::gossip::median_clock::MEMBERS_LEAST;
+use crate::domain::causality::clock::LeaseSpent;
+use crate::domain::causality::{Hlc, HybridClock, NodeId};
+use crate::dynamo::gossip::median_clock::MEMBERS_LEAST;
 use cluster_time::ClusterTime;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-pub use crate::env::wall_ms;
+pub use crate::runtime::env::wall_ms;
 
 /// How far ahead of use the clock's lease is persisted, in milliseconds. After an unclean stop stamps start there; after a
 /// clean one they go on where they were.

@@ -8,16 +8,16 @@
 //! - Everything here except [`Replica::has_damage`] blocks on the disk.
 
 use super::Replica;
-use crate::codec::Damaged;
-use crate::handoff::ALL_HOMES;
-use crate::key::{Slots, StorageKey};
-use crate::object::record::{Record, is_root, is_whole};
-use crate::storage::batch::{Batch, Edit};
+use crate::domain::key::{Slots, StorageKey};
+use crate::domain::object::record::{Record, is_root, is_whole};
+use crate::dynamo::handoff::ALL_HOMES;
+use crate::storage::commit::batch::{Batch, Edit};
+use crate::storage::commit::paged::deltas::Skip;
 use crate::storage::damage::{HINTS_LOST_KEY, LogDamage};
 use crate::storage::data_dir::checksummed_file::FileError;
-use crate::storage::deltas::Skip;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
+use crate::util::codec::Damaged;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;

@@ -2,18 +2,18 @@
 
 use super::Replica;
 use super::clock::NodeClock;
-use crate::causality::{Context, Dot, Hlc};
-use crate::env::simulation::{Minted, minted};
-use crate::key::{DATABASES, StorageKey};
-use crate::merkle::tree::Run;
-use crate::message::operation::Put;
-use crate::mutation::{Mutation, is_broken};
-use crate::object::packed::Packed;
-use crate::object::record::Record;
-use crate::object::summary::Summary;
-use crate::object::value::{Held, Value};
-use crate::object::{Object, Sibling};
-use crate::policy::Conflict;
+use crate::domain::causality::{Context, Dot, Hlc};
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::key::{DATABASES, StorageKey};
+use crate::domain::object::packed::Packed;
+use crate::domain::object::record::Record;
+use crate::domain::object::summary::Summary;
+use crate::domain::object::value::{Held, Value};
+use crate::domain::object::{Object, Sibling};
+use crate::domain::policy::Conflict;
+use crate::dynamo::merkle::tree::Run;
+use crate::dynamo::message::operation::Put;
+use crate::runtime::env::simulation::{Minted, minted};
 
 /// Notes a write event: `object` is what it found here, `given` the context that came with it.
 pub(super) fn note_minted(key: &StorageKey, sibling: &Sibling<Held>, object: &Object<Held>, given: Option<&Context>) {

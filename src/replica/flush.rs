@@ -1,5 +1,5 @@
 //! Flushes (FLUSHDB, FLUSHALL) as this node's copies see them: flushed siblings are not read, not merged, not counted,
-//! and in the end deleted ([`crate::object::flush`] says which they are).
+//! and in the end deleted ([`crate::domain::object::flush`] says which they are).
 //!
 //! # Contract
 //! - [`Replica::apply_flush`] puts new lines up. From then on no reading, no put and no merge here shows or takes in a dead
@@ -19,19 +19,19 @@ mod highest_seen;
 
 use super::Replica;
 use super::write::keyed;
-use crate::causality::Hlc;
-use crate::codec::{Damaged, Reader, put_u8, put_u64};
-use crate::env::spawn_blocking;
-use crate::key::{DATABASES, SLOTS, StorageKey};
-use crate::message::control::Reached;
-use crate::object::Object;
-use crate::object::flush::{FlushVector, FlushVectors};
-use crate::object::indexed::root::writes_in;
-use crate::object::record::Record;
-use crate::object::value::Value;
-use crate::storage::batch::Batch;
+use crate::domain::causality::Hlc;
+use crate::domain::key::{DATABASES, SLOTS, StorageKey};
+use crate::domain::object::Object;
+use crate::domain::object::flush::{FlushVector, FlushVectors};
+use crate::domain::object::indexed::root::writes_in;
+use crate::domain::object::record::Record;
+use crate::domain::object::value::Value;
+use crate::dynamo::message::control::Reached;
+use crate::runtime::env::spawn_blocking;
+use crate::storage::commit::batch::Batch;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
+use crate::util::codec::{Damaged, Reader, put_u8, put_u64};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use highest_seen::HighestSeen;

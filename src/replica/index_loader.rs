@@ -5,9 +5,9 @@
 //! - Nothing depends on it: whoever finds no index makes it on the spot.
 
 use super::Replica;
-use crate::env::spawn_blocking;
-use crate::key::StorageKey;
-use crate::storage::deltas::IndexState;
+use crate::domain::key::StorageKey;
+use crate::runtime::env::spawn_blocking;
+use crate::storage::commit::paged::deltas::IndexState;
 use tokio::sync::Mutex;
 
 /// So many queues there are; a key has its own by its token.

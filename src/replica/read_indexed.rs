@@ -1,19 +1,19 @@
-//! Reads of a long collection by its [index](crate::object::indexed): they see the members they need, and no others.
+//! Reads of a long collection by its [index](crate::domain::object::indexed): they see the members they need, and no others.
 //!
 //! # Contract
 //! - They tell what a read of the whole would. Where something has expired or was flushed they tell nothing, and it is left to that.
 //! - Homes need not send each other their copies, so that R are read: they say whether they know more ([`Replica::compare`]).
 
 use super::Replica;
-use crate::collection::{Judge, Judgement, Needs, Request, Told};
-use crate::key::StorageKey;
-use crate::message::data::{Answer, Refusal};
-use crate::message::operation::{Act, Edit, Outcome, Work};
-use crate::object::Object;
-use crate::object::indexed::Indexed;
-use crate::object::indexed::listing::Listing;
-use crate::object::summary::Summary;
-use crate::object::value::{Head, Value};
+use crate::domain::collection::{Judge, Judgement, Needs, Request, Told};
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::domain::object::indexed::Indexed;
+use crate::domain::object::indexed::listing::Listing;
+use crate::domain::object::summary::Summary;
+use crate::domain::object::value::{Head, Value};
+use crate::dynamo::message::data::{Answer, Refusal};
+use crate::dynamo::message::operation::{Act, Edit, Outcome, Work};
 use std::collections::BTreeSet;
 
 /// Many times as long as a change takes to reach all homes: a copy that has had none for so long is seldom behind.

@@ -9,13 +9,13 @@
 
 use super::separated_values::Copied;
 use super::{Refusal, Replica};
-use crate::key::slot_set::{DatabaseMask, SlotSet};
-use crate::key::{Slots, StorageKey};
-use crate::object::Object;
+use crate::domain::key::slot_set::{DatabaseMask, SlotSet};
+use crate::domain::key::{Slots, StorageKey};
+use crate::domain::object::Object;
+use crate::storage::commit::recovery::Reopened;
 use crate::storage::data_dir::DataDir;
 use crate::storage::data_dir::checksummed_file::FileError;
 use crate::storage::open::Opened;
-use crate::storage::recovery::Reopened;
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -281,11 +281,11 @@ impl Drop for Discarding<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::causality::Hlc;
+    use crate::domain::causality::Hlc;
     use crate::replica::tests::replica_over;
+    use crate::storage::commit::store::StoreSettings;
     use crate::storage::memory::MemoryEngine;
     use crate::storage::open::{self, EngineChoice, Settings};
-    use crate::storage::store::StoreSettings;
     use std::path::Path;
 
     /// The keys `a` and `b`, which are in different slots.

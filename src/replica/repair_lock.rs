@@ -1,7 +1,7 @@
 //! The repair lock: who compares with this node now. One at a time, so that two others do not both bring what it lacks.
 
-use crate::causality::NodeId;
-use crate::env::Instant;
+use crate::domain::causality::NodeId;
+use crate::runtime::env::Instant;
 use parking_lot::Mutex;
 use std::time::Duration;
 

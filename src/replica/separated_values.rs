@@ -6,13 +6,13 @@
 //!   peer's copy has replaced it.
 
 use super::{Refusal, Replica, Trouble, refusal};
-use crate::codec::Damaged;
-use crate::key::StorageKey;
-use crate::object::Object;
-use crate::object::digest::Digest;
-use crate::object::record::{Record, is_whole};
-use crate::object::value::{Head, Held, Value};
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::domain::object::digest::Digest;
+use crate::domain::object::record::{Record, is_whole};
+use crate::domain::object::value::{Head, Held, Value};
 use crate::storage::error::StorageError;
+use crate::util::codec::Damaged;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;

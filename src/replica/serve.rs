@@ -5,14 +5,14 @@ pub mod page;
 
 use super::separated_values::Copied;
 use super::{Replica, refusal};
-use crate::key::StorageKey;
-use crate::message::data::{Answer, LONG_BYTES, ONE_OF_SEVERAL, Refusal, Request, looking, looks_for};
-use crate::object::Object;
-use crate::object::digest::Digest;
-use crate::object::record::{SLOW_BYTES, is_slow_collection};
-use crate::policy::Policy;
-use crate::storage::batch::Batch;
-use crate::storage::deltas::IndexState;
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::domain::object::digest::Digest;
+use crate::domain::object::record::{SLOW_BYTES, is_slow_collection};
+use crate::domain::policy::Policy;
+use crate::dynamo::message::data::{Answer, LONG_BYTES, ONE_OF_SEVERAL, Refusal, Request, looking, looks_for};
+use crate::storage::commit::batch::Batch;
+use crate::storage::commit::paged::deltas::IndexState;
 use std::cell::LazyCell;
 use std::sync::Arc;
 
@@ -98,7 +98,7 @@ impl Replica {
         if batch.is_empty() && !sync {
             return reply(answers, old);
         }
-        let done = move |result: Result<crate::storage::store::Committed, _>| {
+        let done = move |result: Result<crate::storage::commit::store::Committed, _>| {
             for answer in &mut answers {
                 if let Answer::Applied { durable } = answer {
                     match &result {

@@ -4,14 +4,14 @@
 //! - [`Replica::delete_strays`] is called when every home has what lies here. It deletes records that no hint is noted for: what is
 //!   kept for a home that is away goes when that one has it.
 //! - As long as there may be any under a version of the ring this node counts as one that keeps copies for others
-//!   ([`crate::stability`]).
+//!   ([`crate::dynamo::stability`]).
 
 use super::Replica;
-use crate::key::StorageKey;
-use crate::object::Object;
-use crate::object::record::Record;
-use crate::storage::batch::{Batch, Edit};
-use crate::storage::deltas::Skip;
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::domain::object::record::Record;
+use crate::storage::commit::batch::{Batch, Edit};
+use crate::storage::commit::paged::deltas::Skip;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
 use std::ops::ControlFlow;

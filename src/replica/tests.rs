@@ -14,20 +14,22 @@ use super::Replica;
 use super::clock::{NodeClock, wall_ms};
 use super::serve::Terms;
 use super::write::NotStored;
-use crate::causality::{Context, Hlc, NodeTag};
-use crate::key::{Slots, StorageKey};
-use crate::message::data::{Answer, LONG_BYTES, ONE_OF_SEVERAL, Refusal, Request, answers_body, looking, read_answers};
-use crate::message::operation::{Basis, Failure, Put};
-use crate::object::Object;
-use crate::object::digest::Digest;
-use crate::object::record::Record;
-use crate::object::value::Head;
-use crate::policy::{Conflict, Policy};
-use crate::storage::batch::Batch;
+use crate::domain::causality::{Context, Hlc, NodeTag};
+use crate::domain::key::{Slots, StorageKey};
+use crate::domain::object::Object;
+use crate::domain::object::digest::Digest;
+use crate::domain::object::record::Record;
+use crate::domain::object::value::Head;
+use crate::domain::policy::{Conflict, Policy};
+use crate::dynamo::message::data::{
+    Answer, LONG_BYTES, ONE_OF_SEVERAL, Refusal, Request, answers_body, looking, read_answers,
+};
+use crate::dynamo::message::operation::{Basis, Failure, Put};
+use crate::storage::commit::batch::Batch;
+use crate::storage::commit::store::{Store, StoreSettings};
 use crate::storage::data_dir::commit_id::CommitId;
 use crate::storage::engine::{Engine, Keyspace, Write};
 use crate::storage::memory::MemoryEngine;
-use crate::storage::store::{Store, StoreSettings};
 use bytes::Bytes;
 use std::sync::{Arc, Mutex};
 
@@ -155,7 +157,7 @@ fn a_decision_made_on_an_old_reading_writes_nothing() {
 fn made_up_contexts_do_not_make_a_key_grow_for_ever() {
     let replica = replica();
     let made_up = |from: u64| -> Context {
-        let actor = |n| crate::causality::Actor { node: NodeTag(n), actor_epoch: Hlc(1) };
+        let actor = |n| crate::domain::causality::Actor { node: NodeTag(n), actor_epoch: Hlc(1) };
         (from..from + 4_000).map(|n| (actor(n), Hlc(1))).collect()
     };
     put(&replica, &value("a", Basis::given(made_up(0)))).unwrap();
@@ -180,7 +182,7 @@ fn siblings_are_bounded_and_a_context_from_the_far_future_is_refused() {
     }
     let refused = put(&replica, &value("d", Basis::Nothing));
     assert_eq!(refused, Err(NotStored::Failed(Failure::SiblingsFull { limit: 3 })));
-    let actor = crate::causality::Actor { node: ME, actor_epoch: Hlc(1) };
+    let actor = crate::domain::causality::Actor { node: ME, actor_epoch: Hlc(1) };
     let future: Context = [(actor, Hlc::from_ms(wall_ms() + 25 * 3_600_000))].into_iter().collect();
     let refused = put(&replica, &value("e", Basis::given(future)));
     assert_eq!(refused, Err(NotStored::Failed(Failure::ContextFromFuture)));

@@ -4,8 +4,8 @@
 //! No answer depends on it: a collection that goes on changing is written back with its changes.
 
 use super::Replica;
-use crate::env::spawn_blocking;
-use crate::storage::batch::Batch;
+use crate::runtime::env::spawn_blocking;
+use crate::storage::commit::batch::Batch;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;

@@ -8,8 +8,8 @@
 //! Every shape is written directly: the shapes of the hot path by measurement (`benches/parser.rs`), the others because
 //! redis-protocol's frames hold maps in a hash map, which loses the order, and print doubles in another way than Redis.
 
-use crate::codec::body::{APART_BYTES_MIN, Body};
 use crate::resp::reply::Reply;
+use crate::util::codec::body::{APART_BYTES_MIN, Body};
 use bytes::Bytes;
 
 /// Room for what stands before and behind a bulk string, or for any integer.

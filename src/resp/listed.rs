@@ -2,9 +2,9 @@
 
 use super::encode::{Protocol, put_length};
 use super::reply::Reply;
-use crate::codec::body::Body;
-use crate::collection::{Member, score};
-use crate::object::indexed::listing::Listing;
+use crate::domain::collection::{Member, score};
+use crate::domain::object::indexed::listing::Listing;
+use crate::util::codec::body::Body;
 
 /// So many members are read at a time.
 const READ_AT_ONCE: usize = 256;

@@ -1,7 +1,7 @@
 //! What a command answers. A handler returns a [`Reply`]; only the connection writes.
 
 use super::listed::Listed;
-use crate::allowance::Refused;
+use crate::domain::allowance::Refused;
 use bytes::Bytes;
 
 /// One reply, in RESP3's terms; RESP2 gets the nearest shape Redis would give it.

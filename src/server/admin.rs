@@ -12,10 +12,11 @@ pub mod request;
 
 use super::is_refused;
 use crate::command::acl::users::Users;
-use crate::command::metrics::Format;
-use crate::command::{Server, metrics, table};
+use crate::command::observe::metrics;
+use crate::command::observe::metrics::Format;
+use crate::command::{Server, table};
 use crate::config::Config;
-use crate::env::net::{TcpListener, TcpStream};
+use crate::runtime::env::net::{TcpListener, TcpStream};
 use crate::session::user::Rules;
 use request::{Refusal, Request};
 use std::io;

@@ -3,27 +3,27 @@
 //! Contract: replies leave in the order of the requests. Nothing is read while a batch runs or replies are unwritten. A
 //! broken request is answered after the replies to those before it, and closes the connection; a web browser's
 //! (`POST`, `Host:`) closes it without a word. A client that went away while a command waits is noticed within seconds.
-//! Where a large request is on its way the connection waits for [memory](crate::memory) before it reads on; if there is none for too
+//! Where a large request is on its way the connection waits for [memory](crate::runtime::memory_budget) before it reads on; if there is none for too
 //! long, the request is answered with an error once it has come, and nothing of it is kept.
 
 use super::batch_limit::{BATCH_BYTES_MAX, BatchLimit};
 use super::progress::Progress;
 use super::reply_writer::ReplyWriter;
-use crate::command::batch::{self, Answer, Presence};
-use crate::command::phases::Phase;
+use crate::command::observe::phases::Phase;
+use crate::command::run::batch::{self, Answer, Presence};
 use crate::command::{Server, failure};
 use crate::config::Config;
-use crate::env::Instant;
-use crate::env::net::is_gone;
-use crate::memory::{Holder, LARGE_BYTES, NoRoom, Share};
-use crate::message::operation::Failure;
+use crate::dynamo::message::operation::Failure;
 use crate::peer::outbox::Size;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::resp::request_parser::{Limits, ProtocolError, RequestParser};
+use crate::runtime::env::Instant;
+use crate::runtime::env::net::is_gone;
+use crate::runtime::memory_budget::{Holder, LARGE_BYTES, NoRoom, Share};
+use crate::runtime::tls::stream::Stream;
 use crate::session::Session;
 use crate::session::transaction::Transaction;
-use crate::tls::stream::Stream;
 use bytes::BytesMut;
 use std::io;
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 //!
 //! Contract: a client has stalled when others wait for memory and it has moved less than [`LEAST_BYTES`] within [`PERIOD`].
 
-use crate::memory::Memory;
+use crate::runtime::memory_budget::Memory;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

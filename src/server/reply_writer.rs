@@ -5,12 +5,12 @@
 
 use super::connection::Ended;
 use super::progress::Progress;
-use crate::codec::body::Body;
 use crate::command::Server;
-use crate::command::batch::Answer;
-use crate::env::yield_to_ready;
+use crate::command::run::batch::Answer;
+use crate::runtime::env::yield_to_ready;
+use crate::runtime::tls::stream::Stream;
 use crate::session::client::Client;
-use crate::tls::stream::Stream;
+use crate::util::codec::body::Body;
 use std::io::{self, IoSlice};
 use std::sync::Arc;
 use std::time::Duration;

@@ -8,9 +8,9 @@
 //!
 //! It refuses to wait, to write, and to know what an item means.
 
-use crate::codec::body::Body;
 use crate::config::OutputLimit;
-use crate::env::Instant;
+use crate::runtime::env::Instant;
+use crate::util::codec::body::Body;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::VecDeque;

@@ -8,7 +8,7 @@
 //!
 //! A plain struct: no locks, no sockets, no messages. `H` is how to reach a subscriber.
 
-use crate::glob;
+use crate::util::glob;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 

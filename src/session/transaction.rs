@@ -6,12 +6,12 @@
 //! - A command that was refused while queueing spoils it: nothing is queued any more, and EXEC can only fail.
 //! - The queue is bounded in bytes by whoever fills it ([`Transaction::bytes`]).
 //!
-//! It refuses to run anything, and to decide whether a key was touched: that is [`crate::object::watch_version`]'s.
+//! It refuses to run anything, and to decide whether a key was touched: that is [`crate::domain::object::watch_version`]'s.
 
-use crate::gossip::swaps::{Place, Places};
-use crate::key::StorageKey;
-use crate::object::Object;
-use crate::object::watch_version::WatchVersion;
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::domain::object::watch_version::WatchVersion;
+use crate::dynamo::gossip::swaps::{Place, Places};
 use crate::resp::request::Request;
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
@@ -220,9 +220,9 @@ impl WatchList {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::causality::{Hlc, NodeTag};
-    use crate::gossip::swaps::Swaps;
-    use crate::object::Object;
+    use crate::domain::causality::{Hlc, NodeTag};
+    use crate::domain::object::Object;
+    use crate::dynamo::gossip::swaps::Swaps;
 
     fn request(words: &[&str]) -> Request {
         Request { words: words.iter().map(|word| Bytes::copy_from_slice(word.as_bytes())).collect() }

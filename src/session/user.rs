@@ -7,7 +7,7 @@
 //!
 //! It refuses to read rules (`+@all ~*`): see [`crate::command::acl`].
 
-use crate::glob;
+use crate::util::glob;
 use arc_swap::{ArcSwap, Guard};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;

@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 use super::error::StorageError;
 use super::uncached_file::UncachedFile;
-use crate::key::{Slots, Token};
+use crate::domain::key::{Slots, Token};
 
 /// The step of a repair that drops damaged data for good.
 pub type Discard<'a> = dyn FnMut() -> Result<(), StorageError> + 'a;

@@ -31,8 +31,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::causality::{Hlc, NodeId};
-use crate::env::random_bytes;
+use crate::domain::causality::{Hlc, NodeId};
+use crate::runtime::env::random_bytes;
 
 use super::error::OpenError;
 use checksummed_file::{At, FileError};

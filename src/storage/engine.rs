@@ -15,7 +15,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use crate::object::value::Apart;
+use crate::domain::object::value::Apart;
 
 use super::damage::{LogDamage, ReportLoss, TableCheck};
 use super::error::StorageError;
@@ -192,7 +192,7 @@ pub trait Engine: Send + Sync + 'static {
     /// breaks off.
     fn scan(&self, space: Keyspace, from: &[u8], to: Option<&[u8]>, visit: &mut Visit<'_>) -> Result<(), StorageError>;
 
-    /// A value that the engine has put apart from its record ([`Record`](crate::object::record::Record)). `None` if it is gone, since the
+    /// A value that the engine has put apart from its record ([`Record`](crate::domain::object::record::Record)). `None` if it is gone, since the
     /// record was replaced, or it is damaged.
     fn value(&self, _apart: &Apart) -> Result<Option<Bytes>, StorageError> {
         Ok(None)

@@ -4,7 +4,7 @@ use std::fmt::{Debug, Formatter};
 
 use bytes::Bytes;
 
-use crate::codec::small_bytes::share;
+use crate::util::codec::small_bytes::share;
 
 /// A key and its value; or a key that is removed.
 #[derive(Clone, PartialEq, Eq)]

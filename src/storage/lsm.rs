@@ -1,7 +1,7 @@
 //! The storage engine on disk: an LSM tree of a write-ahead log, memtables and SSTables, with large values in blob
 //! files.
 //!
-//! Large values are written once, into [blob files](blobs). Log, memory and tables have the [heads](crate::object::record) of their
+//! Large values are written once, into [blob files](blobs). Log, memory and tables have the [heads](crate::domain::object::record) of their
 //! records, so that whoever reads or writes one without its values pays nothing for them.
 //!
 //! # Why fjall's own journal and memory tables are not used
@@ -56,7 +56,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::object::value::Apart;
+use crate::domain::object::value::Apart;
 
 use super::damage::{HINTS_LOST_KEY, LogDamage, ReportLoss, TableCheck};
 use super::damage_log;

@@ -14,9 +14,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::causality::{Hlc, NodeId};
+use crate::domain::causality::{Hlc, NodeId};
 
 use super::checkpoint::Checkpoint;
+use super::commit::store::{Store, StoreSettings};
 use super::data_dir::DataDir;
 use super::data_dir::checksummed_file::{At, FileError};
 use super::data_dir::commit_id::{COMMIT_ID_KEY, CommitId, is_truncated};
@@ -25,7 +26,6 @@ use super::error::{OpenError, StorageError};
 use super::lsm::{DiskEngine, DiskSettings};
 use super::memory::MemoryEngine;
 use super::reopen::Reopenable;
-use super::store::{Store, StoreSettings};
 
 /// Which engine a node uses.
 #[derive(Clone)]

@@ -1,6 +1,6 @@
 //! How many of the files that a process may have open a node keeps for itself: tables, logs, links to other nodes.
 
-use crate::env::open_files::limit;
+use crate::runtime::env::open_files::limit;
 
 /// What a node needs beside its clients, as long as there is room for it: tables kept open, and a third as much for the rest.
 const OWN_FILES: u64 = 1_200;

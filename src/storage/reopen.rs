@@ -14,8 +14,8 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 
-use crate::env::Instant;
-use crate::object::value::Apart;
+use crate::domain::object::value::Apart;
+use crate::runtime::env::Instant;
 
 use super::damage::{LogDamage, ReportLoss, TableCheck};
 use super::engine::{Admit, Background, Engine, Keyspace, Pending, Visit, Write};

@@ -3,8 +3,8 @@
 //! Contract: one selector must allow all of it. When none does, the error is Redis's: about the command if no selector allows that,
 //! else about the last word that stopped one.
 
+use crate::command::admin::command_info::access;
 use crate::command::collection::evaluators::further_keys;
-use crate::command::command_info::access;
 use crate::command::table::{Entry, flag, sort};
 use crate::resp::reply::Reply;
 use crate::session::user::{KeyAccess, Rules, Selector};

@@ -7,12 +7,12 @@
 use super::file;
 use super::rules::{self, Manner, Unknown};
 use super::users::{self, PREFIX};
-use crate::causality::NodeTag;
 use crate::command::Server;
 use crate::config::Config;
-use crate::env::spawn_blocking;
-use crate::gossip::registers::Registers;
+use crate::domain::causality::NodeTag;
+use crate::dynamo::gossip::registers::Registers;
 use crate::membership::NotDone;
+use crate::runtime::env::spawn_blocking;
 use crate::session::user::Rules;
 use crate::storage::data_dir::checksummed_file;
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! The users of the whole cluster, as this node's connections go by them.
 //!
 //! # Contract
-//! - What the [shared registers](crate::gossip::registers) say holds, on every node; a register `user:NAME` holds NAME's rules. As
+//! - What the [shared registers](crate::dynamo::gossip::registers) say holds, on every node; a register `user:NAME` holds NAME's rules. As
 //!   long as none says anything of the user `default`, its password is `requirepass`.
 //! - A user keeps its [`User`] while it is there, so that changed rules hold at once for whoever is logged in. Who is logged in as a
 //!   user that goes, or listens to a channel that its user may no longer use, is disconnected, as in Redis.
@@ -9,7 +9,7 @@
 use super::log::{AclLog, Refused};
 use super::rules::{self, Manner, Unknown};
 use crate::config::{AclPubsubDefault, Config};
-use crate::gossip::registers::Registers;
+use crate::dynamo::gossip::registers::Registers;
 use crate::session::client::Client;
 use crate::session::clients::Clients;
 use crate::session::subscriptions::{KINDS, Kind};
@@ -157,7 +157,7 @@ fn change(user: &Arc<User>, rules: Rules, clients: &Clients) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::causality::NodeTag;
+    use crate::domain::causality::NodeTag;
 
     fn registers(users: &[(&str, Option<&str>)]) -> Registers {
         let mut registers = Registers::default();

@@ -10,8 +10,8 @@ use crate::command::table::argument::Argument;
 use crate::command::table::place::Find;
 use crate::command::table::{Entry, Keys, table};
 use crate::command::{CommandContext, done, help_lines};
-use crate::glob;
 use crate::resp::reply::Reply;
+use crate::util::glob;
 use bytes::Bytes;
 
 /// `COMMAND`

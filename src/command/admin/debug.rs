@@ -8,15 +8,15 @@
 //! - What would reload or rewrite the whole data (RELOAD, LOADAOF) is refused: here nothing is ever loaded as a whole.
 //!   The other subcommands of Redis look into structures that do not exist here, and are unknown.
 
-use crate::collection::Held;
 use crate::command::arguments::target::Target;
 use crate::command::arguments::{is, parse_integer};
-use crate::command::dump::payload;
-use crate::command::object::encoding_of;
+use crate::command::generic::dump::payload;
+use crate::command::generic::object::encoding_of;
 use crate::command::step::Step;
 use crate::command::{CommandContext, done, help_lines, text};
 use crate::config::DebugCommand;
-use crate::object::Sibling;
+use crate::domain::collection::Held;
+use crate::domain::object::Sibling;
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
@@ -187,7 +187,7 @@ fn help() -> Step {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::object::encoding_of_string;
+    use crate::command::generic::object::encoding_of_string;
 
     #[test]
     fn local_means_this_machine() {

@@ -3,7 +3,7 @@
 use crate::command::arguments::{integer, is};
 use crate::command::step::Step;
 use crate::command::{CommandContext, DYNAMIS_VERSION, REDIS_VERSION, done};
-use crate::key::Partition;
+use crate::domain::key::Partition;
 use crate::membership::view::View;
 use crate::resp::reply::Reply;
 use bytes::Bytes;

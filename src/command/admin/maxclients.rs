@@ -4,7 +4,7 @@
 //! than there is room for goes on with as many as there is, and says so; `CONFIG SET` refuses, and names that number.
 
 use crate::config::Config;
-use crate::env::open_files::{limit, raise_to};
+use crate::runtime::env::open_files::{limit, raise_to};
 use crate::storage::open_files::own;
 
 /// Room for the links of many members, where it costs nothing.

@@ -6,14 +6,14 @@
 //! - Nothing is moved, so it costs the same whatever the databases hold. Connections that have selected either index
 //!   find the other database under it, from their next command on.
 //! - Two at once, at nodes that cannot reach each other even, are both in effect, in one order, the same on all nodes
-//!   ([`crate::gossip::swaps`]). A node that is cut off goes by what it knows: what clients write there meanwhile goes to the
+//!   ([`crate::dynamo::gossip::swaps`]). A node that is cut off goes by what it knows: what clients write there meanwhile goes to the
 //!   database that their index meant before.
 //! - An error that begins with NOQUORUM means that it is done here and will be everywhere; any other, that nothing changed.
 
 use crate::command::arguments::parse_integer;
 use crate::command::step::Step;
 use crate::command::{CommandContext, done, failure};
-use crate::key::DATABASES;
+use crate::domain::key::DATABASES;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 

@@ -1,6 +1,6 @@
 //! Floating-point numbers (C's `double`) among a request's words, as Redis reads them with `strtod`.
 
-use crate::command::long_double::digits;
+use crate::command::string::long_double::digits;
 use crate::resp::reply::Reply;
 use rustc_apfloat::Float;
 use rustc_apfloat::ieee::Double;

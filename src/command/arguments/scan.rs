@@ -1,8 +1,8 @@
 //! The cursor and the options of SCAN, HSCAN, SSCAN and ZSCAN.
 
 use super::{integer, is, syntax_error};
-use crate::glob;
 use crate::resp::reply::Reply;
+use crate::util::glob;
 use bytes::Bytes;
 
 /// How many keys SCAN tells when it is not told how many.

@@ -6,16 +6,16 @@
 //! - The runner gives one outcome for each operation and keeps [`Outcome::Raced`] to itself. Should either not hold, the
 //!   client gets an error that claims nothing about its key; nothing panics.
 
-use crate::allowance::Allowance;
-use crate::causality::Context;
-use crate::collection::{Held, Write};
 use crate::command::CommandContext;
 use crate::command::failure;
 use crate::command::step::{Outcomes, Step, Then};
-use crate::key::StorageKey;
-use crate::message::operation::{Act, Basis, Edit, Operation, Outcome, Put, Work};
-use crate::object::Object;
-use crate::object::value::Head;
+use crate::domain::allowance::Allowance;
+use crate::domain::causality::Context;
+use crate::domain::collection::{Held, Write};
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::domain::object::value::Head;
+use crate::dynamo::message::operation::{Act, Basis, Edit, Operation, Outcome, Put, Work};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
@@ -202,8 +202,8 @@ pub mod trial {
     use super::{
         Act, Bytes, Object, Operation, Outcome, Outcomes, Put, Reply, Step, StorageKey, Target, Then, smallvec,
     };
-    use crate::causality::{Actor, Context, Dot, Hlc, NodeTag};
-    use crate::object::Sibling;
+    use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
+    use crate::domain::object::Sibling;
 
     /// The clock of every test.
     pub const NOW_MS: u64 = 1_800_000_000_000;

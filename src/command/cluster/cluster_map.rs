@@ -10,14 +10,14 @@
 
 use super::returned_slots::{Mine, ReturnedSlots};
 use super::tls_ports;
-use crate::gossip::registers::Registers;
-use crate::key::Slots;
+use crate::domain::key::Slots;
+use crate::domain::slot_map::SlotOwners;
+use crate::dynamo::gossip::registers::Registers;
+use crate::dynamo::scan::slot_ranges::SlotRanges;
 use crate::membership::Membership;
 use crate::membership::view::{Node, View};
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
-use crate::scan::slot_ranges::SlotRanges;
-use crate::slot_owners::SlotOwners;
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use parking_lot::Mutex;

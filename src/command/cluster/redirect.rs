@@ -11,7 +11,7 @@
 use super::cluster_map::ClusterMap;
 use crate::command::arguments::{integer, is};
 use crate::command::table::{self, Command, Found, flag};
-use crate::key;
+use crate::domain::key;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::session::ClusterSession;
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
     use crate::command::arguments::target::trial::words;
     use crate::command::failure;
-    use crate::message::operation::Failure;
+    use crate::dynamo::message::operation::Failure;
 
     fn line(reply: Reply) -> String {
         match reply {

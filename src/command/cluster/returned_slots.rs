@@ -7,8 +7,8 @@
 //!   back since.
 //! - It remembers for each slot the last number only, and when those of the last ten minutes were given.
 
-use crate::key::{SLOTS, Slots};
-use crate::slot_owners::SlotOwners;
+use crate::domain::key::{SLOTS, Slots};
+use crate::domain::slot_map::SlotOwners;
 use std::collections::VecDeque;
 
 /// How long a SCAN may have been under way that is told the keys of slots handed back meanwhile, whatever its connection.
@@ -83,10 +83,10 @@ impl ReturnedSlots {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::causality::NodeId;
-    use crate::key::Partitions;
-    use crate::ring::{Ring, RingMember};
-    use crate::scan::slot_ranges::SlotRanges;
+    use crate::domain::causality::NodeId;
+    use crate::domain::key::Partitions;
+    use crate::domain::ring::{Ring, RingMember};
+    use crate::dynamo::scan::slot_ranges::SlotRanges;
 
     /// Three nodes that each keep every slot, as the first of them sees it; `in_service` says who is listed.
     fn slot_owners(in_service: [bool; 3]) -> Mine {

@@ -1,10 +1,10 @@
 //! The ports at which clients that come by TLS find each member: told by each, and kept in the [shared
-//! registers](crate::gossip::registers).
+//! registers](crate::dynamo::gossip::registers).
 
-use crate::causality::NodeId;
 use crate::config::Config;
 use crate::coordinator::Coordinator;
-use crate::gossip::registers::Registers;
+use crate::domain::causality::NodeId;
+use crate::dynamo::gossip::registers::Registers;
 use crate::membership::NotDone;
 
 /// How the names of registers begin that hold a port; the member's id follows.

@@ -14,7 +14,7 @@ pub mod local_subscribers;
 
 use crate::command::step::Step;
 use crate::command::{CommandContext, arguments, done};
-use crate::message::publish::Published;
+use crate::dynamo::message::publish::Published;
 use crate::resp::reply::Reply;
 use crate::session::subscriptions::{KINDS, Kind};
 use bytes::Bytes;

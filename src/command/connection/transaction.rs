@@ -14,28 +14,28 @@
 //! # What it does not do
 //! It isolates nothing: other clients' commands run between those of an EXEC, at this node and at others. WATCH notices
 //! every write that was acknowledged before EXEC began. Of what comes between EXEC's look at the watched keys and its own
-//! first write of one ([`crate::command::watch_guard`]), it notices what goes through the same coordinator: where only reads came before
+//! first write of one ([`crate::command::run::watch_guard`]), it notices what goes through the same coordinator: where only reads came before
 //! that write the answer is nil, else an error in its place, and the rest is not run. A write of the same moment through
 //! another coordinator becomes a sibling, or the other way round.
 //!
 //! One thing differs from Redis: CLIENT REPLY in an EXEC changes what comes after the EXEC. Redis leaves replies out of the
 //! announced array, which no client can read.
 
-use crate::causality::Hlc;
-use crate::collection::Needs;
 use crate::command::arguments::target::got;
 use crate::command::cluster::redirect;
 use crate::command::failure;
-use crate::command::members::excerpt;
+use crate::command::run::collection::excerpt;
 use crate::command::step::Step;
 use crate::command::{CommandContext, done};
 use crate::coordinator::Coordinator;
-use crate::coordinator::acks::AckLog;
-use crate::gossip::swaps::{Place, Places};
-use crate::key::StorageKey;
-use crate::message::operation::{Act, Operation, Outcome};
-use crate::object::Object;
-use crate::object::watch_version::WatchVersion;
+use crate::coordinator::request::acks::AckLog;
+use crate::domain::causality::Hlc;
+use crate::domain::collection::Needs;
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::domain::object::watch_version::WatchVersion;
+use crate::dynamo::gossip::swaps::{Place, Places};
+use crate::dynamo::message::operation::{Act, Operation, Outcome};
 use crate::peer::handshake::KNOWS_SPANS;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;

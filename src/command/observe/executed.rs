@@ -1,7 +1,7 @@
 //! A command that ran, as MONITOR and the slow log see it.
 
 use crate::command::table::Entry;
-use crate::coordinator::waits::Waits;
+use crate::coordinator::request::waits::Waits;
 use bytes::Bytes;
 
 /// The command whose time is what its client asked for.
@@ -16,7 +16,7 @@ pub struct Executed<'a> {
     pub words: &'a [Bytes],
     /// The database the connection was in afterwards, as Redis tells it.
     pub database: u8,
-    /// How long it took, see [`crate::command::timings`].
+    /// How long it took, see [`crate::command::run::timings`].
     pub took_us: u64,
     /// What it waited for meanwhile.
     pub waits: Waits,

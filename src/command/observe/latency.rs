@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! - An event is noted when it took at least `latency-monitor-threshold` milliseconds (0: never): `command` and
-//!   `fast-command`, the longest of a batch ([`crate::command::timings`] says what its time is), and the forced writing of the log,
+//!   `fast-command`, the longest of a batch ([`crate::command::run::timings`] says what its time is), and the forced writing of the log,
 //!   `aof-fsync-always` or `aof-fsync-everysec` as `appendfsync` says, looked at each second. Redis's other events (fork,
 //!   expire-cycle, active-defrag …) do not happen here.
 //! - Beside `command` stands what the longest waited for, if that took as long by itself: `command-storage`, `command-fsync`,

@@ -14,7 +14,7 @@ use super::latency::histogram::Merged;
 use super::phases::Phase;
 use crate::command::table::{Entry, table as commands};
 use crate::command::{DYNAMIS_VERSION, REDIS_VERSION, Server};
-use crate::key::DATABASES;
+use crate::domain::key::DATABASES;
 use crate::membership::view::Node;
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::{Display, Write};

@@ -78,7 +78,7 @@ fn line(now: Duration, address: &str, executed: &Executed<'_>, out: &mut String)
 mod tests {
     use super::*;
     use crate::command::table::table;
-    use crate::coordinator::waits::Waits;
+    use crate::coordinator::request::waits::Waits;
 
     #[test]
     fn a_line_is_redis_s() {

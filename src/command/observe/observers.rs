@@ -84,7 +84,7 @@ fn most_us<'a>(executed: impl Iterator<Item = Executed<'a>>, fast: bool) -> u64 
 mod tests {
     use super::*;
     use crate::command::table::table;
-    use crate::coordinator::waits::Waits;
+    use crate::coordinator::request::waits::Waits;
 
     fn executed(name: &str, took_us: u64) -> Executed<'static> {
         Executed {

@@ -4,7 +4,7 @@
 //! nowhere, so a phase's count says how often there was any.
 
 use super::latency::histogram::Histogram;
-use crate::coordinator::waits::Waits;
+use crate::coordinator::request::waits::Waits;
 
 /// What a request's time is made of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

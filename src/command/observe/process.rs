@@ -2,7 +2,7 @@
 //!
 //! Contract: numbers come from /proc; where there is none they are 0, and never an error.
 
-use crate::memory::allowed;
+use crate::runtime::memory_budget::allowed;
 use std::fs::read_to_string;
 
 /// Bytes in a page, as Linux counts memory in /proc/self/statm on the machines we run on.

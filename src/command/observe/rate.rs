@@ -4,7 +4,7 @@
 //! samples, as in Redis's `instantaneous_…` fields. It costs nothing on the way of a command.
 
 use super::stats::Stats;
-use crate::env::Instant;
+use crate::runtime::env::Instant;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -4,7 +4,7 @@
 //! - An entry has Redis's six parts: id, Unix seconds, microseconds, the words (at most 32, of at most 128 bytes; secrets
 //!   hidden), the client's address and name.
 //! - The time is what the client waited for: from the beginning of the command to its answer, other nodes included, as
-//!   [`crate::command::timings`] measures it; the commands of one round share it. A command that waits because its client asked it to
+//!   [`crate::command::run::timings`] measures it; the commands of one round share it. A command that waits because its client asked it to
 //!   (WAIT) is not slow.
 //! - What it waited for, and for which replica, is kept beside that. Client libraries know an entry by its six parts, and some read
 //!   no other number of them: so it is shown by DYN.SLOWLOG alone.
@@ -18,8 +18,8 @@ use super::redact::shown;
 use crate::command::arguments::{parse_integer, syntax_error};
 use crate::command::step::Step;
 use crate::command::{CommandContext, done, help_lines, text};
-use crate::coordinator::waits::Waits;
-use crate::gossip::state::address;
+use crate::coordinator::request::waits::Waits;
+use crate::dynamo::gossip::state::address;
 use crate::membership::view::View;
 use crate::resp::reply::Reply;
 use crate::session::Session;

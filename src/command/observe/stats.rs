@@ -6,7 +6,7 @@
 
 use super::latency::histogram::Histogram;
 use super::phases::Phases;
-use crate::striped::StripedCounter;
+use crate::util::striped::StripedCounter;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::OnceLock;

@@ -10,7 +10,7 @@
 //!   that cannot race.
 //! - **A command declares its keys by its first step that asks for any**: every later step touches only those. It holds them all
 //!   until it is answered, whichever of them a step is about. A step that asks for another key panics in debug builds, in which
-//!   `compat-tests/batches.rs` sends every command there is.
+//!   `compat-tests/redis/batches.rs` sends every command there is.
 //! - What a command finds or does beyond keys it names and the connection (INFO, CONFIG SET …) nobody could hold: it begins when
 //!   everything before it is answered ([`Host::looks_around`]), unless it is a [`Step::Wait`] anyway.
 //! - **What writes a key begins only when every read of that key before it is answered**, so in a later round. The read might
@@ -32,10 +32,10 @@
 //! - With the answer to a command that is answered at once, or waited for, the host may put more commands right behind it
 //!   (EXEC).
 
-use crate::causality::Context;
 use crate::command::step::{Operations, Outcomes, Step, Then, Waiting};
-use crate::key::Token;
-use crate::message::operation::{Act, Counted, Edited, Failure, Operation, Outcome, Work};
+use crate::domain::causality::Context;
+use crate::domain::key::Token;
+use crate::dynamo::message::operation::{Act, Counted, Edited, Failure, Operation, Outcome, Work};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use foldhash::{HashMap, HashMapExt, HashSet};

@@ -5,7 +5,7 @@
 //! - A command's time goes from the last reading before it began to the first after it was answered. So it is never too
 //!   short; commands that share a round share its time, and one that is answered at once has that of what was begun with it.
 
-use crate::coordinator::waits::Waits;
+use crate::coordinator::request::waits::Waits;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 

@@ -11,9 +11,9 @@ use crate::command::arguments::target::got;
 use crate::command::failure;
 use crate::command::step::{Operations, Step, Then};
 use crate::coordinator::Coordinator;
-use crate::coordinator::acks::AckLog;
-use crate::key::StorageKey;
-use crate::message::operation::{Act, Basis, Operation, Outcome, Work};
+use crate::coordinator::request::acks::AckLog;
+use crate::domain::key::StorageKey;
+use crate::dynamo::message::operation::{Act, Basis, Operation, Outcome, Work};
 use crate::resp::reply::Reply;
 use crate::session::transaction::Seen;
 use std::sync::Arc;
@@ -185,12 +185,12 @@ fn is_blind(act: &Act) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::causality::{Context, Hlc};
     use crate::command::arguments::target::put;
     use crate::command::arguments::target::trial::one;
     use crate::command::step::Outcomes;
-    use crate::object::Object;
-    use crate::object::watch_version::WatchVersion;
+    use crate::domain::causality::{Context, Hlc};
+    use crate::domain::object::Object;
+    use crate::domain::object::watch_version::WatchVersion;
     use bytes::Bytes;
     use parking_lot::Mutex;
 

@@ -1,6 +1,6 @@
 //! Where a command's keys are among its words.
 
-use crate::codec::integer::parse_integer;
+use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 
 /// Keys that are alike: where they are among the words, and what is done with them.

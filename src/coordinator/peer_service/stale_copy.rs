@@ -8,16 +8,16 @@
 //!   nothing more to be had from it. A put is not: it would count towards W for nothing.
 //! - Who brought them waits no longer than a request may take; so long the judging of a frame may take, too.
 
-use crate::causality::Hlc;
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::route;
-use crate::key::StorageKey;
+use crate::domain::causality::Hlc;
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::domain::object::digest::Digest;
+use crate::dynamo::message::data::{Answer, Refusal, Requests, read_answers};
 use crate::membership::view::View;
-use crate::message::data::{Answer, Refusal, Requests, read_answers};
-use crate::object::Object;
-use crate::object::digest::Digest;
 use crate::replica::serve::OldCopy;
-use crate::storage::batch::Batch;
+use crate::storage::commit::batch::Batch;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::oneshot;

@@ -6,16 +6,16 @@
 //! - Of one key and one home, one transfer at a time; of all, [`TRANSFERS_MAX`]: so memory for them has a bound.
 //! - Who begins one is told that it is done; who comes later, that one has ended which may have begun before its own question.
 
-use crate::causality::{Hlc, NodeTag};
 use crate::coordinator::Coordinator;
-use crate::env::spawn_blocking;
-use crate::key::StorageKey;
+use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::key::StorageKey;
+use crate::domain::object::digest::Digest;
+use crate::dynamo::message::data::{Answer, Requests, read_answers};
 use crate::membership::view::{Node, View};
-use crate::message::data::{Answer, Requests, read_answers};
-use crate::object::digest::Digest;
 use crate::repair::reconcile;
 use crate::replica::write::edit::COLLECTION_BYTES_MAX;
-use crate::storage::batch::Batch;
+use crate::runtime::env::spawn_blocking;
+use crate::storage::commit::batch::Batch;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;

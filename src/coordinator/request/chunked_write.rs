@@ -9,12 +9,12 @@
 //! - A chunk in doubt is not repeated: it could take effect after the command, and after a removal of its members.
 
 use super::waits::Times;
-use crate::causality::Context;
-use crate::collection::{Change, Collection, Held, Kind, Member, Write};
 use crate::coordinator::{Asker, Coordinator};
-use crate::env::spawn_blocking;
-use crate::message::operation::{Act, Edit, Failure, NewExpiry, Operation, Outcome, Work};
+use crate::domain::causality::Context;
+use crate::domain::collection::{Change, Collection, Held, Kind, Member, Write};
+use crate::dynamo::message::operation::{Act, Edit, Failure, NewExpiry, Operation, Outcome, Work};
 use crate::replica::write::edit::{COLLECTION_BYTES_MAX, COLLECTION_MEMBERS_MAX};
+use crate::runtime::env::spawn_blocking;
 use std::pin::Pin;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -144,7 +144,7 @@ impl Coordinator {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::key::StorageKey;
+    use crate::domain::key::StorageKey;
 
     fn member(name: usize, value: &'static str) -> Member {
         Member { name: name.to_string().into(), value: value.into() }

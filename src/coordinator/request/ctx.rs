@@ -3,20 +3,20 @@
 use super::fast_path;
 use super::ration::Ration;
 use super::route::{self, homes, policy};
-use crate::causality::NodeTag;
-use crate::collection::{Request, Told};
 use crate::coordinator::Coordinator;
-use crate::key::StorageKey;
+use crate::domain::causality::NodeTag;
+use crate::domain::collection::{Request, Told};
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::dynamo::message::forward::Knows;
+use crate::dynamo::message::operation::{Act, Failure, Operation, Outcome, Work};
+use crate::dynamo::quorum::get;
 use crate::membership::view::{Node, View};
-use crate::memory::LARGE_BYTES;
-use crate::message::forward::Knows;
-use crate::message::operation::{Act, Failure, Operation, Outcome, Work};
-use crate::object::Object;
 use crate::peer::handshake::{
     KNOWS_DELTAS, KNOWS_DIFFERENCES, KNOWS_EXCERPTS, KNOWS_HEADS, KNOWS_MEMBERS, KNOWS_STRING_READS,
 };
-use crate::quorum::get;
 use crate::replica::write::edit::{COLLECTION_BYTES_MAX, COLLECTION_BYTES_WHOLE_MAX};
+use crate::runtime::memory_budget::LARGE_BYTES;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,9 +1,9 @@
 //! Evidence of a write: by what WAIT recognises on a replica that it holds one which another node coordinated.
 
-use crate::causality::{Context, Dot, Hlc};
-use crate::message::operation::{Act, Operation, Outcome};
-use crate::object::Object;
-use crate::object::counter::Entry;
+use crate::domain::causality::{Context, Dot, Hlc};
+use crate::domain::object::Object;
+use crate::domain::object::counter::Entry;
+use crate::dynamo::message::operation::{Act, Operation, Outcome};
 
 /// By what one knows that a replica holds a write.
 #[derive(Clone, Debug)]
@@ -52,9 +52,9 @@ impl Evidence {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::causality::{Actor, NodeTag};
-    use crate::key::StorageKey;
-    use crate::object::Sibling;
+    use crate::domain::causality::{Actor, NodeTag};
+    use crate::domain::key::StorageKey;
+    use crate::domain::object::Sibling;
     use bytes::Bytes;
 
     #[test]

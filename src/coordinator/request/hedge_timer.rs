@@ -7,7 +7,7 @@
 //! - A timer for each read would be a system call for each, where few are under way.
 
 use super::in_flight_batch::InFlightBatch;
-use crate::quorum::get::HEDGES_MAX;
+use crate::dynamo::quorum::get::HEDGES_MAX;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

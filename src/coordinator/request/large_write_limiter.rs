@@ -10,7 +10,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::message::operation::{Act, Operation};
+use crate::dynamo::message::operation::{Act, Operation};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Batches that write at most so many bytes are not counted.
@@ -90,8 +90,8 @@ pub fn written_bytes(operations: &[Operation]) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::key::StorageKey;
-    use crate::message::operation::{Basis, Put};
+    use crate::domain::key::StorageKey;
+    use crate::dynamo::message::operation::{Basis, Put};
     use bytes::Bytes;
     use std::future::Future;
     use std::pin::pin;

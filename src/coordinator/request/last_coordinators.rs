@@ -7,7 +7,7 @@
 //! - Bounded: newer keys take the place of older ones. Then, or for keys whose tokens agree in [`TAG_BITS`], a write is coordinated elsewhere
 //!   than it need be, or at worst leaves a sibling.
 
-use crate::key::Token;
+use crate::domain::key::Token;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// How long a home that can be reached takes to get a write, at most, as a rule.

@@ -9,16 +9,16 @@ use super::evidence::Evidence;
 use super::outbound::{Behind, Outbound, UNPLACED};
 use super::read_op::{Purpose, ReadOp, Tentative};
 use super::route::{first_home, policy};
-use crate::causality::Hlc;
-use crate::key::StorageKey;
-use crate::message::data::{Answer, Refusal};
-use crate::message::operation::{Act, Failure, Operation, Outcome};
-use crate::object::value::Length;
+use crate::domain::causality::Hlc;
+use crate::domain::key::StorageKey;
+use crate::domain::object::value::Length;
+use crate::dynamo::message::data::{Answer, Refusal};
+use crate::dynamo::message::operation::{Act, Failure, Operation, Outcome};
+use crate::dynamo::quorum::{Verdict, put};
 use crate::peer::link::CallError;
-use crate::quorum::{Verdict, put};
 use crate::replica::write::Stored;
+use crate::storage::commit::store::Committed;
 use crate::storage::error::StorageError;
-use crate::storage::store::Committed;
 use std::sync::atomic::Ordering;
 
 /// How an operation left its batch.
@@ -592,7 +592,7 @@ fn put_failure(machine: &put::Put, own_error: Option<&str>) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::quorum::Candidate;
+    use crate::dynamo::quorum::Candidate;
 
     #[test]
     fn only_a_store_that_surely_wrote_nothing_says_that_nothing_was_changed() {

@@ -1,13 +1,13 @@
 //! What a step of a batch sends: a frame for each peer, repairs, and operations for other coordinators; gathered under the batch's lock, sent after it.
 
 use super::catch_up::Waiting;
-use crate::causality::Hlc;
-use crate::key::StorageKey;
-use crate::message::data::Requests;
-use crate::message::operation::Operation;
-use crate::object::Object;
-use crate::object::digest::Digest;
-use crate::quorum::put;
+use crate::domain::causality::Hlc;
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::domain::object::digest::Digest;
+use crate::dynamo::message::data::Requests;
+use crate::dynamo::message::operation::Operation;
+use crate::dynamo::quorum::put;
 use crate::replica::write::Stored;
 use crate::replica::write::increment::Reading;
 use bytes::Bytes;

@@ -3,9 +3,9 @@
 use super::route::policy;
 use super::waits::Times;
 use crate::coordinator::{Asker, Coordinator};
+use crate::domain::object::Object;
+use crate::dynamo::message::operation::{Act, Failure, Operation, Outcome};
 use crate::membership::view::View;
-use crate::message::operation::{Act, Failure, Operation, Outcome};
-use crate::object::Object;
 use std::pin::Pin;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -61,8 +61,8 @@ fn outcome(view: &View, operation: &Operation) -> Option<Outcome> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::key::{KEY_BYTES_MAX, StorageKey};
-    use crate::message::operation::{Basis, Put};
+    use crate::domain::key::{KEY_BYTES_MAX, StorageKey};
+    use crate::dynamo::message::operation::{Basis, Put};
     use bytes::Bytes;
 
     fn put(value: Option<Bytes>) -> Act {

@@ -1,20 +1,20 @@
-//! The memory account of a client: how much its requests may keep of what is read for them, and of what they [claim](crate::allowance).
+//! The memory account of a client: how much its requests may keep of what is read for them, and of what they [claim](crate::domain::allowance).
 //!
 //! # Contract
-//! - Large values are kept as long as they fit the ration and the node's [`Memory`](crate::memory); one alone always fits the ration.
-//!   The rest is *left out* ([`Outcome::Crowded`](crate::message::operation::Outcome::Crowded)), mostly unread.
+//! - Large values are kept as long as they fit the ration and the node's [`Memory`](crate::runtime::memory_budget); one alone always fits the ration.
+//!   The rest is *left out* ([`Outcome::Crowded`](crate::dynamo::message::operation::Outcome::Crowded)), mostly unread.
 //! - After [`Ration::widen`] what was left out can be asked for again. Nobody has to wait for it while holding on to what others
-//!   need: see [`admission`](crate::admission).
+//!   need: see [`admission`](crate::runtime::memory_budget::policy).
 //! - The first [`SMALL_BYTES_FREE`] of small values in a batch are neither counted nor left out, unless they are read behind a large one that was.
 //! - A collection counts with what it takes decoded, which can be ten times its stored size.
 //! - A client never gets more than [`Holder::request_bytes_max`].
 
-use crate::admission::Lane;
-use crate::allowance::{Account, Claim, Refused};
-use crate::memory::{Holder, LARGE_BYTES, Memory, Share};
-use crate::message::operation::Outcome;
-use crate::object::Object;
-use crate::object::indexed::listing::Listing;
+use crate::domain::allowance::{Account, Claim, Refused};
+use crate::domain::object::Object;
+use crate::domain::object::indexed::listing::Listing;
+use crate::dynamo::message::operation::Outcome;
+use crate::runtime::memory_budget::policy::Lane;
+use crate::runtime::memory_budget::{Holder, LARGE_BYTES, Memory, Share};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -278,8 +278,8 @@ fn covered(mut object: Object, mut share: Share) -> Object {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::causality::{Actor, Dot, Hlc, NodeTag};
-    use crate::object::Sibling;
+    use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
+    use crate::domain::object::Sibling;
 
     fn value(bytes: usize) -> Object {
         let dot = Dot { hlc: Hlc(9), actor: Actor { node: NodeTag(3), actor_epoch: Hlc(4) } };

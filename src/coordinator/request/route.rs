@@ -1,17 +1,17 @@
 //! Routes an operation: who coordinates it, and who may take part.
 //!
-//! While the ring changes a read is of one ring and a write of both: see [`crate::quorum`]. Only a home of the ring that is read
+//! While the ring changes a read is of one ring and a write of both: see [`crate::dynamo::quorum`]. Only a home of the ring that is read
 //! coordinates writes: it holds what they overwrite. Who is in no ring coordinates none, and takes part in none.
 
-use crate::configuration::Phase;
-use crate::key::{Partition, StorageKey};
-use crate::membership::view::View;
-use crate::message::operation::Operation;
 #[cfg(feature = "simulation")]
-use crate::mutation::{Mutation, is_broken};
-use crate::policy::Policy;
-use crate::quorum::latency::rank;
-use crate::quorum::{Candidate, Candidates, put};
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::key::{Partition, StorageKey};
+use crate::domain::policy::Policy;
+use crate::domain::ring_config::Phase;
+use crate::dynamo::message::operation::Operation;
+use crate::dynamo::quorum::latency::rank;
+use crate::dynamo::quorum::{Candidate, Candidates, put};
+use crate::membership::view::View;
 
 /// Fallbacks listed beyond the homes. More could be asked only if all these fail within one request.
 const FALLBACKS_MAX: usize = 8;
@@ -168,9 +168,9 @@ pub fn is_other_home(view: &View, key: &StorageKey) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::causality::NodeId;
+    use crate::domain::causality::NodeId;
+    use crate::domain::ring::{Ring, RingMember};
     use crate::membership::view::Placement;
-    use crate::ring::{Ring, RingMember};
     use std::sync::Arc;
 
     #[test]

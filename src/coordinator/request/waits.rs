@@ -4,7 +4,7 @@
 //! - Made of clock readings that are taken anyway: nothing is measured for it.
 //! - The parts add up to no more than the whole. What is left is this node's own: its storage, and its processor.
 
-use crate::causality::NodeTag;
+use crate::domain::causality::NodeTag;
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -2,10 +2,10 @@
 
 use super::Scan;
 use crate::coordinator::Coordinator;
-use crate::env::random_u64;
-use crate::key::{StorageKey, Token};
-use crate::message::operation::Failure;
-use crate::scan::slot_ranges::SlotRanges;
+use crate::domain::key::{StorageKey, Token};
+use crate::dynamo::message::operation::Failure;
+use crate::dynamo::scan::slot_ranges::SlotRanges;
+use crate::runtime::env::random_u64;
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::task::JoinSet;

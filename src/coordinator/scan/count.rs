@@ -1,20 +1,20 @@
 //! DBSIZE: adds up the key counts that the nodes keep.
 //!
 //! Contract: each partition is asked of R of those who keep it. Where they do not agree (a copy is on its way, or missing), it is
-//! scanned, as SCAN would, if [`crate::scan::key_count`] says so: a copy that is missing hides no key. A node that is still
+//! scanned, as SCAN would, if [`crate::dynamo::scan::key_count`] says so: a copy that is missing hides no key. A node that is still
 //! counting after an unclean stop says so at once, and another is asked; where too few know, all is waited for here, or scanned.
 
 use super::Scan;
 use super::range_quorum::{policy, slots, survey};
 use crate::coordinator::Coordinator;
-use crate::env::spawn_blocking;
+use crate::dynamo::message::keys::{Count, read_counts};
+use crate::dynamo::message::operation::Failure;
+use crate::dynamo::scan::Position;
+use crate::dynamo::scan::key_count::{KeyCount, add_up};
+use crate::dynamo::scan::range_quorum::Question;
+use crate::dynamo::scan::slot_ranges::{PartitionRange, SlotRanges};
 use crate::membership::view::View;
-use crate::message::keys::{Count, read_counts};
-use crate::message::operation::Failure;
-use crate::scan::Position;
-use crate::scan::key_count::{KeyCount, add_up};
-use crate::scan::range_quorum::Question;
-use crate::scan::slot_ranges::{PartitionRange, SlotRanges};
+use crate::runtime::env::spawn_blocking;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -3,7 +3,7 @@
 //! Contract: [`LocalScans::run`] keeps its place until the work ends, also when nobody wants to know any more. Work that has not begun by
 //! then never does.
 
-use crate::env::spawn_blocking;
+use crate::runtime::env::spawn_blocking;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 

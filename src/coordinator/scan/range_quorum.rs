@@ -1,14 +1,14 @@
-//! Asks nodes about ranges of the ring: drives [`crate::scan::range_quorum`].
+//! Asks nodes about ranges of the ring: drives [`crate::dynamo::scan::range_quorum`].
 
-use crate::causality::Hlc;
 use crate::coordinator::request::route::{candidates, readable, typical_us};
-use crate::key::Slots;
+use crate::domain::causality::Hlc;
+use crate::domain::key::Slots;
+use crate::domain::policy::Policy;
+use crate::dynamo::message::operation::Failure;
+use crate::dynamo::quorum::get::{Asks, Get, Wanted, quickest_first};
+use crate::dynamo::scan::range_quorum::{Question, RangeQuorum};
+use crate::dynamo::scan::slot_ranges::PartitionRange;
 use crate::membership::view::View;
-use crate::message::operation::Failure;
-use crate::policy::Policy;
-use crate::quorum::get::{Asks, Get, Wanted, quickest_first};
-use crate::scan::range_quorum::{Question, RangeQuorum};
-use crate::scan::slot_ranges::PartitionRange;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;

@@ -1,16 +1,16 @@
 //! What a change costs where there are hundreds of members: everyone knows everyone (§6.6).
 
-use crate::causality::{NodeId, NodeTag};
-use crate::configuration::wishes::PositionWish;
-use crate::configuration::{Configuration, Phase};
-use crate::gossip::change::{Facts, next};
-use crate::gossip::state::tests::member;
-use crate::gossip::state::{ClusterState, Member};
-use crate::key::Partitions;
+use crate::domain::causality::{NodeId, NodeTag};
+use crate::domain::key::Partitions;
+use crate::domain::policy::Policy;
+use crate::domain::ring_config::wishes::PositionWish;
+use crate::domain::ring_config::{Configuration, Phase};
+use crate::dynamo::gossip::change::{Facts, next};
+use crate::dynamo::gossip::state::tests::member;
+use crate::dynamo::gossip::state::{ClusterState, Member};
+use crate::dynamo::message::change::{Ballot, ChangeReport, Progress, Proposal, VoteRequest};
+use crate::dynamo::message::control::Control;
 use crate::membership::long_question::LongQuestion;
-use crate::message::change::{Ballot, ChangeReport, Progress, Proposal, VoteRequest};
-use crate::message::control::Control;
-use crate::policy::Policy;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};

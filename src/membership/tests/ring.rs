@@ -1,10 +1,10 @@
 //! The ring changes while there is data: each node says what one that copies at once would say.
 
 use super::*;
-use crate::configuration::{Phase, Quorums};
+use crate::domain::ring_config::{Phase, Quorums};
+use crate::dynamo::message::change::Progress;
+use crate::dynamo::message::control::PlaceRequest;
 use crate::membership::wishes::RingRequest;
-use crate::message::change::Progress;
-use crate::message::control::PlaceRequest;
 
 /// Reports for a node as long as it lives: copying and handing over take no time.
 fn move_at_once(test_node: &TestNode) {
@@ -47,7 +47,7 @@ async fn settled(test_nodes: &[&TestNode], members: usize) {
     let is_settled = |test_node: &&TestNode| {
         let view = test_node.membership.view();
         let change = test_node.membership.change();
-        let is_quiet = change.waits_for == Some(crate::gossip::change::Waiting::Nothing);
+        let is_quiet = change.waits_for == Some(crate::dynamo::gossip::change::Waiting::Nothing);
         view.phase == Phase::Stable && view.ring.width() == members && view.nodes.len() == members && is_quiet
     };
     let waited = timeout(SOON * 2, async {
@@ -137,7 +137,7 @@ async fn a_dead_member_is_replaced_and_nothing_else_moves() {
     move_at_once(&nine);
     settled(&[&test_nodes[0], &test_nodes[1], &four, &nine], 4).await;
     let after = nine.membership.view();
-    for partition in (0..after.ring.partitions().count()).map(|number| crate::key::Partition(number as u16)) {
+    for partition in (0..after.ring.partitions().count()).map(|number| crate::domain::key::Partition(number as u16)) {
         let named = |view: &View| -> Vec<NodeId> {
             let list = view.ring.preference(partition).iter();
             list.map(|at| view.nodes[usize::from(*at)].id).map(|id| if id == dead.id { nine.id } else { id }).collect()

@@ -1,11 +1,11 @@
 //! Fault injection for simulations: duplicated messages, broken connections, killed nodes. Not part of a server.
 
 use super::Link;
-use crate::codec::body::Body;
-use crate::env::simulation::sent_again_after;
-use crate::message::data_plane::{DATA, Question};
+use crate::dynamo::message::data_plane::{DATA, Question};
 use crate::peer::frame::Kind;
 use crate::peer::outbox::{Outbox, OutgoingFrame};
+use crate::runtime::env::simulation::sent_again_after;
+use crate::util::codec::body::Body;
 use std::sync::Arc;
 
 /// Ids that no call has: the answers are of no use to anybody.

@@ -1,10 +1,10 @@
 //! Keeps a link connected: dials, runs the connection to its end, and dials again with exponential backoff.
 
 use super::{Link, end};
-use crate::env::catch_panic;
 use crate::peer::dial::{Connection, DialError, dial};
 use crate::peer::outbox::Outbox;
 use crate::peer::settings::{Limits, PeerStats};
+use crate::runtime::env::catch_panic;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;

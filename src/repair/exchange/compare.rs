@@ -1,21 +1,21 @@
 //! One comparison with one other member: every database that either holds, from partitions down to keys.
 
 use super::{ARRIVAL, Broken, repair_keys};
-use crate::causality::NodeId;
-use crate::codec::body::Body;
-use crate::env::{Instant, spawn_blocking};
-use crate::key::{DATABASES, Partition, StorageKey};
+use crate::domain::causality::NodeId;
+use crate::domain::key::{DATABASES, Partition, StorageKey};
+use crate::domain::policy::Conflict;
+use crate::dynamo::merkle::exchange::{Effect, Event, Exchange};
+use crate::dynamo::merkle::tree::Run;
+use crate::dynamo::message::exchange::{Asked, Asker, ExchangeRequest, Standing, Sums, read_listing};
 use crate::membership::Membership;
 use crate::membership::view::View;
-use crate::merkle::exchange::{Effect, Event, Exchange};
-use crate::merkle::tree::Run;
-use crate::message::exchange::{Asked, Asker, ExchangeRequest, Standing, Sums, read_listing};
 use crate::peer::link::Link;
-use crate::policy::Conflict;
 use crate::repair::time_to_merge;
 use crate::replica::Replica;
 use crate::replica::write::edit::COLLECTION_BYTES_MAX;
-use crate::throttle::task::Task;
+use crate::runtime::env::{Instant, spawn_blocking};
+use crate::runtime::throttle::task::Task;
+use crate::util::codec::body::Body;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -2,18 +2,18 @@
 
 use super::compare::{Direction, Peer};
 use super::{ARRIVAL, Broken};
-use crate::causality::Hlc;
-use crate::env::spawn_blocking;
-use crate::key::StorageKey;
-use crate::message::data::{Answer, Refusal, Requests, read_answers};
-use crate::object::Object;
-use crate::object::digest::Digest;
-use crate::object::summary::Summary;
-use crate::policy::Conflict;
+use crate::domain::causality::Hlc;
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::domain::object::digest::Digest;
+use crate::domain::object::summary::Summary;
+use crate::domain::policy::Conflict;
+use crate::dynamo::message::data::{Answer, Refusal, Requests, read_answers};
 use crate::repair::{ASKED_MAX, reconcile};
 use crate::replica::Replica;
-use crate::storage::batch::Batch;
-use crate::storage::deltas::IndexState;
+use crate::runtime::env::spawn_blocking;
+use crate::storage::commit::batch::Batch;
+use crate::storage::commit::paged::deltas::IndexState;
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::oneshot;

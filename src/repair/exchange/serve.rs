@@ -1,9 +1,9 @@
 //! Answers another member that compares itself with this node.
 
-use crate::causality::NodeId;
-use crate::env::{Instant, spawn_blocking};
-use crate::message::exchange::{Asked, Asker, ExchangeRequest, Standing, Sums, listing_body};
+use crate::domain::causality::NodeId;
+use crate::dynamo::message::exchange::{Asked, Asker, ExchangeRequest, Standing, Sums, listing_body};
 use crate::replica::Replica;
+use crate::runtime::env::{Instant, spawn_blocking};
 use std::sync::Arc;
 
 /// The answer's body; `None` if it could not be read from the disk, and the asker's deadline speaks.

@@ -9,19 +9,19 @@
 //! - Where no home node is complete, nothing proves that a value was deleted. Everything that any of them holds is kept.
 
 use super::verdict::Source;
-use crate::causality::{Dot, Hlc};
-use crate::env::spawn_blocking;
-use crate::key::slot_set::{DatabaseMask, SlotSet};
-use crate::key::{DATABASES, Partition, StorageKey, Token};
+use crate::domain::causality::{Dot, Hlc};
+use crate::domain::key::slot_set::{DatabaseMask, SlotSet};
+use crate::domain::key::{DATABASES, Partition, StorageKey, Token};
+use crate::domain::object::encode::for_each_dot;
+use crate::dynamo::message::data::Refusal;
+use crate::dynamo::message::rebuild::{Page, RebuildRequest};
 use crate::membership::view::View;
-use crate::message::data::Refusal;
-use crate::message::rebuild::{Page, RebuildRequest};
-use crate::object::encode::for_each_dot;
 use crate::peer::link::Link;
 use crate::repair::COPIES_TIMEOUT;
 use crate::replica::Replica;
-use crate::storage::batch::Batch;
-use crate::throttle::task::Task;
+use crate::runtime::env::spawn_blocking;
+use crate::runtime::throttle::task::Task;
+use crate::storage::commit::batch::Batch;
 use std::collections::HashSet;
 use std::sync::Arc;
 use tokio::sync::oneshot;

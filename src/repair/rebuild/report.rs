@@ -12,13 +12,13 @@
 //! The id is random, and new for every report. An acceptance therefore covers the slots of one report of one incarnation, and
 //! never a loss that is found later.
 
-use crate::causality::{NodeId, NodeTag};
-use crate::env::random_u64;
-use crate::gossip::registers::Registers;
-use crate::key::slot_set::SlotSet;
+use crate::domain::causality::{NodeId, NodeTag};
+use crate::domain::key::slot_set::SlotSet;
+use crate::dynamo::gossip::registers::Registers;
 use crate::membership::registers::SharedRegisters;
 use crate::membership::{Membership, NotDone};
 use crate::replica::Replica;
+use crate::runtime::env::random_u64;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;

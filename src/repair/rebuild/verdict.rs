@@ -5,7 +5,7 @@
 //! replica is enough: it lacks at most the latest writes, which only nodes with lost data had stored, and waiting cannot bring
 //! those back. Only when no replica is complete does an operator have to decide.
 
-use crate::policy::Policy;
+use crate::domain::policy::Policy;
 
 /// What another home node can contribute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

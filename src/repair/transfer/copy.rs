@@ -1,21 +1,21 @@
-//! Copies partitions to this node: drives [`crate::transfer::Transfer`].
+//! Copies partitions to this node: drives [`crate::dynamo::transfer::Transfer`].
 
 use super::{AGAIN, Ctx, stale};
-use crate::causality::{Hlc, NodeTag};
-use crate::env::spawn_blocking;
-use crate::key::StorageKey;
+use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::key::StorageKey;
+use crate::dynamo::merkle::tree::Run;
+use crate::dynamo::message::change::Progress;
+use crate::dynamo::message::data::Refusal;
+use crate::dynamo::message::rebuild::{Page, RebuildRequest};
+use crate::dynamo::transfer::{Effect, Placement, Settings, Share, Transfer, shares};
 use crate::membership::view::{Policies, View};
-use crate::merkle::tree::Run;
-use crate::message::change::Progress;
-use crate::message::data::Refusal;
-use crate::message::rebuild::{Page, RebuildRequest};
 use crate::peer::link::Link;
 use crate::repair::exchange::compare::{self, Direction};
 use crate::repair::{ASKED_MAX, COPIES_TIMEOUT};
 use crate::replica::Replica;
-use crate::storage::batch::Batch;
-use crate::throttle::task::Task;
-use crate::transfer::{Effect, Placement, Settings, Share, Transfer, shares};
+use crate::runtime::env::spawn_blocking;
+use crate::runtime::throttle::task::Task;
+use crate::storage::commit::batch::Batch;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -311,8 +311,8 @@ fn merge(
 #[cfg(feature = "simulation")]
 mod fault_injection {
     use super::Ctx;
-    use crate::mutation::{Mutation, is_broken};
-    use crate::transfer::Share;
+    use crate::domain::fault_injection::{Mutation, is_broken};
+    use crate::dynamo::transfer::Share;
     use std::sync::atomic::Ordering;
 
     /// Whether nothing is copied, since this node was complete before.

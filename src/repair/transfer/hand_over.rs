@@ -9,14 +9,14 @@
 
 use super::copy::PAUSED;
 use super::{AGAIN, Ctx};
-use crate::env::{random_u64, spawn_blocking};
-use crate::key::{DATABASES, Partition, StorageKey};
+use crate::domain::key::{DATABASES, Partition, StorageKey};
+use crate::dynamo::merkle::tree::Run;
+use crate::dynamo::message::change::Progress;
 use crate::membership::view::View;
-use crate::merkle::tree::Run;
-use crate::message::change::Progress;
 use crate::repair::exchange::compare::{self, Direction};
 use crate::repair::handoff::homes_of;
-use crate::throttle::task::Task;
+use crate::runtime::env::{random_u64, spawn_blocking};
+use crate::runtime::throttle::task::Task;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -174,9 +174,9 @@ fn strays(ctx: &Ctx, view: &View) -> Strays {
 #[cfg(feature = "simulation")]
 mod fault_injection {
     use super::Strays;
-    use crate::key::Partition;
+    use crate::domain::fault_injection::{Mutation, is_broken};
+    use crate::domain::key::Partition;
     use crate::membership::view::View;
-    use crate::mutation::{Mutation, is_broken};
     use crate::repair::handoff::homes_of;
 
     /// Whether nobody is asked which ring is the latest.

@@ -5,15 +5,15 @@
 //! stays. All old homes must answer that are alive: absence on one of them says nothing.
 
 use super::Ctx;
-use crate::causality::Dot;
-use crate::env::spawn_blocking;
-use crate::key::StorageKey;
-use crate::message::data::{Answer, Refusal, Requests, read_answers};
-use crate::object::digest::Digest;
-use crate::object::record::SLOW_BYTES;
+use crate::domain::causality::Dot;
+use crate::domain::key::StorageKey;
+use crate::domain::object::digest::Digest;
+use crate::domain::object::record::SLOW_BYTES;
+use crate::dynamo::message::data::{Answer, Refusal, Requests, read_answers};
+use crate::dynamo::transfer::Share;
 use crate::repair::reconcile;
-use crate::throttle::task::Task;
-use crate::transfer::Share;
+use crate::runtime::env::spawn_blocking;
+use crate::runtime::throttle::task::Task;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Does it for one share. An error says who does not answer; then nothing of what is left was dropped.
 pub(super) async fn drop_forgotten(ctx: &Ctx, share: &Share) -> Result<(), String> {
     #[cfg(feature = "simulation")]
-    if crate::mutation::is_broken(crate::mutation::Mutation::StaleCopiesStay) {
+    if crate::domain::fault_injection::is_broken(crate::domain::fault_injection::Mutation::StaleCopiesStay) {
         return Ok(());
     }
     let (replica, gc_watermark, databases) = (ctx.replica.clone(), ctx.replica.gc_watermark(), share.databases);

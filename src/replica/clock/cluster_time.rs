@@ -11,9 +11,9 @@
 //! # What it refuses to do
 //! It does not set the system's clock, and a reading that took long is not counted: it says little about what the time is.
 
-use crate::causality::NodeId;
-use crate::env::{Instant, wall_ms};
-use crate::gossip::median_clock::{Clocks, MedianRange};
+use crate::domain::causality::NodeId;
+use crate::dynamo::gossip::median_clock::{Clocks, MedianRange};
+use crate::runtime::env::{Instant, wall_ms};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};

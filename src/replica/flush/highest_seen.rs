@@ -8,10 +8,10 @@
 //! - A dot that was only heard of, and never lay in a copy here, is not covered: a flush must not strike out what nobody
 //!   but its away writer has.
 
-use crate::causality::{Hlc, NodeTag};
-use crate::codec::{Damaged, Reader, put_count, put_u8, put_u64};
-use crate::key::DATABASES;
-use crate::object::Object;
+use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::key::DATABASES;
+use crate::domain::object::Object;
+use crate::util::codec::{Damaged, Reader, put_count, put_u8, put_u64};
 use arc_swap::ArcSwap;
 use std::collections::BTreeMap;
 use std::sync::Arc;

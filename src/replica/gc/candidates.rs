@@ -2,23 +2,23 @@
 //! and collecting them.
 //!
 //! # Contract
-//! - A leaf whose bit is not set holds nothing that could be forgotten, but for those that a [backfill](crate::replica::backfill) has not come
+//! - A leaf whose bit is not set holds nothing that could be forgotten, but for those that a [backfill](crate::replica::summary::backfill) has not come
 //!   to; the reaper waits for it.
 //! - What is forgotten is decided by [`Object::collect_garbage`]; the record, counters and trees change in one step under the key's
 //!   lock. With a record goes the actor under which this node wrote the key.
 
-use crate::causality::{Dot, Hlc};
-use crate::key::{DATABASES, StorageKey};
-use crate::merkle::tree::{LEAF_BITS, Run};
-use crate::object::Object;
-use crate::object::gc::GcBounds;
-use crate::object::indexed::Indexed;
-use crate::object::record::Record;
-use crate::object::value::Value;
+use crate::domain::causality::{Dot, Hlc};
+use crate::domain::key::{DATABASES, StorageKey};
+use crate::domain::object::Object;
+use crate::domain::object::gc::GcBounds;
+use crate::domain::object::indexed::Indexed;
+use crate::domain::object::record::Record;
+use crate::domain::object::value::Value;
+use crate::dynamo::merkle::tree::{LEAF_BITS, Run};
 use crate::replica::Replica;
 use crate::replica::write::keyed;
-use crate::storage::batch::{Batch, Edit};
-use crate::storage::deltas::Skip;
+use crate::storage::commit::batch::{Batch, Edit};
+use crate::storage::commit::paged::deltas::Skip;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
 use std::ops::ControlFlow;

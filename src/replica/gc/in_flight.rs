@@ -12,8 +12,8 @@
 //! - Whoever holds a guard drops it in the end: all that is waited for with one has a deadline.
 //! - Members that missed a write are noted before its guard is dropped ([`InFlightEpochs::miss`]).
 
-use crate::causality::NodeTag;
-use crate::striped::Striped;
+use crate::domain::causality::NodeTag;
+use crate::util::striped::Striped;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;

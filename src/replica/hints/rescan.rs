@@ -1,6 +1,6 @@
 //! Drops hints without losing a copy, and rescans the store for the copies that have none (orphans; §4.6).
 //!
-//! The hands of [`crate::handoff::hint_limits`]: it says when, here is how. Everything here reads the disk, page by page, and is
+//! The hands of [`crate::dynamo::handoff::hint_limits`]: it says when, here is how. Everything here reads the disk, page by page, and is
 //! for threads that may block.
 //!
 //! # Contract
@@ -11,11 +11,11 @@
 //!   that was here when it began and wants one. Only then [`Replica::clear_orphans`] may be called.
 
 use super::usage::{HintMeta, ORPHANS_PREFIX};
-use crate::causality::NodeTag;
-use crate::key::StorageKey;
-use crate::object::record::whole_bytes;
+use crate::domain::causality::NodeTag;
+use crate::domain::key::StorageKey;
+use crate::domain::object::record::whole_bytes;
 use crate::replica::Replica;
-use crate::storage::batch::Batch;
+use crate::storage::commit::batch::Batch;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use bytes::Bytes;

@@ -1,22 +1,22 @@
 //! What is kept, found, and let go of, and what is not.
 
 use super::HintedCopy;
-use crate::causality::{Hlc, NodeTag};
-use crate::handoff::ALL_HOMES;
-use crate::key::StorageKey;
-use crate::message::operation::Basis;
-use crate::object::Object;
-use crate::object::record::Record;
-use crate::policy::Conflict;
+use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::domain::object::record::Record;
+use crate::domain::policy::Conflict;
+use crate::dynamo::handoff::ALL_HOMES;
+use crate::dynamo::message::operation::Basis;
 use crate::replica::Replica;
 use crate::replica::clock::{NodeClock, wall_ms};
 use crate::replica::tests::{key, put, replica_over, value};
-use crate::storage::batch::Batch;
+use crate::storage::commit::batch::Batch;
+use crate::storage::commit::store::{Store, StoreSettings};
 use crate::storage::data_dir::commit_id::CommitId;
 use crate::storage::engine::{Engine, Keyspace, Write};
 use crate::storage::error::StorageError;
 use crate::storage::memory::MemoryEngine;
-use crate::storage::store::{Store, StoreSettings};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -3,7 +3,7 @@
 //! # Contract
 //! - [`HintUsage::reserve`] costs a read lock and an addition: it is part of every write that notes a hint.
 //! - Bytes are about right: a copy that is written again counts again until the home's hints are counted ([`HintUsage::counted`]).
-//! - A home is marked, durably, before the first hint for it is dropped or not noted; see [`crate::handoff::hint_limits`].
+//! - A home is marked, durably, before the first hint for it is dropped or not noted; see [`crate::dynamo::handoff::hint_limits`].
 //!
 //! ```text
 //! hint's value   u64 Unix ms when it was last noted, u32 bytes of the object then (both little-endian);
@@ -11,8 +11,8 @@
 //! mark           in Meta, "strays:" ‖ home tag (8 bytes, big-endian) → nothing
 //! ```
 
-use crate::causality::NodeTag;
-use crate::handoff::hint_limits::HintLimits;
+use crate::domain::causality::NodeTag;
+use crate::dynamo::handoff::hint_limits::HintLimits;
 use bytes::Bytes;
 use parking_lot::RwLock;
 use std::collections::{BTreeMap, BTreeSet};

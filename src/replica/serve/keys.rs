@@ -1,15 +1,15 @@
-//! Lists the keys that lie here, page by page, for a scan over all nodes ([`crate::scan`]).
+//! Lists the keys that lie here, page by page, for a scan over all nodes ([`crate::dynamo::scan`]).
 //!
 //! # Contract
 //! - What is committed is told, so everything this node has acknowledged is. Deleted keys are told as long as anything
 //!   of them is recorded here: another node may not know that they are gone.
 //! - A node lists nothing if one of the requested slots is incomplete.
 
-use crate::message::keys::{KeysPage, KeysRequest, Listed, State};
-use crate::object::record::Record;
+use crate::domain::object::record::Record;
+use crate::dynamo::message::keys::{KeysPage, KeysRequest, Listed, State};
+use crate::dynamo::scan::page::{PageBuilder, is_of, key_of};
 use crate::replica::Replica;
-use crate::scan::page::{PageBuilder, is_of, key_of};
-use crate::storage::deltas::{IndexState, Skip};
+use crate::storage::commit::paged::deltas::{IndexState, Skip};
 use crate::storage::error::StorageError;
 use bytes::Bytes;
 use std::ops::ControlFlow;

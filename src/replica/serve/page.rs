@@ -1,8 +1,8 @@
 //! Reads this node's copies in key order, page by page, for a home that rebuilds its own.
 
-use crate::key::StorageKey;
-use crate::message::rebuild::{PAGE_BYTES, Page};
-use crate::object::record::{Record, is_whole, object_bytes};
+use crate::domain::key::StorageKey;
+use crate::domain::object::record::{Record, is_whole, object_bytes};
+use crate::dynamo::message::rebuild::{PAGE_BYTES, Page};
 use crate::replica::Replica;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;

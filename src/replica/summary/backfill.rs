@@ -11,11 +11,11 @@
 
 use super::frontier::{Frontier, Read};
 use super::slot_counter::KeyState;
-use crate::key::{SLOTS, Slots, StorageKey, Token};
-use crate::object::Object;
-use crate::object::digest::Digest;
-use crate::object::record::Record;
-use crate::object::value::Value;
+use crate::domain::key::{SLOTS, Slots, StorageKey, Token};
+use crate::domain::object::Object;
+use crate::domain::object::digest::Digest;
+use crate::domain::object::record::Record;
+use crate::domain::object::value::Value;
 use crate::replica::Replica;
 use crate::replica::gc::candidates::is_tombstone;
 use crate::storage::engine::Keyspace;

@@ -4,16 +4,16 @@
 //! where some have since the last look, [`crate::replica::Replica::count`] looks at the keys of those slots, and of no others.
 
 use super::slot_counter::{Found, SlotCounter};
-use crate::codec::{self, Damaged, Reader, put_i64};
-use crate::key::{DATABASES, SLOTS, Slots, StorageKey};
-use crate::object::indexed::Indexed;
-use crate::object::record::Record;
-use crate::object::value::Head;
+use crate::domain::key::{DATABASES, SLOTS, Slots, StorageKey};
+use crate::domain::object::indexed::Indexed;
+use crate::domain::object::record::Record;
+use crate::domain::object::value::Head;
+use crate::dynamo::scan::slot_ranges::SlotRanges;
 use crate::replica::Replica;
-use crate::scan::slot_ranges::SlotRanges;
-use crate::storage::deltas::Skip;
+use crate::storage::commit::paged::deltas::Skip;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
+use crate::util::codec::{self, Damaged, Reader, put_i64};
 use bytes::Bytes;
 use std::collections::HashSet;
 use std::ops::ControlFlow;

@@ -8,10 +8,10 @@
 //! - It is bounded: at most [`NOTED_MAX`] keys are noted between two [looks](Replica::take_expired).
 
 use super::slot_counter::KeyState;
-use crate::expiry_events::Expiry;
-use crate::key::{DATABASES, SLOTS, Slots, StorageKey};
-use crate::object::Object;
-use crate::object::value::Value;
+use crate::domain::key::{DATABASES, SLOTS, Slots, StorageKey};
+use crate::domain::object::Object;
+use crate::domain::object::value::Value;
+use crate::dynamo::expiry_events::Expiry;
 use crate::replica::Replica;
 use crate::storage::error::StorageError;
 use parking_lot::Mutex;
@@ -123,8 +123,8 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::causality::{Actor, Dot, Hlc, NodeTag};
-    use crate::object::Sibling;
+    use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
+    use crate::domain::object::Sibling;
     use bytes::Bytes;
 
     fn object(hlc: u64, expiry: Option<u64>) -> Object {

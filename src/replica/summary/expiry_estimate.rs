@@ -4,10 +4,10 @@
 //! count.
 
 use super::slot_counter::SlotCounter;
-use crate::key::{SLOTS, Slots, Token};
-use crate::message::keys::State;
+use crate::domain::key::{SLOTS, Slots, Token};
+use crate::dynamo::message::keys::State;
 use crate::replica::Replica;
-use crate::storage::deltas::Skip;
+use crate::storage::commit::paged::deltas::Skip;
 use crate::storage::error::StorageError;
 use std::ops::ControlFlow;
 

@@ -8,17 +8,17 @@
 //! ([`Trees::mark_dirty`]), or a batch could not be committed and its writes are gone ([`Trees::mark_all_dirty`]). Such leaves are
 //! counted anew once nobody writes there.
 
-use crate::codec::{Damaged, Reader, put_u8, put_u64};
-use crate::key::{DATABASES, StorageKey};
-use crate::merkle::exchange::{Entry, LISTED_KEYS_MAX, Listing};
-use crate::merkle::sum::Sum;
-use crate::merkle::tree::{Run, Tree};
-use crate::object::digest::Digest;
-use crate::object::indexed::Indexed;
-use crate::object::record::Record;
+use crate::domain::key::{DATABASES, StorageKey};
+use crate::domain::object::digest::Digest;
+use crate::domain::object::indexed::Indexed;
+use crate::domain::object::record::Record;
+use crate::dynamo::merkle::exchange::{Entry, LISTED_KEYS_MAX, Listing};
+use crate::dynamo::merkle::sum::Sum;
+use crate::dynamo::merkle::tree::{Run, Tree};
 use crate::replica::Replica;
-use crate::storage::deltas::Skip;
+use crate::storage::commit::paged::deltas::Skip;
 use crate::storage::error::StorageError;
+use crate::util::codec::{Damaged, Reader, put_u8, put_u64};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;

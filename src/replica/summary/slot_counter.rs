@@ -8,10 +8,10 @@
 //!
 //! A database's counters are made when it is first written: 512 KiB for each.
 
-use crate::key::{DATABASES, SLOTS, StorageKey};
-use crate::message::keys::State;
-use crate::object::Object;
-use crate::object::value::Value;
+use crate::domain::key::{DATABASES, SLOTS, StorageKey};
+use crate::domain::object::Object;
+use crate::domain::object::value::Value;
+use crate::dynamo::message::keys::State;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI32, AtomicU32, AtomicU64, Ordering};
 

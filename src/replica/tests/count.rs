@@ -1,13 +1,13 @@
 //! Counting without looking: right at every moment, and looking only where something lapsed.
 
 use super::{replica_over, value};
-use crate::causality::Hlc;
-use crate::key::{Slots, StorageKey};
-use crate::message::operation::{Basis, Put};
-use crate::policy::Conflict;
+use crate::domain::causality::Hlc;
+use crate::domain::key::{Slots, StorageKey};
+use crate::domain::policy::Conflict;
+use crate::dynamo::message::operation::{Basis, Put};
 use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
-use crate::storage::batch::Batch;
+use crate::storage::commit::batch::Batch;
 use crate::storage::engine::{Engine, Keyspace, Write};
 use crate::storage::memory::MemoryEngine;
 use proptest::prelude::*;

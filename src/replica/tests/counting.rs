@@ -1,9 +1,9 @@
 //! What is added here stays, whatever this node forgets.
 
 use super::*;
-use crate::causality::{Actor, Dot};
-use crate::message::operation::Counted;
-use crate::object::Sibling;
+use crate::domain::causality::{Actor, Dot};
+use crate::domain::object::Sibling;
+use crate::dynamo::message::operation::Counted;
 use crate::replica::write::increment::{Addition, Reading};
 
 fn try_add(

@@ -1,17 +1,17 @@
 //! What was flushed is seen by nobody, counted by nobody, and purged, however it comes or came here.
 
 use super::{ME, key, put, replica, replica_over, value, values};
-use crate::causality::{Actor, Dot, Hlc, NodeTag};
-use crate::key::{Slots, StorageKey};
-use crate::merkle::tree::Run;
-use crate::message::operation::Basis;
-use crate::object::flush::{FlushVector, FlushVectors};
-use crate::object::{Object, Sibling};
-use crate::policy::Conflict;
+use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
+use crate::domain::key::{Slots, StorageKey};
+use crate::domain::object::flush::{FlushVector, FlushVectors};
+use crate::domain::object::{Object, Sibling};
+use crate::domain::policy::Conflict;
+use crate::dynamo::merkle::tree::Run;
+use crate::dynamo::message::operation::Basis;
 use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
 use crate::replica::write::NotStored;
-use crate::storage::batch::Batch;
+use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
 use crate::storage::memory::MemoryEngine;
 use bytes::Bytes;

@@ -1,15 +1,15 @@
 //! Listing keys: what is told of each, where a page ends, and who tells nothing.
 
 use super::{replica_over, value};
-use crate::causality::Hlc;
-use crate::key::{Slots, StorageKey};
-use crate::message::keys::{KeysPage, KeysRequest, State};
-use crate::message::operation::{Basis, Put};
-use crate::policy::Conflict;
+use crate::domain::causality::Hlc;
+use crate::domain::key::{Slots, StorageKey};
+use crate::domain::policy::Conflict;
+use crate::dynamo::message::keys::{KeysPage, KeysRequest, State};
+use crate::dynamo::message::operation::{Basis, Put};
+use crate::dynamo::scan::Position;
 use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
-use crate::scan::Position;
-use crate::storage::batch::Batch;
+use crate::storage::commit::batch::Batch;
 use crate::storage::engine::{Engine, Keyspace, Write};
 use crate::storage::memory::MemoryEngine;
 use std::sync::Arc;
@@ -87,7 +87,7 @@ fn who_has_lost_copies_tells_nothing() {
 #[test]
 fn a_slot_is_found_by_the_weight_of_its_keys() {
     let replica = replica_over(Arc::new(MemoryEngine::new()), Hlc(0));
-    let all = crate::scan::slot_ranges::SlotRanges::all();
+    let all = crate::dynamo::scan::slot_ranges::SlotRanges::all();
     assert_eq!(replica.slot_of_key(0, &all, 3), None);
     let one = put_in(&replica, 0, "{a}1", &value("v", Basis::Local)).token().slot();
     put_in(&replica, 0, "{a}2", &value("v", Basis::Local));
@@ -96,7 +96,11 @@ fn a_slot_is_found_by_the_weight_of_its_keys() {
     let of_other = (0..3).filter(|dice| replica.slot_of_key(0, &all, 3 + dice) == Some(other)).count();
     assert_eq!((of_one, of_other), (2, 1));
     assert_eq!(
-        replica.slot_of_key(0, &crate::scan::slot_ranges::SlotRanges::of([Slots { first: other, last: other }]), 7),
+        replica.slot_of_key(
+            0,
+            &crate::dynamo::scan::slot_ranges::SlotRanges::of([Slots { first: other, last: other }]),
+            7
+        ),
         Some(other)
     );
 }

@@ -2,17 +2,17 @@
 
 use super::super::write::NotStored;
 use super::{key, put, replica, replica_over, value};
-use crate::causality::Hlc;
-use crate::key::StorageKey;
-use crate::merkle::exchange::LISTED_KEYS_MAX;
-use crate::merkle::sum::Sum;
-use crate::merkle::tree::{LEAF_BITS, Run};
-use crate::message::operation::{Basis, Put};
-use crate::object::Object;
-use crate::policy::Conflict;
+use crate::domain::causality::Hlc;
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::domain::policy::Conflict;
+use crate::dynamo::merkle::exchange::LISTED_KEYS_MAX;
+use crate::dynamo::merkle::sum::Sum;
+use crate::dynamo::merkle::tree::{LEAF_BITS, Run};
+use crate::dynamo::message::operation::{Basis, Put};
 use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
-use crate::storage::batch::Batch;
+use crate::storage::commit::batch::Batch;
 use crate::storage::engine::{Engine, Keyspace, Write};
 use crate::storage::memory::MemoryEngine;
 use std::sync::Arc;

@@ -1,17 +1,17 @@
 //! What a replica does while the ring changes, rule by rule.
 
 use super::{key, put, put_for, replica, serve_by, value, values};
-use crate::causality::{Hlc, NodeTag};
-use crate::key::StorageKey;
-use crate::message::data::{Answer, Refusal, Request};
-use crate::message::operation::Basis;
-use crate::object::digest::Digest;
-use crate::policy::Policy;
+use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::key::StorageKey;
+use crate::domain::object::digest::Digest;
+use crate::domain::policy::Policy;
+use crate::dynamo::message::data::{Answer, Refusal, Request};
+use crate::dynamo::message::operation::Basis;
 use crate::replica::serve::Terms;
 use bytes::Bytes;
 
 const POLICIES: [Policy; 16] =
-    [Policy { n: 3, r: 2, w: 2, dw: 0, sloppy: true, conflict: crate::policy::Conflict::Siblings }; 16];
+    [Policy { n: 3, r: 2, w: 2, dw: 0, sloppy: true, conflict: crate::domain::policy::Conflict::Siblings }; 16];
 
 fn write(home: Option<NodeTag>) -> Request {
     let source = replica();

@@ -1,20 +1,20 @@
 //! Copies of a past that may be forgotten, and forgetting it (docs/design.md, "Causal stability").
 
 use super::{key, put, replica, replica_over, value, values};
-use crate::causality::{Actor, Dot, Hlc, NodeTag};
-use crate::key::{Slots, StorageKey};
-use crate::merkle::tree::Run;
-use crate::message::data::{Answer, Refusal, Request};
-use crate::message::operation::{Basis, Put};
-use crate::object::gc::GcBounds;
-use crate::object::{Object, Sibling};
-use crate::policy::{Conflict, Policy};
+use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
+use crate::domain::key::{Slots, StorageKey};
+use crate::domain::object::gc::GcBounds;
+use crate::domain::object::{Object, Sibling};
+use crate::domain::policy::{Conflict, Policy};
+use crate::dynamo::merkle::tree::Run;
+use crate::dynamo::message::data::{Answer, Refusal, Request};
+use crate::dynamo::message::operation::{Basis, Put};
 use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
 use crate::replica::gc::candidates::Reaped;
 use crate::replica::serve::{OldCopy, Terms};
 use crate::replica::write::NotStored;
-use crate::storage::batch::Batch;
+use crate::storage::commit::batch::Batch;
 use crate::storage::engine::{Engine, Keyspace, Write};
 use crate::storage::memory::MemoryEngine;
 use bytes::Bytes;

@@ -1,20 +1,20 @@
-//! Merges a [difference](crate::object::indexed::difference) into a long collection.
+//! Merges a [difference](crate::domain::object::indexed::difference) into a long collection.
 //!
 //! # Contract
 //! The outcome is that of [`Replica::merge`] of the whole that it was taken from. It is stored as one more delta; one that brings [much](SHARE) as a new record,
 //! which is made without the key's lock.
 
 use super::keyed;
-use crate::causality::{Context, Hlc, NodeTag};
-use crate::key::StorageKey;
-use crate::object::delta::Delta;
-use crate::object::indexed::Indexed;
-use crate::object::indexed::difference::{Difference, Outline};
-use crate::object::record::SLOW_BYTES;
-use crate::object::summary::Summary;
+use crate::domain::causality::{Context, Hlc, NodeTag};
+use crate::domain::key::StorageKey;
+use crate::domain::object::delta::Delta;
+use crate::domain::object::indexed::Indexed;
+use crate::domain::object::indexed::difference::{Difference, Outline};
+use crate::domain::object::record::SLOW_BYTES;
+use crate::domain::object::summary::Summary;
 use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
-use crate::storage::batch::Batch;
+use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
 
 /// A difference brings much that is slow, and has one in so many of the bytes that are held.
@@ -129,11 +129,11 @@ struct Made {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::Conflict;
+    use crate::domain::policy::Conflict;
     use crate::replica::tests::key;
     use crate::replica::write::merge::tests::{FIELDS, edited, hash, holding};
     use crate::replica::write::overwrite::tests::{committed, held};
-    use crate::storage::deltas::IndexState;
+    use crate::storage::commit::paged::deltas::IndexState;
 
     #[test]
     fn much_becomes_a_new_record_with_its_index_unless_something_has_come_meanwhile() {
@@ -160,7 +160,7 @@ mod tests {
             [later.clone(), theirs.clone()].into_iter().try_for_each(merge).unwrap();
             let both = theirs.merged(later.clone(), Conflict::Siblings);
             let stored = replica.store.get(key().as_bytes()).unwrap().unwrap();
-            assert!(held(&replica) == both && crate::object::record::Record::decode_whole(&stored) == Ok(both));
+            assert!(held(&replica) == both && crate::domain::object::record::Record::decode_whole(&stored) == Ok(both));
         }
     }
 }

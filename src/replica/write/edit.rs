@@ -8,21 +8,21 @@
 
 use super::increment::Reading;
 use super::{NotStored, Stored, Written};
-use crate::causality::{Actor, Dot, Hlc, NodeTag};
-use crate::collection::{Judge, Judgement, MEMBER_BYTES, Request, Told, Write};
-use crate::key::StorageKey;
-use crate::message::operation::{self, Edit, Failure, NewExpiry, Work};
-use crate::object::counter::Entry;
-use crate::object::delta::{Delta, encode_changes};
-use crate::object::edit::{Edited, Editor, NotEdited};
-use crate::object::record::{LONG_BYTES, Record};
-use crate::object::summary::Summary;
-use crate::object::value::Held;
-use crate::object::{Object, Sibling};
-use crate::policy::Conflict;
+use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
+use crate::domain::collection::{Judge, Judgement, MEMBER_BYTES, Request, Told, Write};
+use crate::domain::key::StorageKey;
+use crate::domain::object::counter::Entry;
+use crate::domain::object::delta::{Delta, encode_changes};
+use crate::domain::object::edit::{Edited, Editor, NotEdited};
+use crate::domain::object::record::{LONG_BYTES, Record};
+use crate::domain::object::summary::Summary;
+use crate::domain::object::value::Held;
+use crate::domain::object::{Object, Sibling};
+use crate::domain::policy::Conflict;
+use crate::dynamo::message::operation::{self, Edit, Failure, NewExpiry, Work};
 use crate::replica::Replica;
 use crate::replica::clock::FUTURE_MS_MAX;
-use crate::storage::batch::Batch;
+use crate::storage::commit::batch::Batch;
 use bytes::Bytes;
 
 /// The most bytes a collection may have: what two sides of a cut have made of it still fits into one frame.
@@ -344,7 +344,7 @@ impl Full {
 
 /// Whether an element is to come between others.
 fn inserts(writes: &[Write]) -> bool {
-    use crate::collection::Change;
+    use crate::domain::collection::Change;
     writes.iter().any(|write| match write {
         Write::Change(_, changes) => changes.iter().any(|change| matches!(change, Change::Insert { .. })),
         Write::Replace(_) | Write::Update(_) => false,

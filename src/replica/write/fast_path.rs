@@ -1,4 +1,4 @@
-//! The fast paths of a replica: the most common reads and writes of a home, made on [packed](crate::object::packed) objects without decoding them.
+//! The fast paths of a replica: the most common reads and writes of a home, made on [packed](crate::domain::object::packed) objects without decoding them.
 //!
 //! | path | takes |
 //! |---|---|
@@ -13,18 +13,18 @@
 
 use super::edit::Change;
 use super::{NotStored, Stored, Written};
-use crate::causality::{Actor, Context, Dot, Hlc};
-use crate::collection::{self, Collection, Held, Judgement, Kind, Member, Request, Told, Write};
-use crate::key::StorageKey;
-use crate::memory::LARGE_BYTES;
-use crate::message::operation::{Basis, Edited, Put, Work};
-use crate::mutation::{Mutation, is_broken};
-use crate::object::packed::{Packed, Totals, put_string, string_bytes};
-use crate::object::record::{self, LONG_BYTES, Record, whole_behind};
+use crate::domain::causality::{Actor, Context, Dot, Hlc};
+use crate::domain::collection::{self, Collection, Held, Judgement, Kind, Member, Request, Told, Write};
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::key::StorageKey;
+use crate::domain::object::packed::{Packed, Totals, put_string, string_bytes};
+use crate::domain::object::record::{self, LONG_BYTES, Record, whole_behind};
+use crate::dynamo::message::operation::{Basis, Edited, Put, Work};
 use crate::replica::Replica;
 use crate::replica::summary::backfill::Share;
 use crate::replica::summary::slot_counter::KeyState;
-use crate::storage::batch::Batch;
+use crate::runtime::memory_budget::LARGE_BYTES;
+use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
 use bytes::Bytes;
 use smallvec::SmallVec;

@@ -9,16 +9,16 @@
 //!   sibling would be acknowledged and then dropped with it.
 
 use super::{NotStored, Stored};
-use crate::causality::{Actor, Dot, Hlc, NodeTag};
-use crate::key::StorageKey;
-use crate::message::operation::{Counted, Failure};
-use crate::object::counter::{Entry, Increment, NotAdded, Numbers};
-use crate::object::record::Record;
-use crate::object::value::Held;
-use crate::object::{Object, Sibling};
-use crate::policy::Conflict;
+use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
+use crate::domain::key::StorageKey;
+use crate::domain::object::counter::{Entry, Increment, NotAdded, Numbers};
+use crate::domain::object::record::Record;
+use crate::domain::object::value::Held;
+use crate::domain::object::{Object, Sibling};
+use crate::domain::policy::Conflict;
+use crate::dynamo::message::operation::{Counted, Failure};
 use crate::replica::Replica;
-use crate::storage::batch::Batch;
+use crate::storage::commit::batch::Batch;
 use bytes::Bytes;
 use smallvec::SmallVec;
 

@@ -1,4 +1,4 @@
-//! Changes of a long collection by its [index](crate::object::indexed): they see and change the members they need, and no others.
+//! Changes of a long collection by its [index](crate::domain::object::indexed): they see and change the members they need, and no others.
 //!
 //! # Contract
 //! - Outcome, stamps, trees and counters are those of [`Replica::edit`], which is left to do whatever needs the whole collection.
@@ -8,25 +8,25 @@
 
 use super::edit::{Size, too_long};
 use super::{NotStored, Stored, keyed};
-use crate::causality::{Actor, Context, Dot, Hlc, NodeTag};
-use crate::collection::{Judge, Judgement, Kind, MEMBER_BYTES, Member, Request, Told, Write};
-use crate::key::StorageKey;
-use crate::message::data::Refusal;
-use crate::message::operation::{Edit, Edited, Failure, NewExpiry, Work};
-use crate::object::Object;
-use crate::object::counter::Entry;
-use crate::object::delta::{Delta, encode_changes, read_changes};
-use crate::object::edit::{Editor, NotEdited};
-use crate::object::indexed::Indexed;
-use crate::object::indexed::in_place::Unlogged;
-use crate::object::record::{LONG_BYTES, Record};
-use crate::object::summary::Summary;
-use crate::object::value::Held;
+use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
+use crate::domain::collection::{Judge, Judgement, Kind, MEMBER_BYTES, Member, Request, Told, Write};
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::domain::object::counter::Entry;
+use crate::domain::object::delta::{Delta, encode_changes, read_changes};
+use crate::domain::object::edit::{Editor, NotEdited};
+use crate::domain::object::indexed::Indexed;
+use crate::domain::object::indexed::in_place::Unlogged;
+use crate::domain::object::record::{LONG_BYTES, Record};
+use crate::domain::object::summary::Summary;
+use crate::domain::object::value::Held;
+use crate::dynamo::message::data::Refusal;
+use crate::dynamo::message::operation::{Edit, Edited, Failure, NewExpiry, Work};
 use crate::replica::clock::{FUTURE_MS_MAX, wall_ms};
 use crate::replica::summary::backfill::Share;
 use crate::replica::summary::slot_counter::KeyState;
 use crate::replica::{Replica, refusal};
-use crate::storage::batch::Batch;
+use crate::storage::commit::batch::Batch;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
@@ -191,7 +191,7 @@ impl Replica {
             return Err(Refusal::Behind);
         }
         // Not of tombstones: a new expiry brings along those that are there, however old.
-        let is_settled = |sibling: &crate::object::Sibling<Held>| {
+        let is_settled = |sibling: &crate::domain::object::Sibling<Held>| {
             sibling.value.is_some()
                 && sibling.dot.hlc <= settled
                 && sibling.increments.iter().all(|(_, hlc, _)| *hlc <= settled)

@@ -2,29 +2,29 @@
 //!
 //! # Contract
 //! - Where either is a [slow](SLOW_BYTES) collection, the members are looked at without the key's lock, which other keys share. That still takes the caller's
-//!   thread, and may wait for another such merge. Into one that is held the copy goes as a [difference](crate::object::indexed::difference). Any other new record is made beforehand, and
+//!   thread, and may wait for another such merge. Into one that is held the copy goes as a [difference](crate::domain::object::indexed::difference). Any other new record is made beforehand, and
 //!   stored if the old one is still the same.
 //! - A slow copy is not decoded as a whole if the key has no record, or a collection with the same history: it is read from its
-//!   [encoding](crate::object::indexed::encoded), and becomes pages or a difference.
+//!   [encoding](crate::domain::object::indexed::encoded), and becomes pages or a difference.
 //! - The outcome is that of merging under the lock, which is left to do what remains; the tests run both.
 
 use super::keyed;
-use crate::causality::{Hlc, NodeTag};
-use crate::key::StorageKey;
-use crate::object::Object;
-use crate::object::delta;
-use crate::object::digest::Digest;
-use crate::object::indexed::Indexed;
-use crate::object::indexed::difference::{Difference, Outline};
-use crate::object::indexed::encoded::Encoded;
-use crate::object::record::{Record, SLOW_BYTES, is_slow_collection};
-use crate::object::value::{Head, Held, Value};
-use crate::policy::Conflict;
+use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::domain::object::delta;
+use crate::domain::object::digest::Digest;
+use crate::domain::object::indexed::Indexed;
+use crate::domain::object::indexed::difference::{Difference, Outline};
+use crate::domain::object::indexed::encoded::Encoded;
+use crate::domain::object::record::{Record, SLOW_BYTES, is_slow_collection};
+use crate::domain::object::value::{Head, Held, Value};
+use crate::domain::policy::Conflict;
 use crate::replica::clock::wall_ms;
 #[cfg(feature = "simulation")]
 use crate::replica::fault_injection;
 use crate::replica::{Refusal, Replica, refusal};
-use crate::storage::batch::Batch;
+use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};

@@ -1,4 +1,4 @@
-//! Overwrites a long collection by its [index](crate::object::indexed): DEL, SET, who stores a result there and who lets go of a copy do not look at the members that they take away.
+//! Overwrites a long collection by its [index](crate::domain::object::indexed): DEL, SET, who stores a result there and who lets go of a copy do not look at the members that they take away.
 //!
 //! # Contract
 //! Records, outcomes, trees and counters are those of the general way; the tests run both. Where the collection has no index at hand and no pages, or anything has
@@ -6,19 +6,19 @@
 
 use super::edit::Size;
 use super::{NotStored, Stored, keyed, stored};
-use crate::causality::{Actor, Context, Dot, Hlc};
-use crate::key::StorageKey;
-use crate::message::operation::{Basis, Edit, Edited, Failure, Put, Work};
-use crate::object::edit::Editor;
-use crate::object::indexed::Indexed;
-use crate::object::record::Record;
-use crate::object::value::Held;
-use crate::object::watch_version::WatchVersion;
-use crate::object::{Object, Sibling};
-use crate::policy::Conflict;
+use crate::domain::causality::{Actor, Context, Dot, Hlc};
+use crate::domain::key::StorageKey;
+use crate::domain::object::edit::Editor;
+use crate::domain::object::indexed::Indexed;
+use crate::domain::object::record::Record;
+use crate::domain::object::value::Held;
+use crate::domain::object::watch_version::WatchVersion;
+use crate::domain::object::{Object, Sibling};
+use crate::domain::policy::Conflict;
+use crate::dynamo::message::operation::{Basis, Edit, Edited, Failure, Put, Work};
 use crate::replica::Replica;
 use crate::replica::clock::FUTURE_MS_MAX;
-use crate::storage::batch::Batch;
+use crate::storage::commit::batch::Batch;
 use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
 

@@ -235,7 +235,7 @@ impl Committer {
         }
         let _killed = Killed(&self);
         while !self.queue.is_closed() {
-            tokio::time::sleep(crate::env::simulation::some_time(PAUSE_MS_MAX)).await;
+            tokio::time::sleep(crate::runtime::env::simulation::some_time(PAUSE_MS_MAX)).await;
             self.commit_waiting();
             self.group_commit.lock().upkeep(&self.shared);
         }

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::env::Instant;
+use crate::runtime::env::Instant;
 
 use super::io_worker::{IoDone, IoTask, IoWorker};
 use super::pending_writes::{Place, Version};

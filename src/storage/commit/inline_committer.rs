@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::env::{Instant, yield_to_ready};
+use crate::runtime::env::{Instant, yield_to_ready};
 
 use super::committer::Committer;
 use super::queue::Submission;

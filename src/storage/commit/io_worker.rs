@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::env::Instant;
+use crate::runtime::env::Instant;
 
 use super::queue::{LARGE_BYTES, Submission};
 use super::settings::Fsync;

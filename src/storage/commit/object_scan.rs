@@ -1,11 +1,11 @@
 //! Range scans of objects: a long collection is shown as one record, or left to its index.
 
-use super::delta_chain::{block_key, key_after, record_of};
-use super::delta_writer::PIECE_BYTES;
-use super::indexes::{QUICK_BYTES_MAX, Skip};
+use super::paged::delta_chain::{block_key, key_after, record_of};
+use super::paged::delta_writer::PIECE_BYTES;
+use super::paged::indexes::{QUICK_BYTES_MAX, Skip};
 use super::store::Store;
-use crate::object::indexed::root::Layout;
-use crate::object::record::{is_long_collection, is_root};
+use crate::domain::object::indexed::root::Layout;
+use crate::domain::object::record::{is_long_collection, is_root};
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use bytes::Bytes;

@@ -7,7 +7,7 @@
 //! - After [`close`](Queue::close) nothing comes in any more. The queue's size is bounded by those who submit: they wait for
 //!   [`Store::wait_for_capacity`](super::store::Store::wait_for_capacity).
 
-use crate::env::Instant;
+use crate::runtime::env::Instant;
 
 use parking_lot::{Condvar, Mutex};
 

@@ -11,8 +11,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::env::Instant;
-use crate::object::record::is_same;
+use crate::domain::object::record::is_same;
+use crate::runtime::env::Instant;
 
 use super::shared::Shared;
 use crate::storage::data_dir::commit_id::{COMMIT_ID_KEY, CommitId, is_truncated};

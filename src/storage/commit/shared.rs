@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-use super::indexes::Indexes;
 use super::outcomes::Outcomes;
-use super::pages::PageStore;
+use super::paged::indexes::Indexes;
+use super::paged::pages::PageStore;
 use super::pending_meta::PendingMeta;
 use super::pending_writes::PendingWrites;
 use super::settings::{Fsync, StoreSettings};

@@ -8,7 +8,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::env::Instant;
+use crate::runtime::env::Instant;
 use crate::storage::engine::Engine;
 use crate::storage::error::StorageError;
 

@@ -26,16 +26,16 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::object::record;
-use crate::object::value::Apart;
+use crate::domain::object::record;
+use crate::domain::object::value::Apart;
 
 use super::batch::{Batch, Edit};
-use super::catalog;
 use super::committer::Committer;
-use super::delta_chain;
 use super::hint_count::HintCount;
-use super::indexes::Skip;
 use super::io_worker::THREADS;
+use super::paged::catalog;
+use super::paged::delta_chain;
+use super::paged::indexes::Skip;
 use super::parts::Parts;
 use super::recovery::OnReopened;
 pub use super::settings::{Committed, Done, Fsync, StoreSettings};
@@ -278,7 +278,7 @@ impl Store {
         }
     }
 
-    /// As [`Engine::scan_logged`]. The pages and blocks of a long collection are [shown](crate::object::indexed::root::writes_in) one by one, under its key.
+    /// As [`Engine::scan_logged`]. The pages and blocks of a long collection are [shown](crate::domain::object::indexed::root::writes_in) one by one, under its key.
     pub fn scan_logged(&self, visit: &mut Visit<'_>) -> Result<(), StorageError> {
         self.shared.engine.scan_logged(&mut |key, value| visit(delta_chain::record_of(key).unwrap_or(key), value))
     }

@@ -6,17 +6,17 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use super::batch::Batch;
-use super::delta_chain::{key_after, record_of};
-use super::pages::Failure;
+use super::paged::delta_chain::{key_after, record_of};
+use super::paged::pages::Failure;
 use super::store::Store;
-use crate::key::Slots;
-use crate::object::record::is_root;
-use crate::ranked_map::Pages;
+use crate::domain::key::Slots;
+use crate::domain::object::record::is_root;
 use crate::storage::damage::ReportLoss;
 use crate::storage::engine::{Engine, Keyspace};
 use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
 use crate::storage::reopen::count_hints;
+use crate::util::btree::Pages;
 
 impl Store {
     /// The engine, for checks that only read.

@@ -35,9 +35,9 @@ use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 
 use super::blob_gc::{Blob, BlobGc, Gone, Named};
-use crate::env::Instant;
-use crate::object::record::{self, Record};
-use crate::object::value::{Apart, Held};
+use crate::domain::object::record::{self, Record};
+use crate::domain::object::value::{Apart, Held};
+use crate::runtime::env::Instant;
 use crate::storage::damage_log;
 use crate::storage::data_dir::checksummed_file::{At, FileError};
 use crate::storage::data_dir::directories;

@@ -19,8 +19,8 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use super::memtable_shard::{Buckets, CLEAN, MemtableEntry, Place, SHARD_BITS, head, tidy};
-use crate::prefetch::prefetch;
 use crate::storage::key_value::KeyValue;
+use crate::util::prefetch::prefetch;
 
 /// As many entries are put in order at a time.
 const PAGE_ENTRIES: usize = 256;
@@ -34,7 +34,7 @@ const KEYS_AHEAD: usize = 16;
 /// So much of a record is prefetched; the processor goes on by itself.
 const RECORD_BYTES_AHEAD: usize = 1536;
 
-/// The reference count of [short bytes](crate::codec::small_bytes) lies within so many bytes before them.
+/// The reference count of [short bytes](crate::util::codec::small_bytes) lies within so many bytes before them.
 const COUNT_BYTES: usize = 16;
 
 /// See the module.

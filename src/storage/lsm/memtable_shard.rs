@@ -5,8 +5,8 @@ use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 use smallvec::{SmallVec, smallvec};
 
-use crate::key::StorageKey;
-use crate::object::record::is_whole;
+use crate::domain::key::StorageKey;
+use crate::domain::object::record::is_whole;
 use crate::storage::key_value::KeyValue;
 
 /// As many bits of a key say which shard.

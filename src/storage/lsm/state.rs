@@ -24,7 +24,7 @@ use super::settings::{DiskSettings, FULL_TABLES_MAX, LOG_BYTES_MAX, LOG_SHARE};
 use super::value_files::ValueFiles;
 use super::wal::Unsynced;
 use super::write_delay::{DELAYED_FROM, WriteDelay};
-use crate::object::record::{Record, is_whole};
+use crate::domain::object::record::{Record, is_whole};
 use crate::storage::checkpoint::Checkpoint;
 use crate::storage::engine::{Keyspace, Pending, Visit, Write};
 use crate::storage::error::StorageError;

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 
 use super::wal_record;
-use crate::key::{Slots, StorageKey, Token};
+use crate::domain::key::{Slots, StorageKey, Token};
 use crate::storage::damage::{HINTS_LOST_KEY, LogDamage};
 use crate::storage::data_dir::commit_id::{COMMIT_ID_KEY, CommitId};
 use crate::storage::engine::{Keyspace, Write};

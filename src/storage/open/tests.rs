@@ -3,10 +3,10 @@
 use std::fs;
 
 use super::*;
-use crate::storage::batch::Batch;
+use crate::storage::commit::batch::Batch;
+use crate::storage::commit::store::Fsync;
 use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
-use crate::storage::store::Fsync;
 
 fn settings(dir: &Path) -> Settings {
     let disk = DiskSettings { cache_bytes: 1 << 20, ..DiskSettings::default() };

@@ -4,7 +4,7 @@
 use crate::command::step::Step;
 use crate::command::{CommandContext, done, help_lines, text};
 use crate::coordinator::pubsub::Found;
-use crate::message::publish::{Names, Survey};
+use crate::dynamo::message::publish::{Names, Survey};
 use crate::resp::reply::Reply;
 use crate::session::PortKind;
 use crate::session::subscriptions::Kind;

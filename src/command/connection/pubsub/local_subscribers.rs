@@ -3,14 +3,14 @@
 //! Contract: a message is made once for each form it is sent in, however many subscribers there are; leaving it for them
 //! waits for nobody.
 
-use crate::codec::body::Body;
 use crate::command::Server;
 use crate::coordinator::pubsub::Subscribers;
-use crate::message::publish::{Names, Published, Subscribed, Survey};
+use crate::dynamo::message::publish::{Names, Published, Subscribed, Survey};
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::session::client::Client;
 use crate::session::subscriptions::KINDS;
+use crate::util::codec::body::Body;
 use bytes::Bytes;
 use std::sync::{Arc, Weak};
 

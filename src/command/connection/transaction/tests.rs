@@ -1,6 +1,6 @@
 use super::*;
 use crate::command::arguments::target::trial::{NOW_MS, object, one, target_named};
-use crate::message::operation::Failure;
+use crate::dynamo::message::operation::Failure;
 use crate::session::clients::Clients;
 
 fn session() -> Session {

@@ -1,10 +1,11 @@
 //! INFO's section of what only Dynamis has: members, copies, repair, causal stability, the disk.
 
 use super::lines::{facts, line};
-use crate::command::{Server, background};
-use crate::configuration::Phase;
-use crate::memory::sizes::Sizes;
+use crate::command::Server;
+use crate::command::observe::background;
+use crate::domain::ring_config::Phase;
 use crate::repair::stability;
+use crate::runtime::memory_budget::sizes::Sizes;
 use crate::storage::damage_log;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

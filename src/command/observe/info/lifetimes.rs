@@ -1,11 +1,11 @@
 //! `avg_ttl`: how long the keys of each database that expire have left.
 //!
-//! Contract: [`Lifetimes::look`] looks at a few keys ([`crate::replica::expiry_estimate`]), and not again within [`KEPT`]; a disk that does
+//! Contract: [`Lifetimes::look`] looks at a few keys ([`crate::replica::summary::expiry_estimate`]), and not again within [`KEPT`]; a disk that does
 //! not answer holds nobody up. In between the moments that were found go on being right.
 
-use crate::env::{Instant, random_u64, spawn_blocking};
-use crate::key::DATABASES;
+use crate::domain::key::DATABASES;
 use crate::replica::Replica;
+use crate::runtime::env::{Instant, random_u64, spawn_blocking};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,10 @@
 //! INFO's sections about this process: server, clients, memory, persistence, replication, cpu, keyspace.
 
 use super::lines::{facts, line};
-use crate::command::memory::Memory;
-use crate::command::{DYNAMIS_VERSION, REDIS_VERSION, Server, process};
-use crate::key::DATABASES;
+use crate::command::observe::memory::Memory;
+use crate::command::observe::process;
+use crate::command::{DYNAMIS_VERSION, REDIS_VERSION, Server};
+use crate::domain::key::DATABASES;
 use crate::session::PortKind;
 use crate::session::client::Client;
 use std::path::Path;

@@ -4,11 +4,11 @@
 //! have, publishes nothing.
 
 use super::trace::{Trace, Traced, Written};
-use crate::collection::Kind;
 use crate::command::arguments::is;
 use crate::command::table::sort;
 use crate::command::table::{Entry, flag};
-use crate::key::StorageKey;
+use crate::domain::collection::Kind;
+use crate::domain::key::StorageKey;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 

@@ -7,7 +7,7 @@
 
 use crate::command::Server;
 use crate::config::KeyspaceEvents;
-use crate::gossip::registers::Registers;
+use crate::dynamo::gossip::registers::Registers;
 use crate::membership::NotDone;
 use std::sync::Arc;
 

@@ -4,14 +4,14 @@
 //! - The command answers what it would answer otherwise, and writes the same.
 //! - One that is judged where its key lies is counted around: how many members there were, and are, in the same step.
 
-use crate::collection::{Change, Held, Kind, Request, Write};
 use crate::command::arguments::is;
-use crate::command::members;
-use crate::command::members::excerpt::{self, Excerpt};
+use crate::command::run::collection;
+use crate::command::run::collection::excerpt::{self, Excerpt};
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::{Found, Group, find};
-use crate::key::StorageKey;
-use crate::message::operation::{Act, NewExpiry, Operation, Outcome, Work};
+use crate::domain::collection::{Change, Held, Kind, Request, Write};
+use crate::domain::key::StorageKey;
+use crate::dynamo::message::operation::{Act, NewExpiry, Operation, Outcome, Work};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::HashSet;
@@ -232,7 +232,7 @@ enum Told {
 
 impl Told {
     /// The answer, and whether anything has changed, if that is known by it.
-    fn of(&self, all: &[crate::collection::Told]) -> (crate::collection::Told, Option<bool>) {
+    fn of(&self, all: &[crate::domain::collection::Told]) -> (crate::domain::collection::Told, Option<bool>) {
         let own = if all.len() > 1 { all.len() - 2 } else { 0 };
         let Some(answer) = all.get(own).cloned() else { return (Err("ERR no answer".to_owned()), None) };
         match (self, &answer) {
@@ -257,7 +257,7 @@ fn is_null(reply: &[u8]) -> bool {
 }
 
 /// The number that a request was told.
-fn count(told: Option<&crate::collection::Told>) -> Option<usize> {
+fn count(told: Option<&crate::domain::collection::Told>) -> Option<usize> {
     std::str::from_utf8(told?.as_ref().ok()?).ok()?.strip_prefix(':')?.trim_end().parse().ok()
 }
 
@@ -296,7 +296,7 @@ fn surround(requests: &mut Vec<Request>) -> What {
     };
     let key = entry.command.key_places(&words).next().and_then(|place| words.get(place)).cloned().unwrap_or_default();
     let asks = |words: Vec<Bytes>| Request {
-        needs: members::needs(&words),
+        needs: collection::needs(&words),
         words,
         resp3: request.resp3,
         seed: request.seed,
@@ -315,7 +315,7 @@ fn surround(requests: &mut Vec<Request>) -> What {
         ("zadd" | "geoadd", _) => {
             let are_asked_for = words.iter().skip(2).any(|word| is(word, "CH"));
             request.words.insert(2, Bytes::from_static(b"CH"));
-            request.needs = members::needs(&request.words);
+            request.needs = collection::needs(&request.words);
             (Told::Changes { are_asked_for }, vec![before])
         }
         _ => (Told::Itself, vec![before]),
@@ -404,16 +404,16 @@ fn look_first(operations: Operations, then: Then, trace: &Arc<Mutex<Trace>>) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::causality::Context;
     use crate::command::arguments::target::trial::{NOW_MS, asks, one, replies, target, target_named, words};
-    use crate::message::operation::{Edit, Edited};
+    use crate::domain::causality::Context;
+    use crate::dynamo::message::operation::{Edit, Edited};
     use crate::resp::reply::Reply;
     use smallvec::smallvec;
 
     fn request(line: &str) -> Request {
         let words = words(line);
         Request {
-            needs: members::needs(&words),
+            needs: collection::needs(&words),
             words,
             resp3: false,
             seed: 0,
@@ -475,7 +475,7 @@ mod tests {
     fn a_blind_write_is_looked_at_first_where_that_is_wanted() {
         let put = crate::command::arguments::target::put;
         let write = || {
-            let act = put(Some(Bytes::from_static(b"v")), None, crate::message::operation::Basis::Local);
+            let act = put(Some(Bytes::from_static(b"v")), None, crate::dynamo::message::operation::Basis::Local);
             Step::Ask(smallvec![target_named("a").operation(act)], Then::Plain(|_, _| Reply::Ok))
         };
         let trace = Arc::new(Mutex::new(Trace::default()));

@@ -3,8 +3,8 @@
 //! Contract: counting is one addition in this thread's stripe, whatever the number of runs. Times below 16 µs are counted exactly, longer
 //! ones within a sixteenth; what takes longer than 18 hours counts as that.
 
-use crate::histogram::{bucket, greatest, least, percentile};
-use crate::striped::Striped;
+use crate::util::histogram::{bucket, greatest, least, percentile};
+use crate::util::striped::Striped;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// Ranges in each doubling, as a power of two.

@@ -2,7 +2,7 @@
 //!
 //! Contract: ids rise by one with each entry and are never used twice, whatever is forgotten. A plain struct.
 
-use crate::coordinator::waits::Waits;
+use crate::coordinator::request::waits::Waits;
 use bytes::Bytes;
 use std::collections::VecDeque;
 

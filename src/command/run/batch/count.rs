@@ -4,8 +4,8 @@
 //! once: in the middle of a batch, when something asks for the statistics, or at its end.
 
 use super::pending_reply::PendingReply;
-use crate::command::stats::{CommandStats, Stats};
-use crate::command::timings::Timings;
+use crate::command::observe::stats::{CommandStats, Stats};
+use crate::command::run::timings::Timings;
 use crate::resp::reply::Reply;
 
 /// Counts what a batch did. Runs of one command are added up first: a pipeline of GETs is one addition.

@@ -6,8 +6,8 @@
 
 use super::pending_reply::PendingReply;
 use super::presence::Presence;
-use crate::allowance::Claim;
-use crate::message::operation::{Failure, Outcome};
+use crate::domain::allowance::Claim;
+use crate::dynamo::message::operation::{Failure, Outcome};
 use crate::session::{PortKind, Session};
 
 /// How a batch has done since it last ran out of room.

@@ -10,16 +10,18 @@ mod edits;
 mod reads;
 
 use super::pending_reply::Answer;
+use crate::command::Server;
 use crate::command::arguments::target::{told, written};
 use crate::command::failure::WRONG_TYPE;
 use crate::command::observe::executed::Executed;
-use crate::command::observers;
+use crate::command::observe::observers;
+use crate::command::run::collection;
 use crate::command::table::{self, Entry, Found, flag};
-use crate::command::{Server, members};
-use crate::coordinator::waits::{Times, Waits};
-use crate::coordinator::{Asker, fast_path};
-use crate::key::{KEY_BYTES_MAX, StorageKey};
-use crate::message::operation::{Act, Basis, Operation, Outcome, Put};
+use crate::coordinator::Asker;
+use crate::coordinator::request::fast_path;
+use crate::coordinator::request::waits::{Times, Waits};
+use crate::domain::key::{KEY_BYTES_MAX, StorageKey};
+use crate::dynamo::message::operation::{Act, Basis, Operation, Outcome, Put};
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::session::{PortKind, Replies, Session};
@@ -32,7 +34,7 @@ use tokio::time::Instant;
 pub fn only(server: &Server, session: &Session, requests: &[Request]) -> Option<&'static Entry> {
     let is_plain = fast_path::is_open() && is_plain_session(session) && !server.pause.is_on() && !server.is_loading();
     let entry = if is_plain { common(requests) } else { None };
-    let is_refused = |entry: &Entry| !is_of_strings(entry) && members::refusal(&server.coordinator).is_err();
+    let is_refused = |entry: &Entry| !is_of_strings(entry) && collection::refusal(&server.coordinator).is_err();
     let is_long = |request: &Request| {
         let database = server.coordinator.databases().stored(session.database);
         server.coordinator.replica().has_index(&StorageKey::any(database, &request.words[1]))
@@ -49,7 +51,7 @@ fn common(requests: &[Request]) -> Option<&'static Entry> {
     let plain_words = match &entry.name[..] {
         "get" | "hgetall" => Some(2),
         "set" => Some(3),
-        _ if members::edits_one_key(entry) => None,
+        _ if collection::edits_one_key(entry) => None,
         _ => return None,
     };
     let takes = |words: usize| plain_words.map_or_else(|| entry.command.takes(words), |plain| words == plain);

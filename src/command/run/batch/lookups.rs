@@ -4,10 +4,10 @@
 //! reads only because it is about to change it does not (INCR, APPEND, EXPIRE, DEL …).
 
 use crate::command::arguments::is;
-use crate::command::stats::Stats;
+use crate::command::observe::stats::Stats;
 use crate::command::step::Outcomes;
 use crate::command::table::{Entry, flag};
-use crate::message::operation::Outcome;
+use crate::dynamo::message::operation::Outcome;
 use bytes::Bytes;
 
 /// What was looked up so far.
@@ -80,10 +80,10 @@ fn counted(entry: &Entry, words: &[Bytes]) -> Counted {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::causality::{Actor, Dot, Hlc, NodeTag};
     use crate::command::arguments::target::trial::words;
     use crate::command::table::{Found, find};
-    use crate::object::{Object, Sibling};
+    use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
+    use crate::domain::object::{Object, Sibling};
 
     /// What a command counts of a key that is there and one that has expired.
     fn of(line: &str) -> (u64, u64) {

@@ -3,14 +3,14 @@
 //! Contract: a reply is complete once all subcommands of its request are answered; counts add up, and the worst error speaks. The slots of the
 //! requests asked for come first; those of the children of EXECs follow, in the order of their EXECs.
 
-use crate::allowance::Claim;
 use crate::command::acl::check::Denied;
 use crate::command::cluster::redirect;
 use crate::command::failure;
 use crate::command::observe::executed::Executed;
+use crate::command::run::timings::{Reading, Timings};
+use crate::command::run::watch_guard;
 use crate::command::table::{self, Entry, Found, flag};
-use crate::command::timings::{Reading, Timings};
-use crate::command::watch_guard;
+use crate::domain::allowance::Claim;
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;

@@ -5,11 +5,11 @@
 //! - A pipeline whose replies have grown large stops to write them, and then continues.
 //! - An EXEC cannot stop. A large reply that does not fit is replaced by `OOM`, unless its command has changed something.
 
-use crate::allowance::{Account, Claim, Refused, UNCOUNTED_BYTES};
 use crate::command::table::{Entry, flag};
-use crate::coordinator::ration::Ration;
-use crate::memory::LARGE_BYTES;
+use crate::coordinator::request::ration::Ration;
+use crate::domain::allowance::{Account, Claim, Refused, UNCOUNTED_BYTES};
 use crate::resp::reply::Reply;
+use crate::runtime::memory_budget::LARGE_BYTES;
 
 /// A batch begins no further request once its replies take this much memory.
 const BATCH_BYTES_MAX: usize = 4 << 20;

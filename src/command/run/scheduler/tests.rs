@@ -1,9 +1,9 @@
 use super::*;
-use crate::causality::{Actor, Context, Dot, Hlc, NodeTag};
-use crate::key::StorageKey;
-use crate::message::operation::{Basis, Put};
-use crate::object::Object;
-use crate::object::counter::{Entry, Numbers};
+use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::domain::object::counter::{Entry, Numbers};
+use crate::dynamo::message::operation::{Basis, Put};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use proptest::prelude::*;

@@ -1,10 +1,10 @@
 //! Hints that are dropped, copies that stay, and how they are found again.
 
 use super::HintFor;
-use crate::causality::{Hlc, NodeTag};
-use crate::handoff::ALL_HOMES;
-use crate::handoff::hint_limits::HintLimits;
-use crate::key::StorageKey;
+use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::key::StorageKey;
+use crate::dynamo::handoff::ALL_HOMES;
+use crate::dynamo::handoff::hint_limits::HintLimits;
 use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
 use crate::replica::tests::{key, put_for, replica_over};

@@ -1,14 +1,14 @@
 //! Each fast path beside the general way, on the objects that random histories of three homes leave.
 
 use super::*;
-use crate::causality::NodeTag;
-use crate::collection::{Judge, Needs, Selection};
-use crate::merkle::tree::Run;
-use crate::message::operation::Edit;
-use crate::object::Object;
-use crate::object::flush::{FlushVector, FlushVectors};
-use crate::object::trial::{self, Home};
-use crate::policy::Conflict::Siblings;
+use crate::domain::causality::NodeTag;
+use crate::domain::collection::{Judge, Needs, Selection};
+use crate::domain::object::Object;
+use crate::domain::object::flush::{FlushVector, FlushVectors};
+use crate::domain::object::trial::{self, Home};
+use crate::domain::policy::Conflict::Siblings;
+use crate::dynamo::merkle::tree::Run;
+use crate::dynamo::message::operation::Edit;
 use crate::replica::clock::wall_ms;
 use crate::replica::tests::{replica_behind, value};
 use crate::replica::write::edit::COLLECTION_BYTES_MAX;

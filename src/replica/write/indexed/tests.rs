@@ -1,14 +1,14 @@
 //! Commands by index beside the same commands on the whole.
 
 use super::*;
-use crate::collection::Needs;
-use crate::collection::{Change, Kind};
-use crate::merkle::sum::Sum;
-use crate::merkle::tree::Run;
-use crate::message::data::Answer;
-use crate::message::operation::Act;
-use crate::object::flush::{FlushVector, FlushVectors};
-use crate::policy::Conflict;
+use crate::domain::collection::Needs;
+use crate::domain::collection::{Change, Kind};
+use crate::domain::object::flush::{FlushVector, FlushVectors};
+use crate::domain::policy::Conflict;
+use crate::dynamo::merkle::sum::Sum;
+use crate::dynamo::merkle::tree::Run;
+use crate::dynamo::message::data::Answer;
+use crate::dynamo::message::operation::Act;
 use crate::replica::clock::wall_ms;
 use crate::replica::tests::{key, replica};
 use crate::replica::write::edit::{self, COLLECTION_BYTES_MAX};
@@ -18,9 +18,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 /// `push value` at the end, `pop` at the head, `rush value` as push but by looking at everything, `length`.
-fn judge(request: &Request, selection: &crate::collection::Selection, _: u64) -> Judgement {
+fn judge(request: &Request, selection: &crate::domain::collection::Selection, _: u64) -> Judgement {
     let members = match &selection.held {
-        crate::collection::Held::Collection(collection) => &collection.members[..],
+        crate::domain::collection::Held::Collection(collection) => &collection.members[..],
         _ => &[],
     };
     let length = members.len() + selection.beside;
@@ -116,7 +116,7 @@ fn a_long_list_is_changed_by_index_and_adds_up_as_if_it_were_not() {
     assert!(indexed > 2500, "{indexed}");
     assert_eq!(run(&replica, "length"), (model.len().to_string(), true));
     assert_eq!(replica.answer_indexed(&key(), &request("length"), wall_ms()), Some(Ok(model.len().to_string().into())));
-    let crate::collection::Held::Collection(list) = replica.read(&key()).unwrap().held(wall_ms()) else {
+    let crate::domain::collection::Held::Collection(list) = replica.read(&key()).unwrap().held(wall_ms()) else {
         panic!("a list")
     };
     assert!(list.members.iter().map(|member| &member.value[..]).eq(model.iter().map(String::as_bytes)));

@@ -1,12 +1,12 @@
 //! Slow collections merged without the key's lock, beside the same under it.
 
 use super::*;
-use crate::causality::Actor;
-use crate::collection::{Change, Kind, Member, Write};
-use crate::object::edit::Editor;
+use crate::domain::causality::Actor;
+use crate::domain::collection::{Change, Kind, Member, Write};
+use crate::domain::object::edit::Editor;
 use crate::replica::tests::{key, replica};
 use crate::replica::write::overwrite::tests::{committed, held};
-use crate::storage::deltas::IndexState;
+use crate::storage::commit::paged::deltas::IndexState;
 use proptest::prelude::*;
 use std::sync::Arc;
 

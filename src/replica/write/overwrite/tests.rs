@@ -1,11 +1,11 @@
 //! Overwriting by an index beside overwriting the whole.
 
 use super::*;
-use crate::causality::NodeTag;
-use crate::collection::{self, Change, Collection, Judge, Kind, Member, Needs, Write};
-use crate::merkle::tree::Run;
-use crate::message::operation::{Edit, Work};
-use crate::object::edit::Editor;
+use crate::domain::causality::NodeTag;
+use crate::domain::collection::{self, Change, Collection, Judge, Kind, Member, Needs, Write};
+use crate::domain::object::edit::Editor;
+use crate::dynamo::merkle::tree::Run;
+use crate::dynamo::message::operation::{Edit, Work};
 use crate::replica::clock::wall_ms;
 use crate::replica::tests::{key, replica};
 use crate::replica::write::edit::COLLECTION_BYTES_MAX;

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use crate::storage::batch::Batch;
+use crate::storage::commit::batch::Batch;
+use crate::storage::commit::store::tests::{GatedEngine, heard, put, spawn_inline_committer, store, submit};
+use crate::storage::commit::store::{Fsync, Store};
 use crate::storage::engine::Keyspace;
 use crate::storage::memory::MemoryEngine;
-use crate::storage::store::tests::{GatedEngine, heard, put, spawn_inline_committer, store, submit};
-use crate::storage::store::{Fsync, Store};
 
 fn one(store: &Store) -> Batch {
     let mut batch = Batch::new();

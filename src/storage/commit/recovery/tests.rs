@@ -8,7 +8,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::Reopened;
-use crate::storage::batch::Batch;
+use crate::storage::commit::batch::Batch;
+use crate::storage::commit::store::tests::{heard, submit};
+use crate::storage::commit::store::{Fsync, Store, StoreSettings};
 use crate::storage::data_dir::DataDir;
 use crate::storage::data_dir::commit_id::CommitId;
 use crate::storage::engine::{Engine, Keyspace, Visit, Write};
@@ -16,8 +18,6 @@ use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
 use crate::storage::memory::MemoryEngine;
 use crate::storage::reopen::Reopenable;
-use crate::storage::store::tests::{heard, submit};
-use crate::storage::store::{Fsync, Store, StoreSettings};
 
 /// A disk that outlives its engine.
 #[derive(Clone)]
@@ -220,7 +220,7 @@ fn below_the_floor_only_what_makes_room_is_edited() {
     until("the floor holds", || !bench.store.is_writable());
     assert!(matches!(put(&bench.store, "b"), Err(StorageError::DiskFull { .. })));
     let mut batch = Batch::making_room();
-    bench.store.edit(&mut batch, b"a", |_| ((), crate::storage::batch::Edit::Remove)).unwrap();
+    bench.store.edit(&mut batch, b"a", |_| ((), crate::storage::commit::batch::Edit::Remove)).unwrap();
     heard(&submit(&bench.store, batch, false)).unwrap();
     assert_eq!(bench.store.get(b"a").unwrap(), None);
     bench.store.set_free_bytes_min(0);

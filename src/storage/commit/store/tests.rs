@@ -12,7 +12,7 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 
 use super::{Committed, Fsync, Store, StoreSettings};
-use crate::storage::batch::Batch;
+use crate::storage::commit::batch::Batch;
 use crate::storage::data_dir::commit_id::COMMIT_ID_KEY;
 use crate::storage::data_dir::commit_id::CommitId;
 use crate::storage::engine::{Engine, Keyspace, Visit, Write};

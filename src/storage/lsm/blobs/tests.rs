@@ -8,10 +8,10 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::BLOB_BYTES_MIN;
-use crate::causality::{Actor, Dot, Hlc, NodeTag};
-use crate::object::record::{Record, is_whole};
-use crate::object::value::Held;
-use crate::object::{Object, Sibling};
+use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
+use crate::domain::object::record::{Record, is_whole};
+use crate::domain::object::value::Held;
+use crate::domain::object::{Object, Sibling};
 use crate::storage::key_value::KeyValue;
 use crate::storage::lsm::*;
 

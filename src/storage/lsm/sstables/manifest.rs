@@ -18,9 +18,9 @@ use std::sync::Arc;
 use super::policy::RunSize;
 use super::table::{Facts, SsTable, TableFolder};
 use super::version::{Partition, Run, Version};
-use crate::codec::{Damaged, Reader, put_bytes, put_count, put_u8, put_u64};
 use crate::storage::data_dir::checksummed_file::{self, At, FileError};
 use crate::storage::error::OpenError;
+use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_u8, put_u64};
 
 const NAME: &str = "manifest";
 const FORMAT: u8 = 1;

@@ -16,7 +16,7 @@ use lsm_tree::UserKey;
 use super::table::{self, SsTable, Tier};
 use super::tree::{RunWriter, SsTables};
 use super::version::Version;
-use crate::key::Slots;
+use crate::domain::key::Slots;
 use crate::storage::damage::{ReportLoss, TableCheck, slot_of};
 use crate::storage::error::StorageError;
 use crate::storage::lsm::table_errors::{is_corruption, read_error};

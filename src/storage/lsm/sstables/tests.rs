@@ -13,7 +13,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::table::TableFolder;
 use super::{Compactor, Settings, SsTables};
-use crate::key::Slots;
+use crate::domain::key::Slots;
 use crate::storage::damage::{Discard, slot_of};
 use crate::storage::engine::Background;
 use crate::storage::error::StorageError;

@@ -1,11 +1,12 @@
 //! Read buffers of one command that changes a collection: all requests of a key are one operation from the start.
 
+use crate::command::run::collection;
 use crate::command::run::scheduler::{ATTEMPTS_MAX, RACED_OUT};
 use crate::command::table::Entry;
-use crate::command::{Server, failure, members};
-use crate::coordinator::waits::Waits;
-use crate::key::StorageKey;
-use crate::message::operation::{Act, Edit, Operation, Outcome, Work};
+use crate::command::{Server, failure};
+use crate::coordinator::request::waits::Waits;
+use crate::domain::key::StorageKey;
+use crate::dynamo::message::operation::{Act, Edit, Operation, Outcome, Work};
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::session::Session;
@@ -66,14 +67,14 @@ fn by_key(requests: &[Request]) -> Vec<Group> {
 
 fn operation(session: &Session, requests: &[Request], entry: &Entry, group: &Group) -> Operation {
     let words = |at: &u32| &requests[*at as usize].words[..];
-    let request = |words| members::request(entry, words, (entry.command.needs)(words), session.protocol);
+    let request = |words| collection::request(entry, words, (entry.command.needs)(words), session.protocol);
     let work = Work::Run(group.iter().map(words).map(request).collect());
     Operation {
         key: StorageKey::any(session.stored(), &words(&group[0])[1]),
         act: Act::Edit(Box::new(Edit {
             work,
             seen: None,
-            is_exclusive: members::is_exclusive(entry),
+            is_exclusive: collection::is_exclusive(entry),
             is_atomic: false,
         })),
         r: session.r,

@@ -1,14 +1,14 @@
 //! Read buffers of GET alone, or of HGETALL: replies are taken from the records as they lie.
 
-use crate::collection::Kind;
 use crate::command::arguments::target::{got, told};
 use crate::command::collection::{Call, hash};
 use crate::command::failure;
-use crate::command::strings::value_or_null;
-use crate::message::operation::{Failure, Outcome};
-use crate::object::Object;
-use crate::object::packed::Packed;
-use crate::object::record::{Record, packed_unchecked};
+use crate::command::string::strings::value_or_null;
+use crate::domain::collection::Kind;
+use crate::domain::object::Object;
+use crate::domain::object::packed::Packed;
+use crate::domain::object::record::{Record, packed_unchecked};
+use crate::dynamo::message::operation::{Failure, Outcome};
 use crate::resp::encode::{Protocol, map_of_bulks};
 use crate::resp::reply::Reply;
 

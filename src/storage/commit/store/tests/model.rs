@@ -8,11 +8,11 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::{heard, spawn_inline_committer, store, submit};
-use crate::storage::batch::{Batch, Edit};
+use crate::storage::commit::batch::{Batch, Edit};
+use crate::storage::commit::store::{Fsync, Store};
 use crate::storage::engine::Keyspace;
 use crate::storage::key_value::KeyValue;
 use crate::storage::memory::MemoryEngine;
-use crate::storage::store::{Fsync, Store};
 
 /// A batch that is being made, and its notes for the model.
 type Open = (Batch, Vec<(u8, Option<u8>)>);

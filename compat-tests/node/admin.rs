@@ -1,0 +1,226 @@
+//! The admin port: metrics that say what INFO says, and whether a node lives and serves.
+
+use crate::harness::cluster::{Cluster, free_port};
+use crate::harness::prometheus;
+use crate::harness::resp::{Connection, Value};
+use crate::harness::wait;
+use dynamis::command::observe::metrics::table::METRICS;
+use std::collections::BTreeMap;
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::time::Duration;
+
+/// What is no figure, or a setting, in INFO's section of what only Dynamis has.
+const NO_METRICS: [&str; 5] =
+    ["node_id", "ring_phase", "cluster_watermark_held_by", "exchange_interval_ms", "background_paused"];
+
+/// Older names of fields that have one.
+const OLDER_NAMES: [&str; 4] = ["mark_lag_ms", "mark_held_by", "settling_round", "filling"];
+
+/// Sends these bytes; gives the status and all that comes.
+fn send(address: SocketAddr, request: &[u8]) -> (u16, String) {
+    let mut stream = TcpStream::connect(address).expect("the admin port is open");
+    stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout can be set");
+    stream.write_all(request).expect("a request can be sent");
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).expect("an answer in UTF-8, and then the end");
+    let status = answer.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)?.parse().ok());
+    (status.unwrap_or_else(|| panic!("no answer by HTTP: {answer}")), answer)
+}
+
+/// Asks for a path, with more lines of the head if need be; gives the status and the body.
+fn get(address: SocketAddr, path: &str, more: &str) -> (u16, String) {
+    let (status, answer) = send(address, format!("GET {path} HTTP/1.1\r\nHost: {address}\r\n{more}\r\n").as_bytes());
+    let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
+    assert!(head.contains(&format!("\r\nContent-Length: {}\r\n", body.len())), "{head}");
+    (status, body.to_owned())
+}
+
+/// A node with an admin port, and its address.
+fn watched() -> (Cluster, SocketAddr) {
+    let port = free_port();
+    (Cluster::single(&[("admin-port", &port.to_string())]), (Ipv4Addr::LOCALHOST, port).into())
+}
+
+fn info(client: &mut Connection) -> BTreeMap<String, String> {
+    let text = client.done("INFO everything").text();
+    text.lines().filter_map(|line| line.split_once(':')).map(|(name, value)| (name.into(), value.into())).collect()
+}
+
+#[test]
+fn metrics_say_what_info_says() {
+    let (cluster, admin) = watched();
+    let mut client = cluster.connect(0);
+    for line in ["SET k v", "SET l v", "GET k", "GET none", "EXPIRE k 1000", "DEL l", "LPUSH list a b"] {
+        client.done(line);
+    }
+    assert!(client.run("LPUSH k a").is_error());
+    // What stays the same from before until after was the same in between.
+    let before = info(&mut client);
+    let (status, page) = get(admin, "/metrics", "");
+    let after = info(&mut client);
+    assert_eq!(status, 200);
+    let found = prometheus::read(&page);
+    let mut compared = 0;
+    for metric in METRICS {
+        let value = before.get(metric.field).unwrap_or_else(|| panic!("INFO says no {}", metric.field));
+        if after.get(metric.field) == Some(value) {
+            let number: f64 = value.parse().expect("a number");
+            let known = Some(number / metric.divisor).filter(|number| metric.is_signed || *number >= 0.0);
+            assert_eq!(found.get(metric.name).copied(), known, "{}:{value}", metric.field);
+            compared += 1;
+        }
+    }
+    assert!(compared > METRICS.len() / 2, "only {compared} did not change");
+    for (series, number) in [
+        ("dynamis_commands_total{group=\"list\"}", 2.0),
+        ("dynamis_commands_failed_total{group=\"list\"}", 1.0),
+        ("dynamis_commands_total{group=\"string\"}", 4.0),
+        ("dynamis_command_duration_seconds_count{group=\"string\"}", 4.0),
+        ("dynamis_keys{database=\"0\"}", 2.0),
+        ("dynamis_keys_expiring{database=\"0\"}", 1.0),
+    ] {
+        assert_eq!(found.get(series), Some(&number), "{series}");
+    }
+    assert!(found["dynamis_request_phase_duration_seconds_count{phase=\"storage\"}"] >= 5.0);
+    let members = found.keys().filter(|series| series.starts_with("dynamis_member_reachable{")).count();
+    assert_eq!(members, 1);
+}
+
+#[test]
+fn a_pause_is_seen_by_everybody_and_what_others_rely_on_has_none() {
+    let (cluster, admin) = watched();
+    let mut client = cluster.connect(0);
+    let paused = |client: &mut Connection| {
+        let found = prometheus::read(&get(admin, "/metrics", "").1);
+        let metric = found["dynamis_background_paused{task=\"handoff\"}"];
+        (info(client).remove("background_paused").expect("INFO says so"), metric)
+    };
+    assert_eq!(paused(&mut client), (String::new(), 0.0));
+    let row = client.done("DYN.BACKGROUND PAUSE handoff 100");
+    assert_eq!((row.field("state").text(), row.field("remark").text().is_empty()), ("paused".to_owned(), false));
+    assert!((1..=100).contains(&row.field("pause-ends-in-s").integer()));
+    assert_eq!(paused(&mut client), ("handoff".to_owned(), 1.0));
+    assert!(cluster.nodes[0].log().contains("DYN.BACKGROUND RESUME handoff ends that"));
+    let refusal = client.run("DYN.BACKGROUND PAUSE rebuild").to_string();
+    assert!(refusal.starts_with("-ERR rebuild cannot be paused: copies are missing here"), "{refusal}");
+    assert_eq!(client.done("DYN.BACKGROUND RATE reap 10mb").field("bytes-per-s-max").integer(), 10 << 20);
+    client.done("DYN.BACKGROUND RESUME handoff");
+    assert_eq!(paused(&mut client), (String::new(), 0.0));
+}
+
+/// A write that all three homes must have waits for another node, and the slow log says for which.
+#[test]
+fn the_slow_log_names_the_replica_that_was_waited_for() {
+    let cluster = Cluster::start(3, &[("slowlog-log-slower-than", "0"), ("latency-monitor-threshold", "1")]);
+    let mut client = cluster.connect(0);
+    client.done("DYN.QUORUM W 3");
+    client.done("SET k v");
+    let (entries, redis_s) = (client.done("DYN.SLOWLOG"), client.done("SLOWLOG GET"));
+    let set = |entry: &&Value| entry.field("command").items()[0].text() == "SET";
+    let entry = entries.items().iter().find(set).expect("everything is slow").clone();
+    let others = [1, 2].map(|at| cluster.nodes[at].address.to_string());
+    assert!(others.contains(&entry.field("slowest-replica").text()), "{entry}");
+    let us = |name| entry.field(name).integer();
+    assert!(us("peers-us") > 0);
+    assert_eq!(us("turn-us") + us("storage-us") + us("fsync-us") + us("peers-us"), us("took-us"), "{entry}");
+    assert!(redis_s.items().iter().all(|entry| entry.items().len() == 6), "clients read six parts: {redis_s}");
+}
+
+#[test]
+fn a_log_for_programs_has_an_object_on_each_line() {
+    let mut cluster = Cluster::single(&[("log-format", "json"), ("loglevel", "debug")]);
+    cluster.connect(0).done("SET k v");
+    assert!(cluster.nodes[0].sigterm().success());
+    let log = cluster.nodes[0].log();
+    let is_object =
+        |line: &str| line.starts_with("{\"time\":\"") && line.ends_with("}}") && line.contains("\"message\":");
+    assert!(log.lines().count() > 3 && log.lines().all(is_object), "{log}");
+}
+
+#[test]
+fn every_figure_of_dynamis_is_a_metric() {
+    let cluster = Cluster::single(&[]);
+    let section = cluster.connect(0).done("INFO dynamo").text();
+    let names: Vec<&str> = section.lines().filter_map(|line| Some(line.split_once(':')?.0)).collect();
+    let is_metric = |name: &&&str| METRICS.iter().any(|metric| metric.field == **name);
+    let missing: Vec<_> = names
+        .iter()
+        .filter(|name| !is_metric(name) && !NO_METRICS.contains(name) && !OLDER_NAMES.contains(name))
+        .collect();
+    assert!(names.len() > 50 && missing.is_empty(), "src/command/observe/metrics/table.rs lacks {missing:?}");
+}
+
+#[test]
+fn a_node_is_ready_when_it_is_in_its_cluster() {
+    let mut cluster = Cluster::prepared(2, &[], None);
+    let port = free_port();
+    cluster.nodes[1].set("admin-port", &port.to_string());
+    let admin: SocketAddr = (Ipv4Addr::LOCALHOST, port).into();
+    // The first of the seeds founds the cluster; it is not there.
+    cluster.nodes[1].start();
+    wait::until("it listens", 20, || TcpStream::connect(admin).is_ok());
+    assert_eq!(get(admin, "/readyz", ""), (503, "the node is looking for its cluster\n".to_owned()));
+    assert_eq!(get(admin, "/healthz", ""), (200, "ok\n".to_owned()));
+    cluster.start_all();
+    assert_eq!(get(admin, "/readyz", ""), (200, "ready\n".to_owned()));
+    let mut client = cluster.connect(1);
+    assert_eq!(client.run("CONFIG SET maxclients 1").to_string(), "+OK");
+    assert_eq!(get(admin, "/readyz", "").0, 503);
+}
+
+#[test]
+fn what_is_no_request_for_it_is_refused() {
+    let (_cluster, admin) = watched();
+    for (request, wanted) in [
+        ("GET /other HTTP/1.1\r\nHost: a\r\n\r\n".to_owned(), 404),
+        ("POST /metrics HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nbody".to_owned(), 405),
+        ("*1\r\n$4\r\nPING\r\n\r\n".to_owned(), 400),
+        (format!("GET /metrics HTTP/1.1\r\nHost: {}", "a".repeat(20_000)), 431),
+        ("GET /metr".to_owned(), 408),
+    ] {
+        assert_eq!(send(admin, request.as_bytes()).0, wanted, "{request:.60}");
+    }
+    let (status, head) = send(admin, b"HEAD /metrics HTTP/1.0\r\n\r\n");
+    assert!(status == 200 && head.ends_with("\r\n\r\n"), "{head}");
+    // More than are answered at a time, and none of them asks.
+    let silent: Vec<TcpStream> = (0..40).map(|_| TcpStream::connect(admin).expect("it listens")).collect();
+    drop(silent);
+    assert_eq!(get(admin, "/healthz", "").0, 200);
+}
+
+/// It is open to other machines as far as the node is.
+#[test]
+fn other_machines_are_answered_when_clients_are() {
+    let settings = [("protected-mode", "yes"), ("admin-port", "9121"), ("admin-bind", "0.0.0.0")];
+    let Some(mut cluster) = Cluster::prepared_apart(1, &settings) else { return };
+    let node = &mut cluster.nodes[0];
+    node.restart();
+    let admin = SocketAddr::new(node.address.ip(), 9121);
+    for path in ["/metrics", "/readyz"] {
+        let (status, why) = get(admin, path, "");
+        assert!(status == 403 && why.contains("requirepass"), "{why}");
+    }
+    assert!(node.sigterm().success());
+    node.set("requirepass", "sesame");
+    node.restart();
+    assert_eq!(get(admin, "/readyz", "").0, 200);
+    assert_eq!(get(admin, "/metrics", "").0, 401);
+    // default:sesame
+    let (status, page) = get(admin, "/metrics", "Authorization: Basic ZGVmYXVsdDpzZXNhbWU=\r\n");
+    assert_eq!((status, prometheus::read(&page).get("dynamis_members")), (200, Some(&1.0)));
+    assert!(matches!(node.connect().run("PING"), Value::Error(_)), "clients need it, too");
+}
+
+#[test]
+fn metrics_auth_no_opens_the_metrics_and_nothing_else() {
+    let port = free_port();
+    let cluster = Cluster::single(&[("admin-port", &port.to_string()), ("metrics-auth", "no")]);
+    let (admin, mut client) = (SocketAddr::from((Ipv4Addr::LOCALHOST, port)), cluster.connect(0));
+    client.done("CONFIG SET requirepass sesame");
+    assert_eq!(get(admin, "/metrics", "").0, 200);
+    assert!(cluster.connect(0).run("INFO").error().starts_with("NOAUTH"));
+    client.done("AUTH sesame");
+    client.done("CONFIG SET metrics-auth yes");
+    assert_eq!(get(admin, "/metrics", "").0, 401);
+}

@@ -1,0 +1,157 @@
+//! Commands that come in one write, or in one MULTI, answer and leave behind what they do when they come one by one.
+//!
+//! Random sequences of every command there is are sent in each way, to one node, to three and to five. With
+//! `COMPAT_ORACLE=host:port` set, a real Redis gets those it understands, too; it is emptied each time.
+//!
+//! `DYNAMIS_BATCHES_SECONDS` says how long it takes, `DYNAMIS_BATCHES_SEED` with which sequence it begins.
+
+mod collections;
+mod commands;
+mod forms;
+mod ways;
+
+use crate::harness::cluster::Cluster;
+use crate::harness::random::Random;
+use crate::harness::resp::{Value, request};
+use crate::harness::table::words;
+use commands::{LEFT_OUT, Row, rows};
+use forms::{Request, any_request};
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+use ways::{Server, Way, difference, send};
+
+/// How long each kind of cluster is tried if the environment says nothing, in seconds.
+const SECONDS: u64 = 45;
+/// The first seed then: the same sequences each time.
+const SEED: u64 = 1;
+/// So many sequences that fail are told, then no more are tried.
+const COMPLAINTS_MAX: usize = 5;
+/// How often a part of a sequence that failed is tried.
+const TRIES: usize = 4;
+/// The longest sequence.
+const COMMANDS_MAX: usize = 16;
+
+/// Whoever adds a command says here what is to be sent of it, or why it is not.
+#[test]
+fn every_command_is_sent_or_left_out_for_a_reason() {
+    let cluster = Cluster::single(&[]);
+    let listed: BTreeSet<String> = cluster.connect(0).run("COMMAND LIST").items().iter().map(Value::text).collect();
+    let is_container = |name: &String| listed.iter().any(|other| other.starts_with(&format!("{name}|")));
+    let sent: BTreeSet<&str> = rows().map(|row| row.name).collect();
+    let left_out: BTreeSet<&str> = LEFT_OUT.iter().map(|(name, _)| *name).collect();
+    let missing: Vec<&String> = listed
+        .iter()
+        .filter(|name| !is_container(name) && !sent.contains(&name[..]) && !left_out.contains(&name[..]))
+        .collect();
+    assert!(missing.is_empty(), "compat-tests/redis/batches/commands.rs says nothing of {missing:?}");
+    let unknown: Vec<&&str> = sent.union(&left_out).filter(|name| !listed.contains(**name)).collect();
+    assert!(unknown.is_empty(), "it names commands that there are not: {unknown:?}");
+    let both: Vec<&&str> = sent.intersection(&left_out).collect();
+    assert!(both.is_empty(), "it sends and leaves out {both:?}");
+}
+
+/// What a command does beyond its keys (the node's counts, its clock) is there for those behind it in one write, and in one
+/// MULTI.
+#[test]
+fn what_tells_of_the_node_tells_of_what_came_before() {
+    let cluster = Cluster::single(&[("enable-debug-command", "yes")]);
+    let sequence = [
+        "SET a 1",
+        "INFO keyspace",
+        "CONFIG RESETSTAT",
+        "GET a",
+        "GET a",
+        "INFO commandstats",
+        "DYN.GET a LOCAL",
+        // What begins after a wait goes by the time it begins at.
+        "DEBUG SLEEP 0.6",
+        "SET b soon PX 500",
+        "GET b",
+    ];
+    for way in [Way::OneWrite, Way::Multi] {
+        let mut connection = cluster.connect(0);
+        connection.done("FLUSHALL SYNC");
+        let requests: Vec<Vec<u8>> = sequence.iter().map(|line| request(&words(line))).collect();
+        let replies = send(&mut connection, way, &requests);
+        let text = |at: usize| replies[at].text();
+        assert!(text(1).contains("db0:keys=1,"), "{way:?}: {}", text(1));
+        assert!(text(5).contains("cmdstat_get:calls=2,") && !text(5).contains("cmdstat_set:"), "{way:?}: {}", text(5));
+        assert_eq!(replies[6].items()[1].to_string(), "[\"1\"]", "{way:?}");
+        assert_eq!(text(9), "soon", "{way:?}");
+    }
+}
+
+/// One write, one MULTI, one by one: the same.
+#[test]
+fn one_write_one_multi_and_one_by_one_are_the_same() {
+    let wish = |name: &str, default: u64| std::env::var(name).map_or(default, |text| text.parse().expect(name));
+    let time = Duration::from_secs(wish("DYNAMIS_BATCHES_SECONDS", SECONDS));
+    let mut seed = wish("DYNAMIS_BATCHES_SEED", SEED);
+    let redis = std::env::var("COMPAT_ORACLE")
+        .ok()
+        .map(|address| Server { address: address.parse().expect("COMPAT_ORACLE is host:port"), is_redis: true });
+    let mut complaints = Vec::new();
+    for nodes in [1, 3, 5] {
+        let settings = [("storage-engine", "memory"), ("enable-debug-command", "yes"), ("request-timeout-ms", "10000")];
+        let cluster = Cluster::start(nodes, &settings);
+        let (first, until) = (seed, Instant::now() + time / 3);
+        while Instant::now() < until && complaints.len() < COMPLAINTS_MAX {
+            let at = seed as usize % nodes;
+            let server = Server { address: cluster.nodes[at].address, is_redis: false };
+            complaints.extend(try_seed(seed, nodes, server, redis));
+            seed += 1;
+        }
+        println!("{nodes} nodes: seeds {first} to {}", seed - 1);
+    }
+    assert!(complaints.is_empty(), "{}", complaints.join("\n"));
+}
+
+/// What is wrong with the sequence of a seed, if anything is.
+fn try_seed(seed: u64, nodes: usize, server: Server, redis: Option<Server>) -> Option<String> {
+    let mut random = Random::new(seed);
+    // Every other sequence is one that Redis understands.
+    let redis = redis.filter(|_| seed.is_multiple_of(2));
+    let allowed = |row: &Row| (nodes == 1 || !row.one_node) && (redis.is_none() || row.not_redis.is_none());
+    let sequence: Vec<Request> =
+        (0..2 + random.below(COMMANDS_MAX - 1)).map(|_| any_request(&mut random, allowed)).collect();
+    let protocol = *random.pick(&[2, 3]);
+    let wrong = |sequence: &[Request]| complaint(sequence, protocol, server, redis);
+    let first = wrong(&sequence)?;
+    let (shorter, complaint) = shrink(sequence, first, wrong);
+    let lines: Vec<String> = shorter.iter().map(|request| format!("  {}", request.text())).collect();
+    let head = format!("seed {seed} (DYNAMIS_BATCHES_SEED), {nodes} nodes, RESP{protocol}: {complaint}");
+    Some(format!("{head}\n{}", lines.join("\n")))
+}
+
+/// What differs between the ways, if anything does.
+fn complaint(sequence: &[Request], protocol: u8, server: Server, redis: Option<Server>) -> Option<String> {
+    let right = server.run(Way::OneByOne, sequence, protocol);
+    if let Some(redis) = redis
+        && let Some(difference) = difference(sequence, &redis.run(Way::OneByOne, sequence, protocol), &right)
+    {
+        return Some(format!("unlike Redis, {difference}"));
+    }
+    [Way::OneWrite, Way::Multi, Way::PartlyMulti].into_iter().find_map(|way| {
+        let difference = difference(sequence, &right, &server.run(way, sequence, protocol));
+        difference.map(|difference| format!("{way:?} and not one by one: {difference}"))
+    })
+}
+
+/// Leaves out whatever can be left out of a sequence that fails, and tells what is wrong with the rest.
+fn shrink(
+    mut sequence: Vec<Request>,
+    mut complaint: String,
+    wrong: impl Fn(&[Request]) -> Option<String>,
+) -> (Vec<Request>, String) {
+    let mut at = 0;
+    while at < sequence.len() {
+        let mut shorter = sequence.clone();
+        shorter.remove(at);
+        // What fails by chance is tried more than once.
+        match (0..TRIES).find_map(|_| wrong(&shorter)) {
+            Some(found) => (sequence, complaint, at) = (shorter, found, 0),
+            None => at += 1,
+        }
+    }
+    (sequence, complaint)
+}

@@ -1,0 +1,281 @@
+//! Whole nodes in a simulated world, drawn from seeds: networks fail, machines die, disks forget, clocks jump; and when
+//! all is healed, every promise must have been kept. See docs/developing.md.
+//!
+//!     cargo test --features simulation --test simulation                        every test
+//!     SIMULATION_SEED=17 cargo test --features simulation --test simulation -- seeds     one seed
+//!
+//! | variable | meaning |
+//! |---|---|
+//! | `SIMULATION_SEED` | only this seed |
+//! | `SIMULATION_SEEDS` | so many seeds, from 0 or from `SIMULATION_FROM` on |
+//! | `SIMULATION_SECONDS` | goes on with new seeds until this time is over |
+//! | `DYNAMIS_MUTATION` | breaks a rule on purpose: a name of `Mutation` |
+//! | `SIMULATION_LOG` | a filter such as `debug`: what the nodes say, with their names and the simulated time |
+
+mod checker;
+mod clients;
+mod collection_histories;
+mod counting;
+mod disk;
+mod faults;
+mod gathering;
+mod histories;
+mod machine;
+mod moves;
+mod resp;
+mod ring_histories;
+mod run;
+
+use dynamis::domain::fault_injection::Mutation;
+use faults::Plan;
+use run::Summary;
+use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+/// How many seeds run when nobody says otherwise.
+const SEEDS: u64 = 80;
+
+/// How many are tried for each rule that is broken on purpose.
+const MUTATED_SEEDS: u64 = 100;
+
+/// How many are looked through for one that notices a broken rule, when those that are known to no longer do: whatever changes what
+/// nodes say to each other changes every history.
+const SEARCHED_SEEDS: u64 = 1000;
+
+/// How many run at a time.
+const THREADS: usize = 2;
+
+/// Each rule that can be broken, and seeds that notice. `compat-tests/soak --mutations` looks for more.
+const CAUGHT_BY: &[(Mutation, &[u64])] = &[
+    (Mutation::MergeDropsSibling, &[0, 1, 2]),
+    (Mutation::PutIsMerge, &[0, 1, 2]),
+    (Mutation::ActorSurvivesCrash, &[3, 18, 19, 25]),
+    (Mutation::HintForgotten, &[11, 13, 24, 94, 107]),
+    (Mutation::ExchangeSkipsLeaves, &[0, 1, 2, 5, 6]),
+    (Mutation::ReapsByTimer, &[2, 5, 13, 15, 84]),
+    (Mutation::OldCopiesTaken, &[323]),
+    (Mutation::WatermarkWithoutWaiting, &[109, 139, 143, 206]),
+    (Mutation::RoundSkipped, &[37, 50, 64, 70, 82, 84]),
+    (Mutation::CountsUnderOldName, &[63, 127, 223, 415, 447, 479]),
+    (Mutation::CountsReplaced, &[7, 15, 23]),
+    (Mutation::ChangesAppliedUnseen, &[13, 21, 37, 45, 53, 61]),
+];
+
+fn variable(name: &str) -> Option<u64> {
+    let text = std::env::var(name).ok()?;
+    Some(text.parse().unwrap_or_else(|_| panic!("{name} must be a number, not {text}")))
+}
+
+fn mutation() -> Option<Mutation> {
+    let name = std::env::var("DYNAMIS_MUTATION").ok().filter(|name| !name.is_empty())?;
+    let found = Mutation::ALL.into_iter().find(|mutation| format!("{mutation:?}") == name);
+    Some(found.unwrap_or_else(|| panic!("there is no mutation {name}, only {:?}", Mutation::ALL)))
+}
+
+/// Runs a seed.
+fn hold(seed: u64, mutation: Option<Mutation>) -> Result<Summary, String> {
+    watched(|| run::run(Plan::draw(seed), mutation))
+}
+
+/// Runs a history, and says what its nodes say if that is wanted; a panic of a node counts as a broken promise.
+fn watched<T>(run: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+    let quiet = || catch_unwind(AssertUnwindSafe(run));
+    let result = match std::env::var("SIMULATION_LOG") {
+        Ok(filter) => tracing::subscriber::with_default(log(&filter), quiet),
+        Err(_) => quiet(),
+    };
+    result.unwrap_or_else(|_| {
+        dynamis::runtime::env::simulation::leave();
+        Err("a panic; see above".to_owned())
+    })
+}
+
+fn log(filter: &str) -> impl tracing::Subscriber {
+    struct Simulated;
+    impl tracing_subscriber::fmt::time::FormatTime for Simulated {
+        fn format_time(&self, out: &mut tracing_subscriber::fmt::format::Writer<'_>) -> std::fmt::Result {
+            write!(out, "{:>6}", turmoil::sim_elapsed().unwrap_or_default().as_millis())
+        }
+    }
+    let filter = tracing_subscriber::EnvFilter::new(filter);
+    tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_timer(Simulated)
+        .with_ansi(false)
+        .with_writer(std::io::stderr)
+        .finish()
+}
+
+/// What several seeds amounted to.
+#[derive(Default)]
+struct Tally {
+    held: usize,
+    acknowledged: usize,
+    unsure: usize,
+    reaped: u64,
+    healed_ms: u64,
+    failed: BTreeSet<u64>,
+}
+
+/// Runs seeds from one on, while `goes_on`; some at a time. `tell` hears of each that breaks a promise, at once.
+fn hold_all(
+    from: u64,
+    mutation: Option<Mutation>,
+    goes_on: impl Fn(u64) -> bool + Sync,
+    tell: impl Fn(u64, &str) + Sync,
+) -> Tally {
+    let (next, tally) = (AtomicU64::new(from), Mutex::new(Tally::default()));
+    let work = || {
+        loop {
+            let seed = next.fetch_add(1, Ordering::Relaxed);
+            if !goes_on(seed) {
+                return;
+            }
+            let result = hold(seed, mutation);
+            let mut tally = tally.lock().unwrap();
+            match result {
+                Ok(summary) => {
+                    tally.held += 1;
+                    tally.acknowledged += summary.acknowledged;
+                    tally.unsure += summary.unsure;
+                    tally.reaped += summary.reaped;
+                    tally.healed_ms = tally.healed_ms.max(summary.healed_ms);
+                }
+                Err(why) => {
+                    tell(seed, &why);
+                    tally.failed.insert(seed);
+                }
+            }
+        }
+    };
+    std::thread::scope(|scope| (0..THREADS).for_each(|_| drop(scope.spawn(work))));
+    tally.into_inner().unwrap()
+}
+
+/// Whatever fails, nothing acknowledged is lost, nothing deleted comes back, and all copies become the same; and what
+/// was added to a counter is in it, once.
+#[test]
+fn seeds_keep_every_promise() {
+    let mutation = mutation();
+    let (from, count) = match variable("SIMULATION_SEED") {
+        Some(seed) => (seed, 1),
+        None => (variable("SIMULATION_FROM").unwrap_or(0), variable("SIMULATION_SEEDS").unwrap_or(SEEDS)),
+    };
+    if count == 1 {
+        println!("{:#?}", Plan::draw(from));
+    }
+    let until = variable("SIMULATION_SECONDS").map(|seconds| Instant::now() + Duration::from_secs(seconds));
+    let goes_on = |seed: u64| until.map_or(seed < from + count, |until| Instant::now() < until);
+    let tell = |seed: u64, why: &str| eprintln!("seed {seed}: {why}\n{}", command(seed));
+    let tally = hold_all(from, mutation, goes_on, tell);
+    let Tally { held, acknowledged, unsure, reaped, healed_ms, failed } = tally;
+    println!("{held} seeds held: {acknowledged} writes acknowledged, {unsure} unsure");
+    println!("{reaped} tombstones were reaped, all was healed within {healed_ms} ms");
+    let commands: Vec<String> = failed.iter().map(|seed| command(*seed)).collect();
+    assert!(failed.is_empty(), "seeds that broke a promise: {failed:?}\n{}", commands.join("\n"));
+}
+
+/// That is what this seed plans.
+#[test]
+fn a_member_whose_log_is_cut_short_while_it_hands_over_still_leaves() {
+    assert_eq!(hold(880_142, None).err(), None);
+}
+
+/// What `compat-tests/soak --mutations` shows.
+#[test]
+#[ignore = "it takes minutes and shows what every_broken_rule_is_noticed proves: compat-tests/soak --mutations"]
+fn which_seeds_notice_each_broken_rule() {
+    let from = variable("SIMULATION_FROM").unwrap_or(0);
+    let count = variable("SIMULATION_SEEDS").unwrap_or(MUTATED_SEEDS);
+    for mutation in Mutation::ALL {
+        let noticed = hold_all(from, Some(mutation), |seed| seed < from + count, |_, _| {}).failed;
+        println!("{mutation:?}: noticed by {} of {count} seeds: {:?}", noticed.len(), noticed);
+    }
+}
+
+fn command(seed: u64) -> String {
+    let mutation = mutation().map_or(String::new(), |mutation| format!("DYNAMIS_MUTATION={mutation:?} "));
+    format!("{mutation}SIMULATION_SEED={seed} cargo test --features simulation --test simulation -- seeds --nocapture")
+}
+
+/// A rule broken on purpose is noticed, by these seeds among others; else nothing that holds would say anything.
+#[test]
+fn every_broken_rule_is_noticed() {
+    for (mutation, seeds) in CAUGHT_BY {
+        let caught = seeds.iter().any(|seed| hold(*seed, Some(*mutation)).is_err());
+        assert!(
+            caught || is_noticed_by_others(*mutation),
+            "{mutation:?} went unnoticed, not only by the seeds {seeds:?}"
+        );
+    }
+}
+
+fn is_noticed_by_others(mutation: Mutation) -> bool {
+    let found = AtomicBool::new(false);
+    let goes_on = |seed: u64| seed < SEARCHED_SEEDS && !found.load(Ordering::Relaxed);
+    let tell = |seed: u64, why: &str| {
+        eprintln!("{mutation:?} is noticed by seed {seed}, which belongs into CAUGHT_BY: {why}");
+        found.store(true, Ordering::Relaxed);
+    };
+    hold_all(0, Some(mutation), goes_on, tell);
+    found.into_inner()
+}
+
+fn written_by_hand() -> impl Iterator<Item = &'static (Mutation, histories::History)> {
+    histories::HISTORIES.iter().chain(ring_histories::HISTORIES).chain(collection_histories::HISTORIES)
+}
+
+/// The same for rules that random histories hardly ever need. `DYNAMIS_MUTATION` names the only one that is looked at.
+#[test]
+fn histories_written_by_hand_need_their_rules() {
+    let only = mutation();
+    let wanted: Vec<_> = written_by_hand().filter(|(rule, _)| only.is_none_or(|only| only == *rule)).collect();
+    let (next, faults) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+    let work = || {
+        while let Some((rule, history)) = wanted.get(next.fetch_add(1, Ordering::Relaxed)) {
+            if let Err(why) = watched(|| histories::hold(*history, None)) {
+                faults.lock().unwrap().push(format!("{rule:?} is kept, and yet: {why}"));
+            }
+            match watched(|| histories::hold(*history, Some(*rule))) {
+                Ok(()) => faults.lock().unwrap().push(format!("{rule:?} went unnoticed")),
+                Err(why) => println!("{rule:?} is noticed: {why}"),
+            }
+        }
+    };
+    std::thread::scope(|scope| (0..THREADS).for_each(|_| drop(scope.spawn(work))));
+    let faults = faults.into_inner().unwrap();
+    assert!(faults.is_empty(), "{}", faults.join("\n"));
+}
+
+#[test]
+fn every_rule_has_seeds_or_a_history_that_need_it() {
+    let has_seeds = |rule: &Mutation| CAUGHT_BY.iter().any(|(caught, _)| caught == rule);
+    let has_history = |rule: &Mutation| written_by_hand().any(|(needed, _)| needed == rule);
+    let unproven: Vec<_> = Mutation::ALL.into_iter().filter(|rule| !has_seeds(rule) && !has_history(rule)).collect();
+    assert_eq!(unproven, []);
+}
+
+/// A third of the seeds changes the ring while everything else goes wrong, and every kind of change is among them.
+#[test]
+fn the_ring_changes_in_every_way_and_in_a_third_of_the_seeds() {
+    let plans: Vec<Plan> = (0..SEEDS).map(Plan::draw).collect();
+    let moving = plans.iter().filter(|plan| !plan.moves.is_empty()).count();
+    assert!(3 * moving >= plans.len(), "{moving} of {} seeds", plans.len());
+    let kinds: BTreeSet<String> = plans
+        .iter()
+        .flat_map(|plan| &plan.moves)
+        .map(|(_, what)| format!("{what:?}").split('(').next().unwrap_or_default().to_owned())
+        .collect();
+    assert_eq!(kinds.iter().map(String::as_str).collect::<Vec<_>>(), ["Burn", "Join", "Leave", "Quorums", "Weigh"]);
+}
+
+/// One seed, one history: else a failing seed could not be looked into.
+#[test]
+fn one_seed_gives_one_history() {
+    for seed in [1, 2, 7] {
+        assert_eq!(hold(seed, None), hold(seed, None), "seed {seed} went two ways");
+    }
+}

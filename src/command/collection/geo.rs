@@ -1,0 +1,100 @@
+//! The geo commands that name members: sorted sets whose scores are places on earth.
+
+pub mod cell;
+pub mod search;
+
+use super::held::members;
+use super::names::Lookup;
+use super::scored::Scored;
+use super::sorted_set::add;
+use super::{Call, Effect};
+use crate::command::arguments::double::double;
+use crate::command::arguments::{is, syntax_error};
+use crate::command::string::long_double::LongDouble;
+use crate::domain::collection::{Held, Kind, Member};
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+use cell::Point;
+
+const SORTED_SET: Kind = Kind::SortedSet;
+
+/// Reads a longitude and a latitude.
+fn point(longitude: &[u8], latitude: &[u8]) -> Result<Point, Reply> {
+    let point = Point { longitude: double(longitude)?, latitude: double(latitude)? };
+    let (longitude, latitude) = (point.longitude, point.latitude);
+    let error = || Reply::error(format!("ERR invalid longitude,latitude pair {longitude:.6},{latitude:.6}"));
+    Some(point).filter(|point| point.is_valid()).ok_or_else(error)
+}
+
+/// Reads a unit of length: how many metres it has.
+fn unit(word: &[u8]) -> Result<f64, Reply> {
+    let units = [("m", 1.0), ("km", 1000.0), ("ft", 0.3048), ("mi", 1609.34)];
+    let found = units.iter().find(|(name, _)| is(word, name)).map(|(_, metres)| *metres);
+    found.ok_or_else(|| Reply::error("ERR unsupported unit provided. please use M, KM, FT, MI"))
+}
+
+/// A distance as it is told: with four decimals.
+fn told_distance(distance: f64) -> Reply {
+    let parts = (distance * 10_000.0).round_ties_even() as i64;
+    Reply::text(format!("{}.{:04}", parts / 10_000, parts % 10_000))
+}
+
+/// A place as it is told: with 17 decimals, which RESP3 calls a double.
+fn told_point(resp3: bool, point: Point) -> Reply {
+    let told = |number| {
+        let text = LongDouble::from(number).text();
+        if resp3 { Reply::Double(text.parse().unwrap_or(number)) } else { Reply::text(text) }
+    };
+    Reply::Array(vec![told(point.longitude), told(point.latitude)])
+}
+
+fn place(member: &Member) -> Point {
+    Point::of_score(Scored::of(member).score)
+}
+
+/// `GEOADD key [NX|XX] [CH] longitude latitude member [longitude latitude member …]`: how many are new, or changed with CH.
+pub fn geoadd(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    let is_option = |word: &&Bytes| ["NX", "XX", "CH"].iter().any(|option| is(word, option));
+    let start = 2 + call.words[2..].iter().take_while(is_option).count();
+    let (options, places) = call.words.split_at(start);
+    let has = |option| options[2..].iter().any(|word| is(word, option));
+    let (places, rest) = places.as_chunks::<3>();
+    if !rest.is_empty() || (has("NX") && has("XX")) {
+        return Err(syntax_error());
+    }
+    // From here on it is ZADD.
+    let mut words = options.to_vec();
+    for [longitude, latitude, member] in places {
+        let score = point(longitude, latitude)?.score();
+        words.extend([Bytes::from((score as u64).to_string()), member.clone()]);
+    }
+    add::zadd(&Call { words: &words, ..*call }, keys)
+}
+
+/// `GEOPOS key [member …]`: the place of each, or nil.
+pub fn geopos(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    each(call, keys, |found| found.map_or(Reply::NullArray, |member| told_point(call.resp3, place(member))))
+}
+
+/// `GEOHASH key [member …]`: the geohash of each, or nil.
+pub fn geohash(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    each(call, keys, |found| found.map_or(Reply::Null, |member| Reply::text(place(member).geohash())))
+}
+
+fn each(call: &Call<'_>, keys: &[Held], told: impl Fn(Option<&Member>) -> Reply) -> Result<Effect, Reply> {
+    let names = &call.words[2..];
+    let lookup = Lookup::new(members(keys, 0, SORTED_SET)?, names.len());
+    Effect::reply(Reply::Array(names.iter().map(|name| told(lookup.get(name))).collect()))
+}
+
+/// `GEODIST key member member [M|KM|FT|MI]`: how far they are apart, or nil.
+pub fn geodist(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    let metres = match &call.words[4..] {
+        [] => 1.0,
+        [word] => unit(word)?,
+        _ => return Err(syntax_error()),
+    };
+    let lookup = Lookup::new(members(keys, 0, SORTED_SET)?, 2);
+    let both = lookup.get(&call.words[2]).zip(lookup.get(&call.words[3]));
+    Effect::reply(both.map_or(Reply::Null, |(one, other)| told_distance(place(one).distance(place(other)) / metres)))
+}

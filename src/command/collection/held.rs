@@ -1,0 +1,109 @@
+//! What the evaluators of all kinds do alike: take members of their kind from what a key holds, remove some, put a result in a key's
+//! place, scan.
+
+use super::names::{Lookup, Names};
+use super::scored::Scored;
+use super::{Call, Effect};
+use crate::command::arguments::scan::{Options, read_cursor};
+use crate::domain::collection::{Change, Collection, Held, Kind, Member, Write};
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+use std::ops::Range;
+
+/// The key is of another kind than the command.
+pub fn wrong_type() -> Reply {
+    Reply::error("WRONGTYPE Operation against a key holding the wrong kind of value")
+}
+
+/// The members of the key at `place`; none if there is no such key.
+pub fn members(keys: &[Held], place: usize, kind: Kind) -> Result<&[Member], Reply> {
+    match keys.get(place) {
+        None | Some(Held::Nothing) => Ok(&[]),
+        Some(Held::Collection(collection)) if collection.kind == kind => Ok(&collection.members),
+        Some(_) => Err(wrong_type()),
+    }
+}
+
+/// A number of things as a reply.
+pub fn number(count: usize) -> Reply {
+    Reply::Integer(count as i64)
+}
+
+/// The places from `start` to `end`, both included, among so many; negative ones count from the end.
+pub fn places(start: i64, end: i64, length: usize) -> Range<usize> {
+    let length = length as i64;
+    let place = |index: i64| if index < 0 { index.saturating_add(length) } else { index };
+    let (start, end) = (place(start).max(0), place(end).min(length - 1));
+    if start > end { 0..0 } else { start as usize..end as usize + 1 }
+}
+
+/// Bulk strings.
+pub fn bulks<'a>(values: impl IntoIterator<Item = &'a Bytes>) -> Vec<Reply> {
+    values.into_iter().cloned().map(Reply::Bulk).collect()
+}
+
+/// Names beside something else: pairs in RESP3, one flat array in RESP2.
+pub fn pairs(resp3: bool, pairs: impl Iterator<Item = (Bytes, Reply)>) -> Reply {
+    let pairs = pairs.map(|(name, other)| [Reply::Bulk(name), other]);
+    Reply::Array(if resp3 { pairs.map(|pair| Reply::Array(pair.into())).collect() } else { pairs.flatten().collect() })
+}
+
+/// Changes members of the first key, if there is anything to change.
+pub fn change(reply: Reply, kind: Kind, changes: Vec<Change>) -> Result<Effect, Reply> {
+    change_at(0, reply, kind, changes)
+}
+
+/// The same for the key at `place`.
+pub fn change_at(place: usize, reply: Reply, kind: Kind, changes: Vec<Change>) -> Result<Effect, Reply> {
+    let writes = if changes.is_empty() { Vec::new() } else { vec![(place, Write::Change(kind, changes))] };
+    Ok(Effect { reply, writes })
+}
+
+/// Puts a result in the place of the first key, whatever that holds, and answers how many members it has.
+pub fn store(keys: &[Held], kind: Kind, members: Vec<Member>) -> Result<Effect, Reply> {
+    store_at(0, keys, kind, members)
+}
+
+/// The same for the key at `place`.
+pub fn store_at(place: usize, keys: &[Held], kind: Kind, members: Vec<Member>) -> Result<Effect, Reply> {
+    let reply = number(members.len());
+    let held = if members.is_empty() { Held::Nothing } else { Held::Collection(Collection { kind, members }) };
+    let is_gone = held == Held::Nothing && matches!(keys.get(place), None | Some(Held::Nothing));
+    Ok(Effect { reply, writes: if is_gone { Vec::new() } else { vec![(place, Write::Replace(held))] } })
+}
+
+/// `HDEL`, `SREM`, `ZREM`: removes the members that are named from the third word on, and answers how many there were.
+pub fn remove(call: &Call<'_>, keys: &[Held], kind: Kind) -> Result<Effect, Reply> {
+    let names = &call.words[2..];
+    let lookup = Lookup::new(members(keys, 0, kind)?, names.len());
+    let mut found = Names::with_capacity(names.len());
+    for name in names.iter().filter(|name| lookup.get(name).is_some()) {
+        found.insert(name, ());
+    }
+    let changes: Vec<Change> =
+        found.into_entries().into_iter().map(|(name, ())| Change::Remove(name.clone())).collect();
+    change(number(changes.len()), kind, changes)
+}
+
+/// `HSCAN`, `SSCAN`, `ZSCAN`: all members whose names match, in one answer. `told` adds what is told of a member.
+pub fn scan(
+    call: &Call<'_>,
+    keys: &[Held],
+    kind: Kind,
+    told: impl Fn(&Member, &mut Vec<Reply>),
+) -> Result<Effect, Reply> {
+    read_cursor(&call.words[2]).ok_or_else(|| Reply::error("ERR invalid cursor"))?;
+    let members = members(keys, 0, kind)?;
+    let mut found = Vec::new();
+    // Redis reads the options only where there is something to scan.
+    if !members.is_empty() {
+        let options = Options::read_for(false, &call.words[3..])?;
+        found.extend(members.iter().filter(|member| options.wants(&member.name)));
+    }
+    if kind == Kind::SortedSet {
+        found.sort_by(|one, other| Scored::of(one).order(&Scored::of(other)));
+    }
+    let mut replies = Vec::with_capacity(found.len() * 2);
+    found.into_iter().for_each(|member| told(member, &mut replies));
+    Effect::reply(Reply::Array(vec![Reply::text("0"), Reply::Array(replies)]))
+}

@@ -1,0 +1,61 @@
+//! The HyperLogLog commands: estimates of how many different elements there were, kept in strings.
+//!
+//! # Contract
+//! - The bytes are Redis's own ([`sketch`]), so that GET, DUMP and RESTORE exchange them with a Redis.
+//! - PFCOUNT writes nothing: Redis keeps the last estimate in the value, but a read that writes could hide what others add meanwhile.
+
+pub mod sketch;
+
+use super::held::{number, wrong_type};
+use super::{Call, Effect};
+use crate::domain::collection::{Held, Write};
+use crate::resp::reply::Reply;
+use sketch::{Registers, Sketch};
+
+/// What a key holds; `None`: nothing.
+fn held(held: &Held) -> Result<Option<Sketch>, Reply> {
+    match held {
+        Held::Nothing => Ok(None),
+        Held::String(bytes) => Sketch::read(bytes).map(Some),
+        Held::Collection(_) => Err(wrong_type()),
+    }
+}
+
+fn written(sketch: &Sketch, reply: Reply) -> Result<Effect, Reply> {
+    Ok(Effect { reply, writes: vec![(0, Write::Update(sketch.bytes()))] })
+}
+
+/// `PFADD key [element …]`: 1 if the estimate may have changed or the key is new, 0 otherwise.
+pub fn pfadd(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    let before = keys.first().map_or(Ok(None), held)?;
+    let is_new = before.is_none();
+    let mut sketch = before.unwrap_or_default();
+    let added = call.words[2..].iter().filter(|element| sketch.add(element)).count();
+    if is_new || added > 0 { written(&sketch, Reply::Integer(1)) } else { Effect::reply(Reply::Integer(0)) }
+}
+
+/// `PFCOUNT key [key …]`: about how many different elements were added to all of them together.
+pub fn pfcount(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    let mut all = Registers::default();
+    for sketch in keys.iter().map(held) {
+        sketch?.iter().for_each(|sketch| all.join(sketch));
+    }
+    Effect::reply(number(all.estimate()))
+}
+
+/// `PFMERGE destination [source …]`: adds everything that was added to the sources.
+pub fn pfmerge(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    let (mut all, mut any_dense) = (Registers::default(), false);
+    for sketch in keys.iter().map(held) {
+        if let Some(sketch) = sketch? {
+            any_dense |= sketch.is_dense();
+            all.join(&sketch);
+        }
+    }
+    let mut merged = keys.first().map_or(Ok(None), held)?.unwrap_or_default();
+    if any_dense {
+        merged.make_dense();
+    }
+    merged.raise_all(&all);
+    written(&merged, Reply::Ok)
+}

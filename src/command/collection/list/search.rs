@@ -1,0 +1,145 @@
+//! The list commands that look for an element: LPOS, LINSERT, LREM.
+
+use super::{LIST, removals};
+use crate::command::arguments::{integer, integer_from, is, syntax_error};
+use crate::command::collection::held::{change, members, number};
+use crate::command::collection::{Call, Effect};
+use crate::domain::collection::{Change, Held, Member};
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+
+/// LPOS's options.
+#[derive(Clone, Copy, Debug)]
+struct Options {
+    /// Which match is the first that counts; negative: from the end.
+    rank: i64,
+    /// How many matches are wanted, 0 for all; `None`: one, told without an array.
+    count: Option<usize>,
+    /// How many elements are compared, 0 for all.
+    compared_max: usize,
+}
+
+impl Options {
+    fn read(words: &[Bytes]) -> Result<Options, Reply> {
+        let mut options = Options { rank: 1, count: None, compared_max: 0 };
+        let positive = |value, error| integer_from(0, value, error).map(|number| number as usize);
+        for option in words.chunks(2) {
+            match option {
+                [name, value] if is(name, "RANK") => options.rank = rank(value)?,
+                [name, value] if is(name, "COUNT") => {
+                    options.count = Some(positive(value, "ERR COUNT can't be negative")?);
+                }
+                [name, value] if is(name, "MAXLEN") => {
+                    options.compared_max = positive(value, "ERR MAXLEN can't be negative")?;
+                }
+                _ => return Err(syntax_error()),
+            }
+        }
+        Ok(options)
+    }
+}
+
+fn rank(word: &[u8]) -> Result<i64, Reply> {
+    match integer(word)? {
+        0 => Err(Reply::error(
+            "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... \
+             or use negative to start from the end of the list",
+        )),
+        rank => Ok(rank),
+    }
+}
+
+/// 0 stands for no limit.
+fn limit(number: usize) -> usize {
+    if number == 0 { usize::MAX } else { number }
+}
+
+/// `LPOS key element [RANK rank] [COUNT count] [MAXLEN length]`: the index of the element, or nil; with COUNT an array of indexes.
+pub fn lpos(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    let options = Options::read(&call.words[3..])?;
+    let list = members(keys, 0, LIST)?;
+    Effect::reply(find(options, list.len(), |place| list[place].value == call.words[2]))
+}
+
+/// The same of the elements of a list, as they lie.
+pub fn lpos_among(words: &[Bytes], elements: &[&[u8]]) -> Option<Reply> {
+    let options = Options::read(words.get(3..)?).ok()?;
+    Some(find(options, elements.len(), |place| elements[place] == words[2]))
+}
+
+fn find(options: Options, length: usize, is_equal: impl Fn(usize) -> bool) -> Reply {
+    let wanted = options.count.map_or(1, limit);
+    let skipped = usize::try_from(options.rank.unsigned_abs()).unwrap_or(usize::MAX) - 1;
+    let (matches, compared) = (|place: &usize| is_equal(*place), limit(options.compared_max));
+    let found: Vec<usize> = match options.rank > 0 {
+        true => (0..length).take(compared).filter(matches).skip(skipped).take(wanted).collect(),
+        false => (0..length).rev().take(compared).filter(matches).skip(skipped).take(wanted).collect(),
+    };
+    match options.count {
+        Some(_) => Reply::Array(found.into_iter().map(number).collect()),
+        None => found.first().map_or(Reply::Null, |place| number(*place)),
+    }
+}
+
+/// `LINSERT key BEFORE|AFTER pivot element`: the length after it; -1 without such a pivot, 0 without a list.
+pub fn linsert(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    let is_after = match &call.words[2] {
+        word if is(word, "AFTER") => true,
+        word if is(word, "BEFORE") => false,
+        _ => return Err(syntax_error()),
+    };
+    let list = members(keys, 0, LIST)?;
+    if list.is_empty() {
+        return Effect::reply(Reply::Integer(0));
+    }
+    let Some(pivot) = list.iter().position(|element| element.value == call.words[3]) else {
+        return Effect::reply(Reply::Integer(-1));
+    };
+    let place = pivot + usize::from(is_after);
+    let name = |element: &Member| element.name.clone();
+    let after = place.checked_sub(1).and_then(|place| list.get(place)).map(name);
+    let insert = Change::Insert { after, before: list.get(place).map(name), value: call.words[4].clone() };
+    change(number(list.len() + 1), LIST, vec![insert])
+}
+
+/// `LREM key count element`: takes so many equal elements away, all if 0, from the end if negative; how many there were.
+pub fn lrem(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    let count = integer(&call.words[2])?;
+    let list = members(keys, 0, LIST)?;
+    let wanted = limit(usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX));
+    let matches = |element: &&Member| element.value == call.words[3];
+    let changes = match count < 0 {
+        true => removals(list.iter().rev().filter(matches).take(wanted)),
+        false => removals(list.iter().filter(matches).take(wanted)),
+    };
+    change(number(changes.len()), LIST, changes)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::command::collection::trial::check;
+
+    #[test]
+    fn elements_are_found_from_either_end() {
+        check(&[
+            ("LPOS l a", ":0"),
+            ("LPOS l a RANK -1", ":2"),
+            ("LPOS l a COUNT 0", "*[:0, :2]"),
+            ("LPOS l c MAXLEN 3", "$nil"),
+            ("LREM l 1 a", ":1; l: remove 0"),
+            ("LREM l -1 a", ":1; l: remove 2"),
+            ("LREM l 0 a", ":2; l: remove 0, remove 2"),
+        ]);
+    }
+
+    #[test]
+    fn an_insert_names_both_neighbours() {
+        check(&[
+            ("LINSERT l BEFORE a x", ":5; l: insert x between nothing and 0"),
+            ("LINSERT l AFTER b x", ":5; l: insert x between 1 and 2"),
+            ("LINSERT l AFTER c x", ":5; l: insert x between 3 and nothing"),
+            ("LINSERT l AFTER x x", ":-1"),
+            ("LINSERT none AFTER x x", ":0"),
+        ]);
+    }
+}

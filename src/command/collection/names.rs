@@ -1,0 +1,118 @@
+//! Ordered maps by name: members of large collections are found without a walk for each.
+
+use crate::domain::collection::Member;
+use bytes::Bytes;
+use std::collections::HashMap;
+
+/// Up to so many names a walk is quicker than hashing.
+const WALKED_MAX: usize = 8;
+
+/// A map that keeps the order in which its names came.
+#[derive(Debug)]
+pub struct Names<'a, V> {
+    entries: Vec<(&'a Bytes, V)>,
+    /// Empty while a walk is quicker.
+    places: HashMap<&'a [u8], usize>,
+}
+
+impl<'a, V> Names<'a, V> {
+    /// An empty map with room for so many names.
+    pub fn with_capacity(names: usize) -> Names<'a, V> {
+        let hashed = if names > WALKED_MAX { names } else { 0 };
+        Names { entries: Vec::with_capacity(names), places: HashMap::with_capacity(hashed) }
+    }
+
+    /// The value of a name.
+    pub fn get(&self, name: &[u8]) -> Option<&V> {
+        self.place(name).map(|place| &self.entries[place].1)
+    }
+
+    /// The value of a name, to be changed.
+    pub fn get_mut(&mut self, name: &[u8]) -> Option<&mut V> {
+        self.place(name).map(|place| &mut self.entries[place].1)
+    }
+
+    /// Sets the value of a name, and says whether it is new.
+    pub fn insert(&mut self, name: &'a Bytes, value: V) -> bool {
+        if let Some(place) = self.place(name) {
+            self.entries[place].1 = value;
+            return false;
+        }
+        self.entries.push((name, value));
+        match self.entries.len() {
+            ..=WALKED_MAX => {}
+            length if self.places.is_empty() => {
+                self.places.extend(self.entries.iter().map(|(name, _)| &name[..]).zip(0..length));
+            }
+            length => {
+                self.places.insert(name, length - 1);
+            }
+        }
+        true
+    }
+
+    /// The names with their values, in the order in which they came.
+    pub fn into_entries(self) -> Vec<(&'a Bytes, V)> {
+        self.entries
+    }
+
+    fn place(&self, name: &[u8]) -> Option<usize> {
+        match self.places.is_empty() {
+            true => self.entries.iter().position(|(known, _)| *known == name),
+            false => self.places.get(name).copied(),
+        }
+    }
+}
+
+/// The members of a collection, by name.
+#[derive(Debug)]
+pub struct Lookup<'a> {
+    members: &'a [Member],
+    places: Option<HashMap<&'a [u8], usize>>,
+}
+
+impl<'a> Lookup<'a> {
+    /// Prepares for so many lookups: only many are worth an index.
+    pub fn new(members: &'a [Member], lookups: usize) -> Lookup<'a> {
+        let many = lookups > WALKED_MAX && members.len() > WALKED_MAX;
+        let index = || members.iter().map(|member| &member.name[..]).zip(0..).collect();
+        Lookup { members, places: many.then(index) }
+    }
+
+    /// The member of that name.
+    pub fn get(&self, name: &[u8]) -> Option<&'a Member> {
+        match &self.places {
+            None => self.members.iter().find(|member| member.name == name),
+            Some(places) => places.get(name).map(|place| &self.members[*place]),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn few_names_and_many_are_found_alike() {
+        let names: Vec<Bytes> = (0..50).map(|number| Bytes::from(format!("n{number}"))).collect();
+        for count in [0, 1, WALKED_MAX, WALKED_MAX + 1, 50] {
+            let mut map = Names::with_capacity(0);
+            for (number, name) in names.iter().enumerate().take(count) {
+                assert!(map.insert(name, 0) && !map.insert(name, number));
+            }
+            for (number, name) in names.iter().enumerate() {
+                assert_eq!(map.get(name), (number < count).then_some(&number), "{number} of {count}");
+            }
+            assert!(map.into_entries().iter().map(|(name, _)| *name).eq(names.iter().take(count)));
+
+            let members: Vec<Member> =
+                names.iter().take(count).map(|name| Member { name: name.clone(), value: name.clone() }).collect();
+            for lookups in [1, 50] {
+                let lookup = Lookup::new(&members, lookups);
+                for (number, name) in names.iter().enumerate() {
+                    assert_eq!(lookup.get(name).map(|member| &member.value), (number < count).then_some(name));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! The commands that draw members by chance: SPOP, SRANDMEMBER, HRANDFIELD, ZRANDMEMBER.
+//!
+//! # Contract
+//! - Members drawn without repetition are all different; asked for more than there are, all are told.
+//! - A reply with repetition ends in an error where it would exceed [`REPEATED_BYTES_MAX`]; Redis sends until the client has gone.
+
+use super::held::{bulks, change, members, pairs};
+use super::{Call, Effect};
+use crate::command::arguments::{count, integer, is, syntax_error};
+use crate::domain::collection::{Change, Held, Kind, Member, score};
+use crate::resp::reply::Reply;
+use rand::rngs::StdRng;
+use rand::seq::index::sample;
+use rand::{RngExt, SeedableRng};
+
+/// The most that members drawn with repetition may come to, in bytes.
+const REPEATED_BYTES_MAX: usize = 64 << 20;
+
+/// What a member takes in a reply beside its bytes.
+const MEMBER_BYTES: usize = 64;
+
+/// `SPOP key [count]`: takes members away and tells them.
+pub fn spop(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    let wanted = match &call.words[2..] {
+        [] => None,
+        [wanted] => Some(count(wanted)?),
+        _ => return Err(syntax_error()),
+    };
+    let drawn = draw(call, members(keys, 0, Kind::Set)?, wanted.unwrap_or(1));
+    let changes = drawn.iter().map(|member| Change::Remove(member.name.clone())).collect();
+    let names = bulks(drawn.iter().map(|member| &member.name));
+    let reply = if wanted.is_some() { Reply::Set(names) } else { names.into_iter().next().unwrap_or(Reply::Null) };
+    change(reply, Kind::Set, changes)
+}
+
+/// `SRANDMEMBER key [count]`: a member, or some; with a negative count members may come twice.
+pub fn srandmember(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    if call.words.len() > 3 {
+        // Only the number of words is wrong here, whatever the count says.
+        return Err(syntax_error());
+    }
+    tell(call, keys, Kind::Set, "", |_| Reply::Null)
+}
+
+/// `HRANDFIELD key [count [WITHVALUES]]`: a field, or some; with a negative count fields may come twice.
+pub fn hrandfield(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    tell(call, keys, Kind::Hash, "WITHVALUES", |member| Reply::Bulk(member.value.clone()))
+}
+
+/// `ZRANDMEMBER key [count [WITHSCORES]]`: a member, or some; with a negative count members may come twice.
+pub fn zrandmember(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    tell(call, keys, Kind::SortedSet, "WITHSCORES", |member| Reply::Double(score(&member.value).unwrap_or_default()))
+}
+
+/// Draws as the words from the third on say. `with` is the option that adds what `other` makes of each member.
+fn tell(
+    call: &Call<'_>,
+    keys: &[Held],
+    kind: Kind,
+    with: &str,
+    other: impl Fn(&Member) -> Reply,
+) -> Result<Effect, Reply> {
+    let Some((wanted, options)) = call.words[2..].split_first() else {
+        let member = draw(call, members(keys, 0, kind)?, 1).pop();
+        return Effect::reply(member.map_or(Reply::Null, |member| Reply::Bulk(member.name.clone())));
+    };
+    let wanted = integer(wanted)?;
+    if wanted == i64::MIN {
+        let range = format!("{} and {}", -i64::MAX, i64::MAX);
+        return Err(Reply::error(format!("ERR value is out of range, value must between {range}")));
+    }
+    let is_paired = match options {
+        [] => false,
+        [option] if is(option, with) => true,
+        _ => return Err(syntax_error()),
+    };
+    let number = usize::try_from(wanted.unsigned_abs()).unwrap_or(usize::MAX);
+    if is_paired && number > i64::MAX as usize / 2 {
+        return Err(Reply::error("ERR value is out of range"));
+    }
+    let members = members(keys, 0, kind)?;
+    let repeated = if wanted < 0 && !members.is_empty() { number.min(REPEATED_BYTES_MAX / MEMBER_BYTES) } else { 0 };
+    // A pair is three replies; one more stands for the list of the members that are drawn.
+    let _claim = call.allowance.claim(repeated * size_of::<Reply>() * if is_paired { 4 } else { 2 })?;
+    let drawn = if wanted < 0 { draw_repeated(call, members, number)? } else { draw(call, members, number) };
+    Effect::reply(match is_paired {
+        true => pairs(call.resp3, drawn.iter().map(|member| (member.name.clone(), other(member)))),
+        false => Reply::Array(bulks(drawn.iter().map(|member| &member.name))),
+    })
+}
+
+/// So many different members; all in their order if there are no more.
+fn draw<'a>(call: &Call<'_>, members: &'a [Member], wanted: usize) -> Vec<&'a Member> {
+    if wanted >= members.len() {
+        return members.iter().collect();
+    }
+    let mut chance = StdRng::seed_from_u64(call.seed);
+    sample(&mut chance, members.len(), wanted).into_iter().map(|place| &members[place]).collect()
+}
+
+/// So many members, each drawn from all.
+fn draw_repeated<'a>(call: &Call<'_>, members: &'a [Member], wanted: usize) -> Result<Vec<&'a Member>, Reply> {
+    let (mut chance, mut drawn, mut bytes) = (StdRng::seed_from_u64(call.seed), Vec::new(), 0);
+    while drawn.len() < wanted && !members.is_empty() {
+        let member = &members[chance.random_range(..members.len())];
+        bytes += member.name.len() + member.value.len() + MEMBER_BYTES;
+        if bytes > REPEATED_BYTES_MAX {
+            return Err(Reply::error(format!(
+                "ERR value is out of range, so many members would exceed {REPEATED_BYTES_MAX} bytes; ask for fewer"
+            )));
+        }
+        drawn.push(member);
+    }
+    Ok(drawn)
+}

@@ -1,0 +1,31 @@
+//! A member of a sorted set with its score, and their order.
+
+use crate::domain::collection::{Member, score, score_bytes};
+use bytes::Bytes;
+use std::cmp::Ordering;
+
+/// A member with its score.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Scored<'a> {
+    /// The score, never NaN.
+    pub score: f64,
+    /// The member.
+    pub name: &'a Bytes,
+}
+
+impl<'a> Scored<'a> {
+    /// Reads a member as it is kept.
+    pub fn of(member: &'a Member) -> Scored<'a> {
+        Scored { score: score(&member.value).unwrap_or_default(), name: &member.name }
+    }
+
+    /// The member as it is kept: -0 as 0.
+    pub fn kept(&self) -> Member {
+        Member { name: self.name.clone(), value: score_bytes(self.score + 0.0) }
+    }
+
+    /// The order of a sorted set: by score, those of one score by name.
+    pub fn order(&self, other: &Scored<'_>) -> Ordering {
+        self.score.partial_cmp(&other.score).unwrap_or(Ordering::Equal).then_with(|| self.name.cmp(other.name))
+    }
+}

@@ -1,0 +1,127 @@
+//! Intersections, unions and differences of sets, and what is stored of them.
+
+use super::member;
+use crate::command::arguments::{integer_from, is, syntax_error};
+use crate::command::collection::held::{bulks, members, number, store};
+use crate::command::collection::names::{Lookup, Names};
+use crate::command::collection::{Call, Effect};
+use crate::domain::collection::{Held, Kind, Member};
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+
+const SET: Kind = Kind::Set;
+
+/// Joins sets to one: a function of their members, and of how many of them are wanted.
+type Join = for<'a> fn(&[&'a [Member]], usize) -> Vec<&'a Bytes>;
+
+/// `SINTER key [key …]`: the members that all have.
+pub fn sinter(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    answer(intersection, keys)
+}
+
+/// `SUNION key [key …]`: the members that any has.
+pub fn sunion(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    answer(union, keys)
+}
+
+/// `SDIFF key [key …]`: the members that only the first has.
+pub fn sdiff(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    answer(difference, keys)
+}
+
+/// `SINTERSTORE destination key [key …]`: how many there are.
+pub fn sinterstore(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    answer_stored(intersection, keys)
+}
+
+/// `SUNIONSTORE destination key [key …]`: how many there are.
+pub fn sunionstore(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    answer_stored(union, keys)
+}
+
+/// `SDIFFSTORE destination key [key …]`: how many there are.
+pub fn sdiffstore(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    answer_stored(difference, keys)
+}
+
+/// `SINTERCARD numkeys key [key …] [LIMIT limit]`: how many members all have, counted up to the limit.
+pub fn sintercard(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    let words = &call.words[1..];
+    let count = integer_from(1, &words[0], "ERR numkeys should be greater than 0")?;
+    let options = usize::try_from(count).ok().and_then(|count| words[1..].get(count..));
+    let options = options.ok_or_else(|| Reply::error("ERR Number of keys can't be greater than number of args"))?;
+    let mut limit = 0;
+    for option in options.chunks(2) {
+        match option {
+            [name, value] if is(name, "LIMIT") => limit = integer_from(0, value, "ERR LIMIT can't be negative")?,
+            _ => return Err(syntax_error()),
+        }
+    }
+    let wanted = if limit == 0 { usize::MAX } else { limit as usize };
+    Effect::reply(number(intersection(&sets(keys, 0)?, wanted).len()))
+}
+
+fn answer(join: Join, keys: &[Held]) -> Result<Effect, Reply> {
+    Effect::reply(Reply::Set(bulks(join(&sets(keys, 0)?, usize::MAX))))
+}
+
+fn answer_stored(join: Join, keys: &[Held]) -> Result<Effect, Reply> {
+    store(keys, SET, join(&sets(keys, 1)?, usize::MAX).into_iter().map(member).collect())
+}
+
+/// The sets from one of the keys on.
+fn sets(keys: &[Held], from: usize) -> Result<Vec<&[Member]>, Reply> {
+    (from..keys.len()).map(|place| members(keys, place, SET)).collect()
+}
+
+fn intersection<'a>(sets: &[&'a [Member]], wanted: usize) -> Vec<&'a Bytes> {
+    let mut sets = sets.to_vec();
+    sets.sort_by_key(|members| members.len());
+    let Some((smallest, others)) = sets.split_first() else { return Vec::new() };
+    // Not even an index of the others is needed.
+    if smallest.is_empty() {
+        return Vec::new();
+    }
+    let others: Vec<Lookup> = others.iter().map(|members| Lookup::new(members, smallest.len())).collect();
+    let in_all = |name: &&Bytes| others.iter().all(|other| other.get(name).is_some());
+    smallest.iter().map(|member| &member.name).filter(in_all).take(wanted).collect()
+}
+
+fn union<'a>(sets: &[&'a [Member]], _wanted: usize) -> Vec<&'a Bytes> {
+    if let [only] = sets {
+        return only.iter().map(|member| &member.name).collect();
+    }
+    let mut names = Names::with_capacity(sets.iter().map(|members| members.len()).max().unwrap_or(0));
+    for member in sets.iter().copied().flatten() {
+        names.insert(&member.name, ());
+    }
+    names.into_entries().into_iter().map(|(name, ())| name).collect()
+}
+
+fn difference<'a>(sets: &[&'a [Member]], _wanted: usize) -> Vec<&'a Bytes> {
+    let Some((first, others)) = sets.split_first() else { return Vec::new() };
+    let others: Vec<Lookup> = others.iter().map(|members| Lookup::new(members, first.len())).collect();
+    let in_none = |name: &&Bytes| others.iter().all(|other| other.get(name).is_none());
+    first.iter().map(|member| &member.name).filter(in_none).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::command::collection::trial::check;
+
+    #[test]
+    fn results_take_the_place_of_whatever_was_there() {
+        check(&[
+            ("SINTER s t", "*[\"c\"]"),
+            ("SUNION s none t", "*[\"a\", \"b\", \"c\", \"d\"]"),
+            ("SDIFF s t", "*[\"a\", \"b\"]"),
+            ("SINTERSTORE q s t", ":1; q: Set c="),
+            ("SINTERSTORE q s none", ":0; q: delete"),
+            ("SINTERSTORE none s none", ":0"),
+            ("SDIFFSTORE s s t", ":2; s: Set a= b="),
+            ("SUNIONSTORE new t h", "-WRONGTYPE Operation against a key holding the wrong kind of value"),
+            ("SINTERCARD 2 s s LIMIT 2", ":2"),
+            ("SINTERCARD 2 s", "-ERR Number of keys can't be greater than number of args"),
+        ]);
+    }
+}

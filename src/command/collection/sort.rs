@@ -1,0 +1,273 @@
+//! SORT and SORT_RO.
+//!
+//! # Contract
+//! - The keys are the one to sort, STORE's if there is one, then those that [`further_keys`] names: first those of the pattern behind BY,
+//!   one for each element, then those of the patterns behind GET, for each element that is told.
+
+use super::held::{store_at, wrong_type};
+use super::scored::Scored;
+use super::sorted_set::ranked;
+use super::{Call, Effect};
+use crate::command::arguments::double::sort_weight;
+use crate::command::arguments::{integer, is, syntax_error};
+use crate::domain::allowance::Claim;
+use crate::domain::collection::{Held, Kind, Member};
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+use std::cmp::Ordering;
+
+/// The memory that one element takes for one pattern, beside the name of its key: as a reference, as a value and as a reply.
+const REFERENCE_BYTES: usize = 192;
+
+/// The options.
+#[derive(Debug)]
+struct Options<'a> {
+    descending: bool,
+    alphabetic: bool,
+    /// LIMIT's two numbers.
+    offset: i64,
+    limit: i64,
+    by: Option<&'a Bytes>,
+    /// A pattern without a star: elements stay in the order they have.
+    unsorted: bool,
+    gets: Vec<&'a Bytes>,
+    stored: bool,
+}
+
+impl<'a> Options<'a> {
+    fn read(words: &'a [Bytes], stores: bool) -> Result<Options<'a>, Reply> {
+        let mut options = Options {
+            descending: false,
+            alphabetic: false,
+            offset: 0,
+            limit: -1,
+            by: None,
+            unsorted: false,
+            gets: Vec::new(),
+            stored: false,
+        };
+        let mut rest = words;
+        while let [word, behind @ ..] = rest {
+            let mut used = 1;
+            match (&word[..], behind) {
+                (word, _) if is(word, "ASC") => (options.descending, used) = (false, 0),
+                (word, _) if is(word, "DESC") => (options.descending, used) = (true, 0),
+                (word, _) if is(word, "ALPHA") => (options.alphabetic, used) = (true, 0),
+                (word, [offset, limit, ..]) if is(word, "LIMIT") => {
+                    (options.offset, options.limit, used) = (integer(offset)?, integer(limit)?, 2);
+                }
+                (word, [_, ..]) if stores && is(word, "STORE") => options.stored = true,
+                (word, [pattern, ..]) if is(word, "BY") => {
+                    options.by = Some(pattern);
+                    options.unsorted |= !pattern.contains(&b'*');
+                }
+                (word, [pattern, ..]) if is(word, "GET") => options.gets.push(pattern),
+                _ => return Err(syntax_error()),
+            }
+            rest = &behind[used..];
+        }
+        Ok(options)
+    }
+
+    /// How many keys the request itself names.
+    fn named(&self) -> usize {
+        1 + usize::from(self.stored)
+    }
+}
+
+/// A pattern with an element in the place of its star: a key, and a field if it is a hash that is meant.
+struct Reference {
+    key: Bytes,
+    field: Option<Bytes>,
+}
+
+impl Reference {
+    /// `None`: the pattern has no star.
+    fn new(pattern: &[u8], element: &[u8]) -> Option<Reference> {
+        let star = pattern.iter().position(|byte| *byte == b'*')?;
+        let (before, behind) = (&pattern[..star], &pattern[star + 1..]);
+        let arrow = behind.windows(2).position(|two| two == b"->").filter(|arrow| arrow + 2 < behind.len());
+        let (behind, field) = match arrow {
+            Some(arrow) => (&behind[..arrow], Some(Bytes::copy_from_slice(&behind[arrow + 2..]))),
+            None => (behind, None),
+        };
+        Some(Reference { key: [before, element, behind].concat().into(), field })
+    }
+
+    fn value(&self, held: &Held) -> Option<Bytes> {
+        match (held, &self.field) {
+            (Held::String(value), None) => Some(value.clone()),
+            (Held::Collection(hash), Some(field)) if hash.kind == Kind::Hash => hash.value(field).cloned(),
+            _ => None,
+        }
+    }
+}
+
+/// Claims the memory for putting each of the elements into each of the patterns.
+fn claim_references(call: &Call<'_>, patterns: &[&Bytes], elements: &[&Bytes]) -> Result<Claim, Reply> {
+    let for_each_element: usize = patterns.iter().map(|pattern| pattern.len() + REFERENCE_BYTES).sum();
+    let starred = patterns.iter().filter(|pattern| pattern.contains(&b'*')).count();
+    let copied = elements.iter().map(|element| element.len()).sum::<usize>().saturating_mul(starred);
+    Ok(call.allowance.claim(for_each_element.saturating_mul(elements.len()).saturating_add(copied))?)
+}
+
+/// A request, and what is to be sorted.
+struct Sorting<'a> {
+    options: Options<'a>,
+    kind: Kind,
+    elements: Vec<&'a Bytes>,
+}
+
+impl<'a> Sorting<'a> {
+    fn new(call: &Call<'a>, keys: &'a [Held]) -> Result<Sorting<'a>, Reply> {
+        // SORT_RO knows no STORE.
+        let options = Options::read(&call.words[2..], is(&call.words[0], "SORT"))?;
+        let (kind, elements) = match keys.first() {
+            None | Some(Held::Nothing) => (Kind::List, Vec::new()),
+            Some(Held::Collection(held)) => match held.kind {
+                Kind::Hash => return Err(wrong_type()),
+                Kind::List => (Kind::List, held.members.iter().map(|element| &element.value).collect()),
+                Kind::Set => (Kind::Set, held.members.iter().map(|member| &member.name).collect()),
+                Kind::SortedSet => {
+                    let members: Vec<Scored> = held.members.iter().map(Scored::of).collect();
+                    let length = members.len();
+                    (Kind::SortedSet, ranked(members, 0, length).into_iter().map(|member| member.name).collect())
+                }
+            },
+            Some(Held::String(_)) => return Err(wrong_type()),
+        };
+        Ok(Sorting { options, kind, elements })
+    }
+
+    /// The pattern that gives the elements their weights, if they are sorted by one.
+    fn weighed_by(&self) -> Option<&'a Bytes> {
+        self.options.by.filter(|_| !self.options.unsorted)
+    }
+
+    /// The elements that are told, in order. `weights` are what the keys behind BY hold.
+    fn sorted(&self, weights: &[Held]) -> Result<Vec<&'a Bytes>, Reply> {
+        let options = &self.options;
+        let mut elements = self.elements.clone();
+        if options.unsorted {
+            if self.kind == Kind::Set && options.stored {
+                // A set has no order that could be kept, so it gets one.
+                elements.sort_unstable();
+            }
+            if options.descending && (self.kind != Kind::Set || options.stored) {
+                elements.reverse();
+            }
+        } else {
+            elements = self.compared(weights)?;
+        }
+        let offset = usize::try_from(options.offset).unwrap_or(0);
+        let limit = usize::try_from(options.limit).unwrap_or(usize::MAX);
+        Ok(elements.into_iter().skip(offset).take(limit).collect())
+    }
+
+    fn compared(&self, weights: &[Held]) -> Result<Vec<&'a Bytes>, Reply> {
+        let weight = |(place, element): (usize, &'a Bytes)| match self.weighed_by() {
+            None => Some(element.clone()),
+            Some(pattern) => Reference::new(pattern, element)?.value(weights.get(place)?),
+        };
+        let weights: Vec<Option<Bytes>> = self.elements.iter().copied().enumerate().map(weight).collect();
+        let turned = |order: Ordering| if self.options.descending { order.reverse() } else { order };
+        if self.options.alphabetic {
+            let mut pairs: Vec<(Option<Bytes>, &Bytes)> =
+                weights.into_iter().zip(self.elements.iter().copied()).collect();
+            // What has no weight comes first.
+            pairs.sort_by(|one, other| turned(one.0.cmp(&other.0)));
+            return Ok(pairs.into_iter().map(|(_, element)| element).collect());
+        }
+        let number = |weight: Option<Bytes>| weight.map_or(Some(0.0), |text| sort_weight(&text));
+        let numbers: Option<Vec<f64>> = weights.into_iter().map(number).collect();
+        let numbers = numbers.ok_or_else(|| Reply::error("ERR One or more scores can't be converted into double"))?;
+        let pairs = numbers.into_iter().zip(self.elements.iter().copied());
+        let mut pairs: Vec<Scored> = pairs.map(|(score, name)| Scored { score, name }).collect();
+        pairs.sort_by(|one, other| turned(one.order(other)));
+        Ok(pairs.into_iter().map(|pair| pair.name).collect())
+    }
+
+    /// What the patterns behind GET stand for, element by element; `None`: the element itself.
+    fn references(&self, elements: &[&Bytes]) -> Vec<(Option<Reference>, Option<Bytes>)> {
+        let of = |element: &Bytes| {
+            let reference = |pattern: &&Bytes| match &pattern[..] {
+                b"#" => (None, Some(element.clone())),
+                pattern => (Reference::new(pattern, element), None),
+            };
+            self.options.gets.iter().map(reference).collect::<Vec<_>>()
+        };
+        elements.iter().flat_map(|element| of(element)).collect()
+    }
+}
+
+/// The keys that are needed beyond those that were read; `None` if it can be evaluated. An error shows then.
+pub fn further_keys(call: &Call<'_>, keys: &[Held]) -> Result<Vec<Bytes>, Reply> {
+    let Ok(sorting) = Sorting::new(call, keys) else { return Ok(Vec::new()) };
+    let read = keys.len().saturating_sub(sorting.options.named());
+    let weights = match sorting.weighed_by() {
+        Some(pattern) if read == 0 => {
+            let _claim = claim_references(call, &[pattern], &sorting.elements)?;
+            let key = |element: &&Bytes| Reference::new(pattern, element).map(|reference| reference.key);
+            return Ok(sorting.elements.iter().filter_map(key).collect());
+        }
+        Some(_) => sorting.elements.len(),
+        None => 0,
+    };
+    if read > weights {
+        return Ok(Vec::new());
+    }
+    let Ok(elements) = sorting.sorted(&keys[keys.len() - read..]) else { return Ok(Vec::new()) };
+    let _claim = claim_references(call, &sorting.options.gets, &elements)?;
+    let references = sorting.references(&elements).into_iter();
+    Ok(references.filter_map(|(reference, _)| reference).map(|reference| reference.key).collect())
+}
+
+/// `SORT key [BY pattern] [LIMIT offset count] [GET pattern …] [ASC|DESC] [ALPHA] [STORE destination]`
+pub fn sort(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    let sorting = Sorting::new(call, keys)?;
+    let further = keys.get(sorting.options.named()..).unwrap_or_default();
+    let weights = if sorting.weighed_by().is_some() { sorting.elements.len() } else { 0 };
+    let (weights, rest) = further.split_at(weights.min(further.len()));
+    let elements = sorting.sorted(weights)?;
+    let _claim = claim_references(call, &sorting.options.gets, &elements)?;
+    let told: Vec<Option<Bytes>> = if sorting.options.gets.is_empty() {
+        elements.into_iter().cloned().map(Some).collect()
+    } else {
+        let mut rest = rest.iter();
+        let value = |(reference, itself): (Option<Reference>, Option<Bytes>)| match reference {
+            Some(reference) => rest.next().and_then(|held| reference.value(held)),
+            None => itself,
+        };
+        sorting.references(&elements).into_iter().map(value).collect()
+    };
+    if !sorting.options.stored {
+        return Effect::reply(Reply::Array(
+            told.into_iter().map(|value| value.map_or(Reply::Null, Reply::Bulk)).collect(),
+        ));
+    }
+    let element = |value: Option<Bytes>| Member { name: Bytes::new(), value: value.unwrap_or_default() };
+    store_at(1, keys, Kind::List, told.into_iter().map(element).collect())
+}
+
+/// `SORT_RO`: the same without STORE.
+pub fn sort_ro(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    sort(call, keys)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::command::collection::trial::check;
+
+    #[test]
+    fn patterns_lead_to_other_keys() {
+        check(&[
+            ("SORT l ALPHA", "*[\"a\", \"a\", \"b\", \"c\"]"),
+            ("SORT l", "-ERR One or more scores can't be converted into double"),
+            ("SORT s BY nosort GET # GET *->a GET *", "*[\"a\", $nil, $nil, \"b\", $nil, $nil, \"c\", $nil, $nil]"),
+            ("SORT s BY h*->a LIMIT 0 2 DESC", "*[\"c\", \"b\"]"),
+            ("SORT z BY nosort DESC STORE new", ":3; new: List =c =b =a"),
+            ("SORT none STORE q", ":0; q: delete"),
+            ("SORT_RO l ALPHA STORE new", "-ERR syntax error"),
+        ]);
+    }
+}

@@ -1,0 +1,93 @@
+//! The sorted-set commands that look at members by name, and members in the order of their scores.
+
+pub mod add;
+pub mod algebra;
+pub mod bounds;
+pub mod pop;
+pub mod range;
+
+use super::held::{members, number, remove, scan};
+use super::names::Lookup;
+use super::scored::Scored;
+use super::{Call, Effect};
+use crate::domain::collection::{Held, Kind, Member};
+use crate::resp::encode::double;
+use crate::resp::reply::Reply;
+use std::cmp::Ordering;
+
+const SORTED_SET: Kind = Kind::SortedSet;
+
+/// The members of the key at `place`, in no order.
+pub fn scored(keys: &[Held], place: usize) -> Result<Vec<Scored<'_>>, Reply> {
+    Ok(members(keys, place, SORTED_SET)?.iter().map(Scored::of).collect())
+}
+
+/// The members of ranks from `start` up to `end`, in order. Only these are sorted: the first ten of many cost one walk.
+pub fn ranked(mut members: Vec<Scored<'_>>, start: usize, end: usize) -> Vec<Scored<'_>> {
+    let end = end.min(members.len());
+    if start >= end {
+        return Vec::new();
+    }
+    if end < members.len() {
+        members.select_nth_unstable_by(end, Scored::order);
+        members.truncate(end);
+    }
+    if start > 0 {
+        members.select_nth_unstable_by(start, Scored::order);
+        members.drain(..start);
+    }
+    members.sort_unstable_by(Scored::order);
+    members
+}
+
+/// `ZREM key member [member …]`: how many there were.
+pub fn zrem(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    remove(call, keys, SORTED_SET)
+}
+
+/// `ZCARD key`: how many members there are.
+pub fn zcard(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    Effect::reply(number(members(keys, 0, SORTED_SET)?.len()))
+}
+
+/// `ZSCORE key member`: the score, or nil.
+pub fn zscore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    let found = Lookup::new(members(keys, 0, SORTED_SET)?, 1).get(&call.words[2]);
+    Effect::reply(told(found))
+}
+
+/// `ZMSCORE key member [member …]`: each score or nil, in order.
+pub fn zmscore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    let names = &call.words[2..];
+    let lookup = Lookup::new(members(keys, 0, SORTED_SET)?, names.len());
+    Effect::reply(Reply::Array(names.iter().map(|name| told(lookup.get(name))).collect()))
+}
+
+fn told(found: Option<&Member>) -> Reply {
+    found.map_or(Reply::Null, |member| Reply::Double(Scored::of(member).score))
+}
+
+/// `ZRANK key member`: how many members stand before it, or nil.
+pub fn zrank(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    rank(call, keys, Ordering::Less)
+}
+
+/// `ZREVRANK key member`: how many members stand behind it, or nil.
+pub fn zrevrank(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    rank(call, keys, Ordering::Greater)
+}
+
+fn rank(call: &Call<'_>, keys: &[Held], side: Ordering) -> Result<Effect, Reply> {
+    let members = members(keys, 0, SORTED_SET)?;
+    let Some(found) = Lookup::new(members, 1).get(&call.words[2]).map(Scored::of) else {
+        return Effect::reply(Reply::Null);
+    };
+    Effect::reply(number(members.iter().filter(|member| Scored::of(member).order(&found) == side).count()))
+}
+
+/// `ZSCAN key cursor [MATCH pattern] [COUNT count]`
+pub fn zscan(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    scan(call, keys, SORTED_SET, |member, told| {
+        told.extend([Reply::Bulk(member.name.clone()), Reply::text(double(Scored::of(member).score))]);
+    })
+}

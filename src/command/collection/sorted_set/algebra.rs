@@ -1,0 +1,252 @@
+//! Unions, intersections and differences of sorted sets and sets, with weights, and what is stored of them.
+
+use super::SORTED_SET;
+use crate::command::arguments::double::double_or;
+use crate::command::arguments::{integer, integer_from, is, syntax_error};
+use crate::command::collection::held::{bulks, number, pairs, store, wrong_type};
+use crate::command::collection::names::{Lookup, Names};
+use crate::command::collection::scored::Scored;
+use crate::command::collection::{Call, Effect};
+use crate::domain::collection::{Held, Kind, Member};
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+
+/// What is made of several collections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Join {
+    Union,
+    Intersection,
+    Difference,
+}
+
+/// What becomes of the result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Use {
+    Told,
+    Stored,
+    Counted,
+}
+
+/// What becomes of the scores of one member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Aggregate {
+    Sum,
+    Min,
+    Max,
+}
+
+impl Aggregate {
+    fn join(self, before: f64, other: f64) -> f64 {
+        match self {
+            Aggregate::Sum => not_nan(before + other),
+            Aggregate::Min if other < before => other,
+            Aggregate::Max if other > before => other,
+            Aggregate::Min | Aggregate::Max => before,
+        }
+    }
+}
+
+/// inf − inf and 0 · inf are 0 here.
+fn not_nan(score: f64) -> f64 {
+    if score.is_nan() { 0.0 } else { score }
+}
+
+/// A collection that takes part. The members of a set have the score 1.
+#[derive(Clone, Copy, Debug)]
+struct Source<'a> {
+    members: &'a [Member],
+    is_set: bool,
+    weight: f64,
+}
+
+impl<'a> Source<'a> {
+    fn of(held: Option<&'a Held>) -> Result<Source<'a>, Reply> {
+        let (members, is_set): (&[Member], bool) = match held {
+            None | Some(Held::Nothing) => (&[], false),
+            Some(Held::Collection(held)) if matches!(held.kind, Kind::Set | Kind::SortedSet) => {
+                (&held.members, held.kind == Kind::Set)
+            }
+            Some(_) => return Err(wrong_type()),
+        };
+        Ok(Source { members, is_set, weight: 1.0 })
+    }
+
+    fn score(&self, member: &Member) -> f64 {
+        if self.is_set { 1.0 } else { Scored::of(member).score }
+    }
+}
+
+/// What follows the keys.
+#[derive(Clone, Copy, Debug)]
+struct Options {
+    aggregate: Aggregate,
+    with_scores: bool,
+    /// ZINTERCARD counts no further.
+    limit: usize,
+}
+
+impl Options {
+    fn read(words: &[Bytes], sources: &mut [Source<'_>], join: Join, used: Use) -> Result<Options, Reply> {
+        let mut options = Options { aggregate: Aggregate::Sum, with_scores: false, limit: usize::MAX };
+        let is_weighed = join != Join::Difference && used != Use::Counted;
+        let mut rest = words;
+        while let [word, behind @ ..] = rest {
+            rest = behind;
+            match word {
+                word if is_weighed && is(word, "WEIGHTS") && behind.len() >= sources.len() => {
+                    for (source, weight) in sources.iter_mut().zip(behind) {
+                        source.weight = double_or(weight, "ERR weight value is not a float")?;
+                    }
+                    rest = &behind[sources.len()..];
+                }
+                word if is_weighed && is(word, "AGGREGATE") && !behind.is_empty() => {
+                    options.aggregate = match &behind[0] {
+                        word if is(word, "SUM") => Aggregate::Sum,
+                        word if is(word, "MIN") => Aggregate::Min,
+                        word if is(word, "MAX") => Aggregate::Max,
+                        _ => return Err(syntax_error()),
+                    };
+                    rest = &behind[1..];
+                }
+                word if used == Use::Told && is(word, "WITHSCORES") => options.with_scores = true,
+                word if used == Use::Counted && is(word, "LIMIT") && !behind.is_empty() => {
+                    let limit = integer_from(0, &behind[0], "ERR LIMIT can't be negative")?;
+                    options.limit = if limit == 0 { usize::MAX } else { limit as usize };
+                    rest = &behind[1..];
+                }
+                _ => return Err(syntax_error()),
+            }
+        }
+        Ok(options)
+    }
+}
+
+fn run(call: &Call<'_>, keys: &[Held], command: &str, join: Join, used: Use) -> Result<Effect, Reply> {
+    let is_stored = used == Use::Stored;
+    let words = &call.words[if is_stored { 2 } else { 1 }..];
+    let count = integer(&words[0])?;
+    if count < 1 {
+        return Err(Reply::error(format!("ERR at least 1 input key is needed for '{command}' command")));
+    }
+    let count = usize::try_from(count).ok().filter(|count| *count < words.len()).ok_or_else(syntax_error)?;
+    let first = usize::from(is_stored);
+    let mut sources: Vec<Source> =
+        (first..first + count).map(|place| Source::of(keys.get(place))).collect::<Result<_, _>>()?;
+    let options = Options::read(&words[1 + count..], &mut sources, join, used)?;
+    if join != Join::Difference {
+        // The smallest first: that is quickest, and sums of fractions depend on the order.
+        sources.sort_by_key(|source| source.members.len());
+    }
+    let mut found = match join {
+        Join::Union => union(&sources, options.aggregate),
+        Join::Intersection => intersection(&sources, options),
+        Join::Difference => difference(&sources),
+    };
+    if is_stored {
+        return store(keys, SORTED_SET, found.iter().map(Scored::kept).collect());
+    }
+    if used == Use::Counted {
+        return Effect::reply(number(found.len()));
+    }
+    found.sort_unstable_by(Scored::order);
+    Effect::reply(match options.with_scores {
+        true => pairs(call.resp3, found.iter().map(|member| (member.name.clone(), Reply::Double(member.score)))),
+        false => Reply::Array(bulks(found.iter().map(|member| member.name))),
+    })
+}
+
+fn union<'a>(sources: &[Source<'a>], aggregate: Aggregate) -> Vec<Scored<'a>> {
+    let mut scores = Names::with_capacity(sources.last().map_or(0, |largest| largest.members.len()));
+    for source in sources {
+        for member in source.members {
+            let score = not_nan(source.weight * source.score(member));
+            match scores.get_mut(&member.name) {
+                Some(before) => *before = aggregate.join(*before, score),
+                None => {
+                    scores.insert(&member.name, score);
+                }
+            }
+        }
+    }
+    scores.into_entries().into_iter().map(|(name, score)| Scored { score, name }).collect()
+}
+
+fn intersection<'a>(sources: &[Source<'a>], options: Options) -> Vec<Scored<'a>> {
+    let Some((smallest, others)) = sources.split_first() else { return Vec::new() };
+    if smallest.members.is_empty() {
+        return Vec::new();
+    }
+    let others: Vec<(&Source, Lookup)> =
+        others.iter().map(|source| (source, Lookup::new(source.members, smallest.members.len()))).collect();
+    let joined = |member: &'a Member| {
+        let first = not_nan(smallest.weight * smallest.score(member));
+        let score = others.iter().try_fold(first, |score, (source, lookup)| {
+            let other = source.score(lookup.get(&member.name)?) * source.weight;
+            Some(options.aggregate.join(score, other))
+        });
+        score.map(|score| Scored { score, name: &member.name })
+    };
+    smallest.members.iter().filter_map(joined).take(options.limit).collect()
+}
+
+fn difference<'a>(sources: &[Source<'a>]) -> Vec<Scored<'a>> {
+    let Some((first, others)) = sources.split_first() else { return Vec::new() };
+    let others: Vec<Lookup> = others.iter().map(|source| Lookup::new(source.members, first.members.len())).collect();
+    let in_none = |member: &&Member| others.iter().all(|other| other.get(&member.name).is_none());
+    let scored = |member: &'a Member| Scored { score: first.score(member), name: &member.name };
+    first.members.iter().filter(in_none).map(scored).collect()
+}
+
+/// `ZUNION numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM|MIN|MAX] [WITHSCORES]`
+pub fn zunion(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    run(call, keys, "zunion", Join::Union, Use::Told)
+}
+
+/// `ZINTER numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM|MIN|MAX] [WITHSCORES]`
+pub fn zinter(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    run(call, keys, "zinter", Join::Intersection, Use::Told)
+}
+
+/// `ZDIFF numkeys key [key …] [WITHSCORES]`
+pub fn zdiff(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    run(call, keys, "zdiff", Join::Difference, Use::Told)
+}
+
+/// `ZUNIONSTORE destination numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM|MIN|MAX]`: how many there are.
+pub fn zunionstore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    run(call, keys, "zunionstore", Join::Union, Use::Stored)
+}
+
+/// `ZINTERSTORE destination numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM|MIN|MAX]`: how many there are.
+pub fn zinterstore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    run(call, keys, "zinterstore", Join::Intersection, Use::Stored)
+}
+
+/// `ZDIFFSTORE destination numkeys key [key …]`: how many there are.
+pub fn zdiffstore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    run(call, keys, "zdiffstore", Join::Difference, Use::Stored)
+}
+
+/// `ZINTERCARD numkeys key [key …] [LIMIT limit]`: how many members all have, counted up to the limit.
+pub fn zintercard(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    run(call, keys, "zintercard", Join::Intersection, Use::Counted)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::command::collection::trial::check;
+
+    #[test]
+    fn scores_are_weighed_and_joined() {
+        check(&[
+            ("ZUNION 3 z y s WITHSCORES", "*[\"d\", \"0\", \"b\", \"3.5\", \"c\", \"4\", \"a\", \"12\"]"),
+            ("ZINTER 2 z y WEIGHTS 2 -1 WITHSCORES", "*[\"a\", \"-8\"]"),
+            ("ZINTER 2 z y AGGREGATE MAX WITHSCORES", "*[\"a\", \"10\"]"),
+            ("ZDIFF 2 z y", "*[\"b\", \"c\"]"),
+            ("ZINTERSTORE new 2 z y WEIGHTS inf 0", ":1; new: SortedSet a=inf"),
+            ("ZDIFFSTORE z 2 y y", ":0; z: delete"),
+            ("ZINTERCARD 2 z s LIMIT 2", ":2"),
+            ("ZUNIONSTORE new 0 z", "-ERR at least 1 input key is needed for 'zunionstore' command"),
+        ]);
+    }
+}

@@ -1,0 +1,94 @@
+//! Ranges of scores and of names: `(1.5 +inf`, `[a (b`, `- +`.
+
+use crate::command::arguments::double::range_end;
+use crate::command::collection::scored::Scored;
+use crate::domain::collection::{Ends, score_order};
+use crate::resp::reply::Reply;
+
+/// One end of a range of names.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum End<'a> {
+    /// `-`: before all names.
+    Before,
+    /// `[name`, or `(name` if the name itself is not meant.
+    At { name: &'a [u8], included: bool },
+    /// `+`: behind all names.
+    Behind,
+}
+
+/// Which members are meant.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Bounds<'a>(Range<'a>);
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Range<'a> {
+    /// Each end with whether it is included.
+    Scores {
+        min: (f64, bool),
+        max: (f64, bool),
+    },
+    Names {
+        min: End<'a>,
+        max: End<'a>,
+    },
+}
+
+impl<'a> Bounds<'a> {
+    /// Reads a range of scores.
+    pub fn scores(min: &[u8], max: &[u8]) -> Result<Bounds<'a>, Reply> {
+        let end = |word: &[u8]| match word {
+            [b'(', number @ ..] => range_end(number).map(|number| (number, false)),
+            number => range_end(number).map(|number| (number, true)),
+        };
+        let ends = end(min).zip(end(max)).ok_or_else(|| Reply::error("ERR min or max is not a float"))?;
+        Ok(Bounds(Range::Scores { min: ends.0, max: ends.1 }))
+    }
+
+    /// Reads a range of names. It is meant for members that all have one score.
+    pub fn names(min: &'a [u8], max: &'a [u8]) -> Result<Bounds<'a>, Reply> {
+        let end = |word: &'a [u8]| match word {
+            b"-" => Some(End::Before),
+            b"+" => Some(End::Behind),
+            [b'[', name @ ..] => Some(End::At { name, included: true }),
+            [b'(', name @ ..] => Some(End::At { name, included: false }),
+            _ => None,
+        };
+        let ends = end(min).zip(end(max));
+        let (min, max) = ends.ok_or_else(|| Reply::error("ERR min or max not valid string range item"))?;
+        Ok(Bounds(Range::Names { min, max }))
+    }
+
+    /// As an index is asked for them.
+    pub fn ends(&self) -> Ends {
+        match self.0 {
+            Range::Scores { min: (min, with_min), max: (max, with_max) } => {
+                Ends::Scores(score_order(min) + u64::from(!with_min), score_order(max) + u64::from(with_max))
+            }
+            Range::Names { .. } => Ends::Names,
+        }
+    }
+
+    /// Whether a member is meant.
+    pub fn hold(&self, member: &Scored<'_>) -> bool {
+        match self.0 {
+            Range::Scores { min: (min, with_min), max: (max, with_max) } => {
+                let (score, above, below) = (member.score, member.score > min, member.score < max);
+                (above || (with_min && score == min)) && (below || (with_max && score == max))
+            }
+            Range::Names { min, max } => {
+                let name = &member.name[..];
+                let is_above = match min {
+                    End::Before => true,
+                    End::At { name: min, included } => name > min || (included && name == min),
+                    End::Behind => false,
+                };
+                is_above
+                    && match max {
+                        End::Before => false,
+                        End::At { name: max, included } => name < max || (included && name == max),
+                        End::Behind => true,
+                    }
+            }
+        }
+    }
+}

@@ -1,0 +1,254 @@
+//! Ranges of a sorted set by rank, by score and by name: ZRANGE with its older forms, ZRANGESTORE, ZCOUNT, ZLEXCOUNT, ZREMRANGEBY….
+
+use super::bounds::Bounds;
+use super::{SORTED_SET, ranked, scored};
+use crate::command::arguments::{integer, is, syntax_error};
+use crate::command::collection::held::{bulks, change, number, pairs, places, store};
+use crate::command::collection::scored::Scored;
+use crate::command::collection::{Call, Effect};
+use crate::domain::collection::{Change, Held, Needs};
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+
+/// What a range is a range of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum By {
+    Rank,
+    Score,
+    Name,
+}
+
+/// What follows the two ends of a range.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Options {
+    by: By,
+    reverse: bool,
+    with_scores: bool,
+    /// LIMIT's two numbers.
+    offset: i64,
+    limit: i64,
+}
+
+impl Options {
+    /// Reads the options. Only ZRANGE and ZRANGESTORE leave `by` and `reverse` open; what is stored always has its scores.
+    fn read(words: &[Bytes], by: Option<By>, reverse: Option<bool>, stored: bool) -> Result<Options, Reply> {
+        let (mut chosen, mut turned) = (by, reverse);
+        let (mut with_scores, mut offset, mut limit) = (false, 0, -1);
+        let mut rest = words;
+        while let [word, behind @ ..] = rest {
+            rest = behind;
+            match word {
+                word if !stored && is(word, "WITHSCORES") => with_scores = true,
+                word if is(word, "LIMIT") && behind.len() >= 2 => {
+                    (offset, limit) = (integer(&behind[0])?, integer(&behind[1])?);
+                    rest = &behind[2..];
+                }
+                // Each may be said once, and only where the command's name leaves it open.
+                word if turned.is_none() && is(word, "REV") => turned = Some(true),
+                word if chosen.is_none() && is(word, "BYLEX") => chosen = Some(By::Name),
+                word if chosen.is_none() && is(word, "BYSCORE") => chosen = Some(By::Score),
+                _ => return Err(syntax_error()),
+            }
+        }
+        let (by, reverse) = (chosen.unwrap_or(By::Rank), turned.unwrap_or(false));
+        if limit != -1 && by == By::Rank {
+            let text = "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX";
+            return Err(Reply::error(text));
+        }
+        if with_scores && by == By::Name {
+            let text = "ERR syntax error, WITHSCORES not supported in combination with BYLEX";
+            return Err(Reply::error(text));
+        }
+        Ok(Options { by, reverse, with_scores, offset, limit })
+    }
+
+    /// The members between two ends, in the order they are told in.
+    fn select<'a>(
+        self,
+        ends: &[Bytes],
+        members: impl FnOnce() -> Result<Vec<Scored<'a>>, Reply>,
+    ) -> Result<Vec<Scored<'a>>, Reply> {
+        let (first, second) = (&ends[0], &ends[1]);
+        let (min, max) = if self.reverse { (second, first) } else { (first, second) };
+        let bounds = match self.by {
+            By::Rank => {
+                let (start, end) = (integer(first)?, integer(second)?);
+                let members = members()?;
+                let places = places(start, end, members.len());
+                return Ok(window(members, places.start, places.len(), self.reverse));
+            }
+            By::Score => Bounds::scores(min, max)?,
+            By::Name => Bounds::names(min, max)?,
+        };
+        let mut members = members()?;
+        members.retain(|member| bounds.hold(member));
+        // A negative offset leads to nothing, a negative limit is none.
+        let Ok(offset) = usize::try_from(self.offset) else { return Ok(Vec::new()) };
+        Ok(window(members, offset, usize::try_from(self.limit).unwrap_or(usize::MAX), self.reverse))
+    }
+}
+
+/// So many members from a place on, counted and told from the end if `reverse`.
+fn window(members: Vec<Scored<'_>>, start: usize, count: usize, reverse: bool) -> Vec<Scored<'_>> {
+    let length = members.len();
+    let (start, end) = (start.min(length), start.saturating_add(count).min(length));
+    if !reverse {
+        return ranked(members, start, end);
+    }
+    let mut found = ranked(members, length - end, length - start);
+    found.reverse();
+    found
+}
+
+/// What the name of a command on ranges leaves open: by what, and whether the last comes first. `None` if it is another command.
+fn fixed(name: &[u8]) -> Option<(Option<By>, Option<bool>)> {
+    const FORMS: [(&str, By, bool); 10] = [
+        ("ZRANGEBYSCORE", By::Score, false),
+        ("ZREVRANGE", By::Rank, true),
+        ("ZREVRANGEBYSCORE", By::Score, true),
+        ("ZRANGEBYLEX", By::Name, false),
+        ("ZREVRANGEBYLEX", By::Name, true),
+        ("ZREMRANGEBYRANK", By::Rank, false),
+        ("ZREMRANGEBYSCORE", By::Score, false),
+        ("ZREMRANGEBYLEX", By::Name, false),
+        ("ZCOUNT", By::Score, false),
+        ("ZLEXCOUNT", By::Name, false),
+    ];
+    if is(name, "ZRANGE") {
+        return Some((None, None));
+    }
+    FORMS.iter().find(|(form, ..)| is(name, form)).map(|(_, by, reverse)| (Some(*by), Some(*reverse)))
+}
+
+/// What a command on a range has to see. One that is refused whatever its key holds needs no member.
+pub fn needs(words: &[Bytes]) -> Needs {
+    let needs = || {
+        let [name, _, first, second, options @ ..] = words else { return None };
+        let (by, reverse) = fixed(name)?;
+        let Options { by, reverse: is_reverse, offset, limit, .. } = Options::read(options, by, reverse, false).ok()?;
+        let (min, max) = if is_reverse { (second, first) } else { (first, second) };
+        let bounds = match by {
+            By::Rank => {
+                return Some(Needs::Ranks {
+                    start: integer(first).ok()?,
+                    end: integer(second).ok()?,
+                    is_reverse,
+                    words: 2,
+                });
+            }
+            By::Score => Bounds::scores(min, max).ok()?,
+            By::Name => Bounds::names(min, max).ok()?,
+        };
+        // A negative offset leads to nothing, a negative limit is none.
+        let [skipped, count] = [offset, limit].map(|number| usize::try_from(number).unwrap_or(usize::MAX));
+        Some(Needs::Span { ends: bounds.ends(), is_reverse, skipped, count })
+    };
+    needs().unwrap_or(Needs::Number)
+}
+
+/// Whether a command tells the scores of a range, too; or why it tells nothing. `None` if it tells no range.
+pub fn tells_scores(words: &[Bytes]) -> Option<Result<bool, Reply>> {
+    let (by, reverse) = fixed(words.first()?)?;
+    Some(Options::read(words.get(4..)?, by, reverse, false).map(|options| options.with_scores))
+}
+
+fn answer(call: &Call<'_>, keys: &[Held], by: Option<By>, reverse: Option<bool>) -> Result<Effect, Reply> {
+    let options = Options::read(&call.words[4..], by, reverse, false)?;
+    let found = options.select(&call.words[2..4], || scored(keys, 0))?;
+    Effect::reply(match options.with_scores {
+        true => pairs(call.resp3, found.iter().map(|member| (member.name.clone(), Reply::Double(member.score)))),
+        false => Reply::Array(bulks(found.iter().map(|member| member.name))),
+    })
+}
+
+/// `ZRANGE key min max [BYSCORE|BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`
+pub fn zrange(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    answer(call, keys, None, None)
+}
+
+/// `ZREVRANGE key start stop [WITHSCORES]`
+pub fn zrevrange(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    answer(call, keys, Some(By::Rank), Some(true))
+}
+
+/// `ZRANGEBYSCORE key min max [WITHSCORES] [LIMIT offset count]`
+pub fn zrangebyscore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    answer(call, keys, Some(By::Score), Some(false))
+}
+
+/// `ZREVRANGEBYSCORE key max min [WITHSCORES] [LIMIT offset count]`
+pub fn zrevrangebyscore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    answer(call, keys, Some(By::Score), Some(true))
+}
+
+/// `ZRANGEBYLEX key min max [LIMIT offset count]`
+pub fn zrangebylex(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    answer(call, keys, Some(By::Name), Some(false))
+}
+
+/// `ZREVRANGEBYLEX key max min [LIMIT offset count]`
+pub fn zrevrangebylex(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    answer(call, keys, Some(By::Name), Some(true))
+}
+
+/// `ZRANGESTORE destination source min max [BYSCORE|BYLEX] [REV] [LIMIT offset count]`: how many there are.
+pub fn zrangestore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    let options = Options::read(&call.words[5..], None, None, true)?;
+    let found = options.select(&call.words[3..5], || scored(keys, 1))?;
+    store(keys, SORTED_SET, found.iter().map(Scored::kept).collect())
+}
+
+/// `ZCOUNT key min max`: how many members have a score in between.
+pub fn zcount(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    count(Bounds::scores(&call.words[2], &call.words[3])?, keys)
+}
+
+/// `ZLEXCOUNT key min max`: how many members have a name in between.
+pub fn zlexcount(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    count(Bounds::names(&call.words[2], &call.words[3])?, keys)
+}
+
+fn count(bounds: Bounds<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    Effect::reply(number(scored(keys, 0)?.iter().filter(|member| bounds.hold(member)).count()))
+}
+
+/// `ZREMRANGEBYRANK key start stop`: how many there were.
+pub fn zremrangebyrank(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    remove(call, keys, By::Rank)
+}
+
+/// `ZREMRANGEBYSCORE key min max`: how many there were.
+pub fn zremrangebyscore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    remove(call, keys, By::Score)
+}
+
+/// `ZREMRANGEBYLEX key min max`: how many there were.
+pub fn zremrangebylex(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
+    remove(call, keys, By::Name)
+}
+
+fn remove(call: &Call<'_>, keys: &[Held], by: By) -> Result<Effect, Reply> {
+    let options = Options::read(&[], Some(by), Some(false), false)?;
+    let found = options.select(&call.words[2..4], || scored(keys, 0))?;
+    let changes: Vec<Change> = found.iter().map(|member| Change::Remove(member.name.clone())).collect();
+    change(number(changes.len()), SORTED_SET, changes)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::command::collection::trial::check;
+
+    #[test]
+    fn ranges_are_told_removed_and_kept() {
+        check(&[
+            ("ZRANGE z 0 1 WITHSCORES", "*[\"a\", \"1\", \"b\", \"2.5\"]"),
+            ("ZRANGE z (1 +inf BYSCORE LIMIT 1 5", "*[\"c\"]"),
+            ("ZRANGE z 3 1 BYSCORE REV", "*[\"c\", \"b\", \"a\"]"),
+            ("ZREVRANGEBYSCORE z 3 1 LIMIT 1 1", "*[\"b\"]"),
+            ("ZREMRANGEBYRANK z -2 -1", ":2; z: remove b, remove c"),
+            ("ZREMRANGEBYSCORE z 5 9", ":0"),
+            ("ZRANGESTORE new z 0 0 REV", ":1; new: SortedSet c=3"),
+            ("ZRANGESTORE q none 0 0", ":0; q: delete"),
+        ]);
+    }
+}

@@ -1,0 +1,125 @@
+//! Tools for the tests of evaluators: run a line, and see its reply and what it changes as text.
+
+use super::beside_redis::wire::Value;
+use super::{Call, Effect, evaluators};
+use crate::command::arguments::wrong_number_of_arguments;
+use crate::command::table::{Found, find, flag};
+use crate::domain::collection::{Change, Collection, Held, Kind, Member, Write, score, score_bytes};
+use crate::resp::encode::Protocol;
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+
+/// Runs a request with what `held` says of each key, and returns the keys' places, too.
+pub fn evaluate(
+    words: &[Bytes],
+    protocol: Protocol,
+    seed: u64,
+    held: impl Fn(&Bytes) -> Held,
+) -> Result<(Vec<usize>, Effect), Reply> {
+    let Found::Command(entry) = find(words) else { panic!("{:?} is in no table", words[0]) };
+    let command = entry.command;
+    if !command.takes(words.len()) {
+        return Err(wrong_number_of_arguments(command.name));
+    }
+    let places: Vec<usize> = command.key_places(words).collect();
+    let mut keys: Vec<Held> = places.iter().map(|place| held(&words[*place])).collect();
+    let call = Call { words, now_ms: 0, resp3: protocol == Protocol::Resp3, seed, allowance: &Default::default() };
+    while let Some(further_keys) = evaluators::further_keys(entry) {
+        let further = further_keys(&call, &keys)?;
+        if further.is_empty() {
+            break;
+        }
+        keys.extend(further.iter().map(&held));
+    }
+    let effect = evaluators::evaluator(entry).expect("it is evaluated")(&call, &keys)?;
+    assert!(effect.writes.is_empty() || command.is(flag::WRITE), "{} writes", command.name);
+    Ok((places, effect))
+}
+
+/// A collection of names and values; those of a sorted set are scores, the names of a list its positions.
+fn collection(kind: Kind, members: &[(&str, &str)]) -> Held {
+    let value = |text: &str| match kind {
+        Kind::SortedSet => score_bytes(text.parse().expect("a score")),
+        _ => Bytes::from(text.to_owned()),
+    };
+    let member = |(name, text): &(&str, &str)| Member { name: Bytes::from(name.to_string()), value: value(text) };
+    Held::Collection(Collection { kind, members: members.iter().map(member).collect() })
+}
+
+/// The keys of every test: a hash `h`, the sets `s` and `t`, the sorted sets `z` and `y`, the list `l`, the string `q`. All others hold
+/// nothing.
+fn key(name: &Bytes) -> Held {
+    match &name[..] {
+        b"h" => collection(Kind::Hash, &[("a", "1"), ("b", "text"), ("c", "9223372036854775807")]),
+        b"s" => collection(Kind::Set, &[("a", ""), ("b", ""), ("c", "")]),
+        b"t" => collection(Kind::Set, &[("c", ""), ("d", "")]),
+        b"z" => collection(Kind::SortedSet, &[("c", "3"), ("a", "1"), ("b", "2.5")]),
+        b"y" => collection(Kind::SortedSet, &[("a", "10"), ("d", "0")]),
+        b"l" => collection(Kind::List, &[("0", "a"), ("1", "b"), ("2", "a"), ("3", "c")]),
+        b"q" => Held::String(Bytes::from("text")),
+        _ => Held::Nothing,
+    }
+}
+
+fn text(bytes: &Bytes) -> String {
+    bytes.escape_ascii().to_string()
+}
+
+fn member(kind: Kind, member: &Member) -> String {
+    let value = match kind {
+        Kind::SortedSet => score(&member.value).expect("a score").to_string(),
+        _ => text(&member.value),
+    };
+    format!("{}={value}", text(&member.name))
+}
+
+fn change(kind: Kind, change: &Change) -> String {
+    let place = |name: &Option<Bytes>| name.as_ref().map_or_else(|| "nothing".to_owned(), text);
+    match change {
+        Change::Put(put) => format!("put {}", member(kind, put)),
+        Change::Remove(name) => format!("remove {}", text(name)),
+        Change::Add(name, amount) => format!("add {amount} to {}", text(name)),
+        Change::PushHead(value) => format!("push {} to the head", text(value)),
+        Change::PushTail(value) => format!("push {} to the tail", text(value)),
+        Change::Insert { after, before, value } => {
+            format!("insert {} between {} and {}", text(value), place(after), place(before))
+        }
+    }
+}
+
+fn write(write: &Write) -> String {
+    match write {
+        Write::Change(kind, changes) => changes.iter().map(|each| change(*kind, each)).collect::<Vec<_>>().join(", "),
+        Write::Replace(Held::Nothing) => "delete".to_owned(),
+        Write::Replace(Held::String(value)) | Write::Update(value) => format!("string {}", text(value)),
+        Write::Replace(Held::Collection(held)) => {
+            let members: Vec<String> = held.members.iter().map(|each| member(held.kind, each)).collect();
+            format!("{:?} {}", held.kind, members.join(" "))
+        }
+    }
+}
+
+/// What a line comes to: the reply in RESP2, then for each key that changes its name and how.
+fn effect(line: &str) -> String {
+    let words: Vec<Bytes> = line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
+    let told = |reply: &Reply| format!("{:?}", Value::read(&mut &reply.encoded(Protocol::Resp2)[..]));
+    match evaluate(&words, Protocol::Resp2, 1, key) {
+        Err(error) => told(&error),
+        Ok((places, effect)) => {
+            let writes =
+                effect.writes.iter().map(|(at, each)| format!("{}: {}", text(&words[places[*at]]), write(each)));
+            [told(&effect.reply)].into_iter().chain(writes).collect::<Vec<_>>().join("; ")
+        }
+    }
+}
+
+/// Holds lines against what they should come to.
+pub fn check(rows: &[(&str, &str)]) {
+    let wrong: Vec<String> = rows
+        .iter()
+        .map(|(line, expected)| (line, expected, effect(line)))
+        .filter(|(_, expected, effect)| *expected != effect)
+        .map(|(line, expected, effect)| format!("{line}\n    expected {expected}\n    got      {effect}"))
+        .collect();
+    assert!(wrong.is_empty(), "{} of {} are wrong:\n{}", wrong.len(), rows.len(), wrong.join("\n"));
+}

@@ -1,0 +1,114 @@
+//! Siblings of one member of a collection: `DYN.GET key FIELD name`, `DYN.SET key FIELD name value`.
+//!
+//! # Contract
+//! - `DYN.GET` answers the context and every living value of that field, or score of that member, in the order of their dots; of a set's
+//!   member 1 for each write that put it there.
+//! - `DYN.SET` replaces those that its context has seen, and no others; without a context it puts one more beside them. Other members
+//!   stay as they are.
+//! - Lists have no such members. A field is made where there is no key.
+//! - Where the words could also mean a string `FIELD` and its options, as they always have, they do so unless the key holds a hash, a set or
+//!   a sorted set.
+
+use super::options::{WriteOptions, wrote};
+use crate::command::arguments::double::double;
+use crate::command::arguments::target::{Target, got_one, told};
+use crate::command::arguments::{Lifetime, is, syntax_error};
+use crate::command::failure;
+use crate::command::run::collection::excerpt;
+use crate::command::step::{Outcomes, Step, Then};
+use crate::coordinator::Coordinator;
+use crate::domain::causality::token;
+use crate::domain::collection::{Kind, Member, Needs, score, score_bytes};
+use crate::domain::object::Object;
+use crate::domain::object::value::Value;
+use crate::dynamo::message::operation::{Act, Edit, Outcome, Work};
+use crate::peer::handshake::KNOWS_SPANS;
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+use smallvec::smallvec;
+
+/// The field's name, and what stands behind it, if these words name one.
+pub fn named(words: &[Bytes]) -> Option<(&Bytes, &[Bytes])> {
+    match words {
+        [word, name, rest @ ..] if is(word, "FIELD") => Some((name, rest)),
+        _ => None,
+    }
+}
+
+/// The only value that a set's member has.
+const IS_MEMBER: &[u8] = b"1";
+
+/// Of which kind a key's members with names are; `None` if it holds nothing.
+fn kind<V: Value>(object: &Object<V>, now_ms: u64) -> Result<Option<Kind>, Reply> {
+    match object.shown(now_ms).map(|shown| shown.kind()) {
+        None => Ok(None),
+        Some(Some(kind @ (Kind::Hash | Kind::Set | Kind::SortedSet))) => Ok(Some(kind)),
+        Some(_) => Err(Reply::error(failure::WRONG_TYPE)),
+    }
+}
+
+/// Reads a field's siblings at R.
+pub fn get(coordinator: &Coordinator, target: Target, name: Bytes) -> Step {
+    let may_be_long = coordinator.asks(target.key()) && coordinator.nodes_lacking(KNOWS_SPANS).is_empty();
+    let act = if may_be_long { excerpt::ask(Needs::Siblings, [name.clone()]) } else { Act::Get };
+    let answer = move |outcomes: Outcomes, now_ms| {
+        told(object(outcomes).and_then(|object| context_and_values(&object, &name, now_ms)))
+    };
+    Step::Ask(smallvec![target.operation(act)], Then::Answer(Box::new(answer)))
+}
+
+/// What was read: all that the key holds, or enough of a long collection.
+fn object(outcomes: Outcomes) -> Result<Object, Reply> {
+    let [Outcome::Edited(edited)] = &outcomes[..] else { return got_one(outcomes) };
+    edited.told.first().and_then(|told| Object::decode(told.as_ref().ok()?).ok()).ok_or_else(failure::out_of_step)
+}
+
+/// The reply to `DYN.GET key FIELD name` for this copy of the key.
+pub fn context_and_values(object: &Object, name: &[u8], now_ms: u64) -> Result<Reply, Reply> {
+    let context = match &object.context {
+        context if context.is_empty() => Reply::Null,
+        context => Reply::text(token::encode(context)),
+    };
+    let kind = kind(object, now_ms)?;
+    let siblings = kind.map(|kind| object.siblings_of(kind, name, now_ms)).unwrap_or_default();
+    let shown = |value: Bytes| match kind {
+        Some(Kind::SortedSet) => score(&value).map_or(Reply::Null, Reply::Double),
+        Some(Kind::Set) => Reply::Bulk(Bytes::from_static(IS_MEMBER)),
+        _ => Reply::Bulk(value),
+    };
+    Ok(Reply::Array(vec![context, Reply::Array(siblings.into_iter().map(|(_, value)| shown(value)).collect())]))
+}
+
+/// Writes a field. `instead`: what else the words may mean.
+pub fn set(
+    mut target: Target,
+    (name, value): (&Bytes, &Bytes),
+    options: WriteOptions,
+    instead: Option<Step>,
+) -> Result<Step, Reply> {
+    if options.lifetime != Lifetime::Unstated || options.id.is_some() {
+        return Err(syntax_error());
+    }
+    target.w = options.w.or(target.w);
+    let (name, value, writer) = (name.clone(), value.clone(), target.clone());
+    let seen = options.context.unwrap_or_default();
+    Ok(target.probe(move |head, now_ms| {
+        let kind = match (kind(&head, now_ms), instead) {
+            (Ok(Some(kind)), _) => kind,
+            (_, Some(instead)) => return Ok(instead),
+            (kind, None) => kind?.unwrap_or(Kind::Hash),
+        };
+        let value = match kind {
+            Kind::SortedSet => score_bytes(double(&value)?),
+            Kind::Set if value != IS_MEMBER => {
+                return Err(Reply::error(
+                    "ERR a set's member has no value but 1; nothing was changed; SREM removes it",
+                ));
+            }
+            Kind::Set => Bytes::new(),
+            Kind::Hash | Kind::List => value,
+        };
+        let act = Edit::act(Work::Settle { kind, member: Member { name, value }, seen });
+        Ok(Step::Ask(smallvec![writer.operation(act)], Then::Plain(wrote)))
+    }))
+}

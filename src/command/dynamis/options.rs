@@ -1,0 +1,89 @@
+//! The options of DYN.GET, DYN.SET and DYN.DEL, and what a write answers.
+
+use crate::command::arguments::target::{told, written_one};
+use crate::command::arguments::{Lifetime, is, quorum, syntax_error};
+use crate::command::step::Outcomes;
+use crate::domain::causality::Context;
+use crate::domain::causality::token;
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+
+/// The longest request id, in bytes.
+pub const ID_BYTES_MAX: usize = 256;
+
+/// What DYN.GET may be told.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct GetOptions {
+    pub(super) field: Option<Bytes>,
+    pub(super) r: Option<u8>,
+    pub(super) local: bool,
+}
+
+impl GetOptions {
+    pub(super) fn read(words: &[Bytes], copies: u8) -> Result<GetOptions, Reply> {
+        let (mut options, mut at) = (GetOptions::default(), 0);
+        while let Some(word) = words.get(at) {
+            if is(word, "LOCAL") {
+                options.local = true;
+                at += 1;
+            } else if is(word, "FIELD") {
+                options.field = Some(words.get(at + 1).ok_or_else(syntax_error)?.clone());
+                at += 2;
+            } else if is(word, "R") {
+                options.r = Some(quorum(words.get(at + 1).ok_or_else(syntax_error)?, "R", copies)?);
+                at += 2;
+            } else {
+                return Err(syntax_error());
+            }
+        }
+        // Asking nobody and asking R replicas contradict each other.
+        if options.local && options.r.is_some() { Err(syntax_error()) } else { Ok(options) }
+    }
+}
+
+/// What DYN.SET and DYN.DEL may be told.
+#[derive(Debug, Default)]
+pub(super) struct WriteOptions {
+    pub(super) context: Option<Context>,
+    pub(super) w: Option<u8>,
+    pub(super) lifetime: Lifetime,
+    pub(super) id: Option<Bytes>,
+}
+
+impl WriteOptions {
+    pub(super) fn read(words: &[Bytes], copies: u8) -> Result<WriteOptions, Reply> {
+        let (mut options, mut at) = (WriteOptions::default(), 0);
+        while let Some(word) = words.get(at) {
+            let argument = || words.get(at + 1).ok_or_else(syntax_error);
+            if is(word, "CONTEXT") {
+                options.context = Some(context(argument()?)?);
+                at += 2;
+            } else if is(word, "W") {
+                options.w = Some(quorum(argument()?, "W", copies)?);
+                at += 2;
+            } else if is(word, "ID") {
+                options.id = Some(request_id(argument()?)?);
+                at += 2;
+            } else {
+                at += options.lifetime.take(words, at).ok_or_else(syntax_error)?;
+            }
+        }
+        if options.lifetime == Lifetime::Persist { Err(syntax_error()) } else { Ok(options) }
+    }
+}
+
+fn context(word: &[u8]) -> Result<Context, Reply> {
+    token::decode(word).map_err(|error| Reply::error(format!("ERR invalid context: {error}; nothing was changed")))
+}
+
+fn request_id(word: &Bytes) -> Result<Bytes, Reply> {
+    if word.is_empty() || word.len() > ID_BYTES_MAX {
+        return Err(Reply::error(format!("ERR ID must be 1 to {ID_BYTES_MAX} bytes long; nothing was changed")));
+    }
+    Ok(word.clone())
+}
+
+/// The context of a write.
+pub(super) fn wrote(outcomes: Outcomes, _now_ms: u64) -> Reply {
+    told(written_one(outcomes).map(|context| Reply::text(token::encode(&context))))
+}

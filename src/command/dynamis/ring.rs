@@ -1,0 +1,368 @@
+//! Commands that change the ring, show what a change would move, and how far it is: DYN.LEAVE, DYN.REPLACE, DYN.SPLIT,
+//! DYN.CANCEL, DYN.PLAN, CLUSTER FORGET.
+//!
+//! # Contract
+//! - OK means that what was asked for is saved on this node and on its way to the others: it is fulfilled by and by, and
+//!   `DYN.RING` shows how far it is. What is refused has changed nothing.
+//! - `DYN.PLAN` computes, and changes nothing.
+
+use crate::command::CommandContext;
+use crate::command::arguments::{integer, is, syntax_error};
+use crate::command::dynamis::policy;
+use crate::command::step::Step;
+use crate::config::CLUSTER_PORT_OFFSET;
+use crate::domain::causality::NodeId;
+use crate::domain::key::{DATABASES, Partition, Partitions};
+use crate::domain::ring_config::plan::Plan;
+use crate::domain::ring_config::wishes::{PositionWish, Wishes};
+use crate::domain::ring_config::{MemberList, Phase, Quorums};
+use crate::dynamo::gossip::change::Waiting;
+use crate::dynamo::gossip::state::address;
+use crate::dynamo::message::change::Progress;
+use crate::membership::NotDone;
+use crate::membership::change::ChangeStatus;
+use crate::membership::view::{Node, View};
+use crate::membership::wishes::RingRequest;
+use crate::replica::Replica;
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Of how many partitions records are looked at to tell how large they are.
+const SAMPLED_PARTITIONS: usize = 8;
+
+/// The id under which a plan shows a node that is not there yet.
+const NEWCOMER: NodeId = NodeId([0xff; 20]);
+
+fn wish(context: &CommandContext, request: RingRequest) -> Step {
+    let membership = context.server.coordinator.membership().clone();
+    Step::Wait(Box::pin(async move {
+        match membership.wish(request).await {
+            Ok(()) => Reply::Ok,
+            Err(why) => Reply::error(format!("ERR {}", why.replace(char::is_control, " "))),
+        }
+    }))
+}
+
+fn node_id(word: &[u8]) -> Result<NodeId, Reply> {
+    let id = std::str::from_utf8(word).ok().and_then(NodeId::parse);
+    id.ok_or_else(|| {
+        Reply::Error(format!("ERR Unknown node {}", String::from_utf8_lossy(word).replace(char::is_control, " ")))
+    })
+}
+
+fn known_id(context: &CommandContext, word: &[u8]) -> Result<NodeId, Reply> {
+    let id = node_id(word)?;
+    match context.server.coordinator.view().index_of(&id) {
+        Some(_) => Ok(id),
+        None => Err(Reply::Error(format!("ERR Unknown node {id}"))),
+    }
+}
+
+/// `DYN.LEAVE [node-id]`: the member, or this node, hands over what it keeps, then stops.
+pub fn leave(context: &mut CommandContext, words: &[Bytes]) -> Step {
+    let id = match words.get(1) {
+        None => Ok(context.server.coordinator.view().own().id),
+        Some(word) => known_id(context, word),
+    };
+    id.map_or_else(Step::Reply, |id| wish(context, RingRequest::Leave(id)))
+}
+
+/// `CLUSTER FORGET node-id [FORCE]`: the member is dead for good. With FORCE also where no vote could pass without it; done on both
+/// sides of a cut that makes two clusters.
+pub fn forget(context: &mut CommandContext, words: &[Bytes]) -> Step {
+    let force = match &words[3..] {
+        [] => false,
+        [word] if is(word, "FORCE") => true,
+        _ => return Step::Reply(syntax_error()),
+    };
+    known_id(context, &words[2]).map_or_else(Step::Reply, |id| wish(context, RingRequest::Forget { id, force }))
+}
+
+/// `CLUSTER MEET ip port [bus-port]`: this node and that one become members of one cluster. Redis has the bus port at port +
+/// 10000, and so has this.
+pub fn meet(context: &mut CommandContext, words: &[Bytes]) -> Step {
+    let port = |word: &Bytes| integer(word).ok().and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0);
+    let invalid = || Step::Reply(Reply::error("ERR Invalid node address specified"));
+    let bus_port = match &words[3..] {
+        [client] => port(client).and_then(|port| port.checked_add(CLUSTER_PORT_OFFSET)),
+        [_, bus] => port(bus),
+        _ => return Step::Reply(syntax_error()),
+    };
+    let host =
+        std::str::from_utf8(&words[2]).ok().filter(|host| !host.is_empty() && !host.contains(char::is_whitespace));
+    let (Some(bus_port), Some(host)) = (bus_port, host) else { return invalid() };
+    let (membership, other) = (context.server.coordinator.membership().clone(), address(host, bus_port));
+    Step::Wait(Box::pin(async move {
+        let line = match membership.meet(other).await {
+            Ok(()) => return Reply::Ok,
+            Err(NotDone::NothingChanged(why)) => format!("ERR {why}"),
+            Err(NotDone::NotEverywhere(why)) => {
+                format!("NOQUORUM one node may already list the other as a member: {why}; check DYN.MEMBERS on both")
+            }
+        };
+        Reply::Error(line.replace(char::is_control, " "))
+    }))
+}
+
+/// `DYN.REPLACE dead-id`: this node, which has no place in the ring yet, takes that of a dead member.
+pub fn replace(context: &mut CommandContext, words: &[Bytes]) -> Step {
+    known_id(context, &words[1]).map_or_else(Step::Reply, |id| wish(context, RingRequest::Replace(id)))
+}
+
+/// `DYN.SPLIT`: twice as many partitions.
+pub fn split(context: &mut CommandContext, words: &[Bytes]) -> Step {
+    alone(context, words, RingRequest::Split)
+}
+
+/// `DYN.CANCEL`: takes back whatever was asked for and reads do not go by yet.
+pub fn cancel(context: &mut CommandContext, words: &[Bytes]) -> Step {
+    alone(context, words, RingRequest::Cancel)
+}
+
+/// A command that takes no options yet.
+fn alone(context: &CommandContext, words: &[Bytes], request: RingRequest) -> Step {
+    if words.len() > 1 { Step::Reply(syntax_error()) } else { wish(context, request) }
+}
+
+fn number(name: &str, value: impl Into<u64>) -> (Reply, Reply) {
+    (Reply::text(name), Reply::Integer(i64::try_from(value.into()).unwrap_or(i64::MAX)))
+}
+
+fn text(name: &str, value: impl Into<String>) -> (Reply, Reply) {
+    (Reply::text(name), Reply::text(value))
+}
+
+fn client_address(node: &Node) -> String {
+    address(&node.host, node.port)
+}
+
+/// The change under way, for DYN.RING: its phase, what the next step waits for, and how far each member is that has to do
+/// something.
+pub fn shown_change(view: &View, change: &ChangeStatus) -> Reply {
+    let waits_for = waited_for(change.waits_for.as_ref());
+    let named = |id: &NodeId| view.index_of(id).map_or_else(|| id.to_string(), |at| client_address(&view.nodes[at]));
+    let busy = |progress: &&Progress| {
+        progress.partitions > progress.partitions_done || progress.to_hand_over > 0 || !progress.trouble.is_empty()
+    };
+    let rows = view.nodes.iter().filter_map(|node| {
+        let progress = change.progress.get(&node.id).filter(busy)?;
+        Some(shown_progress(node, progress))
+    });
+    let rows: Vec<Reply> = rows.collect();
+    let state = state(view.phase, change.waits_for.as_ref(), !rows.is_empty());
+    Reply::Map(vec![
+        number("version", view.version),
+        text("state", state),
+        (Reply::text("waits-for"), Reply::Array(waits_for.iter().map(|id| Reply::text(named(id))).collect())),
+        text("reason", reason(change.waits_for.as_ref())),
+        (Reply::text("members"), Reply::Array(rows)),
+    ])
+}
+
+fn state(phase: Phase, waits_for: Option<&Waiting>, is_handing_over: bool) -> &'static str {
+    match (phase, waits_for) {
+        (Phase::Stable, Some(Waiting::Nothing)) if !is_handing_over => "stable",
+        (Phase::Stable, Some(Waiting::Nothing | Waiting::ToHandOver(_))) => "handing over",
+        (Phase::Stable, _) => "requested",
+        (Phase::Transfer, Some(Waiting::ToKnow(_))) => "announcing",
+        (Phase::Transfer, None) => "switching",
+        (Phase::Transfer, _) => "copying",
+        (Phase::Switched, _) => "finishing",
+    }
+}
+
+fn waited_for(waiting: Option<&Waiting>) -> BTreeSet<NodeId> {
+    match waiting {
+        Some(Waiting::ToKnow(nodes) | Waiting::ToCopy(nodes) | Waiting::ToHandOver(nodes)) => nodes.clone(),
+        Some(Waiting::ForTheLastDeath { behind, .. }) => behind.clone(),
+        Some(Waiting::Nothing | Waiting::TooFewHomes { .. }) | None => BTreeSet::new(),
+    }
+}
+
+fn reason(waiting: Option<&Waiting>) -> String {
+    match waiting {
+        None => "more than half of the members that are read from have to agree".to_owned(),
+        Some(Waiting::Nothing) => String::new(),
+        Some(Waiting::ToKnow(_)) => {
+            "every member has to know; one that is away holds it up until it is back or forgotten".to_owned()
+        }
+        Some(Waiting::ToCopy(_)) => "new homes copy what they are to keep".to_owned(),
+        Some(Waiting::ToHandOver(_)) => "copies are handed over to their homes".to_owned(),
+        Some(Waiting::ForTheLastDeath { dead, .. }) => {
+            format!("{dead} can be declared dead once all others know of the last one that was")
+        }
+        Some(Waiting::TooFewHomes { dead }) => format!("without {dead} too few homes of some keys would be left"),
+    }
+}
+
+fn shown_progress(node: &Node, progress: &Progress) -> Reply {
+    let left = progress.bytes.saturating_sub(progress.bytes_done);
+    let seconds_left = left.div_ceil(progress.bytes_per_s.max(1));
+    Reply::Map(vec![
+        text("id", node.id.to_string()),
+        text("address", client_address(node)),
+        number("partitions", progress.partitions),
+        number("partitions-done", progress.partitions_done),
+        number("bytes", progress.bytes),
+        number("bytes-done", progress.bytes_done),
+        number("bytes-per-s", progress.bytes_per_s),
+        number("seconds-left", if progress.bytes_per_s == 0 { 0 } else { seconds_left }),
+        number("partitions-to-hand-over", progress.to_hand_over),
+        text("trouble", progress.trouble.as_str()),
+    ])
+}
+
+/// `DYN.PLAN JOIN [ZONE zone] [WEIGHT weight] | LEAVE id | WEIGHT id weight | ZONE id zone | N index n | SPLIT`: what that would move.
+pub fn plan(context: &mut CommandContext, words: &[Bytes]) -> Step {
+    let view = context.server.coordinator.view();
+    let database = context.session.stored();
+    let mut wishes = Wishes::default();
+    if let Err(reply) = planned(context, &view, &words[1..], &mut wishes) {
+        return Step::Reply(reply);
+    }
+    let replica = context.server.coordinator.replica().clone();
+    let copies = policy::in_force(context, database).n;
+    let configured = policy::configured(context, database);
+    let work = move || shown_plan(&view, &wishes, database, (copies, configured.n), &replica);
+    Step::Wait(Box::pin(async move {
+        crate::runtime::env::spawn_blocking(work).await.unwrap_or_else(|_| Reply::error("ERR the node is stopping"))
+    }))
+}
+
+fn planned(context: &CommandContext, view: &View, words: &[Bytes], wishes: &mut Wishes) -> Result<(), Reply> {
+    let weight = |word: &[u8]| match u32::try_from(integer(word)?) {
+        Ok(weight @ 1..=1000) => Ok(weight),
+        _ => Err(Reply::error("ERR weight must be between 1 and 1000")),
+    };
+    let zone = |word: &[u8]| String::from_utf8_lossy(word).into_owned();
+    let position = |id: &NodeId| {
+        view.configuration
+            .target()
+            .position_of(id)
+            .map_or((String::new(), 1), |position| (position.zone.clone(), position.weight))
+    };
+    match words {
+        [word, options @ ..] if is(word, "JOIN") => {
+            let (mut own_zone, mut own_weight) = (String::new(), 1);
+            for pair in options.chunks(2) {
+                match pair {
+                    [name, value] if is(name, "ZONE") => own_zone = zone(value),
+                    [name, value] if is(name, "WEIGHT") => own_weight = weight(value)?,
+                    _ => return Err(syntax_error()),
+                }
+            }
+            wishes.place(NEWCOMER, PositionWish::Own { zone: own_zone, weight: own_weight });
+        }
+        [word, id] if is(word, "LEAVE") => wishes.place(known_id(context, id)?, PositionWish::None),
+        [word, id, value] if is(word, "WEIGHT") => {
+            let id = known_id(context, id)?;
+            wishes.place(id, PositionWish::Own { zone: position(&id).0, weight: weight(value)? });
+        }
+        [word, id, value] if is(word, "ZONE") => {
+            let id = known_id(context, id)?;
+            wishes.place(id, PositionWish::Own { zone: zone(value), weight: position(&id).1 });
+        }
+        [word, value] if is(word, "N") => {
+            let n = u8::try_from(integer(value)?).ok().filter(|n| (1..=16).contains(n));
+            let n = n.ok_or_else(|| Reply::error("ERR n must be between 1 and 16"))?;
+            (0..DATABASES).for_each(|index| wishes.quorums(index, Quorums { n, r: 1, w: 1 }));
+        }
+        [word] if is(word, "SPLIT") => wishes.splits(view.configuration.target().splits.len() as u8 + 1),
+        _ => return Err(syntax_error()),
+    }
+    Ok(())
+}
+
+fn shown_plan(view: &View, wishes: &Wishes, database: u8, (copies, configured): (u8, u8), replica: &Replica) -> Reply {
+    let now: &MemberList = view.configuration.target();
+    let after = now.with(wishes, &view.configuration.removed, None);
+    if after.taken().next().is_none() {
+        return Reply::error("ERR nobody would be left; nothing would move");
+    }
+    let mut nodes: BTreeSet<NodeId> = view.nodes.iter().map(|node| node.id).collect();
+    nodes.extend(after.nodes());
+    let nodes: Vec<NodeId> = nodes.into_iter().collect();
+    let finest = after.partitions(view.founded);
+    let ring = |list: &MemberList| list.ring(view.founded, &nodes).refined(finest);
+    let (before, later) = (ring(now), ring(&after));
+    let wanted = wishes.quorums.get(&database).map_or(configured, |wish| wish.wanted.n);
+    let later_copies = usize::from(wanted).min(later.width());
+    let plan = Plan::between((&before, copies.into()), (&later, later_copies));
+    let size = Sizes::of(replica, finest);
+    let name = |at: u16| match view.index_of(&nodes[usize::from(at)]) {
+        Some(at) => client_address(&view.nodes[at]),
+        None => "(new node)".to_owned(),
+    };
+    let moves = plan.moves.iter().map(|((from, to), partitions)| {
+        Reply::Map(vec![
+            text("from", name(*from)),
+            text("to", name(*to)),
+            number("partitions", partitions.len() as u64),
+            number("bytes", partitions.iter().map(|partition| size.bytes(*partition)).sum::<u64>()),
+        ])
+    });
+    let mut zones: BTreeMap<String, u64> = BTreeMap::new();
+    let members = plan.homes.iter().enumerate().filter(|(_, homes)| **homes != (0, 0)).map(|(at, (held, holds))| {
+        let position = after.position_of(&nodes[at]).or_else(|| now.position_of(&nodes[at]));
+        let (zone, weight) = position.map_or(("", 0), |position| (position.zone.as_str(), position.weight));
+        *zones.entry(zone.to_owned()).or_default() += u64::from(*holds);
+        Reply::Map(vec![
+            text("address", name(at as u16)),
+            text("zone", zone),
+            number("weight", weight),
+            number("home-of", *held),
+            number("home-of-after", *holds),
+        ])
+    });
+    let members: Vec<Reply> = members.collect();
+    let zones =
+        zones.into_iter().map(|(zone, homes)| Reply::Map(vec![text("zone", zone), number("home-of-after", homes)]));
+    let bytes = plan.moves.values().flatten().map(|partition| size.bytes(*partition)).sum::<u64>();
+    Reply::Map(vec![
+        number("partitions", finest.count()),
+        number("n", later_copies as u64),
+        number("moved-partitions", plan.moved() as u64),
+        number("moved-bytes", bytes),
+        (Reply::text("moves"), Reply::Array(moves.collect())),
+        (Reply::text("members"), Reply::Array(members)),
+        (Reply::text("zones"), Reply::Array(zones.collect())),
+    ])
+}
+
+/// About how much each partition holds, judged by what this node keeps: nodes that keep nothing of a partition take the mean.
+struct Sizes {
+    keys: Vec<u64>,
+    mean: u64,
+    bytes_per_key: u64,
+}
+
+impl Sizes {
+    fn of(replica: &Replica, partitions: Partitions) -> Sizes {
+        let all = (0..partitions.count()).map(|number| partitions.run(Partition(number as u16)));
+        let count = |slots| (0..DATABASES).map(|database| replica.count(slots, database).unwrap_or_default()).sum();
+        let keys: Vec<u64> = all.map(count).collect();
+        let held = keys.iter().filter(|keys| **keys > 0).count() as u64;
+        let total: u64 = keys.iter().sum();
+        let bytes_per_key = bytes_per_key(replica, partitions, &keys);
+        Sizes { mean: total.checked_div(held).unwrap_or_default(), keys, bytes_per_key }
+    }
+
+    fn bytes(&self, partition: Partition) -> u64 {
+        let keys = self.keys[usize::from(partition.0)];
+        self.bytes_per_key * if keys == 0 { self.mean } else { keys }
+    }
+}
+
+/// How many bytes a key and its record take on an average, judged by the first ones of a few partitions.
+fn bytes_per_key(replica: &Replica, partitions: Partitions, keys: &[u64]) -> u64 {
+    let held: Vec<usize> = (0..keys.len()).filter(|at| keys[*at] > 0).collect();
+    let (mut count, mut bytes) = (0, 0);
+    for at in held.iter().step_by(held.len().div_ceil(SAMPLED_PARTITIONS).max(1)) {
+        let (from, to) = partitions.range(Partition(*at as u16));
+        let Ok(page) = replica.page(&from, to.as_ref().map(|to| to.as_slice())) else { continue };
+        count += page.objects.len() as u64;
+        bytes += page.objects.iter().map(|(key, object)| (key.as_bytes().len() + object.len()) as u64).sum::<u64>();
+    }
+    bytes.checked_div(count).unwrap_or_default()
+}

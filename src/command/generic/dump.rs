@@ -1,0 +1,183 @@
+//! DUMP and RESTORE: a value in Redis's serialized format, and the reverse.
+//!
+//! Contract: the payload is Redis's own ([`payload`]); any Redis from 7.0 on opens what DUMP gives, RESTORE opens strings, hashes, sets,
+//! sorted sets and lists of any Redis from 5 to 8 and of Valkey, and says of anything else what it is. DUMP takes the value GET shows, without its siblings and its expiry. RESTORE without REPLACE
+//! looks first, like SETNX; with it, it writes like SET. IDLETIME and FREQ are read and mean nothing: nothing is evicted
+//! here. Replies, errors and their order are Redis 7.0's.
+
+mod containers;
+pub mod lzf;
+pub mod payload;
+mod reader;
+
+use crate::command::CommandContext;
+use crate::command::arguments::target::{Target, or_reply, put, put_held};
+use crate::command::arguments::{Form, integer, is, syntax_error};
+use crate::command::run::collection;
+use crate::command::step::Step;
+use crate::command::string::substrings::value_bytes_max;
+use crate::domain::allowance::{Allowance, Claim, Refused};
+use crate::domain::collection::Held;
+use crate::dynamo::message::operation::Basis;
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+
+/// `DUMP key`: the value in Redis's format, or nil.
+pub fn dump(context: &mut CommandContext, words: &[Bytes]) -> Step {
+    or_reply(Target::named(context, &words[1]).map(|target| {
+        let allowance = target.allowance.clone();
+        target.get(move |object, now_ms| {
+            let claim = allowance.claim(object.encoded_bytes())?;
+            let payload = match object.held(now_ms) {
+                Held::Nothing => return Ok(Step::Reply(Reply::Null)),
+                Held::String(value) => payload::pack(&value),
+                Held::Collection(collection) => payload::pack_collection(&collection),
+            };
+            Ok(Step::Reply(Reply::Bulk(claim.cover(payload.into()))))
+        })
+    }))
+}
+
+/// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]`
+pub fn restore(context: &mut CommandContext, words: &[Bytes]) -> Step {
+    let (now_ms, limit) = (context.now_ms, value_bytes_max(context));
+    let server = context.server.clone();
+    let writable = move |held: &Held| match held {
+        Held::Collection(_) => collection::refusal(&server.coordinator),
+        _ => Ok(()),
+    };
+    or_reply(Target::named(context, &words[1]).and_then(|target| restore_at(target, words, now_ms, limit, writable)))
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+struct Options {
+    replaces: bool,
+    absolute: bool,
+    idle: bool,
+    frequency: bool,
+}
+
+impl Options {
+    fn read(words: &[Bytes]) -> Result<Options, Reply> {
+        let (mut options, mut at) = (Options::default(), 0);
+        while let Some(word) = words.get(at) {
+            let number = words.get(at + 1);
+            match (word, number) {
+                (word, _) if is(word, "REPLACE") => options.replaces = true,
+                (word, _) if is(word, "ABSTTL") => options.absolute = true,
+                (word, Some(number)) if is(word, "IDLETIME") && !options.frequency => {
+                    if integer(number)? < 0 {
+                        return Err(Reply::error("ERR Invalid IDLETIME value, must be >= 0"));
+                    }
+                    (options.idle, at) = (true, at + 1);
+                }
+                (word, Some(number)) if is(word, "FREQ") && !options.idle => {
+                    if !(0..=255).contains(&integer(number)?) {
+                        return Err(Reply::error("ERR Invalid FREQ value, must be >= 0 and <= 255"));
+                    }
+                    (options.frequency, at) = (true, at + 1);
+                }
+                _ => return Err(syntax_error()),
+            }
+            at += 1;
+        }
+        Ok(options)
+    }
+}
+
+/// What a RESTORE is to put down.
+struct Restored {
+    held: Held,
+    /// Absolute Unix milliseconds.
+    expiry: Option<u64>,
+    /// The memory of `held`.
+    claim: Claim,
+}
+
+impl Restored {
+    fn open(
+        words: &[Bytes],
+        absolute: bool,
+        now_ms: u64,
+        limit: u64,
+        allowance: &Allowance,
+    ) -> Result<Restored, Reply> {
+        let amount = integer(&words[2])?;
+        if amount < 0 {
+            return Err(Reply::error("ERR Invalid TTL value, must be >= 0"));
+        }
+        let mut meter = allowance.meter();
+        let held = payload::open_metered(&words[3], limit, &mut meter);
+        let claim = meter.finish()?;
+        let held = held.map_err(|error| Reply::error(format!("ERR {error}")))?;
+        let form = if absolute { Form::PxAt } else { Form::Px };
+        // So far ahead that it does not fit is never.
+        let expiry = form.absolute_ms(amount, now_ms).filter(|_| amount > 0).and_then(|at| u64::try_from(at).ok());
+        Ok(Restored { held, expiry, claim })
+    }
+
+    /// Puts it down. `basis`: what a string has seen.
+    fn put(self, writer: Target, basis: Basis, if_absent: bool) -> Step {
+        let act = match self.held {
+            Held::String(value) => put(Some(value), self.expiry, basis),
+            held => put_held(held, self.expiry, if_absent),
+        };
+        writer.change(act, Reply::Ok).holding(self.claim)
+    }
+
+    fn is_past(&self, now_ms: u64) -> bool {
+        self.expiry.is_some_and(|at| at <= now_ms)
+    }
+}
+
+/// `writable`: whether something of this kind can be kept now.
+fn restore_at(
+    target: Target,
+    words: &[Bytes],
+    now_ms: u64,
+    limit: u64,
+    writable: impl Fn(&Held) -> Result<(), Reply> + Send + 'static,
+) -> Result<Step, Reply> {
+    let options = Options::read(&words[4..])?;
+    let writer = target.clone();
+    if !options.replaces {
+        let words = words.to_vec();
+        return Ok(target.get_string(move |object, looked_ms| {
+            if object.shown(looked_ms).is_some() {
+                return Err(Reply::error("BUSYKEY Target key name already exists."));
+            }
+            let restored = Restored::open(&words, options.absolute, now_ms, limit, &writer.allowance)?;
+            if restored.is_past(looked_ms) {
+                return Ok(Step::Reply(Reply::Ok));
+            }
+            writable(&restored.held)?;
+            Ok(restored.put(writer, Basis::seen(object), true))
+        }));
+    }
+    match Restored::open(words, options.absolute, now_ms, limit, &target.allowance) {
+        // Only a command that has read something can wait for memory and start again.
+        Err(reply) if reply == Refused::Deferred.into() => Ok(target.probe(|_, _| Err(Refused::Deferred.into()))),
+        restored => replace(target, restored?, now_ms, writable),
+    }
+}
+
+/// RESTORE with REPLACE.
+fn replace(
+    target: Target,
+    restored: Restored,
+    now_ms: u64,
+    writable: impl Fn(&Held) -> Result<(), Reply>,
+) -> Result<Step, Reply> {
+    let writer = target.clone();
+    if !restored.is_past(now_ms) {
+        writable(&restored.held)?;
+        return Ok(restored.put(writer, Basis::Local, false));
+    }
+    Ok(target.get_string(move |object, now_ms| match object.shown(now_ms) {
+        Some(_) => Ok(writer.change(put(None, None, Basis::seen_string(object, now_ms)), Reply::Ok)),
+        None => Ok(Step::Reply(Reply::Ok)),
+    }))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,280 @@
+//! The payload of DUMP and RESTORE, byte by byte (Redis's RDB format, version 10, of one value).
+//!
+//! ```text
+//! u8          0 a string · 1 a list · 2 a set · 4 a hash · 5 a sorted set; the numbers of packed forms: `containers`
+//! then for a list or a set its length, and so many strings; for a hash so many pairs of them; for a sorted set so many strings, each
+//! with its score (f64, little-endian). A length is one as below, a string one of
+//!   00LLLLLL                           a length of 6 bits, then the bytes
+//!   01LLLLLL u8                        a length of 14 bits, high ones first, then the bytes
+//!   0x80 u32 big-endian                a length, then the bytes
+//!   0x81 u64 big-endian                a length, then the bytes
+//!   0xc0 i8 · 0xc1 i16 · 0xc2 i32      a number, little-endian: its decimal digits
+//!   0xc3 length length bytes           LZF: packed length, unpacked length (both as above), packed bytes
+//! u16 little-endian                    RDB version
+//! u64 little-endian                    CRC-64/REDIS (Jones) of everything before it
+//! ```
+//! Hashes whose fields may expire are opened if no field does:
+//! ```text
+//! 24 (Redis)    u64 the earliest deadline, a length, then for each field its deadline as a length (0: none), its name and its value
+//! 25 (Redis)    u64 the earliest deadline, then a listpack of name, value and deadline (0: none) by turns
+//! 22 (Valkey)   a length, then for each field its name, its value and its deadline as an i64 (-1: none)
+//! ```
+//! What follows a whole value before the version is passed over, as Redis does. Strings have been written like this in every
+//! version; what later ones add is other types, and what modules note of a key.
+
+use super::containers;
+use super::reader::{INT8, INT16, INT32, Limits, open_string, take, take_bytes, take_length};
+use crate::command::arguments::parse_integer;
+use crate::domain::allowance::{Allowance, Meter};
+use crate::domain::collection::{self, Collection, Held, Kind, Member};
+use bytes::Bytes;
+use crc::{CRC_64_REDIS, Crc};
+
+/// The version that is written, that of Redis 7.0: it and all later ones take it.
+const RDB_VERSION: u16 = 10;
+
+/// The greatest version of Redis that is opened, that of the latest Redis 8. (7.2 has 11, 7.4 and 8.0 have 12.)
+const REDIS_VERSION_MAX: u16 = 15;
+
+/// Valkey's since its release 9. Before it had Redis 7.2's.
+const VALKEY_VERSION: u16 = 80;
+
+const TYPE_STRING: u8 = 0;
+const TYPE_LIST: u8 = 1;
+const TYPE_SET: u8 = 2;
+const TYPE_HASH: u8 = 4;
+const TYPE_SORTED_SET: u8 = 5;
+const TYPE_SORTED_SET_OF_TEXT: u8 = 3;
+const TYPE_VALKEY_EXPIRING_HASH: u8 = 22;
+const TYPE_EXPIRING_HASH: u8 = 24;
+const TYPE_EXPIRING_LISTPACK: u8 = 25;
+
+const EXPIRING_HASH: &str = "hash with fields that expire";
+
+/// Version and checksum.
+pub const FOOTER_BYTES: usize = 10;
+
+/// A number of more digits is kept as it is written.
+const NUMBER_BYTES_MAX: usize = 11;
+
+const CRC: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
+
+/// Why a payload cannot be opened. The lines begin with Redis's words.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unopened {
+    /// Too short, or damaged.
+    #[error("DUMP payload version or checksum are wrong")]
+    Footer,
+    /// Whole, but of a version that nobody knew when this was written.
+    #[error(
+        "DUMP payload version or checksum are wrong: its RDB version is {0}, and those up to {REDIS_VERSION_MAX} (Redis 8) and \
+         {VALKEY_VERSION} (Valkey 9) are taken"
+    )]
+    Version(u16),
+    /// Whole, and of a type that is not kept here.
+    #[error("Bad data format: the payload holds a {0}, which is not kept here")]
+    Type(&'static str),
+    /// Whole, but no value, or none that may be this long.
+    #[error("Bad data format")]
+    Content,
+}
+
+/// Packs a value. A number is written as Redis writes it; nothing is compressed.
+pub fn pack(value: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(value.len() + 1 + 9 + FOOTER_BYTES);
+    out.push(TYPE_STRING);
+    put_string(&mut out, value);
+    sealed(out)
+}
+
+/// Packs a collection, in the plain forms, which every Redis reads.
+pub fn pack_collection(collection: &Collection) -> Vec<u8> {
+    let bytes: usize = collection.members.iter().map(|member| member.name.len() + member.value.len() + 18).sum();
+    let mut out = Vec::with_capacity(bytes + 1 + 9 + FOOTER_BYTES);
+    out.push(match collection.kind {
+        Kind::List => TYPE_LIST,
+        Kind::Set => TYPE_SET,
+        Kind::Hash => TYPE_HASH,
+        Kind::SortedSet => TYPE_SORTED_SET,
+    });
+    put_length(&mut out, collection.members.len() as u64);
+    for Member { name, value } in &collection.members {
+        match collection.kind {
+            Kind::List => put_string(&mut out, value),
+            Kind::Set => put_string(&mut out, name),
+            Kind::Hash => {
+                put_string(&mut out, name);
+                put_string(&mut out, value);
+            }
+            Kind::SortedSet => {
+                put_string(&mut out, name);
+                out.extend_from_slice(&collection::score(value).unwrap_or_default().to_le_bytes());
+            }
+        }
+    }
+    sealed(out)
+}
+
+/// Adds version and checksum.
+fn sealed(mut out: Vec<u8>) -> Vec<u8> {
+    out.extend_from_slice(&RDB_VERSION.to_le_bytes());
+    let checksum = CRC.checksum(&out);
+    out.extend_from_slice(&checksum.to_le_bytes());
+    out
+}
+
+fn put_string(out: &mut Vec<u8>, value: &[u8]) {
+    let number = Some(value).filter(|value| value.len() <= NUMBER_BYTES_MAX).and_then(parse_integer);
+    match number.and_then(|number| i32::try_from(number).ok()) {
+        Some(number) => put_number(out, number),
+        None => {
+            put_length(out, value.len() as u64);
+            out.extend_from_slice(value);
+        }
+    }
+}
+
+/// Opens a payload. `limit`: the longest string there may be, in bytes.
+pub fn open(payload: &Bytes, limit: u64) -> Result<Held, Unopened> {
+    open_metered(payload, limit, &mut Allowance::default().meter())
+}
+
+/// As [`open`], and counts the memory that it takes. It fails as soon as the meter refuses.
+pub fn open_metered(payload: &Bytes, limit: u64, meter: &mut Meter) -> Result<Held, Unopened> {
+    let body = payload.len().checked_sub(FOOTER_BYTES).ok_or(Unopened::Footer)?;
+    let version = u16::from_le_bytes([payload[body], payload[body + 1]]);
+    let (signed, checksum) = payload.split_at(body + 2);
+    if CRC.checksum(signed).to_le_bytes() != checksum {
+        return Err(Unopened::Footer);
+    }
+    if version > REDIS_VERSION_MAX && version != VALKEY_VERSION {
+        return Err(Unopened::Version(version));
+    }
+    let (mut bytes, mut limits) = (payload.slice(..body), Limits { string_bytes: limit, meter });
+    let [number] = take(&mut bytes).ok_or(Unopened::Content)?;
+    let fields_may_expire = match version {
+        VALKEY_VERSION => number == TYPE_VALKEY_EXPIRING_HASH,
+        _ => matches!(number, TYPE_EXPIRING_HASH | TYPE_EXPIRING_LISTPACK),
+    };
+    if fields_may_expire {
+        let (items, expires) = open_expiring_hash(number, &mut bytes, &mut limits).ok_or(Unopened::Content)?;
+        if expires {
+            return Err(Unopened::Type(EXPIRING_HASH));
+        }
+        return containers::collected(Kind::Hash, items).map(Held::Collection).ok_or(Unopened::Content);
+    }
+    if let Some(name) = other_type(number) {
+        return Err(Unopened::Type(name));
+    }
+    open_value(number, &mut bytes, &mut limits).ok_or(Unopened::Content)
+}
+
+/// Reads the names and values of a hash whose fields may expire, and whether any field does.
+fn open_expiring_hash(number: u8, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<(Vec<Bytes>, bool)> {
+    let (mut items, mut expires) = (Vec::new(), false);
+    if number != TYPE_VALKEY_EXPIRING_HASH {
+        // The earliest deadline stays when its field is made permanent, so it says nothing.
+        take::<8>(bytes)?;
+    }
+    if number == TYPE_EXPIRING_LISTPACK {
+        for field in containers::listpack(open_string(bytes, limits)?, limits)?.chunks(3) {
+            let [name, value, deadline] = field else { return None };
+            items.extend([name.clone(), value.clone()]);
+            expires |= parse_integer(deadline)? != 0;
+        }
+        return Some((items, expires));
+    }
+    for _ in 0..take_length(bytes)? {
+        expires |= number == TYPE_EXPIRING_HASH && take_length(bytes)? != 0;
+        items.extend([open_string(bytes, limits)?, open_string(bytes, limits)?]);
+        expires |= number == TYPE_VALKEY_EXPIRING_HASH && i64::from_le_bytes(take(bytes)?) != -1;
+    }
+    Some((items, expires))
+}
+
+/// What a payload holds whose first byte is this; `None`: something that is kept here, or nothing known.
+fn other_type(number: u8) -> Option<&'static str> {
+    Some(match number {
+        9 => "hash of Redis 2.4",
+        22..=25 => EXPIRING_HASH,
+        6 | 7 => "module's value",
+        15 | 19 | 21 | 26 | 27 => "stream",
+        28 => "Redis array",
+        243 => "key with a module's metadata",
+        _ => return None,
+    })
+}
+
+fn put_number(out: &mut Vec<u8>, number: i32) {
+    if let Ok(number) = i8::try_from(number) {
+        out.push(INT8);
+        out.extend_from_slice(&number.to_le_bytes());
+    } else if let Ok(number) = i16::try_from(number) {
+        out.push(INT16);
+        out.extend_from_slice(&number.to_le_bytes());
+    } else {
+        out.push(INT32);
+        out.extend_from_slice(&number.to_le_bytes());
+    }
+}
+
+fn put_length(out: &mut Vec<u8>, length: u64) {
+    match length {
+        0..=0x3f => out.push(length as u8),
+        0x40..=0x3fff => out.extend_from_slice(&(0x4000 | length as u16).to_be_bytes()),
+        _ => match u32::try_from(length) {
+            Ok(length) => {
+                out.push(0x80);
+                out.extend_from_slice(&length.to_be_bytes());
+            }
+            Err(_) => {
+                out.push(0x81);
+                out.extend_from_slice(&length.to_be_bytes());
+            }
+        },
+    }
+}
+
+/// Reads the value at the start of `bytes`, whose type has this number.
+fn open_value(number: u8, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<Held> {
+    let (kind, items) = match number {
+        TYPE_STRING => return open_string(bytes, limits).map(Held::String),
+        TYPE_LIST => (Kind::List, open_strings(bytes, 1, limits)?),
+        TYPE_SET => (Kind::Set, open_strings(bytes, 1, limits)?),
+        TYPE_HASH => (Kind::Hash, open_strings(bytes, 2, limits)?),
+        TYPE_SORTED_SET | TYPE_SORTED_SET_OF_TEXT => return open_scores(bytes, number, limits),
+        number => containers::open(number, bytes, limits)?,
+    };
+    containers::collected(kind, items).map(Held::Collection)
+}
+
+/// Reads a length, and as many strings, or groups of them.
+fn open_strings(bytes: &mut Bytes, each: u64, limits: &mut Limits<'_>) -> Option<Vec<Bytes>> {
+    let count = take_length(bytes)?.checked_mul(each).filter(|count| *count <= bytes.len() as u64)?;
+    (0..count).map(|_| open_string(bytes, limits)).collect()
+}
+
+/// Reads a sorted set whose scores stand beside its members.
+fn open_scores(bytes: &mut Bytes, number: u8, limits: &mut Limits<'_>) -> Option<Held> {
+    let count = take_length(bytes)?.checked_mul(2).filter(|count| *count <= bytes.len() as u64)? / 2;
+    let mut items = Vec::new();
+    for _ in 0..count {
+        items.push(open_string(bytes, limits)?);
+        let score = if number == TYPE_SORTED_SET { f64::from_le_bytes(take(bytes)?) } else { take_text_score(bytes)? };
+        items.push(Some(collection::score_bytes(score)).filter(|_| !score.is_nan())?);
+    }
+    containers::scored(items).map(Held::Collection)
+}
+
+/// A score as releases before 4 wrote it, and all read it.
+fn take_text_score(bytes: &mut Bytes) -> Option<f64> {
+    match take::<1>(bytes)? {
+        [253] => None,
+        [254] => Some(f64::INFINITY),
+        [255] => Some(f64::NEG_INFINITY),
+        [length] => std::str::from_utf8(&take_bytes(bytes, length.into())?).ok()?.trim().parse().ok(),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,173 @@
+//! OBJECT: how Redis would keep a value, for tools that ask.
+//!
+//! Contract: ENCODING and REFCOUNT are what Redis answers for a key that was just SET to the value; what made the value
+//! (Redis says `raw` after an APPEND) is not remembered here. IDLETIME is the time since the key was last written: reads
+//! leave no trace. A missing key is nil, before anything else.
+
+use crate::command::arguments::parse_integer;
+use crate::command::arguments::target::{Target, or_reply, told};
+use crate::command::failure;
+use crate::command::run::collection::excerpt::{self, Excerpt};
+use crate::command::step::{Outcomes, Step, Then};
+use crate::command::{CommandContext, done};
+use crate::config::Config;
+use crate::domain::collection::{Collection, Held, Kind};
+use crate::domain::object::value::Head;
+use crate::dynamo::message::operation::Operation;
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+use smallvec::smallvec;
+
+/// So many members of a long collection stand for all: more than Redis keeps in a compact encoding, unless it is told to.
+const SAMPLES: usize = 1024;
+
+/// The longest string that Redis keeps with its head in one piece, in bytes.
+const EMBEDDED_BYTES_MAX: usize = 44;
+
+/// Below it Redis keeps one copy of each number for all keys…
+const SHARED_NUMBERS: i64 = 10_000;
+
+/// … which counts as referred to so often.
+const SHARED_REFERENCES: i64 = i32::MAX as i64;
+
+const NOT_LFU: &str = "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when \
+                       switching between policies at runtime LRU and LFU data will take some time to adjust.";
+
+/// `OBJECT ENCODING key`: `int`, `embstr` or `raw`; of collections what the settings say.
+pub fn encoding(context: &mut CommandContext, words: &[Bytes]) -> Step {
+    let config = context.server.config.load_full();
+    tell(context, words, move |Excerpt { held, beside }| {
+        Reply::Bulk(Bytes::from_static(encoding_of(held, *beside, &config).as_bytes()))
+    })
+}
+
+/// `OBJECT REFCOUNT key`
+pub fn refcount(context: &mut CommandContext, words: &[Bytes]) -> Step {
+    tell(context, words, |excerpt| {
+        let number = if let Held::String(value) = &excerpt.held { parse_integer(value) } else { None };
+        let is_shared = number.is_some_and(|number| (0..SHARED_NUMBERS).contains(&number));
+        Reply::Integer(if is_shared { SHARED_REFERENCES } else { 1 })
+    })
+}
+
+/// `OBJECT IDLETIME key`: seconds since it was last written.
+pub fn idletime(context: &mut CommandContext, words: &[Bytes]) -> Step {
+    let idle = |head: Head, now_ms: u64| {
+        let seconds = now_ms.saturating_sub(head.highest().ms()) / 1000;
+        Ok(Step::Reply(head.shown(now_ms).map_or(Reply::Null, |_| Reply::Integer(seconds as i64))))
+    };
+    or_reply(Target::named(context, &words[2]).map(|target| target.probe(idle)))
+}
+
+/// `OBJECT FREQ key`: an error, as in a Redis that does not evict by frequency.
+pub fn freq(context: &mut CommandContext, words: &[Bytes]) -> Step {
+    tell(context, words, |_| Reply::error(NOT_LFU))
+}
+
+/// `OBJECT HELP`
+pub fn help(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+    done(Reply::Array(HELP.map(Reply::Simple).to_vec()))
+}
+
+/// Redis's text, but for IDLETIME.
+const HELP: [&str; 15] = [
+    "OBJECT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+    "ENCODING <key>",
+    "    Return the kind of internal representation used in order to store the value",
+    "    associated with a <key>.",
+    "FREQ <key>",
+    "    Return the access frequency index of the <key>. The returned integer is",
+    "    proportional to the logarithm of the recent access frequency of the key.",
+    "IDLETIME <key>",
+    "    Return the idle time of the <key>, that is the number of seconds elapsed",
+    "    since the last write to the key.",
+    "REFCOUNT <key>",
+    "    Return the number of references of the value associated with the specified",
+    "    <key>.",
+    "HELP",
+    "    Prints this help.",
+];
+
+fn tell(context: &mut CommandContext, words: &[Bytes], what: impl FnOnce(&Excerpt) -> Reply + Send + 'static) -> Step {
+    let target = Target::named(context, &words[2]);
+    or_reply(target.map(|target| tell_by(excerpt::sample(&context.server.coordinator, target, SAMPLES), what)))
+}
+
+fn tell_by(read: Operation, what: impl FnOnce(&Excerpt) -> Reply + Send + 'static) -> Step {
+    let then = move |mut outcomes: Outcomes, now_ms| {
+        let excerpt =
+            outcomes.pop().map_or_else(|| Err(failure::out_of_step()), |outcome| Excerpt::of(outcome, now_ms));
+        told(excerpt.map(|excerpt| if excerpt.held == Held::Nothing { Reply::Null } else { what(&excerpt) }))
+    };
+    Step::Ask(smallvec![read], Then::Answer(Box::new(then)))
+}
+
+/// How Redis 7.0 would hold it, where a collection has so many members `beside` these.
+pub fn encoding_of(held: &Held, beside: usize, config: &Config) -> &'static str {
+    let Collection { kind, members } = match held {
+        Held::Nothing => return "none",
+        Held::String(value) => return encoding_of_string(value),
+        Held::Collection(collection) => collection,
+    };
+    let limit = |name: &str| config.get(name).and_then(|limit| limit.parse().ok()).unwrap_or(0usize);
+    let is_small = |entries: &str, bytes: &str| {
+        let longest = members.iter().map(|member| match kind {
+            Kind::Hash => member.name.len().max(member.value.len()),
+            _ => member.name.len(),
+        });
+        members.len() + beside <= limit(entries) && longest.max().unwrap_or(0) <= limit(bytes)
+    };
+    match kind {
+        Kind::List => "quicklist",
+        Kind::Set => {
+            let are_numbers = members.iter().all(|member| parse_integer(&member.name).is_some());
+            if are_numbers && members.len() + beside <= limit("set-max-intset-entries") {
+                "intset"
+            } else {
+                "hashtable"
+            }
+        }
+        Kind::Hash if is_small("hash-max-listpack-entries", "hash-max-listpack-value") => "listpack",
+        Kind::Hash => "hashtable",
+        Kind::SortedSet if is_small("zset-max-listpack-entries", "zset-max-listpack-value") => "listpack",
+        Kind::SortedSet => "skiplist",
+    }
+}
+
+/// The same for a string.
+pub fn encoding_of_string(value: &[u8]) -> &'static str {
+    match value.len() {
+        _ if parse_integer(value).is_some() => "int",
+        0..=EMBEDDED_BYTES_MAX => "embstr",
+        _ => "raw",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::arguments::target::trial::{after_get, replies, target};
+    use crate::domain::object::Object;
+    use crate::dynamo::message::operation::Act;
+
+    #[test]
+    fn encodings_are_those_of_redis() {
+        for (value, encoding) in [
+            ("0", "int"),
+            ("-9223372036854775808", "int"),
+            ("9223372036854775808", "embstr"),
+            ("007", "embstr"),
+            ("", "embstr"),
+            (&"x".repeat(44), "embstr"),
+            (&"x".repeat(45), "raw"),
+        ] {
+            assert_eq!(encoding_of_string(value.as_bytes()), encoding, "{value}");
+        }
+    }
+
+    #[test]
+    fn a_missing_key_is_nil_before_anything_else() {
+        let step = tell_by(target().operation(Act::Get), |_| Reply::error("not reached"));
+        assert_eq!(replies(after_get(step, Object::default())), Reply::Null);
+    }
+}

@@ -1,0 +1,317 @@
+//! RENAME, RENAMENX, COPY, MOVE: writes one key's value to another key.
+//!
+//! # Contract
+//! - Both keys are read at R in the first step. The new key is written at W, if it still is as it was read; only once that
+//!   is acknowledged, the old one is deleted at W, if *it* still is as it was read. If it is not, it is read and carried
+//!   over again, at most [`PASSES_MAX`] times.
+//! - **All live siblings are carried**, in the order of their dots, each with its expiry, counters as the number they show: nothing that
+//!   somebody has written and nobody has merged is lost, and GET shows under the new key what it showed under the old. They are new writes: a
+//!   context read from the old key says nothing of them. What the new key held is replaced, as by SET, or the command is
+//!   refused where Redis refuses it.
+//! - A collection is carried whole, and every living sibling of each member with it: in one write, unless it is very long.
+//! - Not one step for others: for a moment both keys are there, but never neither. A write to the old key through another
+//!   coordinator, which this one has not seen, stays under the old key; an increment or expiry there goes with it.
+//! - A failure says how far it came. Until the new key is acknowledged the old one is untouched.
+
+use crate::command::CommandContext;
+use crate::command::arguments::target::{Target, acknowledged, got, got_one, or_reply, put, put_held};
+use crate::command::arguments::{database, is, syntax_error};
+use crate::command::failure;
+use crate::command::step::{Operations, Outcomes, Step, Then};
+use crate::domain::causality::Context;
+use crate::domain::collection::{Collection, Held};
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::object::Object;
+use crate::domain::object::record::LONG_BYTES;
+use crate::domain::object::watch_version::WatchVersion;
+use crate::dynamo::message::operation::{Act, Basis, Edit, Outcome, Work};
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+use smallvec::smallvec;
+
+/// How often a key that changes while it is moved is carried over.
+pub const PASSES_MAX: u8 = 64;
+
+/// `RENAME key newkey`
+pub fn rename(context: &mut CommandContext, words: &[Bytes]) -> Step {
+    let answers = Answers { missing: Reply::error("ERR no such key"), done: Reply::Ok };
+    within(context, words, Transfer { moves: true, replaces: true, answers })
+}
+
+/// `RENAMENX key newkey`: 1, or 0 when the new key has a value.
+pub fn renamenx(context: &mut CommandContext, words: &[Bytes]) -> Step {
+    let answers = Answers { missing: Reply::error("ERR no such key"), done: Reply::Integer(1) };
+    within(context, words, Transfer { moves: true, replaces: false, answers })
+}
+
+/// `COPY source destination [DB index] [REPLACE]`: 1, or 0 when there is nothing to copy or something in the way.
+pub fn copy(context: &mut CommandContext, words: &[Bytes]) -> Step {
+    or_reply(CopyOptions::read(&words[3..], context.session.database).and_then(|options| {
+        let transfer = Transfer { moves: false, replaces: options.replaces, answers: Answers::count() };
+        transfer.across(context, &words[1], &words[2], options.database)
+    }))
+}
+
+/// `MOVE key index`: 1, or 0 when there is nothing to move or something in the way.
+pub fn move_to(context: &mut CommandContext, words: &[Bytes]) -> Step {
+    or_reply(database(&words[2]).and_then(|database| {
+        let transfer = Transfer { moves: true, replaces: false, answers: Answers::count() };
+        transfer.across(context, &words[1], &words[1], database)
+    }))
+}
+
+/// RENAME and RENAMENX. A key that is given its own name is only looked for.
+fn within(context: &mut CommandContext, words: &[Bytes], transfer: Transfer) -> Step {
+    or_reply(Target::named(context, &words[1]).and_then(|from| {
+        let to = Target::named(context, &words[2])?;
+        Ok(if from.key() == to.key() { transfer.onto_itself(from) } else { transfer.begin(from, to) })
+    }))
+}
+
+struct CopyOptions {
+    database: u8,
+    replaces: bool,
+}
+
+impl CopyOptions {
+    fn read(words: &[Bytes], here: u8) -> Result<CopyOptions, Reply> {
+        let (mut options, mut at) = (CopyOptions { database: here, replaces: false }, 0);
+        while let Some(word) = words.get(at) {
+            match words.get(at + 1) {
+                _ if is(word, "REPLACE") => options.replaces = true,
+                Some(index) if is(word, "DB") => {
+                    options.database = database(index)?;
+                    at += 1;
+                }
+                _ => return Err(syntax_error()),
+            }
+            at += 1;
+        }
+        Ok(options)
+    }
+}
+
+/// What a command of this kind does.
+#[derive(Clone, Debug)]
+struct Transfer {
+    /// Whether the old key goes.
+    moves: bool,
+    /// Whether a value under the new key is replaced; otherwise the answer is 0.
+    replaces: bool,
+    answers: Answers,
+}
+
+/// What it answers.
+#[derive(Clone, Debug)]
+struct Answers {
+    /// To a key without a value.
+    missing: Reply,
+    /// When it is done.
+    done: Reply,
+}
+
+impl Answers {
+    fn count() -> Answers {
+        Answers { missing: Reply::Integer(0), done: Reply::Integer(1) }
+    }
+}
+
+impl Transfer {
+    /// From the session's database to another.
+    fn across(self, context: &mut CommandContext, from: &Bytes, to: &Bytes, database: u8) -> Result<Step, Reply> {
+        let (from, to) = (Target::named(context, from)?, Target::in_database(context, database, to)?);
+        if from.key() == to.key() {
+            return Err(Reply::error("ERR source and destination objects are the same"));
+        }
+        Ok(self.begin(from, to))
+    }
+
+    fn onto_itself(self, key: Target) -> Step {
+        key.get_string(move |object, now_ms| {
+            Ok(Step::Reply(match object.shown(now_ms) {
+                None => self.answers.missing,
+                Some(_) if self.replaces => self.answers.done,
+                Some(_) => Reply::Integer(0),
+            }))
+        })
+    }
+
+    /// Reads both keys, and decides.
+    fn begin(self, from: Target, to: Target) -> Step {
+        let reads = smallvec![from.clone().operation(Act::Get), to.clone().operation(Act::GetString)];
+        let then = move |outcomes: Outcomes, now_ms| {
+            let objects: Result<Vec<Object>, Reply> = outcomes.into_iter().map(got).collect();
+            or_reply(objects.and_then(|mut objects| {
+                let (Some(new), Some(old)) = (objects.pop(), objects.pop()) else { return Err(failure::out_of_step()) };
+                let Some(carried) = Carried::of(&old, now_ms) else { return Err(self.answers.missing) };
+                if !self.replaces && new.shown(now_ms).is_some() {
+                    return Err(Reply::Integer(0));
+                }
+                let way =
+                    Way { from, to, moves: self.moves, replaces: self.replaces, done: self.answers.done, pass: 1 };
+                let removal = way.removal(old, now_ms);
+                Ok(way.carry(carried, removal, Basis::seen_string(new, now_ms)))
+            }))
+        };
+        Step::Ask(reads, Then::With(Box::new(then)))
+    }
+}
+
+/// What is to be carried.
+enum Carried {
+    /// Values, each with its expiry: the oldest, and the others in the order of their dots.
+    Strings { oldest: (Bytes, Option<u64>), others: Vec<(Bytes, Option<u64>)> },
+    /// A collection, and its expiry.
+    Collection(Collection, Option<u64>),
+}
+
+impl Carried {
+    /// What a key holds; `None`: no live value.
+    fn of(object: &Object, now_ms: u64) -> Option<Carried> {
+        if let Some(kind) = object.shown(now_ms)?.kind() {
+            let members = object.all_members(kind, now_ms);
+            return Some(Carried::Collection(Collection { kind, members }, object.expiry(now_ms)));
+        }
+        let mut values = object.shown_siblings(now_ms).map(|(sibling, value)| (value, sibling.expiry.1));
+        Some(Carried::Strings { oldest: values.next()?, others: values.collect() })
+    }
+}
+
+/// A transfer under way.
+struct Way {
+    from: Target,
+    to: Target,
+    moves: bool,
+    replaces: bool,
+    done: Reply,
+    pass: u8,
+}
+
+impl Way {
+    /// What deletes the old key if it is as it was read; `None` if it is to stay.
+    fn removal(&self, old: Object, now_ms: u64) -> Option<Act> {
+        self.moves.then(|| {
+            if is_broken(Mutation::RenameDeletesUnread) {
+                return put(None, None, Basis::Local);
+            }
+            // A digest will do for all members, unless the home that decides has missed one: then it has to be told them.
+            if self.pass == 1 && old.has_members() && old.encoded_bytes() >= LONG_BYTES {
+                let seen = Some(WatchVersion::of_live(self.from.key(), &old, now_ms));
+                return Act::Edit(Box::new(Edit {
+                    work: Work::deletion(),
+                    seen,
+                    is_exclusive: true,
+                    is_atomic: false,
+                }));
+            }
+            put(None, None, Basis::seen(old))
+        })
+    }
+
+    /// Writes the oldest value in place of what `basis` names, then the others beside it.
+    fn carry(self, carried: Carried, removal: Option<Act>, basis: Basis) -> Step {
+        let (oldest, others) = match carried {
+            Carried::Strings { oldest, others } => (oldest, others),
+            Carried::Collection(collection, expiry) => return self.carry_whole(collection, expiry, removal),
+        };
+        let (value, expiry) = oldest;
+        let first = self.to.clone().operation(put(Some(value), expiry, basis));
+        let beside = |(value, expiry)| self.to.clone().operation(put(Some(value), expiry, Basis::Nothing));
+        let others: Operations = others.into_iter().map(beside).collect();
+        let then = move |mut outcomes: Outcomes, _| match outcomes.pop() {
+            Some(Outcome::Written(context)) if others.is_empty() => self.clear(removal, context),
+            Some(Outcome::Written(context)) => self.carry_others(others, removal, context),
+            Some(Outcome::Failed(failure)) => Step::Reply(self.not_carried(failure::reply(failure))),
+            _ => Step::Reply(failure::out_of_step()),
+        };
+        Step::Ask(smallvec![first], Then::With(Box::new(then)))
+    }
+
+    /// Puts a collection in the place of what the new key holds.
+    fn carry_whole(self, collection: Collection, expiry: Option<u64>, removal: Option<Act>) -> Step {
+        let if_absent = !self.replaces && self.pass == 1;
+        let whole = self.to.clone().operation(put_held(Held::Collection(collection), expiry, if_absent));
+        let then = move |mut outcomes: Outcomes, _| match outcomes.pop() {
+            Some(Outcome::Edited(edited)) => self.clear(removal, edited.context),
+            Some(Outcome::Failed(failure)) => Step::Reply(self.not_carried(failure::reply(failure))),
+            _ => Step::Reply(failure::out_of_step()),
+        };
+        Step::Ask(smallvec![whole], Then::With(Box::new(then)))
+    }
+
+    fn carry_others(self, others: Operations, removal: Option<Act>, mut written: Context) -> Step {
+        let then = move |outcomes: Outcomes, _| {
+            for outcome in &outcomes {
+                if let Outcome::Written(context) = outcome {
+                    written.join(context);
+                }
+            }
+            match acknowledged(outcomes) {
+                Ok(_) => self.clear(removal, written),
+                Err(reply) => {
+                    Step::Reply(half_done("the new key has not all values of the old one, which is as it was", reply))
+                }
+            }
+        };
+        Step::Ask(others, Then::With(Box::new(then)))
+    }
+
+    /// What is answered when nothing of this pass was carried.
+    fn not_carried(&self, reply: Reply) -> Reply {
+        match &reply {
+            _ if self.pass > 1 => half_done("the new key was written, the old one has changed since and stays", reply),
+            Reply::Error(line) if failure::is_in_doubt(line) => {
+                half_done("the new key may have been written, the old one is as it was", reply)
+            }
+            _ => reply,
+        }
+    }
+
+    /// Deletes the old key, if it is as it was read. `written`: what the writes to the new key have seen.
+    fn clear(self, removal: Option<Act>, written: Context) -> Step {
+        let Some(removal) = removal else { return Step::Reply(self.done) };
+        let delete = self.from.clone().operation(removal);
+        let then = move |mut outcomes: Outcomes, _| match outcomes.pop() {
+            Some(Outcome::Written(_) | Outcome::Edited(_)) => Step::Reply(self.done),
+            Some(Outcome::Raced) => self.again(written),
+            Some(Outcome::Failed(failure)) => Step::Reply(half_done(
+                "the new key was written, the old one may still be there",
+                failure::reply(failure),
+            )),
+            _ => Step::Reply(failure::out_of_step()),
+        };
+        Step::Ask(smallvec![delete], Then::Committed(Box::new(then)))
+    }
+
+    /// The old key has changed since it was read: carries it over again, in place of what was carried before.
+    fn again(mut self, written: Context) -> Step {
+        if self.pass >= PASSES_MAX {
+            let changed = Reply::error("it changed too often while this command ran");
+            return Step::Reply(half_done("the new key was written, the old one is still there", changed));
+        }
+        self.pass += 1;
+        let read = self.from.clone().operation(Act::Get);
+        let then = move |outcomes: Outcomes, now_ms| match got_one(outcomes) {
+            Ok(old) => match Carried::of(&old, now_ms) {
+                Some(carried) => {
+                    let removal = self.removal(old, now_ms);
+                    self.carry(carried, removal, Basis::given(written))
+                }
+                // Somebody else has deleted it: it is where it should be.
+                None => Step::Reply(self.done),
+            },
+            Err(reply) => Step::Reply(half_done("the new key was written, the old one may still be there", reply)),
+        };
+        Step::Ask(smallvec![read], Then::Committed(Box::new(then)))
+    }
+}
+
+fn half_done(known: &str, reply: Reply) -> Reply {
+    match reply {
+        Reply::Error(line) => failure::of_half_done(known, &line),
+        other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,230 @@
+//! SCAN, KEYS, RANDOMKEY, DBSIZE.
+//!
+//! # Contract
+//! - They cover what [`cover`] says, the whole cluster on `port`, through whichever node; and read at R as GET does (the
+//!   session's, or the database's).
+//! - A cursor is a number that says from which token to go on ([`crate::dynamo::scan::cursor`]), the same on every node: one SCAN can go on at
+//!   another node. It stays below 2^53, where languages whose numbers are doubles keep it exactly.
+//! - On the cluster view SCAN covers more while a node's return is recent ([`crate::command::cluster::returned_slots`]); the others are exact.
+//! - SCAN is bounded: it ends after COUNT live keys or so, after ten times as many keys of any kind, or after [`STEPS_MAX`]
+//!   steps; it may have found nothing by then. What it had found when a step failed it answers; the next call says why.
+//! - KEYS answers everything at once, as Redis does, and holds it in memory until then; beyond what a request may use it fails with `OOM`.
+
+use super::keys::type_name;
+use crate::command::arguments::is;
+use crate::command::arguments::scan::{Options, read_cursor};
+use crate::command::step::Step;
+use crate::command::{CommandContext, done, failure};
+use crate::coordinator::Coordinator;
+use crate::coordinator::request::acks::AckLog;
+use crate::coordinator::scan::Scan;
+use crate::domain::key::StorageKey;
+use crate::dynamo::message::operation::{Act, Failure, Operation, Outcome};
+use crate::dynamo::scan::cursor::{Cursor, Next};
+use crate::dynamo::scan::slot_ranges::SlotRanges;
+use crate::resp::reply::Reply;
+use crate::session::PortKind;
+use crate::util::glob;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::sync::Arc;
+
+/// One SCAN looks at so many keys at least, if there are so many that are dead.
+const LOOKED_MIN: usize = 1_000;
+
+/// Doubling its width, a walk through nothing takes 15 steps for the most partitions there may be.
+const STEPS_MAX: usize = 16;
+
+/// So many keys are asked for their types at a time.
+const LOOKS_AT_ONCE: usize = 1_000;
+
+/// Bytes of names after which a SCAN ends.
+const REPLY_BYTES: usize = 8 << 20;
+
+/// The slots that a connection's commands about all keys cover.
+pub fn cover(context: &CommandContext) -> SlotRanges {
+    match context.session.port_kind {
+        PortKind::Plain => SlotRanges::all(),
+        PortKind::ClusterView => context.server.cluster_map().own().clone(),
+    }
+}
+
+/// As [`cover`]; on the cluster view moreover what was handed back while this SCAN may have been under way: whoever began it
+/// does not ask the node that came back. Those keys may be told twice.
+fn cover_of_scan(context: &CommandContext) -> SlotRanges {
+    let cover = cover(context);
+    match context.session.port_kind {
+        PortKind::Plain => cover,
+        PortKind::ClusterView => {
+            let cluster_map = context.server.cluster_map();
+            let since =
+                cluster_map.returned_slots().since_or_recent(context.session.cluster_session.since, context.now_ms);
+            SlotRanges::of(cover.runs().iter().copied().chain(since))
+        }
+    }
+}
+
+/// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
+pub fn scan(context: &mut CommandContext, words: &[Bytes]) -> Step {
+    let Some(from) = read_cursor(&words[1]).map(Cursor::read) else {
+        return done(Reply::error("ERR invalid cursor"));
+    };
+    let options = match Options::read(&words[2..]) {
+        Ok(options) => options,
+        Err(reply) => return done(reply),
+    };
+    let types = ["string", "hash", "set", "zset", "list"];
+    if options.kind.as_ref().is_some_and(|kind| !types.iter().any(|name| is(kind, name))) {
+        return done(told(0, Vec::new()));
+    }
+    let of_type = options.kind.clone().map(|kind| OfType {
+        coordinator: context.server.coordinator.clone(),
+        database: context.session.stored(),
+        r: context.session.r,
+        kind,
+    });
+    let session = &context.session;
+    let walk =
+        Scan::new(&context.server.coordinator, session.stored(), session.r, cover_of_scan(context), from.start());
+    Step::Wait(Box::pin(async move {
+        let (cursor, keys) = match go_on(walk, from, &options).await {
+            Ok(found) => found,
+            Err(failed) => return failure::reply_to_read(failed),
+        };
+        let keys = match of_type {
+            Some(of_type) => of_type.among(keys).await,
+            None => Ok(keys),
+        };
+        answer(keys, |keys| told(cursor, keys))
+    }))
+}
+
+/// Keys of one type.
+struct OfType {
+    coordinator: Arc<Coordinator>,
+    database: u8,
+    r: Option<u8>,
+    kind: Bytes,
+}
+
+impl OfType {
+    /// Those that are of the type, which is looked up: no list of keys says it.
+    async fn among(&self, keys: Vec<Reply>) -> Result<Vec<Reply>, Failure> {
+        let mut found = Vec::new();
+        let mut rest = keys.into_iter().peekable();
+        while rest.peek().is_some() {
+            let some: Vec<Reply> = rest.by_ref().take(LOOKS_AT_ONCE).collect();
+            let look = |key: &Reply| match key {
+                Reply::Bulk(key) => {
+                    Some(Operation { key: StorageKey::any(self.database, key), act: Act::Probe, r: self.r, w: None })
+                }
+                _ => None,
+            };
+            let outcomes = self.coordinator.run(some.iter().filter_map(look).collect(), &AckLog::default()).await;
+            let now_ms = self.coordinator.now_ms();
+            for (key, outcome) in some.into_iter().zip(outcomes) {
+                match outcome {
+                    Outcome::Looked(head) if is(&self.kind, type_name(&head, now_ms)) => found.push(key),
+                    Outcome::Looked(_) => {}
+                    Outcome::Failed(failure) => return Err(failure),
+                    _ => return Err(Failure::ForwardLost),
+                }
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// Walks on from a cursor until there is enough to tell: where to go on, and the keys.
+async fn go_on(mut walk: Scan, from: Cursor, options: &Options) -> Result<(u64, Vec<Reply>), Failure> {
+    let looked_max = options.count.saturating_mul(10).max(LOOKED_MIN);
+    let (mut keys, mut live, mut looked, mut bytes, mut step) = (Vec::new(), 0, 0, 0, 0);
+    loop {
+        step += 1;
+        let next = |walk: &Scan| walk.cursor().and_then(|token| from.next(token));
+        let before = next(&walk).filter(|_| step > 1);
+        match (walk.step(options.count.saturating_sub(live)).await, before) {
+            (Ok(found), _) => {
+                live += found.keys.len();
+                looked += found.looked;
+                for key in found.keys.iter().filter(|key| options.wants(key.user_key())) {
+                    bytes += key.user_key().len();
+                    keys.push((key.token().0, Bytes::copy_from_slice(key.user_key())));
+                }
+            }
+            (Err(_), Some(next)) => return Ok(ended_at(next, keys)),
+            (Err(failed), None) => return Err(failed),
+        }
+        let enough = live >= options.count || looked >= looked_max || bytes >= REPLY_BYTES || step >= STEPS_MAX;
+        // Keys that no cursor can part are told together.
+        if let Some(next) = next(&walk).filter(|_| enough || walk.is_over()) {
+            return Ok(ended_at(next, keys));
+        }
+    }
+}
+
+/// What is told when a SCAN is to go on there: keys with their tokens, but for those that it will tell then.
+fn ended_at(next: Next, keys: Vec<(u64, Bytes)>) -> (u64, Vec<Reply>) {
+    let is_now = |token: u64| next.token.is_none_or(|until| token < until);
+    (next.number, keys.into_iter().filter(|(token, _)| is_now(*token)).map(|(_, key)| Reply::Bulk(key)).collect())
+}
+
+fn told(cursor: u64, keys: Vec<Reply>) -> Reply {
+    Reply::Array(vec![Reply::text(cursor.to_string()), Reply::Array(keys)])
+}
+
+/// What was found, or why nothing was.
+fn answer<T>(found: Result<T, Failure>, reply: impl FnOnce(T) -> Reply) -> Reply {
+    found.map_or_else(failure::reply_to_read, reply)
+}
+
+/// `KEYS pattern`
+pub fn keys(context: &mut CommandContext, words: &[Bytes]) -> Step {
+    let (coordinator, cover) = (context.server.coordinator.clone(), cover(context));
+    let (database, r, pattern) = (context.session.stored(), context.session.r, words[1].clone());
+    let is_all = pattern == "*";
+    let meter = Arc::new(Mutex::new(context.allowance().meter()));
+    let counted = meter.clone();
+    let has_room = move |key: &[u8]| counted.lock().add(key.len() + size_of::<Bytes>() + size_of::<Reply>()).is_ok();
+    let keep = Arc::new(move |key: &[u8]| (is_all || glob::matches(&pattern, key, false)) && has_room(key));
+    Step::Wait(Box::pin(async move {
+        let keys = coordinator.keys(database, r, &cover, keep).await;
+        if let Err(refused) = meter.lock().finish() {
+            return refused.into();
+        }
+        answer(keys, |keys| Reply::Array(keys.into_iter().map(Reply::Bulk).collect()))
+    }))
+}
+
+/// `RANDOMKEY`: nil when there is none.
+pub fn randomkey(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+    let (coordinator, cover) = (context.server.coordinator.clone(), cover(context));
+    let (database, r) = (context.session.stored(), context.session.r);
+    Step::Wait(Box::pin(async move {
+        answer(coordinator.random_key(database, r, &cover).await, |key| key.map_or(Reply::Null, Reply::Bulk))
+    }))
+}
+
+/// `DBSIZE`: the keys of the session's database.
+pub fn dbsize(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+    let (coordinator, cover) = (context.server.coordinator.clone(), cover(context));
+    let (database, r) = (context.session.stored(), context.session.r);
+    Step::Wait(Box::pin(async move {
+        let count = coordinator.count(database, r, &cover).await;
+        answer(count, |count| Reply::Integer(i64::try_from(count).unwrap_or(i64::MAX)))
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_behind_the_cursor_are_left_for_the_next_call() {
+        let keys = || [3, 5, 5, 8].map(|token| (token, Bytes::from(token.to_string()))).to_vec();
+        let told = |token| ended_at(Next { number: 9, token }, keys()).1;
+        assert_eq!(told(Some(5)), [Reply::text("3")]);
+        assert_eq!(told(Some(9)).len(), 4);
+        assert_eq!(told(None).len(), 4);
+    }
+}

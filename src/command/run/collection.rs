@@ -1,0 +1,363 @@
+//! Runs the commands that are functions of what their keys hold ([`collection`](crate::command::collection)).
+//!
+//! # Contract
+//! - A command that writes and names one key travels to a home of that key, and is judged there and carried out in one step ([`judge`]); so are
+//!   several of one pipeline that name the same key.
+//! - One that only reads gets all its keys at R. One that writes and names several does so, too, and then changes each key in one step:
+//!   first those that gain something, and only once that is acknowledged those that merely lose. So an element that moves is never nowhere.
+//! - Of a long collection among several keys only an [excerpt] is read, where that is enough.
+//! - While a node of an earlier release is in the cluster they all answer an error that names it.
+
+use crate::command::CommandContext;
+use crate::command::arguments::is;
+use crate::command::arguments::target::{Target, got, or_reply, told};
+use crate::command::collection::evaluators::{evaluator, further_keys};
+use crate::command::collection::held::places;
+use crate::command::collection::list::search::lpos_among;
+use crate::command::collection::listed::listed;
+use crate::command::collection::{Call, Evaluate, FurtherKeys};
+use crate::command::failure;
+use crate::command::step::{Outcomes, Step, Then};
+use crate::command::table::{Command, Entry, Found, Keys, find, flag, sort};
+use crate::coordinator::Coordinator;
+use crate::coordinator::request::acks::AckLog;
+use crate::coordinator::request::ration::{READS_AT_ONCE, Ration};
+use crate::domain::allowance::{Allowance, Meter};
+use crate::domain::collection::{Held, Judgement, Needs, Request, Selection};
+use crate::domain::key::StorageKey;
+use crate::domain::object::indexed::listing::Listing;
+use crate::dynamo::message::operation::{Act, Edit, Operation, Outcome, Work};
+use crate::peer::handshake::{KNOWS_EXCERPTS, KNOWS_MEMBERS};
+use crate::resp::encode::{Protocol, array_of_bulks};
+use crate::resp::reply::Reply;
+use crate::runtime::env::random_u64;
+use crate::util::codec::integer::parse_integer;
+use bytes::Bytes;
+use changing::Changing;
+use excerpt::Excerpt;
+use joining::Join;
+use many::{Many, answer, without_members};
+use smallvec::{SmallVec, smallvec};
+use std::collections::HashSet;
+use std::sync::Arc;
+use taking::Taking;
+
+mod changing;
+pub mod excerpt;
+mod joining;
+mod many;
+mod taking;
+
+/// Runs any of them.
+pub fn run(context: &mut CommandContext, words: &[Bytes]) -> Step {
+    or_reply(begin(context, words))
+}
+
+/// What a request of one key comes to, by what that key holds.
+pub fn judge(request: &Request, selection: &Selection, now_ms: u64) -> Judgement {
+    let Selection { held, beside, words } = selection;
+    let Request { resp3, seed, allowance, .. } = request;
+    let words = words.as_ref().unwrap_or(&request.words);
+    let call = Call { words, now_ms, resp3: *resp3, seed: *seed, allowance };
+    let effect = match evaluated(words) {
+        Some((entry, evaluate)) => evaluate(&call, std::slice::from_ref(held)).map(|mut effect| {
+            match &mut effect.reply {
+                Reply::Integer(length) if entry.command.tells_length => *length += *beside as i64,
+                Reply::Array(parts) if entry.command.tells_length => {
+                    parts.iter_mut().take(1).for_each(|cursor| *cursor = Reply::text(beside.to_string()));
+                }
+                _ => {}
+            }
+            effect
+        }),
+        None if excerpt::needs(words).is_some() => Err(Reply::Encoded(Excerpt::told(selection))),
+        // Another release sent it.
+        None => Err(Reply::error("ERR the node that keeps this key does not know this command; nothing was changed")),
+    };
+    let (reply, writes) = match effect {
+        Ok(effect) => (effect.reply, effect.writes),
+        Err(Reply::Error(line)) => return Judgement { told: Err(line), writes: Vec::new() },
+        Err(reply) => (reply, Vec::new()),
+    };
+    // A reply shares its values, however often it names them; encoding copies each.
+    match allowance.claim(reply.bytes()) {
+        Ok(claim) => Judgement {
+            told: Ok(claim.cover(reply.encoded(protocol(request)))),
+            writes: writes.into_iter().map(|(_, write)| write).collect(),
+        },
+        Err(refused) => Judgement { told: Err(refused.line().to_owned()), writes: Vec::new() },
+    }
+}
+
+fn protocol(request: &Request) -> Protocol {
+    if request.resp3 { Protocol::Resp3 } else { Protocol::Resp2 }
+}
+
+/// The fast path of LRANGE and LPOS: elements are encoded or compared where they lie.
+pub fn tell(request: &Request, elements: &[&[u8]]) -> Option<Bytes> {
+    if request.needs == Needs::Elements {
+        return Some(lpos_among(&request.words, elements)?.encoded(protocol(request)));
+    }
+    let [name, _, start, end] = &request.words[..] else { return None };
+    let told = match request.needs {
+        _ if !is(name, "LRANGE") => return None,
+        Needs::Ranks { .. } => 0..elements.len(),
+        _ => places(parse_integer(start)?, parse_integer(end)?, elements.len()),
+    };
+    let elements = &elements[told];
+    // Without memory the request takes the general path, which returns the error.
+    let claim =
+        request.allowance.claim(elements.iter().map(|element| element.len() + size_of::<Reply>()).sum()).ok()?;
+    Some(claim.cover(array_of_bulks(elements)))
+}
+
+/// What a request with these words has to see of its key.
+pub fn needs(words: &[Bytes]) -> Needs {
+    match find(words) {
+        Found::Command(entry) if entry.command.key_places(words).count() == 1 || moves(entry) => {
+            (entry.command.needs)(words)
+        }
+        _ => excerpt::needs(words).unwrap_or_default(),
+    }
+}
+
+/// Refuses while there are nodes of an earlier release in the cluster, and names them: they could not read what is written.
+pub fn refusal(coordinator: &Coordinator) -> Result<(), Reply> {
+    let older = coordinator.nodes_lacking(KNOWS_MEMBERS);
+    if older.is_empty() {
+        return Ok(());
+    }
+    Err(Reply::error(format!(
+        "ERR hashes, sets, sorted sets and lists need this release on every node, and an earlier one runs on {}; nothing was \
+         changed; upgrade it and try again",
+        older.join(", ")
+    )))
+}
+
+fn evaluated(words: &[Bytes]) -> Option<(&'static Entry, Evaluate)> {
+    match find(words) {
+        Found::Command(entry) => evaluator(entry).map(|evaluate| (entry, evaluate)),
+        _ => None,
+    }
+}
+
+/// A command as it travels.
+pub fn request(entry: &Entry, words: &[Bytes], needs: Needs, protocol: Protocol) -> Request {
+    Request {
+        words: words.to_vec(),
+        resp3: protocol == Protocol::Resp3,
+        seed: random_u64(),
+        makes_room: !entry.command.is(flag::DENYOOM),
+        needs,
+        reserved: 0,
+        allowance: Default::default(),
+    }
+}
+
+/// Whether a command, whatever its words, is judged and carried out where the key lies that its second word names.
+pub fn edits_one_key(entry: &Entry) -> bool {
+    let Command { keys, .. } = entry.command;
+    entry.command.is(flag::WRITE)
+        && evaluator(entry).is_some()
+        && Keys::range(keys) == (1, 1, 1)
+        && !keys.iter().flatten().any(Keys::move_about)
+}
+
+fn begin(context: &mut CommandContext, words: &[Bytes]) -> Result<Step, Reply> {
+    let (entry, evaluate) = evaluated(words).ok_or_else(failure::out_of_step)?;
+    let command = entry.command;
+    let further_keys = further_keys(entry);
+    let writes = command.is(flag::WRITE);
+    refusal(&context.server.coordinator)?;
+    let mut places = SmallVec::<[usize; 2]>::new();
+    command.key_places(words).for_each(|place| places.push(place));
+    let needs = if places.len() == 1 || moves(entry) { (command.needs)(words) } else { Needs::All };
+    let request = request(entry, words, needs, context.session.protocol);
+    match (writes, &places[..]) {
+        (true, [place]) if further_keys.is_none() || !has_pattern(words) => {
+            let work = Work::Run(vec![request]);
+            let act = if is_exclusive(entry) { Edit::exclusive_act(work) } else { Edit::act(work) };
+            let operation = context.operation(&words[*place], act)?;
+            if !context.may_wait {
+                context.session.changed = Some(operation.key.clone());
+            }
+            Ok(Step::Ask(smallvec![operation], Then::Plain(answer)))
+        }
+        // Whoever asks in one transaction how many there are now is told another number than anybody else who adds one.
+        (false, [place]) if !context.may_wait && further_keys.is_none() && has_changed(context, &words[*place]) => {
+            let operation = context.operation(&words[*place], Edit::exclusive_act(Work::Run(vec![request])))?;
+            Ok(Step::Ask(smallvec![operation], Then::Plain(answer)))
+        }
+        // An element that goes from one end of a list to the other.
+        (true, [from, to]) if matches!(&entry.name[..], "lmove" | "rpoplpush") && words[*from] == words[*to] => {
+            let operation = context.operation(&words[*from], Edit::exclusive_act(Work::Run(vec![request])))?;
+            Ok(Step::Ask(smallvec![operation], Then::Plain(answer)))
+        }
+        _ => {
+            let targets = without_repeats(entry, words, &places).map(|place| {
+                if writes {
+                    crate::command::storable(&words[*place])?;
+                }
+                Target::named(context, &words[*place])
+            });
+            let targets = targets.collect::<Result<Vec<Target>, Reply>>()?;
+            let by_excerpts = moves(entry) && context.server.coordinator.nodes_lacking(KNOWS_EXCERPTS).is_empty();
+            let (excerpt, without_members) = (by_excerpts.then_some(needs), without_members(entry));
+            let request = Request { allowance: Allowance::deferring(context.session.ration.clone()), ..request };
+            let many = Many { request, evaluate, targets, excerpt, without_members };
+            match further_keys.filter(|_| has_pattern(words)) {
+                Some(further) => {
+                    let ration = context.session.ration.clone();
+                    let others = Others { further, database: context.session.stored(), r: context.session.r, ration };
+                    let (coordinator, acks) = (context.server.coordinator.clone(), context.session.acks.clone());
+                    Ok(Step::Wait(Box::pin(async move {
+                        others.run(many, &coordinator, &acks).await.unwrap_or_else(|error| error)
+                    })))
+                }
+                None if takes(entry) => Ok(Taking::begin(many)),
+                None => match Join::of(entry, &many, &context.server.coordinator) {
+                    Some(join) => Ok(join.begin(many)),
+                    None if !writes && many.asks(&context.server.coordinator) => Ok(many.ask()),
+                    None => read_all(many, writes, context.now_ms),
+                },
+            }
+        }
+    }
+}
+
+/// The places of the keys that a command has to read. A source that is named again adds nothing to a union, an intersection or a difference of sets.
+fn without_repeats<'a>(
+    entry: &Entry,
+    words: &'a [Bytes],
+    places: &'a [usize],
+) -> impl Iterator<Item = &'a usize> + use<'a> {
+    // Destinations and the first key of a difference have a role of their own.
+    let first_source = match &entry.name[..] {
+        "sunion" | "sinter" | "sintercard" => 0,
+        "sunionstore" | "sinterstore" | "sdiff" => 1,
+        "sdiffstore" => 2,
+        _ => places.len(),
+    };
+    let (own, sources) = places.split_at(first_source.min(places.len()));
+    let mut seen = HashSet::new();
+    own.iter().chain(sources.iter().filter(move |place| seen.insert(&words[**place])))
+}
+
+/// Whether only one of several clients may be told the same: who takes a member, and who adds a field that was not there.
+pub fn is_exclusive(entry: &Entry) -> bool {
+    !entry.command.is(flag::DENYOOM) || entry.name == "hsetnx"
+}
+
+/// Whether it takes members from one of the keys that it names.
+fn takes(entry: &Entry) -> bool {
+    matches!(&entry.name[..], "lmove" | "rpoplpush" | "lmpop" | "zmpop")
+}
+
+/// Whether it may name several keys, and needs the same few members of each.
+fn moves(entry: &Entry) -> bool {
+    takes(entry) || entry.name == "smove"
+}
+
+/// Whether the EXEC being run has changed this key last.
+fn has_changed(context: &CommandContext, key: &[u8]) -> bool {
+    let changed = context.session.changed.as_ref();
+    changed.is_some_and(|changed| changed.user_key() == key && changed.database() == context.session.stored())
+}
+
+/// Whether a SORT may need keys that it does not name.
+fn has_pattern(words: &[Bytes]) -> bool {
+    sort::arguments_of("BY", words).chain(sort::arguments_of("GET", words)).next().is_some()
+}
+
+/// The keys that follow from what others hold. No round can hold them for their command, so it runs when all before it are
+/// answered, and nothing meanwhile.
+struct Others {
+    further: FurtherKeys,
+    database: u8,
+    r: Option<u8>,
+    ration: Arc<Ration>,
+}
+
+impl Others {
+    /// Reads all that the command needs, then does what it has decided on.
+    async fn run(self, many: Many, coordinator: &Arc<Coordinator>, acks: &AckLog) -> Result<Reply, Reply> {
+        let allowance = &Allowance::immediate(self.ration.clone());
+        let (mut held, mut meter) = (Vec::new(), allowance.meter());
+        let outcomes = coordinator.read_within(many.reads().into_vec(), acks, &self.ration).await;
+        read_into(&mut held, outcomes, coordinator.now_ms(), &mut meter)?;
+        let Request { words, resp3, seed, .. } = &many.request;
+        let call = |now_ms| Call { words, now_ms, resp3: *resp3, seed: *seed, allowance };
+        loop {
+            let keys = (self.further)(&call(coordinator.now_ms()), &held)?;
+            if keys.is_empty() {
+                break;
+            }
+            let read =
+                |key: &Bytes| Operation { key: StorageKey::any(self.database, key), act: Act::Get, r: self.r, w: None };
+            let _names = allowance.claim(keys.iter().map(|key| key.len() + size_of::<Bytes>()).sum())?;
+            for keys in keys.chunks(READS_AT_ONCE) {
+                let outcomes = coordinator.read_within(keys.iter().map(read).collect(), acks, &self.ration).await;
+                read_into(&mut held, outcomes, coordinator.now_ms(), &mut meter)?;
+            }
+        }
+        let effect = (many.evaluate)(&call(coordinator.now_ms()), &held)?;
+        let mut step = Changing::begin(&many.targets, effect);
+        loop {
+            step = match step {
+                Step::Reply(reply) => return Ok(reply),
+                Step::Ask(operations, then) => {
+                    let outcomes = coordinator.run_timed(operations.into_vec(), acks, &self.ration).await.0;
+                    then.run(outcomes.into(), coordinator.now_ms())
+                }
+                Step::Wait(_) | Step::Start(_) => return Err(failure::out_of_step()),
+            }
+        }
+    }
+}
+
+/// Adds what was read.
+fn read_into(held: &mut Vec<Held>, outcomes: Vec<Outcome>, now_ms: u64, meter: &mut Meter) -> Result<(), Reply> {
+    meter.add(outcomes.len() * size_of::<Held>())?;
+    for outcome in outcomes {
+        held.push(got(outcome)?.held(now_ms));
+    }
+    Ok(())
+}
+
+impl Many {
+    /// Whether it may be judged where its only key lies.
+    fn asks(&self, coordinator: &Coordinator) -> bool {
+        self.targets.iter().all(|target| match self.request.needs {
+            Needs::All => false,
+            Needs::Each => coordinator.replica().has_index(target.key()),
+            _ => coordinator.asks(target.key()),
+        })
+    }
+
+    /// Has it judged where its only key is read, if that can be done; else judges it by what was read.
+    fn ask(self) -> Step {
+        let act = || Act::Ask(Box::new(self.request.clone()));
+        let operations = self.targets.iter().map(|target| target.clone().operation(act())).collect();
+        let then = move |outcomes: Outcomes, now_ms| match &outcomes[..] {
+            [Outcome::Edited(_)] => answer(outcomes, now_ms),
+            [Outcome::Listed(listing)] => told(listed(&self.request, Listing::clone(listing))),
+            _ => told(self.evaluate(outcomes, now_ms).map(|effect| effect.reply)),
+        };
+        Step::Ask(operations, Then::Answer(Box::new(then)))
+    }
+}
+
+fn read_all(many: Many, writes: bool, now_ms: u64) -> Result<Step, Reply> {
+    let reads = many.reads();
+    if reads.is_empty() {
+        return many.evaluate(Outcomes::new(), now_ms).map(|effect| Step::Reply(effect.reply));
+    }
+    if !writes {
+        let answer = move |outcomes: Outcomes, now_ms| told(many.evaluate(outcomes, now_ms).map(|effect| effect.reply));
+        return Ok(Step::Ask(reads, Then::Answer(Box::new(answer))));
+    }
+    let then = move |outcomes: Outcomes, now_ms| {
+        or_reply(many.evaluate(outcomes, now_ms).map(|effect| Changing::begin(&many.targets, effect)))
+    };
+    Ok(Step::Ask(reads, Then::With(Box::new(then))))
+}

@@ -1,0 +1,92 @@
+//! The writes of a command that names several keys: first to those that gain something, then to those that merely lose.
+
+use crate::command::arguments::target::Target;
+use crate::command::collection::Effect;
+use crate::command::failure;
+use crate::command::step::{Operations, Outcomes, Step, Then};
+use crate::domain::collection::Write;
+use crate::dynamo::message::operation::{Act, Edit, Outcome, Work};
+use crate::resp::reply::Reply;
+
+/// How often a key is tried that was read anew meanwhile.
+const ATTEMPTS_MAX: u8 = 16;
+
+/// What is to be changed of a key.
+type Change = (Target, Vec<Write>);
+
+/// The changes key by key: of those that gain something, and of those that merely lose.
+fn sorted(targets: &[Target], writes: Vec<(usize, Write)>) -> (Vec<Change>, Vec<Change>) {
+    let mut changes: Vec<Change> = Vec::new();
+    for (place, write) in writes {
+        let Some(target) = targets.get(place) else { continue };
+        match changes.iter_mut().find(|(other, _)| other.key() == target.key()) {
+            Some((_, writes)) => writes.push(write),
+            None => changes.push((target.clone(), vec![write])),
+        }
+    }
+    changes.into_iter().partition(|(_, writes)| !writes.iter().all(Write::makes_room))
+}
+
+/// Whether members are taken away, as by SMOVE: only one client is told that it has done that.
+fn takes(writes: &[Write]) -> bool {
+    writes.iter().all(|write| matches!(write, Write::Change(..)) && write.makes_room())
+}
+
+/// A command that has begun to change its keys.
+pub(super) struct Changing {
+    /// Comes after what is written now.
+    waiting: Vec<Change>,
+    reply: Reply,
+    changed: i64,
+    attempts: u8,
+    /// Whether a key that it changes is named twice: a destination may be a source, too.
+    names_a_key_twice: bool,
+}
+
+impl Changing {
+    /// The first step of a command that has decided.
+    pub(super) fn begin(targets: &[Target], effect: Effect) -> Step {
+        let (gaining, losing) = sorted(targets, effect.writes);
+        let is_named_twice = |(own, _): &Change| targets.iter().filter(|other| other.key() == own.key()).count() > 1;
+        let names_a_key_twice = gaining.iter().any(is_named_twice);
+        Changing { waiting: losing, reply: effect.reply, changed: 0, attempts: 0, names_a_key_twice }.write(gaining)
+    }
+
+    fn write(mut self, changes: Vec<Change>) -> Step {
+        let changes = if changes.is_empty() { std::mem::take(&mut self.waiting) } else { changes };
+        if changes.is_empty() {
+            return Step::Reply(self.reply);
+        }
+        let operation = |(target, writes): &Change| {
+            let work = Work::Write { writes: writes.clone(), expiry: None, if_absent: false };
+            let edit = Edit { work, seen: None, is_exclusive: takes(writes), is_atomic: self.names_a_key_twice };
+            target.clone().operation(Act::Edit(Box::new(edit)))
+        };
+        let operations: Operations = changes.iter().map(operation).collect();
+        Step::Ask(operations, Then::Committed(Box::new(move |outcomes, _| self.written(changes, outcomes))))
+    }
+
+    fn written(mut self, changes: Vec<Change>, outcomes: Outcomes) -> Step {
+        let (mut again, mut failed) = (Vec::new(), None);
+        for (change, outcome) in changes.into_iter().zip(outcomes) {
+            match outcome {
+                // Somebody else was quicker.
+                Outcome::Edited(edited) if takes(&change.1) && !edited.told.is_empty() => {
+                    self.reply = Reply::Integer(0)
+                }
+                Outcome::Edited(_) => self.changed += 1,
+                Outcome::Raced if self.attempts < ATTEMPTS_MAX => again.push(change),
+                Outcome::Failed(failure) => failed = Some(failure::reply(failure)),
+                _ => failed = Some(failure::out_of_step()),
+            }
+        }
+        match failed {
+            Some(Reply::Error(line)) if self.changed > 0 => Step::Reply(failure::of_another_key(self.changed, &line)),
+            Some(reply) => Step::Reply(reply),
+            None => {
+                self.attempts += u8::from(!again.is_empty());
+                self.write(again)
+            }
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Excerpts of long collections: the few members that a command of several keys has to see, read where each key lies.
+//!
+//! A request for one has an empty first word, which is the name of no command; then the [`Needs`], and the names that these refer to. It is told an
+//! [`Excerpt`]. Both are in postcard's format.
+
+use crate::command::arguments::target::{Target, got};
+use crate::command::failure;
+use crate::coordinator::Coordinator;
+use crate::domain::collection::{Held, Member, Needs, Request, Selection};
+use crate::dynamo::message::operation::{Act, Edited, Operation, Outcome};
+use crate::peer::handshake::KNOWS_EXCERPTS;
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// Some members of a collection.
+#[derive(Serialize, Deserialize)]
+pub struct Excerpt {
+    /// Those that were asked for.
+    pub held: Held,
+    /// How many others there are.
+    pub beside: usize,
+}
+
+impl Excerpt {
+    /// What is told to who [asks](ask).
+    pub(super) fn told(selection: &Selection) -> Bytes {
+        encoded(&Excerpt { held: selection.held.clone(), beside: selection.beside })
+    }
+
+    /// What a read came to that may have been one of an excerpt.
+    pub fn of(outcome: Outcome, now_ms: u64) -> Result<Excerpt, Reply> {
+        match outcome {
+            Outcome::Edited(edited) => Excerpt::read(&edited),
+            outcome => got(outcome).map(|object| Excerpt { held: object.held(now_ms), beside: 0 }),
+        }
+    }
+
+    /// The members that it has.
+    pub fn members(&self) -> &[Member] {
+        if let Held::Collection(collection) = &self.held { &collection.members } else { &[] }
+    }
+
+    /// How many the whole has.
+    pub fn length(&self) -> usize {
+        self.members().len() + self.beside
+    }
+
+    /// Reads what was told.
+    pub fn read(edited: &Edited) -> Result<Excerpt, Reply> {
+        match edited.told.first() {
+            Some(Ok(told)) => postcard::from_bytes(told).map_err(|_| failure::out_of_step()),
+            Some(Err(line)) => Err(Reply::Error(line.clone())),
+            None => Err(failure::out_of_step()),
+        }
+    }
+}
+
+/// The read of an excerpt. Of a key that has no index it gets all.
+pub fn ask(needs: Needs, names: impl IntoIterator<Item = Bytes>) -> Act {
+    let words = [Bytes::new(), encoded(&needs)].into_iter().chain(names).collect();
+    Act::Ask(Box::new(Request {
+        words,
+        resp3: false,
+        seed: 0,
+        makes_room: false,
+        needs,
+        reserved: 0,
+        allowance: Default::default(),
+    }))
+}
+
+/// Reads a key for who is content with so many members of a long collection: the first in the order of its index, which for all but lists is by chance.
+pub fn sample(coordinator: &Coordinator, target: Target, count: usize) -> Operation {
+    let may_be_long = coordinator.asks(target.key()) && coordinator.nodes_lacking(KNOWS_EXCERPTS).is_empty();
+    target.operation(if may_be_long { ask(Needs::First(count), []) } else { Act::Get })
+}
+
+/// What a request with these words asks for; `None` if it is a command.
+pub fn needs(words: &[Bytes]) -> Option<Needs> {
+    match words {
+        [first, needs, ..] if first.is_empty() => postcard::from_bytes(needs).ok(),
+        _ => None,
+    }
+}
+
+fn encoded(what: &impl Serialize) -> Bytes {
+    postcard::to_allocvec(what).unwrap_or_default().into()
+}

@@ -1,0 +1,152 @@
+//! Commands of several keys that need little of a long collection: intersections and differences (a semi-join), and ZRANGESTORE.
+//!
+//! # Contract
+//! - The first round gets all of each short collection, and of each long one its length, or the range that is asked for. Where none is long that is all.
+//! - Then one key is read whole, the *driver*: the smallest of an intersection, the first of a difference. Of the others only members with its names are.
+//! - A destination is never read whole: it only matters whether it holds anything.
+
+use super::changing::Changing;
+use super::excerpt::{self, Excerpt};
+use super::many::Many;
+use crate::command::arguments::target::or_reply;
+use crate::command::collection::needs;
+use crate::command::step::{Outcomes, Step, Then};
+use crate::command::table::{Entry, flag};
+use crate::coordinator::Coordinator;
+use crate::domain::collection::{Held, Needs};
+use crate::dynamo::message::operation::Act;
+use crate::peer::handshake::KNOWS_SPANS;
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+
+/// Where more names would have to be sent, a collection is read whole.
+const NAMES_MAX: usize = 1 << 16;
+
+/// How the keys of a command bear on each other.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Join {
+    kind: JoinKind,
+    /// The place of the first key that is no destination.
+    first: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum JoinKind {
+    Intersection,
+    Difference,
+    /// So much of the only source.
+    Range(Needs),
+}
+
+/// A command that is reading its keys.
+struct Joining {
+    many: Many,
+    join: Join,
+    /// What is known of each key.
+    read: Vec<Excerpt>,
+}
+
+impl Join {
+    /// `None` if the command needs all of its keys, or none of them can be long.
+    pub(super) fn of(entry: &Entry, many: &Many, coordinator: &Coordinator) -> Option<Join> {
+        let kind = match &entry.name[..] {
+            "sinter" | "sinterstore" | "sintercard" | "zinter" | "zinterstore" | "zintercard" => JoinKind::Intersection,
+            "sdiff" | "sdiffstore" | "zdiff" | "zdiffstore" => JoinKind::Difference,
+            "zrangestore" => JoinKind::Range(range(&many.request.words)?),
+            _ => return None,
+        };
+        let first = usize::from(entry.command.is(flag::WRITE));
+        let may_be_long = many.targets.get(first..)?.iter().any(|target| coordinator.asks(target.key()));
+        (may_be_long && coordinator.nodes_lacking(KNOWS_SPANS).is_empty()).then_some(Join { kind, first })
+    }
+
+    /// The first round.
+    pub(super) fn begin(self, many: Many) -> Step {
+        let act = |place: usize| match self.kind {
+            JoinKind::Range(needs) if place == self.first => excerpt::ask(needs, many.request.words[3..5].to_vec()),
+            _ => excerpt::ask(Needs::Number, []),
+        };
+        let reads = (0..many.targets.len()).map(|place| (place, act(place))).collect();
+        let read = many.targets.iter().map(|_| Excerpt { held: Held::Nothing, beside: 0 }).collect();
+        Joining { many, join: self, read }.read(reads, Joining::read_driver)
+    }
+}
+
+/// What ZRANGESTORE has to see of its source.
+fn range(words: &[Bytes]) -> Option<Needs> {
+    let zrange = [&[Bytes::from_static(b"ZRANGE")], words.get(2..)?].concat();
+    Some(needs::span(&zrange)).filter(|needs| *needs != Needs::Number)
+}
+
+impl Joining {
+    /// Reads some of the keys, and goes on.
+    fn read(mut self, reads: Vec<(usize, Act)>, next: fn(Joining, u64) -> Result<Step, Reply>) -> Step {
+        let (places, acts): (Vec<usize>, Vec<Act>) = reads.into_iter().unzip();
+        let operations = places.iter().zip(acts).map(|(place, act)| self.many.targets[*place].clone().operation(act));
+        let operations = operations.collect();
+        let then = move |outcomes: Outcomes, now_ms| {
+            for (place, outcome) in places.into_iter().zip(outcomes) {
+                match Excerpt::of(outcome, now_ms) {
+                    Ok(excerpt) => self.read[place] = excerpt,
+                    Err(reply) => return Step::Reply(reply),
+                }
+            }
+            or_reply(next(self, now_ms))
+        };
+        Step::Ask(operations, Then::With(Box::new(then)))
+    }
+
+    fn sources(&self) -> std::ops::Range<usize> {
+        self.join.first..self.read.len()
+    }
+
+    fn read_driver(mut self, now_ms: u64) -> Result<Step, Reply> {
+        let first = self.join.first;
+        let driver = match self.join.kind {
+            JoinKind::Intersection => self.sources().min_by_key(|place| self.read[*place].length()).unwrap_or(first),
+            JoinKind::Difference => first,
+            JoinKind::Range(needs) => {
+                if self.read[first].beside > 0 {
+                    self.ask_for_all(needs);
+                }
+                return self.evaluate(now_ms);
+            }
+        };
+        match self.read[driver].beside {
+            0 => self.read_others(now_ms),
+            _ => Ok(self.read(vec![(driver, Act::Get)], Joining::read_others)),
+        }
+    }
+
+    /// ZRANGESTORE was shown its range and nothing else.
+    fn ask_for_all(&mut self, needs: Needs) {
+        let words = &mut self.many.request.words;
+        match needs {
+            Needs::Ranks { .. } => words[3..5].clone_from_slice(&["0", "-1"].map(Bytes::from)),
+            _ => words.extend(["LIMIT", "0", "-1"].map(Bytes::from)),
+        }
+    }
+
+    fn read_others(self, now_ms: u64) -> Result<Step, Reply> {
+        let (unread, whole): (Vec<usize>, Vec<usize>) = self.sources().partition(|place| self.read[*place].beside > 0);
+        let driver = match self.join.kind {
+            JoinKind::Intersection => whole.into_iter().min_by_key(|place| self.read[*place].length()),
+            _ => whole.first().copied(),
+        };
+        let members = driver.map_or(&[][..], |driver| self.read[driver].members());
+        if unread.is_empty() || members.is_empty() {
+            return self.evaluate(now_ms);
+        }
+        let act = |place: usize| match members.len() <= NAMES_MAX.min(self.read[place].length() / 2) {
+            true => excerpt::ask(Needs::Named, members.iter().map(|member| member.name.clone())),
+            false => Act::Get,
+        };
+        let reads = unread.into_iter().map(|place| (place, act(place))).collect();
+        Ok(self.read(reads, Joining::evaluate))
+    }
+
+    fn evaluate(self, now_ms: u64) -> Result<Step, Reply> {
+        let held: Vec<Held> = self.read.into_iter().map(|excerpt| excerpt.held).collect();
+        Ok(Changing::begin(&self.many.targets, self.many.evaluate_held(&held, now_ms)?))
+    }
+}

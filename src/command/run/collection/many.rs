@@ -1,0 +1,69 @@
+//! A command that looks at all its keys before it does anything, and what a request that was judged elsewhere is told.
+
+use super::excerpt::{self, Excerpt};
+use crate::command::arguments::target::Target;
+use crate::command::collection::{Call, Effect, Evaluate};
+use crate::command::failure;
+use crate::command::step::{Operations, Outcomes};
+use crate::command::table::Entry;
+use crate::domain::collection::{Held, Needs, Request};
+use crate::dynamo::message::operation::{Act, Outcome};
+use crate::resp::reply::Reply;
+use std::ops::Range;
+
+/// A command that looks at all its keys before it does anything.
+pub(super) struct Many {
+    pub(super) request: Request,
+    pub(super) evaluate: Evaluate,
+    pub(super) targets: Vec<Target>,
+    /// What it has to see of each key, if an excerpt will do.
+    pub(super) excerpt: Option<Needs>,
+    /// The places of the keys whose members it has no use for: [`without_members`].
+    pub(super) without_members: Range<usize>,
+}
+
+impl Many {
+    /// Reads its keys.
+    pub(super) fn reads(&self) -> Operations {
+        let act = || match self.excerpt {
+            Some(needs) => excerpt::ask(needs, self.request.words.last().filter(|_| needs == Needs::Named).cloned()),
+            None => Act::Get,
+        };
+        let act = |place| if self.without_members.contains(&place) { Act::GetString } else { act() };
+        self.targets.iter().enumerate().map(|(place, target)| target.clone().operation(act(place))).collect()
+    }
+
+    /// What it comes to, by what its keys hold.
+    pub(super) fn evaluate(&self, outcomes: Outcomes, now_ms: u64) -> Result<Effect, Reply> {
+        let held = outcomes.into_iter().map(|outcome| Excerpt::of(outcome, now_ms).map(|excerpt| excerpt.held));
+        self.evaluate_held(&held.collect::<Result<Vec<Held>, Reply>>()?, now_ms)
+    }
+
+    /// The same, by what was made of the reads.
+    pub(super) fn evaluate_held(&self, held: &[Held], now_ms: u64) -> Result<Effect, Reply> {
+        let Request { words, resp3, seed, allowance, .. } = &self.request;
+        (self.evaluate)(&Call { words, now_ms, resp3: *resp3, seed: *seed, allowance }, held)
+    }
+}
+
+/// The places, among a command's keys, of destinations, of which it only matters whether they hold anything, and of strings.
+pub(super) fn without_members(entry: &Entry) -> Range<usize> {
+    match &entry.name[..] {
+        "pfcount" | "pfmerge" => 0..usize::MAX,
+        "sort" | "georadius" | "georadiusbymember" => 1..usize::MAX,
+        name => 0..usize::from(name.ends_with("store")),
+    }
+}
+
+/// What became of a request of one key.
+pub(super) fn answer(mut outcomes: Outcomes, _now_ms: u64) -> Reply {
+    match outcomes.pop() {
+        Some(Outcome::Edited(mut edited)) => match edited.told.pop() {
+            Some(Ok(reply)) => Reply::Encoded(reply),
+            Some(Err(line)) => Reply::Error(line),
+            None => failure::out_of_step(),
+        },
+        Some(Outcome::Failed(failure)) => failure::reply(failure),
+        _ => failure::out_of_step(),
+    }
+}

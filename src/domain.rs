@@ -1,0 +1,12 @@
+//! The values that Dynamis stores and exchanges: keys, causal contexts, objects and the ring, with the rules for merging them.
+
+pub mod fault_injection;
+pub mod allowance;
+pub mod key;
+pub mod causality;
+pub mod policy;
+pub mod collection;
+pub mod object;
+pub mod ring;
+pub mod ring_config;
+pub mod slot_map;

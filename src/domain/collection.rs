@@ -1,0 +1,364 @@
+//! Collections (hashes, sets, sorted sets, lists) as members with names, and the changes that commands make to them.
+//!
+//! # Contract
+//! - A [`Collection`] is what a reader sees of one key at one moment: each name once, with its newest live value. Nothing here knows
+//!   of siblings, contexts or nodes.
+//! - A command never writes a collection anew to change a part of it: it says which members change ([`Change`]), so that what
+//!   others write at the same time to other members stays.
+//! - Members are in the order of their last write, those of a list in the list's order.
+
+use crate::domain::allowance::Allowance;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize, Serializer};
+
+/// What a key holds. The numbers are stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[repr(u8)]
+pub enum Kind {
+    /// Fields with values.
+    Hash = 1,
+    /// Members without values.
+    Set = 2,
+    /// Members with scores.
+    SortedSet = 3,
+    /// Elements at positions.
+    List = 4,
+}
+
+impl Kind {
+    /// The kind of that number.
+    pub fn of(number: u8) -> Option<Kind> {
+        [Kind::Hash, Kind::Set, Kind::SortedSet, Kind::List].into_iter().find(|kind| *kind as u8 == number)
+    }
+
+    /// What TYPE calls it.
+    pub fn name(self) -> &'static str {
+        match self {
+            Kind::Hash => "hash",
+            Kind::Set => "set",
+            Kind::SortedSet => "zset",
+            Kind::List => "list",
+        }
+    }
+}
+
+/// One member as a reader sees it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// Hash: the field. Set, sorted set: the member. List: the element's position, which is opaque and differs from all others.
+    pub name: Bytes,
+    /// Hash: the field's value. Set: empty. Sorted set: the score ([`score_bytes`]). List: the element.
+    pub value: Bytes,
+}
+
+/// A collection as a reader sees it. It has at least one member: an empty one is a key that is not there.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Collection {
+    /// What it is.
+    pub kind: Kind,
+    /// Its members, each name once.
+    pub members: Vec<Member>,
+}
+
+/// What a reader sees of a key of any type.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Held {
+    /// No such key.
+    #[default]
+    Nothing,
+    /// A string.
+    String(Bytes),
+    /// A collection.
+    Collection(Collection),
+}
+
+/// A change of one member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Change {
+    /// Hash, set, sorted set: the member has this value from now on. List: so has the element at this position (LSET).
+    Put(Member),
+    /// The member of this name goes.
+    Remove(Bytes),
+    /// Hash, sorted set: adds a whole number to a member that is there or not. Increments of several nodes at once all count.
+    Add(Bytes, i64),
+    /// List: a new first element.
+    PushHead(Bytes),
+    /// List: a new last element.
+    PushTail(Bytes),
+    /// List: a new element between two neighbours.
+    Insert {
+        /// The position before it; `None`: it becomes the first.
+        after: Option<Bytes>,
+        /// The position behind it; `None`: it becomes the last.
+        before: Option<Bytes>,
+        /// The element.
+        value: Bytes,
+    },
+}
+
+/// What a command does to one key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Write {
+    /// Changes members, in this order; makes the collection where there is none. What is left empty is gone.
+    Change(Kind, Vec<Change>),
+    /// Puts something else in the key's place, without an expiry; [`Held::Nothing`] deletes it. A list comes without positions: its
+    /// elements get them then, in their order.
+    Replace(Held),
+    /// Puts a string that was made from the one before in its place; the expiry stays.
+    Update(Bytes),
+}
+
+/// Which members of its key a command has to see to be judged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Needs {
+    /// All.
+    #[default]
+    All,
+    /// Those that its words name, from the third on.
+    Named,
+    /// List: so many from the head on.
+    First(usize),
+    /// List: so many before the end.
+    Last(usize),
+    /// None, but how many there are.
+    Number,
+    /// List, sorted set: those between two ranks, both included and counted from the end where they are negative. From its third word on it
+    /// names these ranks, and is judged as if there were no other members.
+    Ranks {
+        /// The first.
+        start: i64,
+        /// The last.
+        end: i64,
+        /// Whether the last member is the first.
+        is_reverse: bool,
+        /// How many words name them.
+        words: u8,
+    },
+    /// List: all but those between two indexes, as if there were no others. Its third word and fourth name these indexes.
+    Outside {
+        /// The first that is not needed.
+        start: i64,
+        /// The last that is not.
+        end: i64,
+    },
+    /// Sorted set: so many with the least scores.
+    Least(usize),
+    /// Sorted set: so many with the greatest scores.
+    Greatest(usize),
+    /// Sorted set: some of those between two ends. It is judged as if there were no others, and it had not asked to skip any.
+    Span {
+        /// The ends.
+        ends: Ends,
+        /// Whether the greatest are the first.
+        is_reverse: bool,
+        /// So many of the first are left out.
+        skipped: usize,
+        /// So many are wanted.
+        count: usize,
+    },
+    /// Sorted set: none, but how many lie between two ends.
+    Between(Ends),
+    /// Sorted set: the member that its third word names, and how many come before it, or behind it.
+    Place {
+        /// Whether those behind it count.
+        is_reverse: bool,
+    },
+    /// So many drawn by chance.
+    Drawn(usize),
+    /// About so many from a place on, in an order that is the same on every node; and the place of the next one, or 0.
+    Page {
+        /// The place.
+        from: u64,
+        /// How many.
+        count: usize,
+    },
+    /// All, to be told one after the other.
+    Each,
+    /// Those named in the pairs that its words end with, from the third on.
+    Paired {
+        /// Whether the name is the second one of each pair.
+        is_second: bool,
+    },
+    /// List: so many elements that are equal to its last word; counted from the end where this is negative, all where it is 0.
+    Equal(i64),
+    /// List: the first element that is equal to its fourth word, and those on both sides of it.
+    Pivot,
+    /// List: all elements, for who only compares them, and tells what it has found.
+    Elements,
+    /// So many, each drawn from all. It is judged as if its third word asked for just these.
+    Repeated(usize),
+    /// None, but the version that WATCH remembers.
+    Version,
+    /// None, but an object with all siblings of the member that its third word names.
+    Siblings,
+    /// Sorted set: those that its words name, any other one, and those whose scores lie in the ranges that follow from these.
+    #[serde(skip)]
+    Ranges(FindRanges),
+}
+
+/// The ends of a range of a sorted set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Ends {
+    /// From one score to below another, by [`score_order`].
+    Scores(u64, u64),
+    /// The names that the third word and the fourth are, as in `ZRANGEBYLEX`.
+    Names,
+}
+
+/// Finds ranges of scores by a request's words and the members that they name.
+#[derive(Clone, Copy, Debug)]
+pub struct FindRanges(pub fn(&[Bytes], &[Member]) -> Vec<ScoreRange>);
+
+/// From one score to below another, by [`score_order`].
+pub type ScoreRange = (u64, u64);
+
+impl PartialEq for FindRanges {
+    fn eq(&self, other: &FindRanges) -> bool {
+        std::ptr::fn_addr_eq(self.0, other.0)
+    }
+}
+
+impl Eq for FindRanges {}
+
+impl Needs {
+    /// What a node of an earlier release is told, which knows the first five.
+    fn told<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Needs::All | Needs::Named | Needs::First(_) | Needs::Last(_) | Needs::Number => self.serialize(serializer),
+            _ => Needs::All.serialize(serializer),
+        }
+    }
+}
+
+/// A command of one key, as it travels to where the key is kept: there it is judged by what lies there, and carried out, in one step.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Request {
+    /// The request's words, the command's name first. Slices of a read buffer: copy what is to be kept.
+    pub words: Vec<Bytes>,
+    /// Whether the client speaks RESP3.
+    pub resp3: bool,
+    /// Chance, for commands that draw.
+    pub seed: u64,
+    /// Whether it may be taken where there is no room for more.
+    pub makes_room: bool,
+    /// What it has to see. Whoever gets it from another node asks [`Judge::needs`] anew.
+    #[serde(serialize_with = "Needs::told")]
+    pub needs: Needs,
+    /// Always 0: nodes of earlier releases read a number here.
+    pub reserved: usize,
+    /// Where it claims memory. The node that evaluates it sets this.
+    #[serde(skip)]
+    pub allowance: Allowance,
+}
+
+impl Request {
+    /// The names of the members that it has to see; `None` if it does not go by names.
+    pub fn names(&self) -> Option<impl ExactSizeIterator<Item = &Bytes> + Clone> {
+        let (skipped, step) = match self.needs {
+            Needs::Named => (0, 1),
+            Needs::Paired { is_second } => (usize::from(!is_second), 2),
+            _ => return None,
+        };
+        Some(self.words.get(2..)?.iter().rev().skip(skipped).step_by(step))
+    }
+}
+
+/// What a request is shown of its key: at least what it [needs](Needs).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Selection {
+    /// What the key holds, perhaps without some members.
+    pub held: Held,
+    /// How many of those count for it. For a [page](Needs::Page) where the next one begins.
+    pub beside: usize,
+    /// The words that ask for the same among the members that are shown, if those are not its own.
+    pub words: Option<Vec<Bytes>>,
+}
+
+impl From<Held> for Selection {
+    fn from(held: Held) -> Selection {
+        Selection { held, beside: 0, words: None }
+    }
+}
+
+/// What a request of one key comes to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Judgement {
+    /// What the client is told.
+    pub told: Told,
+    /// What changes, in this order.
+    pub writes: Vec<Write>,
+}
+
+/// What a client is told: a reply in its own protocol, or the line of an error.
+pub type Told = Result<Bytes, String>;
+
+/// Who knows the commands.
+#[derive(Clone, Copy, Debug)]
+pub struct Judge {
+    /// Judges a request by what its key holds at a time, in Unix milliseconds.
+    pub judge: fn(&Request, &Selection, u64) -> Judgement,
+    /// The reply to a request that needs these elements of a list, if all it does is tell them, or of them.
+    pub tell: fn(&Request, &[&[u8]]) -> Option<Bytes>,
+    /// What a request with these words has to see.
+    pub needs: fn(&[Bytes]) -> Needs,
+}
+
+impl Write {
+    /// How many bytes it may add, about.
+    pub fn bytes(&self) -> usize {
+        let member = |member: &Member| member.name.len() + member.value.len();
+        match self {
+            Write::Change(_, changes) => changes
+                .iter()
+                .map(|change| match change {
+                    Change::Put(put) => member(put),
+                    Change::Remove(_) => 0,
+                    Change::Add(name, _) => name.len(),
+                    Change::PushHead(value) | Change::PushTail(value) => value.len(),
+                    Change::Insert { value, after, .. } => value.len() + after.as_ref().map_or(0, Bytes::len),
+                })
+                .map(|bytes| bytes + MEMBER_BYTES)
+                .sum(),
+            Write::Replace(Held::Collection(collection)) => {
+                collection.members.iter().map(|own| member(own) + MEMBER_BYTES).sum()
+            }
+            Write::Replace(Held::String(value)) | Write::Update(value) => value.len(),
+            Write::Replace(Held::Nothing) => 0,
+        }
+    }
+
+    /// Whether it only removes.
+    pub fn makes_room(&self) -> bool {
+        match self {
+            Write::Change(_, changes) => changes.iter().all(|change| matches!(change, Change::Remove(_))),
+            Write::Replace(held) => *held == Held::Nothing,
+            Write::Update(_) => false,
+        }
+    }
+}
+
+/// What a member takes beside its name and value, at most.
+pub const MEMBER_BYTES: usize = 64;
+
+/// A score as it is kept: the bits of an IEEE 754 double, big-endian.
+pub fn score_bytes(score: f64) -> Bytes {
+    Bytes::copy_from_slice(&score.to_be_bytes())
+}
+
+/// The score in a member's value; `None` if it is none.
+pub fn score(value: &[u8]) -> Option<f64> {
+    value.try_into().map(f64::from_be_bytes).ok()
+}
+
+/// A number that rises with the score; 0 and −0 are one.
+pub fn score_order(score: f64) -> u64 {
+    let bits = (score + 0.0).to_bits();
+    if bits >> 63 == 0 { bits | 1 << 63 } else { !bits }
+}
+
+impl Collection {
+    /// The value of a member; `None` if there is no such member.
+    pub fn value(&self, name: &[u8]) -> Option<&Bytes> {
+        self.members.iter().find(|member| member.name == name).map(|member| &member.value)
+    }
+}

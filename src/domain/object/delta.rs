@@ -1,0 +1,255 @@
+//! Delta records: changes of a long collection, kept behind its record so that this need not be written anew for each.
+//!
+//! # Contract
+//! - A record and the blocks of deltas behind it say together what the record would say, had it been written anew ([`replay`]).
+//! - Each block names what is before it by a hash. One that was written behind something else does not count, nor does any after it.
+//!
+//! ```text
+//! 0     format version: 7; 3 has the dots alone of what is gone, and lies behind no root record
+//! 1..9  xxh3_64 of the record or the block before, u64
+//! 9..   deltas until the end, each:
+//!         u64   the epoch of this node's actor for the key
+//!         list  siblings that are gone: HLC u64, node tag u64, epoch u64; then u8 1 and a piece, its name; or u8 0: a tombstone
+//!         piece an object: context and lifetime as they are from now on, and the siblings that were written
+//! end   CRC32 of all before (`codec::seal`)
+//! ```
+//!
+//! A sibling that is gone and written again was added to.
+//!
+//! To other replicas changes travel alone ([`encode_changes`]):
+//!
+//! ```text
+//!       what they were made to (`Summary`)
+//!       until the end, each: the list and the piece, as above
+//! ```
+
+use super::record::Record;
+use super::summary::Summary;
+use super::value::Held;
+use super::{Object, Sibling};
+use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
+use crate::util::codec::{self, Damaged, Reader, put_bytes, put_count, put_flag, put_u8, put_u64};
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
+const VERSION: u8 = 7;
+const VERSION_WITHOUT_NAMES: u8 = 3;
+const HEADER_BYTES: usize = 9;
+const DOT_BYTES: usize = 24;
+
+/// Room for the summary of what three actors have written.
+const SUMMARY_BYTES: usize = 128;
+
+/// Where more than this part of the siblings has changed, the whole object is not much longer.
+const CHANGED_PART_MIN: usize = 4;
+
+/// One change of a long collection.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Delta {
+    /// The epoch of this node's actor for the key; zero: it has none.
+    pub actor_epoch: Hlc,
+    /// The siblings that are gone.
+    pub removed: Vec<Removed>,
+    /// Context and lifetime as they are from now on, and the siblings that were written.
+    pub written: Object<Held>,
+}
+
+/// A sibling that is gone.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Removed {
+    /// Which one.
+    pub dot: Dot,
+    /// The name it had; `None`: it was a tombstone, or lay in a block without names.
+    pub name: Option<Bytes>,
+}
+
+impl Removed {
+    /// What is said of a sibling that goes.
+    pub fn of<V>(sibling: &Sibling<V>) -> Removed {
+        Removed { dot: sibling.dot, name: sibling.name.as_ref().map(|name| name.name.clone()) }
+    }
+}
+
+fn put_dot(out: &mut Vec<u8>, Dot { hlc, actor }: &Dot) {
+    [hlc.0, actor.node.0, actor.actor_epoch.0].into_iter().for_each(|word| put_u64(out, word));
+}
+
+fn read_dot(reader: &mut Reader<'_>) -> Result<Dot, Damaged> {
+    let (hlc, node, actor_epoch) = (reader.u64()?, reader.u64()?, reader.u64()?);
+    Ok(Dot { hlc: Hlc(hlc), actor: Actor { node: NodeTag(node), actor_epoch: Hlc(actor_epoch) } })
+}
+
+fn read_removed(reader: &mut Reader<'_>, has_names: bool) -> Result<Vec<Removed>, Damaged> {
+    let removed = (0..reader.count(DOT_BYTES)?).map(|_| {
+        let dot = read_dot(reader)?;
+        let name = if has_names && reader.flag()? { Some(reader.shared()?) } else { None };
+        Ok(Removed { dot, name })
+    });
+    removed.collect()
+}
+
+/// Changes of one key as other replicas get them, with a summary of what they were made to.
+pub fn encode_changes(before: &Summary, changes: &[Delta]) -> Bytes {
+    let bytes = |delta: &Delta| delta.written.encoded_bytes() + 2 * DOT_BYTES * delta.removed.len();
+    let mut out = Vec::with_capacity(changes.iter().map(bytes).sum::<usize>() + SUMMARY_BYTES);
+    before.encode(&mut out);
+    changes.iter().for_each(|delta| delta.encode(&mut out));
+    Bytes::from(out)
+}
+
+/// Reads what [`encode_changes`] has made.
+pub fn read_changes(bytes: &Bytes) -> Result<(Summary, Vec<Delta>), Damaged> {
+    let mut reader = Reader::over(bytes);
+    let before = Summary::read(&mut reader)?;
+    let mut changes = Vec::new();
+    while reader.remaining() > 0 {
+        let removed = read_removed(&mut reader, true)?;
+        let written = Object::<Bytes>::decode(&reader.shared()?)?.into_held();
+        changes.push(Delta { actor_epoch: Hlc::default(), removed, written });
+    }
+    Ok((before, changes))
+}
+
+impl Delta {
+    /// What has become of a collection; `None` if that is more than a change of some members: then it travels whole.
+    pub fn between(before: &Object<Held>, after: &Object<Held>) -> Option<Delta> {
+        let is_anew = before.lifetime != after.lifetime || before.deadlines().newest() != after.deadlines().newest();
+        if is_anew || !after.has_members() {
+            return None;
+        }
+        fn others<'a>(all: &'a Object<Held>, known: &'a Object<Held>) -> impl Iterator<Item = &'a Sibling<Held>> {
+            let mut known = known.siblings.iter().peekable();
+            all.siblings.iter().filter(move |sibling| {
+                while known.next_if(|other| other.dot < sibling.dot).is_some() {}
+                known.peek() != Some(sibling)
+            })
+        }
+        let removed: Vec<Removed> = others(before, after).map(Removed::of).collect();
+        let siblings: Vec<Sibling<Held>> = others(after, before).cloned().collect();
+        if (removed.len() + siblings.len()) * CHANGED_PART_MIN > after.siblings.len() {
+            return None;
+        }
+        let written = Object { context: after.context.clone(), siblings, lifetime: after.lifetime };
+        Some(Delta { actor_epoch: Hlc::default(), removed, written })
+    }
+
+    /// Appends all but the epoch.
+    fn encode(&self, out: &mut Vec<u8>) {
+        put_count(out, self.removed.len());
+        for Removed { dot, name } in &self.removed {
+            put_dot(out, dot);
+            put_flag(out, name.is_some());
+            name.iter().for_each(|name| put_bytes(out, name));
+        }
+        self.written.encode_piece(out);
+    }
+}
+
+/// A block of deltas that is being filled.
+#[derive(Clone, Debug)]
+pub struct Block {
+    body: Vec<u8>,
+}
+
+impl Block {
+    /// An empty one behind the record or block that has this [`hash`].
+    pub fn behind(before: u64) -> Block {
+        let mut body = Vec::new();
+        put_u8(&mut body, VERSION);
+        put_u64(&mut body, before);
+        Block { body }
+    }
+
+    /// One that is stored, to be filled further; `None` if it is of an earlier format.
+    pub fn resume(sealed: &[u8]) -> Option<Block> {
+        let body = codec::unseal(sealed).ok().filter(|body| body.len() >= HEADER_BYTES && body[0] == VERSION)?;
+        Some(Block { body: body.to_vec() })
+    }
+
+    /// The [`hash`] of what it lies behind.
+    pub fn before(&self) -> u64 {
+        u64::from_le_bytes(std::array::from_fn(|at| self.body[1 + at]))
+    }
+
+    /// Adds a change.
+    pub fn push(&mut self, delta: &Delta) {
+        put_u64(&mut self.body, delta.actor_epoch.0);
+        delta.encode(&mut self.body);
+    }
+
+    /// How many bytes of deltas it has.
+    pub fn delta_bytes(&self) -> usize {
+        self.body.len() - HEADER_BYTES
+    }
+
+    /// The block as it is stored.
+    pub fn sealed(&self) -> Vec<u8> {
+        self.sealed_behind(&[])
+    }
+
+    /// The same bytes behind others, which the seal does not cover.
+    pub fn sealed_behind(&self, head: &[u8]) -> Vec<u8> {
+        let mut sealed = Vec::with_capacity(head.len() + self.body.len() + 4);
+        sealed.extend_from_slice(head);
+        sealed.extend_from_slice(&self.body);
+        codec::seal_behind(&mut sealed, head.len());
+        sealed
+    }
+}
+
+/// What the block behind a record or block names it by.
+pub fn hash(before: &[u8]) -> u64 {
+    xxh3_64(before)
+}
+
+/// Whether a block was written behind what has this [`hash`].
+pub fn is_behind(block: &[u8], before: u64) -> bool {
+    is_block(block) && block.get(1..HEADER_BYTES) == Some(&before.to_le_bytes()[..])
+}
+
+/// Whether these bytes begin as a block does.
+pub fn is_block(bytes: &[u8]) -> bool {
+    matches!(bytes.first(), Some(&(VERSION | VERSION_WITHOUT_NAMES)))
+}
+
+/// The deltas of a block.
+pub fn read_block(block: &Bytes) -> Result<Vec<Delta>, Damaged> {
+    let mut reader = Reader::within(codec::unseal(block)?, block);
+    let has_names = reader.slice(HEADER_BYTES)?[0] == VERSION;
+    let mut deltas = Vec::new();
+    while reader.remaining() > 0 {
+        let (actor_epoch, removed) = (Hlc(reader.u64()?), read_removed(&mut reader, has_names)?);
+        deltas.push(Delta { actor_epoch, removed, written: Object::decode(&reader.shared()?)? });
+    }
+    Ok(deltas)
+}
+
+/// The record that a record and the blocks behind it say together.
+pub fn replay(mut record: Record, blocks: &[Bytes]) -> Result<Record, Damaged> {
+    if blocks.is_empty() {
+        return Ok(record);
+    }
+    // What became of each sibling, in order: whether it was written or went.
+    let mut fates: Vec<(Dot, Option<Sibling<Held>>)> = Vec::new();
+    let written = |sibling: Sibling<Held>| (sibling.dot, Some(sibling));
+    fates.extend(std::mem::take(&mut record.object.siblings).into_iter().map(written));
+    for block in blocks {
+        for delta in read_block(block)? {
+            fates.extend(delta.removed.into_iter().map(|removed| (removed.dot, None)));
+            fates.extend(delta.written.siblings.into_iter().map(written));
+            record.actor_epoch = (delta.actor_epoch != Hlc::default()).then_some(delta.actor_epoch);
+            (record.object.context, record.object.lifetime) = (delta.written.context, delta.written.lifetime);
+        }
+    }
+    // The last one counts. Most come in the order of their dots, so this takes little time.
+    fates.sort_by_key(|(dot, _)| *dot);
+    fates.dedup_by(|later, kept| {
+        let is_same = later.0 == kept.0;
+        if is_same {
+            std::mem::swap(later, kept);
+        }
+        is_same
+    });
+    record.object.siblings = fates.into_iter().filter_map(|(_, sibling)| sibling).collect();
+    Ok(record)
+}

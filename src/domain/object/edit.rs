@@ -1,0 +1,350 @@
+//! Edits of a collection's members where the write is coordinated; removals leave tombstones.
+//!
+//! Picture: a guest list is not copied out anew because one guest cancels: the line is struck out. But somebody else
+//! has a copy of the list on which it still stands, so the striking itself is noted, with its time, until every copy
+//! has been compared.
+//!
+//! # Contract
+//! - Every member that is written gets a dot of its own, by rising stamps; all changes of one call lie in one object, so they arrive
+//!   together or not at all.
+//! - A removal that leaves nothing newly written behind leaves one tombstone: contexts are not compared between homes, siblings are. The next
+//!   write takes it away, and with it whatever has expired.
+//! - What was not seen stays: only siblings that are in this object go.
+//! - **Positions of list elements** are steps of 16 bytes: 2^63 plus the stamp for what comes behind everything, minus for what comes before,
+//!   then the node's tag. An element between two others continues the position of the first.
+//!
+//! # What it refuses to do
+//! It does not look whether a change makes sense: commands have done that.
+
+use super::counter::{Entry, Increment};
+use super::lifetime::Register;
+use super::members::Name;
+use super::value::Value;
+use super::{Object, Sibling};
+use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
+use crate::domain::collection::{self, Change, Held, Kind, Member, Write, score_bytes};
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::util::codec::integer::parse_integer;
+use bytes::Bytes;
+use std::collections::HashMap;
+
+/// The longest position of a list's element, in bytes.
+pub const POSITION_BYTES_MAX: usize = 4096;
+
+/// One step of a position: a moment, and who.
+const STEP_BYTES: usize = 16;
+
+/// Where positions begin: what is pushed at the end lies above it, at the head below.
+pub(super) const MIDDLE: u64 = 1 << 63;
+
+/// So few names are compared one by one.
+const FEW: usize = 8;
+
+/// Who writes, and when.
+pub struct Editor<'a, V> {
+    /// In whose name.
+    pub actor: Actor,
+    /// Which node mints the dots.
+    pub writer: NodeTag,
+    /// The time, in Unix milliseconds.
+    pub now_ms: u64,
+    /// A new stamp above the one given, and above all it gave before; `None`: the clock may go no further now.
+    pub stamp: &'a mut dyn FnMut(Hlc) -> Option<Hlc>,
+    /// Whether a sibling may be forgotten elsewhere: nothing is added to it, it is written anew instead.
+    pub doubtful: &'a dyn Fn(&Sibling<V>) -> bool,
+}
+
+/// Why nothing was changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotEdited {
+    /// The clock may go no further now.
+    ClockSpent,
+    /// An element's position would be longer than [`POSITION_BYTES_MAX`].
+    PositionFull,
+}
+
+/// What an edit left behind.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Edited {
+    /// Whether anything was changed.
+    pub is_changed: bool,
+    /// The last number that was added, if any was.
+    pub entry: Option<Entry>,
+}
+
+impl<V: Value> Object<V> {
+    /// Carries out what a command has decided on. `expiry`: that of what is put in the key's place. Where an error comes back the object is to be
+    /// thrown away.
+    pub fn edit(
+        &mut self,
+        write: &Write,
+        expiry: Option<u64>,
+        editor: &mut Editor<'_, V>,
+    ) -> Result<Edited, NotEdited> {
+        let mut session = Session {
+            object: self,
+            editor,
+            last: Hlc::default(),
+            register: Register::default(),
+            edited: Edited::default(),
+        };
+        match write {
+            Write::Change(_, changes) if changes.is_empty() => {}
+            Write::Change(kind, changes) => session.change(*kind, changes)?,
+            Write::Replace(held) => session.replace(held, expiry)?,
+            Write::Update(value) => {
+                let expiry = session.object.expiry(session.editor.now_ms);
+                session.replace(&Held::String(value.clone()), expiry)?;
+            }
+        }
+        Ok(session.edited)
+    }
+}
+
+impl<V: Value> Object<V> {
+    /// Gives a member a value beside those of its siblings that were not `seen`.
+    pub fn settle_member(
+        &mut self,
+        (kind, member): (Kind, &Member),
+        seen: &Context,
+        editor: &mut Editor<'_, V>,
+    ) -> Result<Edited, NotEdited> {
+        let register = self.begin(editor.now_ms);
+        self.siblings.retain(|sibling| !sibling.is_named(kind, &member.name) || !seen.covers(&sibling.dot));
+        let edited = Edited { is_changed: true, entry: None };
+        let last = self.highest().max(register.0).max(seen.highest());
+        let mut session = Session { object: self, editor, last, register, edited };
+        session.put(kind, member.name.clone(), member.value.clone())?;
+        Ok(session.edited)
+    }
+}
+
+/// An edit under way.
+struct Session<'a, 'b, V> {
+    object: &'a mut Object<V>,
+    editor: &'a mut Editor<'b, V>,
+    /// The last stamp that was given.
+    last: Hlc,
+    /// That of members that are written.
+    register: Register,
+    edited: Edited,
+}
+
+impl<V: Value> Session<'_, '_, V> {
+    fn change(&mut self, kind: Kind, changes: &[Change]) -> Result<(), NotEdited> {
+        let now_ms = self.editor.now_ms;
+        let names = Names::of(changes);
+        let writes = changes.iter().any(|change| !matches!(change, Change::Remove(_)));
+        let removes = || self.object.live(now_ms).any(|sibling| names.has(kind, sibling));
+        if !writes && !removes() {
+            return Ok(());
+        }
+        self.register = self.object.begin(now_ms);
+        self.object.siblings.retain(|sibling| !names.has(kind, sibling));
+        let mut is_written = false;
+        for (at, change) in changes.iter().enumerate() {
+            is_written |= match change {
+                Change::Remove(_) => continue,
+                // Of several values for one name the last counts.
+                Change::Put(member) if names.last(&member.name) != Some(at) => continue,
+                Change::Put(Member { name, value }) => self.put(kind, name.clone(), value.clone())?,
+                Change::Add(name, amount) => self.add(kind, name, *amount)?,
+                Change::PushHead(value) => self.push(value, |stamp| MIDDLE - stamp.0)?,
+                Change::PushTail(value) => self.push(value, |stamp| MIDDLE + stamp.0)?,
+                Change::Insert { after, before, value } => self.insert(after.as_ref(), before.as_ref(), value)?,
+            };
+        }
+        self.edited.is_changed = true;
+        if is_written { Ok(()) } else { self.leave_tombstone() }
+    }
+
+    fn replace(&mut self, held: &Held, expiry: Option<u64>) -> Result<(), NotEdited> {
+        let is_empty = |held: &Held| match held {
+            Held::Nothing => true,
+            Held::String(_) => false,
+            Held::Collection(collection) => collection.members.is_empty(),
+        };
+        if is_empty(held) {
+            if self.object.live(self.editor.now_ms).next().is_none() {
+                return Ok(());
+            }
+            self.object.siblings.clear();
+            self.edited.is_changed = true;
+            return self.leave_tombstone();
+        }
+        self.edited.is_changed = true;
+        if let Held::String(value) = held {
+            let dot = self.dot()?;
+            self.object.overwrite(Sibling::new(dot, self.editor.writer, Some(V::from(value.clone())), expiry));
+            return Ok(());
+        }
+        let Held::Collection(collection) = held else { return Ok(()) };
+        // Nothing of what is there is alive for what comes.
+        let passed = self.object.siblings.iter().filter_map(|sibling| sibling.expiry.1).chain(self.object.lifetime.1);
+        let passed = passed.filter(|at| *at <= self.editor.now_ms).max().map(Hlc::from_ms).unwrap_or_default();
+        let is_new = self.object.is_empty() && expiry.is_none();
+        let highest = self.object.highest().max(passed);
+        self.object.siblings.clear();
+        self.register = match expiry {
+            _ if is_new => Register::default(),
+            None => (Hlc(highest.0.saturating_add(1)), None),
+            Some(_) => (self.stamp_above(highest)?, expiry),
+        };
+        self.object.lifetime = self.register;
+        for Member { name, value } in &collection.members {
+            match collection.kind {
+                // Positions are those of the list they come from.
+                Kind::List => self.push(value, |stamp| MIDDLE + stamp.0)?,
+                kind => self.put(kind, name.clone(), value.clone())?,
+            };
+        }
+        Ok(())
+    }
+
+    fn stamp_above(&mut self, above: Hlc) -> Result<Hlc, NotEdited> {
+        self.last = (self.editor.stamp)(above.max(self.last)).ok_or(NotEdited::ClockSpent)?;
+        Ok(self.last)
+    }
+
+    fn stamp(&mut self) -> Result<Hlc, NotEdited> {
+        let above = if self.last == Hlc::default() { self.object.highest() } else { self.last };
+        self.stamp_above(above)
+    }
+
+    fn dot(&mut self) -> Result<Dot, NotEdited> {
+        self.stamp().map(|hlc| Dot { hlc, actor: self.editor.actor })
+    }
+
+    /// A tombstone for what was removed.
+    fn leave_tombstone(&mut self) -> Result<(), NotEdited> {
+        if is_broken(Mutation::RemovalUnstamped) {
+            return Ok(());
+        }
+        let dot = self.dot()?;
+        self.write(Sibling::new(dot, self.editor.writer, None, None));
+        if is_broken(Mutation::RemovalWithoutTombstone) {
+            self.object.siblings.pop();
+        }
+        Ok(())
+    }
+
+    /// Its dot is above all others, so it comes last.
+    fn write(&mut self, sibling: Sibling<V>) {
+        self.object.context.add(sibling.dot);
+        self.object.siblings.push(sibling);
+    }
+
+    fn put(&mut self, kind: Kind, name: Bytes, value: Bytes) -> Result<bool, NotEdited> {
+        let dot = self.dot()?;
+        self.put_at(dot, Name { kind, name }, value);
+        Ok(true)
+    }
+
+    fn put_at(&mut self, dot: Dot, name: Name, value: Bytes) {
+        let sibling = Sibling::new(dot, self.editor.writer, Some(V::from(value)), None);
+        let expiry = if is_broken(Mutation::NewMemberHasOwnExpiry) { sibling.expiry } else { self.register };
+        self.write(Sibling { name: Some(name), expiry, ..sibling });
+    }
+
+    fn push(&mut self, value: &Bytes, moment: impl Fn(Hlc) -> u64) -> Result<bool, NotEdited> {
+        let dot = self.dot()?;
+        let name = Bytes::copy_from_slice(&step(moment(dot.hlc), self.editor.writer));
+        self.put_at(dot, Name { kind: Kind::List, name }, value.clone());
+        Ok(true)
+    }
+
+    fn insert(&mut self, after: Option<&Bytes>, before: Option<&Bytes>, value: &Bytes) -> Result<bool, NotEdited> {
+        let (after, before) = match (after, before) {
+            (Some(after), Some(before)) => (after, before),
+            (None, _) => return self.push(value, |stamp| MIDDLE - stamp.0),
+            (_, None) => return self.push(value, |stamp| MIDDLE + stamp.0),
+        };
+        let dot = self.dot()?;
+        let prefixes = (STEP_BYTES..=after.len()).step_by(STEP_BYTES).map(|length| &after[..length]);
+        let free = prefixes.into_iter().find(|prefix| !before.starts_with(prefix));
+        let (prefix, moment) = free.map_or((&after[..], MIDDLE - dot.hlc.0), |prefix| (prefix, MIDDLE + dot.hlc.0));
+        if prefix.len() + STEP_BYTES > POSITION_BYTES_MAX {
+            return Err(NotEdited::PositionFull);
+        }
+        let name = Bytes::from([prefix, &step(moment, self.editor.writer)].concat());
+        self.put_at(dot, Name { kind: Kind::List, name }, value.clone());
+        Ok(true)
+    }
+
+    /// Adds to a member's newest sibling; where there is none begins one at zero.
+    fn add(&mut self, kind: Kind, name: &Bytes, amount: i64) -> Result<bool, NotEdited> {
+        let hlc = self.stamp()?;
+        let Editor { actor, writer, now_ms, doubtful, .. } = *self.editor;
+        let dot = Dot { hlc, actor };
+        let Some(at) = self.object.siblings.iter().rposition(|sibling| sibling.is_named(kind, name)) else {
+            let zero = if kind == Kind::SortedSet { score_bytes(0.0) } else { Bytes::from_static(b"0") };
+            self.put_at(dot, Name { kind, name: name.clone() }, zero);
+            if let Some(counter) = self.object.siblings.last_mut() {
+                counter.counter = true;
+                counter.increments.push((actor, hlc, amount));
+            }
+            self.edited.entry = Some(Entry { sibling: dot, actor, hlc });
+            return Ok(true);
+        };
+        let amounts = [amount];
+        let increment = Increment { amounts: &amounts, actor, writer, stamp: hlc, now_ms };
+        let sibling = &mut self.object.siblings[at];
+        if !doubtful(sibling) && sibling.add(&increment, amount).is_ok() {
+            self.edited.entry = Some(Entry { sibling: sibling.dot, actor, hlc });
+            return Ok(true);
+        }
+        let shown = self.object.siblings_of(kind, name, now_ms).pop().map(|(_, value)| value).unwrap_or_default();
+        let value = plus(kind, &shown, amount);
+        self.object.siblings.retain(|sibling| !sibling.is_named(kind, name));
+        self.put_at(dot, Name { kind, name: name.clone() }, value);
+        Ok(true)
+    }
+}
+
+/// The sum as a value.
+fn plus(kind: Kind, value: &[u8], amount: i64) -> Bytes {
+    match kind {
+        Kind::SortedSet => score_bytes(collection::score(value).unwrap_or_default() + amount as f64),
+        _ => {
+            let sum = parse_integer(value).unwrap_or_default().saturating_add(amount);
+            Bytes::copy_from_slice(itoa::Buffer::new().format(sum).as_bytes())
+        }
+    }
+}
+
+/// One step of a position.
+pub(super) fn step(moment: u64, node: NodeTag) -> [u8; STEP_BYTES] {
+    (u128::from(moment) << 64 | u128::from(node.0)).to_be_bytes()
+}
+
+/// The names whose siblings go, each with the place of its last change.
+enum Names<'a> {
+    Few(Vec<(&'a Bytes, usize)>),
+    Many(HashMap<&'a Bytes, usize>),
+}
+
+impl<'a> Names<'a> {
+    fn of(changes: &'a [Change]) -> Names<'a> {
+        let replaced = changes.iter().enumerate().filter_map(|(at, change)| match change {
+            Change::Put(member) => Some((&member.name, at)),
+            Change::Remove(name) => Some((name, at)),
+            _ => None,
+        });
+        if changes.len() <= FEW { Names::Few(replaced.collect()) } else { Names::Many(replaced.collect()) }
+    }
+
+    fn has<V>(&self, kind: Kind, sibling: &Sibling<V>) -> bool {
+        sibling.name.as_ref().is_some_and(|name| name.kind == kind && self.last(&name.name).is_some())
+    }
+
+    /// The place of a name's last change.
+    fn last(&self, name: &Bytes) -> Option<usize> {
+        match self {
+            Names::Few(names) => names.iter().rfind(|(own, _)| *own == name).map(|(_, at)| *at),
+            Names::Many(names) => names.get(name).copied(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

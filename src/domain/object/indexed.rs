@@ -1,0 +1,549 @@
+//! The index of a long collection, with its members by name, and by score: to change or show some of them the others need not be looked at, nor be in
+//! memory. Both orders are B+ trees, whose nodes lie in pages under a [root record](root).
+//!
+//! # Contract
+//! - It says the same as the [`Record`] it was made of, and goes on to with every [change](Indexed::take).
+//! - Commands are carried out by [`Object::edit`], as everywhere, on a [part](Indexed::part) of the object that has the same outcome as the whole. The
+//!   most common ones have a [fast path](in_place).
+//! - A change that another replica sends alone is [applied](Indexed::apply) only where merging its whole object would have come to the same,
+//!   but for which members an [expiry] has been written into.
+//! - Context, expiry and tombstones are the whole collection's, and lie in no page. So homes may cut it differently, and a page that is lost covers nothing: the
+//!   index [has failed](Indexed::has_failed), and nothing that it has told or changed since counts.
+//!
+//! # What it refuses to do
+//! Only collections are indexed all of whose members have one expiry in effect, so that one member that stays can stand for all others: nearly
+//! every one. Whoever asks looks first whether it [is over](Indexed::is_over).
+
+use super::delta::{Delta, Removed};
+use super::digest::of_members;
+use super::lifetime::{Deadlines, Register};
+use super::record::Record;
+use super::summary::Summary;
+use super::value::Held;
+use super::watch_version::WatchVersion;
+use super::{Object, Sibling};
+use crate::domain::causality::{Context, Dot, Hlc};
+use crate::domain::collection::{self, Change, Collection, Kind, Member, Write};
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::key::StorageKey;
+use crate::util::btree::{Entry, Pages, RankedMap};
+use entry::{IndexEntry, Pair};
+use expiry::ExpiryBounds;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// So many siblings may share their names with newer ones.
+const RIVALS_MAX: usize = 64;
+
+/// See the module.
+#[derive(Clone, Debug)]
+pub struct Indexed {
+    actor_epoch: Option<Hlc>,
+    kind: Kind,
+    context: Context,
+    /// The context, with the stamps of whatever was added to members.
+    seen: Context,
+    lifetime: Register,
+    /// The newest expiry register: the lifetime's, or a member's. It holds for every member.
+    newest: Register,
+    expiry_bounds: ExpiryBounds,
+    /// No sibling has a lower stamp.
+    lowest: Hlc,
+    /// The newest sibling of each name, by its [key](entry::key).
+    members: RankedMap<IndexEntry>,
+    /// Older siblings of some of these names.
+    rivals: Vec<Sibling<Held>>,
+    /// The members of a sorted set by their scores ([`score_order`](crate::domain::collection::score_order)), then by their names.
+    scores: RankedMap<Pair>,
+    /// Where the pages of both are.
+    pages: Option<Arc<dyn Pages>>,
+    tombstones: Vec<Sibling<Held>>,
+    /// Of all siblings' digests.
+    digests: u128,
+    bytes: usize,
+    /// How often something was changed.
+    changes: u64,
+}
+
+impl Indexed {
+    /// Indexes a record; `None` if it is no collection, or one that is not indexed.
+    pub fn of(Record { actor_epoch, object }: Record) -> Option<Indexed> {
+        Indexed::of_object(&object, actor_epoch)
+    }
+
+    /// The same for who still needs the object.
+    pub fn of_object(object: &Object<Held>, actor_epoch: Option<Hlc>) -> Option<Indexed> {
+        let mut indexed = Indexed::without_siblings(object, actor_epoch)?;
+        let kind = indexed.kind;
+        let key = |sibling| entry::key(kind, name_of(sibling).unwrap_or_default());
+        let mut siblings: Vec<_> = object.siblings.iter().map(|sibling| (key(sibling), sibling)).collect();
+        // In their order they take little time, and little room.
+        siblings.sort_unstable_by_key(|(key, _)| *key);
+        for (_, sibling) in siblings {
+            indexed.put_unscored(sibling)?;
+        }
+        if kind == Kind::SortedSet {
+            let mut scores = Vec::with_capacity(indexed.len());
+            indexed.members.for_each(|entry| scores.push(indexed.scored_pair(entry)))?;
+            scores.sort_unstable_by(|one, other| one.0.cmp(&other.0).then_with(|| one.1.name().cmp(other.1.name())));
+            indexed.scores = scores.into_iter().collect();
+        }
+        Some(indexed)
+    }
+
+    /// The index of an object before any of its siblings is added.
+    fn without_siblings(object: &Object<Held>, actor_epoch: Option<Hlc>) -> Option<Indexed> {
+        let kind = object.siblings.iter().find_map(Sibling::kind)?;
+        let lowest = object.siblings.first()?.dot.hlc;
+        let newest = object.deadlines().newest();
+        Some(Indexed {
+            actor_epoch,
+            kind,
+            seen: object.seen(),
+            lifetime: object.lifetime,
+            newest,
+            expiry_bounds: ExpiryBounds::NONE,
+            lowest,
+            members: RankedMap::default(),
+            rivals: Vec::new(),
+            scores: RankedMap::default(),
+            pages: None,
+            tombstones: Vec::new(),
+            digests: 0,
+            changes: 0,
+            bytes: Object::<Held> { context: object.context.clone(), ..Object::default() }.encoded_bytes(),
+            context: object.context.clone(),
+        })
+    }
+
+    /// The record that says the same; `None` if it [has failed](Indexed::has_failed).
+    pub fn record(&self) -> Option<Record> {
+        let mut siblings = Vec::with_capacity(self.len() + self.rivals.len() + self.tombstones.len());
+        // Whether a page was missing is asked in the end.
+        self.members.for_each(|entry| siblings.push(entry.sibling(self.kind)));
+        siblings.extend(self.rivals.iter().chain(&self.tombstones).cloned());
+        siblings.sort_unstable_by_key(|sibling| sibling.dot);
+        self.sound(Record {
+            actor_epoch: self.actor_epoch,
+            object: Object { context: self.context.clone(), siblings, lifetime: self.lifetime },
+        })
+    }
+
+    /// Whether one of its pages could not be read.
+    pub fn has_failed(&self) -> bool {
+        (self.members.has_failed() || self.scores.has_failed()) && !is_broken(Mutation::LostPageIsEmpty)
+    }
+
+    /// An answer, unless a page was missing for it.
+    fn sound<T>(&self, answer: T) -> Option<T> {
+        (!self.has_failed()).then_some(answer)
+    }
+
+    /// What it is a collection of.
+    pub fn kind(&self) -> Kind {
+        self.kind
+    }
+
+    /// The epoch of this node's actor for the key.
+    pub fn actor_epoch(&self) -> Option<Hlc> {
+        self.actor_epoch
+    }
+
+    /// What it has seen.
+    pub fn context(&self) -> &Context {
+        &self.context
+    }
+
+    /// No stamp in it is higher.
+    pub fn highest(&self) -> Hlc {
+        self.seen.highest().max(self.newest.0)
+    }
+
+    /// No sibling has a lower stamp.
+    pub fn lowest(&self) -> Hlc {
+        self.lowest
+    }
+
+    /// Whether it has expired.
+    pub fn is_over(&self, now_ms: u64) -> bool {
+        self.newest.1.is_some_and(|at| at <= now_ms)
+    }
+
+    /// Its context, lifetime and tombstones: all but the members.
+    pub fn past(&self) -> Object<Held> {
+        let mut siblings = self.tombstones.clone();
+        siblings.sort_unstable_by_key(|sibling| sibling.dot);
+        Object { context: self.context.clone(), siblings, lifetime: self.lifetime }
+    }
+
+    /// The object without the members that this context covers; `None` if it [has failed](Indexed::has_failed).
+    pub fn unseen_by(&self, seen: &Context) -> Option<Object<Held>> {
+        let mut object = self.past();
+        if !seen.descends(&self.context) {
+            object.siblings.extend(self.siblings_where(|dot| !seen.covers(dot))?);
+            object.siblings.sort_unstable_by_key(|sibling| sibling.dot);
+        }
+        Some(object)
+    }
+
+    /// The members with such dots, in no order.
+    fn siblings_where(&self, is_meant: impl Fn(&Dot) -> bool) -> Option<Vec<Sibling<Held>>> {
+        let mut siblings: Vec<_> = self.rivals.iter().filter(|rival| is_meant(&rival.dot)).cloned().collect();
+        self.members.for_each(|entry| {
+            if is_meant(&entry.dot) {
+                siblings.push(entry.sibling(self.kind));
+            }
+        })?;
+        Some(siblings)
+    }
+
+    /// What WATCH remembers of it, unless it [is over](Indexed::is_over).
+    pub fn watch_version(&self, key: &StorageKey) -> WatchVersion {
+        let members = self.tombstones.iter().fold(self.digests, |sum, tombstone| sum.wrapping_sub(tombstone.digest()));
+        WatchVersion::with(of_members(members, self.lifetime, key), self.context.clone())
+    }
+
+    /// What other replicas compare.
+    pub fn summary(&self, key: &StorageKey) -> Summary {
+        let digest = of_members(self.digests, self.lifetime, key);
+        Summary { digest, seen: self.seen.clone(), newest: self.newest }
+    }
+
+    /// About how many bytes its record has.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Rises with each change.
+    pub fn changes(&self) -> u64 {
+        self.changes
+    }
+
+    /// How many members it has.
+    pub fn len(&self) -> usize {
+        self.members.len()
+    }
+
+    /// Whether it has none.
+    pub fn is_empty(&self) -> bool {
+        self.members.is_empty()
+    }
+
+    /// A member as readers see it.
+    pub fn member(&self, name: &[u8]) -> Option<Member> {
+        self.entry(name).map(|entry| self.shown(entry))
+    }
+
+    /// The members of some ranks: of a list in its order, of others in one that is the same on every node.
+    pub fn members(&self, ranks: std::ops::Range<usize>) -> impl Iterator<Item = Member> {
+        self.members.range(ranks).map(|(_, entry)| self.shown(entry))
+    }
+
+    /// All that readers see, in the order in which they see it; `None` if it [has failed](Indexed::has_failed).
+    pub fn held(&self) -> Option<collection::Held> {
+        let mut members: Vec<(Dot, Member)> = Vec::with_capacity(self.len());
+        self.members.for_each(|entry| members.push((entry.dot, self.shown(entry))))?;
+        if self.kind != Kind::List {
+            members.sort_unstable_by_key(|(dot, _)| *dot);
+        }
+        let members = members.into_iter().map(|(_, member)| member).collect();
+        self.sound(collection::Held::Collection(Collection { kind: self.kind, members }))
+    }
+
+    fn entry(&self, name: &[u8]) -> Option<&IndexEntry> {
+        self.members.get(entry::key(self.kind, name))
+    }
+
+    fn has_rival(&self, name: &[u8]) -> bool {
+        self.rivals.iter().any(|rival| rival.is_named(self.kind, name))
+    }
+
+    /// Whether readers see its value as it lies there.
+    fn is_plain(&self, entry: &IndexEntry) -> bool {
+        entry.is_plain() && !self.has_rival(entry.name())
+    }
+
+    fn shown(&self, entry: &IndexEntry) -> Member {
+        if self.is_plain(entry) {
+            return entry.pair.member();
+        }
+        let name = entry.name();
+        let siblings = self.with_rivals(name, Some(entry));
+        let object = Object { context: Context::new(), siblings, lifetime: self.newest };
+        // None of them has expired, or nobody would ask.
+        let value = object.siblings_of(self.kind, name, 0).pop().map(|(_, value)| value);
+        Member { value: value.unwrap_or_default(), ..entry.pair.member() }
+    }
+
+    /// A member as it stands among the scores.
+    fn scored_pair(&self, entry: &IndexEntry) -> (u64, Pair) {
+        let pair = match self.is_plain(entry) {
+            true => entry.pair.clone(),
+            false => Pair::new(entry.name(), &self.shown(entry).value),
+        };
+        (order(pair.value()), pair)
+    }
+
+    /// All siblings of a name, sorted by dot.
+    fn siblings_of(&self, name: &[u8]) -> Vec<Sibling<Held>> {
+        self.with_rivals(name, self.entry(name))
+    }
+
+    fn with_rivals(&self, name: &[u8], newest: Option<&IndexEntry>) -> Vec<Sibling<Held>> {
+        let rivals = self.rivals.iter().filter(|rival| rival.is_named(self.kind, name)).cloned();
+        let mut siblings: Vec<_> = rivals.chain(newest.map(|entry| entry.sibling(self.kind))).collect();
+        siblings.sort_unstable_by_key(|sibling| sibling.dot);
+        siblings
+    }
+
+    /// As much of the object as these changes need: the members that they name, what every write takes away, and one member that stays, so that the
+    /// key does not begin anew. `None` if they need more. New stamps must be above [`Indexed::highest`].
+    pub fn part(&self, writes: &[Write]) -> Option<Object<Held>> {
+        let mut names = BTreeSet::new();
+        for write in writes {
+            let Write::Change(kind, changes) = write else { return None };
+            if *kind != self.kind {
+                return None;
+            }
+            for change in changes {
+                match change {
+                    Change::Put(Member { name, .. }) | Change::Remove(name) | Change::Add(name, _) => {
+                        names.insert(&name[..]);
+                    }
+                    Change::PushHead(_) | Change::PushTail(_) | Change::Insert { .. } => {}
+                }
+            }
+        }
+        self.part_with(names)
+    }
+
+    /// The [part](Indexed::part) for changes of these members.
+    pub fn part_with(&self, names: BTreeSet<&[u8]>) -> Option<Object<Held>> {
+        let (_, stays) = self.members.range(0..self.len()).find(|(_, entry)| !names.contains(entry.name()))?;
+        let named = names.into_iter().flat_map(|name| self.siblings_of(name));
+        let mut siblings: Vec<_> = named.chain([stays.sibling(self.kind)]).collect();
+        siblings.extend(self.tombstones.iter().cloned());
+        siblings.sort_unstable_by_key(|sibling| sibling.dot);
+        self.sound(Object { context: self.context.clone(), siblings, lifetime: self.newest })
+    }
+
+    /// Takes over what an edit has made of a [part](Indexed::part), in the name born at `actor_epoch`. Gives the change; `None` if it cannot be indexed any
+    /// more.
+    pub fn take(&mut self, actor_epoch: Hlc, before: &Object<Held>, after: Object<Held>) -> Option<Delta> {
+        self.changes += 1;
+        let is_gone = |sibling: &&Sibling<Held>| after.sibling(&sibling.dot) != Some(sibling);
+        let removed: Vec<Removed> = before.siblings.iter().filter(is_gone).map(Removed::of).collect();
+        let Object { context, mut siblings, .. } = after;
+        siblings.retain(|sibling| before.sibling(&sibling.dot) != Some(sibling));
+        self.actor_epoch = Some(actor_epoch);
+        self.see(&context, &siblings);
+        let removed = self.exchange(removed, &siblings)?;
+        Some(Delta { actor_epoch, removed, written: Object { context, siblings, lifetime: self.lifetime } })
+    }
+
+    /// Applies changes that another replica has made to what `before` sums up. Gives what they came to here, or `None`: then the whole object is needed, and
+    /// this index is to be thrown away if it has [changed](Indexed::changes).
+    ///
+    /// Either this replica held the same, or it has seen all that the other one had: then what it does not hold of that was removed, and it lacks nothing
+    /// that the new context covers.
+    pub fn apply(&mut self, key: &StorageKey, before: &Summary, changes: Vec<Delta>) -> Option<Vec<Delta>> {
+        let own = self.summary(key);
+        if !own.includes(before) || own.newest < before.newest || !self.can_merge(before.newest) {
+            return None;
+        }
+        self.changes += 1;
+        self.seen.join(&before.seen);
+        let mut applied = Vec::with_capacity(changes.len());
+        for delta in changes {
+            self.set_lifetime(delta.written.lifetime, &mut applied)?;
+            applied.push(self.apply_one(delta)?);
+        }
+        Some(applied)
+    }
+
+    fn apply_one(&mut self, Delta { mut removed, written, .. }: Delta) -> Option<Delta> {
+        let Object { context, siblings: mut new, .. } = written;
+        // Each change takes the tombstones away that its writer has seen, also those that it has forgotten.
+        removed.extend(self.tombstones.iter().filter(|own| context.covers(&own.dot)).map(Removed::of));
+        removed.retain(|one| new.binary_search_by_key(&one.dot, |sibling| sibling.dot).is_err());
+        new.retain_mut(|sibling| {
+            if !self.context.covers(&sibling.dot) {
+                return true;
+            }
+            // It was removed here, or something was added to it.
+            let held = name_of(sibling).map_or_else(|| self.tombstones.clone(), |name| self.siblings_of(name));
+            let Some(own) = held.into_iter().find(|own| own.dot == sibling.dot) else { return false };
+            removed.push(Removed::of(&own));
+            *sibling = own.merge(sibling.clone());
+            true
+        });
+        self.context.join(&context);
+        let context = self.context.clone();
+        self.see(&context, &new);
+        let gone = self.exchange(removed, &new)?;
+        // Whoever has no member left begins anew with the next one.
+        let written = Object { context, siblings: new, lifetime: self.lifetime };
+        (!self.is_empty()).then(|| Delta { actor_epoch: self.actor_epoch.unwrap_or_default(), removed: gone, written })
+    }
+
+    fn see(&mut self, context: &Context, siblings: &[Sibling<Held>]) {
+        self.context.clone_from(context);
+        self.seen.join(context);
+        for (actor, hlc, _) in siblings.iter().flat_map(|sibling| &sibling.increments) {
+            self.seen.add(Dot { hlc: *hlc, actor: *actor });
+        }
+    }
+
+    /// Whether a sibling is a member that can be indexed.
+    fn fits(&self, sibling: &Sibling<Held>) -> bool {
+        sibling.name.as_ref().is_some_and(|name| name.kind == self.kind)
+            && matches!(sibling.value, Some(Held::Here(_)))
+            && Deadlines::by(self.newest).register(sibling) == self.newest
+    }
+
+    /// Takes siblings out and puts others in. Gives those that were there to be taken out; `None` if this cannot be indexed any more.
+    fn exchange(&mut self, mut removed: Vec<Removed>, written: &[Sibling<Held>]) -> Option<Vec<Removed>> {
+        removed.sort_unstable_by_key(|one| one.dot);
+        removed.dedup_by_key(|one| one.dot);
+        let (mut is_replaced, mut others) = (vec![false; removed.len()], Vec::with_capacity(written.len()));
+        for sibling in written {
+            // In the place of the only one of its name no other member has to move.
+            let may_replace = |name: &&[u8]| !removed.is_empty() && self.fits(sibling) && !self.has_rival(name);
+            let old = name_of(sibling).filter(may_replace).and_then(|name| Some((name, self.entry(name)?.dot)));
+            let old = old.and_then(|(name, dot)| Some((name, removed.binary_search_by_key(&dot, |one| one.dot).ok()?)));
+            match old {
+                Some((name, at)) if !is_replaced[at] => {
+                    is_replaced[at] = true;
+                    self.rescored(name, |index| index.put_entry(IndexEntry::of(sibling)));
+                }
+                _ => others.push(sibling),
+            }
+        }
+        let mut is_replaced = is_replaced.into_iter();
+        removed.retain(|one| is_replaced.next() == Some(true) || self.take_out(one));
+        others.into_iter().try_for_each(|sibling| self.put(sibling))?;
+        self.sound(removed)
+    }
+
+    /// Adds a sibling. `None` if this cannot be indexed any more.
+    fn put(&mut self, sibling: &Sibling<Held>) -> Option<()> {
+        match name_of(sibling) {
+            Some(name) => self.rescored(name, |index| index.put_unscored(sibling)),
+            None => self.put_unscored(sibling),
+        }
+    }
+
+    /// The same, and leaves the scores as they are.
+    fn put_unscored(&mut self, sibling: &Sibling<Held>) -> Option<()> {
+        match (name_of(sibling), &sibling.value) {
+            (None, None) => self.put_tombstone(sibling.clone()),
+            (Some(_), _) if self.fits(sibling) => {
+                let other = self.put_entry(IndexEntry::of(sibling));
+                let older =
+                    other.and_then(|other| if other.dot > sibling.dot { self.put_entry(other) } else { Some(other) });
+                if let Some(older) = older {
+                    self.count_in(older.dot, older.digest(), older.encoded_bytes());
+                    self.rivals.push(older.sibling(self.kind));
+                }
+            }
+            _ => return None,
+        }
+        (self.rivals.len() <= RIVALS_MAX).then_some(())
+    }
+
+    fn put_tombstone(&mut self, tombstone: Sibling<Held>) {
+        self.count_in(tombstone.dot, tombstone.digest(), tombstone.encoded_bytes());
+        self.tombstones.push(tombstone);
+    }
+
+    /// Gives the entry that had its name, and counts no more.
+    fn put_entry(&mut self, entry: IndexEntry) -> Option<IndexEntry> {
+        self.count_in(entry.dot, entry.digest(), entry.encoded_bytes());
+        self.expiry_bounds = self.expiry_bounds.with(entry.expiry);
+        let (number, _) = entry::key(self.kind, entry.name());
+        self.members.insert(number, entry).inspect(|old| self.count_out(old.digest(), old.encoded_bytes()))
+    }
+
+    fn take_entry(&mut self, name: &[u8], is_meant: impl FnOnce(&IndexEntry) -> bool) -> Option<IndexEntry> {
+        let taken = self.members.remove_if(entry::key(self.kind, name), is_meant);
+        taken.inspect(|old| self.count_out(old.digest(), old.encoded_bytes()))
+    }
+
+    /// Takes a sibling out. Whether it was there.
+    fn take_out(&mut self, one: &Removed) -> bool {
+        let take = |siblings: &mut Vec<Sibling<Held>>| {
+            siblings.iter().position(|own| own.dot == one.dot).map(|at| siblings.swap_remove(at))
+        };
+        let Some(name) = &one.name else {
+            return take(&mut self.tombstones)
+                .inspect(|old| self.count_out(old.digest(), old.encoded_bytes()))
+                .is_some();
+        };
+        self.rescored(name, |index| {
+            if let Some(rival) = take(&mut index.rivals) {
+                index.count_out(rival.digest(), rival.encoded_bytes());
+                return true;
+            }
+            if index.take_entry(name, |entry| entry.dot == one.dot).is_none() {
+                return false;
+            }
+            // Its newest rival takes its place.
+            let of_name = index.rivals.iter().enumerate().filter(|(_, rival)| rival.is_named(index.kind, name));
+            if let Some(next) = of_name.max_by_key(|(_, rival)| rival.dot).map(|(at, _)| at) {
+                index.members.insert(entry::key(index.kind, name).0, IndexEntry::of(&index.rivals.swap_remove(next)));
+            }
+            true
+        })
+    }
+
+    fn count_in(&mut self, dot: Dot, digest: u128, bytes: usize) {
+        self.lowest = self.lowest.min(dot.hlc);
+        self.digests = self.digests.wrapping_add(digest);
+        self.bytes += bytes;
+    }
+
+    fn count_out(&mut self, digest: u128, bytes: usize) {
+        self.digests = self.digests.wrapping_sub(digest);
+        self.bytes = self.bytes.saturating_sub(bytes);
+    }
+
+    /// Changes siblings of one name, and its place among the scores.
+    fn rescored<T>(&mut self, name: &[u8], change: impl FnOnce(&mut Indexed) -> T) -> T {
+        if self.kind != Kind::SortedSet {
+            return change(self);
+        }
+        let scored = |index: &Indexed| index.entry(name).map(|entry| index.scored_pair(entry));
+        let before = scored(self).map(|(order, _)| order);
+        let answer = change(self);
+        let after = scored(self);
+        if let Some(before) = before.filter(|before| after.as_ref().is_none_or(|(after, _)| after != before)) {
+            self.scores.remove((before, name));
+        }
+        if let Some((order, pair)) = after {
+            self.scores.insert(order, pair);
+        }
+        answer
+    }
+}
+
+fn name_of(sibling: &Sibling<Held>) -> Option<&[u8]> {
+    sibling.name.as_ref().map(|name| &name.name[..])
+}
+
+/// Where a member's score stands among others.
+fn order(score: &[u8]) -> u64 {
+    collection::score_order(collection::score(score).unwrap_or_default())
+}
+
+pub mod difference;
+pub mod encoded;
+mod entry;
+mod expiry;
+mod gc;
+pub mod in_place;
+pub mod listing;
+pub mod root;
+mod selection;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,145 @@
+//! Set reconciliation of two replicas of a long collection: only members that may differ travel.
+//!
+//! Who asks sends an [`Outline`]: its context, and a sum of digests for each *bucket* of members. The other one answers with a [`Difference`]: its members
+//! that this context does not cover, those of buckets whose sums differ, and its tombstones.
+//!
+//! # Contract
+//! [Merging](Indexed::merge_difference) a difference comes to the same as merging the whole object that it was taken from, also where the asker has
+//! changed since its outline. For a sibling that is left out both held or neither, and the asker had seen it: the other one has no news of it.
+
+use super::Indexed;
+use crate::domain::causality::{Context, Dot};
+use crate::domain::key::StorageKey;
+use crate::domain::object::delta::{Delta, Removed};
+use crate::domain::object::summary::Summary;
+use crate::domain::object::value::Held;
+use crate::domain::object::{Object, Sibling};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// So many members travel for each one that was removed or replaced, and for so many an outline has eight bytes.
+const BUCKET_MEMBERS: usize = 8;
+
+/// What a replica holds, without any member.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Outline {
+    /// All of it, summed up.
+    pub summary: Summary,
+    /// What it has seen.
+    pub context: Context,
+    /// One for each bucket; at least one.
+    pub sums: Vec<u64>,
+}
+
+/// What a replica holds beside an [`Outline`].
+#[derive(Clone, Debug, PartialEq)]
+pub struct Difference {
+    /// All that it holds, summed up.
+    pub summary: Summary,
+    /// For each bucket, whether its sum differs.
+    pub differs: Vec<bool>,
+    /// Its context and lifetime, and the siblings that travel.
+    pub part: Object<Held>,
+}
+
+/// By the dot alone: a sibling stays in its bucket whatever is added to it.
+fn bucket(dot: &Dot, buckets: usize) -> usize {
+    (xxh3_64(&dot.hlc.0.to_le_bytes()) % buckets as u64) as usize
+}
+
+/// Adds a member's digest to the sum of its bucket, if `context` covers the member.
+pub(super) fn add_to_bucket(sums: &mut [u64], context: &Context, dot: &Dot, digest: u128) {
+    if context.covers(dot) {
+        let sum = &mut sums[bucket(dot, sums.len())];
+        *sum = sum.wrapping_add(digest as u64);
+    }
+}
+
+/// Whether the sums fail to show that both replicas hold a member.
+pub(super) fn is_disputed(dot: &Dot, asked: &Outline, differs: &[bool]) -> bool {
+    !asked.context.covers(dot) || differs[bucket(dot, differs.len())]
+}
+
+impl Outline {
+    /// For each bucket, whether another replica's sum differs from this one's.
+    pub(super) fn differs_from(&self, sums: &[u64]) -> Vec<bool> {
+        sums.iter().zip(&self.sums).map(|(other, own)| own != other).collect()
+    }
+}
+
+impl Indexed {
+    /// What to ask another replica with. Looks at every member; `None` if one could not be read.
+    pub fn outline(&self, key: &StorageKey) -> Option<Outline> {
+        let sums = self.sums(&self.context, self.len() / BUCKET_MEMBERS + 1)?;
+        Some(Outline { summary: self.summary(key), context: self.context.clone(), sums })
+    }
+
+    /// What to answer; `None` if one had expired when the other was given longer. Looks at every member.
+    pub fn difference(&self, key: &StorageKey, asked: &Outline) -> Option<Difference> {
+        if !self.can_merge(asked.summary.newest) {
+            return None;
+        }
+        let differs = asked.differs_from(&self.sums(&asked.context, asked.sums.len())?);
+        let disputed = self.disputed(asked, &differs)?;
+        Some(self.difference_of(key, differs, disputed))
+    }
+
+    /// The difference that carries these members.
+    pub(super) fn difference_of(
+        &self,
+        key: &StorageKey,
+        differs: Vec<bool>,
+        mut siblings: Vec<Sibling<Held>>,
+    ) -> Difference {
+        siblings.extend(self.tombstones.iter().cloned());
+        siblings.sort_unstable_by_key(|sibling| sibling.dot);
+        let part = Object { context: self.context.clone(), siblings, lifetime: self.lifetime };
+        Difference { summary: self.summary(key), differs, part }
+    }
+
+    /// Takes in the answer to an outline of this replica. Gives what that has changed here, or `None` as [`Indexed::apply`] does.
+    pub fn merge_difference(
+        &mut self,
+        key: &StorageKey,
+        asked: &Outline,
+        difference: Difference,
+    ) -> Option<Vec<Delta>> {
+        let Difference { summary, differs, mut part } = difference;
+        let (own, context) = (self.summary(key), self.context.clone());
+        let expires_alike = summary.newest <= self.newest.max(part.lifetime) && self.can_merge(summary.newest);
+        // A commit that failed may have taken back some of what was outlined.
+        if !expires_alike || !own.includes(&asked.summary) || differs.len() != asked.sums.len() {
+            return None;
+        }
+        let disputed = self.disputed(asked, &differs)?;
+        self.merge_lifetime(part.lifetime)?;
+        let (mut removed, mut is_news) = (Vec::new(), vec![true; part.siblings.len()]);
+        for held in disputed {
+            match part.siblings.binary_search_by_key(&held.dot, |sibling| sibling.dot) {
+                Ok(at) => is_news[at] = part.siblings[at] != held,
+                Err(_) if part.context.covers(&held.dot) => removed.push(Removed::of(&held)),
+                Err(_) => {}
+            }
+        }
+        let mut is_news = is_news.into_iter();
+        part.siblings.retain(|_| is_news.next() == Some(true));
+        self.changes += 1;
+        self.seen.join(&summary.seen);
+        let delta = self.apply_one(Delta { actor_epoch: Default::default(), removed, written: part })?;
+        let is_changed = self.summary(key).digest != own.digest || self.context != context;
+        Some(if is_changed { vec![delta] } else { Vec::new() })
+    }
+
+    /// The sums of the members that a context covers.
+    fn sums(&self, context: &Context, buckets: usize) -> Option<Vec<u64>> {
+        let mut sums = vec![0u64; buckets];
+        let mut add = |dot: &Dot, digest: u128| add_to_bucket(&mut sums, context, dot, digest);
+        self.members.for_each(|entry| add(&entry.dot, entry.digest()))?;
+        self.rivals.iter().for_each(|rival| add(&rival.dot, rival.digest()));
+        Some(sums)
+    }
+
+    /// The members of which the sums do not show that both hold them.
+    fn disputed(&self, asked: &Outline, differs: &[bool]) -> Option<Vec<Sibling<Held>>> {
+        self.siblings_where(|dot| is_disputed(dot, asked, differs))
+    }
+}

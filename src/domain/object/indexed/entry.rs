@@ -1,0 +1,214 @@
+//! A member as an index keeps it, in memory and in a page, and the order in which members lie there.
+//!
+//! ```text
+//! u8    flags: 1, 2 and 4 its actor, writer and expiry register are not those of the member before; 8 something was added to it; 16 it is a counter
+//! u64   the dot's HLC
+//! (1)   the actor: node tag u64, epoch u64
+//! (2)   the writer's tag u64
+//! (4)   the register: HLC u64; absolute Unix milliseconds u64, 0: none
+//! (8)   list of increments, as in an object
+//! u32   the length of its name; then a piece: name and value
+//! ```
+//! Among the scores a member has the last line alone, with the value that readers see.
+
+use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
+use crate::domain::collection::{Kind, Member};
+use crate::domain::object::Sibling;
+use crate::domain::object::digest::of_sibling;
+use crate::domain::object::encode::{
+    member_bytes, put_actor, put_increments, put_register, read_actor, read_increments, read_register,
+};
+use crate::domain::object::lifetime::Register;
+use crate::domain::object::members::Name;
+use crate::domain::object::value::{Held, Value};
+use crate::util::btree::{Entry, Key};
+use crate::util::codec::small_bytes::build;
+use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_u8, put_u64};
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Hashes of names are the cursors of HSCAN and its kin, and a client that keeps those in a double has so many bits.
+pub(super) const HASH_BITS: u32 = f64::MANTISSA_DIGITS;
+
+const OWN_ACTOR: u8 = 1;
+const OWN_WRITER: u8 = 2;
+const OWN_REGISTER: u8 = 4;
+const ADDED: u8 = 8;
+const COUNTER: u8 = 16;
+
+/// Where a name stands, the same on every node: in a list by itself, for it is a position; elsewhere by its hash.
+pub(super) fn key(kind: Kind, name: &[u8]) -> Key<'_> {
+    let number = match kind {
+        Kind::List => u64::from_be_bytes(std::array::from_fn(|at| name.get(at).copied().unwrap_or_default())),
+        Kind::Hash | Kind::Set | Kind::SortedSet => xxh3_64(name) >> (u64::BITS - HASH_BITS),
+    };
+    (number, name)
+}
+
+/// A name and its value in one piece. That is a copy, or lies in a page: a slice would keep all of the request, frame or block in memory that it came in.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Pair {
+    bytes: Bytes,
+    name_bytes: usize,
+}
+
+impl Pair {
+    pub(super) fn new(name: &[u8], value: &[u8]) -> Pair {
+        let bytes = build(name.len() + value.len(), |out| {
+            out.extend_from_slice(name);
+            out.extend_from_slice(value);
+        });
+        Pair { bytes, name_bytes: name.len() }
+    }
+
+    pub(super) fn value(&self) -> &[u8] {
+        &self.bytes[self.name_bytes..]
+    }
+
+    pub(super) fn member(&self) -> Member {
+        Member { name: self.bytes.slice(..self.name_bytes), value: self.bytes.slice(self.name_bytes..) }
+    }
+}
+
+impl Entry for Pair {
+    const FORMAT: u8 = 6;
+    const MEMORY_BYTES: usize = 60;
+
+    fn name(&self) -> &[u8] {
+        &self.bytes[..self.name_bytes]
+    }
+
+    fn bytes(&self) -> usize {
+        16 + self.bytes.len()
+    }
+
+    fn encode(&self, _: Option<&Pair>, out: &mut Vec<u8>) {
+        put_count(out, self.name_bytes);
+        put_bytes(out, &self.bytes);
+    }
+
+    fn read(reader: &mut Reader<'_>, _: Option<&Pair>) -> Result<Pair, Damaged> {
+        let (name_bytes, bytes) = (reader.u32()? as usize, reader.shared()?);
+        (name_bytes <= bytes.len()).then_some(Pair { bytes, name_bytes }).ok_or(Damaged::Malformed("length of a name"))
+    }
+}
+
+/// A sibling that has a name, with little room for what few have.
+#[derive(Clone, Debug)]
+pub(super) struct IndexEntry {
+    pub(super) dot: Dot,
+    pub(super) writer: NodeTag,
+    pub(super) expiry: Register,
+    /// Its value without what was added to that.
+    pub(super) pair: Pair,
+    added: Option<Box<Added>>,
+}
+
+#[derive(Clone, Debug)]
+struct Added {
+    increments: Vec<(Actor, Hlc, i64)>,
+    counter: bool,
+}
+
+impl Entry for IndexEntry {
+    const FORMAT: u8 = 5;
+    const MEMORY_BYTES: usize = 180;
+
+    fn name(&self) -> &[u8] {
+        self.pair.name()
+    }
+
+    fn bytes(&self) -> usize {
+        self.encoded_bytes()
+    }
+
+    fn encode(&self, before: Option<&IndexEntry>, out: &mut Vec<u8>) {
+        let flag = |bit: u8, is_on: bool| if is_on { bit } else { 0 };
+        let flags = flag(OWN_ACTOR, before.is_none_or(|before| before.dot.actor != self.dot.actor))
+            | flag(OWN_WRITER, before.is_none_or(|before| before.writer != self.writer))
+            | flag(OWN_REGISTER, before.is_none_or(|before| before.expiry != self.expiry))
+            | self.added.as_ref().map_or(0, |added| ADDED | flag(COUNTER, added.counter));
+        put_u8(out, flags);
+        put_u64(out, self.dot.hlc.0);
+        if flags & OWN_ACTOR != 0 {
+            put_actor(out, &self.dot.actor);
+        }
+        if flags & OWN_WRITER != 0 {
+            put_u64(out, self.writer.0);
+        }
+        if flags & OWN_REGISTER != 0 {
+            put_register(out, self.expiry);
+        }
+        if flags & ADDED != 0 {
+            put_increments(out, self.increments());
+        }
+        self.pair.encode(None, out);
+    }
+
+    fn read(reader: &mut Reader<'_>, before: Option<&IndexEntry>) -> Result<IndexEntry, Damaged> {
+        let (flags, hlc) = (reader.u8()?, Hlc(reader.u64()?));
+        let before = || before.ok_or(Damaged::Malformed("first member of a page"));
+        let actor = if flags & OWN_ACTOR != 0 { read_actor(reader)? } else { before()?.dot.actor };
+        let writer = if flags & OWN_WRITER != 0 { NodeTag(reader.u64()?) } else { before()?.writer };
+        let expiry = if flags & OWN_REGISTER != 0 { read_register(reader)? } else { before()?.expiry };
+        let increments = (flags & ADDED != 0).then(|| read_increments(reader)).transpose()?;
+        let added = increments.map(|increments| Box::new(Added { increments, counter: flags & COUNTER != 0 }));
+        Ok(IndexEntry { dot: Dot { hlc, actor }, writer, expiry, pair: Pair::read(reader, None)?, added })
+    }
+}
+
+impl IndexEntry {
+    /// A member that was just written.
+    pub(super) fn new(dot: Dot, writer: NodeTag, expiry: Register, name: &[u8], value: &[u8]) -> IndexEntry {
+        IndexEntry { dot, writer, expiry, pair: Pair::new(name, value), added: None }
+    }
+
+    pub(super) fn of(sibling: &Sibling<Held>) -> IndexEntry {
+        let Sibling { dot, writer, value, name, expiry, increments, counter } = sibling;
+        let name = name.as_ref().map_or(&[][..], |name| &name.name);
+        let value = value.as_ref().and_then(Held::at_hand).unwrap_or_default();
+        let added = || Box::new(Added { increments: increments.clone(), counter: *counter });
+        IndexEntry {
+            added: (*counter || !increments.is_empty()).then(added),
+            ..IndexEntry::new(*dot, *writer, *expiry, name, value)
+        }
+    }
+
+    pub(super) fn sibling(&self, kind: Kind) -> Sibling<Held> {
+        let Member { name, value } = self.pair.member();
+        Sibling {
+            dot: self.dot,
+            writer: self.writer,
+            value: Some(Held::Here(value)),
+            name: Some(Name { kind, name }),
+            expiry: self.expiry,
+            increments: self.increments().to_vec(),
+            counter: self.added.as_ref().is_some_and(|added| added.counter),
+        }
+    }
+
+    pub(super) fn into_name(self) -> Bytes {
+        let Pair { mut bytes, name_bytes } = self.pair;
+        bytes.truncate(name_bytes);
+        bytes
+    }
+
+    /// Whether nothing was added to it.
+    pub(super) fn is_plain(&self) -> bool {
+        self.added.is_none()
+    }
+
+    pub(super) fn increments(&self) -> &[(Actor, Hlc, i64)] {
+        self.added.as_ref().map_or(&[], |added| &added.increments)
+    }
+
+    /// That of its sibling.
+    pub(super) fn digest(&self) -> u128 {
+        of_sibling(self.dot, self.expiry, self.increments())
+    }
+
+    /// Those of its sibling.
+    pub(super) fn encoded_bytes(&self) -> usize {
+        member_bytes(self.pair.bytes.len(), self.increments().len())
+    }
+}

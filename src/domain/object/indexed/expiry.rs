@@ -1,0 +1,152 @@
+//! Sets the expiry of a long collection lazily: in the key's register, and in its members only where that is needed.
+//!
+//! # Invariant
+//! A member's own register ends no later than any that has held for it since, and had not passed when the newest was set. So an old copy, which
+//! [writes a passed register into its members](crate::domain::object::lifetime), ends none whose time was put off. An expiry that slides is written into
+//! the members once in each time to live.
+//!
+//! # Contract
+//! Only the register travels. Replicas that held the same write it into the same members.
+
+use super::Indexed;
+use super::entry::IndexEntry;
+use crate::domain::causality::Dot;
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::object::delta::Delta;
+use crate::domain::object::lifetime::{Deadlines, Register};
+use crate::domain::object::value::Held;
+use crate::domain::object::{Object, Sibling};
+
+/// So many members are sorted in a processor's cache.
+const REWRITTEN_AT_ONCE: usize = 1024;
+
+/// No member's own register ends before the one or after the other, in Unix milliseconds.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ExpiryBounds {
+    pub(super) earliest: u64,
+    pub(super) latest: u64,
+}
+
+impl ExpiryBounds {
+    /// Those of no member.
+    pub(super) const NONE: ExpiryBounds = ExpiryBounds { earliest: u64::MAX, latest: 0 };
+
+    /// With one more.
+    pub(super) fn with(self, register: Register) -> ExpiryBounds {
+        ExpiryBounds { earliest: self.earliest.min(end(register)), latest: self.latest.max(end(register)) }
+    }
+}
+
+fn end((_, at): Register) -> u64 {
+    at.unwrap_or(u64::MAX)
+}
+
+impl Indexed {
+    /// When it expires, in Unix milliseconds.
+    pub fn expiry(&self) -> Option<u64> {
+        self.newest.1
+    }
+
+    /// Whether some member's own register may have passed, while a newer one holds for it.
+    pub fn may_have_passed_register(&self, now_ms: u64) -> bool {
+        self.expiry_bounds.earliest <= now_ms
+    }
+
+    /// Sets the expiry or takes it away, under a dot above [`Indexed::highest`]. Gives what is to be stored, of which other replicas need the last alone; `None` if
+    /// it had expired by then, and nothing was changed.
+    pub fn expire(&mut self, dot: Dot, at: Option<u64>) -> Option<Vec<Delta>> {
+        let mut deltas = Vec::new();
+        self.set_lifetime((dot.hlc, at), &mut deltas)?;
+        self.changes += 1;
+        self.actor_epoch = Some(dot.actor.actor_epoch);
+        self.context.add(dot);
+        self.seen.add(dot);
+        // Whoever applies a change drops the tombstones that it does not name.
+        deltas.push(self.written(self.past().siblings));
+        Some(deltas)
+    }
+
+    /// Takes in a register that a command has set, here or elsewhere. Adds the members that it was written into to `deltas`. `None` as
+    /// [`Indexed::merge_lifetime`].
+    pub(super) fn set_lifetime(&mut self, lifetime: Register, deltas: &mut Vec<Delta>) -> Option<()> {
+        if lifetime > self.newest && self.can_merge(lifetime) && !is_broken(Mutation::ExpiryAlwaysLazy) {
+            let (is_any_over, latest) = (self.is_any_over(lifetime), end(self.newest).min(end(lifetime)));
+            if is_any_over || self.expiry_bounds.latest > latest {
+                let pieces = self.rewrite(lifetime, |own| is_any_over || end(own) > latest)?;
+                deltas.extend(pieces.into_iter().map(|siblings| self.written(siblings)));
+            }
+        }
+        self.merge_lifetime(lifetime)
+    }
+
+    /// Takes in the register of another copy, and leaves the members as they are. `None` if the whole has to be merged, and nothing was changed.
+    pub(super) fn merge_lifetime(&mut self, lifetime: Register) -> Option<()> {
+        if lifetime != self.lifetime && (!self.can_merge(lifetime) || self.is_any_over(lifetime)) {
+            return None;
+        }
+        (self.lifetime, self.newest) = (self.lifetime.max(lifetime), self.newest.max(lifetime));
+        Some(())
+    }
+
+    /// Whether neither this register nor the newest had passed when the other was set, and the later one holds for all members.
+    pub(super) fn can_merge(&self, other: Register) -> bool {
+        let (own, its) = (Deadlines::by(self.newest), Deadlines::by(other));
+        if other <= self.newest {
+            return !its.had_passed(&own);
+        }
+        let is_meant_for_all = other.0 > self.highest() || end(other) > self.highest().ms();
+        other.0 > self.newest.0 && is_meant_for_all && !own.had_passed(&its)
+    }
+
+    /// Whether some member's own register had passed when this one was set.
+    fn is_any_over(&mut self, (set, _): Register) -> bool {
+        if self.expiry_bounds.earliest <= set.ms() {
+            // That member may be gone.
+            self.find_expiry_bounds();
+        }
+        self.expiry_bounds.earliest <= set.ms()
+    }
+
+    fn find_expiry_bounds(&mut self) {
+        let mut bounds = self.rivals.iter().map(|rival| rival.expiry).fold(ExpiryBounds::NONE, ExpiryBounds::with);
+        if self.members.for_each(|entry| bounds = bounds.with(entry.expiry)).is_some() {
+            self.expiry_bounds = bounds;
+        }
+    }
+
+    /// Writes a register into the members whose own is due, where they lie. Gives those in pieces, each sorted by dot.
+    fn rewrite(&mut self, register: Register, is_due: impl Fn(Register) -> bool) -> Option<Vec<Vec<Sibling<Held>>>> {
+        let (mut pieces, mut piece) = (Vec::new(), Vec::new());
+        let mut finish = |mut piece: Vec<Sibling<Held>>| {
+            piece.sort_by_cached_key(|sibling| sibling.dot);
+            pieces.push(piece);
+        };
+        let change = |entry: &mut IndexEntry| {
+            let before = entry.digest();
+            entry.expiry = register;
+            self.digests = self.digests.wrapping_sub(before).wrapping_add(entry.digest());
+            piece.push(entry.sibling(self.kind));
+            if piece.len() == REWRITTEN_AT_ONCE {
+                finish(std::mem::replace(&mut piece, Vec::with_capacity(REWRITTEN_AT_ONCE)));
+            }
+        };
+        self.members.change_each(|entry| is_due(entry.expiry), change)?;
+        for rival in self.rivals.iter_mut().filter(|rival| is_due(rival.expiry)) {
+            let before = rival.digest();
+            rival.expiry = register;
+            self.digests = self.digests.wrapping_sub(before).wrapping_add(rival.digest());
+            piece.push(rival.clone());
+        }
+        Some(piece).filter(|last| !last.is_empty()).into_iter().for_each(finish);
+        self.find_expiry_bounds();
+        Some(pieces)
+    }
+
+    fn written(&self, siblings: Vec<Sibling<Held>>) -> Delta {
+        let written = Object { context: self.context.clone(), siblings, lifetime: self.lifetime };
+        Delta { actor_epoch: self.actor_epoch.unwrap_or_default(), removed: Vec::new(), written }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,169 @@
+//! Lazy expiries beside what Redis would hold. Times are milliseconds.
+
+use super::*;
+use crate::domain::causality::{Actor, Hlc, NodeTag};
+use crate::domain::collection::{self, Write};
+use crate::domain::key::StorageKey;
+use crate::domain::object::delta::{Block, hash, replay};
+use crate::domain::object::edit::Editor;
+use crate::domain::object::record::Record;
+use crate::domain::object::summary::Summary;
+use crate::domain::object::trial::{put, remove};
+use crate::domain::policy::Conflict;
+use bytes::Bytes;
+use proptest::prelude::*;
+use std::collections::BTreeSet;
+
+fn key() -> StorageKey {
+    StorageKey::new(0, b"key").unwrap()
+}
+
+fn dot(node: usize, now_ms: u64) -> Dot {
+    Dot { hlc: Hlc::from_ms(now_ms), actor: Actor { node: NodeTag(node as u64 + 1), actor_epoch: Hlc(1) } }
+}
+
+fn edit(object: &mut Object<Held>, write: &Write, Dot { hlc, actor }: Dot) {
+    let mut stamp = |above: Hlc| Some(hlc.max(Hlc(above.0 + 1)));
+    let mut editor = Editor { actor, writer: actor.node, now_ms: hlc.ms(), stamp: &mut stamp, doubtful: &|_| false };
+    object.edit(write, None, &mut editor).unwrap();
+}
+
+fn take(object: &mut Object<Held>, copy: Object<Held>, now_ms: u64) {
+    *object = object.merged(copy, Conflict::Siblings);
+    object.end_expired(now_ms);
+}
+
+fn fields(object: &Object<Held>, now_ms: u64) -> BTreeSet<Bytes> {
+    match object.held(now_ms) {
+        collection::Held::Collection(hash) => hash.members.into_iter().map(|member| member.name).collect(),
+        _ => BTreeSet::new(),
+    }
+}
+
+fn index(object: &Object<Held>, now_ms: u64) -> Option<Indexed> {
+    Indexed::of(Record { actor_epoch: None, object: object.clone() }).filter(|indexed| !indexed.is_over(now_ms))
+}
+
+/// Changes an object by its index, and sees that the deltas and the summary say the same.
+fn by_index(
+    object: &mut Object<Held>,
+    now_ms: u64,
+    change: impl FnOnce(&mut Indexed) -> Option<Vec<Delta>>,
+) -> Option<Vec<Delta>> {
+    let mut indexed = index(object, now_ms)?;
+    let base = indexed.record().unwrap().encode();
+    let (deltas, mut block) = (change(&mut indexed)?, Block::behind(hash(&base)));
+    deltas.iter().for_each(|delta| block.push(delta));
+    *object = replay(Record::decode(&base).unwrap(), &[block.sealed().into()]).unwrap().object;
+    assert_eq!((&indexed.record().unwrap().object, indexed.summary(&key())), (&*object, Summary::of(object, &key())));
+    Some(deltas)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(1024))]
+
+    /// Each command is run at one home after reading another, and stored at two. Any copy of before may turn up at any time.
+    #[test]
+    fn commands_one_after_the_other_expire_as_in_redis_whatever_old_copies_come(
+        steps in proptest::collection::vec((0u8..11, 0u64..4, 1u64..20, 0usize..3, 1usize..3, 1usize..3, 0usize..120), 1..60),
+    ) {
+        let (mut homes, mut old) = (<[Object<Held>; 3]>::default(), Vec::<Object<Held>>::new());
+        let (mut model, mut until, mut now_ms) = (BTreeSet::new(), None, 0);
+        for (command, number, passed, at, read, written, late) in steps {
+            now_ms += passed;
+            if model.is_empty() || until.is_some_and(|until| until <= now_ms) {
+                (model, until) = (BTreeSet::new(), None);
+            }
+            let read = homes[(at + read) % 3].clone();
+            let (home, name) = (&mut homes[at], number.to_string());
+            let reconciled = by_index(home, now_ms, |own| {
+                let outline = own.outline(&key())?;
+                own.merge_difference(&key(), &outline, index(&read, now_ms)?.difference(&key(), &outline)?)
+            });
+            if reconciled.is_none() {
+                take(home, read, now_ms);
+            }
+            if let Some(mut copy) = old.get(late).cloned() {
+                copy.end_expired(now_ms);
+                take(home, copy, now_ms);
+            }
+            prop_assert_eq!((&fields(home, now_ms), home.expiry(now_ms)), (&model, until));
+            let (before, mut sent) = (Summary::of(home, &key()), None);
+            match command {
+                0..3 => {
+                    edit(home, &put(&name, "1"), dot(at, now_ms));
+                    model.insert(Bytes::from(name));
+                }
+                3 => {
+                    edit(home, &remove(&name), dot(at, now_ms));
+                    model.remove(name.as_bytes());
+                }
+                _ if model.is_empty() => {}
+                _ => {
+                    until = (command < 10).then(|| now_ms + if command < 8 { 50 } else { 10 + 40 * number });
+                    sent = by_index(home, now_ms, |own| own.expire(dot(at, now_ms), until)).unwrap().pop();
+                }
+            }
+            let (copy, other) = (home.clone(), &mut homes[(at + written) % 3]);
+            let was_same = other.digest(&key()) == before.digest;
+            match by_index(other, now_ms, |other| other.apply(&key(), &before, vec![sent?])) {
+                Some(_) => prop_assert!(!was_same || other.digest(&key()) == copy.digest(&key())),
+                None => take(other, copy.clone(), now_ms),
+            }
+            old.push(copy);
+        }
+    }
+}
+
+fn one_field() -> Indexed {
+    let mut object = Object::default();
+    edit(&mut object, &put("f", "1"), dot(0, 1));
+    index(&object, 1).unwrap()
+}
+
+#[test]
+fn an_expiry_that_slides_is_written_into_the_members_once_in_each_time_to_live() {
+    let mut indexed = one_field();
+    let rewrites = |now_ms: &u64| indexed.expire(dot(0, *now_ms), Some(now_ms + 100)).unwrap().len() > 1;
+    assert_eq!((10..400).filter(rewrites).collect::<Vec<_>>(), [10, 110, 210, 310]);
+}
+
+#[test]
+fn an_expiry_is_written_into_many_members_in_pieces_that_add_up() {
+    let mut object = Object::default();
+    let field = |number: usize| {
+        collection::Change::Put(collection::Member { name: number.to_string().into(), value: "1".into() })
+    };
+    let fields = (0..2 * REWRITTEN_AT_ONCE + 5).map(field).collect();
+    edit(&mut object, &Write::Change(collection::Kind::Hash, fields), dot(0, 1));
+    let mut whole = object.clone();
+    let deltas = by_index(&mut object, 10, |own| own.expire(dot(0, 10), Some(110))).unwrap();
+    whole.expire(10, Hlc::from_ms(10), Some(110));
+    assert_eq!((deltas.len(), object.siblings), (4, whole.siblings));
+}
+
+/// A node that stands in for the homes knows nothing of f, whose own register has passed, and puts the expiry off in time.
+#[test]
+fn a_later_expiry_holds_for_members_that_lived_by_the_keys_register_alone() {
+    let (mut indexed, mut fallback) = (one_field(), Object::default());
+    indexed.expire(dot(0, 10), Some(110)).and(indexed.expire(dot(0, 100), Some(200))).unwrap();
+    edit(&mut fallback, &put("g", "1"), dot(1, 150));
+    fallback.expire(151, Hlc::from_ms(151), Some(251));
+    for (mut own, other) in
+        [(indexed.record().unwrap().object, fallback.clone()), (fallback, indexed.record().unwrap().object)]
+    {
+        take(&mut own, other, 220);
+        assert_eq!([250, 251].map(|now_ms| fields(&own, now_ms).len()), [2, 0]);
+    }
+}
+
+#[test]
+fn who_has_caught_up_takes_the_changes_that_waited_meanwhile() {
+    let mut indexed = one_field();
+    let before = indexed.summary(&key());
+    let first = indexed.expire(dot(0, 10), Some(110)).unwrap().split_off(1);
+    indexed.expire(dot(0, 20), Some(120)).unwrap();
+    let record = indexed.record().unwrap();
+    assert!(indexed.apply(&key(), &before, first).is_some());
+    assert_eq!(indexed.record().unwrap(), record);
+}

@@ -1,0 +1,65 @@
+//! Garbage collection by the index: a settled tombstone is forgotten without a look at any member.
+//!
+//! # Contract
+//! It comes to what [`Object::collect_garbage`] does, but that a short context keeps the entries which name no sibling.
+
+use super::Indexed;
+use crate::domain::causality::{Context, Dot, Hlc};
+use crate::domain::object::delta::{Delta, Removed};
+use crate::domain::object::gc::GcBounds;
+use crate::domain::object::value::Held;
+use crate::domain::object::{Object, Sibling};
+use std::collections::BTreeSet;
+
+/// So many context entries are not worth reading all members to see which of them are needed.
+const ENTRIES_KEPT: usize = 16;
+
+impl Indexed {
+    /// Below this GC watermark nothing of it is forgotten; `None` if it has no tombstone, and does not expire.
+    pub fn collectable_from(&self) -> Option<Hlc> {
+        let from = if self.tombstones.is_empty() { Hlc::from_ms(self.expiry()?) } else { Hlc(0) };
+        Some(self.highest().max(from))
+    }
+
+    /// Whether [`Object::drop_stable`] would take out any sibling. Returns `None` if a page could not be read.
+    pub fn has_stable(&self, gc_watermark: Hlc, may: impl Fn(&Dot) -> bool) -> Option<bool> {
+        let goes = |sibling: &Sibling<Held>| sibling.highest() <= gc_watermark && may(&sibling.dot);
+        let mut is_any = self.rivals.iter().chain(&self.tombstones).any(goes);
+        if self.lowest <= gc_watermark {
+            self.members.for_each(|entry| is_any = is_any || goes(&entry.sibling(self.kind)))?;
+        }
+        Some(is_any)
+    }
+
+    /// Forgets what is settled, and gives the change. `None` if the whole has to be judged, and nothing was changed.
+    pub fn collect_garbage(&mut self, below: &GcBounds<'_>) -> Option<Vec<Delta>> {
+        if self.is_over(below.gc_watermark.ms()) {
+            return None;
+        }
+        if self.tombstones.is_empty() || self.highest() > below.gc_watermark {
+            return Some(Vec::new());
+        }
+        if self.context.entries().len() > ENTRIES_KEPT {
+            self.forget_actors(below)?;
+        }
+        self.changes += 1;
+        let removed = self.exchange(self.tombstones.iter().map(Removed::of).collect(), &[])?;
+        let written = Object { context: self.context.clone(), siblings: Vec::new(), lifetime: self.lifetime };
+        Some(vec![Delta { actor_epoch: self.actor_epoch.unwrap_or_default(), removed, written }])
+    }
+
+    fn forget_actors(&mut self, below: &GcBounds<'_>) -> Option<()> {
+        let (mut named, mut seen) = (BTreeSet::new(), Context::new());
+        let mut note = |dot: Dot, increments: &[_]| {
+            named.insert(dot.actor);
+            increments.iter().for_each(|(actor, hlc, _)| seen.add(Dot { hlc: *hlc, actor: *actor }));
+        };
+        self.rivals.iter().for_each(|rival| note(rival.dot, &rival.increments));
+        self.members.for_each(|entry| note(entry.dot, entry.increments()))?;
+        let entries = self.context.entries().iter().copied();
+        self.context = entries.filter(|(actor, hlc)| named.contains(actor) || !below.forgets(actor, *hlc)).collect();
+        seen.join(&self.context);
+        self.seen = seen;
+        Some(())
+    }
+}

@@ -1,0 +1,130 @@
+//! The fast path of an index: puts, pushes and removals are made in place, and all of one batch become one delta.
+//!
+//! # Contract
+//! The collection comes to what [`Object::edit`] would make of it. What is written and removed again within a batch, as the tombstone of each
+//! pop but the last, is neither stored nor sent: the context covers it.
+
+use super::Indexed;
+use super::entry::IndexEntry;
+use crate::domain::causality::{Dot, Hlc};
+use crate::domain::collection::{Change, Member, Write};
+use crate::domain::object::delta::{Delta, Removed};
+use crate::domain::object::edit::{Editor, MIDDLE, NotEdited, step};
+use crate::domain::object::value::Held;
+use crate::domain::object::{Object, Sibling};
+
+/// What was changed in place, and is in no delta yet.
+#[derive(Debug, Default)]
+pub struct Unlogged {
+    /// The first stamp that was given. All that was there before lies below it.
+    first: Option<Hlc>,
+    /// What is gone of that.
+    removed: Vec<Removed>,
+    /// Members that were written, by rising dots.
+    written: Vec<Sibling<Held>>,
+    /// The stamps of those among them that are gone again.
+    undone: Vec<Hlc>,
+}
+
+impl Unlogged {
+    /// With room for so many changes.
+    pub fn with_capacity(changes: usize) -> Unlogged {
+        Unlogged {
+            removed: Vec::with_capacity(changes + 1),
+            written: Vec::with_capacity(changes),
+            ..Unlogged::default()
+        }
+    }
+
+    fn has_written(&self, dot: Dot) -> bool {
+        self.first.is_some_and(|first| dot.hlc >= first)
+    }
+
+    fn note_gone(&mut self, entry: IndexEntry) {
+        match self.has_written(entry.dot) {
+            true => self.undone.push(entry.dot.hlc),
+            false => self.removed.push(Removed { dot: entry.dot, name: Some(entry.into_name()) }),
+        }
+    }
+}
+
+impl Indexed {
+    /// Carries out a write that only puts and pushes, or only removes, names without rivals, and leaves some member as it is. Whether it was
+    /// such a one; else nothing was changed. After an error this index is to be thrown away if it has [changed](Indexed::changes).
+    pub fn edit_in_place(
+        &mut self,
+        write: &Write,
+        editor: &mut Editor<'_, Held>,
+        unlogged: &mut Unlogged,
+    ) -> Result<bool, NotEdited> {
+        let Write::Change(kind, changes) = write else { return Ok(false) };
+        let removes = write.makes_room();
+        let is_simple = |change: &Change| match change {
+            Change::Put(member) => !self.has_rival(&member.name),
+            Change::Remove(name) => removes && !self.has_rival(name),
+            Change::PushHead(_) | Change::PushTail(_) => true,
+            Change::Add(..) | Change::Insert { .. } => false,
+        };
+        if *kind != self.kind || changes.len() >= self.len() || !changes.iter().all(is_simple) {
+            return Ok(false);
+        }
+        let length = self.len();
+        for change in changes {
+            let gone = match change {
+                Change::Remove(name) => self.rescored(name, |index| index.take_entry(name, |_| true)),
+                Change::Put(Member { name, value }) => {
+                    let dot = self.begin_write(editor, unlogged)?;
+                    self.write_member(name, IndexEntry::new(dot, editor.writer, self.newest, name, value), unlogged)
+                }
+                Change::PushHead(value) | Change::PushTail(value) => {
+                    let dot = self.begin_write(editor, unlogged)?;
+                    let is_head = matches!(change, Change::PushHead(_));
+                    let name = step(if is_head { MIDDLE - dot.hlc.0 } else { MIDDLE + dot.hlc.0 }, editor.writer);
+                    self.write_member(&name, IndexEntry::new(dot, editor.writer, self.newest, &name, value), unlogged)
+                }
+                Change::Add(..) | Change::Insert { .. } => None,
+            };
+            gone.into_iter().for_each(|entry| unlogged.note_gone(entry));
+        }
+        if self.len() < length {
+            self.changes += 1;
+            let dot = self.begin_write(editor, unlogged)?;
+            self.put_tombstone(Sibling::new(dot, editor.writer, None, None));
+        }
+        Ok(true)
+    }
+
+    /// A new dot. With it the tombstones go.
+    fn begin_write(&mut self, editor: &mut Editor<'_, Held>, unlogged: &mut Unlogged) -> Result<Dot, NotEdited> {
+        let dot = Dot { hlc: (editor.stamp)(self.highest()).ok_or(NotEdited::ClockSpent)?, actor: editor.actor };
+        unlogged.first.get_or_insert(dot.hlc);
+        self.changes += 1;
+        self.actor_epoch = Some(editor.actor.actor_epoch);
+        self.context.add(dot);
+        self.seen.add(dot);
+        while let Some(tombstone) = self.tombstones.pop() {
+            self.count_out(tombstone.digest(), tombstone.encoded_bytes());
+            if !unlogged.has_written(tombstone.dot) {
+                unlogged.removed.push(Removed::of(&tombstone));
+            }
+        }
+        Ok(dot)
+    }
+
+    /// Gives the entry that had this name.
+    fn write_member(&mut self, name: &[u8], entry: IndexEntry, unlogged: &mut Unlogged) -> Option<IndexEntry> {
+        unlogged.written.push(entry.sibling(self.kind));
+        self.rescored(name, |index| index.put_entry(entry))
+    }
+
+    /// All that was changed in place as one change; `None` if nothing was. It is to be taken before the index is changed in another way.
+    pub fn delta_of(&self, Unlogged { first, removed, written: mut siblings, mut undone }: Unlogged) -> Option<Delta> {
+        first?;
+        undone.sort_unstable();
+        siblings.retain(|sibling| undone.binary_search(&sibling.dot.hlc).is_err());
+        // If there is one, it is what was written last.
+        siblings.extend(self.tombstones.iter().cloned());
+        let written = Object { context: self.context.clone(), siblings, lifetime: self.lifetime };
+        Some(Delta { actor_epoch: self.actor_epoch.unwrap_or_default(), removed, written })
+    }
+}

@@ -1,0 +1,236 @@
+//! The root record of a long collection that lies in pages: all of its index but the members, and where those and the later deltas are.
+//!
+//! # Contract
+//! An index that is [read](Indexed::read) from a root record, and has [done again](Indexed::redo) the deltas behind that, says what the one said that wrote them.
+//!
+//! ```text
+//! 0       format version: 4
+//! 1..41   the layout, five u64 in the order of `Layout`
+//! u64     the epoch of this node's actor for the key; 0: it has none
+//! u8      kind
+//!         a `Summary`, whose digest is the sum of the siblings' alone
+//! u64 ×3  no sibling has a lower stamp; no member's own expiry is earlier; or later
+//! u64 ×4  how many members there are, and the page of the root of their tree; the same of the scores
+//! piece   an object: context, lifetime, tombstones, and the older siblings of names that have several
+//! end     CRC32 of all before (`codec::seal`)
+//! ```
+
+use super::Indexed;
+use super::entry::IndexEntry;
+use super::expiry::ExpiryBounds;
+use crate::domain::causality::{Context, Hlc, NodeTag};
+use crate::domain::collection::Kind;
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::object::delta::{self, Delta, Removed};
+use crate::domain::object::digest::Digest;
+use crate::domain::object::record::{ROOT, is_root};
+use crate::domain::object::summary::Summary;
+use crate::domain::object::value::Held;
+use crate::domain::object::{Object, Sibling};
+use crate::util::btree::{Pages, RankedMap, Size, Unwritten, entries_in};
+use crate::util::codec::{self, Damaged, Reader, put_u8, put_u64};
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// Where the rest of a long collection is, behind its record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Layout {
+    /// What its blocks and pages are named by: the hash of the last record that had all members.
+    pub name: u64,
+    /// The number of the first block of deltas.
+    pub first_block: u64,
+    /// The hash that this block names as that of what is before it.
+    pub before: u64,
+    /// No page has this number, or a higher one.
+    pub next_page: u64,
+    /// About how many bytes the collection has.
+    pub bytes: usize,
+}
+
+impl Layout {
+    /// That of the record of a long collection.
+    pub fn of(record: &[u8]) -> Result<Layout, Damaged> {
+        if is_root(record) {
+            return Layout::read(&mut Reader::new(codec::unseal(record)?));
+        }
+        let hash = delta::hash(record);
+        Ok(Layout { name: hash, first_block: 0, before: hash, next_page: 0, bytes: record.len() })
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Result<Layout, Damaged> {
+        reader.u8()?;
+        let (name, first_block, before) = (reader.u64()?, reader.u64()?, reader.u64()?);
+        Ok(Layout { name, first_block, before, next_page: reader.u64()?, bytes: reader.u64()? as usize })
+    }
+}
+
+/// What is to be written so that no delta up to now is needed any more.
+pub struct Shadow {
+    /// By rising numbers.
+    pub pages: Vec<Unwritten>,
+    /// It comes when all of those are there.
+    pub root: Vec<u8>,
+    /// The pages that go with the record before it.
+    pub freed: Vec<u64>,
+}
+
+impl Indexed {
+    /// Says where its pages are, or will be.
+    pub fn keep_in(&mut self, pages: Arc<dyn Pages>) {
+        self.members.keep_in(pages.clone());
+        self.scores.keep_in(pages.clone());
+        self.pages = Some(pages);
+    }
+
+    /// The collection as it is now, for as long as the answer is kept. It shares the members that do not change, and costs next to nothing.
+    pub fn snapshot(&self) -> Indexed {
+        let pages = self.pages.as_ref().map(|pages| pages.pin());
+        Indexed {
+            context: self.context.clone(),
+            seen: self.seen.clone(),
+            members: self.members.snapshot(pages.clone()),
+            rivals: self.rivals.clone(),
+            scores: self.scores.snapshot(pages.clone()),
+            pages,
+            tombstones: self.tombstones.clone(),
+            ..*self
+        }
+    }
+
+    /// About how much memory it takes.
+    pub fn memory_bytes(&self) -> usize {
+        let rivals: usize = self.rivals.iter().map(Sibling::encoded_bytes).sum();
+        size_of::<Indexed>() + rivals + self.members.memory_bytes() + self.scores.memory_bytes()
+    }
+
+    /// What is in no page yet.
+    pub fn dirty(&self) -> Size {
+        let mut size = self.members.dirty();
+        size += self.scores.dirty();
+        size
+    }
+
+    /// How much of its memory is that of members which have a page.
+    pub fn clean_bytes(&self) -> usize {
+        self.members.clean_bytes() + self.scores.clean_bytes()
+    }
+
+    /// Frees about so much memory, of members whose pages lie below `written`. Gives how much it was.
+    pub fn evict(&mut self, bytes: usize, written: u64) -> usize {
+        let share = self.scores.clean_bytes() as f64 / self.clean_bytes().max(1) as f64;
+        let freed = self.scores.evict((bytes as f64 * share) as usize, written);
+        freed + self.members.evict(bytes.saturating_sub(freed), written)
+    }
+
+    /// All pages that it has, or has not given up yet; `None` if it [has failed](Indexed::has_failed).
+    pub fn pages(&self) -> Option<Vec<u64>> {
+        let mut pages = Vec::new();
+        self.members.list_pages(&mut pages)?;
+        self.scores.list_pages(&mut pages)?;
+        Some(pages)
+    }
+
+    /// Gives pages to what has changed. `layout` says from which number on, and where later deltas will be; it becomes that of the new root.
+    pub fn write_back(&mut self, layout: &mut Layout) -> Shadow {
+        if is_broken(Mutation::CutForgetsContext) {
+            self.context = Context::new();
+            self.record().iter().flat_map(|record| &record.object.siblings).for_each(|own| self.context.add(own.dot));
+            self.seen = self.context.clone();
+        }
+        let (mut pages, mut trees) = (Vec::new(), Vec::new());
+        let mut freed = self.members.write_back(&mut layout.next_page, &mut pages, &mut trees);
+        freed.extend(self.scores.write_back(&mut layout.next_page, &mut pages, &mut trees));
+        layout.bytes = self.bytes;
+        let Layout { name, first_block, before, next_page, bytes } = *layout;
+        let mut root = vec![ROOT];
+        let words = [name, first_block, before, next_page, bytes as u64, self.actor_epoch.unwrap_or_default().0];
+        words.into_iter().for_each(|word| put_u64(&mut root, word));
+        put_u8(&mut root, self.kind as u8);
+        Summary { digest: Digest(self.digests), seen: self.seen.clone(), newest: self.newest }.encode(&mut root);
+        let ExpiryBounds { earliest, latest } = self.expiry_bounds;
+        [self.lowest.0, earliest, latest].into_iter().for_each(|word| put_u64(&mut root, word));
+        root.extend_from_slice(&trees);
+        let mut rest = self.past();
+        rest.siblings.extend(self.rivals.iter().cloned());
+        rest.siblings.sort_unstable_by_key(|sibling| sibling.dot);
+        rest.encode_piece(&mut root);
+        Shadow { pages, root: codec::seal(root), freed }
+    }
+
+    /// The index under a root record. No page is read for it.
+    pub fn read(root: &[u8], pages: Arc<dyn Pages>) -> Result<Indexed, Damaged> {
+        let mut reader = Reader::new(codec::unseal(root)?);
+        let (layout, actor_epoch) = (Layout::read(&mut reader)?, Hlc(reader.u64()?));
+        let kind = Kind::of(reader.u8()?).ok_or(Damaged::Malformed("kind of a collection"))?;
+        let Summary { digest, seen, newest } = Summary::read(&mut reader)?;
+        let lowest = Hlc(reader.u64()?);
+        let expiry_bounds = ExpiryBounds { earliest: reader.u64()?, latest: reader.u64()? };
+        let members = RankedMap::read(&mut reader, pages.clone())?;
+        let scores = RankedMap::read(&mut reader, pages.clone())?;
+        let Object { context, siblings, lifetime } = Object::<Held>::decode(&reader.shared()?)?;
+        reader.finish()?;
+        let (rivals, tombstones) = siblings.into_iter().partition(|sibling| sibling.name.is_some());
+        Ok(Indexed {
+            actor_epoch: (actor_epoch != Hlc::default()).then_some(actor_epoch),
+            kind,
+            context,
+            seen,
+            lifetime,
+            newest,
+            expiry_bounds,
+            lowest,
+            members,
+            rivals,
+            scores,
+            pages: Some(pages),
+            tombstones,
+            digests: digest.0,
+            bytes: layout.bytes,
+            changes: 0,
+        })
+    }
+
+    /// Makes a change again that was stored. `None` if it cannot be indexed any more.
+    pub fn redo(&mut self, Delta { actor_epoch, mut removed, written }: Delta) -> Option<()> {
+        let Object { context, siblings, lifetime } = written;
+        self.actor_epoch = (actor_epoch != Hlc::default()).then_some(actor_epoch);
+        self.lifetime = lifetime;
+        // A register is written into the members before it is the key's.
+        let registers = siblings.iter().filter(|sibling| sibling.name.is_some()).map(|member| member.expiry);
+        self.newest = registers.fold(self.newest.max(lifetime), Ord::max);
+        // What is written takes the place of what had its dot.
+        removed.extend(siblings.iter().filter(|sibling| self.context.covers(&sibling.dot)).map(Removed::of));
+        self.see(&context, &siblings);
+        self.exchange(removed, &siblings).map(drop)
+    }
+}
+
+/// Who has written the siblings in a root record, a page or a block of deltas, and when.
+pub fn writes_in(stored: &Bytes) -> Vec<(NodeTag, Hlc)> {
+    let write = |sibling: &Sibling<Held>| (sibling.writer, sibling.dot.hlc);
+    if delta::is_block(stored) {
+        let deltas = delta::read_block(stored).unwrap_or_default();
+        return deltas.iter().flat_map(|delta| &delta.written.siblings).map(write).collect();
+    }
+    if is_root(stored) {
+        let Ok(indexed) = Indexed::read(stored, Arc::new(NoPages)) else { return Vec::new() };
+        return indexed.rivals.iter().chain(&indexed.tombstones).map(write).collect();
+    }
+    entries_in::<IndexEntry>(stored).iter().map(|entry| (entry.writer, entry.dot.hlc)).collect()
+}
+
+/// For who reads a root record alone.
+#[derive(Debug)]
+struct NoPages;
+
+impl Pages for NoPages {
+    fn read(&self, _: u64) -> Option<Bytes> {
+        None
+    }
+
+    fn note_damage(&self) {}
+
+    fn pin(&self) -> Arc<dyn Pages> {
+        Arc::new(NoPages)
+    }
+}

@@ -1,0 +1,273 @@
+//! What a command is shown of a long collection, and how it is to be judged by that.
+
+use super::Indexed;
+use super::entry::{self, HASH_BITS};
+use crate::domain::allowance::DECODED_MEMBER_BYTES;
+use crate::domain::collection::{Collection, Ends, FindRanges, Held, Kind, Member, Needs, Request, Selection};
+use bytes::Bytes;
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+/// Whoever would be shown more members is told them one after the other, by a [listing](super::listing).
+pub(super) const SHOWN_MAX: usize = 4096;
+
+/// Whoever would search among more members reads all, by the way that watches how much memory answers take.
+const SEARCHED_MAX: usize = 64 * SHOWN_MAX;
+
+/// So many elements are compared before a search looks whether it has found enough.
+const SEARCHED_AT_ONCE: usize = 256;
+
+impl Indexed {
+    /// About how much memory a command takes that has to see all members.
+    pub fn decoded_bytes(&self) -> usize {
+        self.bytes() + self.len() * DECODED_MEMBER_BYTES
+    }
+
+    /// What a command has to see. `None` if it has to see more.
+    pub fn select(&self, request: &Request) -> Option<Selection> {
+        let (mut members, mut beside, mut words) = (Vec::new(), None, None);
+        let is_scored = self.kind == Kind::SortedSet;
+        let length = self.len();
+        match request.needs {
+            Needs::All | Needs::Each | Needs::Elements | Needs::Version | Needs::Siblings => return None,
+            Needs::Number => {}
+            Needs::Named | Needs::Paired { .. } => members = self.named(request.names()?),
+            Needs::First(count) => members.extend(self.members(0..count.min(length))),
+            Needs::Last(count) => members.extend(self.members(length.saturating_sub(count)..length)),
+            Needs::Ranks { start, end, is_reverse, words: naming } => {
+                let ranks = between(start, end, length);
+                let ranks = if is_reverse { length - ranks.end..length - ranks.start } else { ranks };
+                if ranks.len() > SHOWN_MAX {
+                    return None;
+                }
+                // Who names one element is told so if there is no such one: differently, where there is a list.
+                let (ranks, range) = match naming {
+                    1 if ranks.is_empty() => (0..1, &["1"][..]),
+                    _ => (ranks, &["0", "-1"][..usize::from(naming).min(2)]),
+                };
+                members = if is_scored { self.scored(ranks) } else { self.members(ranks).collect() };
+                words = Some(renamed(request, range));
+            }
+            Needs::Outside { start, end } => {
+                let kept = between(start, end, length);
+                if length - kept.len() > SHOWN_MAX {
+                    return None;
+                }
+                members.extend(self.members(0..kept.start).chain(self.members(kept.end..length)));
+                // All of them are outside of that.
+                words = Some(renamed(request, &["1", "0"]));
+            }
+            Needs::Equal(count) => members = self.equal(request.words.last()?, count),
+            Needs::Pivot if self.kind == Kind::List => match self.equal(request.words.get(3)?, 1).first() {
+                Some(pivot) => {
+                    let rank = self.members.rank(entry::key(self.kind, &pivot.name));
+                    members.extend(self.members(rank.saturating_sub(1)..rank + 2));
+                }
+                // It is told that there is none, and no length.
+                None => (members, beside) = (self.members(0..1).collect(), Some(0)),
+            },
+            Needs::Repeated(count) if count <= SHOWN_MAX => {
+                let mut chance = chance(request.seed);
+                let ranks = std::iter::repeat_with(|| chance(length)).take(count);
+                members.extend(ranks.flat_map(|rank| self.members(rank..rank + 1)));
+                let mut all = request.words.clone();
+                *all.get_mut(2)? = count.to_string().into();
+                words = Some(all);
+            }
+            Needs::Drawn(count) if count.min(length) <= SHOWN_MAX => {
+                let ranks = drawn(request.seed, count, length);
+                members.extend(ranks.into_iter().flat_map(|rank| self.members(rank..rank + 1)));
+            }
+            Needs::Least(count) if is_scored && count <= SHOWN_MAX => members = self.scored(0..count.min(length)),
+            Needs::Greatest(count) if is_scored && count <= SHOWN_MAX => {
+                members = self.scored(length.saturating_sub(count)..length);
+            }
+            Needs::Span { skipped, .. } if is_scored => {
+                let ranks = self.span(request).filter(|ranks| ranks.len() <= SHOWN_MAX)?;
+                members = self.scored(ranks);
+                // Of several the last one counts.
+                let no_limit = ["LIMIT", "0", "-1"].map(Bytes::from);
+                words = (skipped > 0).then(|| [&request.words[..], &no_limit].concat());
+            }
+            Needs::Between(ends) if is_scored => beside = Some(self.ranks(ends, &request.words, false)?.len()),
+            Needs::Ranges(find) if is_scored => members = self.in_ranges(find, &request.words)?,
+            Needs::Place { is_reverse } if is_scored => {
+                let member = request.words.get(2).and_then(|name| self.member(name));
+                let rank = member.as_ref().map_or(0, |one| self.scores.rank((super::order(&one.value), &one.name)));
+                beside = Some(if is_reverse && member.is_some() { length - 1 - rank } else { rank });
+                members.extend(member);
+            }
+            Needs::Page { from, count } => {
+                // A cursor with all bits of the hash comes from a node of an earlier release.
+                let from = if from >> HASH_BITS == 0 { from } else { from >> (u64::BITS - HASH_BITS) };
+                let (mut rest, mut last) = (self.members.from((from, &[])).peekable(), None);
+                // Names of one hash are told together.
+                while let Some((hash, entry)) =
+                    rest.next_if(|(hash, _)| members.len() < count.clamp(1, SHOWN_MAX) || last == Some(*hash))
+                {
+                    last = Some(hash);
+                    members.push(self.shown(entry));
+                }
+                beside = Some(rest.peek().map_or(0, |(hash, _)| *hash as usize));
+            }
+            // It wants too much.
+            Needs::Drawn(_) | Needs::Repeated(_) => return None,
+            Needs::Least(_) | Needs::Greatest(_) if is_scored => return None,
+            // It is told that this is of another type.
+            Needs::Least(_) | Needs::Greatest(_) | Needs::Span { .. } | Needs::Between(_) => {}
+            Needs::Place { .. } | Needs::Ranges(_) | Needs::Pivot => {}
+        }
+        let beside = beside.unwrap_or(length.saturating_sub(members.len()));
+        self.sound(Selection { held: Held::Collection(Collection { kind: self.kind, members }), beside, words })
+    }
+
+    /// The elements of a list that a command needs, as they lie here. `None` if they do not lie side by side, or many are to be told.
+    pub fn elements(&self, needs: Needs) -> Option<Vec<&[u8]>> {
+        let length = self.len();
+        let ranks = match needs {
+            Needs::First(count) => 0..count.min(length),
+            Needs::Last(count) => length.saturating_sub(count)..length,
+            Needs::Ranks { start, end, is_reverse: false, .. } => between(start, end, length),
+            Needs::Elements => 0..length,
+            _ => return None,
+        };
+        if self.kind != Kind::List || (ranks.len() > SHOWN_MAX && needs != Needs::Elements) {
+            return None;
+        }
+        let mut elements = Vec::with_capacity(ranks.len());
+        elements.extend(self.members.range(ranks).map(|(_, entry)| entry.pair.value()));
+        self.sound(elements)
+    }
+
+    /// The members of these names, each once.
+    fn named<'a>(&self, mut names: impl Iterator<Item = &'a Bytes>) -> Vec<Member> {
+        let Some(first) = names.next() else { return Vec::new() };
+        let Some(second) = names.next() else { return self.member(first).into_iter().collect() };
+        let names: BTreeSet<&Bytes> = [first, second].into_iter().chain(names).collect();
+        names.into_iter().filter_map(|name| self.member(name)).collect()
+    }
+
+    /// At least those of [`Needs::Equal`], in their order. The search goes piece by piece from one end, until there are enough.
+    fn equal(&self, value: &[u8], count: i64) -> Vec<Member> {
+        let (length, mut found) = (self.len(), Vec::new());
+        for from in (0..length).step_by(SEARCHED_AT_ONCE) {
+            let to = length.min(from + SEARCHED_AT_ONCE);
+            let ranks = if count < 0 { length - to..length - from } else { from..to };
+            let visited = self.members.visit(ranks, |_, entry| {
+                if entry.pair.value() == value {
+                    found.push(entry.pair.member());
+                }
+            });
+            if visited.is_none() || (count != 0 && found.len() as u64 >= count.unsigned_abs()) {
+                break;
+            }
+        }
+        found.sort_unstable_by(|one: &Member, other| one.name.cmp(&other.name));
+        found
+    }
+
+    /// The members of some ranks by score.
+    fn scored(&self, ranks: Range<usize>) -> Vec<Member> {
+        self.scores.range(ranks).map(|(_, pair)| pair.member()).collect()
+    }
+
+    /// The members of [`Needs::Ranges`], each once.
+    fn in_ranges(&self, FindRanges(find): FindRanges, words: &[Bytes]) -> Option<Vec<Member>> {
+        let mut members = self.named(words.iter().skip(2));
+        members.extend(self.members(0..1));
+        for (from, below) in find(words, &members) {
+            let ranks = self.ranks(Ends::Scores(from, below), words, false)?;
+            if members.len() + ranks.len() > SEARCHED_MAX {
+                return None;
+            }
+            members.extend(self.scored(ranks));
+        }
+        members.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+        members.dedup_by(|one, other| one.name == other.name);
+        Some(members)
+    }
+
+    /// The ranks of the members of a [`Needs::Span`].
+    pub(super) fn span(&self, request: &Request) -> Option<Range<usize>> {
+        let Needs::Span { ends, is_reverse, skipped, count } = request.needs else { return None };
+        let Range { start, end } = self.ranks(ends, &request.words, is_reverse)?;
+        let (from, to) = (skipped.min(end - start), skipped.saturating_add(count).min(end - start));
+        Some(if is_reverse { end - to..end - from } else { start + from..start + to })
+    }
+
+    /// The ranks between two ends. `None` if those are names, and the scores differ: then the members do not lie in the order of their names.
+    fn ranks(&self, ends: Ends, words: &[Bytes], is_reverse: bool) -> Option<Range<usize>> {
+        let scores = &self.scores;
+        let (start, end) = match ends {
+            Ends::Scores(from, below) => (scores.rank((from, &[])), scores.rank((below, &[]))),
+            Ends::Names => {
+                let score_at = |rank: usize| scores.range(rank..rank + 1).next().map(|(score, _)| score);
+                let score = score_at(0).filter(|least| Some(*least) == score_at(scores.len() - 1))?;
+                // `behind`: how an end begins whose own name lies before the rank.
+                let rank = |word: &Bytes, behind: u8| match &word[..] {
+                    b"+" => scores.len(),
+                    [first, name @ ..] if *first == behind => scores.rank((score, &[name, &[0]].concat())),
+                    [_, name @ ..] => scores.rank((score, name)),
+                    [] => 0,
+                };
+                let (min, max) = if is_reverse { (3, 2) } else { (2, 3) };
+                (rank(words.get(min)?, b'('), rank(words.get(max)?, b'['))
+            }
+        };
+        Some(start..end.max(start))
+    }
+}
+
+/// The request's words, with others for those that name a range.
+fn renamed(request: &Request, range: &'static [&'static str]) -> Vec<Bytes> {
+    let mut words = request.words.clone();
+    let range = range.iter().map(|index| Bytes::from_static(index.as_bytes()));
+    words.iter_mut().skip(2).zip(range).for_each(|(word, index)| *word = index);
+    words
+}
+
+/// The places from one rank to another, both included, among so many; negative ones count from the end.
+pub(super) fn between(start: i64, end: i64, length: usize) -> Range<usize> {
+    let length = length as i64;
+    let place = |rank: i64| if rank < 0 { rank.saturating_add(length) } else { rank };
+    let (start, end) = (place(start).max(0), place(end).min(length - 1));
+    if start > end { 0..0 } else { start as usize..end as usize + 1 }
+}
+
+/// Draws numbers below a bound (splitmix64).
+fn chance(mut state: u64) -> impl FnMut(usize) -> usize {
+    move |below| {
+        state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        ((mixed ^ (mixed >> 31)) % below as u64) as usize
+    }
+}
+
+/// So many different ranks of `length`, by chance (Floyd's sampling).
+fn drawn(seed: u64, count: usize, length: usize) -> BTreeSet<usize> {
+    let (mut chance, mut drawn) = (chance(seed), BTreeSet::new());
+    for last in length.saturating_sub(count)..length {
+        let rank = chance(last + 1);
+        if !drawn.insert(rank) {
+            drawn.insert(last);
+        }
+    }
+    drawn
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn as_many_are_drawn_as_wanted_and_all_different() {
+        for (count, length) in [(0, 5), (1, 5), (3, 5), (5, 5), (9, 5), (1, 0)] {
+            let drawn = drawn(7, count, length);
+            assert_eq!(drawn.len(), count.min(length));
+            assert!(drawn.iter().all(|rank| *rank < length));
+        }
+        let hit: BTreeSet<usize> = (0..200).flat_map(|seed| drawn(seed, 1, 10)).collect();
+        assert_eq!(hit.len(), 10, "each has its chance");
+    }
+}

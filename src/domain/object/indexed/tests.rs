@@ -1,0 +1,445 @@
+//! An index and its deltas held against the whole object.
+
+use super::in_place::Unlogged;
+use super::*;
+use crate::domain::causality::{Actor, NodeTag};
+use crate::domain::collection::{Needs, Request};
+use crate::domain::object::delta::{Block, encode_changes, hash, read_changes, replay};
+use crate::domain::object::edit::Editor;
+use crate::domain::object::gc::GcBounds;
+use crate::domain::object::members::Name;
+use crate::domain::policy::Conflict;
+use bytes::Bytes;
+use proptest::prelude::*;
+
+mod paged;
+
+const ACTOR: Actor = Actor { node: NodeTag(7), actor_epoch: Hlc(1) };
+
+/// Stamps come right above what the object holds, so a part that hides any stamp is found out.
+fn edit(object: &mut Object<Held>, write: &Write) -> bool {
+    let mut stamp = |above: Hlc| Some(Hlc(above.0 + 1));
+    let mut editor = Editor { actor: ACTOR, writer: ACTOR.node, now_ms: 5, stamp: &mut stamp, doubtful: &|_| false };
+    object.edit(write, None, &mut editor).unwrap().is_changed
+}
+
+#[derive(Clone, Debug)]
+enum Step {
+    Put(u8, u8),
+    Remove(u8),
+    Push(bool, u8),
+    Pop(bool, usize),
+    Swap(u8),
+}
+
+fn steps() -> impl Strategy<Value = Vec<Step>> {
+    let step = prop_oneof![
+        (0u8..12, any::<u8>()).prop_map(|(name, value)| Step::Put(name, value)),
+        (0u8..12).prop_map(Step::Remove),
+        (any::<bool>(), any::<u8>()).prop_map(|(head, value)| Step::Push(head, value)),
+        (any::<bool>(), 1usize..4).prop_map(|(head, count)| Step::Pop(head, count)),
+        any::<u8>().prop_map(Step::Swap),
+    ];
+    proptest::collection::vec(step, 1..60)
+}
+
+fn bytes(byte: u8) -> Bytes {
+    Bytes::from(vec![byte; 3])
+}
+
+/// What a step comes to for a collection that holds these names.
+fn write(kind: Kind, names: &[Bytes], step: &Step) -> Write {
+    let is_list = kind == Kind::List;
+    let changes = match step {
+        Step::Put(name, value) if !is_list => vec![Change::Put(Member { name: bytes(*name), value: bytes(*value) })],
+        Step::Remove(name) if !is_list => vec![Change::Remove(bytes(*name)), Change::Remove(bytes(*name + 1))],
+        Step::Push(true, value) if is_list => vec![Change::PushHead(bytes(*value)), Change::PushHead(bytes(1))],
+        Step::Push(false, value) if is_list => vec![Change::PushTail(bytes(*value))],
+        Step::Pop(true, count) => names.iter().take(*count).cloned().map(Change::Remove).collect(),
+        Step::Pop(false, count) => names.iter().rev().take(*count).cloned().map(Change::Remove).collect(),
+        Step::Swap(value) => names
+            .last()
+            .map(|name| Change::Put(Member { name: name.clone(), value: bytes(*value) }))
+            .into_iter()
+            .collect(),
+        _ => Vec::new(),
+    };
+    Write::Change(kind, changes)
+}
+
+proptest! {
+    #[test]
+    fn whatever_is_changed_by_index_is_changed_as_in_the_whole(is_list: bool, first in 1u8..20, steps in steps()) {
+        let kind = if is_list { Kind::List } else { Kind::Hash };
+        let put = |at| if is_list { Change::PushTail(bytes(at)) } else { Change::Put(Member { name: bytes(at), value: bytes(at) }) };
+        let mut whole = Record { actor_epoch: Some(ACTOR.actor_epoch), object: Object::default() };
+        edit(&mut whole.object, &Write::Change(kind, (0..first).map(put).collect()));
+        let key = StorageKey::new(0, b"key").unwrap();
+        let index = |whole: &Record| Indexed::of(whole.clone()).map(|indexed| (indexed, whole.encode()));
+        let (mut indexed, mut base) = index(&whole).unwrap();
+        let (mut full, mut block) = (Vec::new(), Block::behind(hash(&base)));
+        for step in &steps {
+            let names: Vec<Bytes> = names(&indexed);
+            let write = write(kind, &names, step);
+            edit(&mut whole.object, &write);
+            let Some(before) = indexed.part(std::slice::from_ref(&write)) else {
+                let Some(anew) = index(&whole) else { return Ok(()) };
+                (indexed, base) = anew;
+                (full, block) = (Vec::new(), Block::behind(hash(&base)));
+                continue;
+            };
+            let mut after = before.clone();
+            if edit(&mut after, &write) {
+                block.push(&indexed.take(ACTOR.actor_epoch, &before, after).unwrap());
+            }
+            prop_assert_eq!(&indexed.record().unwrap(), &whole);
+            prop_assert_eq!(indexed.summary(&key), Summary::of(&whole.object, &key));
+            prop_assert_eq!(indexed.bytes(), whole.object.encoded_bytes());
+            prop_assert_eq!(indexed.highest(), whole.object.highest());
+            let last = Bytes::from(block.sealed());
+            let blocks: Vec<Bytes> = full.iter().cloned().chain([last.clone()]).collect();
+            prop_assert_eq!(&replay(Record::decode(&base).unwrap(), &blocks).unwrap(), &whole);
+            if block.delta_bytes() > 500 {
+                block = Block::behind(hash(&last));
+                full.push(last);
+            }
+        }
+    }
+}
+
+#[test]
+fn only_collections_with_one_expiry_in_effect_are_indexed() {
+    let field = |name| Change::Put(Member { name: bytes(name), value: bytes(0) });
+    let mut object = Object::default();
+    edit(&mut object, &Write::Change(Kind::Hash, vec![field(1), field(2)]));
+    let index = |object: &Object<Held>| Indexed::of(Record { actor_epoch: None, object: object.clone() });
+    assert!(!index(&object).unwrap().is_over(u64::MAX));
+    let mut expiring = object.clone();
+    expiring.expire(5, Hlc(100), Some(1000));
+    let indexed = index(&expiring).unwrap();
+    assert_eq!([999, 1000].map(|now_ms| indexed.is_over(now_ms)), [false, true]);
+    let mut before = expiring.clone();
+    before.siblings[0].expiry = (Hlc::from_ms(7), Some(9));
+    before.lifetime = (Hlc::from_ms(11), Some(1000));
+    assert!(index(&before).is_none(), "one had expired before the rest was given longer");
+    let mut mixed = object.clone();
+    mixed.siblings[1].name = Some(Name { kind: Kind::Set, name: bytes(1) });
+    assert!(index(&mixed).is_none(), "a hash and a set");
+    assert!(index(&Object::default()).is_none());
+}
+
+#[test]
+fn a_name_that_two_nodes_wrote_shows_the_newer_value_and_counts_once() {
+    let field = |value| Write::Change(Kind::Hash, vec![Change::Put(Member { name: bytes(1), value: bytes(value) })]);
+    let mut object = Object::default();
+    edit(&mut object, &field(5));
+    let mut other = object.siblings[0].clone();
+    (other.dot.actor.node, other.dot.hlc) = (NodeTag(8), Hlc(9));
+    other.value = Some(Held::Here(bytes(6)));
+    object.context.add(other.dot);
+    object.siblings.push(other);
+    let record = Record { actor_epoch: Some(ACTOR.actor_epoch), object };
+    let mut indexed = Indexed::of(record.clone()).unwrap();
+    assert_eq!((indexed.len(), indexed.record().unwrap()), (1, record));
+    assert_eq!(indexed.member(&bytes(1)).unwrap().value, bytes(6));
+    assert!(indexed.take_out(&Removed::of(&indexed.record().unwrap().object.siblings[1])));
+    assert_eq!(indexed.member(&bytes(1)).unwrap().value, bytes(5), "the older one is still there");
+}
+
+/// What happens to three replicas of one collection.
+#[derive(Clone, Debug)]
+enum Event {
+    /// One of them changes members.
+    Write { at: usize, step: Step, adds: bool },
+    /// What one of them has changed comes to another, in whatever order, perhaps more than once.
+    Send { change: usize, to: usize },
+    /// One of them outlines what it holds.
+    Outline { at: usize },
+    /// Another one answers its last outline, however old that is.
+    Reconcile { at: usize, with: usize },
+    /// All have everything; one of them forgets its past.
+    Forget { at: usize },
+}
+
+fn events() -> impl Strategy<Value = Vec<Event>> {
+    let step = (0u8..6, any::<u8>(), any::<bool>())
+        .prop_map(|(name, value, removes)| if removes { Step::Remove(name) } else { Step::Put(name, value) });
+    let event = prop_oneof![
+        3 => (0usize..3, step, any::<bool>()).prop_map(|(at, step, adds)| Event::Write { at, step, adds }),
+        5 => (any::<usize>(), 0usize..3).prop_map(|(change, to)| Event::Send { change, to }),
+        1 => (0usize..3).prop_map(|at| Event::Outline { at }),
+        2 => (0usize..3, 0usize..3).prop_map(|(at, with)| Event::Reconcile { at, with }),
+        1 => (0usize..3).prop_map(|at| Event::Forget { at }),
+    ];
+    proptest::collection::vec(event, 1..60)
+}
+
+proptest! {
+    /// Rule 7 of collections: wherever changes are applied alone, the outcome is that of merging the whole object that they were made to. Whoever
+    /// cannot do that says so. The same holds for differences.
+    #[test]
+    fn changes_that_travel_alone_come_to_the_same_as_the_whole_object(events in events()) {
+        let key = StorageKey::new(0, b"key").unwrap();
+        let put = |at| Change::Put(Member { name: bytes(at), value: Bytes::from_static(b"7") });
+        let mut first = Object::default();
+        edit(&mut first, &Write::Change(Kind::Hash, (0..20).map(put).collect()));
+        let of = |object: Object<Held>, node: usize| Indexed::of(Record { actor_epoch: Some(Hlc(node as u64 + 2)), object });
+        let mut nodes: Vec<Indexed> = (0..3).map(|node| of(first.clone(), node).unwrap()).collect();
+        let (mut sent, mut last) = (Vec::<(Bytes, Object<Held>)>::new(), 1000);
+        let mut outlines: Vec<_> = nodes.iter().map(|node| node.outline(&key).unwrap()).collect();
+        for event in events {
+            match event {
+                Event::Outline { at } => outlines[at] = nodes[at].outline(&key).unwrap(),
+                Event::Reconcile { at, with } => {
+                    let (held, whole) = (nodes[at].record().unwrap(), nodes[with].record().unwrap().object);
+                    let difference = nodes[with].difference(&key, &outlines[at]).unwrap();
+                    let Some(deltas) = nodes[at].merge_difference(&key, &outlines[at], difference) else {
+                        prop_assert!(!nodes[at].summary(&key).includes(&outlines[at].summary), "it has forgotten some");
+                        continue;
+                    };
+                    let base = held.encode();
+                    prop_assert_eq!(nodes[at].record().unwrap().object, held.object.merge(whole, Conflict::Siblings));
+                    let mut block = Block::behind(hash(&base));
+                    deltas.iter().for_each(|delta| block.push(delta));
+                    prop_assert_eq!(replay(Record::decode(&base).unwrap(), &[block.sealed().into()]).unwrap(), nodes[at].record().unwrap());
+                }
+                Event::Write { at, step, adds } => {
+                    let write = match step {
+                        Step::Put(name, value) if adds => Write::Change(Kind::Hash, vec![Change::Add(bytes(name), value.into())]),
+                        step => write(Kind::Hash, &[], &step),
+                    };
+                    let before = nodes[at].part(std::slice::from_ref(&write)).unwrap();
+                    let mut after = before.clone();
+                    let mut stamp = |_: Hlc| { last += 1; Some(Hlc(last)) };
+                    let actor = Actor { node: NodeTag(at as u64 + 1), actor_epoch: Hlc(at as u64 + 2) };
+                    let mut editor = Editor { actor, writer: actor.node, now_ms: 5, stamp: &mut stamp, doubtful: &|_| false };
+                    if after.edit(&write, None, &mut editor).unwrap().is_changed {
+                        let summary = nodes[at].summary(&key);
+                        let delta = nodes[at].take(actor.actor_epoch, &before, after).unwrap();
+                        sent.push((encode_changes(&summary, &[delta]), nodes[at].record().unwrap().object));
+                    }
+                }
+                Event::Send { change, to } if !sent.is_empty() => {
+                    let (changes, whole) = &sent[change % sent.len()];
+                    let (before, deltas) = read_changes(changes).unwrap();
+                    let held = nodes[to].record().unwrap();
+                    let merged = held.object.clone().merge(whole.clone(), Conflict::Siblings);
+                    let base = held.encode();
+                    nodes[to] = match nodes[to].clone().tap(|node| node.apply(&key, &before, deltas)) {
+                        (applied, Some(deltas)) => {
+                            prop_assert_eq!(&applied.record().unwrap().object, &merged);
+                            let mut block = Block::behind(hash(&base));
+                            deltas.iter().for_each(|delta| block.push(delta));
+                            prop_assert_eq!(replay(Record::decode(&base).unwrap(), &[block.sealed().into()]).unwrap(), applied.record().unwrap());
+                            let fresh = Indexed::of(applied.record().unwrap()).unwrap();
+                            prop_assert_eq!(applied.summary(&key).digest, fresh.summary(&key).digest);
+                            applied
+                        }
+                        (_, None) => of(merged, to).unwrap(),
+                    };
+                }
+                Event::Forget { at } => {
+                    let all: Vec<Record> = nodes.iter().flat_map(Indexed::record).collect();
+                    if all.iter().all(|record| record.object.siblings == all[0].object.siblings) {
+                        // Copies of before are told by their stamps.
+                        sent.clear();
+                        let Record { actor_epoch, mut object } = all[at].clone();
+                        let bounds = GcBounds { gc_watermark: Hlc(last), drift_ms_max: 0, is_member: &|_| true, ids_from: Hlc(0) };
+                        object.collect_garbage(&bounds);
+                        nodes[at] = Indexed::of(Record { actor_epoch, object }).unwrap();
+                    }
+                }
+                Event::Send { .. } => {}
+            }
+        }
+    }
+}
+
+/// Rule 7's own history: x writes b, then p. Who gets p alone would cover b, and never take it.
+#[test]
+fn who_has_missed_a_change_refuses_the_next_one() {
+    let key = StorageKey::new(0, b"key").unwrap();
+    let put = |name| Write::Change(Kind::Set, vec![Change::Put(Member { name: bytes(name), value: Bytes::new() })]);
+    let mut object = Object::default();
+    edit(&mut object, &put(1));
+    let record = Record { actor_epoch: Some(ACTOR.actor_epoch), object };
+    let [mut writer, mut reader] = [(); 2].map(|()| Indexed::of(record.clone()).unwrap());
+    let mut change = |name| {
+        let before = writer.part(&[put(name)]).unwrap();
+        let mut after = before.clone();
+        edit(&mut after, &put(name));
+        let summary = writer.summary(&key);
+        (summary, writer.take(ACTOR.actor_epoch, &before, after).unwrap())
+    };
+    let [(before_b, b), (before_p, p)] = [2, 3].map(&mut change);
+    assert_eq!(reader.clone().apply(&key, &before_p, vec![p.clone()]), None);
+    assert!(reader.apply(&key, &before_b, vec![b]).is_some());
+    assert!(reader.apply(&key, &before_p, vec![p]).is_some());
+    assert_eq!(reader.record().unwrap(), writer.record().unwrap());
+}
+
+#[test]
+fn a_difference_has_what_is_new_and_a_few_members_for_each_that_is_gone() {
+    let key = StorageKey::new(0, b"key").unwrap();
+    let [mut ahead, mut behind] = [(); 2].map(|()| Indexed::of(filled(Kind::Hash, 250)).unwrap());
+    let outline = behind.outline(&key).unwrap();
+    let travelling = |ahead: &Indexed| ahead.difference(&key, &outline).unwrap().part.siblings.len();
+    assert_eq!(travelling(&ahead), 0);
+    edit_indexed(&mut ahead, &write(Kind::Hash, &[], &Step::Put(251, 0)));
+    assert_eq!(travelling(&ahead), 1);
+    edit_indexed(&mut ahead, &write(Kind::Hash, &[], &Step::Remove(7)));
+    assert!(travelling(&ahead) < 40);
+    behind.merge_difference(&key, &outline, ahead.difference(&key, &outline).unwrap()).unwrap();
+    assert_eq!(behind.record().unwrap(), ahead.record().unwrap());
+}
+
+trait Tap: Sized {
+    fn tap<T>(self, act: impl FnOnce(&mut Self) -> T) -> (Self, T);
+}
+
+impl Tap for Indexed {
+    fn tap<T>(mut self, act: impl FnOnce(&mut Indexed) -> T) -> (Indexed, T) {
+        let answer = act(&mut self);
+        (self, answer)
+    }
+}
+
+#[test]
+fn a_listing_shows_one_moment_whatever_is_changed_meanwhile() {
+    let member = |number: usize| Member {
+        name: format!("{number:05}").into(),
+        value: collection::score_bytes(-(number as f64)),
+    };
+    let put =
+        |range: std::ops::Range<usize>| Write::Change(Kind::SortedSet, range.map(member).map(Change::Put).collect());
+    let mut object = Object::default();
+    edit(&mut object, &put(0..5000));
+    let mut indexed = Indexed::of(Record { actor_epoch: Some(ACTOR.actor_epoch), object }).unwrap();
+    let ranks = |start, end, is_reverse| request(Needs::Ranks { start, end, is_reverse, words: 2 });
+    assert!(indexed.listing(&ranks(0, 99, false)).is_none(), "few are told at once");
+    let list = |request| indexed.listing(&request).unwrap();
+    let (each, rising, falling) = (list(request(Needs::Each)), list(ranks(0, -1, false)), list(ranks(1, -1, true)));
+    let change = Write::Change(
+        Kind::SortedSet,
+        (0..5000).map(|number| Change::Remove(member(number).name)).chain([Change::Put(member(7000))]).collect(),
+    );
+    edit_indexed(&mut indexed, &put(6000..6001));
+    edit_indexed(&mut indexed, &change);
+    assert_eq!(indexed.len(), 2);
+    let numbers = |listing: &listing::Listing, from, count| -> Vec<usize> {
+        listing
+            .members(from, count)
+            .unwrap()
+            .iter()
+            .map(|member| std::str::from_utf8(&member.name).unwrap().parse().unwrap())
+            .collect()
+    };
+    assert_eq!((each.len(), rising.len(), falling.len()), (5000, 5000, 4999));
+    let mut all = [numbers(&each, 0, 4990), numbers(&each, 4990, 100)].concat();
+    all.sort_unstable();
+    assert_eq!(all, (0..5000).collect::<Vec<_>>());
+    assert_eq!(numbers(&rising, 0, 3), [4999, 4998, 4997]);
+    assert_eq!(numbers(&falling, 0, 3), [1, 2, 3]);
+    assert_eq!(numbers(&falling, 4996, 9), [4997, 4998, 4999]);
+}
+
+fn edit_indexed(indexed: &mut Indexed, write: &Write) {
+    let before = indexed.part(std::slice::from_ref(write)).unwrap();
+    let mut after = before.clone();
+    edit(&mut after, write);
+    indexed.take(ACTOR.actor_epoch, &before, after).unwrap();
+}
+
+fn names(indexed: &Indexed) -> Vec<Bytes> {
+    indexed.members(0..indexed.len()).map(|member| member.name).collect()
+}
+
+fn request(needs: Needs) -> Request {
+    Request {
+        words: Vec::new(),
+        resp3: false,
+        seed: 0,
+        makes_room: false,
+        needs,
+        reserved: 0,
+        allowance: Default::default(),
+    }
+}
+
+/// A collection of so many members.
+fn filled(kind: Kind, members: u8) -> Record {
+    let put = |at| match kind {
+        Kind::List => Change::PushTail(bytes(at)),
+        _ => Change::Put(Member { name: bytes(at), value: collection::score_bytes(f64::from(at % 7)) }),
+    };
+    let mut object = Object::default();
+    edit(&mut object, &Write::Change(kind, (0..members).map(put).collect()));
+    Record { actor_epoch: Some(ACTOR.actor_epoch), object }
+}
+
+proptest! {
+    /// Here, on the disk, and at another home that gets each batch twice.
+    #[test]
+    fn a_batch_in_place_comes_to_the_same_as_its_writes_on_the_whole(
+        is_list: bool,
+        expires: bool,
+        members in 2u8..40,
+        batch in 1usize..12,
+        steps in steps(),
+    ) {
+        let (kind, key) = (if is_list { Kind::List } else { Kind::SortedSet }, StorageKey::new(0, b"key").unwrap());
+        let mut whole = filled(kind, members);
+        if expires {
+            whole.object.expire(5, Hlc(100), Some(1000));
+        }
+        let [mut writer, mut reader] = [(); 2].map(|()| Indexed::of(whole.clone()).unwrap());
+        let base = whole.encode();
+        let mut block = Block::behind(hash(&base));
+        let mut stamp = |above: Hlc| Some(Hlc(above.0 + 1));
+        let mut editor = Editor { actor: ACTOR, writer: ACTOR.node, now_ms: 5, stamp: &mut stamp, doubtful: &|_| false };
+        for steps in steps.chunks(batch) {
+            let (before, mut unlogged, mut is_changed) = (writer.summary(&key), Unlogged::default(), false);
+            for step in steps {
+                let write = write(kind, &names(&writer), step);
+                match writer.edit_in_place(&write, &mut editor, &mut unlogged).unwrap() {
+                    true => is_changed |= edit(&mut whole.object, &write),
+                    false => prop_assert!(writer.len() <= 3, "only the last members are left to the general way"),
+                }
+            }
+            let delta = writer.delta_of(unlogged);
+            prop_assert_eq!(delta.is_some(), is_changed);
+            delta.iter().for_each(|delta| block.push(delta));
+            prop_assert_eq!(&replay(Record::decode(&base).unwrap(), &[block.sealed().into()]).unwrap(), &whole);
+            let (before, deltas) = read_changes(&encode_changes(&before, delta.as_slice())).unwrap();
+            prop_assert!(reader.apply(&key, &before, deltas.clone()).and(reader.apply(&key, &before, deltas)).is_some());
+            let fresh = Indexed::of(whole.clone()).unwrap();
+            for indexed in [&writer, &reader] {
+                prop_assert_eq!(&indexed.record().unwrap(), &whole);
+                prop_assert_eq!((indexed.summary(&key), indexed.bytes()), (Summary::of(&whole.object, &key), whole.object.encoded_bytes()));
+                prop_assert!(indexed.scores.range(0..usize::MAX).eq(fresh.scores.range(0..usize::MAX)));
+            }
+        }
+    }
+}
+
+#[test]
+fn a_client_that_keeps_cursors_in_a_double_is_told_each_member_once() {
+    let indexed = Indexed::of(filled(Kind::Hash, 250)).unwrap();
+    let (mut from, mut told) = (0, Vec::new());
+    while from != 0 || told.is_empty() {
+        let selection = indexed.select(&request(Needs::Page { from, count: 3 })).unwrap();
+        let collection::Held::Collection(page) = selection.held else { panic!("a hash") };
+        told.extend(page.members.into_iter().map(|member| member.name));
+        from = selection.beside as f64 as u64;
+    }
+    assert_eq!(told, names(&indexed));
+}
+
+#[test]
+fn a_member_does_not_keep_the_frame_in_memory_that_it_came_in() {
+    let mut indexed = Indexed::of(filled(Kind::Hash, 2)).unwrap();
+    let frame = Bytes::from(vec![9; 1 << 16]);
+    let member = Member { name: frame.slice(..4), value: frame.slice(4..8) };
+    edit_indexed(&mut indexed, &Write::Change(Kind::Hash, vec![Change::Put(member)]));
+    assert_eq!((indexed.len(), frame.is_unique()), (3, true));
+}

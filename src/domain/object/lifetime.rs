@@ -1,0 +1,145 @@
+//! The expiry of a collection's members: the key's expiry register, and what it means for each of them.
+//!
+//! Picture: a hotel writes the day of departure of a whole party into its book once, not beside every guest. Who joins
+//! the party takes the day over; who had left before it was written does not come back by it; and a day that had passed
+//! before a guest arrived was meant for the party before.
+//!
+//! # Contract
+//! - **The newest register holds for every member that was alive when it was set**, seen or not: a member's deadline is that of the newest
+//!   register of the key and of all its members; unless its own had passed by then, or that one had passed before the member was
+//!   written and was set before. Then its own counts.
+//! - Whoever sets a register writes it into the live members that it has read ([`Object::expire`]): under an expiry that is put off again and again their own
+//!   would pass. An [index](super::indexed::Indexed::expire) does so only when it is needed.
+//! - A register that has passed is written into the members it has ended: when a copy is taken in ([`Object::end_expired`]), and when copies are
+//!   merged of which one has a later register. One that has not passed is not written then: an old copy of a member would take on the expiry of the key's
+//!   next life. The exception is a member whose own had passed when the later one was set: that one would not hold for it.
+//! - A new member takes over the register of those that are alive. Where none is, the key begins anew: [`Object::begin`].
+//! - A string has its own register, and this one means nothing to it.
+
+use super::value::Value;
+use super::{Object, Sibling};
+use crate::domain::causality::Hlc;
+use crate::domain::fault_injection::{Mutation, is_broken};
+
+/// When an expiry was set (zero: never), and the absolute Unix milliseconds, or none.
+pub type Register = (Hlc, Option<u64>);
+
+/// When each sibling of an object expires.
+#[derive(Clone, Copy, Debug)]
+pub struct Deadlines {
+    newest: Register,
+}
+
+impl Deadlines {
+    /// Those of a key whose newest register is this one.
+    pub(super) fn by(newest: Register) -> Deadlines {
+        Deadlines { newest }
+    }
+
+    /// The newest register of the key and of all its members.
+    pub(super) fn newest(&self) -> Register {
+        self.newest
+    }
+
+    /// The register that holds for a sibling.
+    pub fn register<V>(&self, sibling: &Sibling<V>) -> Register {
+        if sibling.name.is_some() && self.holds(sibling) { self.newest } else { sibling.expiry }
+    }
+
+    /// When a sibling expires, in Unix milliseconds; `None`: never.
+    pub fn of<V>(&self, sibling: &Sibling<V>) -> Option<u64> {
+        self.register(sibling).1
+    }
+
+    /// Whether a reader at `now_ms` sees a sibling: it has a value, and that has not expired.
+    pub fn is_live<V>(&self, sibling: &Sibling<V>, now_ms: u64) -> bool {
+        sibling.value.is_some() && self.of(sibling).is_none_or(|at| at > now_ms)
+    }
+
+    /// Whether this expiry had passed when the other, later one was set: then that one revives nothing.
+    pub(super) fn had_passed(&self, later: &Deadlines) -> bool {
+        let (set, _) = later.newest;
+        self.newest < later.newest && self.ends_members(set.ms())
+    }
+
+    /// Whether the newest register has passed, and so is to be written into the members.
+    fn ends_members(&self, now_ms: u64) -> bool {
+        self.newest.1.is_some_and(|at| at <= now_ms) && !is_broken(Mutation::PassedExpiryUnwritten)
+    }
+
+    /// A sibling as it goes into a merge with a copy that has the other deadlines. If those are later, it takes the register along by which it has
+    /// ended, or by which alone it lives.
+    #[inline]
+    pub(super) fn before_merge<V>(&self, mut sibling: Sibling<V>, other: &Deadlines) -> Sibling<V> {
+        if self.newest < other.newest && (self.had_passed(other) || Deadlines::by(sibling.expiry).had_passed(other)) {
+            sibling.expiry = self.register(&sibling);
+        }
+        sibling
+    }
+
+    /// Whether the newest register holds for a member that has another.
+    fn holds<V>(&self, member: &Sibling<V>) -> bool {
+        let ((set, until), (own_set, own_until)) = (self.newest, member.expiry);
+        let was_alive = own_until.is_none_or(|at| at > set.ms());
+        let was_over = set < member.dot.hlc && until.is_some_and(|at| at <= member.dot.hlc.ms());
+        let was_over = was_over && !is_broken(Mutation::PassedExpiryEndsNewMembers);
+        set > own_set && was_alive && !was_over && !is_broken(Mutation::ExpiryOnlyForSeen)
+    }
+}
+
+impl<V> Object<V> {
+    /// When its siblings expire.
+    pub fn deadlines(&self) -> Deadlines {
+        let members = self.siblings.iter().filter(|sibling| sibling.name.is_some());
+        Deadlines { newest: members.map(|member| member.expiry).fold(self.lifetime, Register::max) }
+    }
+}
+
+impl<V: Value> Object<V> {
+    /// When what the key shows expires, in Unix milliseconds; `None`: never, or it shows nothing.
+    pub fn expiry(&self, now_ms: u64) -> Option<u64> {
+        let deadlines = self.deadlines();
+        self.shown(now_ms).and_then(|shown| deadlines.of(shown))
+    }
+
+    /// Whether anything that is live expires.
+    pub fn expires(&self, now_ms: u64) -> bool {
+        let deadlines = self.deadlines();
+        self.live(now_ms).any(|sibling| deadlines.of(sibling).is_some())
+    }
+
+    /// Writes a register that has passed into the members it has ended.
+    pub fn end_expired(&mut self, now_ms: u64) {
+        let deadlines = self.deadlines();
+        if deadlines.ends_members(now_ms) || is_broken(Mutation::FutureExpiryWritten) {
+            self.siblings.iter_mut().for_each(|sibling| sibling.expiry = deadlines.register(sibling));
+        }
+    }
+
+    /// Makes room for a member that is written now: what has expired goes. Gives the member's register. Where no member is alive the key begins anew, without an expiry: by a register
+    /// above all that is known of its past, and no higher, so that of two who begin it at once neither takes away the expiry that was set since.
+    pub(super) fn begin(&mut self, now_ms: u64) -> Register {
+        let deadlines = self.deadlines();
+        let live = self.live(now_ms).filter(|sibling| sibling.name.is_some());
+        let shared = live.map(|member| deadlines.register(member)).max();
+        let register = match shared {
+            Some(shared) => shared,
+            None if is_broken(Mutation::ExpiryOutlivesKey) => self.lifetime,
+            None if self.is_empty() && self.lifetime == Register::default() => Register::default(),
+            None => {
+                let members = self.siblings.iter().filter(|sibling| sibling.name.is_some());
+                let expiries = members.map(|member| deadlines.of(member)).chain([self.lifetime.1]).flatten();
+                let passed = expiries.filter(|at| *at <= now_ms).max().map(Hlc::from_ms).unwrap_or_default();
+                (Hlc(self.highest().max(passed).0.saturating_add(1)), None)
+            }
+        };
+        self.siblings.retain(|sibling| deadlines.is_live(sibling, now_ms));
+        if shared.is_none() {
+            self.lifetime = register;
+        }
+        register
+    }
+}
+
+#[cfg(test)]
+mod tests;

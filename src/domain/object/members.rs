@@ -1,0 +1,176 @@
+//! Members of collections: siblings with names.
+//!
+//! # Contract
+//! - A name may have several siblings, as a string may; readers see the newest that lives, and the next write of that name settles them.
+//! - What a key holds is the kind of its newest living sibling. Siblings of another kind stay, unseen, until DEL or SET takes them.
+//! - Whole numbers that were added to a member count as they do in a string ([`counter`](super::counter)): counter siblings of one
+//!   name are shown as one number.
+
+use super::value::Value;
+use super::{Object, Sibling};
+use crate::domain::allowance::DECODED_MEMBER_BYTES;
+use crate::domain::collection::{self, Collection, Held, Kind, Member, Request, Selection};
+use crate::util::codec::integer::parse_integer;
+use bytes::Bytes;
+use smallvec::SmallVec;
+use std::collections::HashMap;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// So few are compared one by one.
+const FEW: usize = 8;
+
+/// Which member a sibling is.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Name {
+    /// What it belongs to.
+    pub kind: Kind,
+    /// Field, member or position.
+    pub name: Bytes,
+}
+
+impl<V> Sibling<V> {
+    /// What a key holds that shows this sibling; `None`: a string.
+    pub fn kind(&self) -> Option<Kind> {
+        self.name.as_ref().map(|name| name.kind)
+    }
+
+    /// Whether it is this member.
+    pub fn is_named(&self, kind: Kind, name: &[u8]) -> bool {
+        self.name.as_ref().is_some_and(|own| own.kind == kind && own.name == name)
+    }
+}
+
+impl<V> Object<V> {
+    /// Whether it has members, live or not.
+    pub fn has_members(&self) -> bool {
+        self.siblings.iter().any(|sibling| sibling.name.is_some())
+    }
+
+    /// How many siblings stand beside each other: not the members of a collection, each of which has a name of its own.
+    pub fn strings(&self) -> usize {
+        self.siblings.iter().filter(|sibling| sibling.name.is_none()).count()
+    }
+}
+
+impl<V: Value> Object<V> {
+    /// What a reader at `now_ms` sees. A string whose bytes lie elsewhere is an empty one.
+    pub fn held(&self, now_ms: u64) -> Held {
+        match self.shown(now_ms).map(Sibling::kind) {
+            None => Held::Nothing,
+            Some(None) => Held::String(self.string(now_ms).unwrap_or_default()),
+            Some(Some(kind)) => Held::Collection(self.collection(kind, now_ms, |sibling| sibling.kind() == Some(kind))),
+        }
+    }
+
+    /// Whether it is one live member and no other, as what a probe shows of a long collection.
+    pub fn may_stand_for_more(&self, now_ms: u64) -> bool {
+        self.siblings.len() - self.strings() == 1 && self.shown(now_ms).is_some_and(|shown| shown.name.is_some())
+    }
+
+    /// What a request is shown of that.
+    pub fn select(&self, request: &Request, now_ms: u64) -> Selection {
+        let names = request.names().filter(|names| names.len() <= FEW);
+        Selection::from(match names.zip(self.shown(now_ms).and_then(Sibling::kind)) {
+            Some((names, kind)) => {
+                let is_named = |sibling: &Sibling<V>| names.clone().any(|name| sibling.is_named(kind, name));
+                Held::Collection(self.collection(kind, now_ms, is_named))
+            }
+            None => self.held(now_ms),
+        })
+    }
+
+    fn string(&self, now_ms: u64) -> Option<Bytes> {
+        self.shown(now_ms).and_then(|sibling| self.value_of(sibling, now_ms))
+    }
+
+    fn collection(&self, kind: Kind, now_ms: u64, is_wanted: impl Fn(&Sibling<V>) -> bool) -> Collection {
+        let mut newest = Vec::with_capacity(self.siblings.len());
+        newest.extend(self.live(now_ms).filter(|sibling| is_wanted(sibling)));
+        keep_last_of_each_name(&mut newest);
+        let mut members: Vec<Member> = newest.into_iter().map(|sibling| self.member(sibling, now_ms)).collect();
+        if kind == Kind::List {
+            members.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        }
+        Collection { kind, members }
+    }
+
+    /// The members a reader sees, and beside each its other siblings that live; in the order of their dots, a list's in its own.
+    pub fn all_members(&self, kind: Kind, now_ms: u64) -> Vec<Member> {
+        let siblings = self.live(now_ms).filter(|sibling| sibling.kind() == Some(kind));
+        let mut members: Vec<Member> = siblings.map(|sibling| self.member(sibling, now_ms)).collect();
+        if kind == Kind::List {
+            members.sort_by(|a, b| a.name.cmp(&b.name));
+        }
+        members
+    }
+
+    /// The siblings of one member that live, each with its value; counter siblings as one, at the place of the last.
+    pub fn siblings_of(&self, kind: Kind, name: &[u8], now_ms: u64) -> Vec<(&Sibling<V>, Bytes)> {
+        let own: Vec<&Sibling<V>> = self.live(now_ms).filter(|sibling| sibling.is_named(kind, name)).collect();
+        let last_counter = own.iter().rfind(|sibling| sibling.counter).map(|sibling| sibling.dot);
+        let shown = own.into_iter().filter(|sibling| !sibling.counter || Some(sibling.dot) == last_counter);
+        shown.map(|sibling| (sibling, self.member(sibling, now_ms).value)).collect()
+    }
+
+    /// A member as this sibling shows it.
+    fn member(&self, sibling: &Sibling<V>, now_ms: u64) -> Member {
+        let (kind, name) = match &sibling.name {
+            Some(name) => (name.kind, name.name.clone()),
+            None => (Kind::Set, Bytes::new()),
+        };
+        let base = sibling.value.as_ref().and_then(V::shared).unwrap_or_default();
+        if !sibling.counter && sibling.increments.is_empty() {
+            return Member { name, value: base };
+        }
+        let added = match sibling.counter {
+            true => {
+                let of_name = |other: &&Sibling<V>| other.counter && other.name == sibling.name;
+                self.live(now_ms).filter(of_name).map(Sibling::added).sum()
+            }
+            false => sibling.added(),
+        };
+        Member { name, value: sum(kind, &base, added) }
+    }
+}
+
+/// A member's value with a whole number added to it.
+fn sum(kind: Kind, base: &Bytes, added: i128) -> Bytes {
+    match kind {
+        Kind::SortedSet => {
+            collection::score(base).map_or_else(|| base.clone(), |score| collection::score_bytes(score + added as f64))
+        }
+        _ => parse_integer(base).map_or_else(
+            || base.clone(),
+            |base| Bytes::copy_from_slice(itoa::Buffer::new().format(i128::from(base) + added).as_bytes()),
+        ),
+    }
+}
+
+/// Of siblings with one name the last stays, at its own place.
+fn keep_last_of_each_name<V>(siblings: &mut Vec<&Sibling<V>>) {
+    // Nearly always all names differ, and their hashes show that.
+    let hash = |sibling: &&Sibling<V>| sibling.name.as_ref().map_or(0, |name| xxh3_64(&name.name));
+    let mut hashes: SmallVec<[u64; 2 * FEW]> = siblings.iter().map(hash).collect();
+    hashes.sort_unstable();
+    if hashes.is_sorted_by(|one, next| one < next) {
+        return;
+    }
+    let mut last = HashMap::with_capacity(siblings.len());
+    for (at, sibling) in siblings.iter().enumerate() {
+        last.insert(&sibling.name, at);
+    }
+    if last.len() < siblings.len() {
+        let mut at = 0..;
+        siblings.retain(|sibling| last.get(&sibling.name).copied() == at.next());
+    }
+}
+
+impl Object {
+    /// The memory that it takes while a command works on it.
+    pub fn decoded_bytes(&self) -> u64 {
+        if self.has_members() {
+            return (self.encoded_bytes() + self.siblings.len() * DECODED_MEMBER_BYTES) as u64;
+        }
+        self.siblings.iter().filter_map(|sibling| sibling.value.as_ref()).map(Bytes::len).sum::<usize>() as u64
+    }
+}

@@ -1,0 +1,324 @@
+//! Zero-copy access to the most common objects: they are read and rewritten in their [encoding](super::encode), as Redis does with a listpack.
+//!
+//! # Contract
+//! - It takes one string, or a short collection of one kind whose members all have the key's expiry register. Nothing in it was added to, written
+//!   under a request's id, or is a tombstone. Everything else has to be decoded.
+//! - Whatever it says or writes is what the decoded [`Object`](super::Object) would.
+
+use super::digest::{Digest, of_members, of_sibling, of_string};
+use super::encode::{
+    ENTRY_BYTES, EXPIRES, LAST, NAMED, REGISTER, SAME_REGISTER, SIBLING_BYTES_MIN, VALUE, VERSION, VERSION_OF_MEMBERS,
+    entry, member_bytes, put_dot, put_header, read_entries, read_lifetime,
+};
+use super::gc::{ENTRIES_SPARE, gone};
+use super::lifetime::Register;
+use super::record::LONG_BYTES;
+use crate::domain::causality::{Context, Dot, Hlc};
+use crate::domain::collection::{Kind, Member};
+use crate::domain::key::StorageKey;
+use crate::util::codec::{Reader, put_bytes, put_u8, put_u64};
+use smallvec::SmallVec;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// What an object has beside context entries and siblings, and what its first sibling has more than the others; at most.
+const HEADER_BYTES: usize = 45;
+
+/// An object in its encoding. See the module.
+#[derive(Clone, Copy, Debug)]
+pub struct Packed<'a> {
+    entries: &'a [[u8; ENTRY_BYTES]],
+    siblings: &'a [u8],
+    count: usize,
+    /// `None`: a string.
+    kind: Option<Kind>,
+    register: Register,
+    first: Dot,
+    /// The sum of its members' digests.
+    digests: u128,
+}
+
+/// A sibling as it lies there.
+#[derive(Clone, Copy, Debug)]
+pub struct PackedSibling<'a> {
+    /// The write that made it.
+    pub dot: Dot,
+    /// Its name; that of a string is empty.
+    pub name: &'a [u8],
+    /// Its value.
+    pub value: &'a [u8],
+    /// Kind, name and value, encoded.
+    body: &'a [u8],
+}
+
+/// The siblings that are still to be read.
+struct Siblings<'a> {
+    reader: Reader<'a>,
+    entries: &'a [[u8; ENTRY_BYTES]],
+    is_named: bool,
+}
+
+impl<'a> Iterator for Siblings<'a> {
+    type Item = PackedSibling<'a>;
+
+    // Each caller needs a part of a sibling; the rest is then not read.
+    #[inline(always)]
+    fn next(&mut self) -> Option<PackedSibling<'a>> {
+        Some(read_sibling(&mut self.reader, self.entries, self.is_named)?.0)
+    }
+}
+
+/// What trees, counters and the reaper have to know of such an object.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Totals {
+    /// Its digest.
+    pub digest: Digest,
+    /// When all of it expires, in Unix milliseconds.
+    pub expiry: Option<u64>,
+    highest: Hlc,
+    /// How many more context entries it has than siblings.
+    spare_entries: usize,
+}
+
+impl Totals {
+    /// Whether it [may have garbage](super::Object::may_have_garbage).
+    pub fn may_have_garbage(&self) -> bool {
+        self.expiry.is_some() || self.spare_entries > ENTRIES_SPARE
+    }
+
+    /// As [`Object::collectable_from`](super::Object::collectable_from).
+    pub fn collectable_from(&self, drift_ms_max: u64) -> Hlc {
+        let expiry = self.expiry.filter(|_| self.spare_entries == 0);
+        expiry.map_or(self.highest, |at| self.highest.max(gone(at, drift_ms_max)))
+    }
+
+    /// Of what was written just now: the newest stamp is in its context.
+    fn written(digest: Digest, expiry: Option<u64>, context: &Context, siblings: usize) -> Totals {
+        let spare_entries = context.entries().len().saturating_sub(siblings);
+        Totals { digest, expiry, highest: context.highest(), spare_entries }
+    }
+}
+
+impl<'a> Packed<'a> {
+    /// `None` if the bytes are another object, or none.
+    pub fn of(bytes: &'a [u8]) -> Option<Packed<'a>> {
+        let mut reader = Reader::new(bytes);
+        let lifetime = match reader.u8().ok()? {
+            VERSION => None,
+            VERSION_OF_MEMBERS if bytes.len() < LONG_BYTES => Some(read_lifetime(&mut reader).ok()?),
+            _ => return None,
+        };
+        let entries = read_entries(&mut reader).ok()?;
+        let count = reader.count(SIBLING_BYTES_MIN).ok().filter(|count| *count > 0)?;
+        let siblings = reader.clone().rest();
+        let (first, Some(register)) = read_sibling(&mut reader, entries, lifetime.is_some())? else { return None };
+        let (mut kind, mut digests) = (None, 0);
+        if lifetime.is_some() {
+            (kind, digests) = (Some(Kind::of(first.body[0])?), of_sibling(first.dot, register, &[]));
+            let mut last = first.dot;
+            for _ in 1..count {
+                let (member, None) = read_sibling(&mut reader, entries, true)? else { return None };
+                last = Some(member.dot).filter(|dot| *dot > last && member.body[0] == first.body[0])?;
+                digests = digests.wrapping_add(of_sibling(last, register, &[]));
+            }
+        }
+        let is_uniform = lifetime.map_or(count == 1, |lifetime| lifetime == register);
+        let is_sound = reader.remaining() == 0 && entries.is_sorted_by(|one, next| entry(one).0 < entry(next).0);
+        (is_uniform && is_sound).then_some(Packed {
+            entries,
+            siblings,
+            count,
+            kind,
+            register,
+            first: first.dot,
+            digests,
+        })
+    }
+
+    /// What it holds; `None`: a string.
+    pub fn kind(&self) -> Option<Kind> {
+        self.kind
+    }
+
+    /// The expiry register of all its siblings.
+    pub fn register(&self) -> Register {
+        self.register
+    }
+
+    /// The stamp of its oldest sibling.
+    pub fn lowest(&self) -> Hlc {
+        self.first.hlc
+    }
+
+    /// The highest HLC in it.
+    pub fn highest(&self) -> Hlc {
+        self.entries.iter().map(|bytes| entry(bytes).1).fold(self.register.0, Hlc::max)
+    }
+
+    /// Its context.
+    #[inline]
+    pub fn context(&self) -> Context {
+        self.entries.iter().map(entry).collect()
+    }
+
+    /// Whether its context covers a dot.
+    #[inline]
+    pub fn covers(&self, dot: Dot) -> bool {
+        self.entries.iter().map(entry).any(|(actor, hlc)| actor == dot.actor && hlc >= dot.hlc)
+    }
+
+    /// Its siblings, sorted by dot.
+    #[inline]
+    pub fn siblings(&self) -> impl Iterator<Item = PackedSibling<'a>> + use<'a> {
+        Siblings { reader: Reader::new(self.siblings), entries: self.entries, is_named: self.kind.is_some() }
+    }
+
+    /// Its digest under a key.
+    pub fn digest(&self, key: &StorageKey) -> Digest {
+        match self.kind {
+            Some(_) => of_members(self.digests, self.register, key),
+            None => of_string(self.first, self.register, key),
+        }
+    }
+
+    /// Its totals under a key.
+    pub fn totals(&self, key: &StorageKey) -> Totals {
+        let spare_entries = self.entries.len().saturating_sub(self.count);
+        Totals { digest: self.digest(key), expiry: self.register.1, highest: self.highest(), spare_entries }
+    }
+
+    /// Whether merging the two gives this one, for certain. `unseen` is shown those of its dots that the other one does not cover.
+    pub fn supersedes(&self, held: &Packed<'_>, mut unseen: impl FnMut(Dot)) -> bool {
+        let mut entries = self.entries.iter().map(entry);
+        let is_seen = |(actor, hlc)| entries.any(|own| own.0 == actor && own.1 >= hlc);
+        let shares_register = self.register == held.register;
+        let mut kept = held.siblings();
+        let stays = |sibling: PackedSibling<'_>| {
+            if held.covers(sibling.dot) {
+                return shares_register && kept.any(|kept| kept.dot == sibling.dot);
+            }
+            unseen(sibling.dot);
+            true
+        };
+        self.kind == held.kind
+            && (self.kind.is_none() || shares_register)
+            && held.entries.iter().map(entry).all(is_seen)
+            && self.siblings().all(stays)
+    }
+
+    /// The most bytes that [`Packed::put_members`] appends.
+    pub fn bytes_with(&self, members: &[(Dot, Member)]) -> usize {
+        let bytes = |(_, Member { name, value }): &(Dot, Member)| member_bytes(name.len() + value.len(), 0);
+        let added: usize = members.iter().map(bytes).sum();
+        HEADER_BYTES + (self.entries.len() + 1) * ENTRY_BYTES + self.siblings.len() + added
+    }
+
+    /// Appends this collection with members in the place of all that have their names. Their names differ, their dots rise from above
+    /// [`Packed::highest`], and `context` is its own with those dots.
+    pub fn put_members(
+        &self,
+        key: &StorageKey,
+        (kind, members): (Kind, &[(Dot, Member)]),
+        context: &Context,
+        out: &mut Vec<u8>,
+    ) -> Totals {
+        put_header(out, Some(self.register), context, 0);
+        let (header_end, mut count, mut digests) = (out.len(), 0u32, self.digests);
+        let mut begin_member = |out: &mut Vec<u8>, dot| {
+            begin_sibling(out, context, dot, NAMED, (count == 0).then_some(self.register));
+            count += 1;
+        };
+        for old in self.siblings() {
+            if members.iter().any(|(_, member)| is_same_name(&member.name, old.name)) {
+                digests = digests.wrapping_sub(of_sibling(old.dot, self.register, &[]));
+            } else {
+                begin_member(out, old.dot);
+                out.extend_from_slice(old.body);
+            }
+        }
+        for (dot, Member { name, value }) in members {
+            digests = digests.wrapping_add(of_sibling(*dot, self.register, &[]));
+            begin_member(out, *dot);
+            put_u8(out, kind as u8);
+            put_bytes(out, name);
+            put_bytes(out, value);
+        }
+        out[header_end - size_of::<u32>()..header_end].copy_from_slice(&count.to_le_bytes());
+        Totals::written(of_members(digests, self.register, key), self.register.1, context, count as usize)
+    }
+
+    /// The value of the newest member that has a name.
+    pub fn value(&self, name: &[u8]) -> Option<&'a [u8]> {
+        self.siblings().filter(|sibling| is_same_name(sibling.name, name)).map(|sibling| sibling.value).last()
+    }
+
+    /// Names and values by turns; `None` if a name may have several siblings.
+    pub fn pairs(&self) -> Option<SmallVec<[&'a [u8]; 32]>> {
+        let (mut pairs, mut hashes) = (SmallVec::new(), SmallVec::<[u64; 16]>::new());
+        for PackedSibling { name, value, .. } in self.siblings() {
+            hashes.push(xxh3_64(name));
+            pairs.push(name);
+            pairs.push(value);
+        }
+        hashes.sort_unstable();
+        hashes.is_sorted_by(|one, next| one < next).then_some(pairs)
+    }
+}
+
+/// The most bytes that [`put_string`] appends.
+pub fn string_bytes(value: &[u8], context: &Context) -> usize {
+    HEADER_BYTES + context.entries().len() * ENTRY_BYTES + value.len()
+}
+
+/// Appends an object with one string, whose dot is the newest in the context.
+pub fn put_string(
+    key: &StorageKey,
+    (dot, value, expiry): (Dot, &[u8], Option<u64>),
+    context: &Context,
+    out: &mut Vec<u8>,
+) -> Totals {
+    put_header(out, None, context, 1);
+    begin_sibling(out, context, dot, 0, Some((dot.hlc, expiry)));
+    put_bytes(out, value);
+    Totals::written(of_string(dot, (dot.hlc, expiry), key), expiry, context, 1)
+}
+
+/// Names that begin alike mostly end differently, and that shows without a call.
+#[inline]
+fn is_same_name(one: &[u8], other: &[u8]) -> bool {
+    one.last() == other.last() && one == other
+}
+
+/// Appends all of a sibling but its body. Without a register it has that of the one before.
+#[inline(always)]
+fn begin_sibling(out: &mut Vec<u8>, context: &Context, dot: Dot, bits: u32, register: Option<Register>) {
+    put_dot(out, context, dot, bits | if register.is_none() { SAME_REGISTER } else { 0 });
+    let Some((set, at)) = register else { return put_u8(out, VALUE) };
+    let set = (set != dot.hlc).then_some(set.0);
+    put_u8(out, VALUE | set.map_or(0, |_| REGISTER) | at.map_or(0, |_| EXPIRES));
+    set.into_iter().chain(at).for_each(|word| put_u64(out, word));
+}
+
+/// A sibling, and its register unless that is the one before.
+#[inline(always)]
+fn read_sibling<'a>(
+    reader: &mut Reader<'a>,
+    entries: &[[u8; ENTRY_BYTES]],
+    is_named: bool,
+) -> Option<(PackedSibling<'a>, Option<Register>)> {
+    let at = reader.u32().ok().filter(|at| (at & NAMED != 0) == is_named)?;
+    let (actor, last) = entry(entries.get((at & !(LAST | NAMED | SAME_REGISTER)) as usize)?);
+    let hlc = if at & LAST != 0 { last } else { reader.u64().ok().map(Hlc).filter(|hlc| *hlc <= last)? };
+    let register = match (at & SAME_REGISTER != 0, reader.u8().ok()?) {
+        (true, VALUE) => None,
+        (false, flags) if flags & !(REGISTER | EXPIRES) == VALUE => {
+            let set = if flags & REGISTER != 0 { Hlc(reader.u64().ok()?) } else { hlc };
+            Some((set, if flags & EXPIRES != 0 { Some(reader.u64().ok()?) } else { None }))
+        }
+        _ => return None,
+    };
+    let rest = reader.clone().rest();
+    let name = if is_named { reader.u8().and_then(|_| reader.bytes()).ok()? } else { &[] };
+    let value = reader.bytes().ok()?;
+    let body = &rest[..rest.len() - reader.remaining()];
+    Some((PackedSibling { dot: Dot { hlc, actor }, name, value, body }, register))
+}

@@ -1,0 +1,50 @@
+//! Writes to an object where it is coordinated.
+
+use super::value::Value;
+use super::{Object, Sibling};
+use crate::domain::causality::{Context, Hlc};
+use crate::domain::policy::Conflict;
+
+impl<V: Value> Object<V> {
+    /// Writes. What the writer had seen (`seen`) goes; what it had not seen stays beside the new sibling. The context
+    /// becomes this object's, joined with the writer's and the new dot.
+    ///
+    /// The new sibling's dot must be above [`Object::highest`] and above everything in `seen`.
+    pub fn put(&mut self, seen: &Context, sibling: Sibling<V>, conflict: Conflict) {
+        debug_assert!(sibling.dot.hlc > self.highest() && sibling.dot.hlc > seen.highest());
+        self.siblings.retain(|old| !seen.covers(&old.dot));
+        self.context.join(seen);
+        self.context.add(sibling.dot);
+        self.siblings.push(sibling);
+        self.apply_conflict_rule(conflict);
+    }
+
+    /// Overwrites everything: plain SET and DEL, which have seen all their coordinator holds.
+    pub fn overwrite(&mut self, sibling: Sibling<V>) {
+        *self = self.overwritten(sibling);
+    }
+
+    /// As [`Object::overwrite`] would leave it. The sibling's dot must be above [`Object::highest`].
+    pub fn overwritten(&self, sibling: Sibling<V>) -> Object<V> {
+        debug_assert!(sibling.dot.hlc > self.highest());
+        let mut context = self.context.clone();
+        context.add(sibling.dot);
+        Object { context, siblings: vec![sibling], lifetime: self.lifetime }
+    }
+
+    /// Sets the expiry of all that is live at `now_ms`: each sibling's own register, and the one that members share. `stamp` must be above
+    /// [`Object::highest`].
+    pub fn expire(&mut self, now_ms: u64, stamp: Hlc, at: Option<u64>) {
+        debug_assert!(stamp > self.highest());
+        let deadlines = self.deadlines();
+        let mut is_shared = false;
+        for sibling in &mut self.siblings {
+            let is_live = deadlines.is_live(sibling, now_ms);
+            is_shared |= is_live && sibling.name.is_some();
+            sibling.expiry = if is_live { (stamp, at) } else { deadlines.register(sibling) };
+        }
+        if is_shared {
+            self.lifetime = (stamp, at);
+        }
+    }
+}

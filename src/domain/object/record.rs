@@ -1,0 +1,250 @@
+//! A key's record on this node: the object, and the epoch of the actor under which this node writes the key.
+//!
+//! The name (an actor's epoch) lies in the record so that it is lost with the record. A node that forgot what it wrote
+//! must not go on under the old name: its next write would silently cover the forgotten ones.
+//!
+//! ```text
+//! 0     format version: 1, or 2 when a value lies apart
+//! 1..9  the epoch of this node's actor for the key, u64; 0: it has none
+//! 9..   the object
+//! end   CRC32 of all before (`codec::seal`)
+//! ```
+//! Whoever stores a record may put its large values elsewhere ([`separate`]). All else of it, the *head*, stays in one piece
+//! and says where they are, so nobody reads them who does not want them.
+
+use super::Object;
+use super::encode::{VERSION_OF_MEMBERS, has_members};
+use super::packed::Packed;
+use super::value::{Apart, Held, Value};
+use crate::domain::causality::Hlc;
+use crate::util::codec::small_bytes::build;
+use crate::util::codec::{self, Damaged, Reader, put_u8, put_u64};
+use bytes::Bytes;
+
+const WHOLE: u8 = 1;
+const HEAD: u8 = 2;
+/// The first byte of a [root record](super::indexed::root).
+pub(super) const ROOT: u8 = 4;
+const ROOT_BYTES_MIN: usize = 128;
+const HEADER_BYTES: usize = 9;
+const SEAL_BYTES: usize = 4;
+
+/// A key's record on this node.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Record<V = Held> {
+    /// The epoch of this node's actor for the key; `None` if it has not written it in this record's life.
+    pub actor_epoch: Option<Hlc>,
+    /// What the node holds.
+    pub object: Object<V>,
+}
+
+impl<V> Default for Record<V> {
+    fn default() -> Record<V> {
+        Record { actor_epoch: None, object: Object::default() }
+    }
+}
+
+impl<V: Value> Record<V> {
+    fn read(mut reader: Reader<'_>) -> Result<Record<V>, Damaged> {
+        if !matches!(reader.u8()?, WHOLE | HEAD) {
+            return Err(Damaged::Malformed("version of a record"));
+        }
+        let actor_epoch = Hlc(reader.u64()?);
+        let object = Object::read_last(reader)?;
+        Ok(Record { actor_epoch: (actor_epoch != Hlc::default()).then_some(actor_epoch), object })
+    }
+}
+
+impl Record {
+    /// Reads a record. A damaged one is an error: never read as absent.
+    pub fn decode(bytes: &Bytes) -> Result<Record, Damaged> {
+        Record::read(Reader::within(codec::unseal(bytes)?, bytes))
+    }
+
+    /// The object of a record that is [whole](is_whole).
+    pub fn decode_whole(bytes: &Bytes) -> Result<Object, Damaged> {
+        let record = Record::<Bytes>::read(Reader::within(codec::unseal(bytes)?, bytes))?;
+        Ok(record.object)
+    }
+
+    /// How many bytes its values have that lie apart.
+    pub fn bytes_apart(&self) -> usize {
+        self.object.apart().map(|apart| apart.bytes as usize).sum()
+    }
+
+    /// The record's bytes, sealed. [`object_bytes`] finds the object inside them again, if all its values are there.
+    pub fn encode(&self) -> Bytes {
+        self.encode_behind(&[])
+    }
+
+    /// The same bytes behind others, which the seal does not cover.
+    pub fn encode_behind(&self, head: &[u8]) -> Bytes {
+        let version = if self.object.apart().next().is_some() { HEAD } else { WHOLE };
+        assemble(head, (version, self.actor_epoch), self.object.encoded_bytes(), |out| self.object.encode(out))
+    }
+}
+
+/// As [`Record::encode_behind`], of an object that has all its values, about so many `bytes`, and is appended by `object`.
+pub fn whole_behind(head: &[u8], actor_epoch: Option<Hlc>, bytes: usize, object: impl FnOnce(&mut Vec<u8>)) -> Bytes {
+    assemble(head, (WHOLE, actor_epoch), bytes, object)
+}
+
+fn assemble(
+    head: &[u8],
+    (version, actor_epoch): (u8, Option<Hlc>),
+    bytes: usize,
+    object: impl FnOnce(&mut Vec<u8>),
+) -> Bytes {
+    build(head.len() + HEADER_BYTES + bytes + SEAL_BYTES, |out| {
+        out.extend_from_slice(head);
+        put_u8(out, version);
+        put_u64(out, actor_epoch.unwrap_or_default().0);
+        object(out);
+        codec::seal_behind(out, head.len());
+    })
+}
+
+/// The epoch and the object of a record, if that is sound, [`Packed`] takes it, and nothing may lie behind it.
+#[inline]
+pub fn packed(record: &[u8]) -> Option<(Option<Hlc>, Packed<'_>)> {
+    let ([WHOLE, actor_epoch @ ..], _) = record.split_first_chunk::<HEADER_BYTES>()? else { return None };
+    if is_long_collection(record) {
+        return None;
+    }
+    let object = packed_unchecked(record)?;
+    codec::unseal(record).ok()?;
+    Some((Some(Hlc(u64::from_le_bytes(*actor_epoch))).filter(|actor_epoch| *actor_epoch != Hlc::default()), object))
+}
+
+/// The same object, for who has seen the record's seal already.
+#[inline]
+pub fn packed_unchecked(record: &[u8]) -> Option<Packed<'_>> {
+    Packed::of(record.get(HEADER_BYTES..record.len().checked_sub(SEAL_BYTES)?)?)
+}
+
+/// A collection whose record has at least so many bytes may be changed by [deltas](super::delta) behind it. In a simulation a few members are enough.
+pub const LONG_BYTES: usize = if cfg!(feature = "simulation") { 200 } else { 8 << 10 };
+
+/// To look at all members of a longer one takes more than a few milliseconds: that is done on a thread that serves nobody, and without the key's lock.
+pub const SLOW_BYTES: usize = if cfg!(feature = "simulation") { 2 * LONG_BYTES } else { 256 << 10 };
+
+/// Whether these are the bytes of an object with members, and [many](SLOW_BYTES).
+pub fn is_slow_collection(object: &[u8]) -> bool {
+    object.len() > SLOW_BYTES && object[0] == VERSION_OF_MEMBERS
+}
+
+/// Whether it is the record of a long collection: one that has all members, or the root of their pages.
+pub fn is_long_collection(record: &[u8]) -> bool {
+    is_root(record) || (record.len() >= LONG_BYTES && record[0] == WHOLE && record[HEADER_BYTES] == VERSION_OF_MEMBERS)
+}
+
+/// Whether it is a [root record](super::indexed::root). That is no [`Record`]: only the store sees it.
+pub fn is_root(record: &[u8]) -> bool {
+    record.len() >= ROOT_BYTES_MIN && record[0] == ROOT
+}
+
+/// Whether all values are in a record's bytes.
+pub fn is_whole(record: &[u8]) -> bool {
+    record.first() != Some(&HEAD)
+}
+
+/// The object's bytes within a record that is [whole](is_whole) and sound.
+pub fn object_bytes(record: &Bytes) -> Bytes {
+    record.slice(HEADER_BYTES..record.len() - SEAL_BYTES)
+}
+
+/// How many bytes a record has, wherever its values lie.
+pub fn whole_bytes(record: &Bytes) -> usize {
+    let apart = if is_whole(record) { None } else { Record::decode(record).ok() };
+    record.len() + apart.map_or(0, |record| record.bytes_apart())
+}
+
+/// Whether two records, sound and of one key, say the same, wherever their values lie.
+pub fn is_same(a: &Bytes, b: &Bytes) -> bool {
+    let head = |record: &Bytes| Record::decode(record).map(|record| (record.actor_epoch, record.object.into_head()));
+    a == b || (is_whole(a) != is_whole(b) && matches!((head(a), head(b)), (Ok(a), Ok(b)) if a == b))
+}
+
+/// Has the values of at least `bytes_min` bytes written elsewhere: `write` says where each lies. Gives what is left of the record,
+/// behind `head`; `None` if it has no such values, or is no record. Its seal is not looked at: who has just made it need not.
+pub fn separate<E>(
+    record: &Bytes,
+    head: &[u8],
+    bytes_min: usize,
+    write: &mut dyn FnMut(&Bytes) -> Result<Apart, E>,
+) -> Result<Option<Bytes>, E> {
+    let body = record.len().checked_sub(SEAL_BYTES).filter(|bytes| *bytes >= bytes_min.max(HEADER_BYTES));
+    // Commands look at all members. To read a million would hold up every commit.
+    let body = body.filter(|body| has_members(Reader::within(&record[HEADER_BYTES..*body], record)) != Ok(true));
+    let Some(Ok(read)) = body.map(|body| Record::<Held>::read(Reader::within(&record[..body], record))) else {
+        return Ok(None);
+    };
+    let mut is_any = false;
+    let object = read.object.with(|value| match value {
+        Held::Here(value) if value.len() >= bytes_min => {
+            is_any = true;
+            write(&value).map(|apart| Held::Apart(Box::new(apart)))
+        }
+        value => Ok(value),
+    })?;
+    Ok(is_any.then(|| Record { actor_epoch: read.actor_epoch, object }.encode_behind(head)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::domain::causality::{Actor, Dot, NodeTag};
+    use crate::domain::object::Sibling;
+    use crate::domain::policy::Conflict;
+    use std::convert::Infallible;
+
+    fn record(lengths: &[usize]) -> Record {
+        let mut object = Object::default();
+        for (hlc, length) in (1..).zip(lengths) {
+            let dot = Dot { hlc: Hlc(hlc), actor: Actor { node: NodeTag(hlc), actor_epoch: Hlc(1) } };
+            let value = Held::Here(Bytes::from(vec![hlc as u8; *length]));
+            object.put(
+                &Default::default(),
+                Sibling::new(dot, dot.actor.node, Some(value), Some(hlc)),
+                Conflict::Siblings,
+            );
+        }
+        Record { actor_epoch: Some(Hlc(7)), object }
+    }
+
+    #[test]
+    fn large_values_go_elsewhere_and_all_else_stays() {
+        let whole = record(&[5, 300, 100, 99]);
+        let encoded = whole.encode();
+        let mut written = Vec::new();
+        let mut write = |value: &Bytes| {
+            written.push(value.clone());
+            Ok::<_, Infallible>(Apart { file: 3, offset: written.len() as u64, bytes: value.len() as u32, crc: 0 })
+        };
+        let Ok(left) = separate(&encoded, b"key", 100, &mut write);
+        let left = left.unwrap();
+        assert_eq!(written, [vec![2; 300], vec![3; 100]]);
+        assert!(left.starts_with(b"key") && left.len() < 400);
+        let head = left.slice(3..);
+        assert!(is_whole(&encoded) && !is_whole(&head) && is_same(&encoded, &head));
+        let read = Record::decode(&head).unwrap();
+        assert_eq!(read.object.apart().map(|apart| apart.offset).collect::<Vec<_>>(), [1, 2]);
+        assert_eq!(read.object.value_bytes(), whole.object.value_bytes());
+        assert!(Record::decode_whole(&head).is_err(), "they are not there");
+        let Ok(back) = read.object.with(|value| match value {
+            Held::Apart(apart) => Ok::<_, Infallible>(Held::Here(written[apart.offset as usize - 1].clone())),
+            here => Ok(here),
+        });
+        assert_eq!(Record { actor_epoch: read.actor_epoch, object: back }.encode(), encoded);
+        assert!(!is_same(&encoded, &record(&[5, 300, 100, 98]).encode()));
+    }
+
+    #[test]
+    fn what_is_small_or_no_record_is_left_as_it_is() {
+        let mut never = |_: &Bytes| -> Result<Apart, Infallible> { panic!("there is nothing to write") };
+        for record in [record(&[99, 50]).encode(), Bytes::from(vec![1; 500]), Bytes::from(vec![7; 500]), Bytes::new()] {
+            let Ok(left) = separate(&record, &[], 100, &mut never);
+            assert_eq!(left, None);
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! Gives a write that was just made a later stamp, because its first one lies below what is causally stable elsewhere.
+
+use super::value::Value;
+use super::{Object, Sibling};
+use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
+
+impl<V: Value> Object<V> {
+    /// The highest stamp in a sibling or in the key's register: that of the last write, as long as nothing has replaced what it wrote.
+    pub fn newest(&self) -> Hlc {
+        self.siblings.iter().map(Sibling::highest).fold(self.lifetime.0, Hlc::max)
+    }
+
+    /// Whether taking in `other` would change this object.
+    pub fn would_change(&self, other: &Object<V>) -> bool {
+        self.clone().merge(other.clone(), crate::domain::policy::Conflict::Siblings) != *self
+    }
+
+    /// What was written under the stamp `old` gets the stamp `new`, which must be above [`Object::highest`]. Gives the sibling's
+    /// dots, before and after; `None` if nothing here bears that stamp any more. A sibling that was added to keeps its dot, for
+    /// others may have added to it as well; what was added is stamped anew. `name`: whom the new dot names.
+    pub fn restamp(&mut self, old: Hlc, new: Hlc, name: impl Fn(Actor) -> Actor) -> Option<(Dot, Dot)> {
+        debug_assert!(new > self.highest());
+        let at = self.siblings.iter().position(|sibling| sibling.highest() == old)?;
+        let mut sibling = self.siblings.remove(at);
+        let before = sibling.dot;
+        let added = sibling.increments.iter_mut().filter(|(_, hlc, _)| *hlc == old);
+        if added.map(|(_, hlc, _)| *hlc = new).count() == 0 {
+            if before.hlc == old {
+                sibling.dot = Dot { actor: name(before.actor), hlc: new };
+                self.context.add(sibling.dot);
+            }
+            sibling.expiry.0 = new;
+        }
+        let after = sibling.dot;
+        let place = self.siblings.partition_point(|other| other.dot < after);
+        self.siblings.insert(place, sibling);
+        Some((before, after))
+    }
+
+    /// The same for all that `node` has written in one edit, under stamps from `first` to `last`: it keeps its order, under stamps of
+    /// `next`, each above the one given. Gives whether any of it is still there; `None`: the clock may go no further, and the object is to be
+    /// thrown away.
+    pub fn restamp_all(
+        &mut self,
+        (first, last): (Hlc, Hlc),
+        node: NodeTag,
+        next: &mut dyn FnMut(Hlc) -> Option<Hlc>,
+        name: impl Fn(Actor) -> Actor,
+    ) -> Option<bool> {
+        let is_written = |actor: Actor, hlc: Hlc| actor.node == node && (first..=last).contains(&hlc);
+        let (mut above, mut is_any) = (self.highest(), false);
+        let mut stamp = || {
+            above = next(above)?;
+            is_any = true;
+            Some(above)
+        };
+        let before = self.lifetime;
+        if before.1.is_some() && (first..=last).contains(&before.0) {
+            self.lifetime.0 = stamp()?;
+        }
+        for sibling in &mut self.siblings {
+            if sibling.name.is_some() && sibling.expiry == before {
+                sibling.expiry = self.lifetime;
+            }
+            if is_written(sibling.dot.actor, sibling.dot.hlc) {
+                let is_own_register = sibling.expiry.0 == sibling.dot.hlc;
+                sibling.dot = Dot { actor: name(sibling.dot.actor), hlc: stamp()? };
+                if is_own_register {
+                    sibling.expiry.0 = sibling.dot.hlc;
+                }
+                self.context.add(sibling.dot);
+            }
+            for (actor, hlc, _) in &mut sibling.increments {
+                if is_written(*actor, *hlc) {
+                    *hlc = stamp()?;
+                }
+            }
+        }
+        self.siblings.sort_unstable_by_key(|sibling| sibling.dot);
+        Some(is_any)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::domain::policy::Conflict;
+    use bytes::Bytes;
+
+    fn actor(node: u64) -> Actor {
+        Actor { node: NodeTag(node), actor_epoch: Hlc(1) }
+    }
+
+    fn sibling(node: u64, hlc: u64) -> Sibling {
+        let dot = Dot { hlc: Hlc(hlc), actor: actor(node) };
+        Sibling::new(dot, NodeTag(node), Some(Bytes::from_static(b"v")), None)
+    }
+
+    #[test]
+    fn a_value_stamped_anew_replaces_itself_and_nothing_else() {
+        let mut object = Object::default();
+        object.overwrite(sibling(1, 5));
+        object.put(&Default::default(), sibling(2, 7), Conflict::Siblings);
+        let before = object.clone();
+        let dots = object.restamp(Hlc(5), Hlc(9), |actor| actor).unwrap();
+        assert_eq!((dots.0.hlc, dots.1.hlc, object.newest()), (Hlc(5), Hlc(9), Hlc(9)));
+        assert_eq!(object.siblings.iter().map(|sibling| sibling.dot.hlc.0).collect::<Vec<_>>(), [7, 9]);
+        assert_eq!(object.siblings[1].expiry.0, Hlc(9));
+        assert!(before.would_change(&object) && !object.would_change(&before));
+        assert_eq!(
+            before.merge(object.clone(), Conflict::Siblings),
+            object,
+            "who has the first gets the second for it"
+        );
+        assert_eq!(object.restamp(Hlc(5), Hlc(10), |actor| actor), None, "overwritten meanwhile");
+    }
+
+    #[test]
+    fn what_was_added_to_others_may_have_added_to_as_well() {
+        let mut counter = sibling(1, 5);
+        counter.increments.push((actor(1), Hlc(5), 3));
+        let mut object = Object::default();
+        object.overwrite(counter);
+        let mut elsewhere = object.clone();
+        elsewhere.siblings[0].increments.push((actor(2), Hlc(6), 4));
+        object.restamp(Hlc(5), Hlc(9), |actor| actor).unwrap();
+        let merged = object.merge(elsewhere, Conflict::Siblings);
+        assert_eq!(merged.siblings[0].increments, [(actor(1), Hlc(9), 3), (actor(2), Hlc(6), 4)]);
+    }
+}

@@ -1,0 +1,77 @@
+//! A causal summary of an object: by it two replicas find out which of them has seen more, without sending any member.
+//!
+//! # Contract
+//! Whoever's summary [includes](Summary::includes) that of a copy gains nothing by merging that copy.
+//!
+//! ```text
+//! 16 bytes  the digest
+//! u64 u64   the newest expiry register of the key and its members: its HLC, then absolute Unix milliseconds; 0: none
+//! list      what was seen, 24 bytes each: node tag u64, epoch u64, HLC u64
+//! ```
+
+use super::Object;
+use super::digest::Digest;
+use super::lifetime::Register;
+use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
+use crate::domain::key::StorageKey;
+use crate::util::codec::{Damaged, Reader, put_count, put_u64};
+
+const ENTRY_BYTES: usize = 24;
+
+/// See the module.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Summary {
+    /// The object's digest.
+    pub digest: Digest,
+    /// Its context, with the stamps of whatever was added to its siblings.
+    pub seen: Context,
+    /// The newest expiry register of the key and its members.
+    pub newest: Register,
+}
+
+impl Summary {
+    /// The summary of what is kept under a key.
+    pub fn of<V>(object: &Object<V>, key: &StorageKey) -> Summary {
+        Summary { digest: object.digest(key), seen: object.seen(), newest: object.deadlines().newest() }
+    }
+
+    /// Whether who has this knows all that the other one does.
+    pub fn includes(&self, other: &Summary) -> bool {
+        self.digest == other.digest || (self.seen.descends(&other.seen) && self.newest >= other.newest)
+    }
+
+    /// Appends it.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.digest.0.to_le_bytes());
+        put_u64(out, self.newest.0.0);
+        put_u64(out, self.newest.1.unwrap_or_default());
+        put_count(out, self.seen.entries().len());
+        for (actor, hlc) in self.seen.entries() {
+            [actor.node.0, actor.actor_epoch.0, hlc.0].into_iter().for_each(|word| put_u64(out, word));
+        }
+    }
+
+    /// Reads one.
+    pub fn read(reader: &mut Reader<'_>) -> Result<Summary, Damaged> {
+        let digest = Digest(u128::from_le_bytes(reader.array()?));
+        let (set, at) = (Hlc(reader.u64()?), reader.u64()?);
+        let entries = reader.count(ENTRY_BYTES)?;
+        let entry = |_| {
+            let actor = Actor { node: NodeTag(reader.u64()?), actor_epoch: Hlc(reader.u64()?) };
+            Ok((actor, Hlc(reader.u64()?)))
+        };
+        let seen = (0..entries).map(entry).collect::<Result<Context, Damaged>>()?;
+        Ok(Summary { digest, seen, newest: (set, (at != 0).then_some(at)) })
+    }
+}
+
+impl<V> Object<V> {
+    /// Its context, with the stamps of whatever was added to its siblings.
+    pub(super) fn seen(&self) -> Context {
+        let mut seen = self.context.clone();
+        for (actor, hlc, _) in self.siblings.iter().flat_map(|sibling| &sibling.increments) {
+            seen.add(Dot { hlc: *hlc, actor: *actor });
+        }
+        seen
+    }
+}

@@ -1,0 +1,299 @@
+//! What a sibling may hold in place of its value: the bytes; their place on this node's disk; or only their length.
+//!
+//! # Contract
+//! An [`Object`](super::Object) of bytes may go anywhere. One of [`Held`] values is a node's own record: what lies apart means
+//! nothing elsewhere. One of [`Length`]s says all but the values: it can be merged with its like and looked at, and there is no
+//! way to store it.
+
+use super::{Object, Sibling};
+use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_u32, put_u64};
+use bytes::Bytes;
+use std::convert::Infallible;
+use std::fmt::Debug;
+
+/// The bits of a sibling's flags that say what stands for its value; none of them: the bytes.
+pub(super) const KINDS: u8 = APART | LENGTH;
+const APART: u8 = 64;
+const LENGTH: u8 = 128;
+
+const APART_BYTES: usize = 24;
+
+/// What may stand for a value.
+pub trait Value: Clone + Debug + PartialEq + From<Bytes> {
+    /// The bits among a sibling's flags.
+    fn kind(&self) -> u8;
+    /// Appends it.
+    fn put(&self, out: &mut Vec<u8>);
+    /// Reads one that has these bits.
+    fn read(reader: &mut Reader<'_>, kind: u8) -> Result<Self, Damaged>;
+    /// How many bytes the value has.
+    fn bytes(&self) -> usize;
+    /// How many it takes where it is encoded.
+    fn encoded_bytes(&self) -> usize;
+    /// The value, if it is here.
+    fn at_hand(&self) -> Option<&[u8]>;
+    /// The same, to be kept.
+    fn shared(&self) -> Option<Bytes>;
+}
+
+impl Value for Bytes {
+    fn kind(&self) -> u8 {
+        0
+    }
+
+    fn put(&self, out: &mut Vec<u8>) {
+        put_bytes(out, self);
+    }
+
+    fn read(reader: &mut Reader<'_>, kind: u8) -> Result<Bytes, Damaged> {
+        if kind == 0 { reader.shared() } else { Err(Damaged::Malformed("value that is not here")) }
+    }
+
+    fn bytes(&self) -> usize {
+        self.len()
+    }
+
+    fn encoded_bytes(&self) -> usize {
+        self.len()
+    }
+
+    fn at_hand(&self) -> Option<&[u8]> {
+        Some(self)
+    }
+
+    fn shared(&self) -> Option<Bytes> {
+        Some(self.clone())
+    }
+}
+
+/// Where a large value lies on this node's disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct Apart {
+    /// The number of the file.
+    pub file: u64,
+    /// Where in it the value begins.
+    pub offset: u64,
+    /// How many bytes it has.
+    pub bytes: u32,
+    /// Their CRC32.
+    pub crc: u32,
+}
+
+/// A value as a node holds it.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Held {
+    /// Its bytes.
+    Here(Bytes),
+    /// A large one, and where it lies. Boxed: there are few of them.
+    Apart(Box<Apart>),
+}
+
+impl From<Bytes> for Held {
+    fn from(bytes: Bytes) -> Held {
+        Held::Here(bytes)
+    }
+}
+
+impl Value for Held {
+    fn kind(&self) -> u8 {
+        if matches!(self, Held::Apart(_)) { APART } else { 0 }
+    }
+
+    fn put(&self, out: &mut Vec<u8>) {
+        match self {
+            Held::Here(value) => put_bytes(out, value),
+            Held::Apart(apart) => {
+                put_u64(out, apart.file);
+                put_u64(out, apart.offset);
+                put_u32(out, apart.bytes);
+                put_u32(out, apart.crc);
+            }
+        }
+    }
+
+    fn read(reader: &mut Reader<'_>, kind: u8) -> Result<Held, Damaged> {
+        match kind {
+            0 => reader.shared().map(Held::Here),
+            APART => {
+                let (file, offset) = (reader.u64()?, reader.u64()?);
+                Ok(Held::Apart(Box::new(Apart { file, offset, bytes: reader.u32()?, crc: reader.u32()? })))
+            }
+            _ => Err(Damaged::Malformed("value that is only a length")),
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        match self {
+            Held::Here(value) => value.len(),
+            Held::Apart(apart) => apart.bytes as usize,
+        }
+    }
+
+    fn encoded_bytes(&self) -> usize {
+        match self {
+            Held::Here(value) => value.len(),
+            Held::Apart(_) => APART_BYTES,
+        }
+    }
+
+    fn at_hand(&self) -> Option<&[u8]> {
+        match self {
+            Held::Here(value) => Some(value),
+            Held::Apart(_) => None,
+        }
+    }
+
+    fn shared(&self) -> Option<Bytes> {
+        match self {
+            Held::Here(value) => Some(value.clone()),
+            Held::Apart(_) => None,
+        }
+    }
+}
+
+/// How many bytes a value has, and nothing else of it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Length(pub u32);
+
+/// All that an object says but its values.
+pub type Head = Object<Length>;
+
+impl From<Bytes> for Length {
+    fn from(bytes: Bytes) -> Length {
+        Length(bytes.len() as u32)
+    }
+}
+
+impl Value for Length {
+    fn kind(&self) -> u8 {
+        LENGTH
+    }
+
+    fn put(&self, out: &mut Vec<u8>) {
+        put_count(out, self.0 as usize);
+    }
+
+    fn read(reader: &mut Reader<'_>, kind: u8) -> Result<Length, Damaged> {
+        if kind == LENGTH { reader.u32().map(Length) } else { Err(Damaged::Malformed("value in a head")) }
+    }
+
+    fn bytes(&self) -> usize {
+        self.0 as usize
+    }
+
+    fn encoded_bytes(&self) -> usize {
+        4
+    }
+
+    fn at_hand(&self) -> Option<&[u8]> {
+        None
+    }
+
+    fn shared(&self) -> Option<Bytes> {
+        None
+    }
+}
+
+impl<V: Value> Sibling<V> {
+    /// The same sibling with something else for its value.
+    pub fn with<W, E>(self, value: impl FnOnce(V) -> Result<W, E>) -> Result<Sibling<W>, E> {
+        let Sibling { dot, writer, value: own, name, expiry, increments, counter } = self;
+        Ok(Sibling { dot, writer, value: own.map(value).transpose()?, name, expiry, increments, counter })
+    }
+}
+
+impl<V: Value> Object<V> {
+    /// The same object with something else for each value.
+    pub fn with<W, E>(self, mut value: impl FnMut(V) -> Result<W, E>) -> Result<Object<W>, E> {
+        let siblings = self.siblings.into_iter().map(|sibling| sibling.with(&mut value)).collect::<Result<_, E>>()?;
+        Ok(Object { context: self.context, siblings, lifetime: self.lifetime })
+    }
+
+    /// All but the values.
+    pub fn into_head(self) -> Head {
+        let Ok(head) = self.with(|value| Ok::<_, Infallible>(Length(value.bytes() as u32)));
+        head
+    }
+
+    /// How many bytes its values have, wherever they lie.
+    pub fn value_bytes(&self) -> usize {
+        self.siblings.iter().filter_map(|sibling| sibling.value.as_ref()).map(Value::bytes).sum()
+    }
+}
+
+impl Object {
+    /// The same object as one that is held.
+    pub fn into_held(self) -> Object<Held> {
+        let Ok(held) = self.with(|value| Ok::<_, Infallible>(Held::Here(value)));
+        held
+    }
+}
+
+impl Object<Held> {
+    /// What a head says, with the values that are here. Of its siblings those are left out that were replaced here. `None`: the value of
+    /// another is not here.
+    pub fn with_values(&self, head: Head) -> Option<Object<Held>> {
+        let mut siblings = Vec::with_capacity(head.siblings.len());
+        for sibling in head.siblings {
+            let own = self.sibling(&sibling.dot).and_then(|own| own.value.as_ref());
+            match own {
+                None if sibling.value.is_some() && self.context.covers(&sibling.dot) => {}
+                None if sibling.value.is_some() => return None,
+                own => {
+                    let Ok(sibling) = sibling.with(|_| Ok::<_, Infallible>(own.cloned()));
+                    let value = sibling.value.flatten();
+                    let Sibling { dot, writer, name, expiry, increments, counter, .. } = sibling;
+                    siblings.push(Sibling { dot, writer, value, name, expiry, increments, counter });
+                }
+            }
+        }
+        Some(Object { context: head.context, siblings, lifetime: head.lifetime })
+    }
+
+    /// Where its large values lie.
+    pub fn apart(&self) -> impl Iterator<Item = &Apart> {
+        self.siblings.iter().filter_map(|sibling| match &sibling.value {
+            Some(Held::Apart(apart)) => Some(&**apart),
+            _ => None,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::domain::object::model::{run, steps};
+    use crate::domain::policy::Conflict;
+    use proptest::prelude::*;
+
+    proptest! {
+        /// Whoever has the values that a copy names makes the same of its head as of the whole; who has not says so.
+        #[test]
+        fn a_head_is_as_good_as_the_whole_where_its_values_are(steps in steps()) {
+            let states: Vec<Object> = run(&steps, Conflict::Siblings).into_iter().flatten().map(|state| state.object).collect();
+            for (a, b) in states.iter().zip(states.iter().rev()) {
+                let held = a.clone().into_held();
+                let merged = held.merged(b.clone().into_held(), Conflict::Siblings);
+                let is_missing = |sibling: &Sibling| sibling.value.is_some() && !a.context.covers(&sibling.dot);
+                match held.with_values(b.clone().into_head()) {
+                    Some(copy) => prop_assert_eq!(held.merged(copy, Conflict::Siblings), merged),
+                    None => prop_assert!(b.siblings.iter().any(is_missing)),
+                }
+            }
+        }
+
+        #[test]
+        fn a_head_says_all_but_the_values(steps in steps()) {
+            for object in run(&steps, Conflict::Siblings).into_iter().flatten().map(|state| state.object) {
+                let head = object.clone().into_head();
+                let mut bytes = Vec::new();
+                head.encode(&mut bytes);
+                let bytes = Bytes::from(bytes);
+                prop_assert_eq!(&Head::decode(&bytes).unwrap(), &head);
+                prop_assert!(object.siblings.iter().all(|sibling| sibling.value.is_none()) || Object::<Bytes>::decode(&bytes).is_err());
+                let key = crate::domain::key::StorageKey::new(0, b"key").unwrap();
+                prop_assert_eq!((head.digest(&key), head.value_bytes()), (object.digest(&key), object.value_bytes()));
+            }
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! What a change of the ring would move: from whom to whom, and who keeps how much afterwards.
+//!
+//! A new home copies from the home whose place it takes; where none goes, since more copies are to be kept, from the first one.
+
+use crate::domain::key::Partition;
+use crate::domain::ring::Ring;
+use std::collections::BTreeMap;
+
+/// The difference between two rings, in partitions.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Plan {
+    /// The partitions that go from one node to another, by their indexes in the rings' members.
+    pub moves: BTreeMap<(u16, u16), Vec<Partition>>,
+    /// Of how many partitions each node is a home before, and after.
+    pub homes: Vec<(u32, u32)>,
+}
+
+impl Plan {
+    /// Compares two rings over the same members, of as many partitions, with the number of copies that each keeps.
+    pub fn between((before, n_before): (&Ring, usize), (after, n_after): (&Ring, usize)) -> Plan {
+        let mut plan = Plan { homes: vec![(0, 0); before.members().len()], ..Plan::default() };
+        for partition in (0..before.partitions().count()).map(|number| Partition(number as u16)) {
+            let (old, new) = (before.homes(partition, n_before), after.homes(partition, n_after));
+            old.iter().for_each(|home| plan.homes[usize::from(*home)].0 += 1);
+            new.iter().for_each(|home| plan.homes[usize::from(*home)].1 += 1);
+            let mut going = old.iter().filter(|home| !new.contains(home));
+            for to in new.iter().filter(|home| !old.contains(home)) {
+                if let Some(from) = going.next().or(old.first()) {
+                    plan.moves.entry((*from, *to)).or_default().push(partition);
+                }
+            }
+        }
+        plan
+    }
+
+    /// How many partitions move, all together.
+    pub fn moved(&self) -> usize {
+        self.moves.values().map(Vec::len).sum()
+    }
+}

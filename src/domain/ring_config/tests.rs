@@ -1,0 +1,158 @@
+//! What becomes of a member list when wishes are fulfilled, and what that moves.
+
+use super::*;
+use crate::domain::key::Partition;
+use proptest::prelude::*;
+
+fn id(n: u8) -> NodeId {
+    // Ids as they are in life: a ring of look-alikes says little.
+    let mut bytes = [0; 20];
+    bytes[..8].copy_from_slice(&(u64::from(n) + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15).to_be_bytes());
+    bytes[19] = n;
+    NodeId(bytes)
+}
+
+fn list(nodes: std::ops::Range<u8>) -> MemberList {
+    let position = |n: u8| RingPosition {
+        joined: u64::from(n) + 1,
+        id: id(n),
+        left: None,
+        node: id(n),
+        zone: String::new(),
+        weight: 1,
+    };
+    MemberList {
+        positions: nodes.map(position).collect(),
+        splits: Vec::new(),
+        quorums: [Quorums { n: 3, r: 2, w: 2 }; 16],
+    }
+}
+
+fn own(weight: u32) -> PositionWish {
+    PositionWish::Own { zone: String::new(), weight }
+}
+
+fn founded() -> Partitions {
+    Partitions::new(256).unwrap()
+}
+
+/// How many homes differ between two lists, at N = 3 and the finer number of partitions.
+fn moved(before: &MemberList, after: &MemberList) -> usize {
+    let nodes: Vec<NodeId> = before.nodes().union(&after.nodes()).copied().collect();
+    let finest = after.partitions(founded());
+    let ring = |list: &MemberList| list.ring(founded(), &nodes).refined(finest);
+    let (before, after) = (ring(before), ring(after));
+    let partitions = (0..finest.count()).map(|n| Partition(n as u16));
+    partitions.map(|p| after.homes(p, 3).iter().filter(|home| !before.homes(p, 3).contains(home)).count()).sum()
+}
+
+#[test]
+fn what_is_wished_for_already_changes_nothing() {
+    let list = list(0..4);
+    let mut wishes = Wishes::default();
+    (0..4).for_each(|n| wishes.place(id(n), own(1)));
+    wishes.quorums(3, Quorums { n: 3, r: 2, w: 2 });
+    assert_eq!(list.with(&wishes, &BTreeSet::new(), None), list);
+}
+
+#[test]
+fn who_takes_a_dead_members_position_moves_nothing_else() {
+    let list = list(0..6);
+    let mut wishes = Wishes::default();
+    wishes.place(id(9), PositionWish::InsteadOf { dead: id(2), zone: "elsewhere".to_owned(), weight: 7 });
+    assert_eq!(list.with(&wishes, &BTreeSet::new(), None), list, "not before it is declared dead");
+    let replaced = list.with(&wishes, &[id(2)].into(), None);
+    assert_eq!(moved(&list, &replaced), 128, "its 128 homes and no other");
+    assert_eq!(replaced.position_of(&id(9)).map(|position| position.id), Some(id(2)));
+    // A second one comes too late for that position, and gets one of its own.
+    wishes.place(id(8), PositionWish::InsteadOf { dead: id(2), zone: String::new(), weight: 1 });
+    let both = replaced.with(&wishes, &[id(2)].into(), None);
+    assert_eq!(both.position_of(&id(8)).map(|position| position.id), Some(id(8)));
+}
+
+#[test]
+fn another_weight_is_a_position_left_and_a_position_taken() {
+    let list = list(0..4);
+    let mut wishes = Wishes::default();
+    wishes.place(id(1), own(2));
+    let heavier = list.with(&wishes, &BTreeSet::new(), None);
+    assert_eq!(heavier.check(), Ok(()));
+    assert_eq!(heavier.positions.len(), 5);
+    let position = heavier.position_of(&id(1)).unwrap();
+    assert!(position.weight == 2 && position.id != id(1));
+    let nodes: Vec<NodeId> = heavier.nodes().into_iter().collect();
+    let ring = heavier.ring(founded(), &nodes);
+    let at = nodes.binary_search(&id(1)).unwrap() as u16;
+    let load = (0..256).filter(|p| ring.homes(Partition(*p), 3).contains(&at)).count();
+    assert!((255..=256).contains(&load), "2 of 5 parts of three copies would be more than all: {load}");
+}
+
+#[test]
+fn a_split_moves_nothing_and_later_joins_go_on_in_the_finer_ring() {
+    let list = list(0..5);
+    let mut wishes = Wishes::default();
+    wishes.splits(2);
+    let split = list.with(&wishes, &BTreeSet::new(), None);
+    assert_eq!(split.partitions(founded()).count(), 1024);
+    assert_eq!(moved(&list, &split), 0);
+    wishes.place(id(7), own(1));
+    let joined = split.with(&wishes, &BTreeSet::new(), None);
+    assert_eq!(moved(&split, &joined), 512, "its share of 3072");
+}
+
+#[test]
+fn cancelling_wishes_for_what_there_is() {
+    let configuration = Configuration::first(list(0..4));
+    let mut wishes = Wishes::default();
+    wishes.place(id(1), PositionWish::None);
+    wishes.place(id(7), own(1));
+    wishes.quorums(0, Quorums { n: 1, r: 1, w: 1 });
+    wishes.splits(1);
+    assert_ne!(configuration.ring.with(&wishes, &BTreeSet::new(), None), configuration.ring);
+    wishes.cancel(&configuration);
+    assert_eq!(configuration.ring.with(&wishes, &BTreeSet::new(), None), configuration.ring);
+}
+
+fn any_wishes() -> impl Strategy<Value = Wishes> {
+    let place = prop_oneof![
+        Just(PositionWish::None),
+        (1u32..4).prop_map(own),
+        (0u8..8).prop_map(|n| PositionWish::InsteadOf { dead: id(n), zone: String::new(), weight: 1 }),
+        Just(PositionWish::Dead),
+    ];
+    let members = proptest::collection::vec((0u8..8, place), 0..8);
+    (members, 0u8..3, proptest::option::of((0u8..16, 1u8..4))).prop_map(|(members, splits, quorums)| {
+        let mut wishes = Wishes::default();
+        members.into_iter().for_each(|(n, wanted)| wishes.place(id(n), wanted));
+        (0..splits).for_each(|n| wishes.splits(n + 1));
+        if let Some((index, n)) = quorums {
+            wishes.quorums(index, Quorums { n, r: 1, w: n });
+        }
+        wishes
+    })
+}
+
+proptest! {
+    #[test]
+    fn a_target_is_reached_by_itself(wishes in any_wishes(), more in any_wishes(), dead in 0u8..8) {
+        let (list, removed) = (list(0..5), BTreeSet::from([id(dead)]));
+        let target = list.with(&wishes, &removed, None);
+        if target.taken().next().is_some() {
+            prop_assert_eq!(target.check(), Ok(()));
+        }
+        prop_assert_eq!(&list.with(&wishes, &removed, Some(&target)), &target, "whoever knows the target computes the same");
+        prop_assert_eq!(&target.with(&wishes, &removed, None), &target, "and once there, nothing is left to do");
+        prop_assert!(target.position_of(&id(dead)).is_none());
+        let mut joined = wishes.clone();
+        joined.join(&more);
+        let wider = list.with(&joined, &removed, Some(&target));
+        if wider.taken().next().is_some() {
+            prop_assert_eq!(wider.check(), Ok(()));
+        }
+    }
+
+    #[test]
+    fn wishes_are_a_semilattice(a in any_wishes(), b in any_wishes(), c in any_wishes()) {
+        crate::domain::causality::lattice::check(&a, &b, &c, |a: &mut Wishes, b: &Wishes| a.join(b));
+    }
+}

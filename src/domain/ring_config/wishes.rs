@@ -1,0 +1,145 @@
+//! Wishes: what operators have asked for, as a replicated map in which the higher generation wins.
+//!
+//! # Contract
+//! - A wish says how something is to be, not what is to be done: it stays, and is fulfilled when the configuration says the
+//!   same. So asking twice is as good as asking once, wishes of several nodes become one change, and taking one back is
+//!   wishing for what there is.
+//! - [`Wishes::join`] is idempotent, commutative and associative. Of two that were made at once the greater content wins.
+
+use super::{Configuration, Quorums};
+use crate::domain::causality::NodeId;
+use crate::domain::key::DATABASES;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// A value and how new it is.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Wish<T> {
+    /// Grows with each wish about the same thing.
+    pub generation: u64,
+    /// How it is to be.
+    pub wanted: T,
+}
+
+/// A member's place in the ring.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum PositionWish {
+    /// It has none: it was asked to leave, or its join was cancelled.
+    None,
+    /// One with this zone and weight.
+    Own {
+        /// What it shares with others that fail together; empty: nothing.
+        zone: String,
+        /// Its share of the partitions, relative to the others'.
+        weight: u32,
+    },
+    /// That of a dead member; one of its own with this zone and weight where somebody else has taken that.
+    InsteadOf {
+        /// The dead member.
+        dead: NodeId,
+        /// What it shares with others that fail together; empty: nothing.
+        zone: String,
+        /// Its share of the partitions, relative to the others'.
+        weight: u32,
+    },
+    /// It is dead for good.
+    Dead,
+}
+
+/// All wishes. See the module.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Wishes {
+    /// The members' places in the ring.
+    pub members: BTreeMap<NodeId, Wish<PositionWish>>,
+    /// The quorums of databases.
+    pub quorums: BTreeMap<u8, Wish<Quorums>>,
+    /// How often the number of partitions is to have been doubled.
+    pub splits: Wish<u8>,
+}
+
+impl Wishes {
+    /// Takes over whatever `other` knows better. Returns whether that is anything.
+    pub fn join(&mut self, other: &Wishes) -> bool {
+        let mut changed = join(&mut self.members, &other.members) | join(&mut self.quorums, &other.quorums);
+        if other.splits > self.splits {
+            self.splits = other.splits.clone();
+            changed = true;
+        }
+        changed
+    }
+
+    /// Wishes for a member's place.
+    pub fn place(&mut self, id: NodeId, wanted: PositionWish) {
+        wish(&mut self.members, id, wanted);
+    }
+
+    /// Wishes for a database's quorums.
+    pub fn quorums(&mut self, index: u8, wanted: Quorums) {
+        wish(&mut self.quorums, index, wanted);
+    }
+
+    /// Wishes that the number of partitions had been doubled so often.
+    pub fn splits(&mut self, wanted: u8) {
+        self.splits = Wish { generation: self.splits.generation + 1, wanted };
+    }
+
+    /// Who is to be declared dead, or replaced, and is not yet: the first of them.
+    pub fn death(&self, configuration: &Configuration) -> Option<NodeId> {
+        self.dead().filter(|dead| !configuration.removed.contains(dead)).min()
+    }
+
+    /// Whether somebody has said that a member is dead.
+    pub fn is_dead(&self, id: &NodeId) -> bool {
+        self.dead().any(|dead| dead == *id)
+    }
+
+    fn dead(&self) -> impl Iterator<Item = NodeId> {
+        self.members.iter().filter_map(|(id, wish)| match &wish.wanted {
+            PositionWish::Dead => Some(*id),
+            PositionWish::InsteadOf { dead, .. } => Some(*dead),
+            _ => None,
+        })
+    }
+
+    /// Takes back what is not fulfilled by the ring that is read by: from now on that is what is wished for.
+    pub fn cancel(&mut self, configuration: &Configuration) {
+        let members: Vec<NodeId> = self.members.keys().copied().collect();
+        for id in members {
+            let place = configuration.ring.position_of(&id).map_or(PositionWish::None, |position| {
+                let (zone, weight) = (position.zone.clone(), position.weight);
+                PositionWish::Own { zone, weight }
+            });
+            if !configuration.removed.contains(&id) {
+                self.place(id, place);
+            }
+        }
+        for (index, quorums) in (0..DATABASES).zip(configuration.ring.quorums) {
+            if self.quorums.contains_key(&index) {
+                self.quorums(index, quorums);
+            }
+        }
+        let splits = configuration.ring.splits.len() as u8;
+        if self.splits.wanted > splits {
+            self.splits(splits);
+        }
+    }
+}
+
+fn join<K: Ord + Copy, T: Ord + Clone>(ours: &mut BTreeMap<K, Wish<T>>, theirs: &BTreeMap<K, Wish<T>>) -> bool {
+    let mut changed = false;
+    for (key, wish) in theirs {
+        if ours.get(key).is_none_or(|known| wish > known) {
+            ours.insert(*key, wish.clone());
+            changed = true;
+        }
+    }
+    changed
+}
+
+fn wish<K: Ord, T: PartialEq>(wishes: &mut BTreeMap<K, Wish<T>>, key: K, wanted: T) {
+    let known = wishes.get(&key);
+    if known.is_none_or(|known| known.wanted != wanted) {
+        let generation = known.map_or(0, |known| known.generation) + 1;
+        wishes.insert(key, Wish { generation, wanted });
+    }
+}

@@ -1,0 +1,11 @@
+//! The protocol state machines and their messages. Each takes events and the time, and returns effects for a driver to perform.
+
+pub mod merkle;
+pub mod message;
+pub mod gossip;
+pub mod quorum;
+pub mod scan;
+pub mod handoff;
+pub mod stability;
+pub mod transfer;
+pub mod expiry_events;

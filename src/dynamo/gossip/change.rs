@@ -1,0 +1,212 @@
+//! The change of the ring as a machine: which configuration follows from the present one, once what it waits for is there.
+//!
+//! ```text
+//!            wishes                  all know it, new homes complete        all know it
+//!   stable ---------> transfer --------------------------------> switched ------------> stable
+//!                      |  ^ more wishes, a death                  | ^ a death            then: who has no place and holds
+//!                      |  |                                       | |                    nothing is let go
+//!                      +--+---> stable, if all wishes are taken back
+//! ```
+//!
+//! # Contract
+//! [`next`] is a pure function: every voter that knows the same comes to the same. Its result is to be voted about
+//! ([`super::vote`]); nothing is acted on before it is decided. What it waits for it names ([`Waiting`]).
+//!
+//! # Rules, and what happens without them
+//! - *Wishes stay until they are fulfilled*, and all that are known go into one change. Else two sides of a cut each finish a
+//!   change of their own.
+//! - *A change is taken back only before the switch*: later readers of the new ring would miss writes to the old one.
+//! - *All members count in [`Phase::Transfer`] and [`Phase::Switched`]*: one that has not heard would write without the new
+//!   ring, or read without the old one.
+//! - *One death at a time*, and the next when all others know of it: two "dead" members behind a cut are a quorum of the old
+//!   ring. Never so many that fewer than N − W + 1 homes of a partition are left.
+//! - *Who has no place goes when it holds nothing*, and says so of the version that took its place away: before, it may have
+//!   accepted one more write.
+
+use crate::domain::causality::NodeId;
+use crate::domain::key::{Partition, Partitions};
+use crate::domain::ring_config::wishes::{PositionWish, Wishes};
+use crate::domain::ring_config::{Configuration, MemberList, Phase};
+use crate::dynamo::message::change::ChangeReport;
+use std::collections::{BTreeMap, BTreeSet};
+
+#[cfg(test)]
+mod tests;
+
+/// What a node knows when it looks whether there is something to propose.
+#[derive(Clone, Copy, Debug)]
+pub struct Facts<'a> {
+    /// The latest configuration.
+    pub configuration: &'a Configuration,
+    /// What operators have asked for.
+    pub wishes: &'a Wishes,
+    /// All members but those that are gone: whoever has a place, wants one, or still holds something.
+    pub members: &'a BTreeSet<NodeId>,
+    /// What each of them said last, this node too.
+    pub reports: &'a BTreeMap<NodeId, ChangeReport>,
+    /// How many partitions the cluster was founded with.
+    pub founded: Partitions,
+    /// Dead members of which an operator has said that nobody is to be waited for, whatever is lost with them.
+    pub forced: &'a BTreeSet<NodeId>,
+}
+
+/// Why nothing is proposed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Waiting {
+    /// There is nothing to do.
+    Nothing,
+    /// These have not said yet that they know the present configuration.
+    ToKnow(BTreeSet<NodeId>),
+    /// These have not copied all that they are to keep.
+    ToCopy(BTreeSet<NodeId>),
+    /// These have no place any more, and still hold copies.
+    ToHandOver(BTreeSet<NodeId>),
+    /// A member can be declared dead only when these know of the last one that was.
+    ForTheLastDeath {
+        /// Who is to be declared dead.
+        dead: NodeId,
+        /// Who does not know yet.
+        behind: BTreeSet<NodeId>,
+    },
+    /// A member cannot be declared dead: too few homes of some keys would be left.
+    TooFewHomes {
+        /// Who is to be declared dead.
+        dead: NodeId,
+    },
+}
+
+/// The configuration that is to be proposed, or what is waited for.
+pub fn next(facts: Facts) -> Result<Configuration, Waiting> {
+    let present = facts.configuration;
+    let (death, refused) = match facts.death() {
+        Ok(death) => (death, None),
+        Err(waiting) => (None, Some(waiting)),
+    };
+    let mut following = present.successor();
+    if let Some(dead) = death {
+        following.removed.insert(dead);
+        following.last_death = following.version;
+    }
+    if present.phase != Phase::Switched {
+        let planned = present.other.as_ref();
+        let target = present.ring.with(facts.wishes, &following.removed, planned);
+        // Whoever is last stays, whatever was wished for on two sides of a cut; and nobody could read a list beyond its bounds.
+        let is_change = target != present.ring && target.check().is_ok();
+        (following.phase, following.other) =
+            if is_change { (Phase::Transfer, Some(target)) } else { (Phase::Stable, None) };
+    }
+    let is_news = (following.phase, &following.other) != (present.phase, &present.other);
+    if death.is_some() || is_news {
+        // Until now the members were known from the list that grew while the cluster formed; from here on they are voted about.
+        let gone = &following.removed | facts.forced;
+        let unsure = if present.version == 0 { facts.not_yet(&gone, |_| true) } else { BTreeSet::new() };
+        return if unsure.is_empty() { Ok(following) } else { Err(Waiting::ToKnow(unsure)) };
+    }
+    let stepped = match present.phase {
+        Phase::Stable => facts.let_go(following),
+        Phase::Transfer => facts.switch(following),
+        Phase::Switched => facts.finish(following),
+    };
+    // A death that cannot be declared is what an operator has to hear of first.
+    stepped.map_err(|waiting| refused.unwrap_or(waiting))
+}
+
+impl Facts<'_> {
+    /// Which members, of those not in `gone`, have not said this of the present configuration.
+    fn not_yet(&self, gone: &BTreeSet<NodeId>, said: impl Fn(&ChangeReport) -> bool) -> BTreeSet<NodeId> {
+        let digest = self.configuration.digest();
+        let has_said = |id: &&NodeId| {
+            let report = self.reports.get(id).filter(|report| report.digest == digest);
+            report.is_some_and(&said)
+        };
+        self.members.iter().filter(|id| !gone.contains(id) && !has_said(id)).copied().collect()
+    }
+
+    /// The member that can be declared dead now, if one is to be.
+    fn death(&self) -> Result<Option<NodeId>, Waiting> {
+        let configuration = self.configuration;
+        let Some(dead) = self.wishes.death(configuration) else { return Ok(None) };
+        if self.forced.contains(&dead) {
+            return Ok(Some(dead));
+        }
+        if configuration.last_death > 0 {
+            let knows = |id: &&NodeId| {
+                let version = self.reports.get(id).map(|report| report.progress.version);
+                version.is_some_and(|version| version >= configuration.last_death)
+            };
+            let others = self.members.iter().filter(|id| **id != dead && !configuration.removed.contains(id));
+            let behind: BTreeSet<NodeId> = others.filter(|id| !knows(id)).copied().collect();
+            if !behind.is_empty() {
+                return Err(Waiting::ForTheLastDeath { dead, behind });
+            }
+        }
+        match leaves_enough(configuration, dead, self.founded) {
+            true => Ok(Some(dead)),
+            false => Err(Waiting::TooFewHomes { dead }),
+        }
+    }
+
+    /// From stable: who has no place and holds nothing is let go.
+    fn let_go(&self, mut following: Configuration) -> Result<Configuration, Waiting> {
+        let in_ring = following.ring.nodes();
+        let wants_none = |id: &&NodeId| {
+            let wish = self.wishes.members.get(id).map(|wish| &wish.wanted);
+            !in_ring.contains(id) && !following.removed.contains(id) && wish == Some(&PositionWish::None)
+        };
+        let going: BTreeSet<NodeId> = self.members.iter().filter(wants_none).copied().collect();
+        let holding = self.not_yet(&BTreeSet::new(), |report| report.progress.knows && report.progress.empty);
+        let empty: Vec<NodeId> = going.difference(&holding).copied().collect();
+        if !empty.is_empty() {
+            following.removed.extend(empty);
+            return Ok(following);
+        }
+        Err(if going.is_empty() { Waiting::Nothing } else { Waiting::ToHandOver(going) })
+    }
+
+    /// From transfer: reads move once all know and new homes are complete.
+    fn switch(&self, mut following: Configuration) -> Result<Configuration, Waiting> {
+        self.all_know()?;
+        let copying = self.not_yet(&following.removed, |report| report.progress.complete);
+        if !copying.is_empty() {
+            return Err(Waiting::ToCopy(copying));
+        }
+        if let Some(other) = &mut following.other {
+            std::mem::swap(&mut following.ring, other);
+        }
+        following.phase = Phase::Switched;
+        Ok(following)
+    }
+
+    /// From switched: writes to the old ring end once all know.
+    fn finish(&self, following: Configuration) -> Result<Configuration, Waiting> {
+        self.all_know()?;
+        Ok(Configuration { phase: Phase::Stable, other: None, ..following })
+    }
+
+    fn all_know(&self) -> Result<(), Waiting> {
+        let unaware = self.not_yet(&self.configuration.removed, |report| report.progress.knows);
+        if unaware.is_empty() { Ok(()) } else { Err(Waiting::ToKnow(unaware)) }
+    }
+}
+
+/// Whether N − W + 1 homes of every partition are left that a configuration reads by, without one more.
+fn leaves_enough(configuration: &Configuration, dead: NodeId, founded: Partitions) -> bool {
+    let list: &MemberList = &configuration.ring;
+    let nodes: Vec<NodeId> = list.nodes().into_iter().collect();
+    if !nodes.contains(&dead) {
+        return true;
+    }
+    let ring = list.ring(founded, &nodes);
+    let is_left = |home: &&u16| {
+        let node = nodes[usize::from(**home)];
+        node != dead && !configuration.removed.contains(&node)
+    };
+    let mut quorums = list.quorums.to_vec();
+    quorums.sort_unstable();
+    quorums.dedup();
+    quorums.iter().all(|quorums| {
+        let (n, w) = (usize::from(quorums.n).min(nodes.len()), usize::from(quorums.w).min(nodes.len()));
+        let partitions = (0..ring.partitions().count()).map(|number| Partition(number as u16));
+        partitions.into_iter().all(|partition| ring.homes(partition, n).iter().filter(is_left).count() > n - w)
+    })
+}

@@ -1,0 +1,406 @@
+//! The rules of a change, each with the history that breaks a promise without it, and whole histories against a naive model.
+
+use super::*;
+use crate::domain::causality::NodeId;
+use crate::domain::ring_config::{Quorums, RingPosition};
+use crate::dynamo::message::change::Progress;
+use proptest::prelude::*;
+
+fn id(n: u8) -> NodeId {
+    NodeId([n; 20])
+}
+
+fn first(nodes: &[u8]) -> Configuration {
+    let position = |n: &u8| RingPosition {
+        joined: (*n).into(),
+        id: id(*n),
+        left: None,
+        node: id(*n),
+        zone: String::new(),
+        weight: 1,
+    };
+    let quorums = [Quorums { n: 3, r: 2, w: 2 }; 16];
+    Configuration::first(MemberList { positions: nodes.iter().map(position).collect(), splits: Vec::new(), quorums })
+}
+
+fn own(weight: u32) -> PositionWish {
+    PositionWish::Own { zone: String::new(), weight }
+}
+
+/// One node's knowledge, with all that it takes to go on.
+#[derive(Clone)]
+struct Table {
+    configuration: Configuration,
+    wishes: Wishes,
+    members: BTreeSet<NodeId>,
+    reports: BTreeMap<NodeId, ChangeReport>,
+    forced: BTreeSet<NodeId>,
+}
+
+impl Table {
+    fn new(nodes: &[u8]) -> Table {
+        let members = nodes.iter().map(|n| id(*n)).collect();
+        let (wishes, reports, forced) = Default::default();
+        let mut table = Table { configuration: first(nodes), wishes, members, reports, forced };
+        table.all_say(true, false);
+        table
+    }
+
+    fn next(&self) -> Result<Configuration, Waiting> {
+        next(Facts {
+            configuration: &self.configuration,
+            wishes: &self.wishes,
+            members: &self.members,
+            reports: &self.reports,
+            founded: Partitions::new(16).unwrap(),
+            forced: &self.forced,
+        })
+    }
+
+    fn says(&mut self, n: u8, knows: bool, complete: bool, empty: bool) {
+        let progress = Progress { version: self.configuration.version, knows, complete, empty, ..Progress::default() };
+        self.reports.insert(id(n), ChangeReport { digest: self.configuration.digest(), progress });
+    }
+
+    fn all_say(&mut self, knows: bool, complete: bool) {
+        for member in self.members.clone() {
+            self.says(member.0[0], knows, complete, false);
+        }
+    }
+
+    /// Takes the step that is due.
+    fn go(&mut self) -> Phase {
+        self.configuration = self.next().unwrap();
+        self.members.retain(|id| !self.configuration.removed.contains(id));
+        self.configuration.phase
+    }
+
+    fn join(&mut self, n: u8) {
+        self.members.insert(id(n));
+        self.wishes.place(id(n), own(1));
+        self.says(n, true, false, true);
+    }
+}
+
+#[test]
+fn a_join_takes_three_steps_and_each_waits_for_what_it_needs() {
+    let mut table = Table::new(&[1, 2, 3]);
+    assert_eq!(table.next(), Err(Waiting::Nothing));
+    table.join(4);
+    assert_eq!(table.go(), Phase::Transfer);
+    assert_eq!(table.configuration.ring, first(&[1, 2, 3]).ring, "reads stay where they were");
+    // Rule 8: what was said of the version before says nothing.
+    assert_eq!(table.next(), Err(Waiting::ToKnow((1..=4).map(id).collect())));
+    table.all_say(true, false);
+    table.says(3, false, true, false);
+    assert_eq!(table.next(), Err(Waiting::ToKnow([id(3)].into())));
+    table.all_say(true, true);
+    table.says(4, true, false, false);
+    assert_eq!(table.next(), Err(Waiting::ToCopy([id(4)].into())));
+    table.says(4, true, true, false);
+    assert_eq!(table.go(), Phase::Switched);
+    assert!(table.configuration.ring.position_of(&id(4)).is_some());
+    // Rule 14: one that still reads by the old ring would miss what is written without it.
+    table.all_say(true, false);
+    table.says(2, false, false, false);
+    assert_eq!(table.next(), Err(Waiting::ToKnow([id(2)].into())));
+    table.says(2, true, false, false);
+    assert_eq!(table.go(), Phase::Stable);
+    assert_eq!((table.configuration.version, table.next()), (3, Err(Waiting::Nothing)));
+}
+
+/// Rule 2: wishes of several nodes become one change, also while one is under way; after the switch they wait.
+#[test]
+fn wishes_are_merged_until_the_switch() {
+    let mut table = Table::new(&[1, 2, 3]);
+    table.join(4);
+    table.go();
+    let target = table.configuration.other.clone().unwrap();
+    table.join(5);
+    assert_eq!(table.go(), Phase::Transfer);
+    let wider = table.configuration.other.clone().unwrap();
+    assert_eq!(wider.positions[..4], target.positions[..], "who copies already copies the same");
+    assert_eq!(wider.nodes().len(), 5);
+    table.all_say(true, true);
+    assert_eq!(table.go(), Phase::Switched);
+    table.join(6);
+    table.all_say(true, false);
+    assert_eq!(table.go(), Phase::Stable);
+    assert!(table.configuration.ring.position_of(&id(6)).is_none());
+    table.all_say(true, false);
+    assert_eq!(table.go(), Phase::Transfer);
+    assert!(table.configuration.target().position_of(&id(6)).is_some());
+}
+
+/// Rule 3: a change is taken back from transfer, and only from there.
+#[test]
+fn a_change_is_cancelled_before_the_switch_and_not_after() {
+    let mut table = Table::new(&[1, 2, 3]);
+    table.join(4);
+    table.wishes.place(id(1), PositionWish::None);
+    table.go();
+    let mut cancelled = table.clone();
+    cancelled.wishes.cancel(&table.configuration);
+    assert_eq!(cancelled.go(), Phase::Stable);
+    assert_eq!(cancelled.configuration.ring, first(&[1, 2, 3]).ring);
+    // Who was to join may keep copies already: it goes once it has none.
+    cancelled.says(4, true, false, false);
+    assert_eq!(cancelled.next(), Err(Waiting::ToHandOver([id(4)].into())));
+    cancelled.says(4, true, false, true);
+    assert_eq!(cancelled.go(), Phase::Stable);
+    assert!(cancelled.configuration.removed.contains(&id(4)));
+    table.all_say(true, true);
+    table.go();
+    table.wishes.cancel(&table.configuration.clone());
+    table.all_say(true, false);
+    table.go();
+    assert!(table.configuration.ring.position_of(&id(4)).is_some(), "the change went through");
+}
+
+/// Rule 17: a leaver that was empty before it knew that it has no place may have accepted one more write.
+#[test]
+fn a_leaver_goes_when_it_is_empty_by_the_version_that_has_no_place_for_it() {
+    let mut table = Table::new(&[1, 2, 3, 4]);
+    table.wishes.place(id(4), PositionWish::None);
+    table.go();
+    table.all_say(true, true);
+    table.go();
+    table.all_say(true, false);
+    table.says(4, true, false, true);
+    table.go();
+    assert_eq!(table.next(), Err(Waiting::ToHandOver([id(4)].into())));
+    table.says(4, false, false, true);
+    assert_eq!(table.next(), Err(Waiting::ToHandOver([id(4)].into())));
+    table.says(4, true, false, true);
+    table.go();
+    assert_eq!(table.configuration.removed, [id(4)].into());
+    assert_eq!(table.next(), Err(Waiting::Nothing));
+}
+
+/// Rules 18 and 19: a death is declared in any phase, one after the other, and never so that too few homes are left.
+#[test]
+fn deaths_are_declared_one_at_a_time_and_never_too_many() {
+    let mut table = Table::new(&[1, 2, 3, 4, 5]);
+    table.join(6);
+    table.go();
+    table.all_say(true, true);
+    table.go();
+    table.wishes.place(id(2), PositionWish::Dead);
+    assert_eq!(table.go(), Phase::Switched, "the change goes on without it");
+    assert!(table.configuration.removed.contains(&id(2)) && !table.configuration.voters().contains(&id(2)));
+    table.wishes.place(id(3), PositionWish::Dead);
+    let waiting =
+        |behind: &[u8]| Err(Waiting::ForTheLastDeath { dead: id(3), behind: behind.iter().copied().map(id).collect() });
+    assert_eq!(table.next(), waiting(&[1, 4, 5, 6]));
+    table.all_say(true, false);
+    table.reports.remove(&id(3));
+    assert_eq!(table.next(), Err(Waiting::TooFewHomes { dead: id(3) }), "of some keys 2 and 3 are two of three homes");
+    let mut forced = table.clone();
+    forced.forced.insert(id(3));
+    assert!(forced.next().unwrap().removed.contains(&id(3)), "whatever is lost with it");
+    // First the place of the dead one has to be filled again.
+    table.says(3, true, false, false);
+    for phase in [Phase::Stable, Phase::Transfer, Phase::Switched] {
+        assert_eq!(table.go(), phase);
+        assert!(!table.configuration.removed.contains(&id(3)));
+        table.all_say(true, true);
+    }
+    assert_eq!(table.go(), Phase::Switched);
+    assert!(table.configuration.removed.contains(&id(3)));
+}
+
+#[test]
+fn what_nobody_could_read_back_is_never_proposed() {
+    let mut table = Table::new(&[1, 2, 3]);
+    table.wishes.splits(15);
+    assert_eq!(table.next(), Err(Waiting::Nothing));
+    table.wishes.splits(14);
+    assert_eq!(table.go(), Phase::Transfer);
+    assert_eq!(table.configuration.check(), Ok(()));
+}
+
+#[test]
+fn who_replaces_a_dead_member_takes_its_position() {
+    let mut table = Table::new(&[1, 2, 3, 4]);
+    table.members.insert(id(9));
+    table.says(9, true, false, true);
+    table.wishes.place(id(9), PositionWish::InsteadOf { dead: id(2), zone: String::new(), weight: 5 });
+    table.go();
+    assert!(table.configuration.removed.contains(&id(2)));
+    let target = table.configuration.target();
+    let moved = target.positions.iter().zip(&table.configuration.ring.positions).filter(|(new, old)| new != old);
+    let positions: Vec<_> = moved.map(|(new, old)| (new.id, new.weight, new.node, old.node)).collect();
+    assert_eq!(positions, [(id(2), 1, id(9), id(2))]);
+}
+
+/// The list that grew while the cluster formed is taken for what all agree on only once all say the same.
+#[test]
+fn the_first_vote_waits_until_all_know_the_same_members() {
+    let mut table = Table::new(&[1, 2, 3]);
+    table.join(4);
+    table.reports.remove(&id(3));
+    assert_eq!(table.next(), Err(Waiting::ToKnow([id(3)].into())));
+    table.reports.insert(id(3), ChangeReport { digest: 7, progress: Progress::default() });
+    assert_eq!(table.next(), Err(Waiting::ToKnow([id(3)].into())));
+    // Unless that one is dead.
+    table.wishes.place(id(3), PositionWish::Dead);
+    assert_eq!(table.go(), Phase::Transfer);
+}
+
+/// A node of the model: which version it acts by, and the earliest by which a request of its still runs.
+#[derive(Clone, Debug)]
+struct Actor {
+    acts_by: usize,
+    runs: usize,
+    wishes: Wishes,
+    heard: BTreeMap<NodeId, ChangeReport>,
+    /// The version whose copies are complete.
+    complete: Option<usize>,
+}
+
+/// Nodes 0 to 7, of which the first four have a place in the beginning; a vote is one step.
+struct Model {
+    decided: Vec<Configuration>,
+    actors: Vec<Actor>,
+    asked: BTreeSet<NodeId>,
+}
+
+impl Model {
+    fn new() -> Model {
+        let actor = Actor { acts_by: 0, runs: 0, wishes: Wishes::default(), heard: BTreeMap::new(), complete: None };
+        let asked = (0..4).map(id).collect();
+        Model { decided: vec![first(&[0, 1, 2, 3])], actors: vec![actor; 8], asked }
+    }
+
+    fn living(&self) -> Vec<usize> {
+        let removed = &self.decided.last().unwrap().removed;
+        (0..8).filter(|n| self.asked.contains(&id(*n as u8)) && !removed.contains(&id(*n as u8))).collect()
+    }
+
+    fn report(&self, of: usize) -> ChangeReport {
+        let actor = &self.actors[of];
+        let configuration = &self.decided[actor.acts_by];
+        let is_in_ring = configuration.in_ring().contains(&id(of as u8));
+        let progress = Progress {
+            version: configuration.version,
+            knows: actor.runs == actor.acts_by,
+            complete: actor.complete == Some(actor.acts_by),
+            empty: !is_in_ring,
+            ..Progress::default()
+        };
+        ChangeReport { digest: configuration.digest(), progress }
+    }
+
+    /// What reads go by, and what writes go to, under a version.
+    fn reads(&self, version: usize) -> &MemberList {
+        &self.decided[version].ring
+    }
+
+    fn writes(&self, version: usize) -> [Option<&MemberList>; 2] {
+        let configuration = &self.decided[version];
+        [Some(&configuration.ring), configuration.other.as_ref()]
+    }
+
+    /// A node looks whether something is due, and has it voted about if more than half of the voters know what it follows.
+    fn propose(&mut self, by: usize) {
+        let actor = &self.actors[by];
+        let configuration = &self.decided[actor.acts_by];
+        let voters = configuration.voters();
+        let is_latest = actor.acts_by + 1 == self.decided.len();
+        let agree = voters.iter().filter(|voter| self.actors[usize::from(voter.0[0])].acts_by == actor.acts_by);
+        if !is_latest || !voters.contains(&id(by as u8)) || 2 * agree.count() <= voters.len() {
+            return;
+        }
+        let mut reports = actor.heard.clone();
+        reports.insert(id(by as u8), self.report(by));
+        let members: BTreeSet<NodeId> =
+            self.asked.iter().filter(|id| !configuration.removed.contains(id)).copied().collect();
+        let founded = Partitions::new(16).unwrap();
+        let (wishes, forced) = (&actor.wishes, &BTreeSet::new());
+        let facts = Facts { configuration, wishes, members: &members, reports: &reports, founded, forced };
+        if let Ok(following) = next(facts) {
+            assert_eq!((following.version, following.before), (configuration.version + 1, configuration.digest()));
+            assert_eq!(following.check(), Ok(()));
+            self.decided.push(following);
+            self.learn(by);
+        }
+    }
+
+    fn learn(&mut self, node: usize) {
+        self.actors[node].acts_by = self.decided.len() - 1;
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(400))]
+
+    /// Whatever anybody still reads by, everybody writes to; and when reads move, everybody has written to the new ring since before
+    /// its homes began to copy. Dead members do not count: nobody listens to them.
+    #[test]
+    fn what_is_read_by_is_written_to_by_all(steps in proptest::collection::vec((0u8..14, 0usize..8, 0usize..8), 0..600)) {
+        let mut model = Model::new();
+        for (step, node, other) in steps {
+            let living = model.living();
+            let (node, other) = (living[node % living.len()], living[other % living.len()]);
+            match step {
+                0 => {
+                    // Somebody new asks to join.
+                    let new = (0..8).find(|n| !model.asked.contains(&id(*n)));
+                    if let Some(new) = new {
+                        model.asked.insert(id(new));
+                        model.actors[node].wishes.place(id(new), own(1));
+                        model.learn(usize::from(new));
+                        model.actors[usize::from(new)].runs = model.decided.len() - 1;
+                    }
+                }
+                1 if living.len() > 4 => model.actors[node].wishes.place(id(other as u8), PositionWish::None),
+                2 if living.len() > 4 => model.actors[node].wishes.place(id(other as u8), PositionWish::Dead),
+                3 => {
+                    let configuration = model.decided[model.actors[node].acts_by].clone();
+                    if configuration.phase != Phase::Switched {
+                        model.actors[node].wishes.cancel(&configuration);
+                    }
+                }
+                4 => model.actors[node].wishes.place(id(other as u8), own(1 + node as u32 % 2)),
+                5 | 6 => model.propose(node),
+                7 => model.learn(node),
+                8 | 9 => model.actors[node].runs = model.actors[node].acts_by,
+                10 => {
+                    // It copies, if it has heard that all write to it.
+                    let digest = model.decided[model.actors[node].acts_by].digest();
+                    let own = &model.actors[node];
+                    let knows = |of: &usize| {
+                        *of == node && own.runs == own.acts_by || model.actors[node].heard.get(&id(*of as u8)).is_some_and(|report| report.digest == digest && report.progress.knows)
+                    };
+                    if living.iter().all(knows) {
+                        let acts_by = model.actors[node].acts_by;
+                        // What is complete by an older version counts for nothing.
+                        let is_latest = acts_by + 1 == model.decided.len();
+                        for other in living.iter().filter(|_| is_latest) {
+                            let target = model.decided[acts_by].target();
+                            prop_assert!(model.writes(model.actors[*other].runs).contains(&Some(target)));
+                        }
+                        model.actors[node].complete = Some(acts_by);
+                    }
+                }
+                _ => {
+                    let (report, wishes) = (model.report(other), model.actors[other].wishes.clone());
+                    model.actors[node].heard.insert(id(other as u8), report);
+                    model.actors[node].wishes.join(&wishes);
+                }
+            }
+            let living = model.living();
+            for reader in &living {
+                // Who has no place runs no requests.
+                let version = model.actors[*reader].runs;
+                if !model.decided[version].in_ring().contains(&id(*reader as u8)) {
+                    continue;
+                }
+                for writer in &living {
+                    let written = model.writes(model.actors[*writer].runs);
+                    prop_assert!(written.contains(&Some(model.reads(version))), "{} reads by what {} does not write to", reader, writer);
+                }
+            }
+        }
+    }
+}

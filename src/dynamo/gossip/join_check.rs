@@ -1,0 +1,255 @@
+//! Checks a node's request to join, or to return, against the member list (§4.8.1).
+//!
+//! # Contract
+//! [`ClusterState::admit`] either changes the state so that the asker is a present member with what it says of itself,
+//! or returns a [`Refusal`] and changes nothing. Asking twice is as good as asking once.
+//!
+//! # What it refuses
+//! Another cluster's name or id; an id whose first 64 bits another member's id has (they name the node in every version);
+//! a stranger at the address of a present member; a new member once the cluster holds data, unless it asks for a place; a member that was told to
+//! leave; a directory that is older than what the cluster has seen of the node; values out of range.
+//!
+//! A member that says where it is now is believed, also where another is known to be: two that were started anew may have changed places, and each
+//! of them would otherwise wait for the other.
+
+use crate::domain::causality::NodeId;
+use crate::domain::ring_config::wishes::{PositionWish, Wish};
+use crate::dynamo::gossip::state::{ClusterState, MEMBERS_MAX, Member, MemberState};
+use crate::dynamo::message::control::{JoinRequest, PlaceRequest, Refusal};
+
+/// A request that was granted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Admitted {
+    /// The asker is a member from now on.
+    New,
+    /// The asker was a member, and its line has been rewritten.
+    Updated,
+    /// The asker was a member, and its line says so already.
+    Unchanged,
+}
+
+impl ClusterState {
+    /// Whether the request comes from someone who must be asked about data: not a member yet.
+    pub fn is_stranger(&self, request: &JoinRequest) -> bool {
+        !self.members.contains_key(&request.id)
+    }
+
+    /// Lets the asker in, or takes note that it is back. `holds_data`: whether any member holds data.
+    pub fn admit(&mut self, request: &JoinRequest, holds_data: bool) -> Result<Admitted, Refusal> {
+        // Where places are voted about, nobody gets one by coming in.
+        self.enter(request, holds_data || self.configuration.is_some())
+    }
+
+    fn enter(&mut self, request: &JoinRequest, keeps_strangers_out: bool) -> Result<Admitted, Refusal> {
+        if request.cluster_name != self.cluster_name {
+            let (ours, theirs) = (self.cluster_name.clone(), request.cluster_name.clone());
+            return Err(Refusal::OtherName { ours, theirs });
+        }
+        if let Some(theirs) = request.cluster_id.filter(|theirs| *theirs != self.cluster_id) {
+            return Err(Refusal::OtherCluster { ours: self.cluster_id, theirs });
+        }
+        self.check_unique(request)?;
+        let line = self.line(request);
+        line.check().map_err(|what| Refusal::Malformed(what.to_owned()))?;
+        let admitted = match self.members.get(&request.id) {
+            None if keeps_strangers_out => return Err(Refusal::HoldsData),
+            None if self.members.len() >= MEMBERS_MAX => {
+                return Err(Refusal::Malformed(format!("a cluster has at most {MEMBERS_MAX} members")));
+            }
+            None => Admitted::New,
+            Some(known) if !self.is_present(known) => return Err(Refusal::WasToldToLeave(known.id)),
+            Some(known) if known.start_number > request.start_number => {
+                return Err(Refusal::OlderIncarnation { asked: request.start_number, known: known.start_number });
+            }
+            Some(known) if Member { generation: known.generation, ..line.clone() } == *known => {
+                return Ok(Admitted::Unchanged);
+            }
+            Some(_) => Admitted::Updated,
+        };
+        self.members.insert(line.id, line);
+        self.place_latecomers();
+        Ok(admitted)
+    }
+
+    /// Lets the asker in where there may be data: it gets a place in the ring by a vote, and what it is to keep is moved first.
+    pub fn admit_for_place(&mut self, request: &PlaceRequest) -> Result<Admitted, Refusal> {
+        let JoinRequest { id, zone, weight, .. } = &request.joiner;
+        if let Some(dead) = request.instead_of {
+            self.check_replaceable(*id, dead)?;
+        }
+        let mut state = self.clone();
+        state.fix_configuration();
+        if let Some(dead) = request.instead_of {
+            state.wishes.place(*id, PositionWish::InsteadOf { dead, zone: zone.clone(), weight: *weight });
+        }
+        let admitted = state.enter(&request.joiner, false)?;
+        *self = state;
+        Ok(admitted)
+    }
+
+    /// Whether a node can take the place of a dead one.
+    pub fn check_replaceable(&self, id: NodeId, dead: NodeId) -> Result<(), Refusal> {
+        let impossible = |why: String| Err(Refusal::Impossible(why));
+        let taken_by = |(other, wish): (&NodeId, &Wish<PositionWish>)| {
+            let takes = matches!(&wish.wanted, PositionWish::InsteadOf { dead: wanted, .. } if *wanted == dead);
+            (takes && *other != id).then_some(*other)
+        };
+        match self.members.get(&dead) {
+            None => impossible(format!("{dead} is no member that could be replaced")),
+            Some(_) if self.configuration().ring.position_of(&id).is_some() => impossible(format!(
+                "node {id} has a place in the ring already; only a fresh node takes that of a dead one"
+            )),
+            Some(_) => match self.wishes.members.iter().find_map(taken_by) {
+                Some(other) => impossible(format!("member {other} takes the place of {dead}")),
+                None => Ok(()),
+            },
+        }
+    }
+
+    fn check_unique(&self, request: &JoinRequest) -> Result<(), Refusal> {
+        for other in self.members.values().filter(|other| other.id != request.id) {
+            if other.id.tag() == request.id.tag() {
+                return Err(Refusal::TagTaken(other.id));
+            }
+        }
+        if self.is_stranger(request) { self.check_address(request) } else { Ok(()) }
+    }
+
+    /// Refuses an address at which another present member is known to be.
+    pub fn check_address(&self, request: &JoinRequest) -> Result<(), Refusal> {
+        let is_there = |other: &&Member| {
+            let same_place = other.host == request.host && other.cluster_port == request.cluster_port;
+            other.id != request.id && same_place && self.is_present(other) && !self.wishes.is_dead(&other.id)
+        };
+        match self.members.values().find(is_there) {
+            Some(other) => Err(Refusal::AddressTaken { address: other.address(), member: other.id }),
+            None => Ok(()),
+        }
+    }
+
+    /// The line the asker would get.
+    fn line(&self, request: &JoinRequest) -> Member {
+        let known = self.members.get(&request.id);
+        Member {
+            generation: known.map_or(0, |known| known.generation) + 1,
+            state: MemberState::Up,
+            start_number: request.start_number,
+            id: request.id,
+            host: request.host.clone(),
+            port: request.port,
+            cluster_port: request.cluster_port,
+            zone: known.map_or(&request.zone, |known| &known.zone).clone(),
+            weight: known.map_or(request.weight, |known| known.weight),
+            joined: known.map_or_else(|| self.next_place(), |known| known.joined),
+            left: None,
+            announced: request.announced.clone(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::domain::causality::NodeId;
+    use crate::dynamo::gossip::state::tests::state_of;
+    use crate::dynamo::message::control::Announced;
+
+    fn request(n: u8) -> JoinRequest {
+        JoinRequest {
+            cluster_name: "town".into(),
+            cluster_id: None,
+            id: NodeId([n; 20]),
+            host: format!("node-{n}"),
+            port: 7000,
+            cluster_port: 17000,
+            zone: String::new(),
+            weight: 1,
+            start_number: 1,
+            announced: Announced::default(),
+        }
+    }
+
+    fn refused(request: &JoinRequest, holds_data: bool) -> Refusal {
+        let mut state = state_of(&[1, 2]);
+        let refusal = state.admit(request, holds_data).unwrap_err();
+        assert_eq!(state, state_of(&[1, 2]), "a refusal changes nothing");
+        refusal
+    }
+
+    #[test]
+    fn a_newcomer_gets_the_next_place_and_asking_again_changes_nothing() {
+        let mut state = state_of(&[1, 2]);
+        assert_eq!(state.admit(&request(3), false), Ok(Admitted::New));
+        assert_eq!(state.members[&NodeId([3; 20])].joined, 3);
+        let before = state.clone();
+        assert_eq!(state.admit(&request(3), true), Ok(Admitted::Unchanged));
+        assert_eq!(state, before);
+    }
+
+    #[test]
+    fn a_member_that_returns_is_updated_also_when_there_is_data() {
+        let mut state = state_of(&[1, 2]);
+        let announced = Announced { port: 8000, hostname: "two.example".into() };
+        let moved = JoinRequest {
+            host: "elsewhere".into(),
+            weight: 9,
+            start_number: 2,
+            cluster_id: Some(77),
+            announced: announced.clone(),
+            ..request(2)
+        };
+        let epoch = state.epoch();
+        assert_eq!(state.admit(&moved, true), Ok(Admitted::Updated));
+        let line = &state.members[&NodeId([2; 20])];
+        assert_eq!((line.host.as_str(), line.start_number, line.generation, line.joined), ("elsewhere", 2, 2, 2));
+        assert_eq!(line.announced, announced);
+        assert_eq!(line.weight, 1, "the ring stays as it is");
+        assert_eq!(state.epoch(), epoch + 1);
+    }
+
+    #[test]
+    fn strangers_are_refused_once_there_is_data() {
+        assert_eq!(refused(&request(3), true), Refusal::HoldsData);
+    }
+
+    #[test]
+    fn other_clusters_are_refused() {
+        let other = JoinRequest { cluster_name: "city".into(), ..request(3) };
+        assert!(matches!(refused(&other, false), Refusal::OtherName { .. }));
+        let other = JoinRequest { cluster_id: Some(78), ..request(2) };
+        assert_eq!(refused(&other, false), Refusal::OtherCluster { ours: 77, theirs: 78 });
+    }
+
+    #[test]
+    fn names_and_addresses_are_given_once() {
+        let mut twin = request(3);
+        twin.id.0[..8].copy_from_slice(&[1; 8]);
+        assert_eq!(refused(&twin, false), Refusal::TagTaken(NodeId([1; 20])));
+        let squatter = JoinRequest { host: "node-1".into(), ..request(3) };
+        assert!(matches!(refused(&squatter, false), Refusal::AddressTaken { .. }));
+        let mut state = state_of(&[1, 2]);
+        let line = state.members.get_mut(&NodeId([1; 20])).unwrap();
+        (line.state, line.left) = (MemberState::Left, Some(3));
+        assert_eq!(state.admit(&request(1), false), Err(Refusal::WasToldToLeave(NodeId([1; 20]))));
+        assert_eq!(state.admit(&squatter, false), Ok(Admitted::New), "who left keeps no address");
+    }
+
+    /// As when all machines were started anew, and got their addresses by turns.
+    #[test]
+    fn members_may_have_changed_places() {
+        let mut state = state_of(&[1, 2]);
+        let back = |n: u8, host: &str| JoinRequest { host: host.into(), start_number: 2, ..request(n) };
+        assert_eq!(state.admit(&back(1, "node-2"), true), Ok(Admitted::Updated));
+        assert_eq!(state.admit(&back(2, "node-1"), true), Ok(Admitted::Updated));
+        let hosts: Vec<&str> = state.members.values().map(|member| member.host.as_str()).collect();
+        assert_eq!(hosts, ["node-2", "node-1"]);
+    }
+
+    #[test]
+    fn old_copies_and_nonsense_are_refused() {
+        let old = JoinRequest { start_number: 0, ..request(2) };
+        assert_eq!(refused(&old, false), Refusal::OlderIncarnation { asked: 0, known: 1 });
+        assert!(matches!(refused(&JoinRequest { weight: 0, ..request(3) }, false), Refusal::Malformed(_)));
+        assert!(matches!(refused(&JoinRequest { host: String::new(), ..request(3) }, false), Refusal::Malformed(_)));
+    }
+}

@@ -1,0 +1,145 @@
+//! The vote on the next configuration: single-decree Paxos, one decree for each version.
+//!
+//! Picture: a club without a chairman votes by letter. Whoever has a motion first asks everybody not to vote for older ones,
+//! and to say what they have voted for so far. If anybody has, that is the motion from now on, whoever had it first: it may
+//! have been carried, and nobody but those who counted the letters would know.
+//!
+//! # Contract
+//! - An [`Acceptor`] answers; its state must be on disk before the answer leaves. A [`Proposer`] counts. Answers may be lost,
+//!   late, doubled and reordered.
+//! - At most one proposal is decided for a version ([`Counted::Decided`]), whoever proposes what, as long as all proposers have
+//!   the same voters: those of the configuration before, whose digest every question names.
+//! - Once a proposer is heard by more than half of the voters, and no other interferes, one is decided.
+//!
+//! # What it refuses to do
+//! It does not judge what is proposed: see [`super::change`]. It waits for nobody: whoever drives it gives up after some time
+//! and begins anew with a higher number.
+
+use crate::domain::causality::{NodeId, NodeTag};
+use crate::domain::ring_config::Configuration;
+use crate::dynamo::message::change::{Ballot, Proposal, VoteAnswer, VoteRequest};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+#[cfg(test)]
+mod tests;
+
+/// What a voter must not forget about the version after its own.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Acceptor {
+    /// The version that this is about.
+    version: u64,
+    /// Nothing with a lower number is accepted.
+    promised: Ballot,
+    /// What was accepted last.
+    accepted: Option<(Ballot, Proposal)>,
+}
+
+impl Acceptor {
+    /// Answers a question. `known`: the latest configuration that is decided as far as this node knows. Where the acceptor has
+    /// changed it is to be saved before the answer leaves.
+    pub fn answer(&mut self, request: &VoteRequest, known: &Configuration) -> VoteAnswer {
+        if request.version <= known.version {
+            return VoteAnswer::Decided;
+        }
+        if request.version > known.version + 1 || request.before != known.digest() {
+            return VoteAnswer::Behind;
+        }
+        self.turn_to(request.version);
+        if request.ballot < self.promised {
+            return VoteAnswer::Outbid(self.promised);
+        }
+        self.promised = request.ballot;
+        match &request.proposal {
+            None => VoteAnswer::Promised(self.accepted.clone().map(Box::new)),
+            Some(proposal) => {
+                self.accepted = Some((request.ballot, proposal.clone()));
+                VoteAnswer::Accepted
+            }
+        }
+    }
+
+    /// Whether something was accepted for the version after `known`: it may be decided.
+    pub fn is_undecided(&self, known: &Configuration) -> bool {
+        self.version == known.version + 1 && self.accepted.is_some()
+    }
+
+    /// A number above all that were promised for the version after `known`.
+    pub fn next_ballot(&self, known: &Configuration, outbid: Ballot, by: NodeTag) -> Ballot {
+        let promised = if self.version == known.version + 1 { self.promised } else { Ballot::default() };
+        Ballot { round: promised.max(outbid).round + 1, by }
+    }
+
+    fn turn_to(&mut self, version: u64) {
+        if self.version != version {
+            *self = Acceptor { version, ..Acceptor::default() };
+        }
+    }
+}
+
+/// What has come of an answer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Counted {
+    /// Others are needed.
+    Pending,
+    /// All voters are to be asked this now.
+    Ask(VoteRequest),
+    /// This follows; not always what was proposed here.
+    Decided(Proposal),
+    /// Nothing comes of it: another proposal has this number, or the version is decided.
+    Outbid(Ballot),
+}
+
+/// One try to have something decided.
+#[derive(Clone, Debug)]
+pub struct Proposer {
+    voters: BTreeSet<NodeId>,
+    request: VoteRequest,
+    proposal: Proposal,
+    /// The highest number under which any voter has accepted something.
+    highest: Option<Ballot>,
+    /// Who has answered the present question.
+    agreed: BTreeSet<NodeId>,
+}
+
+impl Proposer {
+    /// Begins; the question goes to all `voters`. `before`: the configuration that the proposal follows.
+    pub fn start(
+        voters: BTreeSet<NodeId>,
+        before: &Configuration,
+        ballot: Ballot,
+        proposal: Proposal,
+    ) -> (Proposer, VoteRequest) {
+        let request = VoteRequest { version: before.version + 1, before: before.digest(), ballot, proposal: None };
+        let proposer = Proposer { voters, request: request.clone(), proposal, highest: None, agreed: BTreeSet::new() };
+        (proposer, request)
+    }
+
+    /// A voter has answered.
+    pub fn answered(&mut self, from: NodeId, answer: VoteAnswer) -> Counted {
+        let is_accepting = self.request.proposal.is_some();
+        match answer {
+            VoteAnswer::Promised(accepted) if !is_accepting => {
+                if let Some(accepted) = accepted.filter(|accepted| Some(accepted.0) > self.highest) {
+                    let (ballot, proposal) = *accepted;
+                    (self.highest, self.proposal) = (Some(ballot), proposal);
+                }
+                if !self.agrees(from) {
+                    return Counted::Pending;
+                }
+                self.agreed.clear();
+                self.request.proposal = Some(self.proposal.clone());
+                Counted::Ask(self.request.clone())
+            }
+            VoteAnswer::Accepted if is_accepting && self.agrees(from) => Counted::Decided(self.proposal.clone()),
+            VoteAnswer::Outbid(ballot) => Counted::Outbid(ballot),
+            VoteAnswer::Decided => Counted::Outbid(self.request.ballot),
+            _ => Counted::Pending,
+        }
+    }
+
+    /// Counts a voter; whether that makes more than half.
+    fn agrees(&mut self, from: NodeId) -> bool {
+        self.voters.contains(&from) && self.agreed.insert(from) && 2 * self.agreed.len() > self.voters.len()
+    }
+}

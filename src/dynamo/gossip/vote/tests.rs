@@ -1,0 +1,164 @@
+//! The vote with its messages lost, late, doubled and reordered, and voters and proposers that crash, against the law that at most
+//! one thing is decided.
+
+use super::*;
+use crate::domain::ring_config::wishes::Wishes;
+use crate::domain::ring_config::{MemberList, Quorums, RingPosition};
+use proptest::prelude::*;
+
+fn id(n: u8) -> NodeId {
+    NodeId([n; 20])
+}
+
+fn known(nodes: u8) -> Configuration {
+    let position =
+        |n: u8| RingPosition { joined: n.into(), id: id(n), left: None, node: id(n), zone: String::new(), weight: 1 };
+    let quorums = [Quorums { n: 3, r: 2, w: 2 }; 16];
+    Configuration::first(MemberList { positions: (1..=nodes).map(position).collect(), splits: Vec::new(), quorums })
+}
+
+/// A proposal that can be told from the others.
+fn proposal(before: &Configuration, by: u8) -> Proposal {
+    let mut configuration = before.successor();
+    configuration.removed.insert(id(100 + by));
+    Proposal { configuration, wishes: Wishes::default() }
+}
+
+/// A message under way.
+#[derive(Clone, Debug)]
+enum Mail {
+    Question { to: u8, of: (u8, u64), request: Box<VoteRequest> },
+    Answer { from: u8, of: (u8, u64), answer: VoteAnswer },
+}
+
+/// All voters, their proposers, and the mail.
+struct World {
+    before: Configuration,
+    acceptors: Vec<Acceptor>,
+    /// Each voter's present proposer, and how many it has had.
+    proposers: Vec<(u64, Option<Proposer>)>,
+    mail: Vec<Mail>,
+    decided: Vec<Proposal>,
+}
+
+impl World {
+    fn new(nodes: u8) -> World {
+        let proposers = vec![(0, None); usize::from(nodes)];
+        let acceptors = vec![Acceptor::default(); usize::from(nodes)];
+        World { before: known(nodes), acceptors, proposers, mail: Vec::new(), decided: Vec::new() }
+    }
+
+    fn ask(&mut self, by: u8, request: &VoteRequest) {
+        // Its own voter first, and on disk: else a number could be used twice.
+        let own = self.acceptors[usize::from(by)].answer(request, &self.before);
+        let of = (by, self.proposers[usize::from(by)].0);
+        self.mail.push(Mail::Answer { from: by, of, answer: own });
+        let others = (0..self.acceptors.len() as u8).filter(|to| *to != by);
+        self.mail.extend(others.map(|to| Mail::Question { to, of, request: Box::new(request.clone()) }));
+    }
+
+    fn propose(&mut self, by: u8) {
+        let at = usize::from(by);
+        let ballot = self.acceptors[at].next_ballot(&self.before, Ballot::default(), NodeTag(by.into()));
+        let proposal = proposal(&self.before, by);
+        let (proposer, request) = Proposer::start(self.before.voters(), &self.before, ballot, proposal);
+        self.proposers[at] = (self.proposers[at].0 + 1, Some(proposer));
+        self.ask(by, &request);
+    }
+
+    fn deliver(&mut self, mail: Mail) {
+        match mail {
+            Mail::Question { to, of, request } => {
+                let answer = self.acceptors[usize::from(to)].answer(&request, &self.before);
+                self.mail.push(Mail::Answer { from: to, of, answer });
+            }
+            Mail::Answer { from, of: (by, number), answer } => {
+                let (now, Some(proposer)) = &mut self.proposers[usize::from(by)] else { return };
+                if *now != number {
+                    return;
+                }
+                match proposer.answered(id(from + 1), answer) {
+                    Counted::Ask(request) => self.ask(by, &request),
+                    Counted::Decided(proposal) => self.decided.push(proposal),
+                    Counted::Outbid(_) => self.proposers[usize::from(by)].1 = None,
+                    Counted::Pending => {}
+                }
+            }
+        }
+    }
+}
+
+proptest! {
+    /// Steps: somebody proposes, a message arrives (perhaps to arrive again), is lost, or a proposer crashes.
+    #[test]
+    fn at_most_one_proposal_is_decided(nodes in 1u8..6, steps in proptest::collection::vec((0u8..12, any::<u16>()), 0..400)) {
+        let mut world = World::new(nodes);
+        for (step, number) in steps {
+            let by = (number % u16::from(nodes)) as u8;
+            match step {
+                0 => world.propose(by),
+                1 => world.proposers[usize::from(by)].1 = None,
+                _ if world.mail.is_empty() => {}
+                2 => drop(world.mail.swap_remove(usize::from(number) % world.mail.len())),
+                3 => {
+                    let again = world.mail[usize::from(number) % world.mail.len()].clone();
+                    world.deliver(again);
+                }
+                _ => {
+                    let mail = world.mail.swap_remove(usize::from(number) % world.mail.len());
+                    world.deliver(mail);
+                }
+            }
+            prop_assert!(world.decided.windows(2).all(|pair| pair[0] == pair[1]));
+        }
+        // Once nobody interferes and every message arrives, it is decided, and still the same.
+        let before = world.decided.first().cloned();
+        world.mail.clear();
+        for _ in 0..100 {
+            world.propose(0);
+            while let Some(mail) = world.mail.pop() {
+                world.deliver(mail);
+            }
+            if let Some(outbid) = world.acceptors.iter().map(|acceptor| acceptor.promised).max() {
+                world.acceptors[0].promised = outbid;
+            }
+        }
+        let last = world.decided.last().expect("a lone proposer that all hear gets it decided");
+        prop_assert!(before.is_none_or(|before| before == *last));
+    }
+}
+
+#[test]
+fn what_one_voter_of_three_has_accepted_is_taken_up_by_whoever_hears_of_it() {
+    let before = known(3);
+    let mut acceptors = [Acceptor::default(), Acceptor::default(), Acceptor::default()];
+    let first = proposal(&before, 1);
+    let (mut one, prepare) =
+        Proposer::start(before.voters(), &before, Ballot { round: 1, by: NodeTag(1) }, first.clone());
+    assert_eq!(one.answered(id(1), acceptors[0].answer(&prepare, &before)), Counted::Pending);
+    let Counted::Ask(accept) = one.answered(id(2), acceptors[1].answer(&prepare, &before)) else {
+        panic!("two of three")
+    };
+    acceptors[1].answer(&accept, &before);
+    assert!(acceptors[1].is_undecided(&before) && !acceptors[0].is_undecided(&before));
+    let ballot = Ballot { round: 2, by: NodeTag(3) };
+    let (mut three, prepare) = Proposer::start(before.voters(), &before, ballot, proposal(&before, 3));
+    three.answered(id(3), acceptors[2].answer(&prepare, &before));
+    let counted = three.answered(id(2), acceptors[1].answer(&prepare, &before));
+    assert!(matches!(counted, Counted::Ask(VoteRequest { proposal: Some(taken), .. }) if taken == first));
+    // The first one comes too late now.
+    assert_eq!(acceptors[1].answer(&accept, &before), VoteAnswer::Outbid(ballot));
+}
+
+#[test]
+fn nobody_votes_on_what_does_not_follow_from_what_it_knows() {
+    let before = known(3);
+    let mut acceptor = Acceptor::default();
+    let question = |version, before| VoteRequest { version, before, ballot: Ballot::default(), proposal: None };
+    let later = before.successor();
+    assert_eq!(acceptor.answer(&question(1, before.digest()), &later), VoteAnswer::Decided);
+    assert_eq!(acceptor.answer(&question(2, later.digest()), &before), VoteAnswer::Behind);
+    assert_eq!(acceptor.answer(&question(1, 7), &before), VoteAnswer::Behind, "another history");
+    assert_eq!(acceptor, Acceptor::default());
+    assert_eq!(acceptor.answer(&question(1, before.digest()), &before), VoteAnswer::Promised(None));
+}

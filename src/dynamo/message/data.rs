@@ -1,0 +1,505 @@
+//! The data plane: reads and writes of replicas, many keys in one frame.
+//!
+//! ```text
+//! request   0 (data), 0 (replicate) or 9 (put), then until the end:
+//!             u8 0 read    key piece, digest of what the asker has (16; all ones: nothing, see [`ONE_OF_SEVERAL`]; as [`looking`]
+//!                          makes it: values are not wanted)
+//!             u8 1 write   key piece, object piece, flag sync, u64 home (0: the receiver is a home itself),
+//!                          u64 the GC watermark of the complete home it was read at, when it was read (0: read elsewhere)
+//!             u8 2 head    as write, with a head in the place of the object ([`Length`](crate::domain::object::value::Length)); only to
+//!                          nodes that [know](crate::peer::handshake::KNOWS_HEADS) it
+//!             u8 3 changes as write, with changes in the place of the object ([`encode_changes`](crate::domain::object::delta::encode_changes)); this and the
+//!                          next only to nodes that [know](crate::peer::handshake::KNOWS_DELTAS) them
+//!             u8 4 compare key piece, then what the asker has ([`Summary`]): answered with same, or refused
+//! answers   one for each request, in order:
+//!             u8 0 same    what the asker has
+//!             u8 1 object  piece (an empty object when the replica holds nothing)
+//!             u8 2 applied flag durable
+//!             u8 3 refused u8 why
+//!             u8 4 behind  u64 up to where the replica has settled everything (only to puts)
+//!             u8 5 head    piece (only where no values are wanted)
+//! ```
+
+use super::data_plane::{DATA, Question};
+use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::domain::object::digest::Digest;
+use crate::domain::object::summary::Summary;
+use crate::domain::object::value::Head;
+use crate::util::codec::body::{APART_BYTES_MIN, Body};
+use crate::util::codec::{Damaged, Reader, put_bytes, put_flag, put_u8, put_u64};
+use bytes::Bytes;
+
+const READ: u8 = 0;
+const WRITE: u8 = 1;
+const WRITE_HEAD: u8 = 2;
+const WRITE_CHANGES: u8 = 3;
+const COMPARE: u8 = 4;
+
+const SAME: u8 = 0;
+const OBJECT: u8 = 1;
+const APPLIED: u8 = 2;
+const REFUSED: u8 = 3;
+const BEHIND: u8 = 4;
+const HEAD: u8 = 5;
+
+/// What a write takes beside its key and object.
+const WRITE_HEAD_BYTES: usize = 26;
+
+/// What an asker gives as its digest that has no copy and asks several replicas, of which each would send its own: a long one
+/// is refused then ([`Refusal::Long`]), and need not travel more than once.
+pub const ONE_OF_SEVERAL: Digest = Digest(u128::MAX);
+
+/// The upper half of a digest that asks for a head. An older release takes it for a digest that nothing has, and answers with the whole
+/// object.
+const LOOKING: u64 = 0xffff_ffff_ffff_fffe;
+
+/// What an asker gives as the digest of what it has, if it wants no values.
+pub fn looking(own: Digest) -> Digest {
+    Digest(u128::from(LOOKING) << 64 | u128::from(own.0 as u64))
+}
+
+/// Whether a read that gives this as its digest wants no values; then whether the asker has what bears this one.
+pub fn looks_for(known: Digest, own: Digest) -> Option<bool> {
+    ((known.0 >> 64) as u64 == LOOKING).then_some(known.0 as u64 == own.0 as u64)
+}
+
+/// From so many bytes on it costs more to send an object once more than to ask once more.
+pub const LONG_BYTES: usize = 16 * 1024;
+
+/// Room for a short write or two.
+const BYTES_TYPICAL: usize = 512;
+
+/// Room is made for so many requests at most before they are there.
+const REQUESTS_TYPICAL: usize = 64;
+
+/// One thing asked of a replica.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Request {
+    /// What do you hold, if it is not this?
+    Read {
+        /// The key.
+        key: StorageKey,
+        /// The digest of what the asker has.
+        known: Digest,
+    },
+    /// Merge this into what you hold, if you hold the values that it names: then they need not travel.
+    WriteHead {
+        /// The key.
+        key: StorageKey,
+        /// The head.
+        head: Box<Head>,
+        /// As of [`Request::Write`].
+        sync: bool,
+        /// As of [`Request::Write`].
+        home: Option<NodeTag>,
+        /// As of [`Request::Write`].
+        gc_watermark: Hlc,
+    },
+    /// Make these changes to what you hold, if you have seen all that they were made to: then that need not travel.
+    WriteChanges {
+        /// The key.
+        key: StorageKey,
+        /// The changes' bytes; decoded where they are made.
+        changes: Bytes,
+        /// As of [`Request::Write`].
+        sync: bool,
+        /// As of [`Request::Write`].
+        home: Option<NodeTag>,
+        /// As of [`Request::Write`].
+        gc_watermark: Hlc,
+    },
+    /// Do you know anything of a key that this does not include?
+    Compare {
+        /// The key.
+        key: StorageKey,
+        /// What the asker has.
+        known: Box<Summary>,
+    },
+    /// Merge this into what you hold.
+    Write {
+        /// The key.
+        key: StorageKey,
+        /// The object's bytes; decoded where it is merged.
+        object: Bytes,
+        /// Answer only when it is fsynced.
+        sync: bool,
+        /// The home this copy is meant for, when the receiver is only its fallback (§4.6).
+        home: Option<NodeTag>,
+        /// What the copy's source knew to be settled when it was read there ([`crate::dynamo::stability`]); zero: the source is no
+        /// complete home, or does not say.
+        gc_watermark: Hlc,
+    },
+}
+
+impl Request {
+    /// The key it is about.
+    pub fn key(&self) -> &StorageKey {
+        match self {
+            Request::Read { key, .. } | Request::Compare { key, .. } => key,
+            Request::Write { key, .. } | Request::WriteHead { key, .. } | Request::WriteChanges { key, .. } => key,
+        }
+    }
+}
+
+/// A frame of requests under construction.
+#[derive(Debug)]
+pub struct Requests {
+    body: Body,
+    count: usize,
+}
+
+impl Default for Requests {
+    fn default() -> Requests {
+        let mut bytes = Vec::with_capacity(BYTES_TYPICAL);
+        bytes.extend([DATA, Question::Replicate as u8]);
+        Requests { body: bytes.into(), count: 0 }
+    }
+}
+
+impl Requests {
+    /// Appends a read.
+    pub fn read(&mut self, key: &StorageKey, known: Digest) {
+        let out = self.body.end();
+        put_u8(out, READ);
+        put_bytes(out, key.as_bytes());
+        out.extend_from_slice(&known.0.to_le_bytes());
+        self.count += 1;
+    }
+
+    /// Appends a write; `object` is the object's bytes, `gc_watermark` that of [`Request::Write`].
+    pub fn write(&mut self, key: &StorageKey, object: &Bytes, sync: bool, home: Option<NodeTag>, gc_watermark: Hlc) {
+        self.put_write(WRITE, key, object, sync, home, gc_watermark);
+    }
+
+    /// Appends a write of a head, given as its bytes.
+    pub fn write_head(&mut self, key: &StorageKey, head: &Bytes, sync: bool, home: Option<NodeTag>, gc_watermark: Hlc) {
+        self.put_write(WRITE_HEAD, key, head, sync, home, gc_watermark);
+    }
+
+    /// Appends changes, given as their bytes.
+    pub fn write_changes(
+        &mut self,
+        key: &StorageKey,
+        changes: &Bytes,
+        sync: bool,
+        home: Option<NodeTag>,
+        gc_watermark: Hlc,
+    ) {
+        self.put_write(WRITE_CHANGES, key, changes, sync, home, gc_watermark);
+    }
+
+    /// Appends a question whether the receiver knows more.
+    pub fn compare(&mut self, key: &StorageKey, known: &Summary) {
+        let out = self.body.end();
+        put_u8(out, COMPARE);
+        put_bytes(out, key.as_bytes());
+        known.encode(out);
+        self.count += 1;
+    }
+
+    fn put_write(
+        &mut self,
+        kind: u8,
+        key: &StorageKey,
+        object: &Bytes,
+        sync: bool,
+        home: Option<NodeTag>,
+        gc_watermark: Hlc,
+    ) {
+        let out = self.body.end();
+        out.reserve(key.as_bytes().len() + object.len().min(APART_BYTES_MIN) + WRITE_HEAD_BYTES);
+        put_u8(out, kind);
+        put_bytes(out, key.as_bytes());
+        self.body.put_bytes(object);
+        let out = self.body.end();
+        put_flag(out, sync);
+        put_u64(out, home.map_or(0, |home| home.0));
+        put_u64(out, gc_watermark.0);
+        self.count += 1;
+    }
+
+    /// Makes room for so many more that are as long as the first one, within bounds.
+    pub fn reserve(&mut self, more: usize) {
+        if self.count == 1 {
+            let out = self.body.end();
+            out.reserve((out.len() * more.min(REQUESTS_TYPICAL)).min(APART_BYTES_MIN));
+        }
+    }
+
+    /// How many requests there are.
+    pub fn count(&self) -> usize {
+        self.count
+    }
+
+    /// The body of a frame whose writes are puts. See [`Question::Put`].
+    pub fn into_body_of_puts(mut self) -> Body {
+        self.body.end()[1] = Question::Put as u8;
+        self.into_body()
+    }
+
+    /// The body; it shares long objects. Replicas merge what comes, in whatever order.
+    pub fn into_body(self) -> Body {
+        self.body.unordered()
+    }
+}
+
+/// Reads the requests of a body, its first two bytes taken off.
+pub fn read_requests(body: &Bytes) -> Result<Vec<Request>, Damaged> {
+    let mut reader = Reader::over(body);
+    let mut requests = Vec::new();
+    while reader.remaining() > 0 {
+        let kind = reader.u8()?;
+        let key = read_key(&mut reader)?;
+        requests.push(match kind {
+            READ => Request::Read { key, known: Digest(u128::from_le_bytes(reader.array()?)) },
+            WRITE => {
+                let object = reader.shared()?;
+                let sync = reader.flag()?;
+                let home = reader.u64()?;
+                let gc_watermark = Hlc(reader.u64()?);
+                Request::Write { key, object, sync, home: (home != 0).then_some(NodeTag(home)), gc_watermark }
+            }
+            WRITE_HEAD => {
+                let head = Box::new(Head::decode(&reader.shared()?)?);
+                let (sync, home, gc_watermark) = (reader.flag()?, reader.u64()?, Hlc(reader.u64()?));
+                Request::WriteHead { key, head, sync, home: (home != 0).then_some(NodeTag(home)), gc_watermark }
+            }
+            WRITE_CHANGES => {
+                let changes = reader.shared()?;
+                let (sync, home, gc_watermark) = (reader.flag()?, reader.u64()?, Hlc(reader.u64()?));
+                Request::WriteChanges { key, changes, sync, home: (home != 0).then_some(NodeTag(home)), gc_watermark }
+            }
+            COMPARE => Request::Compare { key, known: Box::new(Summary::read(&mut reader)?) },
+            _ => return Err(Damaged::Malformed("kind of request")),
+        });
+        if requests.len() == 1 {
+            // Those of one frame are mostly alike.
+            requests.reserve((reader.remaining() / (body.len() - reader.remaining())).min(REQUESTS_TYPICAL));
+        }
+    }
+    Ok(requests)
+}
+
+/// Reads a storage key piece.
+pub(super) fn read_key(reader: &mut Reader<'_>) -> Result<StorageKey, Damaged> {
+    StorageKey::from_bytes(reader.shared()?).ok_or(Damaged::Malformed("storage key"))
+}
+
+/// What a replica answers to one request.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Answer {
+    /// The replica holds what the asker has.
+    Same,
+    /// What the replica holds.
+    Object(Object),
+    /// The same without values: none were wanted.
+    Head(Box<Head>),
+    /// The write is merged and has left the process; `durable`: it is fsynced.
+    Applied {
+        /// Whether it is fsynced.
+        durable: bool,
+    },
+    /// Nothing was read or written.
+    Refused(Refusal),
+    /// Nothing was written: the put is stamped at or below what the replica has settled, so it would be taken for a copy of
+    /// something forgotten, and everything that overwrites it be forgotten too early. It is to be stamped above this.
+    Behind(Hlc),
+}
+
+/// Why a replica refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum Refusal {
+    /// Its record of the key is damaged.
+    Damaged = 0,
+    /// Its storage failed; the write may be there all the same.
+    Storage = 1,
+    /// It could not read the request.
+    Malformed = 2,
+    /// It lost copies on disk and is rebuilding from the other homes: it answers no reads.
+    Rebuilding = 3,
+    /// Its storage takes no writes now, or could not be read; nothing was changed.
+    Unwritable = 4,
+    /// The copy may be older than something that was forgotten, and not every other home could be asked: nothing was
+    /// stored ([`crate::dynamo::stability`]).
+    Old = 5,
+    /// The object is long, and the asker has others send it, too: one of them should be asked to coordinate.
+    Long = 6,
+    /// The put is stamped at or below what is settled here. Travels as [`Answer::Behind`].
+    Behind = 7,
+    /// It has not all the values of a head that is to be merged, or not all that changes were made to: it needs the whole object.
+    Lacks = 8,
+    /// It knows more than the asker, who is to read it.
+    Ahead = 9,
+}
+
+impl Answer {
+    /// Appends the answer.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            Answer::Same => put_u8(out, SAME),
+            Answer::Object(object) => {
+                put_u8(out, OBJECT);
+                object.encode_piece(out);
+            }
+            Answer::Head(head) => {
+                put_u8(out, HEAD);
+                head.encode_piece(out);
+            }
+            Answer::Applied { durable } => {
+                put_u8(out, APPLIED);
+                put_flag(out, *durable);
+            }
+            Answer::Refused(refusal) => {
+                put_u8(out, REFUSED);
+                put_u8(out, *refusal as u8);
+            }
+            Answer::Behind(settled) => {
+                put_u8(out, BEHIND);
+                put_u64(out, settled.0);
+            }
+        }
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Result<Answer, Damaged> {
+        Ok(match reader.u8()? {
+            SAME => Answer::Same,
+            OBJECT => Answer::Object(Object::decode(&reader.shared()?)?),
+            HEAD => Answer::Head(Box::new(Head::decode(&reader.shared()?)?)),
+            APPLIED => Answer::Applied { durable: reader.flag()? },
+            REFUSED => Answer::Refused(match reader.u8()? {
+                0 => Refusal::Damaged,
+                1 => Refusal::Storage,
+                3 => Refusal::Rebuilding,
+                4 => Refusal::Unwritable,
+                5 => Refusal::Old,
+                6 => Refusal::Long,
+                7 => Refusal::Behind,
+                8 => Refusal::Lacks,
+                9 => Refusal::Ahead,
+                _ => Refusal::Malformed,
+            }),
+            BEHIND => Answer::Behind(Hlc(reader.u64()?)),
+            _ => return Err(Damaged::Malformed("kind of answer")),
+        })
+    }
+}
+
+/// The body of these answers.
+pub fn answers_body(answers: &[Answer]) -> Vec<u8> {
+    let mut body = Vec::with_capacity(2 * answers.len());
+    answers.iter().for_each(|answer| answer.encode(&mut body));
+    body
+}
+
+/// Reads a body of exactly `count` answers.
+pub fn read_answers(body: &Bytes, count: usize) -> Result<Vec<Answer>, Damaged> {
+    let mut reader = Reader::over(body);
+    let mut answers = Vec::with_capacity(count.min(body.len()));
+    for _ in 0..count {
+        answers.push(Answer::read(&mut reader)?);
+    }
+    reader.finish()?;
+    Ok(answers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::domain::causality::{Actor, Dot};
+    use crate::domain::object::Sibling;
+    use proptest::prelude::*;
+
+    fn object() -> Object {
+        let dot = Dot { hlc: Hlc(9), actor: Actor { node: NodeTag(3), actor_epoch: Hlc(4) } };
+        let mut object = Object::default();
+        object.overwrite(Sibling::new(dot, NodeTag(3), Some(Bytes::from_static(b"value")), Some(77)));
+        object
+    }
+
+    #[test]
+    fn a_frame_of_requests_comes_back_as_it_went() {
+        let key = StorageKey::new(2, b"key").unwrap();
+        let mut bytes = Vec::new();
+        object().encode(&mut bytes);
+        let bytes = Bytes::from(bytes);
+        let mut requests = Requests::default();
+        requests.read(&key, Digest(12));
+        requests.write(&key, &bytes, true, Some(NodeTag(5)), Hlc(0));
+        requests.write(&key, &bytes, false, None, Hlc(77));
+        let mut head = Vec::new();
+        self::object().into_head().encode(&mut head);
+        requests.write_head(&key, &head.into(), true, None, Hlc(7));
+        let known = Summary::of(&self::object(), &key);
+        requests.write_changes(&key, &bytes, false, Some(NodeTag(9)), Hlc(8));
+        requests.compare(&key, &known);
+        let body = Bytes::from(requests.into_body().into_parts().concat());
+        assert_eq!(&body[..2], &[DATA, Question::Replicate as u8]);
+        let object = bytes.clone();
+        let expected = vec![
+            Request::Read { key: key.clone(), known: Digest(12) },
+            Request::Write {
+                key: key.clone(),
+                object: object.clone(),
+                sync: true,
+                home: Some(NodeTag(5)),
+                gc_watermark: Hlc(0),
+            },
+            Request::Write { key: key.clone(), object, sync: false, home: None, gc_watermark: Hlc(77) },
+            Request::WriteHead {
+                key: key.clone(),
+                head: Box::new(self::object().into_head()),
+                sync: true,
+                home: None,
+                gc_watermark: Hlc(7),
+            },
+            Request::WriteChanges {
+                key: key.clone(),
+                changes: bytes,
+                sync: false,
+                home: Some(NodeTag(9)),
+                gc_watermark: Hlc(8),
+            },
+            Request::Compare { key, known: Box::new(known) },
+        ];
+        assert_eq!(read_requests(&body.slice(2..)), Ok(expected));
+    }
+
+    #[test]
+    fn answers_come_back_and_must_be_as_many_as_asked() {
+        let answers = vec![
+            Answer::Same,
+            Answer::Object(object()),
+            Answer::Object(Object::default()),
+            Answer::Head(Box::new(object().into_head())),
+            Answer::Applied { durable: true },
+            Answer::Refused(Refusal::Storage),
+            Answer::Refused(Refusal::Unwritable),
+            Answer::Behind(Hlc(77)),
+        ];
+        let mut bytes = Vec::new();
+        answers.iter().for_each(|answer| answer.encode(&mut bytes));
+        let body = Bytes::from(bytes);
+        assert_eq!(read_answers(&body, 8), Ok(answers));
+        assert!(read_answers(&body, 7).is_err());
+        assert!(read_answers(&body, 9).is_err());
+    }
+
+    #[test]
+    fn who_looks_says_what_he_has_and_never_asks_for_the_rest() {
+        let [own, other] = [Digest(u128::MAX / 3), Digest(7)];
+        assert_eq!([looks_for(looking(own), own), looks_for(looking(own), other)], [Some(true), Some(false)]);
+        assert_eq!([looks_for(own, own), looks_for(ONE_OF_SEVERAL, own)], [None, None]);
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_bytes_are_an_error_not_a_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), count in 0usize..5) {
+            let body = Bytes::from(bytes);
+            let _ = read_requests(&body);
+            let _ = read_answers(&body, count);
+        }
+    }
+}

@@ -1,0 +1,450 @@
+//! Forwarded operations: a node that is no home of a key hands them to another coordinator, once (§4.5).
+//!
+//! ```text
+//! request   0 (data), 1 (forward), then until the end, for each operation:
+//!             key piece, u8 R, u8 W (0: the database's), u8 act:
+//!               0 get
+//!               1 put     u8 flags (1 value, 2 expiry, 4 id), [value piece], [u64 Unix ms], [id piece],
+//!                         u8 basis: 0 local, 1 given (context as object piece), 2 nothing, 3 seen (object piece; its values may be
+//!                           empty, for all it has is overwritten)
+//!               2 expire  flag, [u64 Unix ms], object piece
+//!               3 increment   list of i64
+//!               4 look        as get; answered with a head
+//!               5 expire      as 2, with a head for the object
+//!               6 edit        piece (postcard)
+//!               7 ask         piece (postcard): as get, but answered as an edit where that is less
+//!               8 probe       as look, but one member may stand for all
+//!               9 get string   as get, but one member may stand for all
+//! answers   one for each operation, in order:
+//!             0 got object piece · 1 written object piece (its context) · 2 raced · 3 failed piece (postcard) ·
+//!             4 counted object piece (its context), list of numbers (flag, [i64]), then the entry: sibling's actor, u64
+//!               HLC, actor, u64 HLC; an actor is node tag u64, epoch u64
+//!             5 looked head piece
+//!             6 edited object piece (its context), list of what is told (flag, piece: a reply, or an error's line), flag, then the
+//!               entry, if there is one, as in 4
+//! ```
+//!
+//! Act 9 goes only to nodes that [know](crate::peer::handshake::KNOWS_STRING_READS) it, act 8 only to nodes that [know](crate::peer::handshake::KNOWS_DIFFERENCES) that.
+//! Act 7 goes only to nodes that [know](crate::peer::handshake::KNOWS_DELTAS) changes of long collections, act 6 only to nodes that [know](crate::peer::handshake::KNOWS_MEMBERS) members of collections, acts 4 and 5 only to nodes that [know](crate::peer::handshake::KNOWS_HEADS) them. A context travels as an object without siblings.
+
+use super::data::read_key;
+use super::data_plane::{DATA, Question};
+use super::operation::{Act, Basis, Counted, Edit, Edited, Failure, Operation, Outcome, Put};
+use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
+use crate::domain::collection::Request;
+use crate::domain::object::Object;
+use crate::domain::object::counter::{Amounts, Entry, Numbers};
+use crate::domain::object::value::Head;
+use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_flag, put_i64, put_u8, put_u64};
+use bytes::Bytes;
+use std::convert::Infallible;
+
+const VALUE: u8 = 1;
+const EXPIRY: u8 = 2;
+const ID: u8 = 4;
+
+const AMOUNT_BYTES: usize = 8;
+const NUMBER_BYTES_MIN: usize = 1;
+const TOLD_BYTES_MIN: usize = 5;
+
+/// Room for an outcome with a context of three actors.
+const OUTCOME_BYTES: usize = 96;
+
+/// What a node knows that operations are forwarded to.
+#[derive(Clone, Copy, Debug)]
+pub struct Knows {
+    /// Heads. Else it is asked for whole objects, and must not be sent an [`Act::Expire`].
+    pub heads: bool,
+    /// Changes of long collections. Else it is asked for whole ones.
+    pub changes: bool,
+    /// [`Act::Probe`]. Else it is asked for whole heads.
+    pub probes: bool,
+    /// [`Act::GetString`]. Else it is asked for whole objects.
+    pub string_reads: bool,
+}
+
+/// The body that forwards these operations to a node that knows so much.
+pub fn request_body<'a>(operations: impl Iterator<Item = &'a Operation>, knows: Knows) -> Vec<u8> {
+    let mut out = vec![DATA, Question::Forward as u8];
+    operations.for_each(|operation| put_operation(&mut out, operation, knows));
+    out
+}
+
+/// Reads the operations of a body, its first two bytes taken off.
+pub fn read_request(body: &Bytes) -> Result<Vec<Operation>, Damaged> {
+    let mut reader = Reader::over(body);
+    let mut operations = Vec::new();
+    while reader.remaining() > 0 {
+        operations.push(read_operation(&mut reader)?);
+    }
+    Ok(operations)
+}
+
+/// The body that answers.
+pub fn answer_body(outcomes: &[Outcome]) -> Vec<u8> {
+    let told_bytes = |outcome: &Outcome| match outcome {
+        Outcome::Edited(edited) => edited.told.iter().flatten().map(|reply| TOLD_BYTES_MIN + reply.len()).sum(),
+        _ => 0,
+    };
+    let mut out = Vec::with_capacity(outcomes.iter().map(|outcome| OUTCOME_BYTES + told_bytes(outcome)).sum());
+    for outcome in outcomes {
+        match outcome {
+            Outcome::Got(object) => {
+                put_u8(&mut out, 0);
+                object.encode_piece(&mut out);
+            }
+            Outcome::Looked(head) => {
+                put_u8(&mut out, 5);
+                head.encode_piece(&mut out);
+            }
+            Outcome::Written(context) => {
+                put_u8(&mut out, 1);
+                put_context(&mut out, context);
+            }
+            Outcome::Counted(counted) => {
+                put_u8(&mut out, 4);
+                put_counted(&mut out, counted);
+            }
+            Outcome::Edited(edited) => {
+                put_u8(&mut out, 6);
+                put_edited(&mut out, edited);
+            }
+            Outcome::Raced => put_u8(&mut out, 2),
+            Outcome::Failed(failure) => put_failure(&mut out, failure),
+            // Whoever asked can do so elsewhere.
+            Outcome::Crowded | Outcome::Listed(_) | Outcome::Packed(_) => put_failure(&mut out, &Failure::NotHome),
+        }
+    }
+    out
+}
+
+fn put_failure(out: &mut Vec<u8>, failure: &Failure) {
+    put_u8(out, 3);
+    put_bytes(out, &postcard::to_allocvec(failure).unwrap_or_default());
+}
+
+/// Reads exactly `count` outcomes.
+pub fn read_answer(body: &Bytes, count: usize) -> Result<Vec<Outcome>, Damaged> {
+    let mut reader = Reader::over(body);
+    let outcomes = (0..count).map(|_| read_outcome(&mut reader)).collect::<Result<_, _>>()?;
+    reader.finish()?;
+    Ok(outcomes)
+}
+
+fn read_outcome(reader: &mut Reader<'_>) -> Result<Outcome, Damaged> {
+    Ok(match reader.u8()? {
+        0 => Outcome::Got(read_object(reader)?),
+        5 => Outcome::Looked(Box::new(Head::decode(&reader.shared()?)?)),
+        1 => Outcome::Written(read_object(reader)?.context),
+        2 => Outcome::Raced,
+        3 => {
+            let failure = postcard::from_bytes::<Failure>(reader.bytes()?);
+            Outcome::Failed(failure.map_err(|_| Damaged::Malformed("failure"))?)
+        }
+        4 => Outcome::Counted(Box::new(read_counted(reader)?)),
+        6 => Outcome::Edited(Box::new(read_edited(reader)?)),
+        _ => return Err(Damaged::Malformed("kind of outcome")),
+    })
+}
+
+fn put_operation(out: &mut Vec<u8>, operation: &Operation, knows: Knows) {
+    put_bytes(out, operation.key.as_bytes());
+    put_u8(out, operation.r.unwrap_or(0));
+    put_u8(out, operation.w.unwrap_or(0));
+    match &operation.act {
+        Act::Ask(request) if knows.changes => {
+            put_u8(out, 7);
+            put_bytes(out, &postcard::to_allocvec(request).unwrap_or_default());
+        }
+        Act::GetString if knows.string_reads => put_u8(out, 9),
+        // There it is read, and judged here.
+        Act::Get | Act::GetString | Act::Ask(_) => put_u8(out, 0),
+        Act::Probe if knows.probes => put_u8(out, 8),
+        Act::Look | Act::Probe => put_u8(out, if knows.heads { 4 } else { 0 }),
+        Act::Put(put) => {
+            put_u8(out, 1);
+            put_put(out, put);
+        }
+        Act::Expire { at, seen } => {
+            put_u8(out, 5);
+            put_flag(out, at.is_some());
+            at.iter().for_each(|at| put_u64(out, *at));
+            seen.encode_piece(out);
+        }
+        Act::Increment(amounts) => {
+            put_u8(out, 3);
+            put_count(out, amounts.len());
+            amounts.iter().for_each(|amount| put_i64(out, *amount));
+        }
+        Act::Edit(edit) => {
+            put_u8(out, 6);
+            put_bytes(out, &postcard::to_allocvec(edit).unwrap_or_default());
+        }
+    }
+}
+
+fn put_edited(out: &mut Vec<u8>, edited: &Edited) {
+    put_context(out, &edited.context);
+    put_count(out, edited.told.len());
+    for told in &edited.told {
+        put_flag(out, told.is_ok());
+        match told {
+            Ok(reply) => put_bytes(out, reply),
+            Err(line) => put_bytes(out, line.as_bytes()),
+        }
+    }
+    put_flag(out, edited.entry.is_some());
+    edited.entry.iter().for_each(|entry| put_entry(out, entry));
+}
+
+fn read_edited(reader: &mut Reader<'_>) -> Result<Edited, Damaged> {
+    let context = read_object(reader)?.context;
+    let count = reader.count(TOLD_BYTES_MIN)?;
+    let told = |_| {
+        Ok(match reader.flag()? {
+            true => Ok(reader.shared()?),
+            false => Err(String::from_utf8_lossy(reader.bytes()?).into_owned()),
+        })
+    };
+    let told = (0..count).map(told).collect::<Result<_, Damaged>>()?;
+    let entry = if reader.flag()? { Some(read_entry(reader)?) } else { None };
+    Ok(Edited { told, context, entry })
+}
+
+fn put_counted(out: &mut Vec<u8>, counted: &Counted) {
+    put_context(out, &counted.context);
+    put_count(out, counted.numbers.len());
+    for number in &counted.numbers {
+        put_flag(out, number.is_some());
+        number.iter().for_each(|number| put_i64(out, *number));
+    }
+    put_entry(out, &counted.entry);
+}
+
+fn put_entry(out: &mut Vec<u8>, entry: &Entry) {
+    let Entry { sibling, actor, hlc } = *entry;
+    for (actor, hlc) in [(sibling.actor, sibling.hlc), (actor, hlc)] {
+        put_u64(out, actor.node.0);
+        put_u64(out, actor.actor_epoch.0);
+        put_u64(out, hlc.0);
+    }
+}
+
+fn put_put(out: &mut Vec<u8>, put: &Put) {
+    let flag = |bit: u8, on: bool| if on { bit } else { 0 };
+    put_u8(out, flag(VALUE, put.value.is_some()) | flag(EXPIRY, put.expiry.is_some()) | flag(ID, put.id.is_some()));
+    put.value.iter().for_each(|value| put_bytes(out, value));
+    put.expiry.iter().for_each(|at| put_u64(out, *at));
+    put.id.iter().for_each(|id| put_bytes(out, id));
+    match &put.basis {
+        Basis::Local => put_u8(out, 0),
+        Basis::Given(context) => {
+            put_u8(out, 1);
+            put_context(out, context);
+        }
+        Basis::Nothing => put_u8(out, 2),
+        // What was seen is compared by its dots: the values stay here.
+        Basis::Seen(object) => put_hollow(out, Object::clone(object).into_head()),
+        Basis::Looked(head) => put_hollow(out, Head::clone(head)),
+    }
+}
+
+fn put_hollow(out: &mut Vec<u8>, head: Head) {
+    put_u8(out, 3);
+    let Ok(hollow) = head.with(|_| Ok::<_, Infallible>(Bytes::new()));
+    hollow.encode_piece(out);
+}
+
+fn put_context(out: &mut Vec<u8>, context: &Context) {
+    Object::<Bytes> { context: context.clone(), ..Object::default() }.encode_piece(out);
+}
+
+fn read_operation(reader: &mut Reader<'_>) -> Result<Operation, Damaged> {
+    let key = read_key(reader)?;
+    let quorum = |byte: u8| (byte != 0).then_some(byte);
+    let (r, w) = (quorum(reader.u8()?), quorum(reader.u8()?));
+    let act = match reader.u8()? {
+        0 => Act::Get,
+        1 => Act::Put(read_put(reader)?),
+        kind @ (2 | 5) => {
+            let at = if reader.flag()? { Some(reader.u64()?) } else { None };
+            let seen = if kind == 2 { read_object(reader)?.into_head() } else { Head::decode(&reader.shared()?)? };
+            Act::Expire { at, seen: Box::new(seen) }
+        }
+        4 => Act::Look,
+        8 => Act::Probe,
+        9 => Act::GetString,
+        6 => {
+            let edit = postcard::from_bytes::<Edit>(reader.bytes()?);
+            Act::Edit(Box::new(edit.map_err(|_| Damaged::Malformed("edit"))?))
+        }
+        7 => {
+            let request = postcard::from_bytes::<Request>(reader.bytes()?);
+            Act::Ask(Box::new(request.map_err(|_| Damaged::Malformed("request"))?))
+        }
+        3 => {
+            let count = reader.count(AMOUNT_BYTES)?;
+            Act::Increment((0..count).map(|_| reader.i64()).collect::<Result<Amounts, _>>()?)
+        }
+        _ => return Err(Damaged::Malformed("act")),
+    };
+    Ok(Operation { key, act, r, w })
+}
+
+fn read_counted(reader: &mut Reader<'_>) -> Result<Counted, Damaged> {
+    let context = read_object(reader)?.context;
+    let count = reader.count(NUMBER_BYTES_MIN)?;
+    let number = |_| if reader.flag()? { reader.i64().map(Some) } else { Ok(None) };
+    let numbers = (0..count).map(number).collect::<Result<Numbers, _>>()?;
+    Ok(Counted { numbers, context, entry: read_entry(reader)? })
+}
+
+fn read_entry(reader: &mut Reader<'_>) -> Result<Entry, Damaged> {
+    let mut named = || {
+        let actor = Actor { node: NodeTag(reader.u64()?), actor_epoch: Hlc(reader.u64()?) };
+        Ok((actor, Hlc(reader.u64()?)))
+    };
+    let ((of, at), (actor, hlc)) = (named()?, named()?);
+    Ok(Entry { sibling: Dot { hlc: at, actor: of }, actor, hlc })
+}
+
+fn read_put(reader: &mut Reader<'_>) -> Result<Put, Damaged> {
+    let flags = reader.u8()?;
+    let value = if flags & VALUE != 0 { Some(reader.shared()?) } else { None };
+    let expiry = if flags & EXPIRY != 0 { Some(reader.u64()?) } else { None };
+    let id = if flags & ID != 0 { Some(Box::new(reader.shared()?)) } else { None };
+    let basis = match reader.u8()? {
+        0 => Basis::Local,
+        1 => Basis::given(read_object(reader)?.context),
+        2 => Basis::Nothing,
+        3 => Basis::seen(read_object(reader)?),
+        _ => return Err(Damaged::Malformed("basis")),
+    };
+    Ok(Put { value, expiry, basis, id })
+}
+
+fn read_object(reader: &mut Reader<'_>) -> Result<Object, Damaged> {
+    Object::decode(&reader.shared()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
+    use crate::domain::collection::{Change, Held, Kind, Needs, Request, Write};
+    use crate::domain::key::StorageKey;
+    use crate::domain::object::Sibling;
+    use crate::domain::object::watch_version::WatchVersion;
+    use crate::dynamo::message::operation::Work;
+    use proptest::prelude::*;
+
+    fn object() -> Object {
+        holding(b"value")
+    }
+
+    fn holding(value: &'static [u8]) -> Object {
+        let dot = Dot { hlc: Hlc(9), actor: Actor { node: NodeTag(3), actor_epoch: Hlc(4) } };
+        let mut object = Object::default();
+        object.overwrite(Sibling::new(dot, NodeTag(8), Some(Bytes::from_static(value)), None));
+        object
+    }
+
+    fn counted() -> Counted {
+        let actor = |node| Actor { node: NodeTag(node), actor_epoch: Hlc(node + 1) };
+        let entry = Entry { sibling: Dot { hlc: Hlc(9), actor: actor(3) }, actor: actor(5), hlc: Hlc(11) };
+        Counted { numbers: [Some(7), None, Some(i64::MAX)].into_iter().collect(), context: object().context, entry }
+    }
+
+    fn put(basis: Basis, full: bool) -> Act {
+        let value = full.then(|| Bytes::from_static(b"v"));
+        Act::Put(Put { value, expiry: full.then_some(5), basis, id: full.then(|| Box::new(Bytes::from_static(b"id"))) })
+    }
+
+    fn request(needs: Needs) -> Request {
+        let words = vec![Bytes::from_static(b"hset"), Bytes::from_static(b"key")];
+        Request { words, resp3: true, seed: 7, makes_room: false, needs, reserved: 0, allowance: Default::default() }
+    }
+
+    #[test]
+    fn an_earlier_release_is_told_only_of_needs_that_it_knows() {
+        let read = |needs| {
+            let bytes = postcard::to_allocvec(&request(needs)).unwrap();
+            postcard::from_bytes::<Request>(&bytes).unwrap().needs
+        };
+        assert_eq!([read(Needs::Number), read(Needs::First(7))], [Needs::Number, Needs::First(7)]);
+        assert_eq!([read(Needs::Least(1)), read(Needs::Drawn(1))], [Needs::All, Needs::All]);
+    }
+
+    #[test]
+    fn operations_come_back_as_they_went() {
+        let acts = [
+            Act::Get,
+            Act::GetString,
+            Act::Look,
+            Act::Probe,
+            put(Basis::Local, true),
+            put(Basis::given(object().context), false),
+            put(Basis::Nothing, true),
+            // Its values are not sent.
+            put(Basis::seen(holding(b"")), false),
+            Act::Expire { at: Some(7), seen: Box::new(object().into_head()) },
+            Act::Expire { at: None, seen: Box::new(Head::default()) },
+            Act::Increment([1, -2, i64::MIN].into_iter().collect()),
+            Edit::act(Work::Run(vec![request(Needs::Last(3))])),
+            Act::Ask(Box::new(request(Needs::Named))),
+            Act::Edit(Box::new(Edit {
+                work: Work::Write {
+                    writes: vec![
+                        Write::Change(Kind::List, vec![Change::PushTail(Bytes::from_static(b"v"))]),
+                        Write::Replace(Held::Nothing),
+                    ],
+                    expiry: Some(9),
+                    if_absent: true,
+                },
+                seen: Some(WatchVersion::of(&StorageKey::new(1, b"key").unwrap(), &object(), 7, Hlc(5))),
+                is_exclusive: false,
+                is_atomic: false,
+            })),
+        ];
+        let key = StorageKey::new(1, b"key").unwrap();
+        let operations: Vec<Operation> =
+            acts.into_iter().map(|act| Operation { key: key.clone(), act, r: None, w: Some(2) }).collect();
+        let knows = Knows { heads: true, changes: true, probes: true, string_reads: true };
+        let body = Bytes::from(request_body(operations.iter(), knows));
+        let read = read_request(&body.slice(2..)).unwrap();
+        assert_eq!(format!("{read:?}"), format!("{operations:?}"));
+        let knows = Knows { changes: false, string_reads: false, ..knows };
+        let later_reads = operations.iter().filter(|one| matches!(one.act, Act::GetString | Act::Ask(_)));
+        let read = read_request(&Bytes::from(request_body(later_reads, knows)).slice(2..)).unwrap();
+        assert!(matches!(read[..], [Operation { act: Act::Get, .. }, Operation { act: Act::Get, .. }]));
+    }
+
+    #[test]
+    fn outcomes_come_back_as_they_went() {
+        let outcomes = vec![
+            Outcome::Got(object()),
+            Outcome::Looked(Box::new(object().into_head())),
+            Outcome::Written(object().context),
+            Outcome::Counted(Box::new(counted())),
+            Outcome::Edited(Box::new(Edited {
+                told: vec![Ok(Bytes::from_static(b":1\r\n")), Err("ERR no".into())],
+                context: object().context,
+                entry: Some(counted().entry),
+            })),
+            Outcome::Raced,
+            Outcome::Failed(Failure::WriteUnsure { acknowledged: 1, needed: 2 }),
+        ];
+        let body = Bytes::from(answer_body(&outcomes));
+        assert_eq!(format!("{:?}", read_answer(&body, 7).unwrap()), format!("{outcomes:?}"));
+        assert!(read_answer(&body, 3).is_err());
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_bytes_are_an_error_not_a_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+            let body = Bytes::from(bytes);
+            let _ = read_request(&body);
+            let _ = read_answer(&body, 2);
+        }
+    }
+}

@@ -1,0 +1,416 @@
+//! Operations and their outcomes: what commands ask of the coordinator. Also what a node that is no home of a key
+//! forwards, once, to one that is.
+
+use crate::domain::causality::Context;
+use crate::domain::collection::{Held, Kind, Member, Request, Told, Write};
+use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
+use crate::domain::object::counter::{Amounts, Entry, Numbers};
+use crate::domain::object::indexed::listing::Listing;
+use crate::domain::object::value::Head;
+use crate::domain::object::watch_version::WatchVersion;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// One thing to do with one key.
+#[derive(Clone, Debug)]
+pub struct Operation {
+    /// The key, with its database.
+    pub key: StorageKey,
+    /// What to do.
+    pub act: Act,
+    /// R for this operation; `None`: the database's.
+    pub r: Option<u8>,
+    /// W for this operation; `None`: the database's.
+    pub w: Option<u8>,
+}
+
+/// What to do with a key.
+#[derive(Clone, Debug)]
+pub enum Act {
+    /// Read at R: [`Outcome::Got`].
+    Get,
+    /// The same for who has no use for members: one of them may stand for all of a long collection.
+    GetString,
+    /// The same for a command that names no other key and changes nothing. Where it can be judged at once the outcome is
+    /// [`Outcome::Edited`].
+    Ask(Box<Request>),
+    /// The same without values, which nobody reads or sends: [`Outcome::Looked`].
+    Look,
+    /// The same for who only asks whether a key holds anything, of what type and until when: one member may stand for all of a long collection.
+    Probe,
+    /// Write at W: [`Outcome::Written`].
+    Put(Put),
+    /// Set the expiry register of every live sibling of `seen`, at W: [`Outcome::Written`].
+    Expire {
+        /// Absolute Unix milliseconds; `None`: the key no longer expires.
+        at: Option<u64>,
+        /// What the command read just before (it gets at R first).
+        seen: Box<Head>,
+    },
+    /// Read at R, then add these amounts to the number that is there, at W: [`Outcome::Counted`].
+    Increment(Amounts),
+    /// Read at R, then change what the key holds, at W, in one step: [`Outcome::Edited`].
+    Edit(Box<Edit>),
+}
+
+/// A change of what a key holds that follows from what it holds.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Edit {
+    /// What to do.
+    pub work: Work,
+    /// What the key looked like to a transaction that watches it: touched since, and the outcome is [`Outcome::Raced`].
+    pub seen: Option<WatchVersion>,
+    /// Whether only one of several clients is to succeed, or to be told the same: see [`Act::is_exclusive`].
+    #[serde(skip)]
+    pub is_exclusive: bool,
+    /// Whether it is one step however long it is: it overwrites what it was made of, which a first chunk alone would lose.
+    #[serde(skip)]
+    pub is_atomic: bool,
+}
+
+/// What an [`Edit`] does.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Work {
+    /// Run commands that name no other key: each sees what those before it left.
+    Run(Vec<Request>),
+    /// Write what a command of several keys has decided on.
+    Write {
+        /// In this order.
+        writes: Vec<Write>,
+        /// The expiry of what is put in the key's place, in absolute Unix milliseconds.
+        expiry: Option<u64>,
+        /// Only where the key holds nothing; else the outcome is [`Outcome::Raced`].
+        if_absent: bool,
+    },
+    /// Give a member a value that replaces what was seen of it, and nothing else.
+    Settle {
+        /// Of what.
+        kind: Kind,
+        /// The member, and its value.
+        member: Member,
+        /// What was seen.
+        seen: Context,
+    },
+    /// Set the expiry of a collection. Where the key holds a string the outcome is [`Outcome::Raced`].
+    Expire(NewExpiry),
+}
+
+/// When a collection is to expire.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NewExpiry {
+    /// So many milliseconds after it is set, under the key's lock: of several clients that ask for the same none brings it forward.
+    In(u64),
+    /// At this Unix millisecond.
+    At(u64),
+    /// The same, if nobody has set another meanwhile.
+    Instead {
+        /// The expiry that was read.
+        of: Option<u64>,
+        /// The new one.
+        at: u64,
+    },
+    /// Never, if it is still to expire.
+    Never,
+}
+
+impl NewExpiry {
+    /// The Unix millisecond or never, for a collection that has this expiry now; `None`: somebody was quicker.
+    pub fn at(self, current: Option<u64>, now_ms: u64) -> Option<Option<u64>> {
+        match self {
+            NewExpiry::In(ms) => Some(Some(now_ms.saturating_add(ms))),
+            NewExpiry::At(at) => Some(Some(at)),
+            NewExpiry::Instead { of, at } => (of == current).then_some(Some(at)),
+            NewExpiry::Never => current.map(|_| None),
+        }
+    }
+}
+
+impl Work {
+    /// Deletes the key, whatever it holds by then.
+    pub fn deletion() -> Work {
+        Work::Write { writes: vec![Write::Replace(Held::Nothing)], expiry: None, if_absent: false }
+    }
+
+    /// Whether it is a [deletion](Work::deletion).
+    pub fn deletes(&self) -> bool {
+        matches!(self, Work::Write { writes, if_absent: false, .. } if writes[..] == [Write::Replace(Held::Nothing)])
+    }
+
+    /// Whether it puts something in the key's place, whatever that holds by then.
+    pub fn replaces(&self) -> bool {
+        matches!(self, Work::Write { writes, if_absent: false, .. } if matches!(writes[..], [Write::Replace(_)]))
+            && !self.deletes()
+    }
+
+    /// What is told where this changed nothing. Writes that did change something tell nothing: who takes an element away learns by that
+    /// whether somebody else was quicker.
+    pub fn told_unchanged(&self, told: Vec<Told>) -> Vec<Told> {
+        if matches!(self, Work::Write { .. } | Work::Expire(_)) { vec![Ok(Bytes::new())] } else { told }
+    }
+}
+
+impl Edit {
+    /// The operation that does this, whatever was seen before.
+    pub fn act(work: Work) -> Act {
+        Act::Edit(Box::new(Edit { work, seen: None, is_exclusive: false, is_atomic: false }))
+    }
+
+    /// The same, [exclusively](Act::is_exclusive).
+    pub fn exclusive_act(work: Work) -> Act {
+        Act::Edit(Box::new(Edit { work, seen: None, is_exclusive: true, is_atomic: false }))
+    }
+
+    /// Whether it may be done by the index of a long collection: it changes members or their expiry, or removes or replaces all.
+    pub fn goes_by_index(&self) -> bool {
+        match &self.work {
+            Work::Run(_) | Work::Expire(_) | Work::Settle { .. } => true,
+            work if work.deletes() || work.replaces() => true,
+            Work::Write { writes, expiry, if_absent } => {
+                expiry.is_none() && !if_absent && writes.iter().all(|write| matches!(write, Write::Change(..)))
+            }
+        }
+    }
+
+    /// See [`Act::makes_room`].
+    pub fn makes_room(&self) -> bool {
+        match &self.work {
+            Work::Run(requests) => requests.iter().all(|request| request.makes_room),
+            Work::Write { writes, .. } => writes.iter().all(Write::makes_room),
+            Work::Settle { .. } => false,
+            Work::Expire(expiry) => *expiry != NewExpiry::Never,
+        }
+    }
+
+    /// How many bytes it brings, about.
+    pub fn bytes(&self) -> usize {
+        match &self.work {
+            Work::Run(requests) => requests.iter().flat_map(|request| &request.words).map(Bytes::len).sum(),
+            Work::Write { writes, .. } => writes.iter().map(Write::bytes).sum(),
+            Work::Settle { member, .. } => member.name.len() + member.value.len(),
+            Work::Expire(_) => 0,
+        }
+    }
+}
+
+impl Act {
+    /// Whether it only removes, now or later: that is taken also where there is no room for more.
+    pub fn makes_room(&self) -> bool {
+        match self {
+            Act::Put(put) => put.value.is_none(),
+            Act::Expire { at, .. } => at.is_some(),
+            Act::Edit(edit) => edit.makes_room(),
+            Act::Get | Act::GetString | Act::Ask(_) | Act::Look | Act::Probe | Act::Increment(_) => false,
+        }
+    }
+
+    /// The commands in it that are judged where the key lies.
+    pub fn requests(&mut self) -> &mut [Request] {
+        match self {
+            Act::Ask(request) => std::slice::from_mut(request),
+            Act::Edit(edit) => match &mut edit.work {
+                Work::Run(requests) => requests,
+                Work::Write { .. } | Work::Settle { .. } | Work::Expire(_) => &mut [],
+            },
+            _ => &mut [],
+        }
+    }
+
+    /// Whether only one of several clients is to succeed with it, or to be told the same: who puts a value where there was none, who takes
+    /// an element. All such operations on a key go to its first home, which decides one after the other.
+    pub fn is_exclusive(&self) -> bool {
+        match self {
+            Act::Put(put) => matches!(put.basis, Basis::Seen(_)),
+            Act::Edit(edit) => edit.is_exclusive,
+            _ => false,
+        }
+    }
+
+    /// Whether it changes nothing.
+    pub fn is_read(&self) -> bool {
+        matches!(self, Act::Get | Act::GetString | Act::Ask(_) | Act::Look | Act::Probe)
+    }
+}
+
+/// A write. Small, for operations are moved about by the batch: what few writes have lies apart.
+#[derive(Clone, Debug)]
+pub struct Put {
+    /// The new value; `None`: a delete, which leaves a tombstone.
+    pub value: Option<Bytes>,
+    /// Absolute Unix milliseconds at which the new value expires.
+    pub expiry: Option<u64>,
+    /// What the write has seen, and so replaces.
+    pub basis: Basis,
+    /// A retried request's name (`ID`): the same id never makes a second sibling.
+    pub id: Option<Box<Bytes>>,
+}
+
+/// What a write has seen.
+#[derive(Clone, Debug)]
+pub enum Basis {
+    /// Everything its coordinator holds: plain SET.
+    Local,
+    /// What the client's context names.
+    Given(Box<Context>),
+    /// Nothing: the value becomes a new sibling.
+    Nothing,
+    /// What a command read just before it decided to write (DEL, SET NX, GETSET …). If the coordinator holds anything
+    /// that reading did not show, nothing is written and the outcome is [`Outcome::Raced`]: read again, decide again.
+    Seen(Box<Object>),
+    /// The same, of a command that needed no values.
+    Looked(Box<Head>),
+}
+
+impl Basis {
+    /// [`Basis::Given`].
+    pub fn given(context: Context) -> Basis {
+        Basis::Given(Box::new(context))
+    }
+
+    /// Whether a write that has seen this may race.
+    pub fn may_race(&self) -> bool {
+        matches!(self, Basis::Seen(_) | Basis::Looked(_))
+    }
+
+    /// [`Basis::Seen`].
+    pub fn seen(object: Object) -> Basis {
+        Basis::Seen(Box::new(object))
+    }
+
+    /// The same of what an [`Act::GetString`] has read. One member that may stand for all cannot be compared with them: those go that its context covers.
+    pub fn seen_string(object: Object, now_ms: u64) -> Basis {
+        if object.may_stand_for_more(now_ms) { Basis::given(object.context) } else { Basis::seen(object) }
+    }
+}
+
+/// What became of an operation.
+#[derive(Clone, Debug)]
+pub enum Outcome {
+    /// The merge of what R replicas hold; an empty object when none holds anything.
+    Got(Object),
+    /// The same for who [takes it so](crate::coordinator::Asker): this node's record, where all that were read have the same. It is sound and
+    /// short, and its object is [packed](crate::domain::object::packed).
+    Packed(Bytes),
+    /// The same without values.
+    Looked(Box<Head>),
+    /// Acknowledged W times. The context covers the write and everything its coordinator had seen.
+    Written(Context),
+    /// Added and acknowledged W times.
+    Counted(Box<Counted>),
+    /// Changed and acknowledged W times, or found to need no change.
+    Edited(Box<Edited>),
+    /// What an [`Act::Ask`] is told, if that is long. It never leaves its node.
+    Listed(Box<Listing>),
+    /// See [`Basis::Seen`]. Nothing was written.
+    Raced,
+    /// A read that was left out, since large values read beside it take all the room there is; to be asked for again. It never
+    /// leaves its node.
+    Crowded,
+    /// Not done, or not known to be done: the failure says which.
+    Failed(Failure),
+}
+
+impl Outcome {
+    /// That of commands which have changed nothing.
+    pub fn told(told: Vec<Told>) -> Outcome {
+        Outcome::Edited(Box::new(Edited { told, context: Context::new(), entry: None }))
+    }
+}
+
+/// What an [`Act::Increment`] came to.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Counted {
+    /// The number after each amount.
+    pub numbers: Numbers,
+    /// Covers everything the coordinator had seen.
+    pub context: Context,
+    /// Where it was added: who holds this holds the write.
+    pub entry: Entry,
+}
+
+/// What an [`Act::Edit`] came to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Edited {
+    /// What each request's client is told.
+    pub told: Vec<Told>,
+    /// Covers everything the coordinator had seen.
+    pub context: Context,
+    /// Where a number was added last.
+    pub entry: Option<Entry>,
+}
+
+/// Why an operation failed, and whether state changed. `command` turns it into Redis's words.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Failure {
+    /// Too few replicas can be reached; nothing was applied anywhere.
+    NoReplicas {
+        /// How many can be reached.
+        reachable: u8,
+        /// How many are needed.
+        needed: u8,
+    },
+    /// A write was applied at `acknowledged` replicas, fewer than needed. It may still take effect.
+    WriteUnsure {
+        /// Replicas known to have applied it.
+        acknowledged: u8,
+        /// How many are needed.
+        needed: u8,
+    },
+    /// A read was answered by `answered` replicas, fewer than needed. Reading changes nothing.
+    ReadShort {
+        /// Replicas that answered.
+        answered: u8,
+        /// How many are needed.
+        needed: u8,
+    },
+    /// The forwarded request got no answer: a write may or may not have taken effect.
+    ForwardLost,
+    /// The key holds too many siblings for another; nothing was applied.
+    SiblingsFull {
+        /// `max-siblings`.
+        limit: u32,
+    },
+    /// The client's context lies more than a day ahead of the clock; nothing was applied.
+    ContextFromFuture,
+    /// This node's clock lease could not be renewed (its disk does not answer); nothing was applied.
+    ClockSpent,
+    /// This node's record of the key is damaged and no other replica could mend it; nothing was applied.
+    Damaged,
+    /// This node's storage refuses writes; nothing was applied here.
+    Storage(String),
+    /// The key's context would have more entries than one may have; nothing was applied.
+    ContextFull {
+        /// The most entries.
+        limit: u32,
+    },
+    /// Forwarded to a node that does not coordinate it, because it has only just started; nothing was applied.
+    NotHome,
+    /// What is there is no 64-bit integer; nothing was added.
+    NotInteger,
+    /// The number would not fit 64 bits any more; nothing was added.
+    Overflow,
+    /// The key is longer than one that can be stored; nothing was written. No other node is asked, and none says it.
+    KeyTooLong,
+    /// The value is longer than one that can be sent to other homes; nothing was written.
+    ValueTooLong,
+    /// There was no memory for the large values of the request; nothing was applied. It never leaves its node.
+    NoMemory,
+    /// The key holds another kind of value; nothing was applied.
+    WrongType,
+    /// A collection would have more bytes than one may have; nothing was applied.
+    CollectionFull {
+        /// The most bytes.
+        limit: u32,
+    },
+    /// A list's element would have a longer position than one may have; nothing was applied.
+    PositionFull,
+    /// Of a very long collection the first chunks were stored, or may have been, and one failed so. It never leaves its node.
+    InPart(Box<Failure>),
+    /// A chunk was [raced](Outcome::Raced) as often as it is tried; nothing of it was applied. It never leaves its node.
+    RacedOut,
+    /// Data was lost in the slot of the key, and no operator has accepted that yet; nothing was applied. It never leaves its node.
+    DataLost {
+        /// The affected slots of the database, as text.
+        slots: String,
+    },
+}

@@ -1,0 +1,658 @@
+//! The write quorum (§4.5): sent to all N, acknowledged at W, DW of them durable. While the ring changes it is sent to the
+//! homes of both rings, and needs as much in each of them; a node that is home in both counts in both.
+
+use super::{Candidate, Candidates, Ring, TooFew, Verdict, countable};
+use smallvec::SmallVec;
+
+/// What a write asks for in one ring.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Needs {
+    /// N.
+    pub n: u8,
+    /// W.
+    pub w: u8,
+    /// How many of the W must have fsynced.
+    pub dw: u8,
+}
+
+/// What a write asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Wanted {
+    /// In the ring that is read.
+    pub needs: Needs,
+    /// In the other one, while the ring changes.
+    pub other: Option<Needs>,
+    /// Whether fallbacks count.
+    pub sloppy: bool,
+}
+
+/// A copy to be sent to a node (perhaps the coordinator's own store).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Send {
+    /// To whom.
+    pub to: u16,
+    /// The home this copy is meant for, when `to` is only its fallback.
+    pub home: Option<u16>,
+    /// Whether it must be fsynced before it is acknowledged.
+    pub sync: bool,
+}
+
+/// Copies to be sent.
+pub type Sends = SmallVec<[Send; 4]>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    /// Not sent to.
+    Idle,
+    /// Sent, unanswered; whether an fsync was asked for.
+    Sent { sync: bool },
+    /// Acknowledged.
+    Applied(Disk),
+    /// Refused, unreachable, or too late to wait for.
+    Failed,
+}
+
+/// What is known of an acknowledged copy's disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Disk {
+    /// Not asked to fsync.
+    Unasked,
+    /// Asked after it had applied; the answer is on its way.
+    Asked,
+    /// Fsynced.
+    Durable,
+    /// Could not, or did not say so in time. Not asked again: the copy still counts towards W.
+    Volatile,
+}
+
+/// One write being counted. Invariant: no home's copy is placed on two fallbacks while the first has not failed; else both
+/// would hand it to that home and let go, and one copy be left of two acknowledged ones.
+#[derive(Clone, Debug)]
+pub struct Put {
+    candidates: Candidates,
+    states: SmallVec<[State; 4]>,
+    /// For each candidate, the home its copy is meant for.
+    meant: SmallVec<[Option<u16>; 4]>,
+    wanted: Wanted,
+    /// Whether some replica may have applied it without saying so.
+    unsure: bool,
+}
+
+impl Put {
+    /// Starts a write coordinated by `me`, which must be among the candidates. The first sends are returned; the one to
+    /// `me` means: store it here. `me` takes part though it is only a fallback, in the place of the first home that is
+    /// unreachable, or beside all of them when all are reachable.
+    pub fn start(me: u16, candidates: Candidates, wanted: Wanted) -> Result<(Put, Sends), TooFew> {
+        for (ring, needs) in wanted.rings() {
+            let may = |node: &Candidate| node.is_home_in(ring) || (wanted.sloppy && !node.is_home());
+            let reachable = countable(&candidates, needs.n, may);
+            if reachable < needs.w {
+                return Err(TooFew { reachable, needed: needs.w });
+            }
+        }
+        let states = candidates.iter().map(|_| State::Idle).collect();
+        let meant = candidates.iter().map(|_| None).collect();
+        let mut put = Put { candidates, states, meant, wanted, unsure: false };
+        let mut sends = Sends::new();
+        let mut syncs = wanted.dw();
+        let mut fsync = || {
+            let sync = syncs > 0;
+            syncs = syncs.saturating_sub(1);
+            sync
+        };
+        // The coordinator first: its own disk is the nearest to fsync.
+        let mine = put.position(me);
+        let own_home = mine.and_then(|at| if put.candidates[at].is_home() { None } else { put.first_orphan(&sends) });
+        mine.iter().for_each(|at| put.send(*at, own_home, fsync(), &mut sends));
+        for at in 0..put.candidates.len() {
+            let candidate = put.candidates[at];
+            if candidate.is_home() && candidate.node != me {
+                if candidate.reachable {
+                    put.send(at, None, fsync(), &mut sends);
+                } else {
+                    put.states[at] = State::Failed;
+                }
+            }
+        }
+        if wanted.sloppy {
+            put.place_orphans(&mut sends, &mut fsync);
+        }
+        Ok((put, sends))
+    }
+
+    /// The same write once more, from the beginning: what was sent before is as good as not sent.
+    pub fn again(self, me: u16) -> Result<(Put, Sends), TooFew> {
+        Put::start(me, self.candidates, self.wanted)
+    }
+
+    /// A replica has applied the write.
+    pub fn applied(&mut self, node: u16, durable: bool) -> Sends {
+        let Some(at) = self.position(node) else { return Sends::new() };
+        self.states[at] = match self.states[at] {
+            _ if durable => State::Applied(Disk::Durable),
+            State::Applied(disk) => State::Applied(disk),
+            _ => State::Applied(Disk::Unasked),
+        };
+        self.ask_durable()
+    }
+
+    /// A replica refused, broke off, or is too late. `sent`: it may have applied the write all the same.
+    pub fn failed(&mut self, node: u16, sent: bool) -> Sends {
+        let Some(at) = self.position(node) else { return Sends::new() };
+        match self.states[at] {
+            State::Applied(Disk::Durable) => {}
+            State::Applied(_) => self.states[at] = State::Applied(Disk::Volatile),
+            _ => self.states[at] = State::Failed,
+        }
+        self.unsure |= sent;
+        let mut sends = Sends::new();
+        if self.wanted.sloppy {
+            self.place_orphans(&mut sends, &mut || false);
+        }
+        sends.extend(self.ask_durable());
+        sends
+    }
+
+    /// Sends to homes that could not be reached when the write began, and can be now: for a write that would be lost without them.
+    pub fn reach_again(&mut self, is_reachable: impl Fn(u16) -> bool) -> Sends {
+        let mut sends = Sends::new();
+        for home in self.orphans() {
+            let Some(at) = self.position(home) else { continue };
+            if !self.candidates[at].reachable && is_reachable(home) {
+                self.candidates[at].reachable = true;
+                self.send(at, None, false, &mut sends);
+            }
+        }
+        sends
+    }
+
+    /// What a node is to be sent once more, since it could make nothing of what it got.
+    pub fn send_again(&self, node: u16) -> Option<Send> {
+        let at = self.position(node)?;
+        match self.states[at] {
+            State::Sent { sync } => Some(Send { to: node, home: self.meant[at], sync }),
+            _ => None,
+        }
+    }
+
+    /// How it stands.
+    pub fn verdict(&self) -> Verdict {
+        let verdict = self.verdict_in(Ring::Read, self.wanted.needs);
+        match self.wanted.other.map(|needs| self.verdict_in(Ring::Other, needs)) {
+            None => verdict,
+            Some(other) if verdict == other => verdict,
+            Some(other) if verdict == Verdict::Lost || other == Verdict::Lost => Verdict::Lost,
+            Some(_) => Verdict::Pending,
+        }
+    }
+
+    fn verdict_in(&self, ring: Ring, needs: Needs) -> Verdict {
+        let applied = self.count(ring, is_applied);
+        // Most ask for no durable copy: then none is counted.
+        let lacks_durable = needs.dw > 0 && self.durable(ring) < needs.dw;
+        if applied >= needs.w && !lacks_durable {
+            return Verdict::Won;
+        }
+        let open = self.count(ring, |state| matches!(state, State::Sent { .. }));
+        // Whoever has yet to answer can be asked to fsync once it has.
+        let can_last = !lacks_durable || self.durable(ring).saturating_add(self.may_sync(ring)) >= needs.dw;
+        if applied.saturating_add(open) < needs.w || !can_last { Verdict::Lost } else { Verdict::Pending }
+    }
+
+    /// How many replicas that count have acknowledged; while the ring changes in the ring that lacks most.
+    pub fn acknowledged(&self) -> u8 {
+        self.weakest().0
+    }
+
+    /// How many have acknowledged, and how many are needed, in the ring that lacks most.
+    fn weakest(&self) -> (u8, u8) {
+        let standing = |ring, needs: Needs| (self.count(ring, is_applied), needs.w);
+        let read = standing(Ring::Read, self.wanted.needs);
+        let Some(needs) = self.wanted.other else { return read };
+        let lacks = |(applied, w): (u8, u8)| i16::from(w) - i16::from(applied);
+        let other = standing(Ring::Other, needs);
+        if lacks(other) > lacks(read) { other } else { read }
+    }
+
+    /// Whether a replica other than the acknowledging ones may have applied the write.
+    pub fn unsure(&self) -> bool {
+        let is_open = |ring| self.count(ring, |state| matches!(state, State::Sent { .. })) > 0;
+        self.unsure || self.wanted.rings().any(|(ring, _)| is_open(ring))
+    }
+
+    /// Whether every copy sent has been answered, or given up.
+    pub fn all_answered(&self) -> bool {
+        !self.states.iter().any(|state| matches!(state, State::Sent { .. }))
+    }
+
+    /// How many are needed, where [`Put::acknowledged`] have.
+    pub fn needed(&self) -> u8 {
+        self.weakest().1
+    }
+
+    /// Whether a node is a home of the key, in any ring.
+    pub fn is_home(&self, node: u16) -> bool {
+        self.position(node).is_some_and(|at| self.candidates[at].is_home())
+    }
+
+    /// Whether a node is a home of the key in the ring that is read.
+    pub fn is_read(&self, node: u16) -> bool {
+        self.position(node).is_some_and(|at| self.candidates[at].home)
+    }
+
+    /// The homes that were not even sent the write.
+    pub fn homes_left_out(&self) -> impl Iterator<Item = u16> {
+        let left_out = |(candidate, state): (&Candidate, &State)| {
+            (candidate.is_home() && matches!(state, State::Failed | State::Idle)).then_some(candidate.node)
+        };
+        self.candidates.iter().zip(&self.states).filter_map(left_out)
+    }
+
+    /// Whether another node could still be asked in the place of one that is late.
+    pub fn has_spare(&self) -> bool {
+        let spare = |(candidate, state): (&Candidate, &State)| {
+            !candidate.is_home() && candidate.reachable && *state == State::Idle
+        };
+        self.wanted.sloppy && self.candidates.iter().zip(&self.states).any(spare)
+    }
+
+    fn durable(&self, ring: Ring) -> u8 {
+        self.count(ring, |state| matches!(state, State::Applied(Disk::Durable)))
+    }
+
+    /// How many have been asked to fsync and have not answered.
+    fn syncing(&self, ring: Ring) -> u8 {
+        self.count(ring, |state| matches!(state, State::Sent { sync: true } | State::Applied(Disk::Asked)))
+    }
+
+    /// How many may still turn out durable.
+    fn may_sync(&self, ring: Ring) -> u8 {
+        let may = |state: &State| matches!(state, State::Sent { .. } | State::Applied(Disk::Asked | Disk::Unasked));
+        self.count(ring, may)
+    }
+
+    /// Counts nodes that may count towards the quorum of a ring.
+    fn count(&self, ring: Ring, of: impl Fn(&State) -> bool) -> u8 {
+        let count = self.states.iter().enumerate().filter(|(at, state)| of(state) && self.counts(*at, ring));
+        u8::try_from(count.count()).unwrap_or(u8::MAX)
+    }
+
+    /// Whether what a node has counts in a ring: its own homes do, and who stands in for one of them.
+    fn counts(&self, at: usize, ring: Ring) -> bool {
+        let candidate = &self.candidates[at];
+        if candidate.is_home_in(ring) {
+            return true;
+        }
+        let is_fallback = self.wanted.sloppy && !candidate.is_home();
+        let meant = self.meant[at].filter(|_| self.wanted.other.is_some());
+        let stands_in = |home| self.position(home).is_some_and(|home| self.candidates[home].is_home_in(ring));
+        is_fallback && meant.is_none_or(stands_in)
+    }
+
+    fn position(&self, node: u16) -> Option<usize> {
+        self.candidates.iter().position(|candidate| candidate.node == node)
+    }
+
+    fn send(&mut self, at: usize, home: Option<u16>, sync: bool, sends: &mut Sends) {
+        self.states[at] = State::Sent { sync };
+        self.meant[at] = home;
+        sends.push(Send { to: self.candidates[at].node, home, sync });
+    }
+
+    /// The first unreachable home for which none of `sends` is meant.
+    fn first_orphan(&self, sends: &Sends) -> Option<u16> {
+        let meant = |node: u16| sends.iter().any(|send| send.home == Some(node));
+        self.candidates.iter().find(|c| c.is_home() && !c.reachable && !meant(c.node)).map(|candidate| candidate.node)
+    }
+
+    /// The failed homes for which nobody stands in. A coordinator that is no home and was sent nobody's copy stands in for the first
+    /// home that fails.
+    fn orphans(&self) -> SmallVec<[u16; 4]> {
+        let standing = |meant: &dyn Fn(Option<u16>) -> bool| {
+            let stands = |at: &usize| {
+                !self.candidates[*at].is_home()
+                    && !matches!(self.states[*at], State::Idle | State::Failed)
+                    && meant(self.meant[*at])
+            };
+            (0..self.candidates.len()).filter(stands).count()
+        };
+        (0..self.candidates.len())
+            .filter(|at| self.candidates[*at].is_home() && self.states[*at] == State::Failed)
+            .map(|at| self.candidates[at].node)
+            .filter(|home| standing(&|meant| meant == Some(*home)) == 0)
+            .skip(standing(&|meant| meant.is_none()))
+            .collect()
+    }
+
+    /// Gives the copy of each failed home to the next reachable fallback that has none yet.
+    fn place_orphans(&mut self, sends: &mut Sends, fsync: &mut impl FnMut() -> bool) {
+        for home in self.orphans() {
+            let fallback = (0..self.candidates.len()).find(|at| {
+                let candidate = self.candidates[*at];
+                !candidate.is_home() && candidate.reachable && self.states[*at] == State::Idle
+            });
+            let Some(at) = fallback else { return };
+            self.send(at, Some(home), fsync(), sends);
+        }
+    }
+
+    /// Asks replicas that have applied to fsync too, when those first asked can no longer make up DW.
+    fn ask_durable(&mut self) -> Sends {
+        let mut sends = Sends::new();
+        if self.wanted.dw() == 0 {
+            return sends;
+        }
+        for (ring, needs) in self.wanted.rings() {
+            let mut missing = needs.dw.saturating_sub(self.durable(ring).saturating_add(self.syncing(ring)));
+            for at in 0..self.states.len() {
+                if missing > 0 && self.states[at] == State::Applied(Disk::Unasked) && self.counts(at, ring) {
+                    self.states[at] = State::Applied(Disk::Asked);
+                    sends.push(Send { to: self.candidates[at].node, home: self.meant[at], sync: true });
+                    missing -= 1;
+                }
+            }
+        }
+        sends
+    }
+}
+
+impl Wanted {
+    /// What is needed in each ring.
+    fn rings(&self) -> impl Iterator<Item = (Ring, Needs)> + use<> {
+        [(Ring::Read, Some(self.needs)), (Ring::Other, self.other)]
+            .into_iter()
+            .filter_map(|(ring, needs)| Some((ring, needs?)))
+    }
+
+    /// The most durable copies that a ring asks for.
+    fn dw(&self) -> u8 {
+        self.needs.dw.max(self.other.map_or(0, |needs| needs.dw))
+    }
+}
+
+fn is_applied(state: &State) -> bool {
+    matches!(state, State::Applied(_))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dynamo::quorum::candidates;
+    use proptest::prelude::*;
+
+    fn wanted(w: u8, dw: u8, sloppy: bool) -> Wanted {
+        Wanted { needs: Needs { n: 3, w, dw }, other: None, sloppy }
+    }
+
+    /// As [`wanted`] in both rings.
+    fn wanted_in_both(w: u8, dw: u8, sloppy: bool) -> Wanted {
+        let needs = Needs { n: 3, w, dw };
+        Wanted { needs, other: Some(needs), sloppy }
+    }
+
+    fn send(to: u16, home: Option<u16>, sync: bool) -> Send {
+        Send { to, home, sync }
+    }
+
+    #[test]
+    fn all_homes_are_sent_to_and_w_answers_win() {
+        let (mut put, sends) = Put::start(1, candidates("HHHF"), wanted(2, 0, true)).unwrap();
+        assert_eq!(sends.as_slice(), [send(1, None, false), send(0, None, false), send(2, None, false)]);
+        assert_eq!(put.verdict(), Verdict::Pending);
+        put.applied(1, false);
+        put.applied(1, false);
+        assert_eq!(put.verdict(), Verdict::Pending, "one node's answer counts once");
+        put.applied(2, false);
+        assert_eq!(put.verdict(), Verdict::Won);
+        assert!(!put.all_answered());
+        put.applied(0, false);
+        assert!(put.all_answered());
+    }
+
+    #[test]
+    fn an_unreachable_home_is_stood_in_for_when_sloppy_and_not_when_strict() {
+        let (_, sends) = Put::start(0, candidates("HhHFF"), wanted(2, 0, true)).unwrap();
+        assert_eq!(sends.as_slice(), [send(0, None, false), send(2, None, false), send(3, Some(1), false)]);
+        let (put, sends) = Put::start(0, candidates("HhHFF"), wanted(2, 0, false)).unwrap();
+        assert_eq!(sends.as_slice(), [send(0, None, false), send(2, None, false)]);
+        assert_eq!(put.verdict(), Verdict::Pending);
+        assert_eq!(
+            Put::start(0, candidates("HhhFF"), wanted(2, 0, false)).err(),
+            Some(TooFew { reachable: 1, needed: 2 })
+        );
+    }
+
+    #[test]
+    fn a_home_that_fails_on_the_way_is_stood_in_for() {
+        let (mut put, _) = Put::start(0, candidates("HHHFF"), wanted(3, 0, true)).unwrap();
+        put.applied(0, false);
+        assert_eq!(put.failed(1, true).as_slice(), [send(3, Some(1), false)]);
+        assert_eq!(put.failed(1, true).as_slice(), [], "once");
+        assert_eq!(put.failed(3, false).as_slice(), [send(4, Some(1), false)]);
+        put.applied(2, false);
+        assert_eq!(put.verdict(), Verdict::Pending);
+        put.applied(4, false);
+        assert_eq!(put.verdict(), Verdict::Won);
+    }
+
+    #[test]
+    fn a_home_that_is_back_saves_a_write_that_another_leaves() {
+        let (mut put, _) = Put::start(0, candidates("HhH"), wanted(2, 0, true)).unwrap();
+        put.applied(0, false);
+        assert_eq!(put.failed(2, true).as_slice(), []);
+        assert_eq!(put.verdict(), Verdict::Lost);
+        assert_eq!(put.reach_again(|_| false).as_slice(), []);
+        assert_eq!(put.reach_again(|_| true).as_slice(), [send(1, None, false)], "2 was sent to, and may have it");
+        assert_eq!(put.verdict(), Verdict::Pending);
+        put.failed(1, false);
+        assert_eq!(put.reach_again(|_| true).as_slice(), [], "once");
+        let (mut put, _) = Put::start(0, candidates("HhHF"), wanted(3, 0, true)).unwrap();
+        put.failed(2, false);
+        assert_eq!(
+            put.reach_again(|_| true).as_slice(),
+            [],
+            "a fallback has its copy, and would hand it over and let go"
+        );
+    }
+
+    #[test]
+    fn two_fallbacks_never_stand_in_for_one_home() {
+        let (mut put, sends) = Put::start(1, candidates("HHhFF"), wanted(3, 0, true)).unwrap();
+        assert_eq!(sends.as_slice(), [send(1, None, false), send(0, None, false), send(3, Some(2), false)]);
+        assert_eq!(put.failed(0, true).as_slice(), [send(4, Some(0), false)], "the home before it fails later");
+        let (mut put, sends) = Put::start(0, candidates("HhhFFF"), wanted(3, 1, true)).unwrap();
+        assert_eq!(sends[1..], [send(3, Some(1), false), send(4, Some(2), false)]);
+        assert_eq!(put.failed(3, true).as_slice(), [send(5, Some(1), false)], "the copy of the fallback that failed");
+        put.applied(4, false);
+        assert_eq!(put.failed(0, false).as_slice(), [send(4, Some(2), true)], "an fsync is asked for the same hint");
+    }
+
+    #[test]
+    fn a_fallback_coordinates_in_the_place_of_a_home_that_is_away() {
+        let (_, sends) = Put::start(3, candidates("hhhF"), wanted(1, 0, true)).unwrap();
+        assert_eq!(sends.as_slice(), [send(3, Some(0), false)]);
+    }
+
+    #[test]
+    fn what_can_no_longer_be_won_is_lost_at_once() {
+        let (mut put, _) = Put::start(0, candidates("HHH"), wanted(2, 0, true)).unwrap();
+        put.applied(0, false);
+        put.failed(1, false);
+        assert_eq!(put.verdict(), Verdict::Pending);
+        put.failed(2, true);
+        assert_eq!(put.verdict(), Verdict::Lost);
+        assert!(put.unsure());
+        assert_eq!(put.acknowledged(), 1);
+    }
+
+    #[test]
+    fn durable_writes_are_asked_of_the_nearest_and_then_of_others() {
+        let (mut put, sends) = Put::start(0, candidates("HHH"), wanted(2, 1, true)).unwrap();
+        assert_eq!(sends.as_slice(), [send(0, None, true), send(1, None, false), send(2, None, false)]);
+        assert!(put.applied(1, false).is_empty());
+        assert!(put.applied(2, false).is_empty());
+        assert_eq!(put.verdict(), Verdict::Pending, "two have it, none durably");
+        assert_eq!(put.failed(0, false).as_slice(), [send(1, None, true)]);
+        assert_eq!(put.verdict(), Verdict::Pending);
+        put.applied(1, true);
+        assert_eq!(put.verdict(), Verdict::Won);
+    }
+
+    #[test]
+    fn a_failed_fsync_passes_to_the_next_and_then_is_lost() {
+        let (mut put, _) =
+            Put::start(0, candidates("HH"), Wanted { needs: Needs { n: 2, w: 1, dw: 1 }, other: None, sloppy: false })
+                .unwrap();
+        put.applied(1, false);
+        assert_eq!(put.failed(0, false).as_slice(), [send(1, None, true)]);
+        assert!(put.failed(1, false).is_empty(), "a disk that fails is not asked for ever");
+        assert_eq!((put.verdict(), put.acknowledged()), (Verdict::Lost, 1));
+    }
+
+    /// Who has acknowledged, one letter of `spec` each, and how the write stands then.
+    fn stands(spec: &str, w: u8, acknowledged: &[u16]) -> Verdict {
+        let (mut put, sends) = Put::start(0, candidates(spec), wanted_in_both(w, 0, false)).unwrap();
+        let homes = spec.chars().filter(|letter| *letter != 'F').count();
+        assert_eq!(sends.len(), homes, "it goes to the homes of both rings, and once to each");
+        acknowledged.iter().for_each(|node| drop(put.applied(*node, false)));
+        put.verdict()
+    }
+
+    /// Old homes a b c, new ones a x y; R=W=2. After the switch nothing else would tell who reads a x, or b c, of it.
+    #[test]
+    fn rule_4_while_the_ring_changes_a_write_needs_w_in_both_rings() {
+        assert_eq!(stands("BHHOO", 2, &[3, 4]), Verdict::Pending, "x y have it; b c are read");
+        assert_eq!(stands("BHHOO", 2, &[1, 2]), Verdict::Pending, "b c have it; a x will be read");
+        assert_eq!(stands("BHHOO", 2, &[1, 2, 3]), Verdict::Pending);
+        assert_eq!(stands("BHHOO", 2, &[1, 2, 3, 4]), Verdict::Won);
+        assert_eq!(stands("BHHOO", 2, &[0, 1, 3]), Verdict::Won, "who is home in both counts in both");
+        assert_eq!(stands("BBHO", 2, &[2, 3]), Verdict::Pending);
+        assert_eq!(stands("BBHO", 2, &[0, 1]), Verdict::Won);
+    }
+
+    #[test]
+    fn each_ring_has_needs_of_its_own() {
+        let wanted =
+            Wanted { needs: Needs { n: 3, w: 2, dw: 0 }, other: Some(Needs { n: 2, w: 2, dw: 1 }), sloppy: false };
+        // a b c before, a x after.
+        let (mut put, _) = Put::start(1, candidates("BHHO"), wanted).unwrap();
+        put.applied(1, true);
+        put.applied(2, true);
+        assert_eq!((put.verdict(), put.acknowledged(), put.needed()), (Verdict::Pending, 0, 2));
+        put.applied(0, false);
+        assert_eq!(put.applied(3, false).as_slice(), [], "a has been asked to fsync");
+        assert_eq!(put.verdict(), Verdict::Pending, "b's fsync counts in one ring only");
+        put.applied(0, true);
+        assert_eq!(put.verdict(), Verdict::Won);
+        let few = Put::start(1, candidates("BHHo"), wanted).err();
+        assert_eq!(few, Some(TooFew { reachable: 1, needed: 2 }), "the other ring cannot have enough");
+    }
+
+    #[test]
+    fn who_stands_in_for_a_home_counts_where_that_is_one() {
+        // a b c before, a b x after; x is away, and f stands in for it.
+        let (mut put, sends) = Put::start(0, candidates("BBHoF"), wanted_in_both(2, 0, true)).unwrap();
+        assert_eq!(sends.last(), Some(&send(4, Some(3), false)));
+        put.applied(0, false);
+        put.applied(4, false);
+        assert_eq!(put.verdict(), Verdict::Pending, "c or b is missing");
+        put.applied(2, false);
+        assert_eq!(put.verdict(), Verdict::Won);
+    }
+
+    /// Naive model of the verdict: sets of nodes.
+    fn naive(candidates: &Candidates, wanted: Wanted, open: &[u16], applied: &[u16]) -> Verdict {
+        let of = |home: &dyn Fn(&Candidate) -> bool, w: u8| {
+            let able = |node: &&u16| {
+                let candidate = candidates.iter().find(|candidate| candidate.node == **node).unwrap();
+                home(candidate) || wanted.sloppy && !candidate.is_home()
+            };
+            let (open, applied) = (open.iter().filter(able).count(), applied.iter().filter(able).count());
+            match () {
+                () if applied >= w.into() => Verdict::Won,
+                () if applied + open < w.into() => Verdict::Lost,
+                () => Verdict::Pending,
+            }
+        };
+        let read = of(&|candidate| candidate.home, wanted.needs.w);
+        match wanted.other.map(|needs| of(&|candidate| candidate.other_home, needs.w)) {
+            None => read,
+            Some(other) if [read, other].contains(&Verdict::Lost) => Verdict::Lost,
+            Some(other) if [read, other].contains(&Verdict::Pending) => Verdict::Pending,
+            Some(_) => Verdict::Won,
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn the_verdict_is_that_of_counting_sets(
+            letters in proptest::collection::vec(prop_oneof![Just('f'), Just('F')], 0..3),
+            homes in proptest::collection::vec(any::<bool>(), 3),
+            w in 1u8..=3,
+            sloppy in any::<bool>(),
+            events in proptest::collection::vec((0u16..6, any::<bool>()), 0..12),
+        ) {
+            let spec: String =
+                homes.iter().map(|up| if *up { 'H' } else { 'h' }).chain(letters).collect::<String>().replacen('h', "H", 1);
+            let all = candidates(&spec);
+            let me = all.iter().find(|candidate| candidate.reachable).unwrap().node;
+            let wanted = wanted(w, 0, sloppy);
+            let Ok((mut put, sends)) = Put::start(me, all.clone(), wanted) else {
+                let able = all.iter().filter(|c| c.reachable && (sloppy || c.home)).count();
+                prop_assert!(able < usize::from(w));
+                return Ok(());
+            };
+            let mut open: Vec<u16> = sends.iter().map(|send| send.to).collect();
+            let mut applied = Vec::new();
+            let mut homes_meant: Vec<u16> = sends.iter().filter_map(|send| send.home).collect();
+            for (node, ok) in events {
+                if !open.contains(&node) {
+                    continue;
+                }
+                open.retain(|other| *other != node);
+                let more = if ok {
+                    applied.push(node);
+                    put.applied(node, false)
+                } else {
+                    put.failed(node, true)
+                };
+                for send in more {
+                    prop_assert!(sloppy && !open.contains(&send.to) && !applied.contains(&send.to));
+                    homes_meant.extend(send.home);
+                    open.push(send.to);
+                }
+                prop_assert_eq!(put.verdict(), naive(&all, wanted, &open, &applied));
+                prop_assert_eq!(put.all_answered(), open.is_empty());
+            }
+            prop_assert!(strict_sends_no_hints(sloppy, &homes_meant));
+        }
+
+        #[test]
+        fn in_two_rings_the_verdict_is_that_of_counting_sets(
+            spec in "B[BHO]{1,5}",
+            w in 1u8..=3,
+            other_w in 1u8..=3,
+            events in proptest::collection::vec((0u16..6, any::<bool>()), 0..12),
+        ) {
+            let all = candidates(&spec);
+            let needs = |w| Needs { n: 6, w, dw: 0 };
+            let wanted = Wanted { needs: needs(w), other: Some(needs(other_w)), sloppy: false };
+            let Ok((mut put, sends)) = Put::start(0, all.clone(), wanted) else { return Ok(()) };
+            let (mut open, mut applied): (Vec<u16>, Vec<u16>) = (sends.iter().map(|send| send.to).collect(), vec![]);
+            for (node, ok) in events {
+                if !open.contains(&node) {
+                    continue;
+                }
+                open.retain(|other| *other != node);
+                let more = if ok { put.applied(node, false) } else { put.failed(node, false) };
+                prop_assert!(more.is_empty());
+                applied.extend(ok.then_some(node));
+                prop_assert_eq!(put.verdict(), naive(&all, wanted, &open, &applied));
+            }
+        }
+    }
+
+    fn strict_sends_no_hints(sloppy: bool, homes_meant: &[u16]) -> bool {
+        sloppy || homes_meant.is_empty()
+    }
+}

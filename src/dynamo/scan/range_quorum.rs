@@ -1,0 +1,144 @@
+//! The read quorum of a scan: R of the nodes that keep each partition range are asked about it, in one question to each
+//! node.
+//!
+//! # Contract
+//! - Who is asked, who stands in, and when it is enough or lost, is [`Get`]'s to say, for each range: as for a read.
+//! - At least one home node of each range must answer. A fallback node only holds what was written while the home nodes were
+//!   down, so a list made of fallback nodes alone would silently omit keys.
+//! - One question to each node for all ranges it is asked about at that moment.
+//! - What homes and fallbacks say is kept apart: a node that is both is asked twice.
+
+use crate::dynamo::quorum::Verdict;
+use crate::dynamo::quorum::get::{Asks, Get};
+use std::collections::BTreeMap;
+
+/// What one node is to be asked.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Question {
+    /// The node.
+    pub node: u16,
+    /// Whether it is asked as a fallback.
+    pub from_fallback: bool,
+    /// About which of the ranges, in order.
+    pub partition_ranges: Vec<usize>,
+    /// Whether another node could be asked about one of them, should this one fail.
+    pub has_spare: bool,
+}
+
+/// A range quorum under way.
+#[derive(Debug, Default)]
+pub struct RangeQuorum {
+    gets: Vec<Get>,
+    /// By node, and whether it is asked as a fallback.
+    open: BTreeMap<(u16, bool), Vec<usize>>,
+}
+
+impl RangeQuorum {
+    /// Adds the next range, with its read as it started.
+    pub fn add(&mut self, (mut get, asks): (Get, Asks)) {
+        get.require_home();
+        self.gets.push(get);
+        self.ask(self.gets.len() - 1, &asks);
+    }
+
+    fn ask(&mut self, partition_range: usize, asks: &Asks) {
+        for node in asks {
+            let from_fallback = !self.gets[partition_range].is_home(*node);
+            self.open.entry((*node, from_fallback)).or_default().push(partition_range);
+        }
+    }
+
+    /// Takes the questions to be asked now.
+    pub fn questions(&mut self) -> Vec<Question> {
+        let gets = &self.gets;
+        let question = |((node, from_fallback), partition_ranges): (_, Vec<usize>)| {
+            let has_spare = partition_ranges.iter().any(|at| gets[*at].has_spare());
+            Question { node, from_fallback, partition_ranges, has_spare }
+        };
+        std::mem::take(&mut self.open).into_iter().map(question).collect()
+    }
+
+    /// A question was answered.
+    pub fn answered(&mut self, question: &Question) {
+        question.partition_ranges.iter().for_each(|at| self.gets[*at].counted(question.node));
+    }
+
+    /// A question was refused, or will not be answered.
+    pub fn failed(&mut self, question: &Question) {
+        for at in &question.partition_ranges {
+            let asks = self.gets[*at].failed(question.node);
+            self.ask(*at, &asks);
+        }
+    }
+
+    /// Of a range about which too few have answered: how many have, and how many are needed. `None`: all have had enough.
+    pub fn missed(&self) -> Option<(u8, u8)> {
+        let missed = self.gets.iter().find(|get| get.verdict() != Verdict::Won);
+        missed.map(|get| (get.valid_answers(), get.needed()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::domain::causality::Hlc;
+    use crate::domain::policy::Conflict;
+    use crate::dynamo::quorum::Candidate;
+    use crate::dynamo::quorum::get::Wanted;
+
+    /// A read of R=2, N=2, coordinated by node 0; its homes in order, then its fallbacks.
+    fn get(homes: [u16; 2], fallbacks: &[u16]) -> (Get, Asks) {
+        let home = homes.map(|node| Candidate { node, home: true, other_home: false, reachable: true });
+        let fallback =
+            fallbacks.iter().map(|node| Candidate { node: *node, home: false, other_home: false, reachable: true });
+        let wanted = Wanted { n: 2, r: 2, sloppy: true, conflict: Conflict::Siblings, gc_watermark: Hlc(0) };
+        Get::start(0, home.into_iter().chain(fallback).collect(), wanted).unwrap()
+    }
+
+    fn question(node: u16, from_fallback: bool, partition_ranges: &[usize], has_spare: bool) -> Question {
+        Question { node, from_fallback, partition_ranges: partition_ranges.to_vec(), has_spare }
+    }
+
+    #[test]
+    fn one_question_to_each_node_for_all_its_stretches() {
+        let mut survey = RangeQuorum::default();
+        [[0, 1], [1, 2], [0, 2]].into_iter().for_each(|homes| survey.add(get(homes, &[])));
+        let asked = survey.questions();
+        let wanted = [(0, [0, 2]), (1, [0, 1]), (2, [1, 2])].map(|(node, of)| question(node, false, &of, false));
+        assert_eq!(asked, wanted);
+        assert!(survey.questions().is_empty(), "nobody is asked twice");
+        assert_eq!(survey.missed(), Some((0, 2)));
+        asked[1..].iter().for_each(|asked| survey.answered(asked));
+        assert_eq!(survey.missed(), Some((1, 2)), "of the first and the last stretch node 0 has said nothing");
+        survey.answered(&asked[0]);
+        assert_eq!(survey.missed(), None);
+    }
+
+    #[test]
+    fn who_fails_is_replaced_for_each_stretch_and_fallback_copies_are_asked_for_apart() {
+        let mut survey = RangeQuorum::default();
+        survey.add(get([1, 2], &[3]));
+        survey.add(get([1, 3], &[4]));
+        let asked = survey.questions();
+        assert_eq!(asked[0], question(1, false, &[0, 1], true));
+        survey.failed(&asked[0]);
+        asked[1..].iter().for_each(|asked| survey.answered(asked));
+        let instead = survey.questions();
+        assert_eq!(instead, [question(3, true, &[0], false), question(4, true, &[1], false)]);
+        survey.answered(&instead[0]);
+        survey.failed(&instead[1]);
+        assert!(survey.questions().is_empty());
+        assert_eq!(survey.missed(), Some((1, 2)));
+    }
+
+    #[test]
+    fn fallback_nodes_alone_are_not_enough() {
+        let mut survey = RangeQuorum::default();
+        survey.add(get([1, 2], &[3, 4]));
+        survey.questions().iter().for_each(|home| survey.failed(home));
+        let fallbacks = survey.questions();
+        assert_eq!(fallbacks.len(), 2);
+        fallbacks.iter().for_each(|fallback| survey.answered(fallback));
+        assert_eq!(survey.missed(), Some((0, 2)));
+    }
+}

@@ -1,0 +1,247 @@
+//! The throttle of repair: admission control for handoff, anti-entropy and garbage collection, steered by the latency
+//! of requests (§6.5).
+//!
+//! # Contract
+//! - [`RepairThrottle::take`] returns when its bytes may be moved; who asked first is served first. Dropping it takes nothing.
+//! - Handoff, exchange, rebuilding and reaping all draw from one [`RepairThrottle`] of the node; requests never wait here.
+//! - Each [`Task`] can be paused and limited by an operator beside that: see [`steering`].
+//! - [`RepairThrottle::observe`] costs one addition. Steering happens in [`RepairThrottle::run`], once a second; without it the
+//!   most is allowed.
+
+pub mod aimd;
+pub mod steering;
+pub mod task;
+
+use crate::runtime::throttle::aimd::{BUCKETS, Latencies, RateLimit, Settings};
+use crate::util::striped::Striped;
+use parking_lot::Mutex;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::time::Duration;
+use steering::{Steering, TaskStats};
+use task::Task;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+
+/// The longest time that [`RepairThrottle::take_time`] charges for.
+const TIME_MAX: Duration = Duration::from_millis(60);
+
+/// What is allowed until somebody sets it.
+const SETTINGS: Settings = Settings { target_us: 50_000, bytes_per_s_max: 64 << 20 };
+
+/// One node's budget for background work.
+pub struct RepairThrottle {
+    began: Instant,
+    limit: Mutex<RateLimit>,
+    /// How many requests of this second took how long.
+    latencies: Striped<[AtomicU32; BUCKETS]>,
+    /// First come, first served.
+    turn: tokio::sync::Mutex<()>,
+    waiting: AtomicU64,
+    bytes: AtomicU64,
+    /// By task, in the order of [`Task::ALL`].
+    tasks: [Steering; Task::ALL.len()],
+}
+
+/// What INFO shows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ThrottleStats {
+    /// Bytes a second that background work may move now.
+    pub bytes_per_s: u64,
+    /// Tasks that wait for their bytes.
+    pub waiting: u64,
+    /// Bytes taken so far.
+    pub bytes: u64,
+    /// The 99th percentile of the foreground over the last seconds, in microseconds.
+    pub p99_us: u64,
+}
+
+impl Default for RepairThrottle {
+    fn default() -> RepairThrottle {
+        RepairThrottle {
+            began: Instant::now(),
+            limit: Mutex::new(RateLimit::new(SETTINGS, 0)),
+            latencies: Striped::of(|| [const { AtomicU32::new(0) }; BUCKETS]),
+            turn: tokio::sync::Mutex::new(()),
+            waiting: AtomicU64::new(0),
+            bytes: AtomicU64::new(0),
+            tasks: Default::default(),
+        }
+    }
+}
+
+impl RepairThrottle {
+    /// Goes by other settings from now on: `throttle-latency-target-ms`, `throttle-bytes-per-s-max`.
+    pub fn set(&self, target_ms: u64, bytes_per_s_max: u64) {
+        let settings = Settings { target_us: target_ms.saturating_mul(1000), bytes_per_s_max };
+        self.limit.lock().set(settings, self.now_ms());
+    }
+
+    /// A client's requests took so long.
+    pub fn observe(&self, latency: Duration) {
+        let us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
+        self.latencies.local()[Latencies::bucket(us)].fetch_add(1, Ordering::Relaxed);
+    }
+
+    fn of(&self, task: Task) -> &Steering {
+        &self.tasks[task as usize]
+    }
+
+    /// Waits while a task is paused. Call it before anything is begun, and hold nothing that others wait for.
+    pub async fn allowed(&self, task: Task) {
+        self.of(task).allowed().await;
+    }
+
+    /// Whether a task is paused.
+    pub fn is_paused(&self, task: Task) -> bool {
+        self.of(task).is_paused()
+    }
+
+    /// Pauses a task for so long, or lets it go on.
+    pub fn pause(&self, task: Task, pause: Option<Duration>) {
+        self.of(task).pause(pause);
+    }
+
+    /// The most bytes a second that a task may move from now on, whatever the budget allows; 0: what that allows.
+    pub fn limit(&self, task: Task, bytes_per_s: u64) {
+        self.of(task).set_limit(bytes_per_s);
+    }
+
+    /// What a task has done, and how it is steered.
+    pub fn task(&self, task: Task) -> TaskStats {
+        self.of(task).stats()
+    }
+
+    /// Waits until a task may move so many bytes.
+    pub async fn take(&self, task: Task, bytes: u64) {
+        self.take_worth(task, bytes, bytes).await;
+    }
+
+    /// As [`RepairThrottle::take`], for so many bytes of the common budget.
+    async fn take_worth(&self, task: Task, moved: u64, bytes: u64) {
+        self.of(task).take(moved, || self.now_ms()).await;
+        let _waiting = Waiting::new(&self.waiting);
+        let _turn = self.turn.lock().await;
+        loop {
+            let wait_ms = self.limit.lock().take(bytes, self.now_ms());
+            if wait_ms == 0 {
+                break;
+            }
+            sleep(Duration::from_millis(wait_ms)).await;
+        }
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Waits for bytes that were moved already, or for as many as the time it took is worth: who asks after each step works
+    /// half of the time at most, and ever less while less is allowed.
+    pub async fn take_time(&self, task: Task, bytes: u64, took: Duration) {
+        let most = self.limit.lock().bytes_per_s_max();
+        let worth = u128::from(most) * took.min(TIME_MAX).as_micros() / 1_000_000;
+        self.take_worth(task, bytes, bytes.max(u64::try_from(worth).unwrap_or(u64::MAX))).await;
+    }
+
+    /// Steers, for ever.
+    pub async fn run(&self) {
+        let mut seconds = interval(Duration::from_secs(1));
+        seconds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            seconds.tick().await;
+            let mut latencies = Latencies::default();
+            for (bucket, count) in self.latencies.iter().flat_map(|counts| counts.iter().enumerate()) {
+                latencies.add(bucket, count.swap(0, Ordering::Relaxed));
+            }
+            self.limit.lock().second(latencies, self.now_ms());
+        }
+    }
+
+    /// What INFO shows.
+    pub fn stats(&self) -> ThrottleStats {
+        let limit = self.limit.lock();
+        ThrottleStats {
+            bytes_per_s: limit.bytes_per_s(),
+            waiting: self.waiting.load(Ordering::Relaxed),
+            bytes: self.bytes.load(Ordering::Relaxed),
+            p99_us: limit.p99_us(),
+        }
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.began.elapsed().as_millis() as u64
+    }
+}
+
+/// Counts one who waits, also when the wait is given up.
+struct Waiting<'a>(&'a AtomicU64);
+
+impl Waiting<'_> {
+    fn new(waiting: &AtomicU64) -> Waiting<'_> {
+        waiting.fetch_add(1, Ordering::Relaxed);
+        Waiting(waiting)
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn throttle() -> RepairThrottle {
+        let throttle = RepairThrottle::default();
+        throttle.set(50, 32_000);
+        throttle
+    }
+
+    #[tokio::test]
+    async fn takers_wait_for_their_bytes_in_the_order_they_asked() {
+        let throttle = throttle();
+        let begun = Instant::now();
+        let order = Mutex::new(Vec::new());
+        let taker = async |name: u32, bytes: u64| {
+            throttle.take(Task::Handoff, bytes).await;
+            order.lock().push((name, begun.elapsed()));
+        };
+        tokio::join!(taker(1, 16_000), taker(2, 1_600), taker(3, 1), async {
+            tokio::task::yield_now().await;
+            assert_eq!(throttle.stats().waiting, 2);
+        });
+        let order = order.into_inner();
+        assert_eq!(order.iter().map(|(name, _)| *name).collect::<Vec<_>>(), [1, 2, 3]);
+        assert!(order[1].1 >= Duration::from_millis(499) && order[2].1 >= Duration::from_millis(549), "{order:?}");
+        assert_eq!((throttle.stats().waiting, throttle.stats().bytes), (0, 17_601));
+    }
+
+    #[tokio::test]
+    async fn who_takes_turns_works_half_of_the_time_at_most() {
+        let throttle = throttle();
+        let begun = Instant::now();
+        for _ in 0..5 {
+            throttle.take_time(Task::Exchange, 1, Duration::from_millis(40)).await;
+        }
+        let rested = begun.elapsed();
+        assert!(rested >= Duration::from_millis(155), "{rested:?} for the first four of 40 ms");
+    }
+
+    #[tokio::test]
+    async fn what_requests_took_is_steered_by() {
+        let throttle = throttle();
+        throttle.observe(Duration::from_millis(80));
+        let seconds = tokio::time::timeout(Duration::from_millis(100), throttle.run()).await;
+        assert!(seconds.is_err(), "it runs for ever");
+        let stats = throttle.stats();
+        assert_eq!((stats.bytes_per_s, stats.p99_us / 20_000), (16_000, 4));
+    }
+
+    #[tokio::test]
+    async fn who_gives_up_waiting_takes_nothing() {
+        let throttle = throttle();
+        throttle.take(Task::Handoff, 1_600).await;
+        assert!(
+            tokio::time::timeout(Duration::from_millis(1), throttle.take(Task::Handoff, 32_000_000)).await.is_err()
+        );
+        throttle.take(Task::Handoff, 1).await;
+        assert_eq!((throttle.stats().waiting, throttle.stats().bytes), (0, 1_601));
+    }
+}

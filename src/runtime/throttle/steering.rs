@@ -1,0 +1,142 @@
+//! How an operator steers one kind of background work: a pause that ends by itself, and a limit of its own.
+//!
+//! # Contract
+//! - A pause holds up what begins, never what is under way ([`Steering::allowed`]): who waits there holds nothing that others
+//!   need.
+//! - The limit comes before the budget that all share, so that a slow task holds up no other.
+//! - Nothing is kept beyond the process's end.
+
+use crate::runtime::throttle::aimd::{RateLimit, Settings};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// What one task has done, and how it is steered.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TaskStats {
+    /// Bytes moved so far.
+    pub bytes: u64,
+    /// The most bytes a second by its own limit; 0: it has none.
+    pub bytes_per_s_max: u64,
+    /// How long it is still paused; `None` if it is not.
+    pub pause_left: Option<Duration>,
+}
+
+pub(super) struct Steering {
+    bytes: AtomicU64,
+    bytes_per_s_max: AtomicU64,
+    /// Held by who takes: first come, first served.
+    limit: tokio::sync::Mutex<Option<RateLimit>>,
+    paused_until: watch::Sender<Option<Instant>>,
+}
+
+impl Default for Steering {
+    fn default() -> Steering {
+        Steering {
+            bytes: AtomicU64::new(0),
+            bytes_per_s_max: AtomicU64::new(0),
+            limit: tokio::sync::Mutex::new(None),
+            paused_until: watch::Sender::new(None),
+        }
+    }
+}
+
+impl Steering {
+    /// Pauses it for so long from now on, or no longer.
+    pub fn pause(&self, pause: Option<Duration>) {
+        self.paused_until.send_replace(pause.map(|pause| Instant::now() + pause));
+    }
+
+    fn paused_until(&self) -> Option<Instant> {
+        self.paused_until.borrow().filter(|until| *until > Instant::now())
+    }
+
+    pub fn is_paused(&self) -> bool {
+        self.paused_until().is_some()
+    }
+
+    /// Waits until it is not paused.
+    pub async fn allowed(&self) {
+        while let Some(until) = self.paused_until() {
+            let mut changes = self.paused_until.subscribe();
+            tokio::select! {
+                () = sleep_until(until) => {}
+                // The sender lives as long as this.
+                _ = changes.changed() => {}
+            }
+        }
+    }
+
+    /// The most bytes a second from now on; 0: no limit.
+    pub fn set_limit(&self, bytes_per_s: u64) {
+        self.bytes_per_s_max.store(bytes_per_s, Ordering::Relaxed);
+    }
+
+    /// Counts bytes, and waits until they may be moved by this task's own limit. `now_ms` tells the time.
+    pub async fn take(&self, bytes: u64, now_ms: impl Fn() -> u64) {
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        if self.bytes_per_s_max.load(Ordering::Relaxed) == 0 {
+            return;
+        }
+        let mut limit = self.limit.lock().await;
+        loop {
+            let most = self.bytes_per_s_max.load(Ordering::Relaxed);
+            if most == 0 {
+                *limit = None;
+                return;
+            }
+            let current = limit.take().filter(|limit| limit.bytes_per_s_max() == most);
+            let fresh = || RateLimit::new(Settings { target_us: u64::MAX, bytes_per_s_max: most }, now_ms());
+            match limit.insert(current.unwrap_or_else(fresh)).take(bytes, now_ms()) {
+                0 => return,
+                wait_ms => sleep(Duration::from_millis(wait_ms)).await,
+            }
+        }
+    }
+
+    pub fn stats(&self) -> TaskStats {
+        TaskStats {
+            bytes: self.bytes.load(Ordering::Relaxed),
+            bytes_per_s_max: self.bytes_per_s_max.load(Ordering::Relaxed),
+            pause_left: self.paused_until().map(|until| until - Instant::now()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_pause_ends_by_itself_or_when_it_is_taken_back() {
+        let steering = Steering::default();
+        steering.allowed().await;
+        let begun = Instant::now();
+        steering.pause(Some(Duration::from_millis(20)));
+        steering.allowed().await;
+        assert!(begun.elapsed().as_millis() >= 20);
+        assert_eq!((steering.is_paused(), steering.stats().pause_left), (false, None));
+        steering.pause(Some(Duration::from_secs(3600)));
+        assert!(steering.is_paused() && steering.stats().pause_left.is_some());
+        tokio::join!(steering.allowed(), async {
+            tokio::task::yield_now().await;
+            steering.pause(None);
+        });
+    }
+
+    #[tokio::test]
+    async fn a_limit_of_its_own_holds_as_long_as_it_is_set() {
+        let (steering, begun) = (Steering::default(), Instant::now());
+        let now_ms = || begun.elapsed().as_millis() as u64;
+        steering.take(1 << 40, now_ms).await;
+        steering.set_limit(100_000);
+        for _ in 0..5 {
+            steering.take(2000, now_ms).await;
+        }
+        assert!(now_ms() >= 79, "the first one overdraws, the others wait: {}", now_ms());
+        steering.set_limit(0);
+        steering.take(1 << 40, now_ms).await;
+        assert_eq!(steering.stats().bytes, (2 << 40) + 10_000);
+    }
+}

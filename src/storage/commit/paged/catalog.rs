@@ -1,0 +1,37 @@
+//! The catalog of large collections that lie in pages: by it a node knows from its start on for which keys not to read the whole.
+//!
+//! It is only a hint. A collection that it lacks is read whole once; a key that it has in vain is looked at once.
+
+use super::indexes::{Indexes, QUICK_BYTES_MAX};
+use crate::domain::object::indexed::root::Layout;
+use crate::storage::engine::{Engine, Keyspace};
+use bytes::Bytes;
+use std::ops::ControlFlow;
+
+/// In [`Keyspace::Meta`], before the keys of the records.
+const PREFIX: &[u8] = b"paged:";
+
+fn is_listed(layout: &Layout) -> bool {
+    layout.next_page > 0 && layout.bytes > QUICK_BYTES_MAX
+}
+
+/// What is to be written, or removed, when a record with one layout gives way to one with another, or to something else.
+pub(in crate::storage::commit) fn change(
+    key: &[u8],
+    before: Option<&Layout>,
+    after: Option<&Layout>,
+) -> Option<(Bytes, Option<Bytes>)> {
+    let is_to_be = after.is_some_and(is_listed);
+    (before.is_some_and(is_listed) != is_to_be).then(|| ([PREFIX, key].concat().into(), is_to_be.then(Bytes::new)))
+}
+
+/// Has its keys remembered, as far as there is room.
+pub(in crate::storage::commit) fn read(engine: &dyn Engine, indexes: &Indexes) {
+    let mut note = |name: &[u8], _: &[u8]| match name.strip_prefix(PREFIX) {
+        Some(key) if indexes.note_large(key) => ControlFlow::Continue(()),
+        _ => ControlFlow::Break(()),
+    };
+    if let Err(error) = engine.scan(Keyspace::Meta, PREFIX, None, &mut note) {
+        tracing::warn!(%error, "which collections are large could not be read; the first command on each is slow; see to this node's disk");
+    }
+}

@@ -1,0 +1,152 @@
+//! Delta chains: where the blocks and pages behind a record lie, and how the blocks are read; [`deltas`](super::deltas) says how the store uses them.
+//!
+//! # Layout
+//! A block's key is that of the record, then the [name](Layout::name) of the collection and the block's number; a page's has the name's complement. Numbers
+//! only rise; what of one does not fit into 32 bits is added to the name.
+//!
+//! A *note* names what lies there and does not count. Behind a root it is the block with the highest number: that root's first block and next page, u64 each,
+//! then the last 12 bytes of each key. Behind a record that has all members it has name and number 0, and holds the name of such blocks.
+
+use crate::domain::key::StorageKey;
+use crate::domain::object::delta;
+use crate::domain::object::indexed::root::Layout;
+use crate::storage::error::StorageError;
+use crate::storage::key_value::KeyValue;
+use bytes::Bytes;
+
+/// A name, and a number.
+pub(in crate::storage::commit) const SUFFIX_BYTES: usize = 12;
+
+/// Reads what is stored under a key.
+pub(in crate::storage::commit) type Get<'a> = &'a dyn Fn(&[u8]) -> Result<Option<Bytes>, StorageError>;
+
+/// The blocks behind a record.
+pub(in crate::storage::commit) struct Chain {
+    pub(in crate::storage::commit) layout: Layout,
+    pub(in crate::storage::commit) blocks: Vec<Bytes>,
+    /// The number behind the last one, and behind those that do not count.
+    pub(in crate::storage::commit) end: u64,
+}
+
+impl Chain {
+    /// The blocks behind the record of a key.
+    pub(in crate::storage::commit) fn read(key: &[u8], layout: Layout, get: Get<'_>) -> Result<Chain, StorageError> {
+        Chain { layout, blocks: Vec::new(), end: layout.first_block }.read_on(key, get)
+    }
+
+    /// The same behind the same record, later: only the last block that was read may have changed, and more may follow.
+    pub(in crate::storage::commit) fn read_on(self, key: &[u8], get: Get<'_>) -> Result<Chain, StorageError> {
+        let Chain { layout, mut blocks, .. } = self;
+        blocks.pop();
+        let mut before = blocks.last().map_or(layout.before, |last| delta::hash(last));
+        let mut chain = Chain { layout, end: layout.first_block + blocks.len() as u64, blocks };
+        while let Some(block) = get(&block_key(key, layout.name, chain.end))? {
+            if chain.blocks.len() as u64 == chain.end - layout.first_block && delta::is_behind(&block, before) {
+                before = delta::hash(&block);
+                chain.blocks.push(block);
+            }
+            chain.end += 1;
+        }
+        Ok(chain)
+    }
+
+    /// Those of its blocks.
+    pub(in crate::storage::commit) fn bytes(&self) -> usize {
+        self.blocks.iter().map(Bytes::len).sum()
+    }
+}
+
+pub(in crate::storage::commit) fn block_key(key: &[u8], name: u64, number: u64) -> Bytes {
+    Bytes::from([key, &name.wrapping_add(number >> 32).to_be_bytes(), &(number as u32).to_be_bytes()].concat())
+}
+
+pub(in crate::storage::commit) fn page_key(key: &[u8], name: u64, number: u64) -> Bytes {
+    block_key(key, !name, number)
+}
+
+/// The number of the page that lies under a key, if it is one of the collection with this name.
+pub(in crate::storage::commit) fn page_number(page: &[u8], name: u64) -> Option<u64> {
+    let (rest, low) = page.split_last_chunk()?;
+    let high = u32::try_from(u64::from_be_bytes(*rest.last_chunk()?).wrapping_sub(!name)).ok()?;
+    Some(u64::from(high) << 32 | u64::from(u32::from_be_bytes(*low)))
+}
+
+/// The key of the note behind a root.
+pub(in crate::storage::commit) fn note_key(key: &[u8], layout: &Layout) -> Bytes {
+    block_key(key, layout.name, u64::MAX)
+}
+
+/// How a note says which root it belongs to: what it names was needed by the one before.
+fn note_header(layout: &Layout) -> Vec<u8> {
+    [layout.first_block.to_le_bytes(), layout.next_page.to_le_bytes()].concat()
+}
+
+/// The note that names these keys behind a root.
+pub(in crate::storage::commit) fn note(key: &[u8], layout: &Layout, obsolete: &[Bytes]) -> KeyValue {
+    let mut note = note_header(layout);
+    obsolete.iter().for_each(|behind| note.extend_from_slice(&behind[key.len()..]));
+    KeyValue::copied(note_key(key, layout), note)
+}
+
+/// What lies behind a record and does not count.
+pub(in crate::storage::commit) struct Strays {
+    /// What goes with the record: the pages of a write-back that did not end are found only as long as none is missing.
+    pub(in crate::storage::commit) keys: Vec<Bytes>,
+    /// The note of a root, then what it names.
+    pub(in crate::storage::commit) obsolete: Vec<Bytes>,
+    /// No page has this number, or a higher one.
+    pub(in crate::storage::commit) next_page: u64,
+}
+
+impl Strays {
+    pub(in crate::storage::commit) fn read(key: &[u8], layout: &Layout, get: Get<'_>) -> Result<Strays, StorageError> {
+        let mut keys = Vec::new();
+        let mut probe = |key_of: &dyn Fn(u64) -> Bytes, mut number: u64| {
+            while get(&key_of(number))?.is_some() {
+                keys.push(key_of(number));
+                number += 1;
+            }
+            Ok::<u64, StorageError>(number)
+        };
+        let next_page = probe(&|number| page_key(key, layout.name, number), layout.next_page)?;
+        let note = block_key(key, 0, 0);
+        if layout.next_page == 0
+            && let Some(name) = get(&note)?.and_then(|note| Some(u64::from_be_bytes(note[..].try_into().ok()?)))
+        {
+            if name != layout.name {
+                probe(&|number| block_key(key, name, number), 0)?;
+            }
+            keys.push(note);
+        }
+        let mut obsolete = Vec::new();
+        if layout.next_page > 0
+            && let Some(note) = get(&note_key(key, layout))?
+        {
+            let named = note.strip_prefix(&note_header(layout)[..]).unwrap_or_default().chunks_exact(SUFFIX_BYTES);
+            obsolete.push(note_key(key, layout));
+            obsolete.extend(named.map(|suffix| Bytes::from([key, suffix].concat())));
+        }
+        Ok(Strays { keys, obsolete, next_page })
+    }
+}
+
+/// The first key behind a record and all that lies behind it. No other key begins as the record's does.
+pub(in crate::storage::commit) fn key_after(key: &[u8]) -> Bytes {
+    Bytes::from([key, &[u8::MAX; SUFFIX_BYTES + 1]].concat())
+}
+
+/// The key of the record that a block or a page lies behind; `None` if it is no such key.
+pub(in crate::storage::commit) fn record_of(key: &[u8]) -> Option<&[u8]> {
+    let is_behind = StorageKey::bytes_behind(key) == Some(SUFFIX_BYTES);
+    is_behind.then(|| &key[..key.len() - SUFFIX_BYTES])
+}
+
+/// The keys of the records that these keys belong to, of blocks, pages or records.
+pub(in crate::storage::commit) fn records_of(mut keys: Vec<Bytes>) -> Vec<Bytes> {
+    for key in &mut keys {
+        if let Some(record) = record_of(key) {
+            *key = key.slice(..record.len());
+        }
+    }
+    keys
+}

@@ -1,0 +1,300 @@
+//! What is written for the changes of a long collection: the block that they are added to, and a little of a [write-back](super::write_back).
+//!
+//! # Contract
+//! - For one change no more is written than some times its own bytes, or its pages' where memory is short, and [`PIECE_BYTES`]: none waits for the whole.
+//! - While a collection is busy and memory suffices, between two write-backs the deltas grow to twice the bytes of the pages that they have changed. So the cost of pages is spread over many changes.
+
+use super::delta_chain::{Chain, Strays, block_key, note, note_key};
+use super::pages::PagesOf;
+use super::write_back::WriteBack;
+use crate::domain::object::delta::{self, Block, Delta};
+use crate::domain::object::indexed::Indexed;
+use crate::domain::object::indexed::root::Layout;
+use crate::domain::object::record::{LONG_BYTES, is_long_collection};
+use crate::runtime::env::spawn_blocking;
+use crate::storage::key_value::KeyValue;
+use bytes::Bytes;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// A block has about so many bytes when the next one is begun.
+const BLOCK_BYTES: usize = LONG_BYTES / 2;
+
+/// So many bytes of deltas are not worth a write-back, however few pages they have changed.
+const LOGGED_BYTES_MIN: usize = 4 * LONG_BYTES;
+
+/// So many bytes of pages are written at once, and with their deltas are soon done again.
+pub(in crate::storage::commit) const PIECE_BYTES: usize = 8 * LONG_BYTES;
+
+/// For each byte of deltas so many bytes of pages are written.
+const WRITTEN_PER_LOGGED: usize = 8;
+
+/// So many blocks and pages that no root needs any more are removed at a time. In tests a few are many.
+const REMOVED_AT_ONCE: usize = if cfg!(any(test, feature = "simulation")) { 8 } else { 128 };
+
+/// A collection with fewer changes between two looks is written back without waiting for more.
+const QUIET_CHANGES: u64 = 64;
+
+/// To free so much takes milliseconds.
+const FREED_ASIDE_BYTES: usize = 16 << 20;
+
+/// Whether all that was written under a key is committed, and nothing was lost since the index was made.
+pub(in crate::storage::commit) type IsCommitted<'a> = &'a dyn Fn(&[u8]) -> bool;
+
+/// A collection that is changed by its index.
+pub(in crate::storage::commit) struct Open {
+    pub(in crate::storage::commit) indexed: Indexed,
+    pub(in crate::storage::commit) pages: Arc<PagesOf>,
+    /// How many commits had failed when its record was read.
+    pub(in crate::storage::commit) losses: u64,
+    /// Whether it waits to be written back in the background.
+    pub(in crate::storage::commit) is_queued: bool,
+    /// That of its record.
+    pub(in crate::storage::commit) layout: Layout,
+    /// The block that is being filled, and its number.
+    block: Block,
+    number: u64,
+    /// No block has this number, or a higher one.
+    end: u64,
+    /// The bytes of the deltas that no write-back has taken up.
+    logged_bytes: usize,
+    /// What the index had in no page after the last change, and how often it had changed at the last look.
+    dirty_bytes: usize,
+    changes_seen: u64,
+    /// They go with the record.
+    strays: Vec<Bytes>,
+    /// They go little by little, from the end: the first is the note that names the others. And the one that went last.
+    obsolete: Vec<Bytes>,
+    removed: Option<Bytes>,
+    write_back: Option<WriteBack>,
+}
+
+/// What is to be written.
+#[derive(Default)]
+pub(in crate::storage::commit) struct Written {
+    pub(in crate::storage::commit) block: Option<KeyValue>,
+    pub(in crate::storage::commit) note: Option<KeyValue>,
+    pub(in crate::storage::commit) removed: Vec<Bytes>,
+    /// By rising numbers, from `first_page` on.
+    pub(in crate::storage::commit) pages: Vec<KeyValue>,
+    pub(in crate::storage::commit) first_page: u64,
+    /// The root that takes the place of the record, and the keys that go with that.
+    pub(in crate::storage::commit) root: Option<(KeyValue, Vec<Bytes>)>,
+}
+
+impl Open {
+    pub(in crate::storage::commit) fn new(
+        indexed: Indexed,
+        pages: Arc<PagesOf>,
+        losses: u64,
+        chain: &Chain,
+        strays: Strays,
+    ) -> Open {
+        let Chain { layout, blocks, end } = chain;
+        let next = layout.first_block + blocks.len() as u64;
+        let (block, number) = match blocks.last().map(|last| (Block::resume(last), last)) {
+            Some((Some(block), _)) => (block, next - 1),
+            Some((None, last)) => (Block::behind(delta::hash(last)), next),
+            None => (Block::behind(layout.before), next),
+        };
+        Open {
+            dirty_bytes: indexed.dirty().bytes,
+            changes_seen: indexed.changes(),
+            indexed,
+            pages,
+            losses,
+            is_queued: false,
+            layout: *layout,
+            block,
+            number,
+            end: *end,
+            logged_bytes: chain.bytes(),
+            strays: strays.keys,
+            obsolete: strays.obsolete,
+            removed: None,
+            write_back: None,
+        }
+    }
+
+    /// About how much memory it takes, with the block that is being filled.
+    pub(in crate::storage::commit) fn memory_bytes(&self) -> usize {
+        self.indexed.memory_bytes() + BLOCK_BYTES
+    }
+
+    /// How much of that can be [evicted](Open::evict).
+    pub(in crate::storage::commit) fn evictable_bytes(&self) -> usize {
+        self.indexed.clean_bytes().saturating_sub(self.write_back.as_ref().map_or(0, WriteBack::memory_bytes))
+    }
+
+    /// Frees about so much memory; gives how much it was.
+    pub(in crate::storage::commit) fn evict(&mut self, bytes: usize) -> usize {
+        self.indexed.evict(bytes, self.write_back.as_ref().map_or(u64::MAX, WriteBack::written))
+    }
+
+    /// Whether it is soon made again from what is stored.
+    pub(in crate::storage::commit) fn is_soon_redone(&self) -> bool {
+        self.write_back.is_none() && self.logged_bytes + self.indexed.dirty().bytes <= PIECE_BYTES
+    }
+
+    /// Whether it is to be written back once it is quiet.
+    pub(in crate::storage::commit) fn wants_write_back(&self) -> bool {
+        !self.is_soon_redone() || self.layout.next_page == 0 || (self.has_shrunk() && self.logged_bytes > 0)
+    }
+
+    /// Whether a write-back is under way, or may begin since it has hardly changed since this was last asked.
+    pub(in crate::storage::commit) fn may_write_back(&mut self) -> bool {
+        let changes = self.indexed.changes() - std::mem::replace(&mut self.changes_seen, self.indexed.changes());
+        self.write_back.is_some() || (changes < QUIET_CHANGES && self.wants_write_back())
+    }
+
+    /// Whether something is left of what the root before its own needed.
+    pub(in crate::storage::commit) fn has_obsolete(&self) -> bool {
+        !self.obsolete.is_empty()
+    }
+
+    /// The next keys of that, once the root and the removals before are committed.
+    pub(in crate::storage::commit) fn take_obsolete(
+        &mut self,
+        key: &[u8],
+        is_committed: IsCommitted<'_>,
+    ) -> Vec<Bytes> {
+        if !self.has_obsolete() || !is_committed(key) || !self.removed.as_ref().is_none_or(|last| is_committed(last)) {
+            return Vec::new();
+        }
+        let removed = self.obsolete.split_off(self.obsolete.len().saturating_sub(REMOVED_AT_ONCE));
+        self.removed = removed.first().cloned();
+        removed
+    }
+
+    fn has_shrunk(&self) -> bool {
+        self.indexed.bytes() < LONG_BYTES
+    }
+
+    pub(in crate::storage::commit) fn is_wasteful(&self) -> bool {
+        self.logged_bytes > LOGGED_BYTES_MIN + 2 * self.indexed.dirty().bytes
+    }
+
+    /// Its record with all members, if that is not long any more.
+    pub(in crate::storage::commit) fn short_record(&self, key: &[u8]) -> Option<KeyValue> {
+        let record = self.has_shrunk().then(|| self.indexed.record())??;
+        Some(KeyValue::new(record.encode_behind(key), key.len()))
+            .filter(|keyed| !keyed.value().is_some_and(is_long_collection))
+    }
+
+    /// Frees it; a long one not on the thread that serves everybody.
+    pub(in crate::storage::commit) fn discard(self: Box<Open>) {
+        if self.memory_bytes() >= FREED_ASIDE_BYTES && tokio::runtime::Handle::try_current().is_ok() {
+            drop(spawn_blocking(move || drop(self)));
+        }
+    }
+
+    /// The keys of all that lies behind the record; `None` if a page that names others could not be read.
+    pub(in crate::storage::commit) fn keys(&self, key: &[u8]) -> Option<Vec<Bytes>> {
+        let mut pages = self.indexed.pages()?;
+        pages.extend(self.write_back.iter().flat_map(|write_back| &write_back.freed));
+        Some(self.keys_of(key, self.end, pages))
+    }
+
+    /// The keys of its blocks below a number, of these pages, and of all that does not count.
+    fn keys_of(&self, key: &[u8], end: u64, pages: Vec<u64>) -> Vec<Bytes> {
+        let blocks = (self.layout.first_block..end).map(|number| block_key(key, self.layout.name, number));
+        let pages = pages.into_iter().map(|number| self.pages.key(number));
+        blocks.chain(pages).chain(self.strays.iter().chain(&self.obsolete).cloned()).collect()
+    }
+
+    /// The keys of the blocks that have something, from the last one down.
+    pub(in crate::storage::commit) fn blocks(&self, key: &[u8]) -> impl Iterator<Item = Bytes> {
+        let end = self.number + u64::from(self.block.delta_bytes() > 0);
+        (self.layout.first_block..end).rev().map(move |number| block_key(key, self.layout.name, number))
+    }
+
+    /// Adds changes, which the index has made already. `is_under_pressure`: too much memory is taken by what has no page.
+    pub(in crate::storage::commit) fn write(
+        &mut self,
+        key: &[u8],
+        deltas: &[Delta],
+        is_under_pressure: bool,
+        is_committed: IsCommitted<'_>,
+    ) -> Written {
+        if self.block.delta_bytes() >= BLOCK_BYTES {
+            self.turn();
+        }
+        let before = self.block.delta_bytes();
+        deltas.iter().for_each(|delta| self.block.push(delta));
+        let logged = self.block.delta_bytes() - before;
+        self.logged_bytes += logged;
+        self.end = self.end.max(self.number + 1);
+        let name = block_key(key, self.layout.name, self.number);
+        let block = Some(KeyValue::new(self.block.sealed_behind(&name).into(), name.len()));
+
+        let removed = self.take_obsolete(key, is_committed);
+        let mut bytes = WRITTEN_PER_LOGGED * logged;
+        if is_under_pressure {
+            // Faster than pages are changed.
+            bytes += PIECE_BYTES + 2 * self.indexed.dirty().bytes.saturating_sub(self.dirty_bytes);
+        }
+        let written = match self.write_back {
+            Some(_) => self.write_back(key, bytes, is_committed),
+            None if self.is_wasteful() || (is_under_pressure && !self.is_soon_redone()) => {
+                self.write_back(key, bytes.max(PIECE_BYTES), is_committed)
+            }
+            None => Written::default(),
+        };
+        self.dirty_bytes = self.indexed.dirty().bytes;
+        // A root may bring a new note.
+        let removed = removed.into_iter().filter(|gone| written.note.as_ref().is_none_or(|note| note.key() != gone));
+        Written { block, removed: removed.collect(), ..written }
+    }
+
+    /// Begins the next block. The one before was written with each change.
+    fn turn(&mut self) {
+        self.block = Block::behind(delta::hash(&self.block.sealed()));
+        self.number += 1;
+    }
+
+    /// Begins a write-back, or goes on with it for so many bytes, or ends it.
+    pub(in crate::storage::commit) fn write_back(
+        &mut self,
+        key: &[u8],
+        bytes: usize,
+        is_committed: IsCommitted<'_>,
+    ) -> Written {
+        // A record takes keys along when it is committed, and a batch that was made before would commit the next one too early.
+        if !is_committed(key) {
+            return Written::default();
+        }
+        let mut write_back = self.write_back.take().unwrap_or_else(|| self.begin_write_back(key));
+        // No page is committed without those before it.
+        let last_page = || self.pages.key(write_back.layout.next_page.saturating_sub(1));
+        if write_back.has_pages_left() || !is_committed(&last_page()) {
+            let first_page = write_back.written();
+            let pages = write_back.write(bytes, &self.pages);
+            self.write_back = Some(write_back);
+            return Written { pages, first_page, ..Written::default() };
+        }
+        let WriteBack { root, layout, freed, .. } = write_back;
+        let mut gone = self.keys_of(key, layout.first_block, freed);
+        (self.layout, self.strays, self.obsolete) = (layout, Vec::new(), Vec::new());
+        if gone.len() <= REMOVED_AT_ONCE {
+            return Written { root: Some((root, gone)), ..Written::default() };
+        }
+        // One commit of all would hold up everybody's.
+        let name = note_key(key, &layout);
+        gone.retain(|behind| *behind != name);
+        let note = Some(note(key, &layout, &gone));
+        self.obsolete = [name].into_iter().chain(gone).collect();
+        Written { root: Some((root, Vec::new())), note, ..Written::default() }
+    }
+
+    fn begin_write_back(&mut self, key: &[u8]) -> WriteBack {
+        if self.block.delta_bytes() > 0 {
+            self.turn();
+        }
+        let next_page = self.pages.next.load(Relaxed);
+        let mut layout = Layout { first_block: self.number, before: self.block.before(), next_page, ..self.layout };
+        let shadow = self.indexed.write_back(&mut layout);
+        self.pages.next.store(layout.next_page, Relaxed);
+        (self.logged_bytes, self.dirty_bytes) = (0, 0);
+        WriteBack::new(key, layout, shadow)
+    }
+}

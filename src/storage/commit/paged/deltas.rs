@@ -1,0 +1,406 @@
+//! Long collections in the store: pages and blocks of [deltas](crate::domain::object::delta) behind their records, and the indexes by which they are changed.
+//!
+//! # Contract
+//! - Whoever reads a record gets what it, its pages and its blocks say together; nobody outside of this module sees a page or a block.
+//! - Both are written only under the lock of their record's key. A batch that touches a block also touches all uncommitted ones before it, and the record:
+//!   so a commit never has one without what it builds on. The same holds among pages.
+//! - A record that is replaced or removed takes along what only it needs, in the same commit ([`PendingWrites`](crate::storage::commit::pending_writes)). Where one root follows
+//!   another and that is much, a note names it until it is gone.
+//! - No change waits until pages are written: that happens [little by little](super::write_back).
+//! - An index is only a cache. It goes when somebody else changes the record, when a commit has failed since it was made, and when one of its pages has.
+
+use super::catalog;
+use super::delta_chain::{note_key, page_key};
+use super::delta_writer::{Open, PIECE_BYTES, Written};
+use super::indexes::{CHANGES_UNFIT, Slot};
+pub use super::indexes::{IndexState, Skip};
+use super::pages::Failure;
+use super::whole::Stored;
+use crate::domain::object::delta::Delta;
+use crate::domain::object::indexed::Indexed;
+use crate::domain::object::indexed::encoded::Encoded;
+use crate::domain::object::indexed::root::Layout;
+use crate::domain::object::record::{Record, is_long_collection, is_root};
+use crate::storage::commit::batch::Batch;
+use crate::storage::commit::pending_writes::KeyLock;
+use crate::storage::commit::shared::Shared;
+use crate::storage::commit::store::Store;
+use crate::storage::engine::{Keyspace, check_key};
+use crate::storage::error::StorageError;
+use crate::storage::key_value::KeyValue;
+use bytes::Bytes;
+use std::sync::atomic::Ordering;
+
+impl Shared {
+    /// The index of a collection; `None` if it is not long, or not to be indexed. Under the key's lock.
+    fn open(&self, key: &[u8]) -> Result<Option<Box<Open>>, StorageError> {
+        // Before anything is read: what a commit that fails from now on takes back may be in it.
+        let losses = self.counters.losses.load(Ordering::Acquire);
+        match self.indexes.take(key) {
+            Some(Slot::Open(open)) if matches!(open.pages.failure(), Some(Failure::Damaged)) => {
+                self.indexes.note_damage(key);
+                return Ok(None);
+            }
+            Some(Slot::Open(open)) if open.losses == losses && open.pages.failure().is_none() => return Ok(Some(open)),
+            Some(Slot::Open(open)) => self.indexes.discard(key, open),
+            Some(Slot::Unfit(_)) | None => return Ok(None),
+            Some(_) => {}
+        }
+        Ok(self.loaded(key, self.load(key, losses)?))
+    }
+
+    /// Reads what the index of a collection needs; `None` if it is not long. It counts only if nobody has changed the key meanwhile.
+    fn load(&self, key: &[u8], losses: u64) -> Result<Option<Slot>, StorageError> {
+        let Some(record) = self.newest(key)?.filter(|record| is_long_collection(record)) else { return Ok(None) };
+        let Some(stored) = self.stored(key, &record)? else { return Ok(Some(Slot::DAMAGED)) };
+        let Some(indexed) = stored.index() else {
+            return match stored.pages.failure() {
+                Some(Failure::Unreadable(error)) => Err(error.clone()),
+                Some(Failure::Damaged) => Ok(Some(Slot::DAMAGED)),
+                None => Ok(Some(Slot::Unfit(CHANGES_UNFIT))),
+            };
+        };
+        Ok(Some(Slot::Open(self.opened(key, stored, indexed, losses)?)))
+    }
+
+    /// The index of what is stored, ready to be changed.
+    fn opened(&self, key: &[u8], stored: Stored, indexed: Indexed, losses: u64) -> Result<Box<Open>, StorageError> {
+        let strays = self.strays(key, &stored)?;
+        stored.pages.next.store(strays.next_page, Ordering::Relaxed);
+        Ok(Box::new(Open::new(indexed, stored.pages, losses, &stored.chain, strays)))
+    }
+
+    /// The index that was loaded; or remembers that there is none. Under the key's lock.
+    fn loaded(&self, key: &[u8], slot: Option<Slot>) -> Option<Box<Open>> {
+        match slot {
+            Some(Slot::Open(open)) => return Some(open),
+            Some(slot) => drop(self.indexes.change(|slots| slots.put(key, slot))),
+            None => self.indexes.changed(key, None),
+        }
+        None
+    }
+
+    /// Keeps an index for the next one, unless one of its pages has failed. Under the key's lock.
+    fn keep(&self, key: &[u8], open: Box<Open>) {
+        match open.pages.failure() {
+            None => self.indexes.keep(key, open),
+            Some(Failure::Damaged) => self.indexes.note_damage(key),
+            Some(Failure::Unreadable(_)) => self.indexes.discard(key, open),
+        }
+    }
+
+    /// Has a batch complete only after what is uncommitted under these keys, up to the first that is committed: none of them was without all that follow.
+    pub(in crate::storage::commit) fn wait_for(
+        &self,
+        batch: &mut Batch,
+        keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
+    ) {
+        let uncommitted = keys.into_iter().map_while(|key| self.pending_writes.entry_of(key.as_ref()));
+        uncommitted.for_each(|(entry_id, bytes)| batch.parts.wait_for(entry_id, bytes));
+    }
+
+    /// Makes a batch wait for the uncommitted pages of a root. Only the root of a [new collection](Store::put_paged) has any.
+    pub(in crate::storage::commit) fn wait_for_pages(&self, batch: &mut Batch, key: &[u8], layout: &Layout) {
+        self.wait_for(batch, (0..layout.next_page).rev().map(|number| page_key(key, layout.name, number)));
+    }
+
+    /// What a batch builds on must not be committed later: the record with its note and pages, and its blocks.
+    fn wait_for_chain(&self, batch: &mut Batch, key: &[u8], open: &Open) {
+        self.wait_for(batch, open.blocks(key));
+        if self.pending_writes.entry_of(key).is_some() {
+            self.wait_for(batch, [key]);
+            self.wait_for(batch, [note_key(key, &open.layout)]);
+            self.wait_for_pages(batch, key, &open.layout);
+        }
+    }
+
+    /// As [`IsCommitted`](super::delta_writer::IsCommitted), for an index that was made after so many losses.
+    fn is_committed(&self, losses: u64) -> impl Fn(&[u8]) -> bool {
+        // In this order: a commit that fails is counted before its entries are off.
+        move |key| self.pending_writes.entry_of(key).is_none() && self.counters.losses.load(Ordering::Acquire) == losses
+    }
+}
+
+impl Store {
+    /// Whether [`Store::read_indexed`] and [`Store::edit_indexed`] may be worth a try.
+    pub fn has_index(&self, key: &[u8]) -> bool {
+        self.shared.indexes.has(key)
+    }
+
+    /// How soon they would be done. Reads the record of a key of which nothing is remembered.
+    pub fn index_state(&self, key: &[u8]) -> IndexState {
+        self.shared.indexes.state(key).unwrap_or_else(|| match self.shared.newest(key) {
+            Ok(Some(record)) if is_long_collection(&record) => IndexState::Cold,
+            _ => IndexState::None,
+        })
+    }
+
+    /// About how many bytes a long collection has that was used lately; zero for all other keys.
+    pub fn long_bytes(&self, key: &[u8]) -> usize {
+        self.shared.indexes.long_bytes(key)
+    }
+
+    /// Makes the index of a long collection without holding the key's lock meanwhile; in vain if somebody changes the collection. Waits for who does so already.
+    pub fn load_index(&self, key: &[u8]) -> Result<(), StorageError> {
+        let shared = &*self.shared;
+        if shared.indexes.is_open(key) {
+            return Ok(());
+        }
+        let _turn = shared.indexes.turn_to_load(key);
+        let losses = shared.counters.losses.load(Ordering::Acquire);
+        let unchanged = shared.pending_writes.lock(key);
+        let Some(ticket) = shared.indexes.begin_loading(key) else { return Ok(()) };
+        drop(unchanged);
+        let slot = shared.load(key, losses)?;
+        let _unchanged = shared.pending_writes.lock(key);
+        if shared.indexes.is_loading(key, ticket)
+            && let Some(open) = shared.loaded(key, slot)
+        {
+            shared.keep(key, open);
+        }
+        Ok(())
+    }
+
+    /// Reads a long collection by its index. `None` if there is no such thing, or a page was missing for it.
+    pub fn read_indexed<T>(&self, key: &[u8], read: impl FnOnce(&Indexed) -> T) -> Result<Option<T>, StorageError> {
+        let _unchanged = self.shared.pending_writes.lock(key);
+        let Some(open) = self.shared.open(key)? else { return Ok(None) };
+        let answer = Some(read(&open.indexed)).filter(|_| !open.indexed.has_failed());
+        self.shared.keep(key, open);
+        Ok(answer)
+    }
+
+    /// The record of a long collection that has an index now. `None` if it is to be read from its bytes.
+    pub fn indexed_record(&self, key: &[u8]) -> Option<Record> {
+        if !self.shared.indexes.is_open(key) {
+            return None;
+        }
+        // Others may go on with it meanwhile.
+        self.read_indexed(key, Indexed::snapshot).ok()??.record()
+    }
+
+    /// Changes a long collection by its index, as [`Store::edit`] does otherwise. `edit` gives an answer and what it has changed; or none, and nothing was changed, whatever
+    /// it has done to the index. `None` if that, or there is no such collection, or the index [has failed](Indexed::has_failed).
+    pub fn edit_indexed<T>(
+        &self,
+        batch: &mut Batch,
+        key: &[u8],
+        edit: impl FnOnce(&mut Indexed) -> Option<(T, Vec<Delta>)>,
+    ) -> Result<Option<T>, StorageError> {
+        let shared = &*self.shared;
+        check_key(key)?;
+        self.begin_edit(batch)?;
+        let changing = shared.pending_writes.lock(key);
+        let Some(mut open) = shared.open(key)? else { return Ok(None) };
+        let changes = open.indexed.changes();
+        let Some((answer, deltas)) = edit(&mut open.indexed).filter(|_| !open.indexed.has_failed()) else {
+            match open.indexed.changes() == changes || open.indexed.has_failed() {
+                true => shared.keep(key, open),
+                false => shared.indexes.discard(key, open),
+            }
+            return Ok(None);
+        };
+        shared.wait_for_chain(batch, key, &open);
+        if deltas.is_empty() {
+            shared.keep(key, open);
+        } else if let Some(short) = open.is_wasteful().then(|| open.short_record(key)).flatten() {
+            self.replace_open(batch, &changing, open, short);
+        } else {
+            let before = open.layout;
+            let written =
+                open.write(key, &deltas, shared.indexes.is_under_pressure(), &shared.is_committed(open.losses));
+            self.put_written(batch, &changing, key, (&before, &open), written);
+            shared.keep(key, open);
+        }
+        Ok(Some(answer))
+    }
+
+    /// Stores a collection directly as pages under a root, if the key has no record. `name` must differ between collections with different pages.
+    /// `stored` is called under the key's lock. Returns false if nothing was changed.
+    pub fn put_paged(
+        &self,
+        batch: &mut Batch,
+        key: &[u8],
+        (collection, name): (&Encoded<'_>, u64),
+        stored: impl FnOnce(),
+    ) -> Result<bool, StorageError> {
+        let shared = &*self.shared;
+        check_key(key)?;
+        // An uncommitted removal may still take pages of the same name along.
+        let is_vacant =
+            || Ok::<_, StorageError>(shared.pending_writes.entry_of(key).is_none() && shared.committed(key)?.is_none());
+        if !is_vacant()? {
+            return Ok(false);
+        }
+        let (mut layout, mut pages) =
+            (Layout { name, first_block: 0, before: name, next_page: 0, bytes: 0 }, Vec::new());
+        let root = collection.write_pages(&mut layout, &mut |page| {
+            let key = page_key(key, name, page.number);
+            pages.push(KeyValue::new(page.sealed_behind(&key).into(), key.len()));
+        });
+        let Some(root) = root else { return Ok(false) };
+        self.begin_edit(batch)?;
+        let changing = shared.pending_writes.lock(key);
+        if !is_vacant()? {
+            return Ok(false);
+        }
+        stored();
+        shared.pages.written.fetch_add(pages.len() as u64, Ordering::Relaxed);
+        for page in pages {
+            let bytes = page.bytes();
+            batch.parts.touch(shared.pending_writes.put_behind(page), bytes);
+        }
+        if let Some((name, value)) = catalog::change(key, None, Some(&layout)) {
+            self.put_meta(batch, Keyspace::Meta, name, value);
+        }
+        shared.indexes.changed(key, Some(layout.bytes));
+        let root = KeyValue::copied(key, root);
+        let bytes = root.bytes();
+        batch.parts.touch(changing.put_with(root, Vec::new()), bytes);
+        Ok(true)
+    }
+
+    /// The keys of the collections that wait to be [written back](Store::write_back); they are told again for as long as they do.
+    pub fn take_dirty_keys(&self) -> Vec<Bytes> {
+        self.shared.indexes.take_queue()
+    }
+
+    /// Writes the next pages of a collection that has hardly changed since the last call, or its root, or removes what the one before needed. Whether to go on once the batch is committed. Reads
+    /// the disk.
+    pub fn write_back(&self, batch: &mut Batch, key: &[u8]) -> Result<bool, StorageError> {
+        let shared = &*self.shared;
+        if self.has_index(key) {
+            self.load_index(key)?;
+        }
+        let may_write = self.begin_edit(batch).is_ok();
+        let changing = shared.pending_writes.lock(key);
+        let Some(mut open) = shared.open(key)? else { return Ok(false) };
+        open.is_queued = false;
+        if !may_write || !(open.has_obsolete() || open.may_write_back()) {
+            shared.keep(key, open);
+            return Ok(false);
+        }
+        shared.wait_for_chain(batch, key, &open);
+        if let Some(short) = open.short_record(key) {
+            self.replace_open(batch, &changing, open, short);
+            return Ok(false);
+        }
+        let before = open.layout;
+        let (is_committed, has_obsolete) = (shared.is_committed(open.losses), open.has_obsolete());
+        let written = match has_obsolete {
+            true => Written { removed: open.take_obsolete(key, &is_committed), ..Written::default() },
+            false => open.write_back(key, PIECE_BYTES, &is_committed),
+        };
+        let goes_on = open.has_obsolete() || (!has_obsolete && written.root.is_none());
+        self.put_written(batch, &changing, key, (&before, &open), written);
+        shared.keep(key, open);
+        Ok(goes_on)
+    }
+
+    /// Adds it to a batch; `before`: the layout of the record until now.
+    fn put_written(
+        &self,
+        batch: &mut Batch,
+        changing: &KeyLock<'_>,
+        key: &[u8],
+        (before, open): (&Layout, &Open),
+        Written { block, note, removed, pages, first_page, root }: Written,
+    ) {
+        let shared = &*self.shared;
+        if !pages.is_empty() {
+            shared.wait_for(batch, (0..first_page).rev().map(|number| open.pages.key(number)));
+            shared.pages.written.fetch_add(pages.len() as u64, Ordering::Relaxed);
+        }
+        if !removed.is_empty() {
+            shared.pages.keep_for_readers(key, &removed);
+        }
+        for keyed in block.into_iter().chain(note).chain(pages).chain(removed.iter().map(KeyValue::removed)) {
+            let bytes = keyed.bytes();
+            batch.parts.touch(shared.pending_writes.put_behind(keyed), bytes);
+        }
+        if let Some((root, gone)) = root {
+            self.leave_layout(batch, key, (before, Some(&open.layout)), &gone);
+            let bytes = root.bytes();
+            batch.parts.touch(changing.put_with(root, gone), bytes);
+        }
+    }
+
+    /// The record of a long collection is about to give way to one with another layout, or to something else; these keys go with it.
+    pub(in crate::storage::commit) fn leave_layout(
+        &self,
+        batch: &mut Batch,
+        key: &[u8],
+        (before, after): (&Layout, Option<&Layout>),
+        gone: &[Bytes],
+    ) {
+        self.shared.pages.keep_for_readers(key, gone);
+        if let Some((name, value)) = catalog::change(key, Some(before), after) {
+            self.put_meta(batch, Keyspace::Meta, name, value);
+        }
+    }
+
+    /// Puts another record in the place of a long collection, without reading its members. `replace` gives an answer and that record; or none, and nothing
+    /// was changed. `None` if that, or there is no such collection, or its index would take long to make.
+    pub fn replace_indexed<T>(
+        &self,
+        batch: &mut Batch,
+        key: &[u8],
+        replace: impl FnOnce(&Indexed) -> Option<(T, KeyValue)>,
+    ) -> Result<Option<T>, StorageError> {
+        let shared = &*self.shared;
+        if !shared.indexes.is_open(key) && !shared.newest(key)?.is_some_and(|record| is_root(&record)) {
+            return Ok(None);
+        }
+        self.begin_edit(batch)?;
+        let changing = shared.pending_writes.lock(key);
+        let Some(open) = shared.open(key)? else { return Ok(None) };
+        let Some((answer, keyed)) = replace(&open.indexed) else {
+            shared.keep(key, open);
+            return Ok(None);
+        };
+        self.replace_open(batch, &changing, open, keyed);
+        Ok(Some(answer))
+    }
+
+    /// Puts another long collection in the place of one that has an index, if that `is_meant`: its record, and the index that says the same. Whether it has. Who
+    /// waits for the key's lock meanwhile would else make that index on the spot.
+    pub fn replace_with_index(
+        &self,
+        batch: &mut Batch,
+        (keyed, mut indexed): (KeyValue, Indexed),
+        is_meant: impl FnOnce(&Indexed, &Indexed) -> bool,
+    ) -> Result<bool, StorageError> {
+        let (shared, key) = (&*self.shared, keyed.shared_key());
+        let Some(record) = keyed.shared_value().filter(|record| is_long_collection(record)) else { return Ok(false) };
+        self.begin_edit(batch)?;
+        let changing = shared.pending_writes.lock(&key);
+        let Some(open) = shared.open(&key)? else { return Ok(false) };
+        if !is_meant(&open.indexed, &indexed) {
+            shared.keep(&key, open);
+            return Ok(false);
+        }
+        let losses = open.losses;
+        self.replace_open(batch, &changing, open, keyed);
+        // Whoever reads the key next meets the same error, and tells it.
+        if let Ok(Some(stored)) = shared.stored(&key, &record)
+            && stored.chain.blocks.is_empty()
+        {
+            indexed.keep_in(stored.pages.clone());
+            shared.opened(&key, stored, indexed, losses).into_iter().for_each(|open| shared.keep(&key, open));
+        }
+        Ok(true)
+    }
+
+    fn replace_open(&self, batch: &mut Batch, changing: &KeyLock<'_>, open: Box<Open>, keyed: KeyValue) {
+        let (shared, key, bytes) = (&*self.shared, keyed.shared_key(), keyed.bytes());
+        // What a disk does not show cannot be removed from it; no record names it any more.
+        let gone = open.keys(&key).or_else(|| shared.search_behind(&key).ok()).unwrap_or_default();
+        self.leave_layout(batch, &key, (&open.layout, None), &gone);
+        shared.indexes.changed(&key, keyed.value().filter(|value| is_long_collection(value)).map(<[u8]>::len));
+        batch.parts.touch(changing.put_with(keyed, gone), bytes);
+        open.discard();
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,265 @@
+//! Collections in pages: what they cost, what is left of them, and what happens when one is lost.
+
+use super::*;
+use crate::domain::object::delta::{self, Block};
+use crate::storage::commit::paged::delta_chain;
+use crate::storage::engine;
+
+/// Their list has about a megabyte.
+const ELEMENTS: usize = 20_000;
+
+fn store_of(engine: &Arc<MemoryEngine>, index_bytes: u64) -> Store {
+    let settings = StoreSettings { inline: true, index_bytes, ..StoreSettings::default() };
+    Store::new(engine.clone(), settings, None, CommitId::default()).unwrap()
+}
+
+fn list(elements: usize) -> Record {
+    let mut record = Record { actor_epoch: Some(ACTOR.actor_epoch), object: Object::default() };
+    let pushes = (0..elements).map(|number| Change::PushTail(number.to_string().into()));
+    edit(&mut record.object, &Write::Change(Kind::List, pushes.collect()));
+    record
+}
+
+/// As the background writer does, until nothing is left to it.
+fn write_back(store: &Store) {
+    for _ in 0..3 {
+        store.take_dirty_keys().iter().for_each(|key| while write_back_some(store, key) {});
+    }
+    assert!(store.take_dirty_keys().is_empty());
+}
+
+fn write_back_some(store: &Store, key: &[u8]) -> bool {
+    let mut batch = Batch::new();
+    let goes_on = store.write_back(&mut batch, key).unwrap();
+    submit(store, batch) && goes_on
+}
+
+/// An engine with a long list in pages.
+fn paged() -> Arc<MemoryEngine> {
+    let engine = Arc::new(MemoryEngine::new());
+    let store = store(&engine);
+    put_record(&store, &list(ELEMENTS));
+    write_back(&store);
+    assert!(is_paged(&engine) && kept(&engine) > 100);
+    engine
+}
+
+fn is_paged(engine: &MemoryEngine) -> bool {
+    is_root(&engine.get(Keyspace::Objects, key().as_bytes()).unwrap().unwrap())
+}
+
+fn element(store: &Store, rank: usize) -> Option<Member> {
+    store.read_indexed(key().as_bytes(), |indexed| indexed.members(rank..rank + 1).next()).unwrap()?
+}
+
+/// Gives the element of a rank the value that it has.
+fn rewrite(store: &Store, rank: usize) {
+    let mut batch = Batch::new();
+    write_indexed(store, &mut batch, &Write::Change(Kind::List, vec![Change::Put(element(store, rank).unwrap())]));
+    assert!(submit(store, batch));
+}
+
+fn values(store: &Store) -> Vec<usize> {
+    let mut values = numbers(store);
+    values.sort_unstable();
+    values
+}
+
+fn page_key(number: u64) -> Bytes {
+    let name = delta::hash(&list(ELEMENTS).encode());
+    delta_chain::page_key(key().as_bytes(), name, number)
+}
+
+#[test]
+fn after_a_start_a_change_reads_a_few_pages_and_writes_none() {
+    let store = store(&paged());
+    assert!(store.has_index(key().as_bytes()), "the catalog names it");
+    assert_eq!(element(&store, 12_345).unwrap().value, "12345");
+    rewrite(&store, 777);
+    let stats = store.stats();
+    assert!(stats.pages_read < 15 && stats.pages_written == 0 && stats.index_bytes < 128 << 10, "{stats:?}");
+}
+
+#[test]
+fn a_collection_of_many_times_the_budget_is_read_and_changed_within_it() {
+    const BUDGET: u64 = 512 << 10;
+    let engine = paged();
+    let store = store_of(&engine, BUDGET);
+    for step in 0..1500 {
+        let rank = step * 7919 % ELEMENTS;
+        assert_eq!(element(&store, rank).unwrap().value, rank.to_string());
+        if step % 2 == 0 {
+            rewrite(&store, rank);
+        }
+        assert!(store.stats().index_bytes <= BUDGET, "{} bytes at step {step}", store.stats().index_bytes);
+    }
+    assert!(store.stats().pages_written > 300 && store.stats().indexes_evicted == 0);
+    assert_eq!(values(&self::store(&engine)), (0..ELEMENTS).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_reader_sees_its_moment_though_every_page_is_removed() {
+    let engine = paged();
+    let store = store(&engine);
+    let snapshot = store.read_indexed(key().as_bytes(), Indexed::snapshot).unwrap().unwrap();
+    store.shared.indexes.changed(key().as_bytes(), Some(1));
+    (0..ELEMENTS / 2).step_by(100).for_each(|rank| rewrite(&store, rank));
+    write_back(&store);
+    assert!(engine.get(Keyspace::Objects, &page_key(0)).unwrap().is_none());
+    put_record(&store, &Record::default());
+    assert_eq!(kept(&engine), 1);
+    assert_eq!(snapshot.record(), Some(list(ELEMENTS)));
+}
+
+#[test]
+fn whatever_takes_the_place_of_a_collection_leaves_no_page_and_no_line_in_the_catalog() {
+    let by_index = |store: &Store| {
+        let (mut batch, keyed) = (Batch::new(), KeyValue::copied(key().as_bytes(), Record::default().encode()));
+        store.replace_indexed(&mut batch, key().as_bytes(), |_| Some(((), keyed))).unwrap().unwrap();
+        assert!(submit(store, batch));
+    };
+    for (replace, restarts) in [by_index, |store: &Store| put_record(store, &Record::default())]
+        .into_iter()
+        .flat_map(|way| [(way, false), (way, true)])
+    {
+        let engine = paged();
+        let mut store = store(&engine);
+        (0..ELEMENTS).step_by(400).for_each(|rank| rewrite(&store, rank));
+        assert!(write_back_some(&store, key().as_bytes()) || write_back_some(&store, key().as_bytes()));
+        assert!(store.stats().pages_written > 0, "a write-back is under way");
+        if restarts {
+            store = self::store(&engine);
+        }
+        replace(&store);
+        assert_eq!(kept(&engine), 1);
+        assert!(!self::store(&engine).has_index(key().as_bytes()));
+    }
+}
+
+#[test]
+fn a_write_back_that_a_crash_has_ended_leaves_nothing_after_the_next() {
+    let engine = paged();
+    let (all, before) = (kept(&engine), store(&engine));
+    (0..ELEMENTS).step_by(400).for_each(|rank| rewrite(&before, rank));
+    assert!(write_back_some(&before, key().as_bytes()) || write_back_some(&before, key().as_bytes()));
+    drop(before);
+    let after = store(&engine);
+    assert_eq!(element(&after, 400).unwrap().value, "400");
+    write_back(&after);
+    assert_eq!((kept(&engine), values(&after)), (all, (0..ELEMENTS).collect()));
+}
+
+#[test]
+fn what_an_old_root_needed_goes_little_by_little_whenever_a_crash_comes() {
+    let all = kept(&paged());
+    for steps in (0..30).step_by(3) {
+        let engine = paged();
+        let before = store(&engine);
+        (0..ELEMENTS).step_by(200).for_each(|rank| rewrite(&before, rank));
+        for _ in 0..steps {
+            let kept_before = kept(&engine);
+            write_back_some(&before, key().as_bytes());
+            assert!(kept(&engine) + 8 >= kept_before, "a commit removes few");
+        }
+        let after = store(&engine);
+        assert_eq!(element(&after, 200).unwrap().value, "200");
+        write_back(&after);
+        assert_eq!((kept(&engine), values(&after)), (all, (0..ELEMENTS).collect()), "after {steps} steps");
+    }
+}
+
+#[test]
+fn a_note_that_is_there_before_its_root_names_nothing() {
+    let engine = paged();
+    let layout = Layout::of(&engine.get(Keyspace::Objects, key().as_bytes()).unwrap().unwrap()).unwrap();
+    let next = Layout { first_block: layout.first_block + 1, ..layout };
+    let keyed = delta_chain::note(key().as_bytes(), &next, &[page_key(0)]);
+    let all = kept(&engine);
+    engine.commit(&[engine::Write { space: Keyspace::Objects, keyed }], false).unwrap();
+    let store = store(&engine);
+    assert!(element(&store, ELEMENTS - 1).is_some());
+    write_back(&store);
+    assert_eq!((kept(&engine), values(&store)), (all, (0..ELEMENTS).collect()));
+}
+
+#[test]
+fn no_root_is_written_above_pages_whose_commit_has_failed() {
+    let engine = paged();
+    let (store, key) = (store(&engine), key());
+    (0..ELEMENTS).step_by(1000).for_each(|rank| rewrite(&store, rank));
+    // Those with pages fail; all others, where a root would be, are committed.
+    let (mut failing, mut late) = (Vec::new(), Vec::new());
+    for _ in 0..20 {
+        let (mut batch, before) = (Batch::new(), store.stats().pages_written);
+        store.write_back(&mut batch, key.as_bytes()).unwrap();
+        if store.stats().pages_written > before { failing.push(batch) } else { late.push(batch) }
+    }
+    assert!(!failing.is_empty());
+    engine.refuse_writes(true);
+    failing.into_iter().for_each(|batch| assert!(!submit(&store, batch)));
+    engine.refuse_writes(false);
+    late.into_iter().for_each(|batch| _ = submit(&store, batch));
+    assert_eq!(values(&self::store(&engine)), (0..ELEMENTS).collect::<Vec<_>>());
+    write_back(&store);
+    assert_eq!(values(&self::store(&engine)), (0..ELEMENTS).collect::<Vec<_>>());
+}
+
+/// Rule 6 of collections.
+#[test]
+fn a_lost_page_makes_the_whole_damaged_until_a_sound_copy_takes_its_place() {
+    let root = (kept(&paged()) - 2) as u64;
+    for lost in [0, root] {
+        let engine = paged();
+        engine.commit(&[engine::Write::remove(Keyspace::Objects, page_key(lost))], false).unwrap();
+        let (store, key) = (store(&engine), key());
+        assert_eq!(element(&store, ELEMENTS - 1).is_some(), lost == 0, "other pages are read");
+        assert!(element(&store, 0).is_none() && !store.has_index(key.as_bytes()));
+        assert!(Record::decode(&store.get(key.as_bytes()).unwrap().unwrap()).is_err());
+        put_record(&store, &list(ELEMENTS));
+        assert_eq!((kept(&engine), element(&store, 0).unwrap().value), (1, "0".into()));
+    }
+}
+
+#[test]
+fn a_collection_that_has_shrunk_is_one_record_again() {
+    let engine = paged();
+    let (store, mut batch) = (store(&engine), Batch::new());
+    let names = |indexed: &Indexed| indexed.members(3..ELEMENTS).map(|member| Change::Remove(member.name)).collect();
+    let removals = store.read_indexed(key().as_bytes(), names).unwrap().unwrap();
+    write_indexed(&store, &mut batch, &Write::Change(Kind::List, removals));
+    assert!(submit(&store, batch));
+    write_back(&store);
+    let record = engine.get(Keyspace::Objects, key().as_bytes()).unwrap().unwrap();
+    assert_eq!((kept(&engine), Record::decode(&record).unwrap().object.live(0).count()), (1, 3));
+}
+
+#[test]
+fn blocks_without_names_and_what_a_note_names_are_taken_up_by_the_first_write_back() {
+    let (engine, key, record) = (Arc::new(MemoryEngine::new()), key(), list(FIRST));
+    let (key, name) = (key.as_bytes(), delta::hash(&record.encode()));
+    let mut body = Block::behind(name).sealed()[..9].to_vec();
+    body[0] = 3;
+    let gone = record.object.siblings[0].dot;
+    crate::util::codec::put_u64(&mut body, ACTOR.actor_epoch.0);
+    crate::util::codec::put_count(&mut body, 1);
+    [gone.hlc.0, gone.actor.node.0, gone.actor.actor_epoch.0]
+        .into_iter()
+        .for_each(|word| crate::util::codec::put_u64(&mut body, word));
+    Object::<Held> { siblings: Vec::new(), ..record.object.clone() }.encode_piece(&mut body);
+    let stored = [
+        (Bytes::copy_from_slice(key), record.encode().to_vec()),
+        (block_key(key, name, 0), crate::util::codec::seal(body)),
+        (block_key(key, 0, 0), 77u64.to_be_bytes().to_vec()),
+        (block_key(key, 77, 0), b"of a compaction that did not end".to_vec()),
+    ];
+    engine.commit(&stored.map(|(key, value)| engine::Write::put(Keyspace::Objects, key, value)), false).unwrap();
+    let (store, mut batch) = (store(&engine), Batch::new());
+    assert_eq!(numbers(&store), (1..FIRST).collect::<Vec<_>>());
+    push_indexed(&store, &mut batch, FIRST);
+    assert!(submit(&store, batch));
+    write_back(&store);
+    assert!(is_paged(&engine) && engine.get(Keyspace::Objects, &block_key(key, 77, 0)).unwrap().is_none());
+    assert_eq!(numbers(&self::store(&engine)), (1..=FIRST).collect::<Vec<_>>());
+    put_record(&store, &Record::default());
+    assert_eq!(kept(&engine), 1);
+}

@@ -1,0 +1,425 @@
+//! The indexes of long collections, as a cache: which keys have one, and which of them are kept.
+//!
+//! # Contract
+//! - All of it takes no more memory than its budget, but for what the command at hand reads, and for members that have no page yet. When those take two thirds of it, it [is under pressure](Indexes::is_under_pressure),
+//!   and whoever changes them writes pages.
+//! - What has not been used for the longest goes first, as far as a clock hand tells (CLOCK, second chance): pages of a large index, or all of a small one. One
+//!   that would take long to make again goes only where nothing else can. Of an index that goes it is remembered that its key has a long collection.
+
+use super::delta_writer::Open;
+use bytes::Bytes;
+use foldhash::HashMap;
+use indexmap::{IndexMap, IndexSet};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+/// What it takes to remember a key, beside its bytes.
+const SLOT_BYTES: usize = 128;
+
+/// Keys have one of so many parts of the budget, indexes the rest.
+const KEYS_SHARE: usize = 8;
+
+/// What is taken for the length of a collection that is being read.
+const UNKNOWN_BYTES: usize = 64 << 20;
+
+/// So much memory is freed at a time. An index that has no more goes whole.
+const EVICTED_BYTES_MIN: usize = 256 << 10;
+
+/// So many collections wait for a write-back in the background. Others do from their next use on.
+const QUEUED_MAX: usize = 1 << 16;
+
+/// How often a collection that cannot be indexed is changed before that is tried again.
+pub(in crate::storage::commit) const CHANGES_UNFIT: u8 = 64;
+
+/// The index of so many bytes is made in a few milliseconds.
+pub(in crate::storage::commit) const QUICK_BYTES_MAX: usize = 256 << 10;
+
+/// Keys are spread over so many locks for loading, and bits of the filter.
+const LANES: usize = u64::BITS as usize;
+
+/// How soon a key's index can be used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IndexState {
+    /// It is to have none.
+    None,
+    /// To make it may take long.
+    Cold,
+    /// At once, or nearly. The collection has about so many bytes.
+    Warm(usize),
+}
+
+/// Of which long collections a scan shows no value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Skip {
+    /// Of none.
+    Nothing,
+    /// Of those that have an index now, or lie in pages.
+    Indexed,
+    /// Also of those that would take long to read.
+    Slow,
+    /// Of any.
+    All,
+}
+
+/// What is known of a key with a long collection.
+pub(in crate::storage::commit) enum Slot {
+    /// It may be indexed, and has so many bytes.
+    Known(usize),
+    /// Its index is being made without the key's lock, by who has this ticket. Whoever changes the collection takes this away.
+    Loading(u64),
+    /// Somebody works with its index, which has so many bytes, and takes so much memory.
+    InUse(usize, usize),
+    Open(Box<Open>),
+    /// It could not be indexed; how many changes that is believed.
+    Unfit(u8),
+}
+
+impl Slot {
+    /// Whoever reads the whole finds that, and the copy that takes its place is indexed.
+    pub(in crate::storage::commit) const DAMAGED: Slot = Slot::Unfit(0);
+
+    fn memory_bytes(&self) -> usize {
+        match self {
+            Slot::Open(open) => open.memory_bytes(),
+            Slot::InUse(_, memory_bytes) => *memory_bytes,
+            _ => 0,
+        }
+    }
+
+    /// The memory that is not to be freed before a write-back.
+    fn dirty_bytes(&self) -> usize {
+        match self {
+            Slot::Open(open) if !open.is_soon_redone() => open.memory_bytes() - open.evictable_bytes(),
+            _ => 0,
+        }
+    }
+}
+
+/// The indexes.
+pub(in crate::storage::commit) struct Indexes {
+    /// [`Slots::filter`], looked at first and without the lock: most keys have no slot.
+    filter: AtomicU64,
+    is_under_pressure: AtomicBool,
+    slots: Mutex<Slots>,
+    /// By [`lane`]: see [`Indexes::turn_to_load`].
+    loading: [Mutex<()>; LANES],
+}
+
+#[derive(Default)]
+pub(in crate::storage::commit) struct Slots {
+    /// Each with whether it was used since the hand passed it.
+    slots: IndexMap<Bytes, (Slot, bool), foldhash::fast::RandomState>,
+    hand: usize,
+    budget: usize,
+    /// The memory of the indexes, and of the keys.
+    index_bytes: usize,
+    key_bytes: usize,
+    /// How much of the indexes' memory counts against the budget, and how much of it is dirty.
+    charged_bytes: usize,
+    dirty_bytes: usize,
+    /// The keys of those that wait for a write-back.
+    queue: IndexSet<Bytes, foldhash::fast::RandomState>,
+    evictions: u64,
+    tickets: u64,
+    /// A counting filter: the [`bit`] of each key that has a slot, and for each bit how many have it.
+    filter: u64,
+    counts: HashMap<u64, usize>,
+}
+
+/// By the last byte of a key's token, which is a hash.
+fn lane(key: &[u8]) -> usize {
+    usize::from(key.get(7).copied().unwrap_or_default()) % LANES
+}
+
+fn bit(key: &[u8]) -> u64 {
+    1 << lane(key)
+}
+
+impl Slots {
+    fn get(&self, key: &[u8]) -> Option<&Slot> {
+        self.slots.get(key).map(|(slot, _)| slot)
+    }
+
+    /// Gives what the key had.
+    pub(in crate::storage::commit) fn put(&mut self, key: &[u8], slot: Slot) -> Option<Slot> {
+        self.count_in(&slot);
+        if let Some(own) = self.slots.get_mut(key) {
+            let (before, _) = std::mem::replace(own, (slot, true));
+            self.count_out(&before);
+            return Some(before);
+        }
+        self.key_bytes += SLOT_BYTES + key.len();
+        // An index is worth more than its key: it goes by its own memory. A large collection that is forgotten is read whole.
+        let is_cheap = |_: &[u8], slot: &Slot| matches!(slot, Slot::Known(..=QUICK_BYTES_MAX) | Slot::Unfit(_));
+        let is_shut = |_: &[u8], slot: &Slot| !matches!(slot, Slot::Open(_) | Slot::Loading(_));
+        while self.key_bytes > self.budget / KEYS_SHARE
+            && let Some(other) =
+                self.unused(is_cheap).or_else(|| self.unused(is_shut)).or_else(|| self.unused(|_, _| true))
+        {
+            self.remove(&other);
+        }
+        self.filter |= bit(key);
+        *self.counts.entry(bit(key)).or_default() += 1;
+        self.slots.insert(Bytes::copy_from_slice(key), (slot, true));
+        None
+    }
+
+    /// One collection that has more without pages than the budget is must not push all others out, nor they it, before it is written back.
+    fn charge(&self, slot: &Slot) -> usize {
+        let Slot::Open(open) = slot else { return 0 };
+        open.memory_bytes() - slot.dirty_bytes().saturating_sub(self.budget / 4 * 3)
+    }
+
+    fn count_in(&mut self, slot: &Slot) {
+        self.index_bytes += slot.memory_bytes();
+        self.charged_bytes += self.charge(slot);
+        self.dirty_bytes += slot.dirty_bytes();
+    }
+
+    fn count_out(&mut self, slot: &Slot) {
+        self.index_bytes -= slot.memory_bytes();
+        self.charged_bytes -= self.charge(slot);
+        self.dirty_bytes -= slot.dirty_bytes();
+    }
+
+    /// Whether the key is in the queue now.
+    fn enqueue(&mut self, key: &[u8]) -> bool {
+        let has_room = self.queue.len() < QUEUED_MAX;
+        if has_room {
+            self.queue.insert(Bytes::copy_from_slice(key));
+        }
+        has_room
+    }
+
+    /// Moves the hand on to the next key that `may_go` and was not used since it came by last.
+    fn unused(&mut self, may_go: impl Fn(&[u8], &Slot) -> bool) -> Option<Bytes> {
+        for _ in 0..2 * self.slots.len() {
+            self.hand = (self.hand + 1) % self.slots.len();
+            let (key, (slot, is_used)) = self.slots.get_index_mut(self.hand)?;
+            if may_go(key, slot) && !std::mem::take(is_used) {
+                return Some(key.clone());
+            }
+        }
+        None
+    }
+
+    /// Frees pages, and takes out other indexes than that of a key, until the rest fits into the budget.
+    fn evict_beside(&mut self, key: &[u8]) -> Vec<Slot> {
+        let goes_whole = |other: &[u8], open: &Open| {
+            other != key && open.is_soon_redone() && open.evictable_bytes() <= EVICTED_BYTES_MIN
+        };
+        let gives_way = |other: &[u8], slot: &Slot| match slot {
+            Slot::Open(open) => goes_whole(other, open) || open.evictable_bytes() > 0,
+            _ => false,
+        };
+        let mut evicted = Vec::new();
+        while let Some(excess @ 1..) = self.charged_bytes.checked_sub(self.budget - self.budget / KEYS_SHARE) {
+            let other = match self.unused(gives_way) {
+                Some(other) if matches!(self.get(&other), Some(Slot::Open(open)) if goes_whole(&other, open)) => other,
+                Some(other) if self.evict_pages(&other, excess.max(EVICTED_BYTES_MIN)) > 0 => continue,
+                _ => match self.unused(|other, slot| matches!(slot, Slot::Open(_)) && other != key) {
+                    Some(other) => other,
+                    None => break,
+                },
+            };
+            let Some(Slot::Open(open)) = self.get(&other) else { break };
+            evicted.extend(self.put(&other, Slot::Known(open.indexed.bytes())));
+            self.evictions += 1;
+        }
+        evicted
+    }
+
+    /// Frees about so much memory of an index; gives how much it was.
+    fn evict_pages(&mut self, key: &[u8], bytes: usize) -> usize {
+        let Some(at) = self.slots.get_index_of(key) else { return 0 };
+        let mut slot = std::mem::replace(&mut self.slots[at].0, Slot::Known(0));
+        self.count_out(&slot);
+        let freed = if let Slot::Open(open) = &mut slot { open.evict(bytes) } else { 0 };
+        self.count_in(&slot);
+        self.slots[at].0 = slot;
+        freed
+    }
+
+    fn remove(&mut self, key: &[u8]) -> Option<Slot> {
+        let (slot, _) = self.slots.swap_remove(key)?;
+        self.count_out(&slot);
+        self.key_bytes -= SLOT_BYTES + key.len();
+        let count = self.counts.entry(bit(key)).or_default();
+        *count -= 1;
+        if *count == 0 {
+            self.filter &= !bit(key);
+        }
+        Some(slot)
+    }
+}
+
+impl Indexes {
+    /// None yet, of so many bytes of memory.
+    pub(in crate::storage::commit) fn new(budget: u64) -> Indexes {
+        let slots = Slots { budget: usize::try_from(budget).unwrap_or(usize::MAX), ..Slots::default() };
+        Indexes {
+            filter: AtomicU64::new(0),
+            is_under_pressure: AtomicBool::new(false),
+            slots: Mutex::new(slots),
+            loading: [const { Mutex::new(()) }; LANES],
+        }
+    }
+
+    /// The memory that is taken, and how many indexes had to go for want of more.
+    pub(in crate::storage::commit) fn stats(&self) -> (u64, u64) {
+        let slots = self.slots.lock();
+        ((slots.index_bytes + slots.key_bytes) as u64, slots.evictions)
+    }
+
+    pub(in crate::storage::commit) fn change<T>(&self, change: impl FnOnce(&mut Slots) -> T) -> T {
+        let mut slots = self.slots.lock();
+        let answer = change(&mut slots);
+        self.filter.store(slots.filter, Ordering::Release);
+        answer
+    }
+
+    /// Whether members without a page took too much of the budget when an index was last kept.
+    pub(in crate::storage::commit) fn is_under_pressure(&self) -> bool {
+        self.is_under_pressure.load(Ordering::Relaxed)
+    }
+
+    pub(in crate::storage::commit) fn take_queue(&self) -> Vec<Bytes> {
+        self.slots.lock().queue.drain(..).collect()
+    }
+
+    fn may_have(&self, key: &[u8]) -> bool {
+        self.filter.load(Ordering::Acquire) & bit(key) != 0
+    }
+
+    pub(in crate::storage::commit) fn has(&self, key: &[u8]) -> bool {
+        self.may_have(key) && !matches!(self.slots.lock().get(key), None | Some(Slot::Unfit(_)))
+    }
+
+    /// `None` if nothing is remembered of the key.
+    pub(in crate::storage::commit) fn state(&self, key: &[u8]) -> Option<IndexState> {
+        if !self.may_have(key) {
+            return None;
+        }
+        Some(match self.slots.lock().get(key)? {
+            Slot::Open(open) => IndexState::Warm(open.indexed.bytes()),
+            Slot::InUse(bytes, _) | Slot::Known(bytes @ ..=QUICK_BYTES_MAX) => IndexState::Warm(*bytes),
+            Slot::Known(_) | Slot::Loading(_) => IndexState::Cold,
+            Slot::Unfit(_) => IndexState::None,
+        })
+    }
+
+    pub(in crate::storage::commit) fn long_bytes(&self, key: &[u8]) -> usize {
+        if !self.may_have(key) {
+            return 0;
+        }
+        match self.slots.lock().get(key) {
+            Some(Slot::Known(bytes) | Slot::InUse(bytes, _)) => *bytes,
+            Some(Slot::Open(open)) => open.indexed.bytes(),
+            Some(Slot::Loading(_)) => UNKNOWN_BYTES,
+            Some(Slot::Unfit(_)) | None => 0,
+        }
+    }
+
+    /// Held while an index is loaded, and taken before the key's lock: a second loader would void the ticket of the first, who would then make it on the spot.
+    pub(in crate::storage::commit) fn turn_to_load(&self, key: &[u8]) -> MutexGuard<'_, ()> {
+        self.loading[lane(key)].lock()
+    }
+
+    /// The ticket of [`Slot::Loading`]; `None` if there is nothing to load. Under the key's lock.
+    pub(in crate::storage::commit) fn begin_loading(&self, key: &[u8]) -> Option<u64> {
+        self.change(|slots| {
+            if matches!(slots.get(key), Some(Slot::Open(_) | Slot::Unfit(_))) {
+                return None;
+            }
+            slots.tickets += 1;
+            slots.put(key, Slot::Loading(slots.tickets));
+            Some(slots.tickets)
+        })
+    }
+
+    /// Whether nothing has happened to a collection since this ticket was given. Under the key's lock.
+    pub(in crate::storage::commit) fn is_loading(&self, key: &[u8], ticket: u64) -> bool {
+        matches!(self.slots.lock().get(key), Some(Slot::Loading(own)) if *own == ticket)
+    }
+
+    /// Whether a collection has an index now.
+    pub(in crate::storage::commit) fn is_open(&self, key: &[u8]) -> bool {
+        self.may_have(key) && matches!(self.slots.lock().get(key), Some(Slot::Open(_)))
+    }
+
+    /// The record of a long collection was read.
+    pub(in crate::storage::commit) fn note(&self, key: &[u8], bytes: usize) {
+        self.change(|slots| {
+            if slots.get(key).is_none() {
+                slots.put(key, Slot::Known(bytes));
+            }
+        });
+    }
+
+    /// A key is said to have a large collection. Whether there is room for more.
+    pub(in crate::storage::commit) fn note_large(&self, key: &[u8]) -> bool {
+        self.note(key, UNKNOWN_BYTES);
+        let slots = self.slots.lock();
+        slots.key_bytes < slots.budget / KEYS_SHARE / 2
+    }
+
+    /// Something that is stored of a collection is missing, or not what was written.
+    pub(in crate::storage::commit) fn note_damage(&self, key: &[u8]) {
+        drop(self.change(|slots| slots.put(key, Slot::DAMAGED)));
+    }
+
+    /// A record was changed without its index; `long_bytes`: to a long collection of so many. Under the key's lock.
+    pub(in crate::storage::commit) fn changed(&self, key: &[u8], long_bytes: Option<usize>) {
+        if !self.may_have(key) && long_bytes.is_none() {
+            return;
+        }
+        let index = self.change(|slots| {
+            let before = slots.remove(key);
+            match (long_bytes, &before) {
+                (None, _) => None,
+                (Some(_), Some(Slot::Unfit(changes @ 1..))) => slots.put(key, Slot::Unfit(changes - 1)),
+                (Some(bytes), _) => slots.put(key, Slot::Known(bytes)),
+            };
+            // A shorter one is cut into pages when it is used.
+            if matches!(slots.get(key), Some(Slot::Known(bytes)) if *bytes > QUICK_BYTES_MAX) {
+                slots.enqueue(key);
+            }
+            before
+        });
+        // Without the lock.
+        if let Some(Slot::Open(open)) = index {
+            open.discard();
+        }
+    }
+
+    /// Takes an index out to work with it. Under the key's lock.
+    pub(in crate::storage::commit) fn take(&self, key: &[u8]) -> Option<Slot> {
+        self.change(|slots| match slots.get(key) {
+            Some(Slot::Open(open)) => slots.put(key, Slot::InUse(open.indexed.bytes(), open.memory_bytes())),
+            Some(Slot::Known(_) | Slot::Loading(_) | Slot::InUse(..)) => slots.put(key, Slot::Known(UNKNOWN_BYTES)),
+            Some(Slot::Unfit(changes)) => Some(Slot::Unfit(*changes)),
+            None => None,
+        })
+    }
+
+    /// An index that was taken out says no more what is stored. Under the key's lock.
+    pub(in crate::storage::commit) fn discard(&self, key: &[u8], open: Box<Open>) {
+        drop(self.change(|slots| slots.put(key, Slot::Known(open.indexed.bytes()))));
+        open.discard();
+    }
+
+    /// Keeps an index for the next one. Pages and other indexes go if all is too much. Under the key's lock.
+    pub(in crate::storage::commit) fn keep(&self, key: &[u8], mut open: Box<Open>) {
+        let evicted = self.change(|slots| {
+            open.is_queued = open.is_queued || ((open.wants_write_back() || open.has_obsolete()) && slots.enqueue(key));
+            slots.put(key, Slot::Open(open));
+            self.is_under_pressure.store(slots.dirty_bytes > slots.budget / 3 * 2, Ordering::Relaxed);
+            slots.evict_beside(key)
+        });
+        for slot in evicted {
+            if let Slot::Open(open) = slot {
+                open.discard();
+            }
+        }
+    }
+}

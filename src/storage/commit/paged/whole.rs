@@ -1,0 +1,154 @@
+//! A long collection as it is stored: its record, pages and blocks read as one record, or named to be removed.
+
+use super::delta_chain::{Chain, Strays, block_key, key_after, record_of};
+use super::pages::{Failure, PagesOf};
+use crate::domain::object::delta;
+use crate::domain::object::indexed::Indexed;
+use crate::domain::object::indexed::root::Layout;
+use crate::domain::object::record::{Record, is_long_collection, is_root};
+use crate::storage::commit::shared::Shared;
+use crate::storage::engine::Keyspace;
+use crate::storage::error::StorageError;
+use crate::util::btree::Pages;
+use bytes::Bytes;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// Where one of its parts is damaged, all of it is: no record has these bytes.
+const DAMAGED: Bytes = Bytes::from_static(&[0]);
+
+/// What was stored of a collection at one moment.
+pub(in crate::storage::commit) struct Stored {
+    record: Bytes,
+    pub(in crate::storage::commit) chain: Chain,
+    pub(in crate::storage::commit) pages: Arc<PagesOf>,
+}
+
+impl Stored {
+    /// The index under its root, without the deltas.
+    pub(in crate::storage::commit) fn root(&self, pages: Arc<dyn Pages>) -> Option<Indexed> {
+        Indexed::read(&self.record, pages).inspect_err(|_| self.pages.note_damage()).ok()
+    }
+
+    /// Its index; `None` if it is not to have one, or a page has [failed](PagesOf::failure).
+    pub(in crate::storage::commit) fn index(&self) -> Option<Indexed> {
+        if !is_root(&self.record) {
+            let record = delta::replay(Record::decode(&self.record).ok()?, &self.chain.blocks);
+            let mut indexed = Indexed::of(record.ok()?)?;
+            indexed.keep_in(self.pages.clone());
+            return Some(indexed);
+        }
+        let mut indexed = self.root(self.pages.clone())?;
+        for block in &self.chain.blocks {
+            let deltas = delta::read_block(block).inspect_err(|_| self.pages.note_damage()).ok()?;
+            deltas.into_iter().try_for_each(|delta| indexed.redo(delta))?;
+        }
+        Some(indexed)
+    }
+
+    /// What all of it says together, by these pages.
+    fn whole(&self, pages: Arc<dyn Pages>) -> Option<Bytes> {
+        let record = match is_root(&self.record) {
+            true => self.root(pages)?.record()?,
+            false if self.chain.blocks.is_empty() => return Some(self.record.clone()),
+            false => Record::decode(&self.record).ok()?,
+        };
+        Some(delta::replay(record, &self.chain.blocks).ok()?.encode())
+    }
+
+    /// The keys of its blocks, from the last one down.
+    pub(in crate::storage::commit) fn blocks(&self, key: &[u8]) -> impl Iterator<Item = Bytes> {
+        let Chain { layout, end, .. } = &self.chain;
+        (layout.first_block..*end).rev().map(move |number| block_key(key, layout.name, number))
+    }
+}
+
+impl Shared {
+    /// What lies behind the record of a long collection, committed or not; `None` if that record is damaged. It counts only under the key's lock.
+    pub(in crate::storage::commit) fn stored(
+        &self,
+        key: &[u8],
+        record: &Bytes,
+    ) -> Result<Option<Stored>, StorageError> {
+        let Ok(layout) = Layout::of(record) else { return Ok(None) };
+        let chain = Chain::read(key, layout, &|block| self.newest(block))?;
+        Ok(Some(Stored { record: record.clone(), chain, pages: self.pages.of(key, layout.name, layout.next_page) }))
+    }
+
+    pub(in crate::storage::commit) fn strays(&self, key: &[u8], stored: &Stored) -> Result<Strays, StorageError> {
+        Strays::read(key, &stored.chain.layout, &|stray| self.newest(stray))
+    }
+
+    /// The record that all of it says together. Under the key's lock, or by pages that were pinned under it.
+    pub(in crate::storage::commit) fn whole(
+        &self,
+        key: &[u8],
+        stored: Option<&Stored>,
+        pinned: Option<Arc<dyn Pages>>,
+    ) -> Result<Bytes, StorageError> {
+        let whole = stored.and_then(|stored| stored.whole(pinned.unwrap_or_else(|| stored.pages.clone())));
+        match (whole, stored.and_then(|stored| stored.pages.failure())) {
+            (Some(whole), _) => Ok(whole),
+            (None, Some(Failure::Unreadable(error))) => Err(error.clone()),
+            (None, _) => {
+                // Its root alone would say that all is well.
+                self.indexes.note_damage(key);
+                Ok(DAMAGED)
+            }
+        }
+    }
+
+    /// The newest record of a key; that of a long collection with all its members. Others may go on with that meanwhile.
+    pub(in crate::storage::commit) fn newest_whole(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        // The blocks may have twice the bytes of the members: they are read before the lock is taken.
+        let losses = || self.counters.losses.load(Ordering::Acquire);
+        let (losses_before, before) = (losses(), self.newest(key)?);
+        let Some(before) = before.as_ref().filter(|record| is_long_collection(record)) else { return Ok(before) };
+        let read = self.stored(key, before)?;
+        let unchanged = self.pending_writes.lock(key);
+        let record = self.newest(key)?;
+        let Some(long) = record.as_ref().filter(|record| is_long_collection(record)) else { return Ok(record) };
+        let stored = match read.filter(|_| long == before && losses() == losses_before) {
+            Some(read) => Some(Stored { chain: read.chain.read_on(key, &|block| self.newest(block))?, ..read }),
+            None => self.stored(key, long)?,
+        };
+        if let Some(Stored { chain, .. }) = &stored {
+            self.indexes.note(key, chain.layout.bytes + chain.bytes());
+        }
+        let pinned = stored.as_ref().filter(|_| is_root(long)).map(|stored| stored.pages.pin());
+        drop(unchanged);
+        self.whole(key, stored.as_ref(), pinned).map(Some)
+    }
+
+    /// The keys of all that lies behind a record. Under the key's lock.
+    pub(in crate::storage::commit) fn keys_behind(
+        &self,
+        key: &[u8],
+        stored: Option<&Stored>,
+    ) -> Result<Vec<Bytes>, StorageError> {
+        let Some(stored) = stored else { return self.search_behind(key) };
+        let Strays { mut keys, obsolete, .. } = self.strays(key, stored)?;
+        keys.extend(obsolete.into_iter().chain(stored.blocks(key)));
+        if is_root(&stored.record) {
+            let pages = stored.root(stored.pages.clone()).and_then(|root| root.pages());
+            let Some(pages) = pages else { return self.search_behind(key) };
+            keys.extend(pages.into_iter().map(|number| stored.pages.key(number)));
+        }
+        Ok(keys)
+    }
+
+    /// The same where something that names them is damaged.
+    pub(in crate::storage::commit) fn search_behind(&self, key: &[u8]) -> Result<Vec<Bytes>, StorageError> {
+        // In this order: what is uncommitted now may be committed a moment later.
+        let mut keys = self.pending_writes.keys();
+        self.engine.scan(Keyspace::Objects, key, Some(&key_after(key)), &mut |behind, _| {
+            keys.push(Bytes::copy_from_slice(behind));
+            ControlFlow::Continue(())
+        })?;
+        keys.retain(|behind| record_of(behind) == Some(key));
+        keys.sort_unstable();
+        keys.dedup();
+        Ok(keys)
+    }
+}

@@ -1,0 +1,8 @@
+//! General-purpose data structures and encodings that know nothing about Dynamo.
+
+pub mod codec;
+pub mod glob;
+pub mod striped;
+pub mod histogram;
+pub mod btree;
+pub mod prefetch;

@@ -1,0 +1,199 @@
+//! An order-statistic map: a counted, copy-on-write B+ tree whose nodes may lie in pages, and are read when they are needed.
+//!
+//! Entries are sorted by a number, then by their names; they are also found by their rank, and ranks by their keys. A clone shares the nodes, each until one of
+//! the two changes it: it costs next to nothing.
+//!
+//! # Contract
+//! - A page is written once. A node that changes [gets another one](RankedMap::write_back), and so do those above it (shadow paging).
+//! - After a page could not be read the map [has failed](RankedMap::has_failed): what it has told or done since is incomplete, and it is to be thrown away.
+//!
+//! # Invariants
+//! No node but the root is empty, all leaves lie equally deep, and each branch knows how many entries lie under each child. Above a node without a page none has one.
+
+mod bulk_load;
+mod eviction;
+mod node;
+mod page;
+mod pager;
+
+pub use page::{Entry, Unwritten, entries_in};
+pub use pager::{Pages, Size};
+
+use crate::util::codec::{Damaged, Reader, put_u64};
+use node::{Around, Child};
+use pager::Pager;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// What entries are sorted by: a number, then a name.
+pub type Key<'a> = (u64, &'a [u8]);
+
+/// See the module.
+#[derive(Clone, Debug)]
+pub struct RankedMap<T> {
+    root: Child<T>,
+    pager: Pager,
+    /// The rank at which eviction goes on.
+    hand: usize,
+}
+
+impl<T: Entry> Default for RankedMap<T> {
+    fn default() -> RankedMap<T> {
+        RankedMap { root: Child::empty(), pager: Pager::default(), hand: 0 }
+    }
+}
+
+impl<T: Entry> RankedMap<T> {
+    /// How many entries it has.
+    pub fn len(&self) -> usize {
+        self.root.length
+    }
+
+    /// Whether it has none.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// The entries of these ranks with their numbers, as far as there are so many. Their pages stay in memory.
+    pub fn range(&self, ranks: Range<usize>) -> impl Iterator<Item = (u64, &T)> {
+        let mut leaf = None;
+        (ranks.start..ranks.end.min(self.len())).map_while(move |rank| {
+            let (own, first) = match leaf {
+                Some((own, first)) if rank - first < node::Leaf::len(own) => (own, first),
+                _ => *leaf.insert(self.root.leaf_at(rank, &self.pager)?),
+            };
+            Some(own.at(rank - first))
+        })
+    }
+
+    /// Shows the same entries, and keeps no page in memory that was not there. `None` if one could not be read.
+    pub fn visit(&self, ranks: Range<usize>, mut see: impl FnMut(u64, &T)) -> Option<()> {
+        self.root.visit(ranks, &self.pager, &mut see)
+    }
+
+    /// [Shows](RankedMap::visit) all entries, by rising keys.
+    pub fn for_each(&self, mut see: impl FnMut(&T)) -> Option<()> {
+        self.visit(0..self.len(), |_, entry| see(entry))
+    }
+
+    /// Changes the entries that are due, in all but their names and lengths.
+    pub fn change_each(&mut self, is_due: impl Fn(&T) -> bool, mut change: impl FnMut(&mut T)) -> Option<()> {
+        self.root.change_each(&mut self.pager, &is_due, &mut change)
+    }
+
+    /// The entries from a key on, which may be there or not.
+    pub fn from(&self, key: Key<'_>) -> impl Iterator<Item = (u64, &T)> {
+        self.range(self.rank(key)..self.len())
+    }
+
+    /// The entry of a key.
+    pub fn get(&self, key: Key<'_>) -> Option<&T> {
+        let (leaf, found) = self.root.search(key, &self.pager, |_| ())?;
+        Some(leaf.at(found.ok()?).1)
+    }
+
+    /// How many keys are less than this one, which may be there or not.
+    pub fn rank(&self, key: Key<'_>) -> usize {
+        let mut before = 0;
+        let passed = |children: &[Child<T>]| before += children.iter().map(|child| child.length).sum::<usize>();
+        let found = self.root.search(key, &self.pager, passed);
+        before + found.map_or(0, |(_, found)| found.unwrap_or_else(|at| at))
+    }
+
+    /// Puts an entry in; gives the one that had its key.
+    pub fn insert(&mut self, number: u64, entry: T) -> Option<T> {
+        let (replaced, split) = self.root.insert(number, entry, Around::ROOT, &mut self.pager)?;
+        if let Some(upper) = split {
+            self.root.grow(upper, &mut self.pager);
+        }
+        replaced
+    }
+
+    /// Takes the entry of a key out, if it is such a one.
+    pub fn remove_if(&mut self, key: Key<'_>, is_meant: impl FnOnce(&T) -> bool) -> Option<T> {
+        // No node loses its page for nothing.
+        self.get(key).filter(|entry| is_meant(entry))?;
+        let removed = self.root.remove(key, Around::ROOT, &mut self.pager);
+        self.root.shrink(&mut self.pager);
+        removed
+    }
+
+    /// Takes the entry of a key out.
+    pub fn remove(&mut self, key: Key<'_>) -> Option<T> {
+        self.remove_if(key, |_| true)
+    }
+
+    /// Says where its pages are, or will be.
+    pub fn keep_in(&mut self, pages: Arc<dyn Pages>) {
+        self.pager.pages = Some(pages);
+    }
+
+    /// A clone to be read, whose pages are kept for it elsewhere.
+    pub fn snapshot(&self, pages: Option<Arc<dyn Pages>>) -> RankedMap<T> {
+        RankedMap { root: self.root.clone(), pager: self.pager.for_snapshot(pages), hand: 0 }
+    }
+
+    /// Whether a page could not be read.
+    pub fn has_failed(&self) -> bool {
+        self.pager.has_failed()
+    }
+
+    /// About how much memory it takes.
+    pub fn memory_bytes(&self) -> usize {
+        self.pager.memory_bytes()
+    }
+
+    /// What is in no page yet.
+    pub fn dirty(&self) -> Size {
+        self.pager.dirty
+    }
+
+    /// How much of its memory is that of leaves which have a page.
+    pub fn clean_bytes(&self) -> usize {
+        self.pager.clean_bytes()
+    }
+
+    /// Gives each node that has no page one from `next` on, and appends by what the map is [found again](RankedMap::read) once those are written. Gives
+    /// the pages that it does not need any more from then on.
+    pub fn write_back(&mut self, next: &mut u64, unwritten: &mut Vec<Unwritten>, out: &mut Vec<u8>) -> Vec<u64> {
+        if !self.is_empty() {
+            self.root.assign_pages(next, unwritten);
+        }
+        put_u64(out, self.len() as u64);
+        put_u64(out, self.root.page.unwrap_or_default());
+        self.pager.dirty = Size::default();
+        std::mem::take(&mut self.pager.freed)
+    }
+
+    /// The map that was [written back](RankedMap::write_back). No page is read for it.
+    pub fn read(reader: &mut Reader<'_>, pages: Arc<dyn Pages>) -> Result<RankedMap<T>, Damaged> {
+        let (mut map, length, page) = (RankedMap::default(), reader.u64()? as usize, reader.u64()?);
+        if length > 0 {
+            map.root = Child::stored(Default::default(), length, page);
+        }
+        map.keep_in(pages);
+        Ok(map)
+    }
+
+    /// Adds all pages that it has, or has not given up yet. No leaf is read for it but a root.
+    pub fn list_pages(&self, pages: &mut Vec<u64>) -> Option<()> {
+        pages.extend(&self.pager.freed);
+        self.root.list_pages(&self.pager, pages)
+    }
+
+    /// Frees about so much memory, of leaves whose pages lie below `written`. Gives how much it was.
+    pub fn evict(&mut self, bytes: usize, written: u64) -> usize {
+        eviction::evict(&mut self.root, &mut self.hand, (bytes, written), &mut self.pager)
+    }
+}
+
+impl<T: Entry> FromIterator<(u64, T)> for RankedMap<T> {
+    fn from_iter<I: IntoIterator<Item = (u64, T)>>(entries: I) -> RankedMap<T> {
+        let mut map = RankedMap::default();
+        entries.into_iter().for_each(|(number, entry)| drop(map.insert(number, entry)));
+        map
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

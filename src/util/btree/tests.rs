@@ -1,0 +1,248 @@
+//! The tree held against a sorted map, while it is written back, evicted and read anew.
+
+use super::node::{CHILDREN_MAX, LEAF_BYTES_MAX, LEAF_ENTRIES_MAX, Node};
+use super::*;
+use crate::util::codec::put_u32;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use proptest::prelude::*;
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// Pages in memory.
+#[derive(Debug, Default)]
+pub(crate) struct MemoryPages {
+    pub(crate) pages: Mutex<BTreeMap<u64, Bytes>>,
+    pub(crate) reads: AtomicUsize,
+}
+
+impl MemoryPages {
+    pub(crate) fn write(&self, unwritten: Vec<Unwritten>, freed: &[u64]) {
+        let mut pages = self.pages.lock();
+        for page in unwritten {
+            assert!(pages.insert(page.number, page.sealed_behind(&[]).into()).is_none(), "a page is written once");
+        }
+        assert!(freed.iter().all(|number| pages.remove(number).is_some()), "and freed once");
+    }
+}
+
+impl Pages for MemoryPages {
+    fn read(&self, number: u64) -> Option<Bytes> {
+        self.reads.fetch_add(1, Relaxed);
+        self.pages.lock().get(&number).cloned()
+    }
+
+    fn note_damage(&self) {}
+
+    fn pin(&self) -> Arc<dyn Pages> {
+        Arc::new(MemoryPages { pages: self.pages.lock().clone().into(), reads: 0.into() })
+    }
+}
+
+/// A name, and a value that says how many bytes it counts for.
+type Item = ([u8; 2], u32);
+
+impl Entry for Item {
+    const FORMAT: u8 = 99;
+    const MEMORY_BYTES: usize = 10;
+
+    fn name(&self) -> &[u8] {
+        &self.0
+    }
+
+    fn bytes(&self) -> usize {
+        self.1 as usize
+    }
+
+    fn encode(&self, _: Option<&Item>, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.0);
+        put_u32(out, self.1);
+    }
+
+    fn read(reader: &mut Reader<'_>, _: Option<&Item>) -> Result<Item, Damaged> {
+        Ok((reader.array()?, reader.u32()?))
+    }
+}
+
+/// A map and its pages.
+struct Paged {
+    map: RankedMap<Item>,
+    pages: Arc<MemoryPages>,
+    next: u64,
+}
+
+impl Paged {
+    fn of(mut map: RankedMap<Item>) -> Paged {
+        let pages = Arc::new(MemoryPages::default());
+        map.keep_in(pages.clone());
+        Paged { map, pages, next: 0 }
+    }
+
+    /// Gives the map as it is found in the pages afterwards.
+    fn write_back(&mut self) -> RankedMap<Item> {
+        let (mut unwritten, mut root) = (Vec::new(), Vec::new());
+        let freed = self.map.write_back(&mut self.next, &mut unwritten, &mut root);
+        self.pages.write(unwritten, &freed);
+        RankedMap::read(&mut Reader::new(&root), self.pages.clone()).unwrap()
+    }
+}
+
+/// The memory of the leaves under a child that are there, and of those without a page.
+fn check_node(child: &Child<Item>, height: Option<u8>) -> (usize, usize) {
+    let Some(node) = child.node.get() else { return (0, 0) };
+    assert!(child.length == node.length() && height.is_none_or(|height| height == node.height() && child.length > 0));
+    match &**node {
+        Node::Leaf(leaf) => {
+            assert_eq!(leaf.bytes, leaf.entries.iter().map(Entry::bytes).sum::<usize>());
+            assert!(leaf.len() <= LEAF_ENTRIES_MAX);
+            let memory = node.size().memory_bytes;
+            (memory, if child.page.is_none() { memory } else { 0 })
+        }
+        Node::Branch(branch) => {
+            assert!(branch.children.len() <= CHILDREN_MAX);
+            assert!(child.page.is_none() || branch.children.iter().all(|child| child.page.is_some()));
+            let each = branch.children.iter().map(|child| check_node(child, Some(branch.height - 1)));
+            each.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
+        }
+    }
+}
+
+fn check(map: &RankedMap<Item>, naive: &BTreeMap<u16, Item>) {
+    let mut seen = Vec::new();
+    map.for_each(|entry| seen.push(*entry)).unwrap();
+    assert!(seen.iter().eq(naive.values()));
+    assert_eq!((map.len(), map.is_empty(), map.has_failed()), (naive.len(), naive.is_empty(), false));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(96))]
+
+    /// Numbers are all different, all the same or anything between, and are spread evenly or not at all. Entries are short, or fill a leaf.
+    #[test]
+    fn it_is_a_sorted_map_that_counts(
+        steps in proptest::collection::vec((0u16..900, any::<bool>(), 0u8..200), 0..4000),
+        probe in 0u16..900,
+        (shift, power) in (0u32..11, 1u32..7),
+        bytes_max in prop_oneof![Just(20u32), Just(2000), Just(12_000)],
+    ) {
+        let number = |key: u16| u64::from(key >> shift).pow(power);
+        let (mut paged, mut naive) = (Paged::of(RankedMap::default()), BTreeMap::new());
+        let mut before = None;
+        for (at, (key, removes, upkeep)) in (0u32..).zip(steps) {
+            match upkeep {
+                0 => drop(paged.write_back()),
+                1 => paged.map = paged.write_back(),
+                2..6 => drop(paged.map.evict(usize::from(key) * 100, paged.next)),
+                _ => {}
+            }
+            if at == 1700 {
+                before = Some((paged.map.snapshot(Some(paged.pages.pin())), naive.clone()));
+            }
+            let (map, item) = (&mut paged.map, (key.to_be_bytes(), at * 7919 % bytes_max));
+            match (removes && at > 1500) || at > 2000 {
+                true => prop_assert_eq!(map.remove((number(key), &item.0)), naive.remove(&key)),
+                false => prop_assert_eq!(map.insert(number(key), item), naive.insert(key, item)),
+            }
+        }
+        let key = (number(probe), &probe.to_be_bytes()[..]);
+        prop_assert_eq!(paged.map.remove_if(key, |_| false), None);
+        let (memory, dirty) = check_node(&paged.map.root, None);
+        prop_assert_eq!((paged.map.clean_bytes(), paged.map.dirty().memory_bytes), (memory - dirty, dirty));
+        before.iter().for_each(|(map, naive)| check(map, naive));
+        let stored = paged.write_back();
+        let mut listed = Vec::new();
+        stored.list_pages(&mut listed).unwrap();
+        listed.sort_unstable();
+        prop_assert!(paged.pages.pages.lock().keys().eq(&listed), "no page is left behind");
+        for map in [&paged.map, &stored] {
+            check(map, &naive);
+            let rank = naive.range(..probe).count();
+            let rest = || naive.range(probe..).map(|(key, entry)| (number(*key), entry));
+            prop_assert_eq!((map.rank(key), map.get(key)), (rank, naive.get(&probe)));
+            prop_assert!(map.range(rank..rank + 7).eq(rest().take(7)));
+            prop_assert!(map.from(key).eq(rest()));
+        }
+    }
+}
+
+#[test]
+fn a_bulk_load_makes_the_same_map_as_inserting() {
+    for (entries, bytes) in [(0, 20), (1, 20), (129, 20), (3000, 20), (3000, 900), (65, 12_000)] {
+        let number = |key: u16| u64::from(key / 300);
+        let mut naive: BTreeMap<u16, Item> = (0..entries).map(|key: u16| (key, (key.to_be_bytes(), bytes))).collect();
+        let (mut next, mut unwritten) = (0, Vec::new());
+        let sorted = naive.iter().map(|(key, item)| (number(*key), *item));
+        let map = RankedMap::bulk_load(sorted, &mut next, &mut |page| unwritten.push(page));
+        let mut paged = Paged { next, ..Paged::of(map) };
+        paged.pages.write(unwritten, &[]);
+        check(&paged.map, &naive);
+        for key in (0..entries).filter(|key| key % 5 > 0) {
+            assert_eq!(paged.map.remove((number(key), &key.to_be_bytes())), naive.remove(&key));
+        }
+        check_node(&paged.map.root, None);
+        check(&paged.write_back(), &naive);
+    }
+}
+
+fn filled(entries: u16, bytes: u32) -> Paged {
+    Paged::of((0..entries).map(|key| (key.into(), (key.to_be_bytes(), bytes))).collect())
+}
+
+#[test]
+fn what_grows_at_its_ends_has_full_leaves() {
+    let mut paged = Paged::of(RankedMap::default());
+    for key in (0u16..5000).flat_map(|key| [10_000 + key, 9_999 - key]) {
+        paged.map.insert(key.into(), (key.to_be_bytes(), LEAF_BYTES_MAX as u32 / 8));
+    }
+    paged.write_back();
+    let leaves = paged.pages.pages.lock().values().filter(|page| page[0] == Item::FORMAT).count();
+    assert!((1250..1253).contains(&leaves), "{leaves}");
+}
+
+#[test]
+fn a_change_reads_and_writes_one_node_of_each_height() {
+    let mut paged = filled(20_000, 1000);
+    paged.map = paged.write_back();
+    let (all, key) = (paged.next, 7777u16);
+    assert_eq!(paged.map.insert(key.into(), (key.to_be_bytes(), 999)), Some((key.to_be_bytes(), 1000)));
+    let heights = usize::from(paged.map.root.node.get().unwrap().height()) + 1;
+    paged.write_back();
+    assert!(all > 2500 && heights > 3);
+    assert_eq!((paged.pages.reads.load(Relaxed), (paged.next - all) as usize), (heights, heights));
+}
+
+#[test]
+fn leaves_that_are_in_use_or_not_written_stay_in_memory() {
+    let mut paged = filled(4000, 1000);
+    assert_eq!(paged.map.evict(usize::MAX, u64::MAX), 0, "none has a page");
+    paged.write_back();
+    assert_eq!(paged.map.evict(usize::MAX, 0), 0, "none is written");
+    let all = paged.map.clean_bytes();
+    for _ in 0..9 {
+        assert!(paged.map.get((5, &5u16.to_be_bytes())).is_some());
+        paged.map.evict(all / 10, paged.next);
+    }
+    assert!(paged.map.clean_bytes() <= all / 9 && paged.pages.reads.load(Relaxed) <= 1);
+    paged.map.for_each(|_| ()).unwrap();
+    assert!(paged.map.clean_bytes() <= all / 9, "a visit keeps nothing");
+}
+
+/// Rule 6 of collections: what a page that is lost has held is not taken for removed.
+#[test]
+fn a_page_that_is_missing_changed_or_another_one_is_noticed() {
+    let harms: [fn(&mut BTreeMap<u64, Bytes>); 3] = [
+        |pages| drop(pages.remove(&1)),
+        |pages| drop(pages.insert(1, pages[&1].slice(1..))),
+        |pages| drop(pages.insert(1, pages.last_key_value().unwrap().1.clone())),
+    ];
+    for harm in harms {
+        let mut paged = filled(100, 1000);
+        let stored = paged.write_back();
+        harm(&mut paged.pages.pages.lock());
+        assert!(stored.get((0, &[0, 0])).is_some() && !stored.has_failed(), "others are read");
+        let [walked, searched] = [(); 2].map(|()| stored.clone());
+        assert!(walked.for_each(|_| ()).is_none() && walked.has_failed());
+        assert!(searched.get((9, &[0, 9])).is_none() && searched.has_failed());
+    }
+}

@@ -1,0 +1,167 @@
+//! A message body to be sent: short parts copied into one buffer, long values shared by reference (scatter/gather).
+//!
+//! # Contract
+//! The bytes are those that were put in, in that order, whatever is kept apart.
+
+use super::put_count;
+use bytes::Bytes;
+
+/// A piece of at least so many bytes is shared, not copied. In a simulation many objects are that long.
+pub const APART_BYTES_MIN: usize = if cfg!(feature = "simulation") { 64 } else { 64 * 1024 };
+
+/// Bytes to be sent.
+#[derive(Clone, Debug, Default)]
+pub struct Body {
+    flat: Vec<u8>,
+    /// Long pieces, each with its place in `flat`.
+    apart: Vec<(usize, Bytes)>,
+    unordered: bool,
+    is_broken_off: bool,
+}
+
+impl From<Vec<u8>> for Body {
+    fn from(flat: Vec<u8>) -> Body {
+        Body { flat, ..Body::default() }
+    }
+}
+
+impl Body {
+    /// Where all that is short is appended.
+    #[inline]
+    pub fn end(&mut self) -> &mut Vec<u8> {
+        &mut self.flat
+    }
+
+    /// Appends a piece: its `u32` length, then its bytes.
+    #[inline]
+    pub fn put_bytes(&mut self, piece: &Bytes) {
+        put_count(&mut self.flat, piece.len());
+        self.put(piece);
+    }
+
+    /// Appends bytes as they are.
+    #[inline]
+    pub fn put(&mut self, piece: &Bytes) {
+        if piece.len() < APART_BYTES_MIN {
+            self.flat.extend_from_slice(piece);
+        } else {
+            self.apart.push((self.flat.len(), piece.clone()));
+        }
+    }
+
+    /// Empties it; keeps its room.
+    pub fn clear(&mut self) {
+        self.flat.clear();
+        self.apart.clear();
+    }
+
+    /// The same body, for which it does no harm to arrive before what was sent earlier.
+    pub fn unordered(self) -> Body {
+        Body { unordered: true, ..self }
+    }
+
+    /// Whether it may arrive before what was sent earlier.
+    #[inline]
+    pub fn is_unordered(&self) -> bool {
+        self.unordered
+    }
+
+    /// Something that belongs here cannot be had: whatever follows would be misread.
+    pub fn break_off(&mut self) {
+        self.is_broken_off = true;
+    }
+
+    /// Whether it was [broken off](Body::break_off), and must not be sent.
+    pub fn is_broken_off(&self) -> bool {
+        self.is_broken_off
+    }
+
+    /// Whether pieces are kept apart.
+    #[inline]
+    pub fn is_long(&self) -> bool {
+        !self.apart.is_empty()
+    }
+
+    /// How many bytes there are.
+    pub fn len(&self) -> usize {
+        self.flat.len() + self.apart.iter().map(|(_, piece)| piece.len()).sum::<usize>()
+    }
+
+    /// How many of them are no shared pieces.
+    pub fn own_len(&self) -> usize {
+        self.flat.len()
+    }
+
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// The bytes, if they are short and in one piece.
+    #[inline]
+    pub fn short(&self) -> Option<&[u8]> {
+        (self.apart.is_empty() && self.flat.len() < APART_BYTES_MIN).then_some(&self.flat)
+    }
+
+    /// All bytes in one piece.
+    pub fn into_bytes(self) -> Bytes {
+        if self.is_long() { self.parts().collect::<Vec<_>>().concat().into() } else { self.flat.into() }
+    }
+
+    /// The bytes, part by part.
+    pub fn parts(&self) -> impl Iterator<Item = &[u8]> + Clone {
+        let mut from = 0;
+        let apart = self.apart.iter().flat_map(move |(place, piece)| {
+            let before = &self.flat[std::mem::replace(&mut from, *place)..*place];
+            [before, piece]
+        });
+        let rest = self.apart.last().map_or(0, |(place, _)| *place);
+        apart.chain([&self.flat[rest..]])
+    }
+
+    /// The same parts, each to be kept.
+    pub fn into_parts(self) -> Vec<Bytes> {
+        let flat = Bytes::from(self.flat);
+        let (mut parts, mut from) = (Vec::with_capacity(2 * self.apart.len() + 1), 0);
+        for (place, piece) in self.apart {
+            parts.extend([flat.slice(from..place), piece]);
+            from = place;
+        }
+        parts.push(flat.slice(from..));
+        parts
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::util::codec::put_bytes;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn it_holds_what_was_put_in(pieces in proptest::collection::vec((any::<u8>(), any::<bool>(), 0usize..3), 0..6)) {
+            let (mut body, mut plain) = (Body::default(), Vec::new());
+            for (byte, is_long, more) in pieces {
+                let piece = Bytes::from(vec![byte; if is_long { APART_BYTES_MIN - 1 + more } else { more }]);
+                body.put_bytes(&piece);
+                put_bytes(&mut plain, &piece);
+                body.end().push(byte);
+                plain.push(byte);
+            }
+            prop_assert_eq!(body.len(), plain.len());
+            prop_assert!(body.short().is_none_or(|short| short == plain));
+            prop_assert!(body.parts().collect::<Vec<_>>().concat() == plain);
+            prop_assert!(body.clone().into_bytes() == plain);
+            prop_assert!(body.into_parts().concat() == plain);
+        }
+    }
+
+    #[test]
+    fn a_long_piece_is_shared() {
+        let piece = Bytes::from(vec![7; APART_BYTES_MIN]);
+        let mut body = Body::default();
+        body.put_bytes(&piece);
+        assert!(body.into_parts().iter().any(|part| part.as_ptr() == piece.as_ptr()));
+    }
+}
