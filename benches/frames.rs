@@ -9,7 +9,7 @@ use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_mai
 use dynamis::domain::causality::Hlc;
 use dynamis::domain::key::StorageKey;
 use dynamis::domain::object::digest::Digest;
-use dynamis::dynamo::message::data::{Answer, Requests, read_answers, read_requests};
+use dynamis::dynamo::message::data::{Requests, Response, read_requests, read_responses};
 use dynamis::peer::frame::{FrameReader, Kind, encode_into};
 use dynamis::util::codec::body::Body;
 use inputs::{PIPELINE as KEYS, keys, plain};
@@ -54,10 +54,13 @@ fn requests(c: &mut Criterion) {
 fn answers(c: &mut Criterion) {
     let mut group = c.benchmark_group("answers");
     group.throughput(Throughput::Elements(KEYS as u64));
-    let cases =
-        [("applied", Answer::Applied { durable: false }), ("same", Answer::Same), ("object", Answer::Object(plain()))];
+    let cases = [
+        ("applied", Response::Applied { durable: false }),
+        ("same", Response::Same),
+        ("object", Response::Object(plain())),
+    ];
     for (name, answer) in cases {
-        let pack = |answer: &Answer| {
+        let pack = |answer: &Response| {
             let mut out = Vec::new();
             (0..KEYS).for_each(|_| answer.encode(&mut out));
             out
@@ -65,7 +68,7 @@ fn answers(c: &mut Criterion) {
         let body = Bytes::from(pack(&answer));
         group.bench_function(format!("pack {name}"), |bench| bench.iter(|| pack(black_box(&answer))));
         group.bench_function(format!("unpack {name}"), |bench| {
-            bench.iter(|| assert_eq!(read_answers(black_box(&body), KEYS).map(|all| all.len()), Ok(KEYS)));
+            bench.iter(|| assert_eq!(read_responses(black_box(&body), KEYS).map(|all| all.len()), Ok(KEYS)));
         });
     }
     group.finish();

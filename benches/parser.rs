@@ -37,7 +37,7 @@ fn requests(c: &mut Criterion) {
 fn through_parser(parser: &mut RequestParser, buffer: &mut BytesMut) {
     let mut taken = 0;
     while let Some(request) = parser.next(buffer).expect("sound") {
-        black_box(&request.words);
+        black_box(&request.arguments);
         taken += 1;
     }
     assert_eq!(taken, PIPELINE);

@@ -32,7 +32,7 @@ use crate::config::Config;
 use crate::coordinator::Coordinator;
 use crate::domain::allowance::Allowance;
 use crate::domain::key::{KEY_BYTES_MAX, StorageKey};
-use crate::dynamo::message::operation::{Act, Failure, Operation};
+use crate::dynamo::message::operation::{Failure, Operation, OperationKind};
 use crate::resp::reply::Reply;
 use crate::runtime::env::{Instant, random_bytes};
 use crate::runtime::tls::Tls;
@@ -220,17 +220,17 @@ pub struct CommandContext<'a> {
 impl CommandContext<'_> {
     /// Where a handler, or a [`Step::Wait`], claims memory. Steps that follow a read use their target's allowance, which can wait.
     pub fn allowance(&self) -> Allowance {
-        Allowance::immediate(self.session.ration.clone())
+        Allowance::immediate(self.session.read_budget.clone())
     }
 
     /// An operation on a key of the session's database, with the session's quorums. A key that is too long to be stored can be
     /// read, and holds nothing; writing it is an error.
-    pub fn operation(&self, key: &Bytes, act: Act) -> Result<Operation, Reply> {
-        if !act.is_read() {
+    pub fn operation(&self, key: &Bytes, kind: OperationKind) -> Result<Operation, Reply> {
+        if !kind.is_read() {
             storable(key)?;
         }
         let key = StorageKey::any(self.session.stored(), key);
-        Ok(Operation { key, act, r: self.session.r, w: self.session.w })
+        Ok(Operation { key, kind, r: self.session.r, w: self.session.w })
     }
 }
 
@@ -245,8 +245,8 @@ pub fn done(reply: Reply) -> Step {
 }
 
 /// A word as text for a reply: what is not UTF-8 is replaced.
-pub fn text(word: &[u8]) -> std::borrow::Cow<'_, str> {
-    String::from_utf8_lossy(word)
+pub fn text(argument: &[u8]) -> std::borrow::Cow<'_, str> {
+    String::from_utf8_lossy(argument)
 }
 
 /// An array of simple lines: what the HELP subcommands answer.

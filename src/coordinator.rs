@@ -46,7 +46,7 @@ use request::hedge_timer::HedgeTimer;
 use request::large_write_limiter::LargeWriteLimiter;
 use request::last_coordinators::LastCoordinators;
 use request::overdue::Overdue;
-use request::ration::Ration;
+use request::read_budget::ReadBudget;
 use scan::local_scans::LocalScans;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -76,7 +76,7 @@ pub struct CoordinatorStats {
     /// Copies placed on a fallback for a home that was away.
     pub hints_placed: AtomicU64,
     /// Writes stamped anew, because a replica had settled more than their stamps.
-    pub stamped_anew: AtomicU64,
+    pub restamped_copy: AtomicU64,
     /// Reads asked of one more home because others were slow.
     pub hedged_reads: AtomicU64,
 }
@@ -87,7 +87,7 @@ pub struct Asker<'a> {
     /// What its writes were acknowledged by; `None` if nobody will ask.
     pub acks: Option<&'a AckLog>,
     /// What it may keep of large values; `None`: all of them, uncounted.
-    pub ration: Option<&'a Arc<Ration>>,
+    pub read_budget: Option<&'a Arc<ReadBudget>>,
     /// Whether what it reads may come [undecoded](crate::dynamo::message::operation::Outcome::Packed).
     pub takes_packed: bool,
 }
@@ -154,8 +154,8 @@ impl Coordinator {
     }
 
     /// The ration of a client that holds nothing yet.
-    pub fn ration(&self) -> Arc<Ration> {
-        Ration::new(self.memory.holder(Lane::Client))
+    pub fn read_budget(&self) -> Arc<ReadBudget> {
+        ReadBudget::new(self.memory.holder(Lane::Client))
     }
 
     /// This node's own copy, nobody asked.
@@ -224,7 +224,7 @@ impl Coordinator {
         view.nodes.iter().filter(lacks).map(|node| format!("{}:{}", node.host, node.port)).collect()
     }
 
-    /// Whether a command that reads some members of a key's collection is to be [asked](crate::dynamo::message::operation::Act::Ask) for its answer: the
+    /// Whether a command that reads some members of a key's collection is to be [asked](crate::dynamo::message::operation::OperationKind::Ask) for its answer: the
     /// collection is long, or lies elsewhere.
     pub fn asks(&self, key: &StorageKey) -> bool {
         let view = self.glance();

@@ -17,7 +17,7 @@
 //!
 //! # What it refuses to do
 //! It gives no new member a place at once in a cluster that holds data, or that may hold some on a member that cannot be asked: the
-//! ring then changes by a vote, and data moves first ([`change`], [`wishes`]). It does not merge two clusters: it says so in the
+//! ring then changes by a vote, and data moves first ([`change`], [`desired_state`]). It does not merge two clusters: it says so in the
 //! log, once for each such cluster.
 
 pub mod flush;
@@ -25,7 +25,7 @@ pub mod health;
 pub mod view;
 pub mod announced_address;
 pub mod change;
-pub mod wishes;
+pub mod desired_state;
 pub mod meeting;
 #[cfg(feature = "simulation")]
 mod fault_injection;
@@ -35,7 +35,7 @@ mod control_service;
 mod peer_table;
 mod seeds;
 mod broadcast;
-mod long_question;
+mod long_request;
 pub mod registers;
 #[cfg(test)]
 mod tests;
@@ -48,13 +48,14 @@ use crate::domain::policy::Policy;
 use crate::domain::ring_config::Quorums;
 use crate::dynamo::gossip::detector;
 use crate::dynamo::gossip::state::StateError;
-use crate::dynamo::message::change::{Ballot, Progress, Proposal, VoteAnswer, VoteRequest};
+use crate::dynamo::message::change::{Ballot, Progress, Proposal, VoteRequest, VoteResponse};
 use crate::dynamo::message::control::{Control, JoinRequest, Reached, Refusal};
 use crate::peer::settings::PeerSettings;
 use crate::replica::clock::{NodeClock, wall_ms};
 use announced_address::AnnouncedAddress;
 use arc_swap::{ArcSwap, Guard};
 use change::ChangeStatus;
+use desired_state::RingRequest;
 use parking_lot::Mutex;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -63,7 +64,6 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 use view::View;
-use wishes::RingRequest;
 
 /// How many messages may wait for the driver; more are refused.
 const QUEUE: usize = 1024;
@@ -119,7 +119,7 @@ pub struct Hooks {
 }
 
 /// Takes the encoded answer to a message.
-pub type Answer = Box<dyn FnOnce(Vec<u8>) + Send>;
+pub type Responder = Box<dyn FnOnce(Vec<u8>) + Send>;
 
 /// Why membership cannot start. Nothing changed.
 #[derive(Debug, thiserror::Error)]
@@ -202,13 +202,13 @@ pub struct Stats {
 
 /// What the driver is asked to do.
 enum Command {
-    Message { from: NodeId, message: Control, answer: Answer },
-    Surveyed { request: JoinRequest, holds_data: Result<bool, Refusal>, answer: Answer },
+    Message { from: NodeId, message: Control, answer: Responder },
+    Surveyed { request: JoinRequest, holds_data: Result<bool, Refusal>, answer: Responder },
     LinkUp(NodeId),
-    Vote { request: VoteRequest, done: oneshot::Sender<Result<VoteAnswer, Refusal>> },
+    Vote { request: VoteRequest, done: oneshot::Sender<Result<VoteResponse, Refusal>> },
     VoteEnded(Result<Proposal, Ballot>),
     Meet { other: String, done: Done },
-    Wish { request: RingRequest, done: oneshot::Sender<Result<(), String>> },
+    RequestChange { request: RingRequest, done: oneshot::Sender<Result<(), String>> },
     IsLatest { version: u64, done: oneshot::Sender<bool> },
     Found(oneshot::Sender<Result<(), String>>),
     Join(Vec<u8>, oneshot::Sender<Result<(), String>>),
@@ -301,7 +301,7 @@ impl Membership {
 
     /// Takes a control message of another node. Never blocks; `answer` is called at most once, later or now, and not at
     /// all for messages that want no answer.
-    pub fn handle(&self, from: NodeId, message: Control, answer: Answer) {
+    pub fn handle(&self, from: NodeId, message: Control, answer: Responder) {
         match message {
             Control::Ping => return answer(Control::Pong.encode()),
             // Without waiting in the queue: that would make it show the past.

@@ -53,7 +53,7 @@ const TREES_FILE: &str = "trees";
 const REMOVED_FILE: &str = "removed";
 
 /// How often a node that stops looks whether the clients of its cluster view have left.
-const DRAIN_LOOK_EVERY: Duration = Duration::from_millis(10);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long a node that stops waits for what others have forwarded to it, at most.
 const FORWARDED_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -166,7 +166,7 @@ impl Node {
         let cluster_maps = &self.server.cluster_maps;
         let left = async {
             while cluster_maps.cluster_clients() > 0 {
-                tokio::time::sleep(DRAIN_LOOK_EVERY).await;
+                tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
             }
         };
         if tokio::time::timeout(drain, left).await.is_err() {
@@ -203,7 +203,7 @@ async fn finish_forwarded(coordinator: &Coordinator, replica: &Replica) {
         loop {
             let before = came();
             let earlier = replica.in_flight.advance();
-            tokio::time::sleep(DRAIN_LOOK_EVERY).await;
+            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
             if earlier.has_ended() && came() == before {
                 return;
             }

@@ -32,12 +32,12 @@ mod write_back;
 pub(crate) mod tests;
 
 use crate::domain::causality::{Hlc, NodeTag};
-use crate::domain::collection::Judge;
+use crate::domain::collection::Evaluator;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::data::Refusal;
-use crate::dynamo::message::operation::Act;
+use crate::dynamo::message::operation::OperationKind;
 use crate::runtime::throttle::RepairThrottle;
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::store::{Committed, Done, Store};
@@ -140,7 +140,7 @@ pub struct Replica {
     pub in_flight: InFlightEpochs,
     /// Where something may be forgotten some day.
     pub gc_candidates: GcCandidates,
-    judge: OnceLock<Judge>,
+    evaluator: OnceLock<Evaluator>,
     /// What has expired, for who wants to know.
     pub expired: ExpiredKeys,
     /// Counters for INFO.
@@ -184,7 +184,7 @@ impl Replica {
             throttle: RepairThrottle::default(),
             in_flight: InFlightEpochs::default(),
             gc_candidates: GcCandidates::default(),
-            judge: OnceLock::new(),
+            evaluator: OnceLock::new(),
             expired: ExpiredKeys::default(),
             stats: ReplicaStats::default(),
         }
@@ -239,7 +239,7 @@ impl Replica {
     /// Everything up to here is settled at some member: nothing is stamped there any more ([`Replica::merge_put`]).
     pub fn pass(&self, settled: Hlc) {
         #[cfg(feature = "simulation")]
-        if fault_injection::takes_settled_stamps() {
+        if fault_injection::accepts_stable_timestamps() {
             return;
         }
         self.clock.pass(settled);
@@ -272,7 +272,7 @@ impl Replica {
     }
 
     /// Whether a copy that bears this GC watermark can be judged here.
-    fn can_judge(&self, gc_watermark: Hlc) -> bool {
+    fn can_evaluate(&self, gc_watermark: Hlc) -> bool {
         gc_watermark > Hlc(0) || self.knows_gc_watermark()
     }
 
@@ -314,8 +314,8 @@ impl Replica {
     }
 
     /// Whether this node's store takes an operation: a full disk takes what removes.
-    pub fn takes(&self, act: &Act) -> bool {
-        act.is_read() || self.is_writable() || (act.makes_room() && self.store.takes_removals())
+    pub fn takes(&self, kind: &OperationKind) -> bool {
+        kind.is_read() || self.is_writable() || (kind.frees_space() && self.store.takes_removals())
     }
 
     /// Back-pressure: waits while the store is behind.

@@ -171,7 +171,7 @@ impl Acceptor {
         let (mut session, default) = (Session::new(client, true), self.server.users.default());
         let is_open = default.rules().needs_no_password();
         session.become_user(default, is_open);
-        session.ration = self.server.coordinator.ration();
+        session.read_budget = self.server.coordinator.read_budget();
         session.port_kind = self.port_kind;
         session.cluster_session.is_tls = self.is_tls;
         let cluster_client = (self.port_kind == PortKind::ClusterView).then(|| self.server.cluster_maps.count_client());

@@ -17,7 +17,7 @@ pub mod pause;
 pub mod transaction;
 
 use crate::coordinator::request::acks::AckLog;
-use crate::coordinator::request::ration::Ration;
+use crate::coordinator::request::read_budget::ReadBudget;
 use crate::domain::key::StorageKey;
 use crate::domain::key::databases::Databases;
 use crate::resp::encode::Protocol;
@@ -116,7 +116,7 @@ pub struct Session {
     /// Which replicas acknowledged this connection's writes, for WAIT.
     pub acks: Arc<AckLog>,
     /// What its requests may keep of large values; all there is, until somebody says otherwise.
-    pub ration: Arc<Ration>,
+    pub read_budget: Arc<ReadBudget>,
     /// What was asked for since MULTI; `None`: no transaction is open.
     pub transaction: Option<Transaction>,
     /// The collection that the EXEC being run has changed last.
@@ -147,7 +147,7 @@ impl Session {
             is_monitor: false,
             after: 0,
             acks: Arc::new(AckLog::default()),
-            ration: Ration::unlimited(),
+            read_budget: ReadBudget::unlimited(),
             transaction: None,
             changed: None,
             watches: Arc::default(),

@@ -154,7 +154,7 @@ fn frame_decode(mut buffer: BytesMut) -> Frame {
 #[bench::all_up(None)]
 #[bench::one_home_down(Some(2))]
 fn quorum_put(down: Option<u16>) -> put::Put {
-    let wanted = put::Wanted { needs: put::Needs { n: 3, w: 2, dw: 0 }, other: None, sloppy: true };
+    let wanted = put::Wanted { needs: put::Thresholds { n: 3, w: 2, dw: 0 }, other: None, sloppy: true };
     let (mut put, sends) = put::Put::start(0, candidates(black_box(down)), wanted).expect("enough");
     for send in &sends {
         put.applied(send.to, false);

@@ -39,7 +39,7 @@ fn parsed(bytes: &[u8], step: usize) -> (Vec<Vec<Bytes>>, Option<String>) {
         buffer.extend_from_slice(part);
         loop {
             match parser.next(&mut buffer) {
-                Ok(Some(Request { words })) => requests.push(words.into_iter().collect()),
+                Ok(Some(Request { arguments: words })) => requests.push(words.into_iter().collect()),
                 Ok(None) => break,
                 Err(error) => return (requests, Some(error.to_string())),
             }
@@ -67,7 +67,7 @@ fn message(bytes: &Bytes) {
         assert_eq!(Control::decode(&message.encode()), Ok(message));
     }
     let _ = data::read_requests(bytes);
-    let _ = data::read_answers(bytes, 3);
+    let _ = data::read_responses(bytes, 3);
     let _ = reconcile::ReconcileRequest::read(bytes);
     let _ = reconcile::read_difference(bytes);
     let _ = forward::read_request(bytes);

@@ -6,10 +6,9 @@
 //! node's process (`LD_PRELOAD`) that makes its fsyncs slow or fail, and knows what a real disk would have then: it needs a C
 //! compiler. Where either is missing, they say so loudly and give none.
 
-mod calls;
+pub mod calls;
 mod memory;
 
-pub use calls::{Call, Interceptor};
 pub use memory::Gone;
 
 use std::io::Write;

@@ -11,7 +11,7 @@ pub type History = fn() -> Result<(), String>;
 
 /// The rules, each with the history that needs it.
 pub const HISTORIES: &[(Mutation, History)] = &[
-    (Mutation::SettledStampsTaken, a_clock_that_has_forgotten_how_far_it_was),
+    (Mutation::StableTimestampsAccepted, a_clock_that_has_forgotten_how_far_it_was),
     (Mutation::ConfirmedTooEarly, a_read_that_began_before_a_deletion_was_settled),
     (Mutation::HintGoesUnacknowledged, a_home_that_is_away_while_its_only_copies_are_kept_for_it),
 ];

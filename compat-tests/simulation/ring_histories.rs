@@ -13,7 +13,7 @@ use dynamis::domain::causality::NodeId;
 use dynamis::domain::fault_injection::Mutation;
 use dynamis::domain::key::StorageKey;
 use dynamis::domain::ring_config::Phase;
-use dynamis::domain::ring_config::wishes::{PositionWish, Wishes};
+use dynamis::domain::ring_config::desired_state::{DesiredState, RequestedPosition};
 use dynamis::runtime::env::simulation::all_minted;
 use dynamis::storage::engine::{Engine, Keyspace, Write};
 use std::collections::BTreeSet;
@@ -22,7 +22,7 @@ use std::sync::Arc;
 /// The rules, each with the history that needs it.
 pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::ChangeWithoutVote, each_half_of_a_cut_is_asked_for_something),
-    (Mutation::ForgetWishes, who_was_asked_dies),
+    (Mutation::DropDesiredState, who_was_asked_dies),
     (Mutation::CancelLate, a_change_is_taken_back_after_the_switch),
     (Mutation::WriteToOneRing, two_old_homes_have_not_heard_of_the_switch),
     (Mutation::ReadOnceCopied, a_change_is_taken_back_and_a_reader_does_not_hear),
@@ -41,7 +41,7 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::DeadMayReturn, copies_of_a_dead_member_are_still_on_their_way),
     (Mutation::TwoDeadAtOnce, two_are_said_to_be_dead_who_live_behind_a_cut),
     (Mutation::WatermarksRiseInChange, much_is_deleted_while_a_new_home_copies),
-    (Mutation::NewcomerStampsLow, the_clock_of_a_newcomer_is_behind),
+    (Mutation::NewcomerTimestampsLow, the_clock_of_a_newcomer_is_behind),
 ];
 
 /// Keys that lie there before anything changes; enough that every kind of move has some.
@@ -141,12 +141,12 @@ fn hears_that_all_is_copied(run: &Run, of: usize) -> bool {
 }
 
 /// Where each key is kept now, and will be once a wish for a member is fulfilled.
-fn places(run: &Run, member: usize, wish: PositionWish) -> Vec<Place> {
+fn places(run: &Run, member: usize, wish: RequestedPosition) -> Vec<Place> {
     let view = node(run, 0).view();
-    let mut wishes = Wishes::default();
-    wishes.place(id(run, member), wish);
+    let mut desired_state = DesiredState::default();
+    desired_state.place(id(run, member), wish);
     let ids: Vec<NodeId> = view.nodes.iter().map(|node| node.id).collect();
-    let next = view.configuration.ring.with(&wishes, &BTreeSet::new(), None).ring(view.founded, &ids);
+    let next = view.configuration.ring.with(&desired_state, &BTreeSet::new(), None).ring(view.founded, &ids);
     let machine = |index: &u16| {
         let host = &view.nodes[usize::from(*index)].host;
         (0..run.machines.len()).find(|number| name(*number) == *host).expect("every member is a machine")
@@ -164,7 +164,7 @@ fn places(run: &Run, member: usize, wish: PositionWish) -> Vec<Place> {
 
 /// The keys that a node becomes a home of when it gets heavy.
 fn gained(run: &Run, by: usize) -> Vec<Place> {
-    let places = places(run, by, PositionWish::Own { zone: String::new(), weight: HEAVY });
+    let places = places(run, by, RequestedPosition::Own { zone: String::new(), weight: HEAVY });
     places.into_iter().filter(|place| !place.old.contains(&by) && place.new.contains(&by)).collect()
 }
 
@@ -466,7 +466,7 @@ fn a_new_home_has_long_kept_what_was_deleted() -> Result<(), String> {
 /// A leaver has a write that one of the homes has missed, and cannot get from the others. It goes when that home has it, too.
 fn a_former_home_has_what_a_home_missed() -> Result<(), String> {
     let (mut run, leaver) = (filled(5, &[])?, 0);
-    let places = places(&run, leaver, PositionWish::None);
+    let places = places(&run, leaver, RequestedPosition::None);
     let handed = || places.iter().filter(|place| place.old.contains(&leaver));
     let first = handed().min_by_key(|place| place.partition).map(|place| place.new[0]);
     let role = |place: &Place| {
@@ -496,7 +496,7 @@ fn a_former_home_has_what_a_home_missed() -> Result<(), String> {
 /// A leaver reaches both homes of what it keeps. But half of the members may have gone on to another ring meanwhile, with other homes.
 fn a_former_home_reaches_the_homes_and_too_few_others() -> Result<(), String> {
     let (mut run, leaver) = (cluster(5, 0, &[("n", "2"), ("r", "1"), ("w", "2")])?, 0);
-    let places = places(&run, leaver, PositionWish::None);
+    let places = places(&run, leaver, RequestedPosition::None);
     let Some(place) = places.iter().find(|place| place.old.contains(&leaver)).cloned() else { return no_such_key() };
     if !set(&mut run, place.old[0], &place.key, "kept")? {
         return Err("both homes do not take a write".to_owned());
@@ -517,7 +517,7 @@ fn a_former_home_reaches_the_homes_and_too_few_others() -> Result<(), String> {
 /// A leaver that has no place any more is cut off with one other. What it took in now would go with it.
 fn who_has_left_is_asked_to_write() -> Result<(), String> {
     let (mut run, leaver) = (filled(5, &[("sloppy", "yes")])?, 0);
-    let places = places(&run, leaver, PositionWish::None);
+    let places = places(&run, leaver, RequestedPosition::None);
     let Some(place) = places.first().cloned() else { return no_such_key() };
     let leaving = id(&run, leaver).to_string();
     run.ask(place.new[0], &["DYN.LEAVE", &leaving])?;
@@ -534,7 +534,7 @@ fn who_has_left_is_asked_to_write() -> Result<(), String> {
 /// What a member has sent arrives after the others have declared it dead, and have gone on without it.
 fn copies_of_a_dead_member_are_still_on_their_way() -> Result<(), String> {
     let (mut run, dead) = (filled(4, &[])?, 3);
-    let places = places(&run, dead, PositionWish::None);
+    let places = places(&run, dead, RequestedPosition::None);
     let Some(place) = places.iter().find(|place| place.old.contains(&dead)).cloned() else { return no_such_key() };
     let others = all_but(&run, &[dead]);
     others.iter().for_each(|other| run.begin(&Fault::Hold(*other, dead)));
@@ -562,7 +562,7 @@ fn copies_of_a_dead_member_are_still_on_their_way() -> Result<(), String> {
 /// one of them may be declared so: the other one has what both have taken.
 fn two_are_said_to_be_dead_who_live_behind_a_cut() -> Result<(), String> {
     let mut run = filled(5, &[])?;
-    let Some(place) = places(&run, 0, PositionWish::None).first().cloned() else { return no_such_key() };
+    let Some(place) = places(&run, 0, RequestedPosition::None).first().cloned() else { return no_such_key() };
     let [one, two, reads] = place.old[..] else { return no_such_key() };
     let others = all_but(&run, &[one, two]);
     let cut = Fault::Split(vec![one, two]);

@@ -41,10 +41,10 @@ const NO_FILE: &str = "ERR This Redis instance is not configured to use an ACL f
 const GENPASS_BITS_MAX: i64 = 4096;
 
 /// What Redis says to who gives a subcommand too many words.
-fn wrong_words(words: &[Bytes]) -> Step {
+fn wrong_arguments(arguments: &[Bytes]) -> Step {
     done(Reply::error(format!(
         "ERR unknown subcommand or wrong number of arguments for '{}'. Try ACL HELP.",
-        text(&words[1])
+        text(&arguments[1])
     )))
 }
 
@@ -94,8 +94,8 @@ async fn spread(
 }
 
 /// `ACL SETUSER name [rule …]`
-pub fn setuser(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let Some(name) = std::str::from_utf8(&words[2]).ok().filter(|name| !rules::has_spaces(name)) else {
+pub fn setuser(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let Some(name) = std::str::from_utf8(&arguments[2]).ok().filter(|name| !rules::has_spaces(name)) else {
         return done(Reply::error("ERR Usernames can't contain spaces or null characters"));
     };
     // In an ACL file, the first rule of a user without a name would be read as its name.
@@ -105,22 +105,22 @@ pub fn setuser(context: &mut CommandContext, words: &[Bytes]) -> Step {
     if let Some(refusal) = lacking(context.server) {
         return done(refusal);
     }
-    let (server, name, words) = (context.server.clone(), name.to_owned(), words[3..].to_vec());
+    let (server, name, arguments) = (context.server.clone(), name.to_owned(), arguments[3..].to_vec());
     let spared = context.session.client.share().spare();
     Step::Wait(Box::pin(async move {
         let _spared = spared;
-        set(server, &name, &words).await
+        set(server, &name, &arguments).await
     }))
 }
 
 /// Changes a user's rules on all nodes.
-pub async fn set(server: Arc<Server>, name: &str, words: &[Bytes]) -> Reply {
+pub async fn set(server: Arc<Server>, name: &str, arguments: &[Bytes]) -> Reply {
     let (config, now_ms) = (server.config.load_full(), server.coordinator.now_ms());
     let by = server.coordinator.view().own().tag;
     let change = |registers: &mut Registers| {
         let manner = users::manner(&config);
         let before = users::rules_of(registers, &config, name).unwrap_or_else(|| manner.user());
-        let after = rules::describe(&rules::change(&before, words, manner)?);
+        let after = rules::describe(&rules::change(&before, arguments, manner)?);
         let register = format!("{PREFIX}{name}");
         if registers.get(&register) != Some(&*after) {
             registers.set(&register, Some(after), now_ms, by);
@@ -131,8 +131,8 @@ pub async fn set(server: Arc<Server>, name: &str, words: &[Bytes]) -> Reply {
 }
 
 /// `ACL DELUSER name …`
-pub fn deluser(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let names: Vec<String> = words[2..].iter().map(|name| text(name).into_owned()).collect();
+pub fn deluser(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let names: Vec<String> = arguments[2..].iter().map(|name| text(name).into_owned()).collect();
     if names.iter().any(|name| name == DEFAULT_USER) {
         return done(Reply::error("ERR The 'default' user cannot be removed"));
     }
@@ -166,8 +166,8 @@ fn selector_fields(selector: &Selector) -> [(Reply, Reply); 3] {
 }
 
 /// `ACL GETUSER name`
-pub fn getuser(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let Some(user) = context.server.users.get(&text(&words[2])) else { return done(Reply::Null) };
+pub fn getuser(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let Some(user) = context.server.users.get(&text(&arguments[2])) else { return done(Reply::Null) };
     let rules: Arc<Rules> = user.rules().clone();
     let mut fields = vec![
         (Reply::text("flags"), Reply::Set(rules::flags(&rules).into_iter().map(Reply::text).collect())),
@@ -183,27 +183,27 @@ pub fn getuser(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `ACL LIST`
-pub fn list(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn list(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let line = |user: &Arc<User>| Reply::text(file::line(&user.name, &user.rules()));
     done(Reply::Array(context.server.users.all().iter().map(line).collect()))
 }
 
 /// `ACL USERS`
-pub fn users(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn users(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Array(context.server.users.all().iter().map(|user| Reply::text(&*user.name)).collect()))
 }
 
 /// `ACL WHOAMI`
-pub fn whoami(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn whoami(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::text(&*context.session.user.name))
 }
 
 /// `ACL CAT [category]`
-pub fn cat(_context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let category = match &words[2..] {
+pub fn cat(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let category = match &arguments[2..] {
         [] => return done(Reply::Array(categories::CATEGORIES.into_iter().map(Reply::text).collect())),
         [category] => category,
-        _ => return wrong_words(words),
+        _ => return wrong_arguments(arguments),
     };
     match categories::commands(&text(category)) {
         Some(commands) => {
@@ -215,11 +215,11 @@ pub fn cat(_context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `ACL GENPASS [bits]`
-pub fn genpass(_context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let bits = match &words[2..] {
+pub fn genpass(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let bits = match &arguments[2..] {
         [] => Ok(256),
         [bits] => integer(bits),
-        _ => return wrong_words(words),
+        _ => return wrong_arguments(arguments),
     };
     done(match bits {
         Err(refusal) => refusal,
@@ -237,9 +237,9 @@ pub fn genpass(_context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `ACL LOG [count|RESET]`
-pub fn log(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn log(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let mut log = context.server.users.log.lock();
-    let most = match &words[2..] {
+    let most = match &arguments[2..] {
         [] => 10,
         [reset] if is(reset, "RESET") => {
             log.clear();
@@ -249,7 +249,7 @@ pub fn log(context: &mut CommandContext, words: &[Bytes]) -> Step {
             Ok(count) => usize::try_from(count).unwrap_or(0),
             Err(refusal) => return done(refusal),
         },
-        _ => return wrong_words(words),
+        _ => return wrong_arguments(arguments),
     };
     let now_ms = context.now_ms;
     let shown = |entry: &log::Entry| {
@@ -269,19 +269,19 @@ pub fn log(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `ACL DRYRUN name command [argument …]`
-pub fn dryrun(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let Some(user) = context.server.users.get(&text(&words[2])) else {
-        return done(Reply::error(format!("ERR User '{}' not found", text(&words[2]))));
+pub fn dryrun(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let Some(user) = context.server.users.get(&text(&arguments[2])) else {
+        return done(Reply::error(format!("ERR User '{}' not found", text(&arguments[2]))));
     };
-    let command = &words[3..];
+    let command = &arguments[3..];
     let Found::Command(entry) = find(command) else {
         return done(Reply::error(format!("ERR Command '{}' not found", text(&command[0]))));
     };
     if !entry.command.takes(command.len()) {
         return done(Reply::error(format!("ERR wrong number of arguments for '{}' command", entry.name)));
     }
-    let judged = check::check(&user.rules(), entry, command);
-    done(match judged {
+    let evaluated = check::check(&user.rules(), entry, command);
+    done(match evaluated {
         Ok(()) => Reply::Ok,
         Err(Denied::Command) => {
             Reply::text(format!("This user has no permissions to run the '{}' command", entry.name))
@@ -302,7 +302,7 @@ fn acl_file(context: &CommandContext) -> Result<PathBuf, Reply> {
 }
 
 /// `ACL SAVE`
-pub fn save(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn save(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let path = match acl_file(context) {
         Ok(path) => path,
         Err(refusal) => return done(refusal),
@@ -328,7 +328,7 @@ pub fn save(context: &mut CommandContext, _words: &[Bytes]) -> Step {
 
 /// `ACL LOAD`: what the file says holds on all nodes. As in Redis, whoever is logged in here as anybody but `default` is
 /// disconnected.
-pub fn load(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn load(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let path = match acl_file(context) {
         Ok(path) => path,
         Err(refusal) => return done(refusal),
@@ -371,7 +371,7 @@ pub fn load(context: &mut CommandContext, _words: &[Bytes]) -> Step {
 }
 
 /// `ACL HELP`
-pub fn help(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     help_lines(
         "ACL <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
         &[

@@ -30,36 +30,36 @@ pub fn wrong_number_of_arguments(command: &str) -> Reply {
 }
 
 /// Whether a word is this option; case does not matter.
-pub fn is(word: &[u8], option: &str) -> bool {
-    word.eq_ignore_ascii_case(option.as_bytes())
+pub fn is(argument: &[u8], option: &str) -> bool {
+    argument.eq_ignore_ascii_case(option.as_bytes())
 }
 
 /// [`parse_integer`], or Redis's error.
-pub fn integer(word: &[u8]) -> Result<i64, Reply> {
-    parse_integer(word).ok_or_else(|| Reply::error("ERR value is not an integer or out of range"))
+pub fn integer(argument: &[u8]) -> Result<i64, Reply> {
+    parse_integer(argument).ok_or_else(|| Reply::error("ERR value is not an integer or out of range"))
 }
 
 /// A whole number that is not below `least`, or this error, whatever is wrong with it.
-pub fn integer_from(least: i64, word: &[u8], error: &str) -> Result<i64, Reply> {
-    parse_integer(word).filter(|number| *number >= least).ok_or_else(|| Reply::error(error))
+pub fn integer_from(least: i64, argument: &[u8], error: &str) -> Result<i64, Reply> {
+    parse_integer(argument).filter(|number| *number >= least).ok_or_else(|| Reply::error(error))
 }
 
 /// How many there shall be: not below 0, or Redis's error.
-pub fn count(word: &[u8]) -> Result<usize, Reply> {
-    integer_from(0, word, "ERR value is out of range, must be positive").map(|count| count as usize)
+pub fn count(argument: &[u8]) -> Result<usize, Reply> {
+    integer_from(0, argument, "ERR value is out of range, must be positive").map(|count| count as usize)
 }
 
 /// Reads the index of a database.
-pub fn database(word: &[u8]) -> Result<u8, Reply> {
-    let index = i32::try_from(integer(word)?)
+pub fn database(argument: &[u8]) -> Result<u8, Reply> {
+    let index = i32::try_from(integer(argument)?)
         .map_err(|_| Reply::error("ERR value is out of range, value must between -2147483648 and 2147483647"))?;
     let database = u8::try_from(index).ok().filter(|index| *index < DATABASES);
     database.ok_or_else(|| Reply::error("ERR DB index is out of range"))
 }
 
 /// Reads a quorum for one request: between 1 and `copies`, the database's N. `name` is `R` or `W`.
-pub fn quorum(word: &[u8], name: &str, copies: u8) -> Result<u8, Reply> {
-    u8::try_from(integer(word)?).ok().filter(|quorum| (1..=copies).contains(quorum)).ok_or_else(|| {
+pub fn quorum(argument: &[u8], name: &str, copies: u8) -> Result<u8, Reply> {
+    u8::try_from(integer(argument)?).ok().filter(|quorum| (1..=copies).contains(quorum)).ok_or_else(|| {
         Reply::error(format!("ERR {name} must be between 1 and {copies}, the copies (N) this database keeps"))
     })
 }
@@ -78,9 +78,9 @@ pub enum Form {
 }
 
 impl Form {
-    fn of(word: &[u8]) -> Option<Form> {
+    fn of(argument: &[u8]) -> Option<Form> {
         let forms = [("EX", Form::Ex), ("PX", Form::Px), ("EXAT", Form::ExAt), ("PXAT", Form::PxAt)];
-        forms.into_iter().find(|(name, _)| is(word, name)).map(|(_, form)| form)
+        forms.into_iter().find(|(name, _)| is(argument, name)).map(|(_, form)| form)
     }
 
     fn in_seconds(self) -> bool {
@@ -122,22 +122,22 @@ pub enum Lifetime {
 impl Lifetime {
     /// Takes the option at `words[at]` and says how many words it was. `None` if it is no option of this kind, has no
     /// amount, or contradicts an earlier one; all of these are syntax errors. The same option may stand twice.
-    pub fn take(&mut self, words: &[Bytes], at: usize) -> Option<usize> {
-        let word = words.get(at)?;
-        if is(word, "KEEPTTL") && matches!(self, Lifetime::Unstated | Lifetime::Keep) {
+    pub fn take(&mut self, arguments: &[Bytes], at: usize) -> Option<usize> {
+        let argument = arguments.get(at)?;
+        if is(argument, "KEEPTTL") && matches!(self, Lifetime::Unstated | Lifetime::Keep) {
             *self = Lifetime::Keep;
             return Some(1);
         }
-        if is(word, "PERSIST") && matches!(self, Lifetime::Unstated | Lifetime::Persist) {
+        if is(argument, "PERSIST") && matches!(self, Lifetime::Unstated | Lifetime::Persist) {
             *self = Lifetime::Persist;
             return Some(1);
         }
-        let form = Form::of(word)?;
+        let form = Form::of(argument)?;
         let repeats = |earlier: &Lifetime| matches!(earlier, Lifetime::Until(same, _) if *same == form);
         if *self != Lifetime::Unstated && !repeats(self) {
             return None;
         }
-        *self = Lifetime::Until(form, words.get(at + 1)?.clone());
+        *self = Lifetime::Until(form, arguments.get(at + 1)?.clone());
         Some(2)
     }
 
@@ -155,8 +155,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn words(text: &str) -> Vec<Bytes> {
-        text.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
+    fn arguments(text: &str) -> Vec<Bytes> {
+        text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect()
     }
 
     proptest! {
@@ -187,8 +187,8 @@ mod tests {
         assert_eq!(quorum(b"3", "R", 3), Ok(3));
         assert_eq!(quorum(b"1", "R", 3), Ok(1));
         let refused = Reply::error("ERR W must be between 1 and 3, the copies (N) this database keeps");
-        for word in ["0", "4", "-1", "256", "257"] {
-            assert_eq!(quorum(word.as_bytes(), "W", 3), Err(refused.clone()), "{word}");
+        for argument in ["0", "4", "-1", "256", "257"] {
+            assert_eq!(quorum(argument.as_bytes(), "W", 3), Err(refused.clone()), "{argument}");
         }
         assert_eq!(quorum(b"x", "W", 3), Err(Reply::error("ERR value is not an integer or out of range")));
     }
@@ -219,10 +219,10 @@ mod tests {
     #[test]
     fn lifetimes_exclude_each_other_but_may_repeat() {
         let take_all = |text: &str| {
-            let words = words(text);
+            let arguments = arguments(text);
             let (mut lifetime, mut at) = (Lifetime::default(), 0);
-            while at < words.len() {
-                at += lifetime.take(&words, at)?;
+            while at < arguments.len() {
+                at += lifetime.take(&arguments, at)?;
             }
             Some(lifetime)
         };

@@ -25,7 +25,7 @@ use cluster_map::ClusterMap;
 use std::net::SocketAddr;
 
 /// `CLUSTER INFO`
-pub fn info(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn info(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let cluster_map = context.server.cluster_map();
     let view = cluster_map.view();
     let slots = key::SLOTS;
@@ -41,30 +41,30 @@ pub fn info(context: &mut CommandContext, _words: &[Bytes]) -> Step {
 }
 
 /// `CLUSTER MYID`
-pub fn myid(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn myid(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let view = context.server.coordinator.view();
     done(Reply::text(view.own().id.to_string()))
 }
 
 /// `CLUSTER MYSHARDID`: each member is a shard of its own.
-pub fn myshardid(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    myid(context, words)
+pub fn myshardid(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    myid(context, arguments)
 }
 
 /// `CLUSTER KEYSLOT key`
-pub fn keyslot(_context: &mut CommandContext, words: &[Bytes]) -> Step {
-    done(Reply::Integer(key::slot(&words[2]).into()))
+pub fn keyslot(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    done(Reply::Integer(key::slot(&arguments[2]).into()))
 }
 
 /// `CLUSTER NODES`
-pub fn nodes(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn nodes(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Verbatim(
         context.server.cluster_map().nodes(own_host(context).as_deref(), context.session.cluster_session.is_tls),
     ))
 }
 
 /// `CLUSTER SLOTS`
-pub fn slots(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn slots(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Encoded(context.server.cluster_map().slots(
         context.session.protocol,
         own_host(context).as_deref(),
@@ -73,7 +73,7 @@ pub fn slots(context: &mut CommandContext, _words: &[Bytes]) -> Step {
 }
 
 /// `CLUSTER SHARDS`
-pub fn shards(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn shards(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Encoded(context.server.cluster_map().shards(
         context.session.protocol,
         own_host(context).as_deref(),
@@ -91,7 +91,7 @@ fn own_host(context: &CommandContext) -> Option<String> {
 }
 
 /// `CLUSTER LINKS`: this node's links to the others and theirs to it, those that are up.
-pub fn links(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn links(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let view = context.server.coordinator.view();
     let entry = |name: &str, value| (Reply::text(name), value);
     let number = |number: u64| Reply::Integer(i64::try_from(number).unwrap_or(i64::MAX));
@@ -118,16 +118,16 @@ pub fn links(context: &mut CommandContext, _words: &[Bytes]) -> Step {
 }
 
 /// `CLUSTER REPLICAS node-id`: nobody is a replica and nothing else.
-pub fn replicas(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    done(match named(&context.server.cluster_map(), &words[2]) {
+pub fn replicas(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    done(match named(&context.server.cluster_map(), &arguments[2]) {
         Ok(_) => Reply::Array(Vec::new()),
         Err(unknown) => unknown,
     })
 }
 
 /// `CLUSTER COUNT-FAILURE-REPORTS node-id`: 1 while the node cannot be reached from here.
-pub fn count_failure_reports(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    done(match named(&context.server.cluster_map(), &words[2]) {
+pub fn count_failure_reports(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    done(match named(&context.server.cluster_map(), &arguments[2]) {
         Ok(node) => Reply::Integer(i64::from(!node.is_reachable() || node.health.is_suspected())),
         Err(unknown) => unknown,
     })
@@ -139,8 +139,8 @@ fn named<'a>(cluster_map: &'a ClusterMap, id: &[u8]) -> Result<&'a Node, Reply> 
 }
 
 /// `CLUSTER COUNTKEYSINSLOT slot`: the keys of database 0 of which this node holds a copy, as in Redis.
-pub fn countkeysinslot(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    match integer(&words[2]).map(slot) {
+pub fn countkeysinslot(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    match integer(&arguments[2]).map(slot) {
         Err(reply) => done(reply),
         Ok(None) => done(Reply::error("ERR Invalid slot")),
         Ok(Some(slot)) => look(context, slot, move |replica| {
@@ -150,8 +150,9 @@ pub fn countkeysinslot(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `CLUSTER GETKEYSINSLOT slot count`: some of them.
-pub fn getkeysinslot(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let read = integer(&words[2]).map(slot).and_then(|slot| Ok((slot, usize::try_from(integer(&words[3])?).ok())));
+pub fn getkeysinslot(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let read =
+        integer(&arguments[2]).map(slot).and_then(|slot| Ok((slot, usize::try_from(integer(&arguments[3])?).ok())));
     match read {
         Err(reply) => done(reply),
         Ok((Some(slot), Some(most))) => look(context, slot, move |replica| {
@@ -197,21 +198,21 @@ fn look(
 }
 
 /// `CLUSTER SAVECONFIG`: the member list is on disk before anything is done by it.
-pub fn saveconfig(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn saveconfig(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Ok)
 }
 
 /// The subcommands that would give slots to nodes by hand, or make a node a master, a replica or a stranger.
-pub fn refused(_context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn refused(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     done(Reply::Error(format!(
         "ERR CLUSTER {} has nothing to change here: slots follow from the member list, and nodes join by their seeds; \
          nothing was changed",
-        text(&words[1]).to_uppercase()
+        text(&arguments[1]).to_uppercase()
     )))
 }
 
 /// `CLUSTER HELP`
-pub fn help(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     help_lines(
         "CLUSTER <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
         &[

@@ -29,7 +29,7 @@ use bytes::Bytes;
 #[derive(Clone, Copy, Debug)]
 pub struct Call<'a> {
     /// The request's words, the command's name first.
-    pub words: &'a [Bytes],
+    pub arguments: &'a [Bytes],
     /// The coordinator's clock, in Unix milliseconds.
     pub now_ms: u64,
     /// Whether the client speaks RESP3, where that changes more than [`Reply`] does by itself.

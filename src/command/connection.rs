@@ -29,11 +29,11 @@ const HELLO_UNAUTHENTICATED: &str = "NOAUTH HELLO must be called with the client
 pub const BAD_NAME: &str = "ERR Client names cannot contain spaces, newlines or special characters.";
 
 /// `PING [message]`
-pub fn ping(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn ping(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     if context.session.is_subscribed() && context.session.protocol == Protocol::Resp2 {
-        return done(pubsub::ping(words));
+        return done(pubsub::ping(arguments));
     }
-    done(match words {
+    done(match arguments {
         [_] => Reply::Simple("PONG"),
         [_, message] => Reply::Bulk(message.clone()),
         _ => wrong_number_of_arguments("ping"),
@@ -41,17 +41,17 @@ pub fn ping(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `ECHO message`
-pub fn echo(_context: &mut CommandContext, words: &[Bytes]) -> Step {
-    done(Reply::Bulk(words[1].clone()))
+pub fn echo(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    done(Reply::Bulk(arguments[1].clone()))
 }
 
 /// `SELECT index`
-pub fn select(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn select(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let elsewhere = |index: i64| index != 0 && i32::try_from(index).is_ok();
-    if context.session.port_kind == PortKind::ClusterView && integer(&words[1]).is_ok_and(elsewhere) {
+    if context.session.port_kind == PortKind::ClusterView && integer(&arguments[1]).is_ok_and(elsewhere) {
         return done(Reply::error("ERR SELECT is not allowed in cluster mode"));
     }
-    done(database(&words[1]).map_or_else(
+    done(database(&arguments[1]).map_or_else(
         |error| error,
         |index| {
             context.session.database = index;
@@ -61,47 +61,47 @@ pub fn select(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `ASKING`: slots do not move between nodes by hand, so it changes nothing.
-pub fn asking(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn asking(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Ok)
 }
 
 /// `READONLY`: any owner of a key may answer what this connection reads, though its master has come back.
-pub fn readonly(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn readonly(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     context.session.cluster_session.reads_anywhere = true;
     done(Reply::Ok)
 }
 
 /// `READWRITE`: takes READONLY back.
-pub fn readwrite(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn readwrite(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     context.session.cluster_session.reads_anywhere = false;
     done(Reply::Ok)
 }
 
 /// `QUIT`
-pub fn quit(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn quit(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     context.session.closing = true;
     done(Reply::Ok)
 }
 
 /// `RESET`
-pub fn reset(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn reset(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     context.session.reset(context.server.users.default());
     done(Reply::Simple("RESET"))
 }
 
 /// `AUTH [username] password`
-pub fn auth(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn auth(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let users = &context.server.users;
-    done(match log_in(context.session, &words[1..], users) {
+    done(match log_in(context.session, &arguments[1..], users) {
         Ok(()) => Reply::Ok,
-        Err(refusal) => told(context, &words[0], refusal),
+        Err(refusal) => told(context, &arguments[0], refusal),
     })
 }
 
 /// `HELLO [protover [AUTH username password] [SETNAME clientname]]`
-pub fn hello(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn hello(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let users = &context.server.users;
-    done(greet(context.session, &words[1..], users).unwrap_or_else(|refusal| told(context, &words[0], refusal)))
+    done(greet(context.session, &arguments[1..], users).unwrap_or_else(|refusal| told(context, &arguments[0], refusal)))
 }
 
 /// Why a login, or a greeting with one, is refused.
@@ -136,8 +136,8 @@ fn told(context: &CommandContext, command: &Bytes, refusal: Refusal) -> Reply {
 }
 
 /// Logs in with `[username] password`.
-fn log_in(session: &mut Session, words: &[Bytes], users: &Users) -> Result<(), Refusal> {
-    let (name, password) = match words {
+fn log_in(session: &mut Session, arguments: &[Bytes], users: &Users) -> Result<(), Refusal> {
+    let (name, password) = match arguments {
         [_] if users.default().rules().any_password => return Err(Reply::error(NO_PASSWORD).into()),
         [password] => (Bytes::from_static(DEFAULT_USER.as_bytes()), password),
         [name, password] => (name.clone(), password),
@@ -158,35 +158,35 @@ fn log_in(session: &mut Session, words: &[Bytes], users: &Users) -> Result<(), R
 
 /// What HELLO asks for.
 #[derive(Default)]
-struct Greeting<'a> {
+struct Handshake<'a> {
     login: Option<&'a [Bytes]>,
     name: Option<&'a Bytes>,
 }
 
-fn read_greeting(options: &[Bytes]) -> Result<Greeting<'_>, Reply> {
-    let mut greeting = Greeting::default();
+fn read_handshake(options: &[Bytes]) -> Result<Handshake<'_>, Reply> {
+    let mut handshake = Handshake::default();
     let mut at = 0;
     while let Some(option) = options.get(at) {
         match &options[at + 1..] {
             [_, _, ..] if is(option, "AUTH") => {
-                greeting.login = Some(&options[at + 1..at + 3]);
+                handshake.login = Some(&options[at + 1..at + 3]);
                 at += 3;
             }
             [name, ..] if is(option, "SETNAME") => {
                 if !is_printable(name) {
                     return Err(Reply::error(BAD_NAME));
                 }
-                greeting.name = Some(name);
+                handshake.name = Some(name);
                 at += 2;
             }
             _ => return Err(Reply::error(format!("ERR Syntax error in HELLO option '{}'", super::text(option)))),
         }
     }
-    Ok(greeting)
+    Ok(handshake)
 }
 
-fn greet(session: &mut Session, words: &[Bytes], users: &Users) -> Result<Reply, Refusal> {
-    let protocol = match words.first() {
+fn greet(session: &mut Session, arguments: &[Bytes], users: &Users) -> Result<Reply, Refusal> {
+    let protocol = match arguments.first() {
         None => None,
         Some(version) => Some(match super::arguments::parse_integer(version) {
             None => return Err(Reply::error("ERR Protocol version is not an integer or out of range").into()),
@@ -195,14 +195,14 @@ fn greet(session: &mut Session, words: &[Bytes], users: &Users) -> Result<Reply,
             Some(_) => return Err(Reply::error("NOPROTO unsupported protocol version").into()),
         }),
     };
-    let greeting = read_greeting(words.get(1..).unwrap_or_default())?;
-    if let Some(login) = greeting.login {
+    let handshake = read_handshake(arguments.get(1..).unwrap_or_default())?;
+    if let Some(login) = handshake.login {
         log_in(session, login, users)?;
     }
     if !session.is_logged_in() {
         return Err(Reply::error(HELLO_UNAUTHENTICATED).into());
     }
-    if let Some(name) = greeting.name {
+    if let Some(name) = handshake.name {
         session.client.facts.lock().name = Bytes::copy_from_slice(name);
     }
     if let Some(protocol) = protocol {
@@ -242,12 +242,15 @@ mod tests {
         Users::new(&config)
     }
 
-    fn words(text: &str) -> Vec<Bytes> {
-        text.split(' ').filter(|word| !word.is_empty()).map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
+    fn arguments(text: &str) -> Vec<Bytes> {
+        text.split(' ')
+            .filter(|argument| !argument.is_empty())
+            .map(|argument| Bytes::copy_from_slice(argument.as_bytes()))
+            .collect()
     }
 
     fn refusal(session: &mut Session, text: &str, password: &str) -> String {
-        match greet(session, &words(text), &users(password)) {
+        match greet(session, &arguments(text), &users(password)) {
             Err(Refusal::Other(Reply::Error(text))) => text,
             Err(Refusal::Password(name)) => format!("wrong for {}", String::from_utf8_lossy(&name)),
             other => panic!("{other:?}"),
@@ -272,7 +275,7 @@ mod tests {
         assert_eq!(refusal(&mut session, "3 AUTH default wrong SETNAME x", "secret"), "wrong for default");
         assert_eq!((session.protocol, session.authenticated), (Protocol::Resp2, false));
         assert!(session.client.facts.lock().name.is_empty());
-        greet(&mut session, &words("3 AUTH default secret SETNAME x"), &users("secret")).unwrap();
+        greet(&mut session, &arguments("3 AUTH default secret SETNAME x"), &users("secret")).unwrap();
         assert_eq!((session.protocol, session.authenticated), (Protocol::Resp3, true));
         assert_eq!(session.client.facts.lock().name, "x");
         greet(&mut session, &[], &users("secret")).unwrap();
@@ -282,7 +285,7 @@ mod tests {
     #[test]
     fn auth_wants_the_password_of_the_user_it_names() {
         let mut session = session(false);
-        let mut tell = |text: &str, password: &str| log_in(&mut session, &words(text), &users(password));
+        let mut tell = |text: &str, password: &str| log_in(&mut session, &arguments(text), &users(password));
         assert_eq!(tell("a", ""), Err(Reply::error(NO_PASSWORD).into()));
         assert_eq!(tell("default anything", ""), Ok(()));
         assert_eq!(tell("other anything", ""), Err(Refusal::Password("other".into())));

@@ -27,7 +27,7 @@ use crate::command::step::{Outcomes, Step, Then};
 use crate::domain::causality::token;
 use crate::domain::object::Object;
 use crate::domain::object::request::request_actor;
-use crate::dynamo::message::operation::{Act, Basis, Put};
+use crate::dynamo::message::operation::{Basis, OperationKind, Put};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 pub use options::ID_BYTES_MAX;
@@ -36,14 +36,14 @@ use smallvec::smallvec;
 
 /// `DYN.GET key [FIELD name] [R n] [LOCAL]`: context, and every live value in the order of their dots. With LOCAL this node's own copy,
 /// nobody asked. The context is nil only when nothing was ever seen of the key.
-pub fn get(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    or_reply(get_or_local(context, words))
+pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    or_reply(get_or_local(context, arguments))
 }
 
-fn get_or_local(context: &mut CommandContext, words: &[Bytes]) -> Result<Step, Reply> {
-    let mut target = Target::named(context, &words[1])?;
+fn get_or_local(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let mut target = Target::named(context, &arguments[1])?;
     let copies = policy::configured(context, target.key().database()).n;
-    let options = GetOptions::read(&words[2..], copies)?;
+    let options = GetOptions::read(&arguments[2..], copies)?;
     if options.local {
         // What this node holds is no key of the round: everything before it must have been written.
         let (coordinator, key) = (context.server.coordinator.clone(), target.key().clone());
@@ -63,19 +63,19 @@ fn get_or_local(context: &mut CommandContext, words: &[Bytes]) -> Result<Step, R
     target.r = options.r.or(target.r);
     Ok(match options.field {
         Some(name) => field::get(&context.server.coordinator, target, name),
-        None => Step::Ask(smallvec![target.operation(Act::Get)], Then::Plain(got_siblings)),
+        None => Step::Ask(smallvec![target.operation(OperationKind::Get)], Then::Plain(got_siblings)),
     })
 }
 
 /// `DYN.SET key [FIELD name] value [CONTEXT c] [W n] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL] [ID id]`: the context of the write.
-pub fn set(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let now_ms = context.now_ms;
-    or_reply(Target::named(context, &words[1]).and_then(|target| {
+    or_reply(Target::named(context, &arguments[1]).and_then(|target| {
         let copies = policy::configured(context, target.key().database()).n;
-        match field::named(&words[2..]) {
+        match field::named(&arguments[2..]) {
             Some((name, [value, options @ ..])) => {
                 // A string of that name, with options: so it was before there were fields.
-                let instead = set_at(target.clone(), words, copies, now_ms).ok();
+                let instead = set_at(target.clone(), arguments, copies, now_ms).ok();
                 let options = match (WriteOptions::read(options, copies), instead) {
                     (Err(_), Some(instead)) => return Ok(instead),
                     (options, instead) => (options?, instead),
@@ -83,24 +83,24 @@ pub fn set(context: &mut CommandContext, words: &[Bytes]) -> Step {
                 collection::refusal(&context.server.coordinator)?;
                 field::set(target, (name, value), options.0, options.1)
             }
-            _ => set_at(target, words, copies, now_ms),
+            _ => set_at(target, arguments, copies, now_ms),
         }
     }))
 }
 
 /// `DYN.DEL key [CONTEXT c] [W n]`: the context of the write. Without a context: everything the coordinator holds.
-pub fn del(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    or_reply(Target::named(context, &words[1]).and_then(|target| {
+pub fn del(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    or_reply(Target::named(context, &arguments[1]).and_then(|target| {
         let copies = policy::configured(context, target.key().database()).n;
-        del_at(target, words, copies)
+        del_at(target, arguments, copies)
     }))
 }
 
-fn set_at(mut target: Target, words: &[Bytes], copies: u8, now_ms: u64) -> Result<Step, Reply> {
-    let options = WriteOptions::read(&words[3..], copies)?;
+fn set_at(mut target: Target, arguments: &[Bytes], copies: u8, now_ms: u64) -> Result<Step, Reply> {
+    let options = WriteOptions::read(&arguments[3..], copies)?;
     let expiry = options.lifetime.moment(now_ms, "dyn.set")?;
     let basis = options.context.map_or(Basis::Nothing, Basis::given);
-    let mut put = Put { value: Some(words[2].clone()), expiry, basis, id: options.id.map(Box::new) };
+    let mut put = Put { value: Some(arguments[2].clone()), expiry, basis, id: options.id.map(Box::new) };
     target.w = options.w.or(target.w);
     let keep = options.lifetime == Lifetime::Keep;
     if !keep && put.id.is_none() {
@@ -120,8 +120,8 @@ fn set_at(mut target: Target, words: &[Bytes], copies: u8, now_ms: u64) -> Resul
     }))
 }
 
-fn del_at(mut target: Target, words: &[Bytes], copies: u8) -> Result<Step, Reply> {
-    let options = WriteOptions::read(&words[2..], copies)?;
+fn del_at(mut target: Target, arguments: &[Bytes], copies: u8) -> Result<Step, Reply> {
+    let options = WriteOptions::read(&arguments[2..], copies)?;
     if options.lifetime != Lifetime::Unstated || options.id.is_some() {
         return Err(syntax_error());
     }
@@ -131,7 +131,7 @@ fn del_at(mut target: Target, words: &[Bytes], copies: u8) -> Result<Step, Reply
 }
 
 fn write(target: Target, put: Put) -> Step {
-    Step::Ask(smallvec![target.operation(Act::Put(put))], Then::Plain(wrote))
+    Step::Ask(smallvec![target.operation(OperationKind::Put(put))], Then::Plain(wrote))
 }
 
 fn got_siblings(outcomes: Outcomes, now_ms: u64) -> Reply {
@@ -154,7 +154,7 @@ fn context_and_values(object: &Object, now_ms: u64) -> Reply {
 mod tests {
     use super::*;
     use crate::command::arguments::target::trial::{
-        NOW_MS, after_get, asks, dot, feed, object, one, replies, target, words,
+        NOW_MS, after_get, arguments, asks, dot, feed, object, one, replies, target,
     };
     use crate::domain::causality::Context;
     use crate::dynamo::message::operation::{Failure, Outcome};
@@ -166,7 +166,7 @@ mod tests {
     fn set_step(text: &str) -> Step {
         or_reply(set_at(
             target(),
-            &words(&format!("dyn.set k v {text}").trim_end().replace("TOKEN", &token::encode(&seen()))),
+            &arguments(&format!("dyn.set k v {text}").trim_end().replace("TOKEN", &token::encode(&seen()))),
             3,
             NOW_MS,
         ))
@@ -175,7 +175,7 @@ mod tests {
     fn del_step(text: &str) -> Step {
         or_reply(del_at(
             target(),
-            &words(&format!("dyn.del k {text}").trim_end().replace("TOKEN", &token::encode(&seen()))),
+            &arguments(&format!("dyn.del k {text}").trim_end().replace("TOKEN", &token::encode(&seen()))),
             3,
         ))
     }
@@ -184,9 +184,9 @@ mod tests {
         let (operation, then) = asks(step);
         let wrote = then.run(smallvec![Outcome::Written(seen())], NOW_MS);
         assert_eq!(replies(wrote), Reply::text(token::encode(&seen())));
-        match operation.act {
-            Act::Put(put) => (put, operation.w),
-            act => panic!("{act:?}"),
+        match operation.kind {
+            OperationKind::Put(put) => (put, operation.w),
+            kind => panic!("{kind:?}"),
         }
     }
 
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn get_takes_an_r_or_local_and_not_both() {
-        let read = |text: &str| GetOptions::read(&words(text), 3);
+        let read = |text: &str| GetOptions::read(&arguments(text), 3);
         assert_eq!(read("r 3"), Ok(GetOptions { r: Some(3), ..GetOptions::default() }));
         assert_eq!(read("Local"), Ok(GetOptions { local: true, ..GetOptions::default() }));
         for refused in ["r 1 local", "local r 1", "r", "w 1", "nx"] {

@@ -33,8 +33,8 @@ const TOO_FEW_TO_READ: &str = "NOREPLICAS Not enough good replicas to read.";
 
 /// The answer to a write that failed.
 pub fn reply(failure: Failure) -> Reply {
-    if let Some(words) = redis_words(&failure) {
-        return Reply::error(words);
+    if let Some(arguments) = redis_words(&failure) {
+        return Reply::error(arguments);
     }
     let (known, advice) = (known(&failure), advice(&failure));
     Reply::Error(match in_doubt(&failure) {

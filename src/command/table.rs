@@ -122,9 +122,9 @@ pub fn table() -> &'static Table {
 }
 
 /// Finds what a request's words name.
-pub fn find(words: &[Bytes]) -> Found {
-    let Some(entry) = words.first().and_then(|name| TABLE.named(name)) else { return Found::Unknown };
-    match words.get(1) {
+pub fn find(arguments: &[Bytes]) -> Found {
+    let Some(entry) = arguments.first().and_then(|name| TABLE.named(name)) else { return Found::Unknown };
+    match arguments.get(1) {
         Some(second) if entry.has_subcommands() => match TABLE.subcommand(entry, second) {
             Some(subcommand) => Found::Command(subcommand),
             None => Found::NoSubcommand(entry),

@@ -9,10 +9,10 @@ use super::Coordinator;
 use super::request::acks::AckLog;
 use super::request::route::first_home;
 use crate::domain::key::StorageKey;
-use crate::domain::object::value::Head;
+use crate::domain::object::value::Metadata;
 use crate::dynamo::expiry_events::{Expiry, ExpiryEvents};
 use crate::dynamo::message::keys::State;
-use crate::dynamo::message::operation::{Act, Operation, Outcome};
+use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -82,7 +82,12 @@ impl Coordinator {
     /// Whether R homes agree; `None`: that is not known now.
     async fn have_expired(self: &Arc<Self>, due: &[Expiry]) -> Vec<Option<bool>> {
         let looked_at: Vec<&Expiry> = due.iter().filter(|expiry| !expiry.is_replaced).collect();
-        let look = |expiry: &&Expiry| Operation { key: expiry.key.clone(), act: Act::Look, r: None, w: None };
+        let look = |expiry: &&Expiry| Operation {
+            key: expiry.key.clone(),
+            kind: OperationKind::GetMetadata,
+            r: None,
+            w: None,
+        };
         let outcomes = match looked_at.is_empty() {
             true => Vec::new(),
             false => self.run(looked_at.iter().map(look).collect(), &AckLog::default()).await,
@@ -91,7 +96,7 @@ impl Coordinator {
         let answer = |expiry: &Expiry| match expiry.is_replaced {
             true => Some(true),
             false => match outcomes.next()? {
-                Outcome::Looked(head) => Some(has_expired(&head, now_ms)),
+                Outcome::GotMetadata(head) => Some(has_expired(&head, now_ms)),
                 _ => None,
             },
         };
@@ -100,7 +105,7 @@ impl Coordinator {
 }
 
 /// Whether what was there has expired, and was not deleted before. What is forgotten everywhere had expired, too.
-fn has_expired(head: &Head, now_ms: u64) -> bool {
+fn has_expired(head: &Metadata, now_ms: u64) -> bool {
     match State::until_ms_of(head) {
         0 => head.siblings.is_empty(),
         until_ms => until_ms <= now_ms,

@@ -6,7 +6,7 @@ use super::request::route;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
-use crate::dynamo::message::data::{Answer, Requests, read_answers};
+use crate::dynamo::message::data::{Requests, Response, read_responses};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -110,9 +110,9 @@ impl Coordinator {
         let mut requests = Requests::default();
         requests.read(&key, Digest::default());
         let answer = link.ask(requests.into_body(), self.request_timeout()).await.map_err(|error| error.to_string())?;
-        match read_answers(&answer, 1).map_err(|error| error.to_string())?.pop() {
-            Some(Answer::Object(object)) => Ok(object),
-            Some(Answer::Same) => Ok(Object::default()),
+        match read_responses(&answer, 1).map_err(|error| error.to_string())?.pop() {
+            Some(Response::Object(object)) => Ok(object),
+            Some(Response::Same) => Ok(Object::default()),
             _ => Err("its record is damaged".to_owned()),
         }
     }

@@ -11,7 +11,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::ring_config::Phase;
 use crate::dynamo::message::control::{Control, Refusal};
 use crate::dynamo::message::data::{self, read_requests};
-use crate::dynamo::message::data_plane::{CONTROL, DATA, Question};
+use crate::dynamo::message::data_plane::{CONTROL, DATA, RequestKind};
 use crate::dynamo::message::exchange::ExchangeRequest;
 use crate::dynamo::message::forward;
 use crate::dynamo::message::keys::{Count, KeysPage, KeysRequest, counts_body};
@@ -20,7 +20,7 @@ use crate::dynamo::message::publish::{Published, Survey, surveyed_body};
 use crate::dynamo::message::rebuild::RebuildRequest;
 use crate::dynamo::message::reconcile::ReconcileRequest;
 use crate::peer::handshake::Hello;
-use crate::peer::listener::{Answer, Service};
+use crate::peer::listener::{Responder, Service};
 use crate::repair::exchange::serve;
 use crate::repair::{rebuild, reconcile};
 use crate::replica::serve::Terms;
@@ -36,7 +36,7 @@ use std::sync::{Arc, OnceLock};
 pub struct PeerService(OnceLock<Arc<Coordinator>>);
 
 impl Service for PeerService {
-    fn call(&self, from: NodeId, body: Bytes, answer: Answer) {
+    fn call(&self, from: NodeId, body: Bytes, answer: Responder) {
         let Some(coordinator) = self.0.get() else { return not_yet(&body, answer) };
         match body.first() {
             Some(&DATA) if body.len() >= 2 => data(coordinator.clone(), from, body, answer),
@@ -71,34 +71,36 @@ impl PeerService {
 
 /// Responds before the coordinator exists, so that the other node need not wait: no copy is read or stored, and a forwarded
 /// request was not started and can go elsewhere.
-fn not_yet(body: &Bytes, answer: Answer) {
+fn not_yet(body: &Bytes, answer: Responder) {
     if let Ok(Control::Join(_) | Control::TakePlace(_)) = Control::decode(body) {
         // This node may be about to load a saved cluster. `NoClusterYet` would let the first seed found a second one.
-        return answer.send(Control::JoinAnswer(Err(Refusal::Busy)).encode());
+        return answer.send(Control::JoinResponse(Err(Refusal::Busy)).encode());
     }
     let (Some(&DATA), Some(question)) = (body.first(), body.get(1)) else { return };
     let rest = body.slice(2..);
-    match Question::from_byte(*question) {
-        Some(Question::Replicate | Question::Put) => {
+    match RequestKind::from_byte(*question) {
+        Some(RequestKind::Replicate | RequestKind::Put) => {
             if let Ok(requests) = read_requests(&rest) {
                 let mut reply = Vec::new();
-                requests.iter().for_each(|_| data::Answer::Refused(data::Refusal::Rebuilding).encode(&mut reply));
+                requests.iter().for_each(|_| data::Response::Refused(data::Refusal::Rebuilding).encode(&mut reply));
                 answer.send(reply);
             }
         }
-        Some(Question::Forward) => {
+        Some(RequestKind::Forward) => {
             if let Ok(operations) = forward::read_request(&rest) {
                 let refused = vec![Outcome::Failed(Failure::NotHome); operations.len()];
                 answer.send(forward::answer_body(&refused));
             }
         }
         // There is nothing to count, list, compare or copy yet.
-        Some(Question::Count | Question::Keys | Question::Reconcile | Question::Rebuild) => answer.send(Vec::new()),
+        Some(RequestKind::Count | RequestKind::Keys | RequestKind::Reconcile | RequestKind::Rebuild) => {
+            answer.send(Vec::new())
+        }
         _ => {}
     }
 }
 
-fn control(coordinator: &Coordinator, from: NodeId, body: &[u8], answer: crate::membership::Answer) {
+fn control(coordinator: &Coordinator, from: NodeId, body: &[u8], answer: crate::membership::Responder) {
     match Control::decode(body) {
         Ok(Control::Report(report)) => coordinator.stability.heard(from, report),
         Ok(message @ (Control::Registers(_) | Control::SetRegisters(_))) => {
@@ -111,7 +113,7 @@ fn control(coordinator: &Coordinator, from: NodeId, body: &[u8], answer: crate::
     }
 }
 
-fn replicate(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_puts: bool, answer: Answer) {
+fn replicate(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_puts: bool, answer: Responder) {
     let replica = &coordinator.replica;
     let reading = replica.fetch_ahead(requests.iter().map(data::Request::key));
     let is_slow = requests.iter().any(|request| replica.is_slow(request));
@@ -146,7 +148,7 @@ fn serve(
     coordinator: &Arc<Coordinator>,
     requests: Vec<data::Request>,
     (are_puts, is_slow): (bool, bool),
-    answer: Answer,
+    answer: Responder,
 ) {
     let view = coordinator.view();
     // Others may hear of the switch first. Were they refused here, fallbacks would count in its place, and those have nothing.
@@ -164,27 +166,27 @@ fn serve(
     let runtime = tokio::runtime::Handle::current();
     coordinator.replica.serve(requests, are_puts, terms, move |mut answers, old| {
         if old.is_empty() {
-            let body = data::answers_body(&answers);
+            let body = data::responses_body(&answers);
             return if is_slow { drop(runtime.spawn(answer.send_copies(body))) } else { answer.send(body) };
         }
         let epoch = served.replica.in_flight.enter();
         runtime.spawn(async move {
             let _epoch = epoch;
             stale_copy::check_stale_copies(served, &mut answers, old).await;
-            answer.send(data::answers_body(&answers));
+            answer.send(data::responses_body(&answers));
         });
     });
 }
 
-fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Answer) {
+fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Responder) {
     let rest = body.slice(2..);
-    let question = Question::from_byte(body[1]);
+    let question = RequestKind::from_byte(body[1]);
     let read = match question {
-        Some(Question::Replicate | Question::Put) => {
-            let are_puts = question == Some(Question::Put);
+        Some(RequestKind::Replicate | RequestKind::Put) => {
+            let are_puts = question == Some(RequestKind::Put);
             read_requests(&rest).map(|requests| replicate(&coordinator, requests, are_puts, answer))
         }
-        Some(Question::Forward) => forward::read_request(&rest).map(|operations| {
+        Some(RequestKind::Forward) => forward::read_request(&rest).map(|operations| {
             // What they have seen was read by the asker: from here on it is under way here.
             let epoch = coordinator.replica.in_flight.enter();
             tokio::spawn(async move {
@@ -192,40 +194,40 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Answer
                 answer.send(forward::answer_body(&coordinator.run_here(operations).await));
             });
         }),
-        Some(Question::Count) => Count::read(&rest).map(|count| {
+        Some(RequestKind::Count) => Count::read(&rest).map(|count| {
             tokio::spawn(async move {
                 let counts = coordinator.count_own(count).await;
                 answer.send(counts.as_deref().map(counts_body).unwrap_or_default());
             });
         }),
-        Some(Question::Keys) => KeysRequest::read(&rest).map(|request| {
+        Some(RequestKind::Keys) => KeysRequest::read(&rest).map(|request| {
             tokio::spawn(async move {
                 // Nobody waits for it any longer; what has not begun by then need not.
                 let page = tokio::time::timeout(coordinator.request_timeout(), coordinator.keys_own(request)).await;
                 answer.send(page.ok().flatten().map(KeysPage::into_body).unwrap_or_default());
             });
         }),
-        Some(Question::Rebuild) => RebuildRequest::read(&rest).map(|request| {
+        Some(RequestKind::Rebuild) => RebuildRequest::read(&rest).map(|request| {
             tokio::spawn(async move {
                 let page = rebuild::serve(&coordinator.membership, coordinator.replica.clone(), from, request).await;
                 // Nothing is no page: whoever asked turns to another home at once.
                 answer.send_copies(page.unwrap_or_default()).await;
             });
         }),
-        Some(Question::Exchange) => ExchangeRequest::read(&rest).map(|request| {
+        Some(RequestKind::Exchange) => ExchangeRequest::read(&rest).map(|request| {
             tokio::spawn(async move {
                 if let Some(body) = serve::serve(coordinator.replica.clone(), from, request).await {
                     answer.send(body);
                 }
             });
         }),
-        Some(Question::Reconcile) => ReconcileRequest::read(&rest).map(|request| {
+        Some(RequestKind::Reconcile) => ReconcileRequest::read(&rest).map(|request| {
             tokio::spawn(async move {
                 let body = reconcile::serve(&coordinator.replica, &coordinator.view(), from, request).await;
                 answer.send_copies(body.unwrap_or_default()).await;
             });
         }),
-        Some(Question::Durable) => {
+        Some(RequestKind::Durable) => {
             tokio::spawn(async move {
                 if coordinator.stability.make_durable(from).await {
                     answer.send(Vec::new());
@@ -233,11 +235,11 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Answer
             });
             Ok(())
         }
-        Some(Question::Publish) => Published::read(&rest).map(|published| {
+        Some(RequestKind::Publish) => Published::read(&rest).map(|published| {
             // On the link's own task, so that messages stay in the order they were sent in.
             answer.send(coordinator.publish_here(&published).to_le_bytes().to_vec());
         }),
-        Some(Question::Subscriptions) => Survey::read(&rest).map(|survey| {
+        Some(RequestKind::Subscriptions) => Survey::read(&rest).map(|survey| {
             tokio::spawn(async move { answer.send(surveyed_body(&coordinator.survey_here(&survey))) });
         }),
         None => Err(Damaged::Malformed("question")),

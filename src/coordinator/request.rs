@@ -11,7 +11,7 @@ mod read_op;
 pub(super) mod overdue;
 pub mod hedge_timer;
 pub(super) mod route;
-pub mod ration;
+pub mod read_budget;
 pub(super) mod in_flight_batch;
 mod ctx;
 pub(super) mod evidence;

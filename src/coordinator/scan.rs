@@ -12,16 +12,16 @@ pub mod all_keys;
 pub(super) mod local_scans;
 mod range_quorum;
 
-use super::request::ration::Ration;
+use super::request::read_budget::ReadBudget;
 use super::request::route::Forwarding;
 use super::{Asker, Coordinator};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::keys::{KeysPage, KeysRequest};
-use crate::dynamo::message::operation::{Act, Failure, Operation, Outcome};
+use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::scan::Position;
 use crate::dynamo::scan::merge::{Found, Merged, NodePage, merge};
 use crate::dynamo::scan::page::PAGE_KEYS;
-use crate::dynamo::scan::range_quorum::Question;
+use crate::dynamo::scan::range_quorum::RangeRequest;
 use crate::dynamo::scan::slot_ranges::{PartitionRange, SlotRanges, joined};
 use crate::membership::view::View;
 use crate::runtime::memory_budget::policy::Lane;
@@ -50,7 +50,7 @@ pub struct Scan {
 
 /// What a step gave.
 #[derive(Debug, Default)]
-pub struct Told {
+pub struct ScanResult {
     /// The live keys, in the order of their tokens.
     pub keys: Vec<StorageKey>,
     /// How many keys were looked at, dead ones included.
@@ -81,8 +81,8 @@ impl Scan {
     }
 
     /// Goes on by about so many keys. After an error the walk is where it was, and goes on in small steps.
-    pub async fn step(&mut self, keys_max: usize) -> Result<Told, Failure> {
-        let Some(at) = self.at.clone() else { return Ok(Told::default()) };
+    pub async fn step(&mut self, keys_max: usize) -> Result<ScanResult, Failure> {
+        let Some(at) = self.at.clone() else { return Ok(ScanResult::default()) };
         // Before the ring is looked at: nobody reads by an older one once all that began by it has ended.
         let _epoch = self.coordinator.replica.in_flight.enter();
         let view = self.coordinator.view();
@@ -125,7 +125,7 @@ impl Scan {
     }
 
     /// Reads the keys on which the copies do not agree.
-    async fn resolve(&self, merged: Merged) -> Result<Told, Failure> {
+    async fn resolve(&self, merged: Merged) -> Result<ScanResult, Failure> {
         let looked = merged.looked;
         let mut keys = Vec::with_capacity(merged.keys.len());
         let mut unsure = Vec::new();
@@ -135,20 +135,21 @@ impl Scan {
             }
             keys.push(Some(key));
         }
-        let ration = Ration::new(self.coordinator.memory.holder(Lane::Client));
+        let read_budget = ReadBudget::new(self.coordinator.memory.holder(Lane::Client));
         while !unsure.is_empty() {
             let read = unsure.split_off(unsure.len().saturating_sub(READS_MAX));
-            let operation = |key: &StorageKey| Operation { key: key.clone(), act: Act::Probe, r: self.r, w: None };
+            let operation =
+                |key: &StorageKey| Operation { key: key.clone(), kind: OperationKind::Probe, r: self.r, w: None };
             let operations = read.iter().map(|(_, key)| operation(key)).collect();
-            let asker = Asker { ration: Some(&ration), ..Asker::default() };
+            let asker = Asker { read_budget: Some(&read_budget), ..Asker::default() };
             let deadline = Instant::now() + self.coordinator.request_timeout();
             let (outcomes, _) = self.coordinator.run_placed(operations, asker, Forwarding::Once, deadline).await;
             let (now_ms, asked, left) = (self.coordinator.now_ms(), read.len(), unsure.len());
             for ((place, key), outcome) in read.into_iter().zip(outcomes) {
                 match outcome {
-                    Outcome::Looked(head) if head.shown(now_ms).is_some() => {}
-                    Outcome::Looked(_) => keys[place] = None,
-                    Outcome::Crowded => unsure.push((place, key)),
+                    Outcome::GotMetadata(head) if head.shown(now_ms).is_some() => {}
+                    Outcome::GotMetadata(_) => keys[place] = None,
+                    Outcome::Deferred => unsure.push((place, key)),
                     Outcome::Failed(failure) => return Err(failure),
                     Outcome::Got(_)
                     | Outcome::Written(_)
@@ -162,11 +163,11 @@ impl Scan {
                 }
             }
             let left_out = unsure.len() - left;
-            if left_out > 0 && !ration.widen(left_out < asked).await {
+            if left_out > 0 && !read_budget.widen(left_out < asked).await {
                 return Err(Failure::NoMemory);
             }
         }
-        Ok(Told { keys: keys.into_iter().flatten().collect(), looked })
+        Ok(ScanResult { keys: keys.into_iter().flatten().collect(), looked })
     }
 }
 
@@ -189,7 +190,7 @@ impl Coordinator {
     ) -> Result<Vec<NodePage>, Failure> {
         self.check_not_lost(database, &partition_ranges)?;
         let deadline = Instant::now() + self.request_timeout();
-        let ask = |question: Question, timeout| {
+        let ask = |question: RangeRequest, timeout| {
             let slots = joined(slots(&question, &partition_ranges).into_iter());
             let request = KeysRequest { database, from: from.as_bytes().clone(), keys_max, slots };
             self.clone().page_of(view.clone(), question.node, request, timeout)

@@ -110,7 +110,7 @@ pub enum Write {
 
 /// Which members of its key a command has to see to be judged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Needs {
+pub enum AccessPattern {
     /// All.
     #[default]
     All,
@@ -132,7 +132,7 @@ pub enum Needs {
         /// Whether the last member is the first.
         is_reverse: bool,
         /// How many words name them.
-        words: u8,
+        arguments: u8,
     },
     /// List: all but those between two indexes, as if there were no others. Its third word and fourth name these indexes.
     Outside {
@@ -220,12 +220,16 @@ impl PartialEq for FindRanges {
 
 impl Eq for FindRanges {}
 
-impl Needs {
+impl AccessPattern {
     /// What a node of an earlier release is told, which knows the first five.
     fn told<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
-            Needs::All | Needs::Named | Needs::First(_) | Needs::Last(_) | Needs::Number => self.serialize(serializer),
-            _ => Needs::All.serialize(serializer),
+            AccessPattern::All
+            | AccessPattern::Named
+            | AccessPattern::First(_)
+            | AccessPattern::Last(_)
+            | AccessPattern::Number => self.serialize(serializer),
+            _ => AccessPattern::All.serialize(serializer),
         }
     }
 }
@@ -234,16 +238,16 @@ impl Needs {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     /// The request's words, the command's name first. Slices of a read buffer: copy what is to be kept.
-    pub words: Vec<Bytes>,
+    pub arguments: Vec<Bytes>,
     /// Whether the client speaks RESP3.
     pub resp3: bool,
     /// Chance, for commands that draw.
     pub seed: u64,
     /// Whether it may be taken where there is no room for more.
-    pub makes_room: bool,
-    /// What it has to see. Whoever gets it from another node asks [`Judge::needs`] anew.
-    #[serde(serialize_with = "Needs::told")]
-    pub needs: Needs,
+    pub frees_space: bool,
+    /// What it has to see. Whoever gets it from another node asks [`Evaluator::needs`] anew.
+    #[serde(serialize_with = "AccessPattern::told")]
+    pub needs: AccessPattern,
     /// Always 0: nodes of earlier releases read a number here.
     pub reserved: usize,
     /// Where it claims memory. The node that evaluates it sets this.
@@ -255,52 +259,52 @@ impl Request {
     /// The names of the members that it has to see; `None` if it does not go by names.
     pub fn names(&self) -> Option<impl ExactSizeIterator<Item = &Bytes> + Clone> {
         let (skipped, step) = match self.needs {
-            Needs::Named => (0, 1),
-            Needs::Paired { is_second } => (usize::from(!is_second), 2),
+            AccessPattern::Named => (0, 1),
+            AccessPattern::Paired { is_second } => (usize::from(!is_second), 2),
             _ => return None,
         };
-        Some(self.words.get(2..)?.iter().rev().skip(skipped).step_by(step))
+        Some(self.arguments.get(2..)?.iter().rev().skip(skipped).step_by(step))
     }
 }
 
-/// What a request is shown of its key: at least what it [needs](Needs).
+/// What a request is shown of its key: at least what it [needs](AccessPattern).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Selection {
     /// What the key holds, perhaps without some members.
     pub held: Held,
-    /// How many of those count for it. For a [page](Needs::Page) where the next one begins.
+    /// How many of those count for it. For a [page](AccessPattern::Page) where the next one begins.
     pub beside: usize,
     /// The words that ask for the same among the members that are shown, if those are not its own.
-    pub words: Option<Vec<Bytes>>,
+    pub arguments: Option<Vec<Bytes>>,
 }
 
 impl From<Held> for Selection {
     fn from(held: Held) -> Selection {
-        Selection { held, beside: 0, words: None }
+        Selection { held, beside: 0, arguments: None }
     }
 }
 
 /// What a request of one key comes to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Judgement {
+pub struct Evaluation {
     /// What the client is told.
-    pub told: Told,
+    pub told: EncodedReply,
     /// What changes, in this order.
     pub writes: Vec<Write>,
 }
 
 /// What a client is told: a reply in its own protocol, or the line of an error.
-pub type Told = Result<Bytes, String>;
+pub type EncodedReply = Result<Bytes, String>;
 
 /// Who knows the commands.
 #[derive(Clone, Copy, Debug)]
-pub struct Judge {
+pub struct Evaluator {
     /// Judges a request by what its key holds at a time, in Unix milliseconds.
-    pub judge: fn(&Request, &Selection, u64) -> Judgement,
+    pub evaluate: fn(&Request, &Selection, u64) -> Evaluation,
     /// The reply to a request that needs these elements of a list, if all it does is tell them, or of them.
     pub tell: fn(&Request, &[&[u8]]) -> Option<Bytes>,
     /// What a request with these words has to see.
-    pub needs: fn(&[Bytes]) -> Needs,
+    pub needs: fn(&[Bytes]) -> AccessPattern,
 }
 
 impl Write {
@@ -328,7 +332,7 @@ impl Write {
     }
 
     /// Whether it only removes.
-    pub fn makes_room(&self) -> bool {
+    pub fn frees_space(&self) -> bool {
         match self {
             Write::Change(_, changes) => changes.iter().all(|change| matches!(change, Change::Remove(_))),
             Write::Replace(held) => *held == Held::Nothing,

@@ -30,13 +30,13 @@ pub enum Mutation {
     /// A copy that arrives replaces what was added to the one that is here.
     CountsReplaced,
     /// A new write may be stamped in a past that is settled: nobody refuses it, and no clock passes what others have settled.
-    SettledStampsTaken,
+    StableTimestampsAccepted,
     /// A member confirms that it has everything on disk while requests run there that may not have seen it.
     ConfirmedTooEarly,
     /// Whoever sees wishes takes the next configuration for decided (rule 1).
     ChangeWithoutVote,
     /// A wish is not told to others (2).
-    ForgetWishes,
+    DropDesiredState,
     /// A change is cancelled after the switch, too (3).
     CancelLate,
     /// While the ring changes W of the ring that is read are enough (4).
@@ -74,7 +74,7 @@ pub enum Mutation {
     /// Watermarks rise while the ring changes (20).
     WatermarksRiseInChange,
     /// A newcomer stamps by its own clock alone (21).
-    NewcomerStampsLow,
+    NewcomerTimestampsLow,
     /// Changes of a long collection are applied by a replica that has not seen what they were made to.
     ChangesAppliedUnseen,
     /// A collection that is cut into pages keeps of its context only what its siblings say.
@@ -124,10 +124,10 @@ impl Mutation {
         Mutation::RoundSkipped,
         Mutation::CountsUnderOldName,
         Mutation::CountsReplaced,
-        Mutation::SettledStampsTaken,
+        Mutation::StableTimestampsAccepted,
         Mutation::ConfirmedTooEarly,
         Mutation::ChangeWithoutVote,
-        Mutation::ForgetWishes,
+        Mutation::DropDesiredState,
         Mutation::CancelLate,
         Mutation::WriteToOneRing,
         Mutation::ReadOnceCopied,
@@ -146,7 +146,7 @@ impl Mutation {
         Mutation::DeadMayReturn,
         Mutation::TwoDeadAtOnce,
         Mutation::WatermarksRiseInChange,
-        Mutation::NewcomerStampsLow,
+        Mutation::NewcomerTimestampsLow,
         Mutation::ChangesAppliedUnseen,
         Mutation::CutForgetsContext,
         Mutation::LostPageIsEmpty,

@@ -150,12 +150,12 @@ impl<V: Value> Object<V> {
     }
 
     /// Whether its last write removed something, or set an expiry.
-    pub fn has_just_made_room(&self) -> bool {
+    pub fn has_just_freed_space(&self) -> bool {
         let removing = self.siblings.iter().filter_map(|sibling| match sibling.expiry {
             _ if sibling.value.is_none() => Some(sibling.dot.hlc),
             (set, at) => (at.is_some() && set > sibling.dot.hlc).then_some(set),
         });
-        removing.max().is_some_and(|stamp| stamp == self.newest())
+        removing.max().is_some_and(|timestamp| timestamp == self.newest())
     }
 
     /// Whether any value will expire.

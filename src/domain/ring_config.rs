@@ -11,11 +11,11 @@
 //! - Reads go by [`Configuration::ring`] alone, writes to that and to [`Configuration::other`].
 //! - A [`RingPosition`] outlives who holds it: a node that takes a dead one's position moves nothing else. History is never rewritten:
 //!   another weight or zone is a position left and a position taken.
-//! - [`MemberList::with`] is a pure function of the list and of what operators [wish](wishes): whoever proposes a change
+//! - [`MemberList::with`] is a pure function of the list and of what operators [wish](desired_state): whoever proposes a change
 //!   proposes the same.
 
 pub mod plan;
-pub mod wishes;
+pub mod desired_state;
 
 #[cfg(test)]
 mod tests;
@@ -24,9 +24,9 @@ use crate::domain::causality::NodeId;
 use crate::domain::key::{DATABASES, Partitions};
 use crate::domain::policy::Policy;
 use crate::domain::ring::{Ring, RingMember};
+use desired_state::{DesiredState, RequestedPosition};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use wishes::{PositionWish, Wishes};
 
 /// How far the change to another ring is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -157,56 +157,63 @@ impl MemberList {
     /// This list once all wishes are fulfilled; the same list when they are. `removed`: whose positions are to be left in any
     /// case. `planned`: the target so far; what it has done already is done in the same order again, so that no more moves
     /// than must.
-    pub fn with(&self, wishes: &Wishes, removed: &BTreeSet<NodeId>, planned: Option<&MemberList>) -> MemberList {
+    pub fn with(
+        &self,
+        desired_state: &DesiredState,
+        removed: &BTreeSet<NodeId>,
+        planned: Option<&MemberList>,
+    ) -> MemberList {
         let mut list = self.clone();
-        for (id, wish) in &wishes.members {
-            let PositionWish::InsteadOf { dead, .. } = &wish.wanted else { continue };
+        for (id, requested_change) in &desired_state.members {
+            let RequestedPosition::InsteadOf { dead, .. } = &requested_change.wanted else { continue };
             if removed.contains(dead) && !removed.contains(id) && list.position_of(id).is_none() {
                 let position =
                     list.positions.iter_mut().find(|position| position.left.is_none() && position.node == *dead);
                 position.into_iter().for_each(|position| position.node = *id);
             }
         }
-        let mut steps = list.steps(wishes, removed);
+        let mut steps = list.steps(desired_state, removed);
         let place = |step: &ListChange| planned.and_then(|planned| planned.place_of(step)).unwrap_or(u64::MAX);
         steps.sort_by_cached_key(|step| (place(step), step.clone()));
         for step in steps {
             list.take(step);
         }
-        for (index, wish) in &wishes.quorums {
+        for (index, requested_change) in &desired_state.quorums {
             if let Some(quorums) = list.quorums.get_mut(usize::from(*index)) {
-                *quorums = wish.wanted;
+                *quorums = requested_change.wanted;
             }
         }
         list
     }
 
     /// What has to be done for the members' wishes, in no order.
-    fn steps(&self, wishes: &Wishes, removed: &BTreeSet<NodeId>) -> Vec<ListChange> {
+    fn steps(&self, desired_state: &DesiredState, removed: &BTreeSet<NodeId>) -> Vec<ListChange> {
         let mut steps = Vec::new();
         for position in self.taken() {
-            let wanted = wishes.members.get(&position.node).map(|wish| &wish.wanted);
+            let wanted = desired_state.members.get(&position.node).map(|requested_change| &requested_change.wanted);
             match wanted {
                 _ if removed.contains(&position.node) => steps.push(ListChange::Leave(position.id)),
-                Some(PositionWish::None) => steps.push(ListChange::Leave(position.id)),
-                Some(PositionWish::Own { zone, weight }) if (zone, weight) != (&position.zone, &position.weight) => {
+                Some(RequestedPosition::None) => steps.push(ListChange::Leave(position.id)),
+                Some(RequestedPosition::Own { zone, weight })
+                    if (zone, weight) != (&position.zone, &position.weight) =>
+                {
                     steps.push(ListChange::Leave(position.id));
                     steps.push(ListChange::Join(position.node, zone.clone(), *weight));
                 }
                 _ => {}
             }
         }
-        for (id, wish) in &wishes.members {
-            let (zone, weight) = match &wish.wanted {
-                PositionWish::Own { zone, weight } => (zone, weight),
-                PositionWish::InsteadOf { dead, zone, weight } if removed.contains(dead) => (zone, weight),
+        for (id, requested_change) in &desired_state.members {
+            let (zone, weight) = match &requested_change.wanted {
+                RequestedPosition::Own { zone, weight } => (zone, weight),
+                RequestedPosition::InsteadOf { dead, zone, weight } if removed.contains(dead) => (zone, weight),
                 _ => continue,
             };
             if self.position_of(id).is_none() && !removed.contains(id) {
                 steps.push(ListChange::Join(*id, zone.clone(), *weight));
             }
         }
-        let wanted = usize::from(wishes.splits.wanted);
+        let wanted = usize::from(desired_state.splits.wanted);
         steps.extend((self.splits.len()..wanted).map(|number| ListChange::Split(number as u8)));
         steps
     }

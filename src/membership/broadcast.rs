@@ -1,9 +1,9 @@
 //! Messages to many members that the driver does not wait for: state pushes, confirmations, surveys.
 
 use crate::dynamo::message::control::{Control, JoinRequest, Refusal, Summary};
-use crate::membership::long_question::LongQuestion;
+use crate::membership::long_request::LongRequest;
 use crate::membership::peer_table::Peer;
-use crate::membership::{Answer, Command, Done, Membership, NotDone};
+use crate::membership::{Command, Done, Membership, NotDone, Responder};
 use crate::peer::link::{CallError, Link};
 use crate::replica::clock::NodeClock;
 use std::sync::{Arc, Weak};
@@ -70,12 +70,12 @@ pub(super) async fn look_at_clock(member: Peer, clock: Arc<NodeClock>) {
 }
 
 /// Sends a state to members. Who misses it hears of it when digests are compared.
-pub(super) async fn push(members: Vec<Peer>, state: LongQuestion) {
+pub(super) async fn push(members: Vec<Peer>, state: LongRequest) {
     drop(send_all(members, state).await);
 }
 
 /// Sends a state that is saved here to members, and reports whether all have saved it.
-pub(super) async fn broadcast(members: Vec<Peer>, state: LongQuestion, done: Done) {
+pub(super) async fn broadcast(members: Vec<Peer>, state: LongRequest, done: Done) {
     let failed = send_all(members, state).await;
     let outcome = if failed.is_empty() {
         Ok(())
@@ -102,7 +102,7 @@ pub(super) async fn announce_leaving(members: Vec<Peer>, message: Control, done:
 }
 
 /// Gives a sentence for each member that did not take the state.
-async fn send_all(members: Vec<Peer>, state: LongQuestion) -> Vec<String> {
+async fn send_all(members: Vec<Peer>, state: LongRequest) -> Vec<String> {
     let mut tasks = JoinSet::new();
     for Peer { id, link, .. } in members {
         let state = state.clone();
@@ -132,7 +132,7 @@ async fn ask_soon(link: &Link, question: Control) -> Option<bool> {
 }
 
 /// Asks all other members whether they hold data, and gives the outcome to the driver.
-pub(super) async fn survey(members: Vec<Peer>, request: JoinRequest, answer: Answer, membership: Weak<Membership>) {
+pub(super) async fn survey(members: Vec<Peer>, request: JoinRequest, answer: Responder, membership: Weak<Membership>) {
     let answers = hold_data(members).await;
     // One that holds data is enough, whoever is away.
     let holds_data = match answers.contains(&Ok(true)) {
@@ -151,7 +151,7 @@ pub(super) async fn hold_data(members: Vec<Peer>) -> Vec<Result<bool, Refusal>> 
     for Peer { id, link, .. } in members {
         tasks.spawn(async move {
             let answer = timeout(SURVEY_TIMEOUT, ask_soon(&link, Control::Survey)).await;
-            answer.ok().flatten().ok_or(Refusal::MemberAway(id))
+            answer.ok().flatten().ok_or(Refusal::MemberDown(id))
         });
     }
     tasks.join_all().await

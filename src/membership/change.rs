@@ -9,7 +9,7 @@
 use super::driver::Driver;
 #[cfg(feature = "simulation")]
 use super::fault_injection;
-use super::long_question::LongQuestion;
+use super::long_request::LongRequest;
 use super::peer_table::Peer;
 use super::view::View;
 use super::{Command, Membership, broadcast};
@@ -19,7 +19,7 @@ use crate::dynamo::gossip::change::{self, Facts, Waiting};
 use crate::dynamo::gossip::state::ClusterState;
 use crate::dynamo::gossip::vote::{Acceptor, Counted, Proposer};
 use crate::dynamo::message::change::{
-    Ballot, ChangeReport, Progress, Proposal, TROUBLE_BYTES_MAX, VoteAnswer, VoteRequest,
+    Ballot, ChangeReport, Progress, Proposal, TROUBLE_BYTES_MAX, VoteRequest, VoteResponse,
 };
 use crate::dynamo::message::control::{Control, Refusal};
 use crate::peer::handshake::KNOWS_CHANGES;
@@ -151,7 +151,7 @@ impl Driver {
         let (Some(membership), Some(configuration)) = (self.membership.upgrade(), self.configuration()) else { return };
         if let Some(state) = &self.state {
             // Whose death was taken back has a vote again.
-            self.changes.forced.retain(|id| state.wishes.is_dead(id));
+            self.changes.forced.retain(|id| state.desired_state.is_dead(id));
         }
         #[cfg(feature = "simulation")]
         self.state.iter().for_each(|state| fault_injection::facts(&mut self.changes, state));
@@ -198,7 +198,7 @@ impl Driver {
         let members: BTreeSet<NodeId> = state.present().map(|member| member.id).collect();
         let due = change::next(Facts {
             configuration: &state.configuration(),
-            wishes: &state.wishes,
+            desired_state: &state.desired_state,
             members: &members,
             reports: &self.changes.reports,
             founded: state.founded()?,
@@ -257,10 +257,10 @@ impl Driver {
         }
         // What was accepted may be decided, and nobody know: it is brought to an end.
         let proposed = match self.due() {
-            Some(Ok(next)) => Proposal { configuration: next, wishes: state.wishes.clone() },
+            Some(Ok(next)) => Proposal { configuration: next, desired_state: state.desired_state.clone() },
             _ if is_undecided => {
                 self.changes.due_since.get_or_insert_with(Instant::now);
-                Proposal { configuration: configuration.successor(), wishes: state.wishes.clone() }
+                Proposal { configuration: configuration.successor(), desired_state: state.desired_state.clone() }
             }
             _ => return,
         };
@@ -287,7 +287,7 @@ impl Driver {
     }
 
     /// Answers as a voter. What it says is on disk.
-    pub(super) async fn vote(&mut self, request: &VoteRequest) -> Result<VoteAnswer, Refusal> {
+    pub(super) async fn vote(&mut self, request: &VoteRequest) -> Result<VoteResponse, Refusal> {
         let configuration = self.configuration().ok_or(Refusal::NoClusterYet)?;
         let mut acceptor = self.changes.acceptor.clone();
         let answer = acceptor.answer(request, &configuration);
@@ -317,7 +317,7 @@ impl Driver {
         if !is_later {
             return;
         }
-        state.wishes.join(&proposal.wishes);
+        state.desired_state.join(&proposal.desired_state);
         state.configuration = Some(proposal.configuration);
         // Whoever is let go hears of it, too: afterwards nobody speaks to it any more.
         let all: Vec<Peer> = self.reachable();
@@ -425,7 +425,7 @@ async fn ask_all(
     membership.upgrade()?.commands.send(Command::Vote { request: request.clone(), done }).await.ok()?;
     let mut counted = proposer.answered(*me, own.await.ok()?.ok()?);
     let mut asked = JoinSet::new();
-    let question = LongQuestion::new(&Control::Vote(request.clone()), known);
+    let question = LongRequest::new(&Control::Vote(request.clone()), known);
     for Peer { id, link, .. } in others.iter().cloned() {
         let question = question.clone();
         asked.spawn(async move { (id, question.ask(&link, VOTE_TIMEOUT).await) });

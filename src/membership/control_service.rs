@@ -3,20 +3,20 @@
 use crate::domain::causality::NodeId;
 use crate::dynamo::message::control::{Control, JoinRequest, Patched, Refusal};
 use crate::membership::driver::Driver;
-use crate::membership::{Answer, broadcast};
+use crate::membership::{Responder, broadcast};
 use crate::replica::clock::wall_ms;
 
 /// Answers a request that cannot be carried out; messages that want no answer get none.
-pub(super) fn answer_refused(message: &Control, answer: Answer, refusal: Refusal) {
+pub(super) fn answer_refused(message: &Control, answer: Responder, refusal: Refusal) {
     match message {
-        Control::Join(_) | Control::TakePlace(_) => answer(Control::JoinAnswer(Err(refusal)).encode()),
+        Control::Join(_) | Control::TakePlace(_) => answer(Control::JoinResponse(Err(refusal)).encode()),
         Control::Swim(_) | Control::Progress(_) => {}
         _ => answer(Control::Refused(refusal).encode()),
     }
 }
 
 impl Driver {
-    pub(super) async fn message(&mut self, from: NodeId, message: Control, answer: Answer) {
+    pub(super) async fn message(&mut self, from: NodeId, message: Control, answer: Responder) {
         self.notice(from);
         if let Control::Join(_) | Control::TakePlace(_) = message {
             // Who is let in is told where this node is.
@@ -78,7 +78,7 @@ impl Driver {
     }
 
     /// Answers a question that was told as what differs from the state here; from who means another one all of it is wanted.
-    async fn patched(&mut self, from: NodeId, patched: &Patched, answer: Answer) {
+    async fn patched(&mut self, from: NodeId, patched: &Patched, answer: Responder) {
         let known = self.encoded();
         if known.is_empty() || Patched::digest(&known) != patched.known {
             return answer(Control::Pull.encode());
@@ -98,9 +98,9 @@ impl Driver {
     }
 
     /// A member that returns is let in at once; for a stranger the others are asked first whether they hold data.
-    async fn asked_to_join(&mut self, from: NodeId, request: JoinRequest, answer: Answer) {
+    async fn asked_to_join(&mut self, from: NodeId, request: JoinRequest, answer: Responder) {
         let Some(state) = &self.state else {
-            return answer(Control::JoinAnswer(Err(Refusal::NoClusterYet)).encode());
+            return answer(Control::JoinResponse(Err(Refusal::NoClusterYet)).encode());
         };
         let holds_data = (self.hooks.holds_data)();
         let tried = if from == request.id {
@@ -109,14 +109,14 @@ impl Driver {
             Err(Refusal::Malformed("a request in the name of another node".to_owned()))
         };
         match tried {
-            Err(refusal) => answer(Control::JoinAnswer(Err(refusal)).encode()),
+            Err(refusal) => answer(Control::JoinResponse(Err(refusal)).encode()),
             Ok(_) if state.is_stranger(&request) => {
                 let others = self.peers.iter().cloned().collect();
                 tokio::spawn(broadcast::survey(others, request, answer, self.membership.clone()));
             }
             Ok(_) => {
                 let outcome = self.admit(&request, holds_data).await;
-                answer(Control::JoinAnswer(outcome).encode());
+                answer(Control::JoinResponse(outcome).encode());
             }
         }
     }
@@ -124,7 +124,7 @@ impl Driver {
 
 fn name(message: &Control) -> &'static str {
     match message {
-        Control::JoinAnswer(_) => "join answer",
+        Control::JoinResponse(_) => "join answer",
         Control::Same => "same",
         Control::State(_) => "state",
         Control::Taken(_) => "taken",

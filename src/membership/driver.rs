@@ -5,7 +5,7 @@ use crate::dynamo::gossip::detector::{Detector, Effect};
 use crate::dynamo::gossip::state::{ClusterState, NotMerged};
 use crate::dynamo::message::control::{Control, JoinRequest, Refusal};
 use crate::membership::change::Changes;
-use crate::membership::long_question::LongQuestion;
+use crate::membership::long_request::LongRequest;
 use crate::membership::peer_table::{Peer, PeerTable};
 use crate::membership::seeds::SeedClient;
 use crate::membership::view::{Rings, View};
@@ -266,12 +266,12 @@ impl Driver {
                     Ok(holds_data) => self.admit(&request, holds_data).await,
                     Err(refusal) => Err(refusal),
                 };
-                answer(Control::JoinAnswer(outcome).encode());
+                answer(Control::JoinResponse(outcome).encode());
             }
             // Whoever asked may have gone away meanwhile.
             Command::Vote { request, done } => drop(done.send(self.vote(&request).await)),
-            Command::Wish { request, done } => {
-                drop(done.send(self.wish(request).await.map_err(|refusal| refusal.to_string())));
+            Command::RequestChange { request, done } => {
+                drop(done.send(self.requested_change(request).await.map_err(|refusal| refusal.to_string())));
             }
             Command::VoteEnded(outcome) => self.voted(outcome).await,
             Command::IsLatest { version, done } => self.ask_latest(version, done),
@@ -379,7 +379,8 @@ impl Driver {
         })?;
         #[cfg(feature = "simulation")]
         if let Some(known) = &self.state {
-            state.wishes = super::fault_injection::merged_wishes(&known.wishes, state.wishes);
+            state.desired_state =
+                super::fault_injection::merged_desired_state(&known.desired_state, state.desired_state);
         }
         if changed {
             state.place_latecomers();
@@ -388,7 +389,7 @@ impl Driver {
         }
         if self.state.as_ref() != Some(&theirs) {
             let sender = from.and_then(|id| self.peers.get(&id)).cloned().into_iter().collect();
-            let state = LongQuestion::new(&Control::SetState(self.encoded()), bytes);
+            let state = LongRequest::new(&Control::SetState(self.encoded()), bytes);
             tokio::spawn(broadcast::push(sender, state));
         }
         self.compared();
@@ -473,8 +474,8 @@ impl Driver {
     }
 
     /// What is known here, for members that know what was known before.
-    pub(super) fn news(&self) -> LongQuestion {
-        LongQuestion::new(&Control::SetState(self.encoded()), &self.before)
+    pub(super) fn news(&self) -> LongRequest {
+        LongRequest::new(&Control::SetState(self.encoded()), &self.before)
     }
 
     pub(super) fn encoded(&self) -> Vec<u8> {

@@ -6,7 +6,7 @@ use super::driver::Driver;
 use super::view::{Rings, View};
 use crate::domain::causality::NodeId;
 use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::domain::ring_config::wishes::Wishes;
+use crate::domain::ring_config::desired_state::DesiredState;
 use crate::domain::ring_config::{Configuration, Phase};
 use crate::dynamo::gossip::change::Waiting;
 use crate::dynamo::gossip::state::ClusterState;
@@ -24,8 +24,8 @@ pub(super) fn listens_to_the_dead() -> bool {
 }
 
 /// What is wished for once another member's state was taken in.
-pub(super) fn merged_wishes(known: &Wishes, merged: Wishes) -> Wishes {
-    if is_broken(Mutation::ForgetWishes) { known.clone() } else { merged }
+pub(super) fn merged_desired_state(known: &DesiredState, merged: DesiredState) -> DesiredState {
+    if is_broken(Mutation::DropDesiredState) { known.clone() } else { merged }
 }
 
 /// Whether a change can be cancelled though reads go by the new ring. Then it is the old one that is wished for.
@@ -50,7 +50,7 @@ pub(super) fn read_ahead(driver: &Driver, membership: &Membership, status: &Chan
 pub(super) fn due(state: &ClusterState, due: Result<Configuration, Waiting>) -> Result<Configuration, Waiting> {
     let known = state.configuration();
     let Some(before) = cancels_late(&known) else { return due };
-    let wanted = before.ring.with(&state.wishes, &known.removed, None);
+    let wanted = before.ring.with(&state.desired_state, &known.removed, None);
     if wanted != before.ring {
         return due;
     }
@@ -61,7 +61,7 @@ pub(super) fn due(state: &ClusterState, due: Result<Configuration, Waiting>) -> 
 pub(super) fn facts(changes: &mut Changes, state: &ClusterState) {
     let configuration = state.configuration();
     if is_broken(Mutation::TwoDeadAtOnce) {
-        changes.forced.extend(state.members.keys().filter(|id| state.wishes.is_dead(id)));
+        changes.forced.extend(state.members.keys().filter(|id| state.desired_state.is_dead(id)));
     }
     if is_broken(Mutation::StableBeforeAllKnow) && configuration.phase == Phase::Switched {
         let progress = Progress { version: configuration.version, knows: true, ..Progress::default() };

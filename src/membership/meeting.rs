@@ -7,8 +7,8 @@
 
 use super::driver::Driver;
 use super::seeds::SeedClient;
-use super::{Answer, Command, Done, Membership, NotDone};
-use crate::dynamo::gossip::bootstrap::SeedAnswer;
+use super::{Command, Done, Membership, NotDone, Responder};
+use crate::dynamo::gossip::bootstrap::SeedResponse;
 use crate::dynamo::gossip::state::address;
 use crate::dynamo::message::control::{Control, JoinRequest, Refusal};
 use crate::peer::dial::{AskError, ask_address};
@@ -62,8 +62,8 @@ impl Driver {
         let client = self.seed_client();
         let (is_fresh, own) = (self.is_fresh(), address(&self.me.host, self.me.cluster_port));
         tokio::spawn(async move {
-            let question = Control::Invite(own).encode();
-            let invited = ask_address(&client.peers, &other, question, MEETING_TIMEOUT).await;
+            let request = Control::Invite(own).encode();
+            let invited = ask_address(&client.peers, &other, request, MEETING_TIMEOUT).await;
             let is_reached = !matches!(invited, Err(AskError::Dial(_)));
             let is_unanswered = matches!(invited, Err(AskError::Lost | AskError::Late));
             let refusal = match invited {
@@ -86,7 +86,7 @@ impl Driver {
     }
 
     /// Comes to the cluster of the node at this address, if this one is free to.
-    pub(super) fn invited(&self, from: String, answer: Answer) {
+    pub(super) fn invited(&self, from: String, answer: Responder) {
         if !self.is_fresh() {
             let why =
                 "the invited node holds data, or has a cluster of its own; only a fresh one can join another cluster";
@@ -104,17 +104,17 @@ impl SeedClient {
     /// Asks the node at this address to be let in, and takes over its cluster.
     async fn come_to(&self, seed: &str) -> Result<(), NotDone> {
         match self.ask(seed).await {
-            (SeedAnswer::Admitted(state), _) => {
+            (SeedResponse::Admitted(state), _) => {
                 let joined = self.tell(|done| Command::Join(state, done)).await;
                 joined
                     .unwrap_or_else(|| Err("the node is stopping".to_owned()))
                     .map_err(|why| NotDone::NotEverywhere(format!("the node was admitted, but could not join ({why})")))
             }
-            (SeedAnswer::Myself, _) => {
+            (SeedResponse::Myself, _) => {
                 Err(NotDone::NothingChanged("that is this very node; nothing changed".to_owned()))
             }
             // The request may have arrived although its response did not.
-            (SeedAnswer::Stranger, sentence) => Err(NotDone::NotEverywhere(sentence)),
+            (SeedResponse::Stranger, sentence) => Err(NotDone::NotEverywhere(sentence)),
             (_, sentence) => Err(NotDone::NothingChanged(sentence)),
         }
     }

@@ -14,7 +14,7 @@ use super::{Membership, NotDone, Saving};
 use crate::domain::causality::NodeId;
 use crate::dynamo::gossip::registers::{Registers, RegistersError};
 use crate::dynamo::message::control::{Control, Refusal};
-use crate::membership::Answer;
+use crate::membership::Responder;
 use crate::peer::handshake::KNOWS_REGISTERS;
 use crate::peer::link::Link;
 use arc_swap::ArcSwap;
@@ -28,7 +28,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 const COMPARE_EVERY: Duration = Duration::from_secs(1);
 
 /// How often a node that needs to know what the others know looks for one that can be asked.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a member may take to compare, or to save what it was sent.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -94,9 +94,9 @@ impl SharedRegisters {
         };
         let mut tasks = JoinSet::new();
         for (id, link) in self.others() {
-            let question = Control::SetRegisters(encoded.clone());
+            let request = Control::SetRegisters(encoded.clone());
             tasks.spawn(async move {
-                match ask(&link, question, TIMEOUT).await {
+                match ask(&link, request, TIMEOUT).await {
                     Ok(Control::Same) => None,
                     Ok(Control::Refused(refusal)) => Some(format!("{id}: {refusal}")),
                     Ok(_) => Some(format!("{id}: an answer that does not fit the question")),
@@ -151,7 +151,7 @@ impl SharedRegisters {
     }
 
     /// Takes a message of another member about registers.
-    pub fn handle(self: &Arc<Self>, from: NodeId, message: Control, answer: Answer) {
+    pub fn handle(self: &Arc<Self>, from: NodeId, message: Control, answer: Responder) {
         let reply = match message {
             // Members that left, and whoever else knows the secret, have no say.
             _ if self.membership.glance().index_of(&from).is_none() => Control::Refused(Refusal::NoClusterYet),
@@ -214,7 +214,7 @@ impl SharedRegisters {
             if self.membership.view().nodes.iter().all(|node| node.link.as_ref().is_none_or(lacks)) {
                 return;
             }
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -1,7 +1,7 @@
 //! Asks the seeds: drives the [`Bootstrap`] machine, and finds the way back for a member whose peers have all moved.
 
 use crate::domain::causality::NodeId;
-use crate::dynamo::gossip::bootstrap::{Bootstrap, Effect, SeedAnswer};
+use crate::dynamo::gossip::bootstrap::{Bootstrap, Effect, SeedResponse};
 use crate::dynamo::gossip::state::address;
 use crate::dynamo::message::control::{Control, JoinRequest, PlaceRequest, Refusal};
 use crate::membership::announced_address::AnnouncedAddress;
@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 /// How long a seed may take to answer; it asks its own peers first.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The longest pause between two rounds of a member that finds nobody.
 const RETURN_PAUSE_MAX: Duration = Duration::from_secs(30);
@@ -53,7 +53,7 @@ impl SeedClient {
                 Some(Err(sentence)) if mentioned.insert(sentence.clone()) => tracing::error!("{sentence}"),
                 Some(Err(_)) => {}
             }
-            sleep(ANSWER_TIMEOUT).await;
+            sleep(RESPONSE_TIMEOUT).await;
             effect = bootstrap.start();
         }
     }
@@ -64,12 +64,12 @@ impl SeedClient {
             for seed in &self.seeds {
                 let (answer, sentence) = self.ask(seed).await;
                 // One's own name among the seeds is as it should be.
-                if !matches!(answer, SeedAnswer::Myself) && mentioned.insert(format!("{seed} {sentence}")) {
+                if !matches!(answer, SeedResponse::Myself) && mentioned.insert(format!("{seed} {sentence}")) {
                     match answer {
-                        SeedAnswer::Stranger | SeedAnswer::Refused(_) => {
+                        SeedResponse::Stranger | SeedResponse::Refused(_) => {
                             tracing::warn!(seed, "asked to join: {sentence}")
                         }
-                        SeedAnswer::Unreachable => tracing::info!(
+                        SeedResponse::Unreachable => tracing::info!(
                             seed,
                             "waiting for a seed: {sentence}; a new cluster is founded only after every seed has responded, so \
                              start that node, or remove it from seeds if it does not exist"
@@ -93,8 +93,10 @@ impl SeedClient {
             for seed in &self.seeds {
                 let (answer, _) = self.ask(seed).await;
                 let command = match answer {
-                    SeedAnswer::Admitted(state) => Command::Merge(None, state),
-                    SeedAnswer::Refused(refusal) if mentioned.insert(refusal.to_string()) => Command::Foreign(refusal),
+                    SeedResponse::Admitted(state) => Command::Merge(None, state),
+                    SeedResponse::Refused(refusal) if mentioned.insert(refusal.to_string()) => {
+                        Command::Foreign(refusal)
+                    }
                     _ => continue,
                 };
                 let Some(membership) = self.membership.upgrade() else { return };
@@ -132,7 +134,7 @@ impl SeedClient {
     }
 
     /// Asks one seed; also says in a sentence what became of it.
-    pub(super) async fn ask(&self, seed: &str) -> (SeedAnswer, String) {
+    pub(super) async fn ask(&self, seed: &str) -> (SeedResponse, String) {
         let own_address = &self.peers.own_address;
         if own_address.is_wanted() && own_address.found().is_none() {
             // What comes of it the question shows; the way there shows where this node is.
@@ -141,7 +143,7 @@ impl SeedClient {
         let joiner = self.me_now();
         if self.instead_of.is_none() {
             let (answer, sentence) = self.put(seed, Control::Join(joiner.clone())).await;
-            if answer != SeedAnswer::Refused(Refusal::HoldsData) {
+            if answer != SeedResponse::Refused(Refusal::HoldsData) {
                 return (answer, sentence);
             }
         }
@@ -150,49 +152,49 @@ impl SeedClient {
             self.put(seed, Control::TakePlace(PlaceRequest { joiner, instead_of: self.instead_of })).await;
         match answer {
             // A node of an older release does not know the question, and never answers it.
-            SeedAnswer::Stranger if self.instead_of.is_none() => {
+            SeedResponse::Stranger if self.instead_of.is_none() => {
                 let refusal = Refusal::OlderRelease(format!("the node at {seed} and perhaps others"));
-                (SeedAnswer::Refused(refusal.clone()), refusal.to_string())
+                (SeedResponse::Refused(refusal.clone()), refusal.to_string())
             }
             answer => (answer, sentence),
         }
     }
 
-    async fn put(&self, seed: &str, question: Control) -> (SeedAnswer, String) {
-        match ask_address(&self.peers, seed, question.encode(), ANSWER_TIMEOUT).await {
+    async fn put(&self, seed: &str, request: Control) -> (SeedResponse, String) {
+        match ask_address(&self.peers, seed, request.encode(), RESPONSE_TIMEOUT).await {
             Ok((_, answer)) => read_answer(&answer),
             Err(error) => (classify(&error), error.to_string()),
         }
     }
 }
 
-fn read_answer(bytes: &[u8]) -> (SeedAnswer, String) {
+fn read_answer(bytes: &[u8]) -> (SeedResponse, String) {
     match Control::decode(bytes) {
-        Ok(Control::JoinAnswer(Ok(state))) => (SeedAnswer::Admitted(state), "welcome".to_owned()),
-        Ok(Control::JoinAnswer(Err(refusal)) | Control::Refused(refusal)) => {
+        Ok(Control::JoinResponse(Ok(state))) => (SeedResponse::Admitted(state), "welcome".to_owned()),
+        Ok(Control::JoinResponse(Err(refusal)) | Control::Refused(refusal)) => {
             let sentence = refusal.to_string();
             let answer = match refusal {
-                Refusal::NoClusterYet => SeedAnswer::NoClusterYet,
-                Refusal::Busy => SeedAnswer::Unreachable,
-                refusal => SeedAnswer::Refused(refusal),
+                Refusal::NoClusterYet => SeedResponse::NoClusterYet,
+                Refusal::Busy => SeedResponse::Unreachable,
+                refusal => SeedResponse::Refused(refusal),
             };
             (answer, sentence)
         }
-        Ok(_) => (SeedAnswer::Stranger, "the answer does not fit the question".to_owned()),
-        Err(error) => (SeedAnswer::Stranger, error.to_string()),
+        Ok(_) => (SeedResponse::Stranger, "the answer does not fit the question".to_owned()),
+        Err(error) => (SeedResponse::Stranger, error.to_string()),
     }
 }
 
-fn classify(error: &AskError) -> SeedAnswer {
+fn classify(error: &AskError) -> SeedResponse {
     use handshake::Refusal::SameNode;
     match error {
         AskError::Dial(DialError::HandshakeError(
             HandshakeError::Ours(SameNode) | HandshakeError::Theirs(SameNode),
-        )) => SeedAnswer::Myself,
-        AskError::Dial(DialError::Io(_) | DialError::TimedOut) => SeedAnswer::Unreachable,
+        )) => SeedResponse::Myself,
+        AskError::Dial(DialError::Io(_) | DialError::TimedOut) => SeedResponse::Unreachable,
         // It shook hands, so it is a node of a cluster of this name; whether it has one already is not known.
-        AskError::Lost | AskError::Late => SeedAnswer::Stranger,
-        AskError::Dial(_) => SeedAnswer::Stranger,
+        AskError::Lost | AskError::Late => SeedResponse::Stranger,
+        AskError::Dial(_) => SeedResponse::Stranger,
     }
 }
 
@@ -203,25 +205,25 @@ mod tests {
     #[test]
     fn answers_are_told_apart() {
         let read = |message: Control| read_answer(&message.encode()).0;
-        assert_eq!(read(Control::JoinAnswer(Ok(vec![4]))), SeedAnswer::Admitted(vec![4]));
-        assert_eq!(read(Control::JoinAnswer(Err(Refusal::NoClusterYet))), SeedAnswer::NoClusterYet);
-        assert_eq!(read(Control::JoinAnswer(Err(Refusal::HoldsData))), SeedAnswer::Refused(Refusal::HoldsData));
-        assert_eq!(read(Control::Refused(Refusal::Busy)), SeedAnswer::Unreachable);
-        assert_eq!(read(Control::Pong), SeedAnswer::Stranger);
-        assert_eq!(read_answer(b"junk").0, SeedAnswer::Stranger);
+        assert_eq!(read(Control::JoinResponse(Ok(vec![4]))), SeedResponse::Admitted(vec![4]));
+        assert_eq!(read(Control::JoinResponse(Err(Refusal::NoClusterYet))), SeedResponse::NoClusterYet);
+        assert_eq!(read(Control::JoinResponse(Err(Refusal::HoldsData))), SeedResponse::Refused(Refusal::HoldsData));
+        assert_eq!(read(Control::Refused(Refusal::Busy)), SeedResponse::Unreachable);
+        assert_eq!(read(Control::Pong), SeedResponse::Stranger);
+        assert_eq!(read_answer(b"junk").0, SeedResponse::Stranger);
     }
 
     #[test]
     fn only_silence_counts_as_nobody() {
         let refused = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
-        assert_eq!(classify(&DialError::Io(refused).into()), SeedAnswer::Unreachable);
-        assert_eq!(classify(&DialError::TimedOut.into()), SeedAnswer::Unreachable);
-        assert_eq!(classify(&AskError::Late), SeedAnswer::Stranger);
+        assert_eq!(classify(&DialError::Io(refused).into()), SeedResponse::Unreachable);
+        assert_eq!(classify(&DialError::TimedOut.into()), SeedResponse::Unreachable);
+        assert_eq!(classify(&AskError::Late), SeedResponse::Stranger);
         let myself = HandshakeError::Theirs(handshake::Refusal::SameNode);
-        assert_eq!(classify(&DialError::HandshakeError(myself).into()), SeedAnswer::Myself);
+        assert_eq!(classify(&DialError::HandshakeError(myself).into()), SeedResponse::Myself);
         let secret = HandshakeError::Ours(handshake::Refusal::Secret);
-        assert_eq!(classify(&DialError::HandshakeError(secret).into()), SeedAnswer::Stranger);
+        assert_eq!(classify(&DialError::HandshakeError(secret).into()), SeedResponse::Stranger);
         let other = DialError::OtherNode { expected: NodeId([1; 20]), found: NodeId([2; 20]) };
-        assert_eq!(classify(&other.into()), SeedAnswer::Stranger);
+        assert_eq!(classify(&other.into()), SeedResponse::Stranger);
     }
 }

@@ -44,7 +44,7 @@ struct TestNode {
 struct TestService(Mutex<Option<Arc<Membership>>>);
 
 impl Service for TestService {
-    fn call(&self, from: NodeId, body: Bytes, answer: listener::Answer) {
+    fn call(&self, from: NodeId, body: Bytes, answer: listener::Responder) {
         if let (Some(membership), Ok(message)) = (&*self.0.lock(), Control::decode(&body)) {
             membership.handle(from, message, Box::new(|bytes| answer.send(bytes)));
         }

@@ -363,7 +363,7 @@ impl View {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::ring_config::wishes::PositionWish;
+    use crate::domain::ring_config::desired_state::RequestedPosition;
     use crate::dynamo::gossip::state::tests::state_of;
     use std::collections::BTreeSet;
 
@@ -373,9 +373,9 @@ mod tests {
         state.fix_configuration();
         let rings = Rings::of(&state, None).unwrap();
         let before = rings.read.clone();
-        state.wishes.place(NodeId([1; 20]), PositionWish::Own { zone: String::new(), weight: 3 });
+        state.desired_state.place(NodeId([1; 20]), RequestedPosition::Own { zone: String::new(), weight: 3 });
         let mut known = state.configuration();
-        known.other = Some(known.ring.with(&state.wishes, &BTreeSet::new(), None));
+        known.other = Some(known.ring.with(&state.desired_state, &BTreeSet::new(), None));
         known.phase = Phase::Transfer;
         state.configuration = Some(known.clone());
         let rings = Rings::of(&state, Some(rings)).unwrap();

@@ -16,7 +16,7 @@ use crate::config::Config;
 use crate::coordinator::Coordinator;
 use crate::coordinator::expiry_events::Tell;
 use crate::coordinator::peer_service::PeerService;
-use crate::domain::collection::Judge;
+use crate::domain::collection::Evaluator;
 use crate::dynamo::handoff::hint_limits::HintLimits;
 use crate::membership::Membership;
 use crate::membership::view;
@@ -205,8 +205,8 @@ impl Node {
         let events = config.notify_keyspace_events;
         let server = Server::new(coordinator.clone(), config, file, tls.clone(), apply);
         keyspace_events::setting::take(&server, events);
-        coordinator.replica().judge_by(Judge {
-            judge: collection::judge,
+        coordinator.replica().set_evaluator(Evaluator {
+            evaluate: collection::evaluate_request,
             tell: collection::tell,
             needs: collection::needs,
         });

@@ -2,11 +2,11 @@
 //! replies, stored objects and counters.
 
 use super::*;
-use crate::command::run::batch::{Answer, Presence, run};
+use crate::command::run::batch::{ClientReply, Presence, run};
 use crate::command::table::table;
 use crate::config::Config;
 use crate::coordinator::request::fast_path;
-use crate::coordinator::request::ration::Ration;
+use crate::coordinator::request::read_budget::ReadBudget;
 use crate::domain::key::{KEY_BYTES_MAX, StorageKey};
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
@@ -19,14 +19,14 @@ use std::net::{Ipv4Addr, TcpListener};
 
 /// A client that stays until the end, and takes what it is given.
 #[derive(Default)]
-struct Here(parking_lot::Mutex<Vec<Answer>>);
+struct Here(parking_lot::Mutex<Vec<ClientReply>>);
 
 impl Presence for Here {
     async fn gone(&self) {
         std::future::pending().await
     }
 
-    async fn hand_over(&self, answers: Vec<Answer>) -> bool {
+    async fn hand_over(&self, answers: Vec<ClientReply>) -> bool {
         self.0.lock().extend(answers);
         true
     }
@@ -71,7 +71,7 @@ impl Side {
     async fn replies(&mut self, lines: &[Vec<Bytes>]) -> Vec<Reply> {
         fast_path::set_open(self.takes_fast_paths);
         // As after each write to a client: a value that finds no room would be read anew.
-        self.session.ration = Ration::unlimited();
+        self.session.read_budget = ReadBudget::unlimited();
         let mut requests: Vec<Request> =
             lines.iter().map(|words| Request { words: words.iter().cloned().collect() }).collect();
         let here = Here::default();

@@ -32,10 +32,10 @@ use crate::runtime::env::yield_to_ready;
 const HELD_UP: Duration = Duration::from_millis(10);
 
 /// How often who stands by looks whether the other is held up.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The same while nobody comes to the counter.
-const LOOK_EVERY_MAX: Duration = Duration::from_millis(40);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(40);
 
 /// How long nobody must have been held up before one rests again.
 const CALM: Duration = Duration::from_millis(500);
@@ -108,16 +108,16 @@ enum Rested {
 
 /// What shows from outside what a thread does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Look {
+struct Sample {
     /// How often it fell asleep and woke up.
     turns: u64,
     /// What it had worked when it last looked at its sockets.
     worked: Duration,
 }
 
-impl Look {
-    fn at(metrics: &RuntimeMetrics, worker: usize) -> Look {
-        Look { turns: metrics.worker_park_unpark_count(worker), worked: metrics.worker_total_busy_duration(worker) }
+impl Sample {
+    fn at(metrics: &RuntimeMetrics, worker: usize) -> Sample {
+        Sample { turns: metrics.worker_park_unpark_count(worker), worked: metrics.worker_total_busy_duration(worker) }
     }
 
     fn is_asleep(self) -> bool {
@@ -125,7 +125,7 @@ impl Look {
     }
 
     /// Awake, and at the same thing as before.
-    fn is_stuck_since(self, before: Look) -> bool {
+    fn is_stuck_since(self, before: Sample) -> bool {
         self == before && !self.is_asleep()
     }
 }
@@ -202,14 +202,14 @@ fn rest(metrics: &RuntimeMetrics, closed: &Receiver<Infallible>, folders: &Folde
     wake_other();
     let other_worker = other_worker();
     let work = || Work::of(folders[other_worker].get());
-    let (mut seen, mut since, mut pause) = (Look::at(metrics, other_worker), begun, LOOK_EVERY);
+    let (mut seen, mut since, mut pause) = (Sample::at(metrics, other_worker), begun, POLL_INTERVAL);
     // When he was first seen to be at the same thing as before.
     let mut stuck = None;
     while begun.elapsed() < REST_MAX {
         if closed.recv_timeout(pause) == Err(RecvTimeoutError::Disconnected) {
             return Rested::Closed;
         }
-        let now = Look::at(metrics, other_worker);
+        let now = Sample::at(metrics, other_worker);
         if now.is_stuck_since(seen) {
             let (at, before) = *stuck.get_or_insert_with(|| (Instant::now(), work()));
             if since.elapsed() >= HELD_UP && !waited_for_core(before, work(), at.elapsed()) {
@@ -217,7 +217,7 @@ fn rest(metrics: &RuntimeMetrics, closed: &Receiver<Infallible>, folders: &Folde
             }
             continue;
         }
-        pause = if now == seen { LOOK_EVERY_MAX.min(pause * 2) } else { LOOK_EVERY };
+        pause = if now == seen { POLL_INTERVAL_MAX.min(pause * 2) } else { POLL_INTERVAL };
         (seen, since, stuck) = (now, Instant::now(), None);
     }
     Rested::Enough
@@ -236,7 +236,7 @@ fn wake_other() {
 /// Serves with the other until nobody has been held up for a while.
 async fn until_calm(metrics: &RuntimeMetrics, folders: &Folders) {
     tracing::debug!("what one thread does takes long; a second one serves, too");
-    let look = || [0, 1].map(|worker| (Look::at(metrics, worker), Work::of(folders[worker].get())));
+    let look = || [0, 1].map(|worker| (Sample::at(metrics, worker), Work::of(folders[worker].get())));
     let (mut seen, mut calm_since) = (look(), Instant::now());
     while calm_since.elapsed() < CALM {
         tokio::time::sleep(HELD_UP).await;

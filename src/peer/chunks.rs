@@ -11,7 +11,7 @@
 //! - One frame at a time is cut on a connection; others may come between its chunks.
 //! - Memory is reserved for what came, and at most [`AHEAD_BYTES`] or [`AHEAD_SHARE`] times that ahead.
 
-use super::frame::{Frame, FrameError, Kind, head_of};
+use super::frame::{Frame, FrameError, Kind, metadata_of};
 use crate::util::codec::body::Body;
 use bytes::{Buf, Bytes, BytesMut};
 use std::collections::VecDeque;
@@ -52,11 +52,11 @@ impl Chunker {
         self.bytes_left -= chunk.len();
         let mut before = BytesMut::new();
         if self.bytes_left == 0 {
-            before.extend_from_slice(&head_of(self.kind, self.id, [&chunk[..]]));
+            before.extend_from_slice(&metadata_of(self.kind, self.id, [&chunk[..]]));
             return (before, chunk, true);
         }
         let left = (self.bytes_left as u32).to_le_bytes();
-        before.extend_from_slice(&head_of(Kind::Chunk, self.id, [&left[..], &chunk]));
+        before.extend_from_slice(&metadata_of(Kind::Chunk, self.id, [&left[..], &chunk]));
         before.extend_from_slice(&left);
         (before, chunk, false)
     }

@@ -81,10 +81,10 @@ pub enum AskError {
 
 /// Connects to `address` (host and port, resolved now) and shakes hands. With `expect`, only that node will do.
 pub async fn dial(settings: &PeerSettings, address: &str, expect: Option<NodeId>) -> Result<Connection, DialError> {
-    let result = timeout(settings.limits.greeting, dial_untimed(settings, address, expect)).await;
+    let result = timeout(settings.limits.handshake, dial_untimed(settings, address, expect)).await;
     let result = result.unwrap_or(Err(DialError::TimedOut));
     if matches!(result, Err(DialError::HandshakeError(_))) {
-        PeerStats::add(&settings.stats.greetings_refused, 1);
+        PeerStats::add(&settings.stats.handshakes_refused, 1);
     }
     result
 }
@@ -127,10 +127,10 @@ async fn dial_untimed(settings: &PeerSettings, address: &str, expect: Option<Nod
 
 /// Shakes hands on a connection that came in.
 pub async fn accept(settings: &PeerSettings, stream: TcpStream) -> Result<Connection, DialError> {
-    let result = timeout(settings.limits.greeting, accept_untimed(settings, stream)).await;
+    let result = timeout(settings.limits.handshake, accept_untimed(settings, stream)).await;
     let result = result.unwrap_or(Err(DialError::TimedOut));
     if matches!(result, Err(DialError::HandshakeError(_) | DialError::Frame(_))) {
-        PeerStats::add(&settings.stats.greetings_refused, 1);
+        PeerStats::add(&settings.stats.handshakes_refused, 1);
     }
     result
 }
@@ -218,7 +218,7 @@ fn prepared(stream: TcpStream) -> io::Result<TcpStream> {
 
 impl Greeter {
     fn new(settings: &PeerSettings, stream: Stream) -> Greeter {
-        let reader = FrameReader::new(settings.limits.greeting_bytes_max);
+        let reader = FrameReader::new(settings.limits.handshake_bytes_max);
         Greeter { stream, buffer: BytesMut::with_capacity(512), reader }
     }
 
@@ -229,7 +229,7 @@ impl Greeter {
 
     async fn send(&mut self, greeting: &[u8]) -> io::Result<()> {
         let mut frame = BytesMut::new();
-        encode_into(&mut frame, Kind::Greeting, 0, greeting);
+        encode_into(&mut frame, Kind::Handshake, 0, greeting);
         self.stream.write_all(&frame).await?;
         self.stream.flush().await
     }
@@ -237,7 +237,7 @@ impl Greeter {
     async fn receive(&mut self) -> Result<Bytes, DialError> {
         loop {
             match self.reader.next(&mut self.buffer)? {
-                Some(frame) if frame.kind == Kind::Greeting => return Ok(frame.payload),
+                Some(frame) if frame.kind == Kind::Handshake => return Ok(frame.payload),
                 Some(_) => return Err(FrameError::Kind.into()),
                 None => {}
             }

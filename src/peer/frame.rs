@@ -39,7 +39,7 @@ pub enum Kind {
     /// A message nobody answers.
     Tell,
     /// A step of the handshake; never after it.
-    Greeting,
+    Handshake,
     /// A part of a frame that is still coming, or, without a payload, the acknowledgement for one ([`chunks`](super::chunks)).
     Chunk,
 }
@@ -50,13 +50,13 @@ impl Kind {
             Kind::Call => 0,
             Kind::Answer => 1,
             Kind::Tell => 2,
-            Kind::Greeting => 3,
+            Kind::Handshake => 3,
             Kind::Chunk => 4,
         }
     }
 
     fn from_byte(byte: u8) -> Option<Kind> {
-        [Kind::Call, Kind::Answer, Kind::Tell, Kind::Greeting, Kind::Chunk].get(usize::from(byte)).copied()
+        [Kind::Call, Kind::Answer, Kind::Tell, Kind::Handshake, Kind::Chunk].get(usize::from(byte)).copied()
     }
 }
 
@@ -105,11 +105,11 @@ pub enum FrameError {
 
 /// The 17 bytes before a body. That has to be shorter than 2 GiB; callers hold it far below.
 pub fn head(kind: Kind, id: u64, body: &Body) -> [u8; HEAD_BYTES] {
-    head_of(kind, id, body.parts())
+    metadata_of(kind, id, body.parts())
 }
 
 /// The same for a body in parts.
-pub(super) fn head_of<'a, P>(kind: Kind, id: u64, parts: P) -> [u8; HEAD_BYTES]
+pub(super) fn metadata_of<'a, P>(kind: Kind, id: u64, parts: P) -> [u8; HEAD_BYTES]
 where
     P: IntoIterator<Item = &'a [u8], IntoIter: Clone>,
 {
@@ -132,7 +132,7 @@ where
 /// Appends one frame to `buffer`.
 pub fn encode_into(buffer: &mut BytesMut, kind: Kind, id: u64, payload: &[u8]) {
     buffer.reserve(HEAD_BYTES + payload.len());
-    buffer.extend_from_slice(&head_of(kind, id, [payload]));
+    buffer.extend_from_slice(&metadata_of(kind, id, [payload]));
     buffer.extend_from_slice(payload);
 }
 

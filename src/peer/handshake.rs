@@ -26,11 +26,11 @@ use subtle::ConstantTimeEq;
 /// The protocol this program speaks.
 pub const PROTOCOL_VERSION: u16 = 1;
 
-/// What a node may know beyond the protocol's first release: [`Question::Put`](crate::dynamo::message::data_plane::Question::Put).
+/// What a node may know beyond the protocol's first release: [`Question::Put`](crate::dynamo::message::data_plane::RequestKind::Put).
 pub const KNOWS_PUTS: u32 = 1;
 
 /// The same: writes and answers without values
-/// ([`Request::WriteHead`](crate::dynamo::message::data::Request::WriteHead)).
+/// ([`Request::WriteMetadata`](crate::dynamo::message::data::Request::WriteMetadata)).
 pub const KNOWS_HEADS: u32 = 2;
 
 /// The same: objects with [members](crate::domain::object::members).
@@ -55,17 +55,17 @@ const KNOWS_SEALS: u32 = 128;
 /// The same: questions told as what differs from the cluster state ([`Control::Patched`](crate::dynamo::message::control::Control::Patched)).
 pub const KNOWS_PATCHES: u32 = 256;
 
-/// The same: differences of long collections ([`crate::dynamo::message::reconcile`]), and [probes](crate::dynamo::message::operation::Act::Probe).
+/// The same: differences of long collections ([`crate::dynamo::message::reconcile`]), and [probes](crate::dynamo::message::operation::OperationKind::Probe).
 pub const KNOWS_DIFFERENCES: u32 = 512;
 
 /// The same: [lazy expiries](crate::dynamo::message::operation::Work::Expire) of collections, and requests for excerpts of them.
 pub const KNOWS_EXCERPTS: u32 = 1024;
 
-/// The same: requests for the [version](crate::domain::collection::Needs::Version) of a collection, for [siblings](crate::domain::collection::Needs::Siblings) in it and for
-/// excerpts by [span](crate::domain::collection::Needs::Span); and lazy expiries that say [never](crate::dynamo::message::operation::NewExpiry::Never).
+/// The same: requests for the [version](crate::domain::collection::AccessPattern::Version) of a collection, for [siblings](crate::domain::collection::AccessPattern::Siblings) in it and for
+/// excerpts by [span](crate::domain::collection::AccessPattern::Span); and lazy expiries that say [never](crate::dynamo::message::operation::NewExpiry::Never).
 pub const KNOWS_SPANS: u32 = 2048;
 
-/// The same: [reads of strings](crate::dynamo::message::operation::Act::GetString).
+/// The same: [reads of strings](crate::dynamo::message::operation::OperationKind::GetString).
 pub const KNOWS_STRING_READS: u32 = 4096;
 
 /// The same: answers that come in [chunks](super::chunks).
@@ -147,7 +147,7 @@ pub enum Refusal {
 }
 
 #[derive(Serialize, Deserialize)]
-enum Greeting<'a> {
+enum Handshake<'a> {
     Hello(&'a [u8]),
     Welcome { hello: &'a [u8], seal: Seal },
     Proof(Seal),
@@ -175,30 +175,30 @@ impl Dialer {
     /// The dialer, and the greeting it begins with.
     pub fn start(identity: &Identity, nonce: [u8; 16]) -> (Dialer, Vec<u8>) {
         let hello = hello_bytes(identity, nonce);
-        let greeting = encode(&Greeting::Hello(&hello));
-        (Dialer { hello }, greeting)
+        let handshake = encode(&Handshake::Hello(&hello));
+        (Dialer { hello }, handshake)
     }
 
     /// Checks the acceptor's welcome; gives its hello, the keys for what follows if there are any, and the greeting to answer with.
     pub fn welcome(
         &self,
         identity: &Identity,
-        greeting: &[u8],
+        handshake: &[u8],
     ) -> Result<(Hello, Option<SealKeys>, Vec<u8>), HandshakeError> {
-        let Greeting::Welcome { hello: theirs, seal } = decode(greeting)? else {
+        let Handshake::Welcome { hello: theirs, seal } = decode(handshake)? else {
             return Err(HandshakeError::Ours(Refusal::Unreadable));
         };
         let hello = read_hello(identity, theirs).map_err(HandshakeError::Ours)?;
         check(&seal, &seal_of(identity, b"accept", &self.hello, theirs)).map_err(HandshakeError::Ours)?;
         let proof = seal_of(identity, b"dial", &self.hello, theirs);
         let keys = seal_keys(identity, &hello, &self.hello, theirs);
-        Ok((hello, keys, encode(&Greeting::Proof(proof))))
+        Ok((hello, keys, encode(&Handshake::Proof(proof))))
     }
 
     /// Checks that the acceptor is content.
-    pub fn accepted(&self, greeting: &[u8]) -> Result<(), HandshakeError> {
-        match decode(greeting)? {
-            Greeting::Accepted => Ok(()),
+    pub fn accepted(&self, handshake: &[u8]) -> Result<(), HandshakeError> {
+        match decode(handshake)? {
+            Handshake::Accepted => Ok(()),
             _ => Err(HandshakeError::Ours(Refusal::Unreadable)),
         }
     }
@@ -213,15 +213,21 @@ pub struct Acceptor {
 
 impl Acceptor {
     /// Checks a dialer's hello; gives the acceptor and the greeting to answer with.
-    pub fn start(identity: &Identity, nonce: [u8; 16], greeting: &[u8]) -> Result<(Acceptor, Vec<u8>), HandshakeError> {
-        let Greeting::Hello(theirs) = decode(greeting)? else { return Err(HandshakeError::Ours(Refusal::Unreadable)) };
+    pub fn start(
+        identity: &Identity,
+        nonce: [u8; 16],
+        handshake: &[u8],
+    ) -> Result<(Acceptor, Vec<u8>), HandshakeError> {
+        let Handshake::Hello(theirs) = decode(handshake)? else {
+            return Err(HandshakeError::Ours(Refusal::Unreadable));
+        };
         let hello = read_hello(identity, theirs).map_err(HandshakeError::Ours)?;
         let ours = hello_bytes(identity, nonce);
         let seal = seal_of(identity, b"accept", theirs, &ours);
         let proof = seal_of(identity, b"dial", theirs, &ours);
         // What the dialer sends comes here.
         let keys = seal_keys(identity, &hello, theirs, &ours).map(|keys| SealKeys { out: keys.into, into: keys.out });
-        Ok((Acceptor { hello, proof, keys }, encode(&Greeting::Welcome { hello: &ours, seal })))
+        Ok((Acceptor { hello, proof, keys }, encode(&Handshake::Welcome { hello: &ours, seal })))
     }
 
     /// Why a dialer of another machine is refused where there is no secret, in words that it knows.
@@ -232,16 +238,16 @@ impl Acceptor {
 
     /// Checks the dialer's proof; gives its hello, now believed, the keys for what follows if there are any, and the greeting to
     /// answer with.
-    pub fn proof(self, greeting: &[u8]) -> Result<(Hello, Option<SealKeys>, Vec<u8>), HandshakeError> {
-        let Greeting::Proof(seal) = decode(greeting)? else { return Err(HandshakeError::Ours(Refusal::Unreadable)) };
+    pub fn proof(self, handshake: &[u8]) -> Result<(Hello, Option<SealKeys>, Vec<u8>), HandshakeError> {
+        let Handshake::Proof(seal) = decode(handshake)? else { return Err(HandshakeError::Ours(Refusal::Unreadable)) };
         check(&seal, &self.proof).map_err(HandshakeError::Ours)?;
-        Ok((self.hello, self.keys, encode(&Greeting::Accepted)))
+        Ok((self.hello, self.keys, encode(&Handshake::Accepted)))
     }
 }
 
 /// The greeting that tells the other side why it is refused.
 pub fn refuse(refusal: &Refusal) -> Vec<u8> {
-    encode(&Greeting::Refused(refusal.clone()))
+    encode(&Handshake::Refused(refusal.clone()))
 }
 
 fn hello_bytes(identity: &Identity, nonce: [u8; 16]) -> Vec<u8> {
@@ -302,10 +308,10 @@ fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     postcard::to_allocvec(value).expect("plain data in memory is always written")
 }
 
-fn decode(greeting: &[u8]) -> Result<Greeting<'_>, HandshakeError> {
-    match postcard::from_bytes(greeting) {
-        Ok(Greeting::Refused(refusal)) => Err(HandshakeError::Theirs(refusal)),
-        Ok(greeting) => Ok(greeting),
+fn decode(handshake: &[u8]) -> Result<Handshake<'_>, HandshakeError> {
+    match postcard::from_bytes(handshake) {
+        Ok(Handshake::Refused(refusal)) => Err(HandshakeError::Theirs(refusal)),
+        Ok(handshake) => Ok(handshake),
         Err(_) => Err(HandshakeError::Ours(Refusal::Unreadable)),
     }
 }
@@ -327,11 +333,11 @@ mod tests {
     }
 
     fn run(dialing: &Identity, accepting: &Identity) -> Result<(Hello, Hello), HandshakeError> {
-        let (dialer, greeting) = Dialer::start(dialing, [1; 16]);
-        let (acceptor, greeting) = Acceptor::start(accepting, [2; 16], &greeting)?;
-        let (theirs, dialer_keys, greeting) = dialer.welcome(dialing, &greeting)?;
-        let (ours, acceptor_keys, greeting) = acceptor.proof(&greeting)?;
-        dialer.accepted(&greeting)?;
+        let (dialer, handshake) = Dialer::start(dialing, [1; 16]);
+        let (acceptor, handshake) = Acceptor::start(accepting, [2; 16], &handshake)?;
+        let (theirs, dialer_keys, handshake) = dialer.welcome(dialing, &handshake)?;
+        let (ours, acceptor_keys, handshake) = acceptor.proof(&handshake)?;
+        dialer.accepted(&handshake)?;
         assert_eq!(dialer_keys.is_some(), !dialing.secret.is_empty());
         if let (Some(dialer), Some(acceptor)) = (dialer_keys, acceptor_keys) {
             assert!(dialer.out == acceptor.into && dialer.into == acceptor.out && dialer.out != dialer.into);
@@ -388,10 +394,10 @@ mod tests {
 
     #[test]
     fn an_acceptor_does_not_believe_a_dialer_without_the_secret() {
-        let (_, greeting) = Dialer::start(&identity(1), [1; 16]);
-        let (acceptor, welcome) = Acceptor::start(&identity(2), [2; 16], &greeting).unwrap();
-        let Ok(Greeting::Welcome { seal, .. }) = decode(&welcome) else { panic!("no welcome") };
-        let sent_back = acceptor.proof(&encode(&Greeting::Proof(seal)));
+        let (_, handshake) = Dialer::start(&identity(1), [1; 16]);
+        let (acceptor, welcome) = Acceptor::start(&identity(2), [2; 16], &handshake).unwrap();
+        let Ok(Handshake::Welcome { seal, .. }) = decode(&welcome) else { panic!("no welcome") };
+        let sent_back = acceptor.proof(&encode(&Handshake::Proof(seal)));
         assert_eq!(sent_back.err(), Some(HandshakeError::Ours(Refusal::Secret)));
     }
 
@@ -399,15 +405,15 @@ mod tests {
     fn a_newer_protocol_is_named_whatever_else_it_changed() {
         let mut hello = postcard::to_allocvec(&2u16).unwrap();
         hello.extend_from_slice(b"anything at all");
-        let answer = Acceptor::start(&identity(2), [2; 16], &encode(&Greeting::Hello(&hello)));
+        let answer = Acceptor::start(&identity(2), [2; 16], &encode(&Handshake::Hello(&hello)));
         assert_eq!(answer.err(), Some(HandshakeError::Ours(Refusal::Version(PROTOCOL_VERSION))));
     }
 
     proptest! {
         #[test]
         fn a_welcome_changed_anywhere_is_refused(at in any::<prop::sample::Index>(), flip in 1u8..) {
-            let (dialer, greeting) = Dialer::start(&identity(1), [1; 16]);
-            let (_, mut welcome) = Acceptor::start(&identity(2), [2; 16], &greeting).unwrap();
+            let (dialer, handshake) = Dialer::start(&identity(1), [1; 16]);
+            let (_, mut welcome) = Acceptor::start(&identity(2), [2; 16], &handshake).unwrap();
             let at = at.index(welcome.len());
             welcome[at] ^= flip;
             prop_assert!(dialer.welcome(&identity(1), &welcome).is_err());

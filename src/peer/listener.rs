@@ -43,7 +43,7 @@ const UNCUT_BYTES_MAX: usize = 16 * CHUNK_BYTES;
 /// What stands behind the listener. Its methods run on the connection's task and must not block.
 pub trait Service: Send + Sync + 'static {
     /// A call of `from`. `body` keeps its read buffer alive: copy what is to be kept. Answer later from any thread.
-    fn call(&self, from: NodeId, body: Bytes, answer: Answer);
+    fn call(&self, from: NodeId, body: Bytes, answer: Responder);
     /// A message of `from` that nobody answers. Nothing here bounds how many come: take them or drop them.
     fn tell(&self, from: NodeId, body: Bytes);
     /// A node has proved who it is; its messages follow.
@@ -51,7 +51,7 @@ pub trait Service: Send + Sync + 'static {
 }
 
 /// The right to answer one call. Dropped unused, nothing is sent, and the asker's call is late.
-pub struct Answer {
+pub struct Responder {
     settings: Arc<PeerSettings>,
     outbox: Arc<Outbox>,
     id: u64,
@@ -62,7 +62,7 @@ pub struct Answer {
     _memory: Option<Share>,
 }
 
-impl Answer {
+impl Responder {
     /// Answers. Never blocks; if the connection is gone, so is the answer.
     pub fn send(self, body: impl Into<Body>) {
         // Each says which call it answers.
@@ -98,7 +98,7 @@ impl Answer {
     }
 }
 
-impl Drop for Answer {
+impl Drop for Responder {
     fn drop(&mut self) {
         self.release();
     }
@@ -107,11 +107,11 @@ impl Drop for Answer {
 /// Serves every node that dials `listener` and proves that it belongs here. Runs for ever; dropping the future closes
 /// the listener and every connection.
 pub async fn serve(listener: TcpListener, settings: Arc<PeerSettings>, service: Arc<dyn Service>) {
-    let greetings = Arc::new(Semaphore::new(settings.limits.greetings_max));
+    let handshakes = Arc::new(Semaphore::new(settings.limits.handshakes_max));
     let shared = Arc::new(ListenerState { settings, service, connections: Mutex::default() });
     let mut connections = JoinSet::new();
     for number in 0u64.. {
-        let Ok(permit) = greetings.clone().acquire_owned().await else { return };
+        let Ok(permit) = handshakes.clone().acquire_owned().await else { return };
         let stream = loop {
             tokio::select! {
                 biased;
@@ -232,13 +232,13 @@ impl ListenerState {
                     let hold = Some(outbox.hold(frame.payload.len() + CALL_WEIGHT_BYTES));
                     let (settings, outbox, _memory) =
                         (self.settings.clone(), outbox.clone(), long_frames.whole(&frame));
-                    let answer = Answer { settings, outbox, id: frame.id, hold, takes_chunks, _memory };
+                    let answer = Responder { settings, outbox, id: frame.id, hold, takes_chunks, _memory };
                     self.service.call(from, frame.payload, answer);
                 }
                 Kind::Tell => self.service.tell(from, frame.payload),
                 Kind::Chunk if frame.is_ack() => outbox.ack(),
                 Kind::Chunk => long_frames.chunk(frame.id, reader.whole_bytes()),
-                Kind::Answer | Kind::Greeting => return Err(FrameError::Kind),
+                Kind::Answer | Kind::Handshake => return Err(FrameError::Kind),
             }
             outbox.room(Size::Short).await;
         }

@@ -38,7 +38,7 @@ pub struct Limits {
     /// Longest frame after the handshake: Redis's 512 MiB value, and room for what surrounds it.
     pub frame_bytes_max: usize,
     /// Longest frame of the handshake.
-    pub greeting_bytes_max: usize,
+    pub handshake_bytes_max: usize,
     /// `Link::writable` waits above this many unsent bytes.
     pub queue_bytes: usize,
     /// Above this many unsent bytes nothing more is queued at all; at least `queue_bytes`.
@@ -46,9 +46,9 @@ pub struct Limits {
     /// An incoming link is not read while its unanswered calls and unsent answers weigh more than this.
     pub load_bytes_max: usize,
     /// Incoming connections that have not finished their handshake.
-    pub greetings_max: usize,
+    pub handshakes_max: usize,
     /// Time to connect and finish the handshake.
-    pub greeting: Duration,
+    pub handshake: Duration,
     /// First and longest pause between two tries to connect; in between they double.
     pub pause: (Duration, Duration),
     /// A link that stayed up this long is dialed again at once when it drops.
@@ -64,12 +64,12 @@ impl Default for Limits {
         const MIB: usize = 1024 * 1024;
         Limits {
             frame_bytes_max: 516 * MIB,
-            greeting_bytes_max: 4096,
+            handshake_bytes_max: 4096,
             queue_bytes: 8 * MIB,
             queue_bytes_max: 64 * MIB,
             load_bytes_max: 16 * MIB,
-            greetings_max: 256,
-            greeting: Duration::from_secs(2),
+            handshakes_max: 256,
+            handshake: Duration::from_secs(2),
             pause: (Duration::from_millis(50), Duration::from_secs(2)),
             steady: Duration::from_millis(100),
             sweep: Duration::from_millis(10),
@@ -102,7 +102,7 @@ pub struct PeerStats {
     /// Calls and tells not queued because the peer does not read, or because they are over the frame limit.
     pub sends_refused: AtomicU64,
     /// Handshakes, in or out, that one side ended with a refusal.
-    pub greetings_refused: AtomicU64,
+    pub handshakes_refused: AtomicU64,
 }
 
 impl PeerStats {

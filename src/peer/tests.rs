@@ -5,7 +5,7 @@ use super::dial::{AskError, Connection, DialError, accept, ask_address, dial, id
 use super::frame::{FrameReader, Kind, encode_into};
 use super::handshake::{HandshakeError, Hello, Refusal};
 use super::link::{CallError, Link, OnChange};
-use super::listener::{Answer, Service, serve};
+use super::listener::{Responder, Service, serve};
 use super::outbox::Size;
 use super::settings::{Identity, Limits, PeerSettings, PeerStats};
 use crate::domain::causality::NodeId;
@@ -46,13 +46,13 @@ fn limited(identity: Identity, limits: Limits) -> Arc<PeerSettings> {
 /// Answers each call with its body; keeps calls that begin with `?`, drops those that begin with `!`, and takes those that begin with `*` for copies.
 #[derive(Default)]
 struct Echo {
-    kept: Mutex<Vec<Answer>>,
+    kept: Mutex<Vec<Responder>>,
     told: Mutex<Vec<(NodeId, Bytes)>>,
     greeted: Mutex<Vec<Hello>>,
 }
 
 impl Service for Echo {
-    fn call(&self, _from: NodeId, body: Bytes, answer: Answer) {
+    fn call(&self, _from: NodeId, body: Bytes, answer: Responder) {
         match body.first() {
             Some(b'?') => self.kept.lock().push(answer),
             Some(b'!') => drop(answer),
@@ -214,7 +214,7 @@ async fn strangers_learn_why_they_are_refused() {
         "{oneself:?}"
     );
     assert!(test_node.echo.greeted.lock().is_empty());
-    until(|| PeerStats::read(&test_node.settings.stats.greetings_refused) == 3).await;
+    until(|| PeerStats::read(&test_node.settings.stats.handshakes_refused) == 3).await;
 }
 
 #[tokio::test]
@@ -424,7 +424,7 @@ async fn a_corrupt_frame_closes_the_link_on_either_side() {
 #[tokio::test]
 async fn before_the_handshake_nothing_large_is_taken_and_nothing_is_served() {
     let test_node = TestNode::open("127.0.0.1:0", settings(identity(2))).await;
-    for (kind, length) in [(Kind::Greeting, 5000), (Kind::Tell, 4)] {
+    for (kind, length) in [(Kind::Handshake, 5000), (Kind::Tell, 4)] {
         let mut bytes = BytesMut::new();
         encode_into(&mut bytes, kind, 0, &vec![0; length]);
         let mut stream = TcpStream::connect(&test_node.address).await.unwrap();

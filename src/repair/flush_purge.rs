@@ -69,7 +69,7 @@ async fn note_end(replica: &Arc<Replica>, data_dir: &Arc<DataDir>) -> Result<(),
 async fn page(replica: &Arc<Replica>, mut purge: Purge) -> Result<(Purge, Option<usize>), StorageError> {
     let purger = replica.clone();
     let (purge, batch, bytes) = spawn_blocking(move || {
-        let mut batch = Batch::making_room();
+        let mut batch = Batch::freeing_space();
         let bytes = purger.purge_page(&mut purge, &mut batch)?;
         Ok::<_, StorageError>((purge, batch, bytes))
     })

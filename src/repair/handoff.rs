@@ -13,7 +13,7 @@ use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::{Partition, StorageKey};
 use crate::domain::ring::Ring;
 use crate::dynamo::handoff::{End, Handoff, Page, Settings};
-use crate::dynamo::message::data::{Answer, Refusal, Requests, read_answers};
+use crate::dynamo::message::data::{Refusal, Requests, Response, read_responses};
 use crate::membership::Membership;
 use crate::membership::view::{Policies, View};
 use crate::peer::link::CallError;
@@ -45,7 +45,7 @@ const PAGE_BYTES: usize = 256 << 10;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often it is looked who can be reached.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// So many looks apart, new hints are searched for.
 const LOOKS_PER_SEARCH: u32 = 5;
@@ -62,7 +62,7 @@ async fn deliver_hints(membership: Arc<Membership>, replica: Arc<Replica>) {
     let mut machine = Handoff::new(SETTINGS);
     let mut pages = JoinSet::new();
     let mut homes: HashMap<tokio::task::Id, NodeTag> = HashMap::new();
-    let mut looks = interval(LOOK_EVERY);
+    let mut looks = interval(POLL_INTERVAL);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut look = 0u32;
     loop {
@@ -225,14 +225,14 @@ async fn send(view: &View, kept: &[HintedCopy]) -> Sent {
         if answered.is_ok() {
             view.nodes[node].health.answered();
         }
-        let answers = answered.ok().and_then(|body| read_answers(&body, copies.len()).ok());
+        let answers = answered.ok().and_then(|body| read_responses(&body, copies.len()).ok());
         sent.broke_off |= single && answers.is_none();
         let mut answers = answers.unwrap_or_default().into_iter();
         for at in copies {
             let answer = answers.next();
-            let unable = matches!(answer, Some(Answer::Refused(Refusal::Storage | Refusal::Unwritable)));
+            let unable = matches!(answer, Some(Response::Refused(Refusal::Storage | Refusal::Unwritable)));
             sent.broke_off |= single && unable;
-            if answer != Some(Answer::Applied { durable: true }) {
+            if answer != Some(Response::Applied { durable: true }) {
                 (sent.taken[at], sent.failed) = (false, true);
             }
         }

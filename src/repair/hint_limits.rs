@@ -23,7 +23,7 @@ use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 /// How often hints are looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How often a search looks whether the home has taken what was found so far.
 const ROOM_PAUSE: Duration = Duration::from_millis(100);
@@ -32,7 +32,7 @@ const ROOM_PAUSE: Duration = Duration::from_millis(100);
 pub async fn run(membership: Arc<Membership>, replica: Arc<Replica>) {
     let begun = Instant::now();
     let mut machine = HintScheduler::default();
-    let mut looks = interval(LOOK_EVERY);
+    let mut looks = interval(POLL_INTERVAL);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         looks.tick().await;

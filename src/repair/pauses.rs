@@ -8,22 +8,22 @@ use crate::runtime::throttle::task::{Pausing, Task};
 use std::time::Duration;
 
 /// How often is looked.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Looks for ever.
 pub async fn run(replica: &Replica) {
     loop {
         apply(replica);
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Carries out what is paused and limited now.
 pub fn apply(replica: &Replica) {
     let throttle = &replica.throttle;
-    let makes_room = |task: &Task| matches!(task.pausing(), Pausing::WhileRoom(_));
+    let frees_space = |task: &Task| matches!(task.pausing(), Pausing::WhileRoom(_));
     if replica.store().is_short_of_room() {
-        for task in Task::ALL.into_iter().filter(makes_room).filter(|task| throttle.is_paused(*task)) {
+        for task in Task::ALL.into_iter().filter(frees_space).filter(|task| throttle.is_paused(*task)) {
             throttle.pause(task, None);
             tracing::warn!(
                 task = task.name(),

@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// How long an answer may take: the other one may have to read the collection from its disk first.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a pull has found.
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +46,7 @@ pub async fn pull(replica: &Arc<Replica>, link: &Link, key: &StorageKey) -> Resu
     let Some(outline) = outline else { return Ok(None) };
     let request = request_body(key, Some(&outline));
     let asked_bytes = request.len();
-    let answer = link.ask(request, ANSWER_TIMEOUT).await?;
+    let answer = link.ask(request, RESPONSE_TIMEOUT).await?;
     replica.stats.exchange_bytes.fetch_add((asked_bytes + answer.len()) as u64, Ordering::Relaxed);
     replica.writable().await;
     let (told, hear) = oneshot::channel();
@@ -67,7 +67,7 @@ pub async fn pull(replica: &Arc<Replica>, link: &Link, key: &StorageKey) -> Resu
 
 /// Has another home take in what this one holds. False: the whole has to travel.
 pub async fn push(link: &Link, key: &StorageKey) -> Result<bool, CallError> {
-    Ok(link.knows(KNOWS_DIFFERENCES) && link.ask(request_body(key, None), 2 * ANSWER_TIMEOUT).await? == TAKEN)
+    Ok(link.knows(KNOWS_DIFFERENCES) && link.ask(request_body(key, None), 2 * RESPONSE_TIMEOUT).await? == TAKEN)
 }
 
 /// The answer to another home; `None`: the whole has to travel.

@@ -13,7 +13,7 @@
 use crate::domain::causality::{Hlc, NodeId, NodeTag};
 use crate::domain::ring_config::Phase;
 use crate::dynamo::message::control::Control;
-use crate::dynamo::message::data_plane::{DATA, Question};
+use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::dynamo::message::stability::Report;
 use crate::dynamo::stability::{Action, ClockGoal, Inputs, StabilityTracker};
 use crate::membership::Membership;
@@ -42,7 +42,7 @@ const CYCLE: Duration = Duration::from_secs(1);
 /// How long a member may take to fsync. Once a second it does so anyway.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(4);
 /// How often it is looked whether the requests have ended that ran when another member asked.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// After so long without an fsync of its own accord, one is asked for.
 const SYNC_PATIENCE: Duration = Duration::from_millis(1500);
 
@@ -121,7 +121,7 @@ impl StabilityDriver {
         let earlier = self.earlier_than(from);
         let ended = async {
             while !earlier.has_ended() {
-                sleep(LOOK_EVERY).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         // After that it asks again, and what has ended meanwhile counts.
@@ -154,7 +154,7 @@ impl StabilityDriver {
     /// Waits until all members count this one in; then nothing is stamped at or below what they have settled.
     pub async fn counted_in(&self) {
         #[cfg(feature = "simulation")]
-        if fault_injection::stamps_low() {
+        if fault_injection::timestamps_low() {
             return;
         }
         loop {
@@ -309,7 +309,7 @@ impl Driver {
             let (link, replica) = (node.link.clone(), self.stability.replica.clone());
             self.syncs.spawn(async move {
                 let done = match link {
-                    Some(link) => link.ask(vec![DATA, Question::Durable as u8], SYNC_TIMEOUT).await.is_ok(),
+                    Some(link) => link.ask(vec![DATA, RequestKind::Durable as u8], SYNC_TIMEOUT).await.is_ok(),
                     None => fsynced(&replica).await,
                 };
                 (generation, tag, done)
@@ -400,14 +400,14 @@ mod fault_injection {
     }
 
     /// Whether a newcomer goes by its own clock.
-    pub(super) fn stamps_low() -> bool {
-        is_broken(Mutation::NewcomerStampsLow)
+    pub(super) fn timestamps_low() -> bool {
+        is_broken(Mutation::NewcomerTimestampsLow)
     }
 
     /// Stays behind what others have settled.
     pub(super) fn clock_goal(goal: ClockGoal) -> ClockGoal {
         match goal {
-            ClockGoal::Watermark(_) if stamps_low() || is_broken(Mutation::SettledStampsTaken) => {
+            ClockGoal::Watermark(_) if timestamps_low() || is_broken(Mutation::StableTimestampsAccepted) => {
                 ClockGoal::Watermark(Hlc(0))
             }
             goal => goal,

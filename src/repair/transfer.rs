@@ -27,7 +27,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// How often it is looked whether requests of earlier versions have ended.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How often something is tried again that others hold up.
 const AGAIN: Duration = Duration::from_millis(200);
@@ -114,7 +114,7 @@ async fn take_part(ctx: Ctx) {
     // The view is there already: whoever enters an epoch from now on goes by it.
     let earlier = ctx.replica.in_flight.advance();
     while !earlier.has_ended() && !knows_at_once() {
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
     progress.knows = true;
     // What is left to a rebuild is complete only after it.

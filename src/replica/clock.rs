@@ -28,7 +28,7 @@ pub const LEASE_RENEW_MS: u64 = 1_000;
 /// The node's hybrid clock.
 #[derive(Debug)]
 pub struct NodeClock {
-    stamps: Mutex<HybridClock>,
+    timestamps: Mutex<HybridClock>,
     /// The time it goes by.
     pub time: ClusterTime,
     /// Whether stamps are, or will be, refused until the lease has been renewed.
@@ -42,9 +42,9 @@ pub struct NodeClock {
 impl NodeClock {
     /// A clock that stamps above `start` and below `lease`, and follows others at most `drift_ms_max` ahead.
     pub fn new(start: Hlc, lease: Hlc, drift_ms_max: u64) -> NodeClock {
-        let stamps = Mutex::new(HybridClock::new(start, lease, drift_ms_max));
+        let timestamps = Mutex::new(HybridClock::new(start, lease, drift_ms_max));
         NodeClock {
-            stamps,
+            timestamps,
             time: ClusterTime::new(drift_ms_max),
             lacking: AtomicBool::new(false),
             wanted: Notify::new(),
@@ -53,8 +53,8 @@ impl NodeClock {
     }
 
     /// A stamp above everything stamped before and above `above`. Refused for want of a lease: one is asked for.
-    pub fn stamp(&self, now_ms: u64, above: Hlc) -> Result<Hlc, LeaseSpent> {
-        let stamped = self.stamps.lock().stamp(now_ms, above);
+    pub fn timestamp(&self, now_ms: u64, above: Hlc) -> Result<Hlc, LeaseSpent> {
+        let stamped = self.timestamps.lock().timestamp(now_ms, above);
         if stamped.is_err() && above.ms() <= now_ms + FUTURE_MS_MAX {
             self.want_lease();
         }
@@ -64,7 +64,7 @@ impl NodeClock {
     /// A member, asked `took_ms` ago, has answered what its wall clock shows.
     pub fn told(&self, member: NodeId, their_wall_ms: u64, took_ms: u64) {
         self.time.told(member, their_wall_ms, took_ms);
-        if Hlc::from_ms(self.now_ms()) >= self.stamps.lock().lease() {
+        if Hlc::from_ms(self.now_ms()) >= self.timestamps.lock().lease() {
             // The lease was taken by a clock that turns out to be slow.
             self.want_lease();
         }
@@ -99,7 +99,7 @@ impl NodeClock {
     /// Takes notice of an HLC that came from elsewhere. Whether to say in the log that it was too far ahead: yes at first,
     /// and then at every thousandth.
     pub fn hear(&self, now_ms: u64, heard: Hlc) -> bool {
-        let mut clock = self.stamps.lock();
+        let mut clock = self.timestamps.lock();
         heard > clock.last() && clock.hear(now_ms, heard) && clock.drifts() % 1000 == 1
     }
 
@@ -107,32 +107,32 @@ impl NodeClock {
     /// Every stamp given from now on is above what this returns.
     pub fn advance(&self, members: usize) -> Hlc {
         let now_ms = if self.time.is_known() || members < MEMBERS_LEAST { self.now_ms() } else { 0 };
-        self.stamps.lock().advance(now_ms)
+        self.timestamps.lock().advance(now_ms)
     }
 
     /// Goes on to what another member has settled, no further ahead than the drift allows. Every stamp given from now on is above what this
     /// returns.
     pub fn follow(&self, settled: Hlc) -> Hlc {
-        let (mut stamps, now_ms) = (self.stamps.lock(), self.now_ms());
-        let bound = Hlc::from_ms(now_ms + stamps.drift_ms_max());
-        stamps.follow(settled.min(bound))
+        let (mut timestamps, now_ms) = (self.timestamps.lock(), self.now_ms());
+        let bound = Hlc::from_ms(now_ms + timestamps.drift_ms_max());
+        timestamps.follow(settled.min(bound))
     }
 
     /// Stamps nothing at or below this from now on.
     pub fn raise(&self, above: Hlc) {
-        self.stamps.lock().raise(above);
+        self.timestamps.lock().raise(above);
     }
 
     /// Everything up to here is settled somewhere: nothing is stamped there any more, if that is no more than a day ahead. Where
     /// the lease does not reach beyond, one is asked for.
     pub fn pass(&self, settled: Hlc) {
         let lease = {
-            let mut stamps = self.stamps.lock();
-            if settled <= stamps.last() || settled.ms() > self.now_ms() + FUTURE_MS_MAX {
+            let mut timestamps = self.timestamps.lock();
+            if settled <= timestamps.last() || settled.ms() > self.now_ms() + FUTURE_MS_MAX {
                 return;
             }
-            stamps.raise(settled);
-            stamps.lease()
+            timestamps.raise(settled);
+            timestamps.lease()
         };
         if settled.0 + 1 >= lease.0 {
             self.want_lease();
@@ -141,14 +141,14 @@ impl NodeClock {
 
     /// The last stamp.
     pub fn last(&self) -> Hlc {
-        self.stamps.lock().last()
+        self.timestamps.lock().last()
     }
 
     /// The lease to persist next: ahead of the wall clock, of the last stamp, and of a stamp that was refused because an
     /// object or a context was ahead of the lease in force. Not below that one, for stamps up to it may be given; but a
     /// lease taken by a wrong clock, before the others' were known, is given up at once once they are known.
     pub fn next_lease(&self) -> Hlc {
-        let (mut clock, now_ms) = (self.stamps.lock(), self.now_ms());
+        let (mut clock, now_ms) = (self.timestamps.lock(), self.now_ms());
         let wanted_ms = clock.wanted().ms().min(now_ms + FUTURE_MS_MAX);
         let enough = Hlc::from_ms(now_ms.max(clock.last().ms()).max(wanted_ms) + LEASE_AHEAD_MS);
         if self.time.is_known() {
@@ -159,30 +159,30 @@ impl NodeClock {
 
     /// The lease has been persisted.
     pub fn extend(&self, lease: Hlc) {
-        self.stamps.lock().extend(lease);
+        self.timestamps.lock().extend(lease);
         self.lacking.store(false, Ordering::Release);
         self.renewed.notify_waiters();
     }
 
     /// Stops for good: see [`HybridClock::end`]. Gives the lease to persist.
     pub fn end(&self) -> Hlc {
-        self.stamps.lock().end()
+        self.timestamps.lock().end()
     }
 
     /// `max-clock-drift-ms`.
     pub fn drift_ms_max(&self) -> u64 {
-        self.stamps.lock().drift_ms_max()
+        self.timestamps.lock().drift_ms_max()
     }
 
     /// Sets `max-clock-drift-ms`.
     pub fn set_drift_ms_max(&self, drift_ms_max: u64) {
-        self.stamps.lock().set_drift_ms_max(drift_ms_max);
+        self.timestamps.lock().set_drift_ms_max(drift_ms_max);
         self.time.set_drift_ms_max(drift_ms_max);
     }
 
     /// The furthest any heard HLC was ahead of this node's time, or any member's clock off the cluster's, in milliseconds.
     pub fn drift_ms_seen(&self) -> u64 {
-        self.stamps.lock().drift_ms_seen().max(self.time.drift_ms_seen())
+        self.timestamps.lock().drift_ms_seen().max(self.time.drift_ms_seen())
     }
 }
 
@@ -198,13 +198,13 @@ mod tests {
         clock.time.follow([1, 2].map(|n| NodeId([n; 20])));
         clock.told(NodeId([1; 20]), now_ms + hour_ms, 0);
         clock.told(NodeId([2; 20]), now_ms + hour_ms, 0);
-        assert_eq!(clock.stamp(clock.now_ms(), Hlc(0)), Err(LeaseSpent));
+        assert_eq!(clock.timestamp(clock.now_ms(), Hlc(0)), Err(LeaseSpent));
         let renewing = async {
             clock.lease_wanted().await;
             clock.extend(clock.next_lease());
         };
         tokio::join!(biased; clock.leased(), renewing);
-        assert!(clock.stamp(clock.now_ms(), Hlc(0)).is_ok());
+        assert!(clock.timestamp(clock.now_ms(), Hlc(0)).is_ok());
     }
 
     #[tokio::test]
@@ -212,14 +212,14 @@ mod tests {
         let now_ms = wall_ms();
         let clock = NodeClock::new(Hlc(0), Hlc::from_ms(now_ms + LEASE_AHEAD_MS), 500);
         clock.pass(Hlc::from_ms(now_ms + 1_000));
-        assert!(clock.stamp(now_ms, Hlc(0)).is_ok_and(|stamp| stamp > Hlc::from_ms(now_ms + 1_000)));
+        assert!(clock.timestamp(now_ms, Hlc(0)).is_ok_and(|timestamp| timestamp > Hlc::from_ms(now_ms + 1_000)));
         let ahead = Hlc::from_ms(now_ms + 60_000);
         clock.pass(ahead);
         clock.lease_wanted().await;
         clock.extend(clock.next_lease());
-        assert!(clock.stamp(now_ms, Hlc(0)).is_ok_and(|stamp| stamp > ahead));
+        assert!(clock.timestamp(now_ms, Hlc(0)).is_ok_and(|timestamp| timestamp > ahead));
         clock.pass(Hlc(u64::MAX));
-        assert!(clock.stamp(now_ms, Hlc(0)).is_ok(), "nobody puts it out of order");
+        assert!(clock.timestamp(now_ms, Hlc(0)).is_ok(), "nobody puts it out of order");
     }
 
     #[test]
@@ -227,9 +227,9 @@ mod tests {
         let now_ms = wall_ms();
         let clock = NodeClock::new(Hlc(0), Hlc::from_ms(now_ms + LEASE_AHEAD_MS), 500);
         let ahead = Hlc::from_ms(now_ms + 60_000);
-        assert_eq!(clock.stamp(now_ms, ahead), Err(LeaseSpent));
+        assert_eq!(clock.timestamp(now_ms, ahead), Err(LeaseSpent));
         clock.extend(clock.next_lease());
-        assert!(clock.stamp(now_ms, ahead).is_ok_and(|stamp| stamp > ahead));
+        assert!(clock.timestamp(now_ms, ahead).is_ok_and(|timestamp| timestamp > ahead));
     }
 
     #[test]
@@ -241,14 +241,14 @@ mod tests {
         members.iter().for_each(|member| clock.time.told(*member, now_ms, 0));
         let lease = clock.next_lease();
         assert!(lease < Hlc::from_ms(now_ms + hour_ms), "the next life starts here");
-        assert_eq!(clock.stamp(now_ms, lease), Err(LeaseSpent), "and nothing is stamped beyond it any more");
+        assert_eq!(clock.timestamp(now_ms, lease), Err(LeaseSpent), "and nothing is stamped beyond it any more");
     }
 
     #[test]
     fn nobody_pulls_the_lease_further_than_a_day() {
         let now_ms = wall_ms();
         let clock = NodeClock::new(Hlc(0), Hlc::from_ms(now_ms), 500);
-        assert_eq!(clock.stamp(now_ms, Hlc(u64::MAX - 1)), Err(LeaseSpent));
+        assert_eq!(clock.timestamp(now_ms, Hlc(u64::MAX - 1)), Err(LeaseSpent));
         assert!(clock.next_lease().ms() < now_ms + FUTURE_MS_MAX + 2 * LEASE_AHEAD_MS);
     }
 

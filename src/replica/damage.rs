@@ -106,7 +106,7 @@ impl Replica {
         }
         self.seek_unhinted(ALL_HOMES)?;
         self.store.recount_hints()?;
-        let mut batch = Batch::making_room();
+        let mut batch = Batch::freeing_space();
         self.store.put_meta(&mut batch, Keyspace::Meta, HINTS_LOST_KEY, None);
         self.commit_now(batch, true)
     }
@@ -117,7 +117,7 @@ impl Replica {
         while let Some(from) = next {
             next = self.check_page(&from, to.as_ref().map(|to| &to[..]))?.next;
         }
-        let mut batch = Batch::making_room();
+        let mut batch = Batch::freeing_space();
         let removed = self.store.remove_orphaned_parts(&mut batch, slots);
         self.commit_now(batch, false).and(removed)
     }
@@ -137,7 +137,7 @@ impl Replica {
             page.bytes += key.as_bytes().len() as u64;
             match record {
                 Some((value, Ok(record))) => {
-                    page.bytes += (value.len() + record.bytes_apart()) as u64;
+                    page.bytes += (value.len() + record.blob_bytes()) as u64;
                     to_read.extend((!is_whole(value)).then_some(key));
                 }
                 Some((_, Err(_))) => self.found_damaged(&key),
@@ -196,7 +196,7 @@ impl Replica {
         }
         let slots: Vec<Slots> = damaged.iter().map(|(key, _)| slot_of(key)).collect();
         let discard = || {
-            let mut batch = Batch::making_room();
+            let mut batch = Batch::freeing_space();
             let removed = damaged.iter().try_for_each(|(key, record)| {
                 self.store.edit(&mut batch, key.as_bytes(), |now| {
                     if now.as_ref() != Some(record) {

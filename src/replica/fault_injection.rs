@@ -57,9 +57,9 @@ pub(super) fn note_restamped(key: &StorageKey, object: &Object<Held>, dots: Opti
 }
 
 /// Whether writes are stamped, and taken in, at or below what is settled.
-pub(super) fn takes_settled_stamps() -> bool {
+pub(super) fn accepts_stable_timestamps() -> bool {
     // What a newcomer stamps too low would be refused, and stamped anew: this is what is left of its rule then.
-    is_broken(Mutation::SettledStampsTaken) || is_broken(Mutation::NewcomerStampsLow)
+    is_broken(Mutation::StableTimestampsAccepted) || is_broken(Mutation::NewcomerTimestampsLow)
 }
 
 /// The rule by which copies are merged.

@@ -22,7 +22,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::indexed::Indexed;
-use crate::domain::object::record::{Record, is_long_collection, is_same, is_whole, object_bytes, whole_bytes};
+use crate::domain::object::record::{Record, is_large_collection, is_same, is_whole, object_bytes, whole_bytes};
 use crate::dynamo::handoff::ALL_HOMES;
 use crate::dynamo::handoff::hint_limits::{HintLimits, HomeHints};
 use crate::storage::commit::batch::{Batch, Edit};
@@ -234,7 +234,7 @@ impl Replica {
                 page.damaged = true;
                 continue;
             };
-            let long = decoded.filter(|_| record.as_deref().is_some_and(is_long_collection));
+            let long = decoded.filter(|_| record.as_deref().is_some_and(is_large_collection));
             let version = long.map(|Record { object, .. }| (object.digest(&key), object.context));
             let mut kept = HintedCopy { version, ..HintedCopy::new(home, key, record) };
             if kept.record.as_ref().is_some_and(|record| !is_whole(record)) {
@@ -302,7 +302,7 @@ impl Replica {
                 None => return Ok(false),
             },
         };
-        let mut batch = Batch::making_room();
+        let mut batch = Batch::freeing_space();
         let same = match self.release_indexed(&mut batch, kept, keeps)? {
             Some(same) => same,
             None => self.release(&mut batch, kept, keeps)?,

@@ -5,15 +5,15 @@
 //! - Homes need not send each other their copies, so that R are read: they say whether they know more ([`Replica::compare`]).
 
 use super::Replica;
-use crate::domain::collection::{Judge, Judgement, Needs, Request, Told};
+use crate::domain::collection::{AccessPattern, EncodedReply, Evaluation, Evaluator, Request};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::listing::Listing;
 use crate::domain::object::summary::Summary;
-use crate::domain::object::value::{Head, Value};
-use crate::dynamo::message::data::{Answer, Refusal};
-use crate::dynamo::message::operation::{Act, Edit, Outcome, Work};
+use crate::domain::object::value::{Metadata, Value};
+use crate::dynamo::message::data::{Refusal, Response};
+use crate::dynamo::message::operation::{Edit, OperationKind, Outcome, Work};
 use std::collections::BTreeSet;
 
 /// Many times as long as a change takes to reach all homes: a copy that has had none for so long is seldom behind.
@@ -26,30 +26,30 @@ impl Replica {
     }
 
     /// What a command that changes nothing is told of what this node holds. `None` if it has to be judged by the whole.
-    pub fn answer_indexed(&self, key: &StorageKey, request: &Request, now_ms: u64) -> Option<Told> {
-        let judge = *self.judge.get()?;
-        if matches!(request.needs, Needs::All | Needs::Each) {
+    pub fn answer_indexed(&self, key: &StorageKey, request: &Request, now_ms: u64) -> Option<EncodedReply> {
+        let evaluator = *self.evaluator.get()?;
+        if matches!(request.needs, AccessPattern::All | AccessPattern::Each) {
             return None;
         }
-        self.read_indexed(key, now_ms, |indexed| answer(indexed, key, request, judge, now_ms))?
+        self.read_indexed(key, now_ms, |indexed| answer(indexed, key, request, evaluator, now_ms))?
     }
 
     /// What an operation comes to by this node's copy, and that copy summed up. `None` unless it changes nothing, and nothing was written for [`QUIET_MS`].
-    pub fn judge_quiet(&self, key: &StorageKey, act: &Act, now_ms: u64) -> Option<(Outcome, Summary)> {
-        let judge = *self.judge.get()?;
+    pub fn evaluate_quiet(&self, key: &StorageKey, kind: &OperationKind, now_ms: u64) -> Option<(Outcome, Summary)> {
+        let evaluator = *self.evaluator.get()?;
         self.read_indexed(key, now_ms, |indexed| {
             if indexed.highest().ms() + QUIET_MS > now_ms {
                 return None;
             }
             let unchanging = |request| {
-                let Judgement { told, writes } = (judge.judge)(request, &indexed.select(request)?, now_ms);
+                let Evaluation { told, writes } = (evaluator.evaluate)(request, &indexed.select(request)?, now_ms);
                 writes.is_empty().then_some(told)
             };
-            let outcome = match act {
-                Act::GetString => Outcome::Got(one_for_all(indexed)?),
-                Act::Probe => Outcome::Looked(Box::new(indexed.part(&[])?.into_head())),
-                Act::Ask(request) => Outcome::told(vec![answer(indexed, key, request, judge, now_ms)?]),
-                Act::Edit(edit) => {
+            let outcome = match kind {
+                OperationKind::GetString => Outcome::Got(one_for_all(indexed)?),
+                OperationKind::Probe => Outcome::GotMetadata(Box::new(indexed.part(&[])?.into_metadata())),
+                OperationKind::Ask(request) => Outcome::told(vec![answer(indexed, key, request, evaluator, now_ms)?]),
+                OperationKind::Edit(edit) => {
                     let Edit { work: Work::Run(requests), seen: None, .. } = &**edit else { return None };
                     Outcome::told(requests.iter().map(unchanging).collect::<Option<_>>()?)
                 }
@@ -66,7 +66,7 @@ impl Replica {
 
     /// Whether [`Replica::list_indexed`] has something to tell.
     pub fn is_listed(&self, key: &StorageKey, request: &Request, now_ms: u64) -> bool {
-        matches!(request.needs, Needs::Ranks { .. } | Needs::Span { .. })
+        matches!(request.needs, AccessPattern::Ranks { .. } | AccessPattern::Span { .. })
             && self.read_indexed(key, now_ms, |indexed| indexed.is_listed(request)).unwrap_or_default()
     }
 
@@ -76,8 +76,8 @@ impl Replica {
     }
 
     /// A head in which one member stands for all of a long collection. `None` if it has no index.
-    pub fn probe_indexed(&self, key: &StorageKey) -> Option<Head> {
-        self.read_indexed(key, self.clock.now_ms(), |indexed| indexed.part(&[]))?.map(Object::into_head)
+    pub fn probe_indexed(&self, key: &StorageKey) -> Option<Metadata> {
+        self.read_indexed(key, self.clock.now_ms(), |indexed| indexed.part(&[]))?.map(Object::into_metadata)
     }
 
     /// The same with its value.
@@ -91,18 +91,18 @@ impl Replica {
     }
 
     /// What to do for one who has read a copy, or is about to write on it: nothing, or to read this node's as well.
-    pub fn compare(&self, key: &StorageKey, known: &Summary) -> Answer {
+    pub fn compare(&self, key: &StorageKey, known: &Summary) -> Response {
         if self.is_incomplete(key) {
-            return Answer::Refused(Refusal::Rebuilding);
+            return Response::Refused(Refusal::Rebuilding);
         }
         let own = match self.summary_indexed(key, self.clock.now_ms()) {
             Some(own) => own,
             None => match self.peek_as_home(key) {
-                Ok(copy) => Summary::of(&copy.into_head(), key),
-                Err(refusal) => return Answer::Refused(refusal),
+                Ok(copy) => Summary::of(&copy.into_metadata(), key),
+                Err(refusal) => return Response::Refused(refusal),
             },
         };
-        if known.includes(&own) { Answer::Same } else { Answer::Refused(Refusal::Ahead) }
+        if known.includes(&own) { Response::Same } else { Response::Refused(Refusal::Ahead) }
     }
 
     fn read_indexed<T>(&self, key: &StorageKey, now_ms: u64, read: impl FnOnce(&Indexed) -> T) -> Option<T> {
@@ -119,17 +119,23 @@ impl Replica {
     }
 }
 
-fn answer(indexed: &Indexed, key: &StorageKey, request: &Request, judge: Judge, now_ms: u64) -> Option<Told> {
+fn answer(
+    indexed: &Indexed,
+    key: &StorageKey,
+    request: &Request,
+    evaluator: Evaluator,
+    now_ms: u64,
+) -> Option<EncodedReply> {
     match request.needs {
-        Needs::Version => Some(Ok(indexed.watch_version(key).encoded())),
-        Needs::Siblings => {
+        AccessPattern::Version => Some(Ok(indexed.watch_version(key).encoded())),
+        AccessPattern::Siblings => {
             let mut told = Vec::new();
-            indexed.part_with(BTreeSet::from([&request.words.get(2)?[..]]))?.encode(&mut told);
+            indexed.part_with(BTreeSet::from([&request.arguments.get(2)?[..]]))?.encode(&mut told);
             Some(Ok(told.into()))
         }
         needs => {
-            let told = indexed.elements(needs).and_then(|elements| (judge.tell)(request, &elements));
-            told.map(Ok).or_else(|| Some((judge.judge)(request, &indexed.select(request)?, now_ms).told))
+            let told = indexed.elements(needs).and_then(|elements| (evaluator.tell)(request, &elements));
+            told.map(Ok).or_else(|| Some((evaluator.evaluate)(request, &indexed.select(request)?, now_ms).told))
         }
     }
 }

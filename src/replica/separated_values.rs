@@ -10,7 +10,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::record::{Record, is_whole};
-use crate::domain::object::value::{Head, Held, Value};
+use crate::domain::object::value::{Held, Metadata, Value};
 use crate::storage::error::StorageError;
 use crate::util::codec::Damaged;
 use bytes::Bytes;
@@ -92,10 +92,10 @@ impl Copied {
     }
 
     /// All but the values.
-    pub fn into_head(self) -> Head {
+    pub fn into_metadata(self) -> Metadata {
         match self {
-            Copied::Whole(object) => object.into_head(),
-            Copied::Held(object) => object.into_head(),
+            Copied::Whole(object) => object.into_metadata(),
+            Copied::Held(object) => object.into_metadata(),
         }
     }
 }
@@ -140,7 +140,7 @@ impl Replica {
                 Copied::Whole(object) => return Ok(object),
                 Copied::Held(held) => held,
             };
-            if let Some(object) = self.read_apart((*held).clone()).map_err(Trouble::Store)? {
+            if let Some(object) = self.read_blob((*held).clone()).map_err(Trouble::Store)? {
                 return Ok(object);
             }
             // Values go soon after the record that names them has been replaced.
@@ -154,10 +154,10 @@ impl Replica {
     }
 
     /// `None`: a value is not there.
-    fn read_apart(&self, held: Object<Held>) -> Result<Option<Object>, StorageError> {
+    fn read_blob(&self, held: Object<Held>) -> Result<Option<Object>, StorageError> {
         let whole = held.with(|value| match value {
             Held::Here(value) => Ok(value),
-            Held::Apart(apart) => self.store.value(&apart).map_err(Some)?.ok_or(None),
+            Held::BlobRef(apart) => self.store.value(&apart).map_err(Some)?.ok_or(None),
         });
         whole.map(Some).or_else(|missing| missing.map_or(Ok(None), Err))
     }

@@ -10,7 +10,7 @@ use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::record::{SLOW_BYTES, is_slow_collection};
 use crate::domain::policy::Policy;
-use crate::dynamo::message::data::{Answer, LONG_BYTES, ONE_OF_SEVERAL, Refusal, Request, looking, looks_for};
+use crate::dynamo::message::data::{LONG_BYTES, ONE_OF_SEVERAL, Refusal, Request, Response, looking, looks_for};
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::paged::deltas::IndexState;
 use std::cell::LazyCell;
@@ -60,11 +60,11 @@ impl Replica {
         requests: Vec<Request>,
         are_puts: bool,
         terms: Terms<'_>,
-        reply: impl FnOnce(Vec<Answer>, Vec<OldCopy>) + Send + 'static,
+        reply: impl FnOnce(Vec<Response>, Vec<OldCopy>) + Send + 'static,
     ) {
         let mut batch = Batch::new();
         let mut sync = false;
-        let mut answers: Vec<Answer> = Vec::with_capacity(requests.len());
+        let mut answers: Vec<Response> = Vec::with_capacity(requests.len());
         let mut old = Vec::new();
         let now_ms = LazyCell::new(|| self.clock.now_ms());
         let mut read_bytes = 0;
@@ -72,25 +72,25 @@ impl Replica {
             sync |= matches!(
                 request,
                 Request::Write { sync: true, .. }
-                    | Request::WriteHead { sync: true, .. }
+                    | Request::WriteMetadata { sync: true, .. }
                     | Request::WriteChanges { sync: true, .. }
             );
             let answer = match request {
                 // The coordinator treats this as a copy that exists but cannot be read, and never as an absent key.
-                Request::Read { .. } if read_bytes > terms.read_bytes_max => Answer::Refused(Refusal::Rebuilding),
+                Request::Read { .. } if read_bytes > terms.read_bytes_max => Response::Refused(Refusal::Rebuilding),
                 Request::Write { key, object, home: None, gc_watermark, .. }
                     if are_puts && self.merge_packed(&mut batch, key, (object, *gc_watermark), *now_ms) =>
                 {
-                    Answer::Applied { durable: false }
+                    Response::Applied { durable: false }
                 }
                 _ => self.serve_one(&mut batch, request, are_puts, terms),
             };
-            if let (Answer::Refused(Refusal::Old), Request::Write { key, object, sync, .. }) = (&answer, request)
+            if let (Response::Refused(Refusal::Old), Request::Write { key, object, sync, .. }) = (&answer, request)
                 && let Ok(object) = Object::decode(object)
             {
                 old.push(OldCopy { at: answers.len(), key: key.clone(), object, sync: *sync, is_put: are_puts });
             }
-            if let Answer::Object(object) = &answer {
+            if let Response::Object(object) = &answer {
                 read_bytes += object.decoded_bytes();
             }
             answers.push(answer);
@@ -100,10 +100,10 @@ impl Replica {
         }
         let done = move |result: Result<crate::storage::commit::store::Committed, _>| {
             for answer in &mut answers {
-                if let Answer::Applied { durable } = answer {
+                if let Response::Applied { durable } = answer {
                     match &result {
                         Ok(committed) => *durable = committed.durable,
-                        Err(error) => *answer = Answer::Refused(refusal("storing copies failed", error)),
+                        Err(error) => *answer = Response::Refused(refusal("storing copies failed", error)),
                     }
                 }
             }
@@ -117,57 +117,57 @@ impl Replica {
         match request {
             Request::Write { key, object, .. } => is_slow_collection(object) || self.long_bytes(key) > SLOW_BYTES,
             Request::Read { key, known } => self.long_bytes(key) > SLOW_BYTES && !self.is_too_long(key, *known),
-            Request::Compare { .. } | Request::WriteHead { .. } | Request::WriteChanges { .. } => false,
+            Request::Compare { .. } | Request::WriteMetadata { .. } | Request::WriteChanges { .. } => false,
         }
     }
 
-    fn serve_one(&self, batch: &mut Batch, request: &Request, are_puts: bool, terms: Terms<'_>) -> Answer {
+    fn serve_one(&self, batch: &mut Batch, request: &Request, are_puts: bool, terms: Terms<'_>) -> Response {
         let policies = terms.policies;
         match request {
             Request::Read { key, .. } | Request::Compare { key, .. }
                 if terms.is_copying.is_some_and(|is_copying| is_copying(key)) =>
             {
-                Answer::Refused(Refusal::Rebuilding)
+                Response::Refused(Refusal::Rebuilding)
             }
             // What it took for others would go with it.
             Request::Write { home: Some(_), .. }
-            | Request::WriteHead { home: Some(_), .. }
+            | Request::WriteMetadata { home: Some(_), .. }
             | Request::WriteChanges { home: Some(_), .. }
                 if !terms.takes_hints =>
             {
-                Answer::Refused(Refusal::Unwritable)
+                Response::Refused(Refusal::Unwritable)
             }
-            Request::Read { key, known } if self.is_too_long(key, *known) => Answer::Refused(Refusal::Long),
+            Request::Read { key, known } if self.is_too_long(key, *known) => Response::Refused(Refusal::Long),
             Request::Read { key, known } if self.is_same_packed(key, *known) || self.is_same_by_index(key, *known) => {
-                Answer::Same
+                Response::Same
             }
             Request::Read { key, known } => {
-                self.peek_as_home(key).map_or_else(Answer::Refused, |copy| self.tell(key, copy, *known))
+                self.peek_as_home(key).map_or_else(Response::Refused, |copy| self.tell(key, copy, *known))
             }
             Request::Compare { key, known } => self.compare(key, known),
             Request::WriteChanges { key, changes, home, gc_watermark, .. } => {
                 match self.merge_changes(batch, key, changes, *gc_watermark, *home) {
-                    Ok(()) => Answer::Applied { durable: false },
-                    Err(Refusal::Behind) => Answer::Behind(self.collectable_up_to()),
-                    Err(refusal) => Answer::Refused(refusal),
+                    Ok(()) => Response::Applied { durable: false },
+                    Err(Refusal::Behind) => Response::Behind(self.collectable_up_to()),
+                    Err(refusal) => Response::Refused(refusal),
                 }
             }
-            Request::WriteHead { key, head, home, gc_watermark, .. } => {
+            Request::WriteMetadata { key, head, home, gc_watermark, .. } => {
                 let conflict = policies[usize::from(key.database())].conflict;
-                match self.merge_head(batch, key, (**head).clone(), (*gc_watermark, are_puts), conflict, *home) {
-                    Ok(()) => Answer::Applied { durable: false },
+                match self.merge_metadata(batch, key, (**head).clone(), (*gc_watermark, are_puts), conflict, *home) {
+                    Ok(()) => Response::Applied { durable: false },
                     // Who has sent it sends the whole: that is judged then.
-                    Err(Refusal::Old) => Answer::Refused(Refusal::Lacks),
-                    Err(Refusal::Behind) => Answer::Behind(self.collectable_up_to()),
-                    Err(refusal) => Answer::Refused(refusal),
+                    Err(Refusal::Old) => Response::Refused(Refusal::Lacks),
+                    Err(Refusal::Behind) => Response::Behind(self.collectable_up_to()),
+                    Err(refusal) => Response::Refused(refusal),
                 }
             }
             Request::Write { key, object, home, gc_watermark, .. } => {
                 let conflict = policies[usize::from(key.database())].conflict;
                 match self.merge_encoded(batch, key, object, (*gc_watermark, are_puts), conflict, *home) {
-                    Ok(()) => Answer::Applied { durable: false },
-                    Err(Refusal::Behind) => Answer::Behind(self.collectable_up_to()),
-                    Err(refusal) => Answer::Refused(refusal),
+                    Ok(()) => Response::Applied { durable: false },
+                    Err(Refusal::Behind) => Response::Behind(self.collectable_up_to()),
+                    Err(refusal) => Response::Refused(refusal),
                 }
             }
         }
@@ -196,15 +196,15 @@ impl Replica {
     }
 
     /// What to answer whoever has what bears the digest `known`.
-    fn tell(&self, key: &StorageKey, copy: Copied, known: Digest) -> Answer {
+    fn tell(&self, key: &StorageKey, copy: Copied, known: Digest) -> Response {
         if known == ONE_OF_SEVERAL && copy.bytes() >= LONG_BYTES {
-            return Answer::Refused(Refusal::Long);
+            return Response::Refused(Refusal::Long);
         }
         let digest = copy.digest(key);
         match looks_for(known, digest) {
-            Some(false) => Answer::Head(Box::new(copy.into_head())),
-            None if digest != known => self.complete(key, copy).map_or_else(Answer::Refused, Answer::Object),
-            _ => Answer::Same,
+            Some(false) => Response::Metadata(Box::new(copy.into_metadata())),
+            None if digest != known => self.complete(key, copy).map_or_else(Response::Refused, Response::Object),
+            _ => Response::Same,
         }
     }
 }

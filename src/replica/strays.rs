@@ -97,7 +97,7 @@ impl Replica {
         if self.is_hinted(&key, |_| true)? != Some(false) {
             return Ok(false);
         }
-        let mut batch = Batch::making_room();
+        let mut batch = Batch::freeing_space();
         let remove = |now: Option<Bytes>| {
             let Some(record) = now else { return (false, Edit::Keep) };
             if let Ok(record) = Record::decode(&record) {

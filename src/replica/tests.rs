@@ -19,10 +19,10 @@ use crate::domain::key::{Slots, StorageKey};
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::record::Record;
-use crate::domain::object::value::Head;
+use crate::domain::object::value::Metadata;
 use crate::domain::policy::{Conflict, Policy};
 use crate::dynamo::message::data::{
-    Answer, LONG_BYTES, ONE_OF_SEVERAL, Refusal, Request, answers_body, looking, read_answers,
+    LONG_BYTES, ONE_OF_SEVERAL, Refusal, Request, Response, looking, read_responses, responses_body,
 };
 use crate::dynamo::message::operation::{Basis, Failure, Put};
 use crate::storage::commit::batch::Batch;
@@ -238,20 +238,20 @@ fn keys_are_counted_as_they_come_go_and_expire() {
     assert!(restored.counts_restored(b"short").is_err());
 }
 
-fn serve(replica: &Arc<Replica>, requests: Vec<Request>) -> Vec<Answer> {
+fn serve(replica: &Arc<Replica>, requests: Vec<Request>) -> Vec<Response> {
     serve_by(replica, requests, Terms::of(&[Policy::default(); 16]))
 }
 
-fn serve_by(replica: &Arc<Replica>, requests: Vec<Request>, terms: Terms<'_>) -> Vec<Answer> {
+fn serve_by(replica: &Arc<Replica>, requests: Vec<Request>, terms: Terms<'_>) -> Vec<Response> {
     let count = requests.len();
     let heard = Arc::new(Mutex::new(None));
     let told = heard.clone();
     replica.serve(requests, false, terms, move |answers, old| {
         assert!(old.is_empty());
-        *told.lock().unwrap() = Some(answers_body(&answers));
+        *told.lock().unwrap() = Some(responses_body(&answers));
     });
     let reply = heard.lock().unwrap().take().unwrap();
-    read_answers(&Bytes::from(reply), count).unwrap()
+    read_responses(&Bytes::from(reply), count).unwrap()
 }
 
 #[test]
@@ -270,8 +270,8 @@ fn a_frame_is_served_in_order_and_reads_see_the_writes_before_them() {
     };
     let read = |known: Digest| Request::Read { key: key(), known };
     let answers = serve(&target, vec![read(Digest(1)), write, read(Digest(1)), read(object.digest(&key()))]);
-    let empty = Answer::Object(Object::default());
-    assert_eq!(answers, [empty, Answer::Applied { durable: true }, Answer::Object(object), Answer::Same]);
+    let empty = Response::Object(Object::default());
+    assert_eq!(answers, [empty, Response::Applied { durable: true }, Response::Object(object), Response::Same]);
     let mut hints = 0;
     let mut count = |_: &[u8], _: &[u8]| {
         hints += 1;
@@ -285,13 +285,13 @@ fn a_frame_is_served_in_order_and_reads_see_the_writes_before_them() {
 fn a_long_object_is_not_sent_to_who_asks_several() {
     let replica = replica();
     let read = || vec![Request::Read { key: key(), known: ONE_OF_SEVERAL }];
-    assert_eq!(serve(&replica, read()), [Answer::Object(Object::default())]);
+    assert_eq!(serve(&replica, read()), [Response::Object(Object::default())]);
     put(&replica, &value("short", Basis::Local)).unwrap();
-    assert_eq!(serve(&replica, read()), [Answer::Object(replica.read(&key()).unwrap())]);
+    assert_eq!(serve(&replica, read()), [Response::Object(replica.read(&key()).unwrap())]);
     put(&replica, &value("long".repeat(LONG_BYTES / 4).leak(), Basis::Local)).unwrap();
-    assert_eq!(serve(&replica, read()), [Answer::Refused(Refusal::Long)]);
+    assert_eq!(serve(&replica, read()), [Response::Refused(Refusal::Long)]);
     let alone = Request::Read { key: key(), known: Digest(0) };
-    assert_eq!(serve(&replica, vec![alone]), [Answer::Object(replica.read(&key()).unwrap())]);
+    assert_eq!(serve(&replica, vec![alone]), [Response::Object(replica.read(&key()).unwrap())]);
 }
 
 #[test]
@@ -300,11 +300,11 @@ fn who_needs_no_values_gets_none_and_sends_none() {
     put(&source, &value("a", Basis::Local)).unwrap();
     let object = source.read(&key()).unwrap();
     let look = |known| Request::Read { key: key(), known: looking(known) };
-    let head = object.clone().into_head();
+    let head = object.clone().into_metadata();
     let answers = serve(&source, vec![look(Digest(0)), look(object.digest(&key()))]);
-    assert_eq!(answers, [Answer::Head(Box::new(head.clone())), Answer::Same]);
-    let write = |head: &Head| {
-        vec![Request::WriteHead {
+    assert_eq!(answers, [Response::Metadata(Box::new(head.clone())), Response::Same]);
+    let write = |head: &Metadata| {
+        vec![Request::WriteMetadata {
             key: key(),
             head: Box::new(head.clone()),
             sync: false,
@@ -312,11 +312,11 @@ fn who_needs_no_values_gets_none_and_sends_none() {
             gc_watermark: Hlc(0),
         }]
     };
-    assert_eq!(serve(&target, write(&head)), [Answer::Refused(Refusal::Lacks)]);
+    assert_eq!(serve(&target, write(&head)), [Response::Refused(Refusal::Lacks)]);
     assert_eq!(target.read(&key()).unwrap(), Object::default(), "nothing was changed");
     let mut expiring = head;
     expiring.expire(0, Hlc(object.highest().0 + 1), Some(u64::MAX));
-    assert!(matches!(serve(&source, write(&expiring))[..], [Answer::Applied { .. }]));
+    assert!(matches!(serve(&source, write(&expiring))[..], [Response::Applied { .. }]));
     let changed = source.read(&key()).unwrap();
     assert_eq!((changed.siblings[0].expiry.1, &changed.siblings[0].value), (Some(u64::MAX), &object.siblings[0].value));
 }
@@ -326,7 +326,7 @@ fn a_replica_that_fills_up_answers_no_reads() {
     let replica = replica();
     replica.start_rebuild();
     let read = Request::Read { key: key(), known: Digest(0) };
-    assert_eq!(serve(&replica, vec![read]), [Answer::Refused(Refusal::Rebuilding)]);
+    assert_eq!(serve(&replica, vec![read]), [Response::Refused(Refusal::Rebuilding)]);
     put(&replica, &value("a", Basis::Local)).unwrap();
     assert_eq!((replica.read_as_home(&key()), replica.glance_as_home(&key())), (Err(Refusal::Rebuilding), None));
     let page = replica.page(&[], None).unwrap();

@@ -19,7 +19,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::record::{Record, is_whole, object_bytes};
 use crate::domain::object::request::request_actor;
-use crate::domain::object::value::{Head, Held, Value};
+use crate::domain::object::value::{Held, Metadata, Value};
 use crate::domain::object::{Object, Sibling};
 use crate::domain::policy::Conflict;
 use crate::dynamo::message::operation::{Basis, Counted, Edited, Failure, Put};
@@ -71,7 +71,7 @@ type Written = (Result<Stored, NotStored>, Option<KeyValue>);
 #[derive(Clone, Copy, Debug)]
 pub struct Expiry<'a> {
     /// What the command has read.
-    pub seen: &'a Head,
+    pub seen: &'a Metadata,
     /// What homes hold, if that was read because values were missing here.
     pub reading: Option<&'a Object>,
     /// Absolute Unix milliseconds; `None`: the key no longer expires.
@@ -139,8 +139,8 @@ impl Replica {
             let with_values = record.object.with_values(seen.clone());
             let with_values = with_values.or_else(|| held()?.with_values(seen)).ok_or(NotStored::Lacks)?;
             let mut object = with_values;
-            let stamp = replica.stamp(now_ms, object.highest())?;
-            object.expire(now_ms, stamp, expiry.at);
+            let timestamp = replica.timestamp(now_ms, object.highest())?;
+            object.expire(now_ms, timestamp, expiry.at);
             Ok(Some(Record { actor_epoch: record.actor_epoch, object }))
         })?;
         // A short value travels as soon as its head would.
@@ -151,7 +151,7 @@ impl Replica {
     fn with_head(&self, key: &StorageKey, stored: Stored) -> Stored {
         let head = stored.object.is_none().then(|| self.peek(key).ok()).flatten().map(|copy| {
             let mut head = Vec::new();
-            copy.into_head().encode(&mut head);
+            copy.into_metadata().encode(&mut head);
             Bytes::from(head)
         });
         Stored { head, ..stored }
@@ -173,20 +173,20 @@ impl Replica {
         };
         let mut first = Hlc(0);
         let stored = self.change(batch, key, (home, now_ms), |replica, record| {
-            let (stamp, actor_epoch) = replica.name(record.actor_epoch, now_ms, record.object.highest())?;
+            let (timestamp, actor_epoch) = replica.name(record.actor_epoch, now_ms, record.object.highest())?;
             let mut object = record.object.clone();
             // A request's name stays.
             let name =
                 |actor: Actor| if actor.node == self.tag { Actor { node: self.tag, actor_epoch } } else { actor };
             if written.first != Hlc(0) {
-                let mut given = Some(stamp);
-                let mut next = |above| given.take().or_else(|| replica.stamp(now_ms, above).ok());
+                let mut given = Some(timestamp);
+                let mut next = |above| given.take().or_else(|| replica.timestamp(now_ms, above).ok());
                 let moved = object.restamp_all((written.first, old), self.tag, &mut next, name);
                 let is_moved = moved.ok_or(Failure::ClockSpent)?;
-                first = stamp;
+                first = timestamp;
                 return Ok(is_moved.then_some(Record { actor_epoch: Some(actor_epoch), object }));
             }
-            let dots = object.restamp(old, stamp, name);
+            let dots = object.restamp(old, timestamp, name);
             #[cfg(feature = "simulation")]
             super::fault_injection::note_restamped(key, &object, dots);
             Ok(dots.map(|_| Record { actor_epoch: Some(actor_epoch), object }))
@@ -197,10 +197,10 @@ impl Replica {
 
     /// Takes notice of the stamps of another replica's copy.
     pub(super) fn hear<V: Value>(&self, object: &Object<V>) {
-        self.hear_stamp(self.clock.now_ms(), object.highest(), || object.latest_writer());
+        self.observe_timestamp(self.clock.now_ms(), object.highest(), || object.latest_writer());
     }
 
-    fn hear_stamp(&self, now_ms: u64, heard: Hlc, writer: impl FnOnce() -> Option<NodeTag>) {
+    fn observe_timestamp(&self, now_ms: u64, heard: Hlc, writer: impl FnOnce() -> Option<NodeTag>) {
         if self.clock.hear(now_ms, heard) {
             let ahead_ms = heard.ms().saturating_sub(now_ms);
             let writer = writer().map(|writer| writer.to_string()).unwrap_or_default();
@@ -291,11 +291,11 @@ impl Replica {
         let nothing = Context::new();
         let (object, given) = match &put.basis {
             Basis::Seen(seen) => {
-                let seen = Object::clone(seen).into_head();
+                let seen = Object::clone(seen).into_metadata();
                 (Cow::Owned(self.take_overwritten(record, key, seen, (conflict, home), now_ms)?), None)
             }
-            Basis::Looked(seen) => {
-                (Cow::Owned(self.take_overwritten(record, key, Head::clone(seen), (conflict, home), now_ms)?), None)
+            Basis::GotMetadata(seen) => {
+                (Cow::Owned(self.take_overwritten(record, key, Metadata::clone(seen), (conflict, home), now_ms)?), None)
             }
             Basis::Local => (Cow::Borrowed(&record.object), None),
             Basis::Given(context) => (Cow::Borrowed(&record.object), Some(&**context)),
@@ -305,9 +305,10 @@ impl Replica {
         if given_highest.ms() > now_ms + FUTURE_MS_MAX {
             return Err(Failure::ContextFromFuture.into());
         }
-        let (stamp, actor_epoch) = self.name(record.actor_epoch, now_ms, object.highest().max(given_highest))?;
+        let (timestamp, actor_epoch) = self.name(record.actor_epoch, now_ms, object.highest().max(given_highest))?;
         let actor = requested.unwrap_or(Actor { node: self.tag, actor_epoch });
-        let sibling = Sibling::new(Dot { hlc: stamp, actor }, self.tag, put.value.clone().map(Held::Here), put.expiry);
+        let sibling =
+            Sibling::new(Dot { hlc: timestamp, actor }, self.tag, put.value.clone().map(Held::Here), put.expiry);
         #[cfg(feature = "simulation")]
         super::fault_injection::note_minted(key, &sibling, &object, given);
         let object = match given {
@@ -332,7 +333,7 @@ impl Replica {
         &self,
         record: &Record,
         key: &StorageKey,
-        seen: Head,
+        seen: Metadata,
         (conflict, home): (Conflict, Option<NodeTag>),
         now_ms: u64,
     ) -> Result<Object<Held>, NotStored> {
@@ -347,11 +348,11 @@ impl Replica {
         &self,
         record: &Record,
         key: &StorageKey,
-        mut seen: Head,
+        mut seen: Metadata,
         conflict: Conflict,
         at_home: bool,
         now_ms: u64,
-    ) -> Result<Head, NotStored> {
+    ) -> Result<Metadata, NotStored> {
         if at_home {
             let gc_watermark = self.gc_watermark();
             seen.drop_forgotten_past(gc_watermark, &record.object, now_ms);
@@ -364,7 +365,7 @@ impl Replica {
         let is_known =
             |(actor, hlc): &(Actor, Hlc)| *hlc <= settled || seen.context.get(actor).is_some_and(|at| at >= *hlc);
         let is_known = record.object.context.entries().iter().all(is_known);
-        let mut own = record.object.clone().into_head();
+        let mut own = record.object.clone().into_metadata();
         own.drop_forgotten_past(settled, &seen, now_ms);
         let digest = seen.digest(key);
         let whole = own.merge(seen, conflict);
@@ -374,15 +375,15 @@ impl Replica {
     /// A new stamp, and the epoch of the actor to write a record under: a new one when it has `kept` no valid one.
     pub(super) fn name(&self, kept: Option<Hlc>, now_ms: u64, above: Hlc) -> Result<(Hlc, Hlc), Failure> {
         let valid_from = self.actor_epochs_valid_from();
-        let stamp = self.stamp(now_ms, above)?;
-        Ok((stamp, kept.filter(|actor_epoch| *actor_epoch >= valid_from).unwrap_or(stamp)))
+        let timestamp = self.timestamp(now_ms, above)?;
+        Ok((timestamp, kept.filter(|actor_epoch| *actor_epoch >= valid_from).unwrap_or(timestamp)))
     }
 
     /// The same actor, for who stamps later.
     fn actor(&self, kept: Option<Hlc>, now_ms: u64, above: Hlc) -> Result<Actor, Failure> {
         let valid_from = self.actor_epochs_valid_from();
         let kept = kept.filter(|actor_epoch| *actor_epoch >= valid_from);
-        Ok(Actor { node: self.tag, actor_epoch: kept.map_or_else(|| self.stamp(now_ms, above), Ok)? })
+        Ok(Actor { node: self.tag, actor_epoch: kept.map_or_else(|| self.timestamp(now_ms, above), Ok)? })
     }
 
     fn check_siblings(&self, object: &Object<Held>) -> Result<(), Failure> {
@@ -393,8 +394,8 @@ impl Replica {
         }
     }
 
-    pub(super) fn stamp(&self, now_ms: u64, above: Hlc) -> Result<Hlc, Failure> {
-        self.clock.stamp(now_ms, above.max(self.flushes.own())).map_err(|_| Failure::ClockSpent)
+    pub(super) fn timestamp(&self, now_ms: u64, above: Hlc) -> Result<Hlc, Failure> {
+        self.clock.timestamp(now_ms, above.max(self.flushes.own())).map_err(|_| Failure::ClockSpent)
     }
 
     /// Keeps counters and trees in step with a record. Under the key's lock.
@@ -437,7 +438,7 @@ pub(super) fn keyed(key: &StorageKey, record: &Record) -> KeyValue {
 
 fn stored(bytes: &Bytes, record: Record) -> Stored {
     let object = is_whole(bytes).then(|| object_bytes(bytes));
-    let bytes = bytes.len() + record.bytes_apart();
+    let bytes = bytes.len() + record.blob_bytes();
     let newest = if object.is_some() { Hlc(0) } else { record.object.newest() };
     Stored { object, newest, bytes, context: record.object.context, ..Stored::default() }
 }

@@ -9,7 +9,7 @@
 //! redis-protocol's frames hold maps in a hash map, which loses the order, and print doubles in another way than Redis.
 
 use crate::resp::reply::Reply;
-use crate::util::codec::body::{APART_BYTES_MIN, Body};
+use crate::util::codec::body::{BLOB_BYTES_MIN, Body};
 use bytes::Bytes;
 
 /// Room for what stands before and behind a bulk string, or for any integer.
@@ -31,7 +31,7 @@ impl Reply {
         let bytes = match self {
             Reply::Integer(0) => return Bytes::from_static(b":0\r\n"),
             Reply::Integer(1) => return Bytes::from_static(b":1\r\n"),
-            Reply::Bulk(value) if value.len() < APART_BYTES_MIN => value.len(),
+            Reply::Bulk(value) if value.len() < BLOB_BYTES_MIN => value.len(),
             _ => 0,
         };
         let mut out = Body::from(Vec::with_capacity(bytes + FRAMING_BYTES));
@@ -189,7 +189,7 @@ fn put_each(pairs: &[(Reply, Reply)], protocol: Protocol, out: &mut Body) {
 }
 
 fn put_value(value: &Bytes, out: &mut Body) {
-    if value.len() < APART_BYTES_MIN {
+    if value.len() < BLOB_BYTES_MIN {
         return put_bulk(value, out);
     }
     put_length(b'$', value.len(), out);

@@ -13,22 +13,22 @@ use smallvec::SmallVec;
 ///
 /// Returns `None` when a quote is never closed, or is closed in the middle of a word.
 pub fn split(line: &Bytes) -> Option<SmallVec<[Bytes; 4]>> {
-    let mut words = SmallVec::new();
+    let mut arguments = SmallVec::new();
     let mut at = 0;
     loop {
         at += line[at..].iter().take_while(|byte| is_blank(**byte)).count();
         if at == line.len() {
-            return Some(words);
+            return Some(arguments);
         }
         let plain = line[at..].iter().take_while(|byte| !ends_word(**byte) && !is_quote(**byte)).count();
         match line.get(at + plain) {
             Some(&quote) if is_quote(quote) => {
-                let (word, used) = quoted(&line[at..], plain)?;
-                words.push(word);
+                let (argument, used) = quoted(&line[at..], plain)?;
+                arguments.push(argument);
                 at += used;
             }
             _ => {
-                words.push(line.slice(at..at + plain));
+                arguments.push(line.slice(at..at + plain));
                 at += plain;
             }
         }
@@ -37,18 +37,18 @@ pub fn split(line: &Bytes) -> Option<SmallVec<[Bytes; 4]>> {
 
 /// Reads a word whose first quote stands at `plain`: the word, and how many bytes of `text` it took.
 fn quoted(text: &[u8], plain: usize) -> Option<(Bytes, usize)> {
-    let mut word = Vec::with_capacity(text.len().min(256));
-    word.extend_from_slice(&text[..plain]);
+    let mut argument = Vec::with_capacity(text.len().min(256));
+    argument.extend_from_slice(&text[..plain]);
     let quote = text[plain];
     let mut at = plain + 1;
     loop {
         let byte = *text.get(at)?;
         if byte == quote {
             let next = text.get(at + 1);
-            return next.is_none_or(|byte| is_blank(*byte)).then(|| (Bytes::from(word), at + 1));
+            return next.is_none_or(|byte| is_blank(*byte)).then(|| (Bytes::from(argument), at + 1));
         }
         let (value, used) = if quote == b'"' { double_quoted(&text[at..]) } else { single_quoted(&text[at..]) };
-        word.push(value);
+        argument.push(value);
         at += used;
     }
 }
@@ -107,8 +107,9 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn words(line: &[u8]) -> Option<Vec<Vec<u8>>> {
-        split(&Bytes::copy_from_slice(line)).map(|words| words.iter().map(|word| word.to_vec()).collect())
+    fn arguments(line: &[u8]) -> Option<Vec<Vec<u8>>> {
+        split(&Bytes::copy_from_slice(line))
+            .map(|arguments| arguments.iter().map(|argument| argument.to_vec()).collect())
     }
 
     #[test]
@@ -129,30 +130,30 @@ mod tests {
             (b"a\0b \0", &[b"a\0b", b"\0"]),
         ];
         for (line, expected) in cases {
-            assert_eq!(words(line).expect("balanced"), expected, "{}", line.escape_ascii());
+            assert_eq!(arguments(line).expect("balanced"), expected, "{}", line.escape_ascii());
         }
     }
 
     #[test]
     fn unbalanced_quotes_are_refused() {
         for line in [r#"""#, "'", r#"set "a"#, r#"set 'a"#, r#""a"b"#, r#"'a'b"#, r#""a\""#, r"'a\'", r#""\"#] {
-            assert_eq!(words(line.as_bytes()), None, "{line}");
+            assert_eq!(arguments(line.as_bytes()), None, "{line}");
         }
-        assert_eq!(words(b"set \"\"\"test-key\"\"\" test-value"), None);
+        assert_eq!(arguments(b"set \"\"\"test-key\"\"\" test-value"), None);
     }
 
     /// Writes a word so that it must come back, by one of the three ways there are.
-    fn spell(word: &[u8], way: u8) -> Vec<u8> {
-        let plain = !word.is_empty() && word.iter().all(|byte| !is_blank(*byte) && !is_quote(*byte));
+    fn spell(argument: &[u8], way: u8) -> Vec<u8> {
+        let plain = !argument.is_empty() && argument.iter().all(|byte| !is_blank(*byte) && !is_quote(*byte));
         match way % 3 {
-            0 if plain => word.to_vec(),
-            1 if !word.ends_with(b"\\") => {
+            0 if plain => argument.to_vec(),
+            1 if !argument.ends_with(b"\\") => {
                 let escape = |byte: &u8| if *byte == b'\'' { vec![b'\\', b'\''] } else { vec![*byte] };
-                let escaped: Vec<u8> = word.iter().flat_map(escape).collect();
+                let escaped: Vec<u8> = argument.iter().flat_map(escape).collect();
                 [b"'", escaped.as_slice(), b"'"].concat()
             }
             _ => {
-                let escaped: String = word.iter().map(|byte| format!("\\x{byte:02x}")).collect();
+                let escaped: String = argument.iter().map(|byte| format!("\\x{byte:02x}")).collect();
                 format!("\"{escaped}\"").into_bytes()
             }
         }
@@ -163,15 +164,15 @@ mod tests {
         fn what_is_spelled_comes_back(
             list in prop::collection::vec((prop::collection::vec(any::<u8>(), 0..12), any::<u8>()), 0..6),
         ) {
-            let spelled: Vec<Vec<u8>> = list.iter().map(|(word, way)| spell(word, *way)).collect();
-            let expected: Vec<Vec<u8>> = list.into_iter().map(|(word, _)| word).collect();
-            prop_assert_eq!(words(&spelled.join(&b' ')), Some(expected));
+            let spelled: Vec<Vec<u8>> = list.iter().map(|(argument, way)| spell(argument, *way)).collect();
+            let expected: Vec<Vec<u8>> = list.into_iter().map(|(argument, _)| argument).collect();
+            prop_assert_eq!(arguments(&spelled.join(&b' ')), Some(expected));
         }
 
         #[test]
         fn any_line_is_split_or_refused(line in "[ '\"\\\\xabn0-9\t\r\u{b}]{0,40}") {
-            if let Some(words) = words(line.as_bytes()) {
-                prop_assert!(words.iter().map(Vec::len).sum::<usize>() <= line.len());
+            if let Some(arguments) = arguments(line.as_bytes()) {
+                prop_assert!(arguments.iter().map(Vec::len).sum::<usize>() <= line.len());
             }
         }
     }

@@ -7,5 +7,5 @@ use smallvec::SmallVec;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Request {
     /// Name first. Slices of the read buffer: copy what is to be kept.
-    pub words: SmallVec<[Bytes; 4]>,
+    pub arguments: SmallVec<[Bytes; 4]>,
 }

@@ -52,7 +52,7 @@ const KEPT_SPANS: usize = 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// The most words of one request.
-    pub request_words: usize,
+    pub request_arguments: usize,
     /// The longest bulk string, in bytes: `proto-max-bulk-len`.
     pub bulk_bytes: usize,
     /// The longest request, with its headers, in bytes: `client-query-buffer-limit`.
@@ -62,7 +62,11 @@ pub struct Limits {
 impl Default for Limits {
     /// Redis 7's defaults: 2,147,483,647 words, 512 MiB, 1 GiB.
     fn default() -> Limits {
-        Limits { request_words: i32::MAX as usize, bulk_bytes: 512 * 1024 * 1024, request_bytes: 1024 * 1024 * 1024 }
+        Limits {
+            request_arguments: i32::MAX as usize,
+            bulk_bytes: 512 * 1024 * 1024,
+            request_bytes: 1024 * 1024 * 1024,
+        }
     }
 }
 
@@ -70,7 +74,7 @@ impl Default for Limits {
 /// before it, and closes. Nothing of the broken request was run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProtocolError {
-    /// The number after `*` is none, or above [`Limits::request_words`].
+    /// The number after `*` is none, or above [`Limits::request_arguments`].
     #[error("Protocol error: invalid multibulk length")]
     InvalidMultibulkLength,
     /// The number after `$` is none, negative, or above [`Limits::bulk_bytes`].
@@ -117,7 +121,7 @@ pub struct RequestParser {
     /// The words of the unfinished request that are complete.
     spans: SmallVec<[Span; 4]>,
     /// How many words it still lacks; 0 between two requests.
-    words_left: usize,
+    arguments_left: usize,
     /// The length of the word at `cursor`, once announced.
     bulk: Option<usize>,
     /// Bytes that word still lacks, with its line end.
@@ -136,7 +140,7 @@ impl RequestParser {
             cursor: 0,
             searched: 0,
             spans: SmallVec::new(),
-            words_left: 0,
+            arguments_left: 0,
             bulk: None,
             wanted: 0,
             skipping: None,
@@ -182,10 +186,10 @@ impl RequestParser {
     /// Has the unfinished request skipped: its bytes are dropped as they come, and [`RequestParser::next`] gives a request without words
     /// when all have. Nothing happens between two requests.
     pub fn skip_unfinished(&mut self) {
-        if self.words_left > 0 && self.skipping.is_none() {
-            let word = self.bulk.take().map(|length| length + 2);
-            self.words_left -= usize::from(word.is_some());
-            self.skipping = Some(word.unwrap_or(0));
+        if self.arguments_left > 0 && self.skipping.is_none() {
+            let argument = self.bulk.take().map(|length| length + 2);
+            self.arguments_left -= usize::from(argument.is_some());
+            self.skipping = Some(argument.unwrap_or(0));
             self.wanted = 0;
             self.spans.clear();
         }
@@ -212,25 +216,25 @@ impl RequestParser {
         if let Some(bytes) = self.skipping {
             return self.pass(buffer, bytes);
         }
-        while self.words_left == 0 {
+        while self.arguments_left == 0 {
             match buffer.first() {
                 None => return Ok(false),
                 Some(b'*') => match self.array_header(buffer)? {
                     None => return Ok(false),
                     Some(0) => self.skip(buffer),
-                    Some(words) => self.words_left = words,
+                    Some(arguments) => self.arguments_left = arguments,
                 },
                 Some(_) => match self.inline(buffer)? {
                     None => return Ok(false),
-                    Some(words) if words.is_empty() => {}
-                    Some(words) => {
-                        request.words = words;
+                    Some(arguments) if arguments.is_empty() => {}
+                    Some(arguments) => {
+                        request.arguments = arguments;
                         return Ok(true);
                     }
                 },
             }
         }
-        let complete = self.words(buffer)?;
+        let complete = self.arguments(buffer)?;
         if complete {
             self.cut(buffer, request);
         }
@@ -243,20 +247,20 @@ impl RequestParser {
             return Ok(None);
         };
         let count = number(&buffer[self.cursor + 1..end]).ok_or(ProtocolError::InvalidMultibulkLength)?;
-        let words = usize::try_from(count).unwrap_or(0);
-        if words > self.limits.request_words {
+        let arguments = usize::try_from(count).unwrap_or(0);
+        if arguments > self.limits.request_arguments {
             return Err(ProtocolError::InvalidMultibulkLength);
         }
         if count > STRANGER_WORDS && !self.authenticated {
             return Err(ProtocolError::UnauthenticatedMultibulkLength);
         }
         self.advance_to(end + 2);
-        Ok(Some(words))
+        Ok(Some(arguments))
     }
 
     /// Reads words until the request is complete (`true`) or the buffer ends.
-    fn words(&mut self, buffer: &[u8]) -> Result<bool, ProtocolError> {
-        while self.words_left > 0 {
+    fn arguments(&mut self, buffer: &[u8]) -> Result<bool, ProtocolError> {
+        while self.arguments_left > 0 {
             let length = match self.bulk {
                 Some(length) => length,
                 None => match self.bulk_header(buffer)? {
@@ -273,7 +277,7 @@ impl RequestParser {
             self.spans.push((self.cursor, end));
             self.bulk = None;
             self.wanted = 0;
-            self.words_left -= 1;
+            self.arguments_left -= 1;
             self.advance_to(end + 2);
         }
         Ok(true)
@@ -287,7 +291,7 @@ impl RequestParser {
             let come = bytes.min(buffer.len());
             buffer.advance(come);
             bytes -= come;
-            self.skipping = (bytes > 0 || self.words_left > 0).then_some(bytes);
+            self.skipping = (bytes > 0 || self.arguments_left > 0).then_some(bytes);
             if self.skipping.is_none() {
                 return Ok(true);
             }
@@ -295,7 +299,7 @@ impl RequestParser {
                 return Ok(false);
             }
             let Some(length) = self.bulk_header(buffer)? else { return Ok(false) };
-            self.words_left -= 1;
+            self.arguments_left -= 1;
             bytes = length + 2;
         }
     }
@@ -369,10 +373,10 @@ impl RequestParser {
         let length = self.cursor;
         let mut rest = buffer.split_to(length).freeze();
         let mut passed = 0;
-        request.words.reserve(self.spans.len());
+        request.arguments.reserve(self.spans.len());
         for (start, end) in self.spans.drain(..) {
             rest.advance(start - passed);
-            request.words.push(rest.split_to(end - start));
+            request.arguments.push(rest.split_to(end - start));
             passed = end;
         }
         if self.spans.capacity() > KEPT_SPANS {

@@ -5,7 +5,7 @@
 //!
 //! # Contract
 //! - Only what has [`LARGE_BYTES`] or more is counted, and small values when one batch has many: nobody else asks, or waits.
-//! - A wait ends after [`WAIT_MAX`] at the latest, with [`NoRoom`]; nothing has been taken then.
+//! - A wait ends after [`WAIT_MAX`] at the latest, with [`NoSpace`]; nothing has been taken then.
 //! - A value that is covered by its share ([`Share::cover`]) counts until the last copy of it is let go, wherever that is.
 //! - Nothing that outlives a request may keep a share or a reservation. Its holder may have the overdraft, and then all others wait until it lets go.
 
@@ -31,7 +31,7 @@ pub const WAIT_MAX: Duration = Duration::from_secs(60);
 /// Others held the memory for as long as one waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("other requests held the memory for large values for too long")]
-pub struct NoRoom;
+pub struct NoSpace;
 
 /// The memory for large values. See the module.
 pub struct Memory {
@@ -141,19 +141,19 @@ pub struct Holder {
 
 impl Holder {
     /// Waits until so many bytes more may be held. They are for the shares taken next.
-    pub async fn reserve(&self, bytes: u64) -> Result<(), NoRoom> {
+    pub async fn reserve(&self, bytes: u64) -> Result<(), NoSpace> {
         self.reserve_within(WAIT_MAX, bytes).await
     }
 
     /// Waits until so many bytes are reserved, together with what is already.
-    pub async fn ensure(&self, bytes: u64) -> Result<(), NoRoom> {
+    pub async fn ensure(&self, bytes: u64) -> Result<(), NoSpace> {
         match bytes.saturating_sub(self.spare_bytes.load(Ordering::Acquire)) {
             0 => Ok(()),
             missing => self.reserve(missing).await,
         }
     }
 
-    async fn reserve_within(&self, allowed: Duration, bytes: u64) -> Result<(), NoRoom> {
+    async fn reserve_within(&self, allowed: Duration, bytes: u64) -> Result<(), NoSpace> {
         let (told, hear) = oneshot::channel();
         {
             let mut state = self.books();
@@ -170,7 +170,7 @@ impl Holder {
         drop(waiting);
         if !matches!(heard, Ok(Ok(()))) {
             self.memory.refusals.fetch_add(1, Ordering::Relaxed);
-            return Err(NoRoom);
+            return Err(NoSpace);
         }
         Ok(())
     }
@@ -398,7 +398,7 @@ mod tests {
         let [first, overdraft, second] = [(); 3].map(|()| memory.holder(Lane::Client));
         let _share = first.take(100);
         overdraft.reserve(1).await.unwrap();
-        assert_eq!(second.reserve_within(Duration::from_millis(5), 1).await, Err(NoRoom));
+        assert_eq!(second.reserve_within(Duration::from_millis(5), 1).await, Err(NoSpace));
         assert_eq!((memory.stats().refusals, used(&memory)), (1, 101));
     }
 }

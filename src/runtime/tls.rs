@@ -20,7 +20,7 @@ use crate::config::{Config, TlsAuthClients, TlsCluster};
 use crate::runtime::env::net::TcpStream;
 use crate::runtime::env::{spawn_blocking, wall_ms};
 use arc_swap::ArcSwapOption;
-use credentials::{Stamp, TlsError};
+use credentials::{Timestamp, TlsError};
 use rustls::pki_types::ServerName;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, ServerConfig};
@@ -33,7 +33,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use verify::OfOurs;
 
 /// How often it is looked whether files have changed.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// From so many days before its end on the log warns of a certificate, once a day.
 const WARN_DAYS: i64 = 14;
@@ -143,16 +143,16 @@ impl Tls {
 
     /// Reads files anew when they have changed, and warns of a certificate that is about to end; for ever.
     pub async fn watch(self: Arc<Self>, config: impl Fn() -> Arc<Config>) {
-        let mut seen = stamps(config()).await;
+        let mut seen = timestamps(config()).await;
         let mut warned = Warned::default();
         loop {
             self.warn_of_expiry(&mut warned);
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let wanted = config();
             if !is_wanted(&wanted) {
                 continue;
             }
-            let now = stamps(wanted.clone()).await;
+            let now = timestamps(wanted.clone()).await;
             if now == seen {
                 continue;
             }
@@ -212,17 +212,17 @@ async fn accept(stream: TcpStream, config: Arc<ServerConfig>) -> io::Result<Stre
     Ok(Stream::Tls(Box::new(stream.into())))
 }
 
-async fn stamps(config: Arc<Config>) -> Vec<Stamp> {
-    spawn_blocking(move || credentials::stamps(&config)).await.unwrap_or_default()
+async fn timestamps(config: Arc<Config>) -> Vec<Timestamp> {
+    spawn_blocking(move || credentials::timestamps(&config)).await.unwrap_or_default()
 }
 
 fn load(config: &Config) -> Result<Loaded, TlsError> {
     let (provider, versions) = ciphers::provider(config)?;
     let own = credentials::own(config, &provider)?;
     let expires_s = own.cert.first().and_then(|certificate| expiry::expires_s(certificate));
-    let wants_authority = config.tls_cluster != TlsCluster::No || config.tls_auth_clients != TlsAuthClients::No;
-    let authorities = if wants_authority { Some(Arc::new(credentials::authorities(config)?)) } else { None };
-    let verifier = |authorities, is_optional| OfOurs::new(authorities, &provider, is_optional);
+    let wants_ca = config.tls_cluster != TlsCluster::No || config.tls_auth_clients != TlsAuthClients::No;
+    let ca_certificates = if wants_ca { Some(Arc::new(credentials::ca_certificates(config)?)) } else { None };
+    let verifier = |ca_certificates, is_optional| OfOurs::new(ca_certificates, &provider, is_optional);
     let server = |verifier: Option<Arc<OfOurs>>| {
         let server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(versions)
@@ -235,14 +235,14 @@ fn load(config: &Config) -> Result<Loaded, TlsError> {
         server.ignore_client_order = config.tls_prefer_server_ciphers;
         Ok::<_, TlsError>(Arc::new(server))
     };
-    let clients = server(match (&authorities, config.tls_auth_clients) {
-        (Some(authorities), TlsAuthClients::Yes) => Some(verifier(authorities, false)?),
-        (Some(authorities), TlsAuthClients::Optional) => Some(verifier(authorities, true)?),
+    let clients = server(match (&ca_certificates, config.tls_auth_clients) {
+        (Some(ca_certificates), TlsAuthClients::Yes) => Some(verifier(ca_certificates, false)?),
+        (Some(ca_certificates), TlsAuthClients::Optional) => Some(verifier(ca_certificates, true)?),
         _ => None,
     })?;
-    let nodes = match authorities.as_ref().filter(|_| config.tls_cluster != TlsCluster::No) {
-        Some(authorities) => {
-            let verifier = verifier(authorities, false)?;
+    let nodes = match ca_certificates.as_ref().filter(|_| config.tls_cluster != TlsCluster::No) {
+        Some(ca_certificates) => {
+            let verifier = verifier(ca_certificates, false)?;
             let shown = credentials::as_client(config, &provider)?.unwrap_or_else(|| own.clone());
             let client = ClientConfig::builder_with_provider(provider.clone())
                 .with_protocol_versions(versions)

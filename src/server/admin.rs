@@ -47,7 +47,7 @@ const PLAIN: &str = "text/plain; charset=utf-8";
 
 /// An answer.
 #[derive(Debug, PartialEq, Eq)]
-struct Answer {
+struct Response {
     status: &'static str,
     content_type: &'static str,
     /// A line of the head beside the usual ones, with its end.
@@ -55,14 +55,14 @@ struct Answer {
     body: String,
 }
 
-impl Answer {
-    fn plain(status: &'static str, text: impl Into<String>) -> Answer {
-        Answer { status, content_type: PLAIN, header: "", body: text.into() + "\n" }
+impl Response {
+    fn plain(status: &'static str, text: impl Into<String>) -> Response {
+        Response { status, content_type: PLAIN, header: "", body: text.into() + "\n" }
     }
 
     /// The bytes to send; a HEAD has no body, but its length.
     fn encode(&self, has_body: bool) -> String {
-        let Answer { status, content_type, header, body } = self;
+        let Response { status, content_type, header, body } = self;
         format!(
             "HTTP/1.1 {status}\r\nContent-Type: {content_type}\r\nContent-Length: {}\r\nCache-Control: no-store\r\n{header}\
              Connection: close\r\n\r\n{}",
@@ -118,7 +118,7 @@ async fn converse(mut stream: TcpStream, from: SocketAddr, server: &Arc<Server>)
         Err(Refusal::Gone) => return Ok(()),
         Err(refusal) => {
             let header = if *refusal == Refusal::Method { "Allow: GET, HEAD\r\n" } else { "" };
-            (Answer { header, ..Answer::plain(refusal.status(), refusal.to_string()) }, true)
+            (Response { header, ..Response::plain(refusal.status(), refusal.to_string()) }, true)
         }
     };
     stream.write_all(answer.encode(has_body).as_bytes()).await?;
@@ -132,7 +132,7 @@ async fn converse(mut stream: TcpStream, from: SocketAddr, server: &Arc<Server>)
     Ok(())
 }
 
-fn answer(request: &Request<'_>, from: SocketAddr, server: &Arc<Server>) -> Answer {
+fn answer(request: &Request<'_>, from: SocketAddr, server: &Arc<Server>) -> Response {
     let config = server.config.load();
     if let Some(refusal) = guard(request, from, &config, &server.users) {
         return refusal;
@@ -141,22 +141,22 @@ fn answer(request: &Request<'_>, from: SocketAddr, server: &Arc<Server>) -> Answ
         "/metrics" => {
             let format = if request.takes_openmetrics { Format::OpenMetrics } else { Format::Text };
             let body = metrics::render(server, format);
-            Answer { status: "200 OK", content_type: format.content_type(), header: "", body }
+            Response { status: "200 OK", content_type: format.content_type(), header: "", body }
         }
-        "/healthz" => Answer::plain("200 OK", "ok"),
+        "/healthz" => Response::plain("200 OK", "ok"),
         "/readyz" => match unready(server, &config) {
-            None => Answer::plain("200 OK", "ready"),
-            Some(why) => Answer::plain("503 Service Unavailable", why),
+            None => Response::plain("200 OK", "ready"),
+            Some(why) => Response::plain("503 Service Unavailable", why),
         },
-        _ => Answer::plain("404 Not Found", "there are /metrics, /healthz and /readyz"),
+        _ => Response::plain("404 Not Found", "there are /metrics, /healthz and /readyz"),
     }
 }
 
 /// Why this one is not answered, if so.
-fn guard(request: &Request<'_>, from: SocketAddr, config: &Config, users: &Users) -> Option<Answer> {
+fn guard(request: &Request<'_>, from: SocketAddr, config: &Config, users: &Users) -> Option<Response> {
     if is_refused(users, config, from) {
         let remedy = "protected mode: without requirepass only this machine is answered; set it, or protected-mode no";
-        return Some(Answer::plain("403 Forbidden", remedy));
+        return Some(Response::plain("403 Forbidden", remedy));
     }
     let may_ask = |(name, password): (Vec<u8>, Vec<u8>)| {
         let info = table::table().named(b"info").map(|entry| entry.number);
@@ -167,11 +167,11 @@ fn guard(request: &Request<'_>, from: SocketAddr, config: &Config, users: &Users
     if is_open || request.login().is_some_and(may_ask) {
         return None;
     }
-    let answer = Answer::plain(
+    let answer = Response::plain(
         "401 Unauthorized",
         "give the name and password of a user who may run INFO, or set metrics-auth no",
     );
-    Some(Answer { header: "WWW-Authenticate: Basic realm=\"dynamis\", charset=\"UTF-8\"\r\n", ..answer })
+    Some(Response { header: "WWW-Authenticate: Basic realm=\"dynamis\", charset=\"UTF-8\"\r\n", ..answer })
 }
 
 /// Why a client that comes now would not be served; none: it would be.
@@ -226,7 +226,7 @@ mod tests {
 
     #[test]
     fn a_head_has_the_length_and_no_body() {
-        let answer = Answer::plain("200 OK", "ok");
+        let answer = Response::plain("200 OK", "ok");
         let (whole, head) = (answer.encode(true), answer.encode(false));
         assert!(whole.contains("Content-Length: 3\r\n") && whole.ends_with("\r\n\r\nok\n"), "{whole}");
         assert_eq!(whole.strip_suffix("ok\n"), Some(&*head));

@@ -2,7 +2,7 @@
 //!
 //! Contract: a batch takes at most [`BatchLimit::requests`] requests and [`BATCH_BYTES_MAX`] bytes of them. When the replies to
 //! a batch were large, the next batches are smaller. How many large values a batch holds at a time is bounded as they are read
-//! ([`Ration`](crate::coordinator::request::ration::Ration)), so a pipeline of small ones never suffers for large ones elsewhere.
+//! ([`ReadBudget`](crate::coordinator::request::read_budget::ReadBudget)), so a pipeline of small ones never suffers for large ones elsewhere.
 
 /// The most requests in one batch.
 pub const BATCH_REQUESTS_MAX: usize = 1024;

@@ -10,7 +10,7 @@ use super::batch_limit::{BATCH_BYTES_MAX, BatchLimit};
 use super::progress::Progress;
 use super::reply_writer::ReplyWriter;
 use crate::command::observe::phases::Phase;
-use crate::command::run::batch::{self, Answer, Presence};
+use crate::command::run::batch::{self, ClientReply, Presence};
 use crate::command::{Server, failure};
 use crate::config::Config;
 use crate::dynamo::message::operation::Failure;
@@ -20,7 +20,7 @@ use crate::resp::request::Request;
 use crate::resp::request_parser::{Limits, ProtocolError, RequestParser};
 use crate::runtime::env::Instant;
 use crate::runtime::env::net::is_gone;
-use crate::runtime::memory_budget::{Holder, LARGE_BYTES, NoRoom, Share};
+use crate::runtime::memory_budget::{Holder, LARGE_BYTES, NoSpace, Share};
 use crate::runtime::tls::stream::Stream;
 use crate::session::Session;
 use crate::session::transaction::Transaction;
@@ -33,7 +33,7 @@ use tokio::io::AsyncReadExt;
 use tokio::sync::{Mutex, watch};
 
 /// How often a connection that waits in a command looks whether its client is still there.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A connection that waits in a command is closed once it has blocked other clients' memory for this many checks in a row.
 const BLOCKING_LOOKS_MAX: u32 = 5;
@@ -176,7 +176,7 @@ impl Connection {
             if let Ended::Broken(fault) = &ended {
                 let reply = Reply::error(format!("ERR {fault}"));
                 self.server.stats.error("ERR");
-                let answer = Answer { reply, protocol: self.session.protocol, after: 0 };
+                let answer = ClientReply { reply, protocol: self.session.protocol, after: 0 };
                 self.writer.write(vec![answer], true).await?;
             }
             return Err(ended);
@@ -204,14 +204,14 @@ impl Connection {
         let mut bytes = 0;
         while self.requests.len() < most && bytes < BATCH_BYTES_MAX {
             let Some(request) = self.parser.next(&mut self.input).map_err(Ended::Broken)? else { return Ok(false) };
-            let Some(name) = request.words.first() else {
+            let Some(name) = request.arguments.first() else {
                 self.is_passed_over = true;
                 return Ok(true);
             };
             if name.eq_ignore_ascii_case(b"POST") || name.eq_ignore_ascii_case(b"Host:") {
                 return Err(Ended::Browser);
             }
-            bytes += request.words.iter().map(|word| word.len()).sum::<usize>();
+            bytes += request.arguments.iter().map(|word| word.len()).sum::<usize>();
             self.requests.push(request);
         }
         Ok(true)
@@ -227,7 +227,7 @@ impl Connection {
         }
         self.server.coordinator.writable(Size::Short).await;
         loop {
-            let holder = self.session.ration.holder.clone();
+            let holder = self.session.read_budget.holder.clone();
             let presence = Watched::new(&mut self.writer, &self.stop, Some(holder));
             let count = self.requests.len();
             let ran = batch::run(&self.server, &mut self.session, &mut self.requests, &presence).await;
@@ -258,33 +258,33 @@ impl Connection {
             self.incoming = None;
         }
         // Dropping the ration would not release its reservation: writes that are remembered for WAIT keep it alive.
-        self.session.ration.renew();
-        if self.incoming.is_none() && self.session.ration.holder.is_used() {
+        self.session.read_budget.renew();
+        if self.incoming.is_none() && self.session.read_budget.holder.is_used() {
             // What is still on its way to other nodes counts for the old one.
-            self.session.ration = self.server.coordinator.ration();
+            self.session.read_budget = self.server.coordinator.read_budget();
         }
     }
 
     /// Waits for memory when a large request is on its way. When there is none for too long, the request is skipped.
     async fn make_room(&mut self) -> Result<(), Ended> {
-        let words = self.parser.complete_words();
-        let of_words = words.saturating_sub(UNCOUNTED_WORDS) * WORD_BYTES;
+        let arguments = self.parser.complete_words();
+        let of_words = arguments.saturating_sub(UNCOUNTED_WORDS) * WORD_BYTES;
         // Halved, because twice what is coming is reserved, and the queue is there already.
         let queued = self.session.transaction.as_ref().map_or(0, Transaction::bytes) / 2;
         let queued = if queued >= BATCH_BYTES_MAX { queued } else { 0 };
         let coming = (self.input.len() + self.parser.wanted() + of_words + queued) as u64;
         let has = self.incoming.as_ref().map_or(0, Share::bytes);
-        if (self.parser.wanted() > 0 || words > 0) && coming >= LARGE_BYTES as u64 && coming > has {
-            let holder = self.session.ration.holder.clone();
+        if (self.parser.wanted() > 0 || arguments > 0) && coming >= LARGE_BYTES as u64 && coming > has {
+            let holder = self.session.read_budget.holder.clone();
             let reserved = tokio::select! {
                 biased;
-                () = std::future::ready(()), if 2 * coming > holder.request_bytes_max() => Err(NoRoom),
+                () = std::future::ready(()), if 2 * coming > holder.request_bytes_max() => Err(NoSpace),
                 // For the request, and for what is made of it.
                 reserved = holder.reserve(2 * (coming - has)) => reserved,
                 () = self.session.client.killed() => return Err(Ended::Asked),
             };
             match (reserved, &mut self.incoming) {
-                (Err(NoRoom), _) => self.parser.skip_unfinished(),
+                (Err(NoSpace), _) => self.parser.skip_unfinished(),
                 (Ok(()), Some(share)) => share.join(holder.take(coming - has)),
                 (Ok(()), none) => {
                     *none = Some(holder.take(coming));
@@ -299,13 +299,13 @@ impl Connection {
     /// Answers a request that was skipped.
     async fn refuse(&mut self) -> Result<(), Ended> {
         self.let_go();
-        self.session.transaction.iter_mut().for_each(Transaction::spoil);
+        self.session.transaction.iter_mut().for_each(Transaction::corrupt);
         if !self.session.take_reply() {
             return Ok(());
         }
         self.server.stats.error("OOM");
         let reply = failure::reply(Failure::NoMemory);
-        let answer = Answer { reply, protocol: self.session.protocol, after: 0 };
+        let answer = ClientReply { reply, protocol: self.session.protocol, after: 0 };
         self.writer.write(vec![answer], false).await.map(drop)
     }
 
@@ -390,7 +390,7 @@ impl Presence for Watched<'_> {
         loop {
             let stops = tokio::select! {
                 biased;
-                () = tokio::time::sleep(LOOK_EVERY) => false,
+                () = tokio::time::sleep(POLL_INTERVAL) => false,
                 _ = stop.wait_for(|stopping| *stopping) => true,
             };
             if stops {
@@ -410,7 +410,7 @@ impl Presence for Watched<'_> {
         }
     }
 
-    async fn hand_over(&self, answers: Vec<Answer>) -> bool {
+    async fn hand_over(&self, answers: Vec<ClientReply>) -> bool {
         let (writer, ended) = &mut *self.writer.lock().await;
         *ended = writer.write(answers, true).await.err();
         ended.is_none()

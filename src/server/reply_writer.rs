@@ -6,7 +6,7 @@
 use super::connection::Ended;
 use super::progress::Progress;
 use crate::command::Server;
-use crate::command::run::batch::Answer;
+use crate::command::run::batch::ClientReply;
 use crate::runtime::env::yield_to_ready;
 use crate::runtime::tls::stream::Stream;
 use crate::session::client::Client;
@@ -68,9 +68,9 @@ impl ReplyWriter {
     }
 
     /// Writes answers; gives their bytes. `closing`: what others have left is of no use any more.
-    pub(super) async fn write(&mut self, answers: Vec<Answer>, closing: bool) -> Result<usize, Ended> {
+    pub(super) async fn write(&mut self, answers: Vec<ClientReply>, closing: bool) -> Result<usize, Ended> {
         let mut bytes = 0;
-        for Answer { reply, protocol, after } in answers {
+        for ClientReply { reply, protocol, after } in answers {
             if after > 0 {
                 self.hand_over(after).await?;
             }
@@ -99,7 +99,7 @@ impl ReplyWriter {
     }
 
     /// Writes what the socket still takes: the client may be gone, or may not read.
-    pub(super) async fn part(&mut self, answers: &[Answer]) {
+    pub(super) async fn part(&mut self, answers: &[ClientReply]) {
         let mut out = Body::default();
         // No socket takes more in the time that is left.
         for answer in answers {

@@ -203,8 +203,8 @@ mod tests {
         fn the_register_agrees_with_a_plain_set(steps in prop::collection::vec(step(), 0..60), channel in "[ab]{1,2}") {
             let mut register = Register::default();
             let mut naive: BTreeSet<(usize, String, u64)> = BTreeSet::new();
-            for (client, kind, name, act) in steps {
-                match act {
+            for (client, kind, name, action) in steps {
+                match action {
                     0..=2 => prop_assert_eq!(
                         register.subscribe(client, &client, KINDS[kind], name.as_bytes()),
                         naive.insert((kind, name, client))

@@ -29,27 +29,27 @@ pub struct Transaction {
     bytes: usize,
     /// How many of the queue lie in memory of their own.
     copied: usize,
-    spoilt: bool,
+    corrupted: bool,
 }
 
 impl Transaction {
     /// Queues a request; its words may still be slices of a read buffer ([`Transaction::keep`]). In a spoilt one it is
     /// dropped, as in Redis.
     pub fn push(&mut self, request: Request) {
-        if !self.spoilt {
-            self.bytes += request.words.iter().map(|word| word.len() + size_of::<Bytes>()).sum::<usize>();
+        if !self.corrupted {
+            self.bytes += request.arguments.iter().map(|word| word.len() + size_of::<Bytes>()).sum::<usize>();
             self.queue.push(request);
         }
     }
 
     /// A command was refused: EXEC will fail. What was queued is let go.
-    pub fn spoil(&mut self) {
-        *self = Transaction { spoilt: true, ..Transaction::default() };
+    pub fn corrupt(&mut self) {
+        *self = Transaction { corrupted: true, ..Transaction::default() };
     }
 
     /// Whether a command was refused.
-    pub fn is_spoilt(&self) -> bool {
-        self.spoilt
+    pub fn is_corrupted(&self) -> bool {
+        self.corrupted
     }
 
     /// How many requests are queued.
@@ -86,12 +86,12 @@ impl Transaction {
     /// many that were read with them.
     pub fn keep(&mut self) {
         for request in &mut self.queue[self.copied..] {
-            let bytes = request.words.iter().map(|word| word.len()).sum();
+            let bytes = request.arguments.iter().map(|word| word.len()).sum();
             if bytes < OWN_MEMORY_BYTES {
                 let mut own = BytesMut::with_capacity(bytes);
-                request.words.iter().for_each(|word| own.extend_from_slice(word));
+                request.arguments.iter().for_each(|word| own.extend_from_slice(word));
                 let mut own = own.freeze();
-                request.words.iter_mut().for_each(|word| *word = own.split_to(word.len()));
+                request.arguments.iter_mut().for_each(|word| *word = own.split_to(word.len()));
             }
         }
         self.copied = self.queue.len();
@@ -224,15 +224,16 @@ mod tests {
     use crate::domain::object::Object;
     use crate::dynamo::gossip::swaps::Swaps;
 
-    fn request(words: &[&str]) -> Request {
-        Request { words: words.iter().map(|word| Bytes::copy_from_slice(word.as_bytes())).collect() }
+    fn request(arguments: &[&str]) -> Request {
+        Request { arguments: arguments.iter().map(|word| Bytes::copy_from_slice(word.as_bytes())).collect() }
     }
 
     #[test]
     fn what_is_kept_does_not_hold_the_read_buffer() {
         let buffer = Bytes::from("SETkv".to_owned() + &"x".repeat(1000));
         let mut transaction = Transaction::default();
-        transaction.push(Request { words: [0..3, 3..4, 4..5].map(|range| buffer.slice(range)).into_iter().collect() });
+        transaction
+            .push(Request { arguments: [0..3, 3..4, 4..5].map(|range| buffer.slice(range)).into_iter().collect() });
         transaction.keep();
         transaction.keep();
         assert!(buffer.is_unique(), "the queue still holds the buffer");
@@ -244,9 +245,9 @@ mod tests {
         let mut transaction = Transaction::default();
         transaction.push(request(&["SET", "k", "v"]));
         assert!(transaction.bytes() >= 5);
-        transaction.spoil();
+        transaction.corrupt();
         transaction.push(request(&["SET", "k", "v"]));
-        assert_eq!((transaction.len(), transaction.bytes(), transaction.is_spoilt()), (0, 0, true));
+        assert_eq!((transaction.len(), transaction.bytes(), transaction.is_corrupted()), (0, 0, true));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use crate::domain::object::value::Apart;
+use crate::domain::object::value::BlobRef;
 
 use super::damage::{LogDamage, ReportLoss, TableCheck};
 use super::error::StorageError;
@@ -194,7 +194,7 @@ pub trait Engine: Send + Sync + 'static {
 
     /// A value that the engine has put apart from its record ([`Record`](crate::domain::object::record::Record)). `None` if it is gone, since the
     /// record was replaced, or it is damaged.
-    fn value(&self, _apart: &Apart) -> Result<Option<Bytes>, StorageError> {
+    fn value(&self, _apart: &BlobRef) -> Result<Option<Bytes>, StorageError> {
         Ok(None)
     }
 
@@ -246,7 +246,7 @@ pub trait Engine: Send + Sync + 'static {
     }
 
     /// Whether a value that is stored apart from its record is intact on the disk, whatever the caches hold.
-    fn is_value_intact(&self, apart: &Apart) -> Result<bool, StorageError> {
+    fn is_value_intact(&self, apart: &BlobRef) -> Result<bool, StorageError> {
         Ok(self.value(apart)?.is_some())
     }
 

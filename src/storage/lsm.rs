@@ -56,7 +56,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::domain::object::value::Apart;
+use crate::domain::object::value::BlobRef;
 
 use super::damage::{HINTS_LOST_KEY, LogDamage, ReportLoss, TableCheck};
 use super::damage_log;
@@ -169,10 +169,10 @@ impl DiskEngine {
         if self.state.is_full(log.bytes()) {
             self.rotate(log)?;
         }
-        let apart = self.state.blobs.put_apart(writes).map_err(|error| self.state.fail(&error))?;
-        let (writes, bytes_apart) = apart.as_ref().map_or((writes, 0), |(writes, bytes)| (writes, *bytes));
+        let apart = self.state.blobs.put_blob(writes).map_err(|error| self.state.fail(&error))?;
+        let (writes, blob_bytes) = apart.as_ref().map_or((writes, 0), |(writes, bytes)| (writes, *bytes));
         let bytes = log.append(writes, &self.state.values).map_err(|error| self.state.fail(&error))?;
-        log.count_apart(bytes_apart);
+        log.count_blobs(blob_bytes);
         self.state.note_log_bytes(bytes);
         if sync {
             self.force(&log.unsynced())?;
@@ -180,7 +180,7 @@ impl DiskEngine {
         }
         self.state.apply(writes);
         self.state.doubt.committed(log.next_sequence() - 1);
-        Ok(bytes + bytes_apart)
+        Ok(bytes + blob_bytes)
     }
 
     /// Has a table written out if something has waited so long for that, and moves values that an older release left in its tables.
@@ -197,13 +197,13 @@ impl DiskEngine {
         while bytes < MOVED_BYTES
             && let Some(key) = self.state.take_misplaced()
         {
-            bytes += self.put_apart(&key)?;
+            bytes += self.put_blob(&key)?;
         }
         Ok(())
     }
 
     /// Writes a record anew that has large values, unless it is changed meanwhile: then those are apart anyway. Gives its length.
-    fn put_apart(&self, key: &Bytes) -> Result<u64, StorageError> {
+    fn put_blob(&self, key: &Bytes) -> Result<u64, StorageError> {
         let Some(record) = self.state.get(Keyspace::Objects, key)?.filter(|record| is_misplaced(record)) else {
             return Ok(0);
         };
@@ -277,7 +277,7 @@ impl Reading<'_> {
             Found::Commit(writes) => {
                 self.last += 1;
                 // An older release has left large values in its log.
-                let apart = self.state.blobs.put_apart(&writes).at(self.state.blobs.folder())?;
+                let apart = self.state.blobs.put_blob(&writes).at(self.state.blobs.folder())?;
                 self.state.apply(apart.as_ref().map_or(&writes, |(writes, _)| writes));
                 return Ok(());
             }
@@ -396,7 +396,7 @@ impl Engine for DiskEngine {
         Ok(())
     }
 
-    fn value(&self, apart: &Apart) -> Result<Option<Bytes>, StorageError> {
+    fn value(&self, apart: &BlobRef) -> Result<Option<Bytes>, StorageError> {
         self.state.blobs.read(apart).map_err(|error| StorageError::Read { why: error.to_string() })
     }
 
@@ -471,7 +471,7 @@ impl Engine for DiskEngine {
         Ok(self.check_log()? + tables.fjall_bytes())
     }
 
-    fn is_value_intact(&self, apart: &Apart) -> Result<bool, StorageError> {
+    fn is_value_intact(&self, apart: &BlobRef) -> Result<bool, StorageError> {
         self.state.blobs.is_intact(apart).map_err(read_failed)
     }
 

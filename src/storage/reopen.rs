@@ -14,7 +14,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 
-use crate::domain::object::value::Apart;
+use crate::domain::object::value::BlobRef;
 use crate::runtime::env::Instant;
 
 use super::damage::{LogDamage, ReportLoss, TableCheck};
@@ -134,7 +134,7 @@ impl Engine for Reopenable {
         self.with(|engine| engine.scan_logged(visit))
     }
 
-    fn value(&self, apart: &Apart) -> Result<Option<Bytes>, StorageError> {
+    fn value(&self, apart: &BlobRef) -> Result<Option<Bytes>, StorageError> {
         self.with(|engine| engine.value(apart))
     }
 
@@ -186,7 +186,7 @@ impl Engine for Reopenable {
         self.with(|engine| engine.check_log_and_metadata())
     }
 
-    fn is_value_intact(&self, apart: &Apart) -> Result<bool, StorageError> {
+    fn is_value_intact(&self, apart: &BlobRef) -> Result<bool, StorageError> {
         self.with(|engine| engine.is_value_intact(apart))
     }
 

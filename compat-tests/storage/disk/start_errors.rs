@@ -4,7 +4,7 @@
 //! `START_ERRORS=all`, every operation fails once with every error.
 
 use crate::harness::cluster::Cluster;
-use crate::harness::disk::{Call, Interceptor};
+use crate::harness::disk::calls::{Call, Interceptor};
 use crate::harness::node::Node;
 use crate::harness::resp::{Connection, request};
 use crate::harness::{info, wait};

@@ -22,10 +22,10 @@ pub enum Denied {
 }
 
 /// Judges a command. The number of its words has been held against the table.
-pub fn check(rules: &Rules, entry: &Entry, words: &[Bytes]) -> Result<(), Denied> {
+pub fn check(rules: &Rules, entry: &Entry, arguments: &[Bytes]) -> Result<(), Denied> {
     let mut worst = Denied::Command;
     for selector in &rules.selectors {
-        match check_selector(selector, entry, words) {
+        match check_selector(selector, entry, arguments) {
             Ok(()) => return Ok(()),
             Err(denied) => worst = worst.max(denied),
         }
@@ -33,24 +33,24 @@ pub fn check(rules: &Rules, entry: &Entry, words: &[Bytes]) -> Result<(), Denied
     Err(worst)
 }
 
-fn check_selector(selector: &Selector, entry: &Entry, words: &[Bytes]) -> Result<(), Denied> {
+fn check_selector(selector: &Selector, entry: &Entry, arguments: &[Bytes]) -> Result<(), Denied> {
     // A subcommand's name is an argument, too.
     let first = if entry.name.contains('|') { 2 } else { 1 };
     let is_open = entry.command.is(flag::NO_AUTH);
-    if !is_open && !selector.allows(entry.number, words.get(first).map(|word| &word[..])) {
+    if !is_open && !selector.allows(entry.number, arguments.get(first).map(|word| &word[..])) {
         return Err(Denied::Command);
     }
     if selector.keys.is_some() {
         for keys in entry.command.key_specifications().filter(|keys| !keys.access.contains(&"not_key")) {
-            let access = key_access(access(keys, words));
-            if let Some(place) = keys.places(words).find(|place| !selector.allows_key(&words[*place], access)) {
+            let access = key_access(access(keys, arguments));
+            if let Some(place) = keys.places(arguments).find(|place| !selector.allows_key(&arguments[*place], access)) {
                 return Err(Denied::Key(place));
             }
         }
     }
     if selector.channels.is_some() {
-        let (mut places, is_pattern) = channels(&entry.name, words);
-        if let Some(place) = places.find(|place| !selector.allows_channel(&words[*place], is_pattern)) {
+        let (mut places, is_pattern) = channels(&entry.name, arguments);
+        if let Some(place) = places.find(|place| !selector.allows_channel(&arguments[*place], is_pattern)) {
             return Err(Denied::Channel(place));
         }
     }
@@ -64,23 +64,23 @@ fn key_access(access: &[&str]) -> KeyAccess {
 }
 
 /// The places of the channels that a command publishes or subscribes to, and whether they are patterns.
-fn channels(name: &str, words: &[Bytes]) -> (std::ops::Range<usize>, bool) {
+fn channels(name: &str, arguments: &[Bytes]) -> (std::ops::Range<usize>, bool) {
     match name {
         "publish" | "spublish" => (1..2, false),
-        "subscribe" | "ssubscribe" => (1..words.len(), false),
-        "psubscribe" => (1..words.len(), true),
+        "subscribe" | "ssubscribe" => (1..arguments.len(), false),
+        "psubscribe" => (1..arguments.len(), true),
         _ => (0..0, false),
     }
 }
 
 /// SORT reads keys that no word names, so whoever uses BY or GET must be allowed to read them all. The refusal, if there is one.
-pub fn refused_patterns(rules: &Rules, entry: &Entry, words: &[Bytes]) -> Option<Reply> {
+pub fn refused_patterns(rules: &Rules, entry: &Entry, arguments: &[Bytes]) -> Option<Reply> {
     further_keys(entry)?;
     let reading = KeyAccess { reads: true, writes: false };
     let allows =
-        |selector: &Selector| selector.allows_all_keys(reading) && check_selector(selector, entry, words).is_ok();
+        |selector: &Selector| selector.allows_all_keys(reading) && check_selector(selector, entry, arguments).is_ok();
     let option = |name: &'static str, wants: fn(&[u8]) -> bool| {
-        sort::arguments_of(name, words).any(|argument| wants(argument)).then_some(name)
+        sort::arguments_of(name, arguments).any(|argument| wants(argument)).then_some(name)
     };
     let used = option("BY", |pattern| pattern.contains(&b'*')).or_else(|| option("GET", |_| true))?;
     if rules.selectors.iter().any(allows) {
@@ -95,23 +95,23 @@ mod tests {
     use super::*;
     use crate::command::table::{Found, find};
 
-    fn judged(rules: &str, command: &str) -> Result<(), Denied> {
-        let (rules, entry, words) = read(rules, command);
-        check(&rules, entry, &words)
+    fn evaluated(rules: &str, command: &str) -> Result<(), Denied> {
+        let (rules, entry, arguments) = read(rules, command);
+        check(&rules, entry, &arguments)
     }
 
     fn read(rules: &str, command: &str) -> (Rules, &'static Entry, Vec<Bytes>) {
         let manner = Manner { all_channels: false, unknown: Unknown::Refused };
         let rules = change(&manner.user(), &rules.split(' ').collect::<Vec<_>>(), manner).unwrap();
-        let words: Vec<Bytes> = command.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-        let Found::Command(entry) = find(&words) else { panic!("{command} is one") };
-        (rules, entry, words)
+        let arguments: Vec<Bytes> = command.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
+        let Found::Command(entry) = find(&arguments) else { panic!("{command} is one") };
+        (rules, entry, arguments)
     }
 
     #[test]
     fn what_redis_s_tests_say() {
         let odd = "+@all %R~read* %W~write* %RW~rw*";
-        for (command, judgement) in [
+        for (command, evaluation) in [
             ("GET read", Ok(())),
             ("GET write", Err(Denied::Key(1))),
             ("set write x", Ok(())),
@@ -131,40 +131,40 @@ mod tests {
             ("sort read store write", Ok(())),
             ("sort read store read", Err(Denied::Key(3))),
         ] {
-            assert_eq!(judged(odd, command), judgement, "{command}");
+            assert_eq!(evaluated(odd, command), evaluation, "{command}");
         }
-        assert_eq!(judged("-@all +get ~*", "set a b"), Err(Denied::Command));
-        assert_eq!(judged("-@all", "auth a"), Ok(()), "anybody may log in");
-        assert_eq!(judged("-@all +select|0", "select 0"), Ok(()));
-        assert_eq!(judged("-@all +select|0", "select 1"), Err(Denied::Command));
-        assert_eq!(judged("+@all -config|set", "config get x"), Ok(()));
-        assert_eq!(judged("+@all -config|set", "config set x y"), Err(Denied::Command));
+        assert_eq!(evaluated("-@all +get ~*", "set a b"), Err(Denied::Command));
+        assert_eq!(evaluated("-@all", "auth a"), Ok(()), "anybody may log in");
+        assert_eq!(evaluated("-@all +select|0", "select 0"), Ok(()));
+        assert_eq!(evaluated("-@all +select|0", "select 1"), Err(Denied::Command));
+        assert_eq!(evaluated("+@all -config|set", "config get x"), Ok(()));
+        assert_eq!(evaluated("+@all -config|set", "config set x y"), Err(Denied::Command));
     }
 
     #[test]
     fn selectors_do_not_add_up_and_the_last_word_is_named() {
         let two = "+mget ~key (+mget ~key ~otherkey)";
-        assert_eq!(judged(two, "get key"), Err(Denied::Command));
-        assert_eq!(judged(two, "mget key otherkey someotherkey"), Err(Denied::Key(3)));
-        assert_eq!(judged("(%R~read* +@all) (%W~write* +@all)", "copy read write"), Err(Denied::Key(2)));
+        assert_eq!(evaluated(two, "get key"), Err(Denied::Command));
+        assert_eq!(evaluated(two, "mget key otherkey someotherkey"), Err(Denied::Key(3)));
+        assert_eq!(evaluated("(%R~read* +@all) (%W~write* +@all)", "copy read write"), Err(Denied::Key(2)));
     }
 
     #[test]
     fn patterns_to_subscribe_to_are_taken_to_the_letter() {
         let some = "+@all &foo:1 &bar:*";
-        assert_eq!(judged(some, "subscribe foo:1 bar:2"), Ok(()));
-        assert_eq!(judged(some, "subscribe foo:1 zap"), Err(Denied::Channel(2)));
-        assert_eq!(judged(some, "psubscribe bar:*"), Ok(()));
-        assert_eq!(judged(some, "psubscribe bar:x"), Err(Denied::Channel(1)));
-        assert_eq!(judged(some, "unsubscribe zap"), Ok(()));
-        assert_eq!(judged(some, "spublish zap x"), Err(Denied::Channel(1)));
+        assert_eq!(evaluated(some, "subscribe foo:1 bar:2"), Ok(()));
+        assert_eq!(evaluated(some, "subscribe foo:1 zap"), Err(Denied::Channel(2)));
+        assert_eq!(evaluated(some, "psubscribe bar:*"), Ok(()));
+        assert_eq!(evaluated(some, "psubscribe bar:x"), Err(Denied::Channel(1)));
+        assert_eq!(evaluated(some, "unsubscribe zap"), Ok(()));
+        assert_eq!(evaluated(some, "spublish zap x"), Err(Denied::Channel(1)));
     }
 
     #[test]
     fn patterns_of_sort_want_all_keys() {
         let refused = |rules: &str, command: &str| {
-            let (rules, entry, words) = read(rules, command);
-            refused_patterns(&rules, entry, &words).is_some()
+            let (rules, entry, arguments) = read(rules, command);
+            refused_patterns(&rules, entry, &arguments).is_some()
         };
         assert!(refused("+sort ~l ~v*", "sort l by v*") && refused("+sort ~l %W~*", "sort l get v*"));
         assert!(!refused("+sort ~l %R~*", "sort l by v*") && !refused("+sort ~l", "sort l by nosort"));

@@ -15,22 +15,22 @@ use crate::util::glob;
 use bytes::Bytes;
 
 /// `COMMAND`
-pub fn all(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn all(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Array(table().commands().map(entry).collect()))
 }
 
 /// `COMMAND COUNT`
-pub fn count(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn count(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Integer(table().commands().count() as i64))
 }
 
 /// `COMMAND INFO [name …]`
-pub fn info(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    if words.len() == 2 {
-        return all(context, words);
+pub fn info(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    if arguments.len() == 2 {
+        return all(context, arguments);
     }
     let mut meter = context.allowance().meter();
-    let named = words[2..].iter().map(|name| {
+    let named = arguments[2..].iter().map(|name| {
         let reply = table().whole_name(name).map_or(Reply::Null, entry);
         meter.add(reply.bytes())?;
         Ok(reply)
@@ -39,14 +39,14 @@ pub fn info(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `COMMAND DOCS [name …]`
-pub fn docs(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn docs(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let mut meter = context.allowance().meter();
     let pair = |entry: &'static Entry| {
         let documentation = documentation(entry);
         meter.add(documentation.bytes())?;
         Ok((Reply::text(&*entry.name), documentation))
     };
-    let pairs: Result<_, Reply> = match &words[2..] {
+    let pairs: Result<_, Reply> = match &arguments[2..] {
         [] => table().commands().map(pair).collect(),
         names => names.iter().filter_map(|name| table().whole_name(name)).map(pair).collect(),
     };
@@ -54,8 +54,8 @@ pub fn docs(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `COMMAND LIST [FILTERBY MODULE name|ACLCAT category|PATTERN pattern]`
-pub fn list(_context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let takes: Box<dyn Fn(&Entry) -> bool> = match &words[2..] {
+pub fn list(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let takes: Box<dyn Fn(&Entry) -> bool> = match &arguments[2..] {
         [] => Box::new(|_| true),
         [by, kind, _] if is(by, "FILTERBY") && is(kind, "MODULE") => Box::new(|_| false),
         [by, kind, category] if is(by, "FILTERBY") && is(kind, "ACLCAT") => {
@@ -71,16 +71,16 @@ pub fn list(_context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `COMMAND GETKEYS command …`
-pub fn getkeys(_context: &mut CommandContext, words: &[Bytes]) -> Step {
-    done(match keys(&words[2..]) {
+pub fn getkeys(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    done(match keys(&arguments[2..]) {
         Ok(found) => Reply::Array(found.into_iter().map(|(key, _)| Reply::Bulk(key)).collect()),
         Err(reply) => reply,
     })
 }
 
 /// `COMMAND GETKEYSANDFLAGS command …`
-pub fn getkeysandflags(_context: &mut CommandContext, words: &[Bytes]) -> Step {
-    done(match keys(&words[2..]) {
+pub fn getkeysandflags(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    done(match keys(&arguments[2..]) {
         Ok(found) => {
             let pair =
                 |(key, access): KeyAccess| Reply::Array(vec![Reply::Bulk(key), simple_set(access.iter().copied())]);
@@ -94,33 +94,33 @@ pub fn getkeysandflags(_context: &mut CommandContext, words: &[Bytes]) -> Step {
 type KeyAccess = (Bytes, &'static [&'static str]);
 
 /// The keys among the words of a whole command, and what the command does with each.
-fn keys(words: &[Bytes]) -> Result<Vec<KeyAccess>, Reply> {
-    let found = match crate::command::table::find(words) {
+fn keys(arguments: &[Bytes]) -> Result<Vec<KeyAccess>, Reply> {
+    let found = match crate::command::table::find(arguments) {
         crate::command::table::Found::Command(entry) => entry.command,
         _ => return Err(Reply::error("ERR Invalid command specified")),
     };
     if found.key_specifications().all(|keys| keys.access.contains(&"not_key")) {
         return Err(Reply::error("ERR The command has no key arguments"));
     }
-    if !found.takes(words.len()) {
+    if !found.takes(arguments.len()) {
         return Err(Reply::error("ERR Invalid number of arguments specified for command"));
     }
     let of = |keys: &'static Keys| {
-        let access = access(keys, words);
-        keys.places(words).map(move |place| (words[place].clone(), access))
+        let access = access(keys, arguments);
+        keys.places(arguments).map(move |place| (arguments[place].clone(), access))
     };
     Ok(found.keys.iter().flatten().flat_map(of).collect())
 }
 
 /// What is done with the keys. Where that depends on the options, SET and BITFIELD are the only ones: the option GET of SET
 /// reads too, and BITFIELD without SET and INCRBY only reads.
-pub fn access(keys: &Keys, words: &[Bytes]) -> &'static [&'static str] {
+pub fn access(keys: &Keys, arguments: &[Bytes]) -> &'static [&'static str] {
     if !keys.access.contains(&"variable_flags") {
         return keys.access;
     }
-    let option = |name| words.iter().skip(2).any(|word| is(word, name));
-    match is(&words[0], "SET") {
-        true if words.iter().skip(3).any(|word| is(word, "GET")) => &["RW", "access", "update"],
+    let option = |name| arguments.iter().skip(2).any(|word| is(word, name));
+    match is(&arguments[0], "SET") {
+        true if arguments.iter().skip(3).any(|word| is(word, "GET")) => &["RW", "access", "update"],
         true => &["OW", "update"],
         false if option("SET") || option("INCRBY") => &["RW", "access", "update"],
         false => &["RO", "access"],
@@ -128,7 +128,7 @@ pub fn access(keys: &Keys, words: &[Bytes]) -> &'static [&'static str] {
 }
 
 /// `COMMAND HELP`
-pub fn help(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     help_lines(
         "COMMAND <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
         &[
@@ -270,8 +270,8 @@ mod tests {
     use super::*;
 
     fn keys_of(text: &str) -> Result<Vec<Bytes>, Reply> {
-        let words: Vec<Bytes> = text.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-        keys(&words).map(|keys| keys.into_iter().map(|(key, _)| key).collect())
+        let arguments: Vec<Bytes> = text.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
+        keys(&arguments).map(|keys| keys.into_iter().map(|(key, _)| key).collect())
     }
 
     #[test]

@@ -17,7 +17,7 @@ use crate::command::{CommandContext, Server, acl, done, failure, help_lines, tex
 use crate::config::{Config, REDACTED, load};
 use crate::membership::NotDone;
 use crate::membership::announced_address::AnnouncedAddress;
-use crate::membership::wishes::RingRequest;
+use crate::membership::desired_state::RingRequest;
 use crate::resp::reply::Reply;
 use crate::runtime::env::spawn_blocking;
 use crate::runtime::tls;
@@ -28,7 +28,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 
 /// `CONFIG GET pattern …`
-pub fn get(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let config = context.server.config.load();
     let value = |name: &str| match (name, context.session.port_kind) {
         // As INFO on this port.
@@ -41,21 +41,21 @@ pub fn get(context: &mut CommandContext, words: &[Bytes]) -> Step {
         Some(if !value.is_empty() && Config::is_secret(name) { REDACTED.to_owned() } else { value })
     };
     let shown = Config::names()
-        .filter(|name| words[2..].iter().any(|pattern| glob::matches(pattern, name.as_bytes(), true)))
+        .filter(|name| arguments[2..].iter().any(|pattern| glob::matches(pattern, name.as_bytes(), true)))
         .filter_map(|name| Some((Reply::text(name), Reply::text(value(name)?))));
     done(Reply::Map(shown.collect()))
 }
 
 /// `CONFIG SET name value …`
-pub fn set(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let before = context.server.config.load_full();
-    match changed(&before, &words[2..]) {
+    match changed(&before, &arguments[2..]) {
         Err(refusal) => done(refusal),
         Ok(after) if moves(&before, &after) && AnnouncedAddress::of(&after) != AnnouncedAddress::of(&before) => {
             done(failed("weight", "set what moves data (zone, weight) and what is announced one after the other"))
         }
         Ok(after) if AnnouncedAddress::of(&after) != AnnouncedAddress::of(&before) => {
-            let (server, pairs) = (context.server.clone(), words[2..].to_vec());
+            let (server, pairs) = (context.server.clone(), arguments[2..].to_vec());
             Step::Wait(Box::pin(async move {
                 // Also when the client goes away meanwhile: what all are told must be what is set here.
                 let told = tokio::spawn(async move {
@@ -69,12 +69,12 @@ pub fn set(context: &mut CommandContext, words: &[Bytes]) -> Step {
             }))
         }
         // Also what stands there already: the ring may say otherwise, since a change was taken back.
-        Ok(after) if names(&words[2..], "zone") || names(&words[2..], "weight") => {
-            let (server, pairs) = (context.server.clone(), words[2..].to_vec());
+        Ok(after) if names(&arguments[2..], "zone") || names(&arguments[2..], "weight") => {
+            let (server, pairs) = (context.server.clone(), arguments[2..].to_vec());
             let zone = Some(after.zone).filter(|_| names(&pairs, "zone"));
             let request = RingRequest::Weigh { zone, weight: Some(after.weight).filter(|_| names(&pairs, "weight")) };
             Step::Wait(Box::pin(async move {
-                if let Err(why) = server.coordinator.membership().wish(request).await {
+                if let Err(why) = server.coordinator.membership().requested_change(request).await {
                     let names = pairs.iter().step_by(2).map(|name| text(name).to_lowercase());
                     let name = names.into_iter().find(|name| name == "zone" || name == "weight").unwrap_or_default();
                     return failed(&name, &why.replace(char::is_control, " "));
@@ -82,8 +82,8 @@ pub fn set(context: &mut CommandContext, words: &[Bytes]) -> Step {
                 prepare(&server, &pairs, vec!["the zone or weight"]).await.err().unwrap_or(Reply::Ok)
             }))
         }
-        Ok(after) if is_slow(context.server, &before, &after, &words[2..]) => {
-            let (server, pairs) = (context.server.clone(), words[2..].to_vec());
+        Ok(after) if is_slow(context.server, &before, &after, &arguments[2..]) => {
+            let (server, pairs) = (context.server.clone(), arguments[2..].to_vec());
             Step::Wait(Box::pin(async move { prepare(&server, &pairs, Vec::new()).await.err().unwrap_or(Reply::Ok) }))
         }
         Ok(after) => {
@@ -230,7 +230,7 @@ fn changed(before: &Config, pairs: &[Bytes]) -> Result<Config, Reply> {
 }
 
 /// `CONFIG REWRITE`
-pub fn rewrite(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn rewrite(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let Some(path) = context.server.config_file.clone() else {
         return done(Reply::error("ERR The server is running without a config file"));
     };
@@ -245,7 +245,7 @@ pub fn rewrite(context: &mut CommandContext, _words: &[Bytes]) -> Step {
 }
 
 /// `CONFIG RESETSTAT`
-pub fn resetstat(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn resetstat(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     context.server.stats.reset();
     context.server.rates.clear();
     context.server.coordinator.replica().stats.expired.store(0, std::sync::atomic::Ordering::Relaxed);
@@ -253,7 +253,7 @@ pub fn resetstat(context: &mut CommandContext, _words: &[Bytes]) -> Step {
 }
 
 /// `CONFIG HELP`
-pub fn help(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     help_lines(
         "CONFIG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
         &[
@@ -274,8 +274,9 @@ mod tests {
     use super::*;
 
     fn change(text: &str) -> Result<Config, Reply> {
-        let words: Vec<Bytes> = text.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-        changed(&Config::default(), &words)
+        let arguments: Vec<Bytes> =
+            text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect();
+        changed(&Config::default(), &arguments)
     }
 
     fn refusal(text: &str) -> String {

@@ -30,12 +30,12 @@ const NOT_ALLOWED: &str = "ERR DEBUG command not allowed. If the enable-debug-co
 const SLEEP_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// `DEBUG subcommand …`
-pub fn debug(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn debug(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let allowed = context.server.config.load().enable_debug_command;
     if !is_allowed(allowed, &context.session.client.address) {
         return done(Reply::error(NOT_ALLOWED));
     }
-    match &words[1..] {
+    match &arguments[1..] {
         [name] if is(name, "HELP") => help(),
         [name, seconds] if is(name, "SLEEP") => sleep(seconds),
         [name, key] if is(name, "OBJECT") => object(context, key),

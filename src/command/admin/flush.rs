@@ -17,20 +17,20 @@ use crate::session::PortKind;
 use bytes::Bytes;
 
 /// `FLUSHDB [ASYNC|SYNC]`: the session's database.
-pub fn flushdb(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    flush(context, words, 1 << context.session.stored())
+pub fn flushdb(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    flush(context, arguments, 1 << context.session.stored())
 }
 
 /// `FLUSHALL [ASYNC|SYNC]`: all databases; on the cluster view the one there is.
-pub fn flushall(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn flushall(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     match context.session.port_kind {
-        PortKind::Plain => flush(context, words, u16::MAX),
-        PortKind::ClusterView => flush(context, words, 1 << context.session.stored()),
+        PortKind::Plain => flush(context, arguments, u16::MAX),
+        PortKind::ClusterView => flush(context, arguments, 1 << context.session.stored()),
     }
 }
 
-fn flush(context: &mut CommandContext, words: &[Bytes], databases: u16) -> Step {
-    let bytes = match waits_for_bytes(&words[1..]) {
+fn flush(context: &mut CommandContext, arguments: &[Bytes], databases: u16) -> Step {
+    let bytes = match waits_for_bytes(&arguments[1..]) {
         Ok(bytes) => bytes,
         Err(reply) => return done(reply),
     };
@@ -39,11 +39,11 @@ fn flush(context: &mut CommandContext, words: &[Bytes], databases: u16) -> Step 
 }
 
 /// Whether the reply is to wait until the bytes are gone.
-fn waits_for_bytes(words: &[Bytes]) -> Result<bool, Reply> {
-    match words {
+fn waits_for_bytes(arguments: &[Bytes]) -> Result<bool, Reply> {
+    match arguments {
         [] => Ok(false),
-        [word] if is(word, "ASYNC") => Ok(false),
-        [word] if is(word, "SYNC") => Ok(true),
+        [argument] if is(argument, "ASYNC") => Ok(false),
+        [argument] if is(argument, "SYNC") => Ok(true),
         _ => Err(syntax_error()),
     }
 }
@@ -51,17 +51,17 @@ fn waits_for_bytes(words: &[Bytes]) -> Result<bool, Reply> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::words;
+    use crate::command::arguments::target::trial::arguments;
 
     #[test]
     fn only_sync_waits_and_anything_else_is_a_syntax_error() {
         assert_eq!(
             [Ok(false), Ok(true), Ok(false)],
-            ["async", "Sync", "ASYNC"].map(|word| waits_for_bytes(&words(word)))
+            ["async", "Sync", "ASYNC"].map(|argument| waits_for_bytes(&arguments(argument)))
         );
         assert_eq!(waits_for_bytes(&[]), Ok(false));
         for text in ["now", "sync async", "async async"] {
-            assert_eq!(waits_for_bytes(&words(text)), Err(syntax_error()), "{text}");
+            assert_eq!(waits_for_bytes(&arguments(text)), Err(syntax_error()), "{text}");
         }
     }
 }

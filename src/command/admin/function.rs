@@ -9,20 +9,20 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 
 /// `FUNCTION FLUSH [ASYNC|SYNC]`
-pub fn flush(_context: &mut CommandContext, words: &[Bytes]) -> Step {
-    done(match &words[2..] {
+pub fn flush(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    done(match &arguments[2..] {
         [] => Reply::Ok,
         [mode] if is(mode, "ASYNC") || is(mode, "SYNC") => Reply::Ok,
         [_] => Reply::error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option"),
         _ => Reply::error(format!(
             "ERR unknown subcommand or wrong number of arguments for '{}'. Try FUNCTION HELP.",
-            text(&words[1])
+            text(&arguments[1])
         )),
     })
 }
 
 /// `FUNCTION HELP`
-pub fn help(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     help_lines(
         "FUNCTION <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
         &["FLUSH [ASYNC|SYNC]", "    Delete all functions. There are none: this server runs no functions."],

@@ -13,10 +13,10 @@ use std::f64::consts::TAU;
 const PICTURE: (usize, usize) = (39, 19);
 
 /// `LOLWUT [VERSION version] [argument …]`
-pub fn lolwut(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    if words.len() > 2
-        && is(&words[1], "VERSION")
-        && let Err(refusal) = integer(&words[2])
+pub fn lolwut(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    if arguments.len() > 2
+        && is(&arguments[1], "VERSION")
+        && let Err(refusal) = integer(&arguments[2])
     {
         return done(refusal);
     }

@@ -20,12 +20,12 @@ use std::sync::atomic::Ordering;
 const IN_PROGRESS: &str = "ERR Background save already in progress";
 
 /// `LASTSAVE`
-pub fn lastsave(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn lastsave(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Integer(i64::try_from(context.server.saves.last_s.load(Ordering::Relaxed)).unwrap_or(i64::MAX)))
 }
 
 /// `SAVE`
-pub fn save(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn save(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let server = context.server.clone();
     Step::Wait(Box::pin(async move {
         if !server.saves.begin() {
@@ -41,8 +41,8 @@ pub fn save(context: &mut CommandContext, _words: &[Bytes]) -> Step {
 }
 
 /// `BGSAVE [SCHEDULE]`
-pub fn bgsave(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    match &words[1..] {
+pub fn bgsave(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    match &arguments[1..] {
         [] => {}
         [option] if is(option, "SCHEDULE") => {}
         _ => return done(syntax_error()),
@@ -55,7 +55,7 @@ pub fn bgsave(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `BGREWRITEAOF`
-pub fn bgrewriteaof(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn bgrewriteaof(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(match begin_behind(context.server) {
         true => Reply::Simple("Background append only file rewriting started"),
         false => Reply::error("ERR Background append only file rewriting already in progress"),

@@ -7,12 +7,12 @@ use bytes::Bytes;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// `TIME`
-pub fn time(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn time(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     done(Reply::Array(vec![Reply::text(now.as_secs().to_string()), Reply::text(now.subsec_micros().to_string())]))
 }
 
 /// `ROLE`: every node is a master without replicas; there is no stream of writes with an offset.
-pub fn role(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn role(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Array(vec![Reply::text("master"), Reply::Integer(0), Reply::Array(vec![])]))
 }

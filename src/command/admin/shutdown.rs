@@ -14,8 +14,8 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 
 /// `SHUTDOWN [NOSAVE|SAVE] [NOW] [FORCE] [ABORT]`
-pub fn shutdown(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let aborts = match Options::read(&words[1..]) {
+pub fn shutdown(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let aborts = match Options::read(&arguments[1..]) {
         Ok(aborts) => aborts,
         Err(refusal) => return done(refusal),
     };
@@ -43,14 +43,14 @@ struct Options {
 
 impl Options {
     /// Whether a shutdown is to be aborted.
-    fn read(words: &[Bytes]) -> Result<bool, Reply> {
+    fn read(arguments: &[Bytes]) -> Result<bool, Reply> {
         let mut options = Options::default();
-        for word in words {
-            match word {
-                word if is(word, "SAVE") => options.save = true,
-                word if is(word, "NOSAVE") => options.nosave = true,
-                word if is(word, "NOW") || is(word, "FORCE") => options.modifiers = true,
-                word if is(word, "ABORT") => options.abort = true,
+        for argument in arguments {
+            match argument {
+                argument if is(argument, "SAVE") => options.save = true,
+                argument if is(argument, "NOSAVE") => options.nosave = true,
+                argument if is(argument, "NOW") || is(argument, "FORCE") => options.modifiers = true,
+                argument if is(argument, "ABORT") => options.abort = true,
                 _ => return Err(syntax_error()),
             }
         }
@@ -67,8 +67,9 @@ mod tests {
     #[test]
     fn options_are_redis_s() {
         let read = |text: &str| {
-            let words: Vec<Bytes> = text.split_whitespace().map(|word| Bytes::from(word.to_owned())).collect();
-            Options::read(&words).ok()
+            let arguments: Vec<Bytes> =
+                text.split_whitespace().map(|argument| Bytes::from(argument.to_owned())).collect();
+            Options::read(&arguments).ok()
         };
         assert_eq!(read(""), Some(false));
         assert_eq!(read("nosave NOW force"), Some(false));

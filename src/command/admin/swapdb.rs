@@ -18,8 +18,8 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 
 /// `SWAPDB index index`
-pub fn swapdb(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let (first, second) = match read(&words[1], &words[2]) {
+pub fn swapdb(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let (first, second) = match read(&arguments[1], &arguments[2]) {
         Ok(pair) => pair,
         Err(reply) => return done(reply),
     };
@@ -32,8 +32,8 @@ pub fn swapdb(context: &mut CommandContext, words: &[Bytes]) -> Step {
 
 /// Both are numbers before either is in range, as in Redis.
 fn read(first: &[u8], second: &[u8]) -> Result<(u8, u8), Reply> {
-    let number = |word: &[u8], which| {
-        let number = parse_integer(word).and_then(|number| i32::try_from(number).ok());
+    let number = |argument: &[u8], which| {
+        let number = parse_integer(argument).and_then(|number| i32::try_from(number).ok());
         number.ok_or_else(|| Reply::error(format!("ERR invalid {which} DB index")))
     };
     let (first, second) = (number(first, "first")?, number(second, "second")?);

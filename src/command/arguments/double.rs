@@ -6,28 +6,28 @@ use rustc_apfloat::Float;
 use rustc_apfloat::ieee::Double;
 
 /// A number, or Redis's error: no spaces, not NaN, neither too great nor too small.
-pub fn double(word: &[u8]) -> Result<f64, Reply> {
-    double_or(word, "ERR value is not a valid float")
+pub fn double(argument: &[u8]) -> Result<f64, Reply> {
+    double_or(argument, "ERR value is not a valid float")
 }
 
 /// The same with another error.
-pub fn double_or(word: &[u8], error: &str) -> Result<f64, Reply> {
-    read(word).filter(|(_, fits)| *fits).map(|(number, _)| number).ok_or_else(|| Reply::error(error))
+pub fn double_or(argument: &[u8], error: &str) -> Result<f64, Reply> {
+    read(argument).filter(|(_, fits)| *fits).map(|(number, _)| number).ok_or_else(|| Reply::error(error))
 }
 
 /// An end of a range of scores. It is read less strictly: spaces may stand before it, nothing is 0, a NUL ends it, and what is too great
 /// is infinite.
-pub fn range_end(word: &[u8]) -> Option<f64> {
-    read_less_strictly(word).map(|(number, _)| number)
+pub fn range_end(argument: &[u8]) -> Option<f64> {
+    read_less_strictly(argument).map(|(number, _)| number)
 }
 
 /// What SORT makes of a text: the same, but what is too great or too small is no number.
-pub fn sort_weight(word: &[u8]) -> Option<f64> {
-    read_less_strictly(word).filter(|(_, fits)| *fits).map(|(number, _)| number)
+pub fn sort_weight(argument: &[u8]) -> Option<f64> {
+    read_less_strictly(argument).filter(|(_, fits)| *fits).map(|(number, _)| number)
 }
 
-fn read_less_strictly(word: &[u8]) -> Option<(f64, bool)> {
-    let text = word.split(|byte| *byte == 0).next().unwrap_or_default();
+fn read_less_strictly(argument: &[u8]) -> Option<(f64, bool)> {
+    let text = argument.split(|byte| *byte == 0).next().unwrap_or_default();
     if text.is_empty() {
         return Some((0.0, true));
     }

@@ -24,14 +24,14 @@ pub struct Options {
 
 impl Options {
     /// Reads what follows the cursor; of an option that is repeated the last one counts.
-    pub fn read(words: &[Bytes]) -> Result<Options, Reply> {
-        Options::read_for(true, words)
+    pub fn read(arguments: &[Bytes]) -> Result<Options, Reply> {
+        Options::read_for(true, arguments)
     }
 
     /// The same for keys, which have types, or for a collection's members, which have none.
-    pub fn read_for(keys: bool, words: &[Bytes]) -> Result<Options, Reply> {
+    pub fn read_for(keys: bool, arguments: &[Bytes]) -> Result<Options, Reply> {
         let mut options = Options { pattern: None, count: COUNT_DEFAULT, kind: None };
-        for pair in words.chunks(2) {
+        for pair in arguments.chunks(2) {
             match pair {
                 [name, count] if is(name, "COUNT") => {
                     let count = integer(count)?;
@@ -56,8 +56,8 @@ impl Options {
 }
 
 /// Reads a cursor as C's `strtoul` does, which is how Redis reads it: a sign may stand before it, and nothing is 0.
-pub fn read_cursor(word: &[u8]) -> Option<u64> {
-    let text = word.split(|byte| *byte == 0).next().unwrap_or_default();
+pub fn read_cursor(argument: &[u8]) -> Option<u64> {
+    let text = argument.split(|byte| *byte == 0).next().unwrap_or_default();
     let (negative, digits) = match text {
         [] => return Some(0),
         [b'-', digits @ ..] => (true, digits),
@@ -72,11 +72,11 @@ pub fn read_cursor(word: &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::words;
+    use crate::command::arguments::target::trial::arguments;
 
     #[test]
     fn cursors_are_read_as_redis_reads_them() {
-        for (word, cursor) in [
+        for (argument, cursor) in [
             (&b"0"[..], Some(0)),
             (b"", Some(0)),
             (b"00", Some(0)),
@@ -95,21 +95,24 @@ mod tests {
             (b"-+1", None),
             (b"\xff", None),
         ] {
-            assert_eq!(read_cursor(word), cursor, "{}", word.escape_ascii());
+            assert_eq!(read_cursor(argument), cursor, "{}", argument.escape_ascii());
         }
     }
 
     #[test]
     fn options_stand_in_any_order_and_the_last_of_a_kind_counts() {
-        let read = |text: &str| Options::read(&words(text)).unwrap();
+        let read = |text: &str| Options::read(&arguments(text)).unwrap();
         assert_eq!(Options::read(&[]).unwrap(), Options { pattern: None, count: COUNT_DEFAULT, kind: None });
         let options = read("match a* Count 5 TYPE list count 7 type String");
         assert_eq!(options, Options { pattern: Some("a*".into()), count: 7, kind: Some("String".into()) });
         assert!(read("MATCH *").wants(b"") && !read("MATCH a").wants(b"b"));
         assert_eq!(read("COUNT 9223372036854775807").count, COUNT_MAX);
         for wrong in ["COUNT 0", "COUNT -3", "COUNT", "MATCH", "TYPE", "FOO 1", "MATCH a b"] {
-            assert_eq!(Options::read(&words(wrong)), Err(syntax_error()), "{wrong}");
+            assert_eq!(Options::read(&arguments(wrong)), Err(syntax_error()), "{wrong}");
         }
-        assert_eq!(Options::read(&words("COUNT x")), Err(Reply::error("ERR value is not an integer or out of range")));
+        assert_eq!(
+            Options::read(&arguments("COUNT x")),
+            Err(Reply::error("ERR value is not an integer or out of range"))
+        );
     }
 }

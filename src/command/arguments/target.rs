@@ -14,8 +14,8 @@ use crate::domain::causality::Context;
 use crate::domain::collection::{Held, Write};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
-use crate::domain::object::value::Head;
-use crate::dynamo::message::operation::{Act, Basis, Edit, Operation, Outcome, Put, Work};
+use crate::domain::object::value::Metadata;
+use crate::dynamo::message::operation::{Basis, Edit, Operation, OperationKind, Outcome, Put, Work};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
@@ -40,8 +40,8 @@ impl Target {
 
     /// The key a client named. One that is too long to be stored can be read, and holds nothing; writing it fails.
     pub fn named(context: &mut CommandContext, key: &Bytes) -> Result<Target, Reply> {
-        let Operation { key, r, w, .. } = context.operation(key, Act::Get)?;
-        Ok(Target { key, r, w, allowance: Allowance::deferring(context.session.ration.clone()) })
+        let Operation { key, r, w, .. } = context.operation(key, OperationKind::Get)?;
+        Ok(Target { key, r, w, allowance: Allowance::deferring(context.session.read_budget.clone()) })
     }
 
     /// The key a client named, in another database than its own.
@@ -58,60 +58,64 @@ impl Target {
     }
 
     /// The operation that does this to the key.
-    pub fn operation(self, act: Act) -> Operation {
-        Operation { key: self.key, act, r: self.r, w: self.w }
+    pub fn operation(self, kind: OperationKind) -> Operation {
+        Operation { key: self.key, kind, r: self.r, w: self.w }
     }
 
     /// Reads the key, then goes on with what R replicas hold, at the coordinator's wall clock in Unix milliseconds.
     pub fn get(self, then: impl FnOnce(Object, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
-        self.read(Act::Get, then)
+        self.read(OperationKind::Get, then)
     }
 
-    /// The same by an [`Act::GetString`]. Who overwrites what may be a collection does so on [`Basis::seen_string`].
+    /// The same by an [`OperationKind::GetString`]. Who overwrites what may be a collection does so on [`Basis::seen_string`].
     pub fn get_string(self, then: impl FnOnce(Object, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
-        self.read(Act::GetString, then)
+        self.read(OperationKind::GetString, then)
     }
 
-    fn read(self, act: Act, then: impl FnOnce(Object, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
+    fn read(self, kind: OperationKind, then: impl FnOnce(Object, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
         let then =
             move |outcomes: Outcomes, now_ms| or_reply(got_one(outcomes).and_then(|object| then(object, now_ms)));
-        Step::Ask(smallvec![self.operation(act)], Then::With(Box::new(then)))
+        Step::Ask(smallvec![self.operation(kind)], Then::With(Box::new(then)))
     }
 
     /// As [`Target::get`], without the values: those are not read anywhere.
-    pub fn look(self, then: impl FnOnce(Head, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
-        self.read_head(Act::Look, then)
+    pub fn look(self, then: impl FnOnce(Metadata, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
+        self.read_head(OperationKind::GetMetadata, then)
     }
 
-    /// The same by an [`Act::Probe`]: what that shows of a collection [may be a part](Object::may_stand_for_more), which is no basis for a write.
-    pub fn probe(self, then: impl FnOnce(Head, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
-        self.read_head(Act::Probe, then)
+    /// The same by an [`OperationKind::Probe`]: what that shows of a collection [may be a part](Object::may_stand_for_more), which is no basis for a write.
+    pub fn probe(self, then: impl FnOnce(Metadata, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
+        self.read_head(OperationKind::Probe, then)
     }
 
-    fn read_head(self, act: Act, then: impl FnOnce(Head, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
+    fn read_head(
+        self,
+        kind: OperationKind,
+        then: impl FnOnce(Metadata, u64) -> Result<Step, Reply> + Send + 'static,
+    ) -> Step {
         let then = move |mut outcomes: Outcomes, now_ms| {
             let head = outcomes.pop().map_or_else(|| Err(failure::out_of_step()), looked);
             or_reply(head.and_then(|head| then(head, now_ms)))
         };
-        Step::Ask(smallvec![self.operation(act)], Then::With(Box::new(then)))
+        Step::Ask(smallvec![self.operation(kind)], Then::With(Box::new(then)))
     }
 
     /// Changes the key, then answers `reply`.
-    pub fn change(self, act: Act, reply: Reply) -> Step {
+    pub fn change(self, kind: OperationKind, reply: Reply) -> Step {
         let then = move |outcomes: Outcomes, _| told(written_one(outcomes).map(|_| reply));
-        Step::Ask(smallvec![self.operation(act)], Then::Answer(Box::new(then)))
+        Step::Ask(smallvec![self.operation(kind)], Then::Answer(Box::new(then)))
     }
 }
 
 /// A write without an `ID`.
-pub fn put(value: Option<Bytes>, expiry: Option<u64>, basis: Basis) -> Act {
-    Act::Put(Put { value, expiry, basis, id: None })
+pub fn put(value: Option<Bytes>, expiry: Option<u64>, basis: Basis) -> OperationKind {
+    OperationKind::Put(Put { value, expiry, basis, id: None })
 }
 
 /// A write that puts this in a key's place, whatever it holds, or only where it holds nothing; with this expiry, in absolute Unix
 /// milliseconds.
-pub fn put_held(held: Held, expiry: Option<u64>, if_absent: bool) -> Act {
-    Edit::act(Work::Write { writes: vec![Write::Replace(held)], expiry, if_absent })
+pub fn put_held(held: Held, expiry: Option<u64>, if_absent: bool) -> OperationKind {
+    Edit::kind(Work::Write { writes: vec![Write::Replace(held)], expiry, if_absent })
 }
 
 /// The basis of a write of one key among several. Were one of them to race, the whole command would start again and find
@@ -132,9 +136,9 @@ pub fn told(reply: Result<Reply, Reply>) -> Reply {
 }
 
 /// What a look at a key showed.
-pub fn looked(outcome: Outcome) -> Result<Head, Reply> {
+pub fn looked(outcome: Outcome) -> Result<Metadata, Reply> {
     match outcome {
-        Outcome::Looked(head) => Ok(*head),
+        Outcome::GotMetadata(head) => Ok(*head),
         Outcome::Failed(failure) => Err(failure::reply_to_read(failure)),
         _ => Err(failure::out_of_step()),
     }
@@ -200,7 +204,8 @@ pub fn acknowledged(outcomes: Outcomes) -> Result<usize, Reply> {
 #[cfg(test)]
 pub mod trial {
     use super::{
-        Act, Bytes, Object, Operation, Outcome, Outcomes, Put, Reply, Step, StorageKey, Target, Then, smallvec,
+        Bytes, Object, Operation, OperationKind, Outcome, Outcomes, Put, Reply, Step, StorageKey, Target, Then,
+        smallvec,
     };
     use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
     use crate::domain::object::Sibling;
@@ -224,8 +229,8 @@ pub mod trial {
     }
 
     /// A request's words.
-    pub fn words(text: &str) -> Vec<Bytes> {
-        text.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
+    pub fn arguments(text: &str) -> Vec<Bytes> {
+        text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect()
     }
 
     /// A dot of a node of that number.
@@ -275,9 +280,9 @@ pub mod trial {
 
     /// What a read, with values or without, comes to.
     pub fn shown(operation: &Operation, object: Object) -> Outcome {
-        match operation.act {
-            Act::Get | Act::GetString => Outcome::Got(object),
-            Act::Look | Act::Probe => Outcome::Looked(Box::new(object.into_head())),
+        match operation.kind {
+            OperationKind::Get | OperationKind::GetString => Outcome::Got(object),
+            OperationKind::GetMetadata | OperationKind::Probe => Outcome::GotMetadata(Box::new(object.into_metadata())),
             _ => panic!("{operation:?}"),
         }
     }
@@ -291,9 +296,9 @@ pub mod trial {
     /// Expects a write; the reply is what its acknowledgement brings.
     pub fn writes(step: Step) -> (Put, Reply) {
         let (operation, then) = asks(step);
-        match operation.act {
-            Act::Put(put) => (put, replies(then.run(smallvec![Outcome::Written(Context::new())], NOW_MS))),
-            act => panic!("{act:?}"),
+        match operation.kind {
+            OperationKind::Put(put) => (put, replies(then.run(smallvec![Outcome::Written(Context::new())], NOW_MS))),
+            kind => panic!("{kind:?}"),
         }
     }
 

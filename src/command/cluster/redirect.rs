@@ -25,14 +25,14 @@ pub fn refusal(
     cluster_map: &ClusterMap,
     cluster_session: ClusterSession,
     command: &Command,
-    words: &[Bytes],
+    arguments: &[Bytes],
 ) -> Option<Reply> {
-    if !command.takes(words.len()) {
+    if !command.takes(arguments.len()) {
         return None;
     }
     let since =
         if cluster_session.reads_anywhere && command.is(flag::READONLY) { u32::MAX } else { cluster_session.since };
-    refusal_of(cluster_map, ClusterSession { since, ..cluster_session }, slots(command, words))
+    refusal_of(cluster_map, ClusterSession { since, ..cluster_session }, slots(command, arguments))
 }
 
 /// Why an EXEC of these requests is not run here, if so: all their keys must lie in one slot, and still here.
@@ -41,15 +41,15 @@ pub fn refusal_of_all<'a>(
     cluster_session: ClusterSession,
     requests: impl IntoIterator<Item = &'a Request>,
 ) -> Option<Reply> {
-    let found = requests.into_iter().filter_map(|request| match table::find(&request.words) {
-        Found::Command(entry) => Some(slots(entry.command, &request.words)),
+    let found = requests.into_iter().filter_map(|request| match table::find(&request.arguments) {
+        Found::Command(entry) => Some(slots(entry.command, &request.arguments)),
         Found::NoSubcommand(_) | Found::Unknown => None,
     });
     refusal_of(cluster_map, cluster_session, found.flatten())
 }
 
-fn slots<'a>(command: &'a Command, words: &'a [Bytes]) -> impl Iterator<Item = u16> + 'a {
-    command.key_places(words).map(|place| key::slot(&words[place]))
+fn slots<'a>(command: &'a Command, arguments: &'a [Bytes]) -> impl Iterator<Item = u16> + 'a {
+    command.key_places(arguments).map(|place| key::slot(&arguments[place]))
 }
 
 fn refusal_of(
@@ -66,14 +66,14 @@ fn refusal_of(
 }
 
 /// Redis's words for commands that name another database. In a transaction they are queued like others.
-pub fn leaves_the_database(words: &[Bytes]) -> Option<Reply> {
-    let name = words.first()?;
+pub fn leaves_the_database(arguments: &[Bytes]) -> Option<Reply> {
+    let name = arguments.first()?;
     if is(name, "MOVE") || is(name, "SWAPDB") {
         let name = if is(name, "MOVE") { "MOVE" } else { "SWAPDB" };
         return Some(Reply::Error(format!("ERR {name} is not allowed in cluster mode")));
     }
     let elsewhere = |pair: &[Bytes]| is(&pair[0], "DB") && integer(&pair[1]).is_ok_and(|index| index != 0);
-    let copies = is(name, "COPY") && words.get(3..).is_some_and(|options| options.windows(2).any(elsewhere));
+    let copies = is(name, "COPY") && arguments.get(3..).is_some_and(|options| options.windows(2).any(elsewhere));
     copies.then(|| Reply::error("ERR Copying to another database is not allowed in cluster mode"))
 }
 
@@ -91,7 +91,7 @@ pub fn in_cluster_words(reply: Reply) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::words;
+    use crate::command::arguments::target::trial::arguments;
     use crate::command::failure;
     use crate::dynamo::message::operation::Failure;
 
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn there_is_one_database() {
-        let refused = |text: &str| leaves_the_database(&words(text)).map(line);
+        let refused = |text: &str| leaves_the_database(&arguments(text)).map(line);
         assert_eq!(refused("move a 1").as_deref(), Some("ERR MOVE is not allowed in cluster mode"));
         assert_eq!(refused("SwapDB 0 1").as_deref(), Some("ERR SWAPDB is not allowed in cluster mode"));
         let copying = "ERR Copying to another database is not allowed in cluster mode";

@@ -44,14 +44,14 @@ fn large_sketches_are_those_of_redis() {
     let Ok(address) = std::env::var("COMPAT_ORACLE") else { return };
     let (mut oracle, mut model) = (Oracle::connect(&address, Protocol::Resp2, "8"), Model::default());
     for round in 0..400 {
-        let mut words = vec![Bytes::from("PFADD"), Bytes::from(format!("p{}", round % 3))];
-        words.extend((0..round % 50).map(|number| Bytes::from(format!("{}", round * number * 7919))));
+        let mut arguments = vec![Bytes::from("PFADD"), Bytes::from(format!("p{}", round % 3))];
+        arguments.extend((0..round % 50).map(|number| Bytes::from(format!("{}", round * number * 7919))));
         let merge = ["PFMERGE", "p2", "p0"].map(Bytes::from);
         let requests: &[&[Bytes]] = &[
-            &words,
-            if round % 40 == 39 { &merge } else { &words },
-            &["GETRANGE".into(), words[1].clone(), "16".into(), "-1".into()],
-            &["PFCOUNT".into(), words[1].clone()],
+            &arguments,
+            if round % 40 == 39 { &merge } else { &arguments },
+            &["GETRANGE".into(), arguments[1].clone(), "16".into(), "-1".into()],
+            &["PFCOUNT".into(), arguments[1].clone()],
             &["PFCOUNT".into(), "p0".into(), "p1".into()],
         ];
         for request in requests {
@@ -63,16 +63,17 @@ fn large_sketches_are_those_of_redis() {
 /// Runs one sequence; the first difference ends it.
 fn try_sequence(address: &str, protocol: Protocol, seed: u64) -> Option<String> {
     let mut oracle = Oracle::connect(address, protocol, "9");
-    let (mut chance, mut model) = (StdRng::seed_from_u64(seed), Model::default());
+    let (mut random, mut model) = (StdRng::seed_from_u64(seed), Model::default());
     let mut last = Vec::new();
     for at in 0..REQUESTS {
-        let mut request = Request::any(&mut chance);
-        if request.words[0].starts_with(b"SORT") && request.words.get(1).is_some_and(|key| model.is_set(key)) {
+        let mut request = Request::any(&mut random);
+        if request.arguments[0].starts_with(b"SORT") && request.arguments.get(1).is_some_and(|key| model.is_set(key)) {
             // Elements that are equal, or not sorted at all, come in any order.
-            let has = |word: &str| request.words.iter().any(|other| other == word);
+            let has = |argument: &str| request.arguments.iter().any(|other| other == argument);
             request.order = if has("BY") && (has("ALPHA") || has("nosort")) { Order::Open } else { request.order };
         }
-        let (ours, redis) = (model.run(&request.words, protocol, seed << 32 | at as u64), oracle.run(&request.words));
+        let (ours, redis) =
+            (model.run(&request.arguments, protocol, seed << 32 | at as u64), oracle.run(&request.arguments));
         let text = format!("{request}");
         let [shown, wanted] = [&ours, &redis].map(|value| request.order.normal(value.clone()));
         if shown != wanted {
@@ -81,11 +82,11 @@ fn try_sequence(address: &str, protocol: Protocol, seed: u64) -> Option<String> 
             return Some(format!("seed {seed}, {protocol:?}:\n  {}", last[told..].join("\n  ")));
         }
         last.push(text);
-        if request.order == Order::Chance && request.words[0] == "SPOP" {
+        if request.order == Order::Random && request.arguments[0] == "SPOP" {
             // Each has removed another member.
-            let words = ["DEL".into(), request.words[1].clone()];
-            model.forget(&request.words[1]);
-            oracle.run(&words);
+            let arguments = ["DEL".into(), request.arguments[1].clone()];
+            model.forget(&request.arguments[1]);
+            oracle.run(&arguments);
         }
     }
     None
@@ -95,10 +96,10 @@ impl Order {
     /// A reply without what may differ.
     pub(super) fn normal(self, value: Value) -> Value {
         match (self, value) {
-            (Order::Chance, Value::Items(kind, items)) => {
+            (Order::Random, Value::Items(kind, items)) => {
                 Value::Items(kind, items.into_iter().map(|item| self.normal(item)).collect())
             }
-            (Order::Chance, Value::Bulk(_)) => Value::Bulk(Bytes::from("…")),
+            (Order::Random, Value::Bulk(_)) => Value::Bulk(Bytes::from("…")),
             (Order::Open, Value::Items(kind, _)) => Value::Items(kind, Vec::new()),
             // What a scan answers: a cursor, then what was found.
             (Order::Any | Order::AnyPairs, Value::Items(kind, items)) if matches!(items[..], [_, Value::Items(..)]) => {

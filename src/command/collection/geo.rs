@@ -27,9 +27,9 @@ fn point(longitude: &[u8], latitude: &[u8]) -> Result<Point, Reply> {
 }
 
 /// Reads a unit of length: how many metres it has.
-fn unit(word: &[u8]) -> Result<f64, Reply> {
+fn unit(argument: &[u8]) -> Result<f64, Reply> {
     let units = [("m", 1.0), ("km", 1000.0), ("ft", 0.3048), ("mi", 1609.34)];
-    let found = units.iter().find(|(name, _)| is(word, name)).map(|(_, metres)| *metres);
+    let found = units.iter().find(|(name, _)| is(argument, name)).map(|(_, metres)| *metres);
     found.ok_or_else(|| Reply::error("ERR unsupported unit provided. please use M, KM, FT, MI"))
 }
 
@@ -54,21 +54,21 @@ fn place(member: &Member) -> Point {
 
 /// `GEOADD key [NX|XX] [CH] longitude latitude member [longitude latitude member …]`: how many are new, or changed with CH.
 pub fn geoadd(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    let is_option = |word: &&Bytes| ["NX", "XX", "CH"].iter().any(|option| is(word, option));
-    let start = 2 + call.words[2..].iter().take_while(is_option).count();
-    let (options, places) = call.words.split_at(start);
-    let has = |option| options[2..].iter().any(|word| is(word, option));
+    let is_option = |argument: &&Bytes| ["NX", "XX", "CH"].iter().any(|option| is(argument, option));
+    let start = 2 + call.arguments[2..].iter().take_while(is_option).count();
+    let (options, places) = call.arguments.split_at(start);
+    let has = |option| options[2..].iter().any(|argument| is(argument, option));
     let (places, rest) = places.as_chunks::<3>();
     if !rest.is_empty() || (has("NX") && has("XX")) {
         return Err(syntax_error());
     }
     // From here on it is ZADD.
-    let mut words = options.to_vec();
+    let mut arguments = options.to_vec();
     for [longitude, latitude, member] in places {
         let score = point(longitude, latitude)?.score();
-        words.extend([Bytes::from((score as u64).to_string()), member.clone()]);
+        arguments.extend([Bytes::from((score as u64).to_string()), member.clone()]);
     }
-    add::zadd(&Call { words: &words, ..*call }, keys)
+    add::zadd(&Call { arguments: &arguments, ..*call }, keys)
 }
 
 /// `GEOPOS key [member …]`: the place of each, or nil.
@@ -82,19 +82,19 @@ pub fn geohash(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 }
 
 fn each(call: &Call<'_>, keys: &[Held], told: impl Fn(Option<&Member>) -> Reply) -> Result<Effect, Reply> {
-    let names = &call.words[2..];
+    let names = &call.arguments[2..];
     let lookup = Lookup::new(members(keys, 0, SORTED_SET)?, names.len());
     Effect::reply(Reply::Array(names.iter().map(|name| told(lookup.get(name))).collect()))
 }
 
 /// `GEODIST key member member [M|KM|FT|MI]`: how far they are apart, or nil.
 pub fn geodist(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    let metres = match &call.words[4..] {
+    let metres = match &call.arguments[4..] {
         [] => 1.0,
-        [word] => unit(word)?,
+        [argument] => unit(argument)?,
         _ => return Err(syntax_error()),
     };
     let lookup = Lookup::new(members(keys, 0, SORTED_SET)?, 2);
-    let both = lookup.get(&call.words[2]).zip(lookup.get(&call.words[3]));
+    let both = lookup.get(&call.arguments[2]).zip(lookup.get(&call.arguments[3]));
     Effect::reply(both.map_or(Reply::Null, |(one, other)| told_distance(place(one).distance(place(other)) / metres)))
 }

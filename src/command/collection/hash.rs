@@ -25,7 +25,7 @@ pub fn hmset(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 }
 
 fn set_fields(call: &Call<'_>, keys: &[Held], command: &str) -> Result<(usize, Vec<Change>), Reply> {
-    let (pairs, rest) = call.words[2..].as_chunks::<2>();
+    let (pairs, rest) = call.arguments[2..].as_chunks::<2>();
     if !rest.is_empty() {
         return Err(wrong_number_of_arguments(command));
     }
@@ -47,13 +47,13 @@ fn put(field: &Bytes, value: Bytes) -> Change {
 pub fn hsetnx(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     match value(call, keys)? {
         Some(_) => Effect::reply(Reply::Integer(0)),
-        None => change(Reply::Integer(1), HASH, vec![put(&call.words[2], call.words[3].clone())]),
+        None => change(Reply::Integer(1), HASH, vec![put(&call.arguments[2], call.arguments[3].clone())]),
     }
 }
 
 /// The value of the field that the third word names.
 fn value<'a>(call: &Call<'_>, keys: &'a [Held]) -> Result<Option<&'a Bytes>, Reply> {
-    let member = Lookup::new(members(keys, 0, HASH)?, 1).get(&call.words[2]);
+    let member = Lookup::new(members(keys, 0, HASH)?, 1).get(&call.arguments[2]);
     Ok(member.map(|member| &member.value))
 }
 
@@ -64,7 +64,7 @@ pub fn hget(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 
 /// `HMGET key field [field …]`: each value or nil, in order.
 pub fn hmget(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    let fields = &call.words[2..];
+    let fields = &call.arguments[2..];
     let lookup = Lookup::new(members(keys, 0, HASH)?, fields.len());
     let value = |field: &Bytes| lookup.get(field).map_or(Reply::Null, |member| Reply::Bulk(member.value.clone()));
     Effect::reply(Reply::Array(fields.iter().map(value).collect()))
@@ -108,14 +108,14 @@ pub fn hdel(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 
 /// `HINCRBY key field increment`: the number after it. Increments of several nodes at once all count.
 pub fn hincrby(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    let amount = integer(&call.words[3])?;
+    let amount = integer(&call.arguments[3])?;
     let before = match value(call, keys)? {
         Some(text) => parse_integer(text).ok_or_else(|| Reply::error("ERR hash value is not an integer"))?,
         None => 0,
     };
     let after = before.checked_add(amount);
     let after = after.ok_or_else(|| Reply::error("ERR increment or decrement would overflow"))?;
-    change(Reply::Integer(after), HASH, vec![Change::Add(call.words[2].clone(), amount)])
+    change(Reply::Integer(after), HASH, vec![Change::Add(call.arguments[2].clone(), amount)])
 }
 
 /// `HINCRBYFLOAT key field increment`: the number after it, as text. A floating-point sum depends on the order, so it is written as it was
@@ -123,12 +123,12 @@ pub fn hincrby(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 pub fn hincrbyfloat(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let number = |text: &[u8], error| LongDouble::parse(text).ok_or_else(|| Reply::error(error));
     let zero = number(b"0", "ERR value is not a valid float")?;
-    let amount = number(&call.words[3], "ERR value is not a valid float")?;
+    let amount = number(&call.arguments[3], "ERR value is not a valid float")?;
     let amount = amount.plus(zero).ok_or_else(|| Reply::error("ERR value is NaN or Infinity"))?;
     let before = value(call, keys)?.map_or(Ok(zero), |text| number(text, "ERR hash value is not a float"))?;
     let after = before.plus(amount).ok_or_else(|| Reply::error("ERR increment would produce NaN or Infinity"))?;
     let text = Bytes::from(after.text());
-    change(Reply::Bulk(text.clone()), HASH, vec![put(&call.words[2], text)])
+    change(Reply::Bulk(text.clone()), HASH, vec![put(&call.arguments[2], text)])
 }
 
 /// `HSCAN key cursor [MATCH pattern] [COUNT count]`

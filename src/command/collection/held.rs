@@ -74,7 +74,7 @@ pub fn store_at(place: usize, keys: &[Held], kind: Kind, members: Vec<Member>) -
 
 /// `HDEL`, `SREM`, `ZREM`: removes the members that are named from the third word on, and answers how many there were.
 pub fn remove(call: &Call<'_>, keys: &[Held], kind: Kind) -> Result<Effect, Reply> {
-    let names = &call.words[2..];
+    let names = &call.arguments[2..];
     let lookup = Lookup::new(members(keys, 0, kind)?, names.len());
     let mut found = Names::with_capacity(names.len());
     for name in names.iter().filter(|name| lookup.get(name).is_some()) {
@@ -92,12 +92,12 @@ pub fn scan(
     kind: Kind,
     told: impl Fn(&Member, &mut Vec<Reply>),
 ) -> Result<Effect, Reply> {
-    read_cursor(&call.words[2]).ok_or_else(|| Reply::error("ERR invalid cursor"))?;
+    read_cursor(&call.arguments[2]).ok_or_else(|| Reply::error("ERR invalid cursor"))?;
     let members = members(keys, 0, kind)?;
     let mut found = Vec::new();
     // Redis reads the options only where there is something to scan.
     if !members.is_empty() {
-        let options = Options::read_for(false, &call.words[3..])?;
+        let options = Options::read_for(false, &call.arguments[3..])?;
         found.extend(members.iter().filter(|member| options.wants(&member.name)));
     }
     if kind == Kind::SortedSet {

@@ -30,7 +30,7 @@ pub fn pfadd(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let before = keys.first().map_or(Ok(None), held)?;
     let is_new = before.is_none();
     let mut sketch = before.unwrap_or_default();
-    let added = call.words[2..].iter().filter(|element| sketch.add(element)).count();
+    let added = call.arguments[2..].iter().filter(|element| sketch.add(element)).count();
     if is_new || added > 0 { written(&sketch, Reply::Integer(1)) } else { Effect::reply(Reply::Integer(0)) }
 }
 

@@ -70,7 +70,7 @@ pub fn rpushx(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 }
 
 fn push(call: &Call<'_>, keys: &[Held], end: End, creates: bool) -> Result<Effect, Reply> {
-    let (list, new) = (members(keys, 0, LIST)?, &call.words[2..]);
+    let (list, new) = (members(keys, 0, LIST)?, &call.arguments[2..]);
     if list.is_empty() && !creates {
         return Effect::reply(Reply::Integer(0));
     }
@@ -88,7 +88,7 @@ pub fn rpop(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 }
 
 fn pop(call: &Call<'_>, keys: &[Held], end: End, command: &str) -> Result<Effect, Reply> {
-    let wanted = match &call.words[2..] {
+    let wanted = match &call.arguments[2..] {
         [] => None,
         [wanted] => Some(count(wanted)?),
         _ => return Err(wrong_number_of_arguments(command)),
@@ -111,14 +111,14 @@ pub fn llen(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 
 /// `LRANGE key start stop`: the elements between two indexes, both included.
 pub fn lrange(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    let (start, end) = (integer(&call.words[2])?, integer(&call.words[3])?);
+    let (start, end) = (integer(&call.arguments[2])?, integer(&call.arguments[3])?);
     let list = members(keys, 0, LIST)?;
     Effect::reply(Reply::Array(values(&list[places(start, end, list.len())])))
 }
 
 /// `LTRIM key start stop`: takes away all but these.
 pub fn ltrim(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    let (start, end) = (integer(&call.words[2])?, integer(&call.words[3])?);
+    let (start, end) = (integer(&call.arguments[2])?, integer(&call.arguments[3])?);
     let list = members(keys, 0, LIST)?;
     let kept = places(start, end, list.len());
     change(Reply::Ok, LIST, removals(list[..kept.start].iter().chain(&list[kept.end..])))
@@ -135,7 +135,7 @@ pub fn lindex(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     if list.is_empty() {
         return Effect::reply(Reply::Null);
     }
-    let found = at(list, integer(&call.words[2])?);
+    let found = at(list, integer(&call.arguments[2])?);
     Effect::reply(found.map_or(Reply::Null, |element| Reply::Bulk(element.value.clone())))
 }
 
@@ -145,8 +145,8 @@ pub fn lset(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     if list.is_empty() {
         return Err(Reply::error("ERR no such key"));
     }
-    let found = at(list, integer(&call.words[2])?).ok_or_else(|| Reply::error("ERR index out of range"))?;
-    change(Reply::Ok, LIST, vec![Change::Put(Member { name: found.name.clone(), value: call.words[3].clone() })])
+    let found = at(list, integer(&call.arguments[2])?).ok_or_else(|| Reply::error("ERR index out of range"))?;
+    change(Reply::Ok, LIST, vec![Change::Put(Member { name: found.name.clone(), value: call.arguments[3].clone() })])
 }
 
 #[cfg(test)]

@@ -9,15 +9,15 @@ use crate::resp::listed::{Listed, Shape};
 use crate::resp::reply::Reply;
 
 /// The reply to a request whose members these are.
-pub fn listed(Request { words, .. }: &Request, listing: Listing) -> Result<Reply, Reply> {
-    let name = words.first().map(|name| name.to_ascii_lowercase()).unwrap_or_default();
+pub fn listed(Request { arguments, .. }: &Request, listing: Listing) -> Result<Reply, Reply> {
+    let name = arguments.first().map(|name| name.to_ascii_lowercase()).unwrap_or_default();
     let (kind, shape) = match &name[..] {
         b"hgetall" => (Kind::Hash, Shape::Map),
         b"hkeys" => (Kind::Hash, Shape::Names),
         b"hvals" => (Kind::Hash, Shape::Values),
         b"smembers" => (Kind::Set, Shape::Set),
         b"lrange" => (Kind::List, Shape::Values),
-        _ => match tells_scores(words) {
+        _ => match tells_scores(arguments) {
             Some(with_scores) => (Kind::SortedSet, if with_scores? { Shape::Scores } else { Shape::Names }),
             None => return Err(failure::out_of_step()),
         },

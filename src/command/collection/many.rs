@@ -17,8 +17,8 @@ pub struct Pop<'a> {
 
 impl<'a> Pop<'a> {
     /// Reads `numkeys key [key …] end [COUNT count]`; `from_end` knows the words for the ends.
-    pub fn read(words: &'a [Bytes], from_end: impl Fn(&[u8]) -> Option<bool>) -> Result<Pop<'a>, Reply> {
-        let (number, rest) = words.split_first().ok_or_else(syntax_error)?;
+    pub fn read(arguments: &'a [Bytes], from_end: impl Fn(&[u8]) -> Option<bool>) -> Result<Pop<'a>, Reply> {
+        let (number, rest) = arguments.split_first().ok_or_else(syntax_error)?;
         let number = integer_from(1, number, "ERR numkeys should be greater than 0")?;
         let (keys, rest) =
             usize::try_from(number).ok().and_then(|keys| rest.split_at_checked(keys)).ok_or_else(syntax_error)?;

@@ -21,7 +21,7 @@ const MEMBER_BYTES: usize = 64;
 
 /// `SPOP key [count]`: takes members away and tells them.
 pub fn spop(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    let wanted = match &call.words[2..] {
+    let wanted = match &call.arguments[2..] {
         [] => None,
         [wanted] => Some(count(wanted)?),
         _ => return Err(syntax_error()),
@@ -35,7 +35,7 @@ pub fn spop(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 
 /// `SRANDMEMBER key [count]`: a member, or some; with a negative count members may come twice.
 pub fn srandmember(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    if call.words.len() > 3 {
+    if call.arguments.len() > 3 {
         // Only the number of words is wrong here, whatever the count says.
         return Err(syntax_error());
     }
@@ -60,7 +60,7 @@ fn tell(
     with: &str,
     other: impl Fn(&Member) -> Reply,
 ) -> Result<Effect, Reply> {
-    let Some((wanted, options)) = call.words[2..].split_first() else {
+    let Some((wanted, options)) = call.arguments[2..].split_first() else {
         let member = draw(call, members(keys, 0, kind)?, 1).pop();
         return Effect::reply(member.map_or(Reply::Null, |member| Reply::Bulk(member.name.clone())));
     };
@@ -94,15 +94,15 @@ fn draw<'a>(call: &Call<'_>, members: &'a [Member], wanted: usize) -> Vec<&'a Me
     if wanted >= members.len() {
         return members.iter().collect();
     }
-    let mut chance = StdRng::seed_from_u64(call.seed);
-    sample(&mut chance, members.len(), wanted).into_iter().map(|place| &members[place]).collect()
+    let mut random = StdRng::seed_from_u64(call.seed);
+    sample(&mut random, members.len(), wanted).into_iter().map(|place| &members[place]).collect()
 }
 
 /// So many members, each drawn from all.
 fn draw_repeated<'a>(call: &Call<'_>, members: &'a [Member], wanted: usize) -> Result<Vec<&'a Member>, Reply> {
-    let (mut chance, mut drawn, mut bytes) = (StdRng::seed_from_u64(call.seed), Vec::new(), 0);
+    let (mut random, mut drawn, mut bytes) = (StdRng::seed_from_u64(call.seed), Vec::new(), 0);
     while drawn.len() < wanted && !members.is_empty() {
-        let member = &members[chance.random_range(..members.len())];
+        let member = &members[random.random_range(..members.len())];
         bytes += member.name.len() + member.value.len() + MEMBER_BYTES;
         if bytes > REPEATED_BYTES_MAX {
             return Err(Reply::error(format!(

@@ -18,7 +18,7 @@ pub fn member(name: &Bytes) -> Member {
 
 /// `SADD key member [member …]`: how many are new. Those that are there stay as they are.
 pub fn sadd(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    let names = &call.words[2..];
+    let names = &call.arguments[2..];
     let lookup = Lookup::new(members(keys, 0, SET)?, names.len());
     let mut new = Names::with_capacity(names.len());
     for name in names.iter().filter(|name| lookup.get(name).is_none()) {
@@ -45,20 +45,20 @@ pub fn scard(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 
 /// `SISMEMBER key member`: 1 or 0.
 pub fn sismember(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    let found = Lookup::new(members(keys, 0, SET)?, 1).get(&call.words[2]);
+    let found = Lookup::new(members(keys, 0, SET)?, 1).get(&call.arguments[2]);
     Effect::reply(number(found.iter().count()))
 }
 
 /// `SMISMEMBER key member [member …]`: 1 or 0 for each.
 pub fn smismember(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    let names = &call.words[2..];
+    let names = &call.arguments[2..];
     let lookup = Lookup::new(members(keys, 0, SET)?, names.len());
     Effect::reply(Reply::Array(names.iter().map(|name| number(lookup.get(name).iter().count())).collect()))
 }
 
 /// `SMOVE source destination member`: 1 when the source had it, 0 otherwise.
 pub fn smove(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    let [_, from, to, name] = call.words else { return Effect::reply(Reply::Integer(0)) };
+    let [_, from, to, name] = call.arguments else { return Effect::reply(Reply::Integer(0)) };
     let source = members(keys, 0, SET)?;
     if keys.first().is_none_or(|held| *held == Held::Nothing) {
         return Effect::reply(Reply::Integer(0));

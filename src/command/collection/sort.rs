@@ -35,7 +35,7 @@ struct Options<'a> {
 }
 
 impl<'a> Options<'a> {
-    fn read(words: &'a [Bytes], stores: bool) -> Result<Options<'a>, Reply> {
+    fn read(arguments: &'a [Bytes], stores: bool) -> Result<Options<'a>, Reply> {
         let mut options = Options {
             descending: false,
             alphabetic: false,
@@ -46,22 +46,22 @@ impl<'a> Options<'a> {
             gets: Vec::new(),
             stored: false,
         };
-        let mut rest = words;
-        while let [word, behind @ ..] = rest {
+        let mut rest = arguments;
+        while let [argument, behind @ ..] = rest {
             let mut used = 1;
-            match (&word[..], behind) {
-                (word, _) if is(word, "ASC") => (options.descending, used) = (false, 0),
-                (word, _) if is(word, "DESC") => (options.descending, used) = (true, 0),
-                (word, _) if is(word, "ALPHA") => (options.alphabetic, used) = (true, 0),
-                (word, [offset, limit, ..]) if is(word, "LIMIT") => {
+            match (&argument[..], behind) {
+                (argument, _) if is(argument, "ASC") => (options.descending, used) = (false, 0),
+                (argument, _) if is(argument, "DESC") => (options.descending, used) = (true, 0),
+                (argument, _) if is(argument, "ALPHA") => (options.alphabetic, used) = (true, 0),
+                (argument, [offset, limit, ..]) if is(argument, "LIMIT") => {
                     (options.offset, options.limit, used) = (integer(offset)?, integer(limit)?, 2);
                 }
-                (word, [_, ..]) if stores && is(word, "STORE") => options.stored = true,
-                (word, [pattern, ..]) if is(word, "BY") => {
+                (argument, [_, ..]) if stores && is(argument, "STORE") => options.stored = true,
+                (argument, [pattern, ..]) if is(argument, "BY") => {
                     options.by = Some(pattern);
                     options.unsorted |= !pattern.contains(&b'*');
                 }
-                (word, [pattern, ..]) if is(word, "GET") => options.gets.push(pattern),
+                (argument, [pattern, ..]) if is(argument, "GET") => options.gets.push(pattern),
                 _ => return Err(syntax_error()),
             }
             rest = &behind[used..];
@@ -121,7 +121,7 @@ struct Sorting<'a> {
 impl<'a> Sorting<'a> {
     fn new(call: &Call<'a>, keys: &'a [Held]) -> Result<Sorting<'a>, Reply> {
         // SORT_RO knows no STORE.
-        let options = Options::read(&call.words[2..], is(&call.words[0], "SORT"))?;
+        let options = Options::read(&call.arguments[2..], is(&call.arguments[0], "SORT"))?;
         let (kind, elements) = match keys.first() {
             None | Some(Held::Nothing) => (Kind::List, Vec::new()),
             Some(Held::Collection(held)) => match held.kind {

@@ -52,13 +52,13 @@ pub fn zcard(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 
 /// `ZSCORE key member`: the score, or nil.
 pub fn zscore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    let found = Lookup::new(members(keys, 0, SORTED_SET)?, 1).get(&call.words[2]);
+    let found = Lookup::new(members(keys, 0, SORTED_SET)?, 1).get(&call.arguments[2]);
     Effect::reply(told(found))
 }
 
 /// `ZMSCORE key member [member …]`: each score or nil, in order.
 pub fn zmscore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    let names = &call.words[2..];
+    let names = &call.arguments[2..];
     let lookup = Lookup::new(members(keys, 0, SORTED_SET)?, names.len());
     Effect::reply(Reply::Array(names.iter().map(|name| told(lookup.get(name))).collect()))
 }
@@ -79,7 +79,7 @@ pub fn zrevrank(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 
 fn rank(call: &Call<'_>, keys: &[Held], side: Ordering) -> Result<Effect, Reply> {
     let members = members(keys, 0, SORTED_SET)?;
-    let Some(found) = Lookup::new(members, 1).get(&call.words[2]).map(Scored::of) else {
+    let Some(found) = Lookup::new(members, 1).get(&call.arguments[2]).map(Scored::of) else {
         return Effect::reply(Reply::Null);
     };
     Effect::reply(number(members.iter().filter(|member| Scored::of(member).order(&found) == side).count()))

@@ -11,19 +11,19 @@ use bytes::Bytes;
 
 /// Runs a request with what `held` says of each key, and returns the keys' places, too.
 pub fn evaluate(
-    words: &[Bytes],
+    arguments: &[Bytes],
     protocol: Protocol,
     seed: u64,
     held: impl Fn(&Bytes) -> Held,
 ) -> Result<(Vec<usize>, Effect), Reply> {
-    let Found::Command(entry) = find(words) else { panic!("{:?} is in no table", words[0]) };
+    let Found::Command(entry) = find(arguments) else { panic!("{:?} is in no table", arguments[0]) };
     let command = entry.command;
-    if !command.takes(words.len()) {
+    if !command.takes(arguments.len()) {
         return Err(wrong_number_of_arguments(command.name));
     }
-    let places: Vec<usize> = command.key_places(words).collect();
-    let mut keys: Vec<Held> = places.iter().map(|place| held(&words[*place])).collect();
-    let call = Call { words, now_ms: 0, resp3: protocol == Protocol::Resp3, seed, allowance: &Default::default() };
+    let places: Vec<usize> = command.key_places(arguments).collect();
+    let mut keys: Vec<Held> = places.iter().map(|place| held(&arguments[*place])).collect();
+    let call = Call { arguments, now_ms: 0, resp3: protocol == Protocol::Resp3, seed, allowance: &Default::default() };
     while let Some(further_keys) = evaluators::further_keys(entry) {
         let further = further_keys(&call, &keys)?;
         if further.is_empty() {
@@ -101,13 +101,13 @@ fn write(write: &Write) -> String {
 
 /// What a line comes to: the reply in RESP2, then for each key that changes its name and how.
 fn effect(line: &str) -> String {
-    let words: Vec<Bytes> = line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
+    let arguments: Vec<Bytes> = line.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect();
     let told = |reply: &Reply| format!("{:?}", Value::read(&mut &reply.encoded(Protocol::Resp2)[..]));
-    match evaluate(&words, Protocol::Resp2, 1, key) {
+    match evaluate(&arguments, Protocol::Resp2, 1, key) {
         Err(error) => told(&error),
         Ok((places, effect)) => {
             let writes =
-                effect.writes.iter().map(|(at, each)| format!("{}: {}", text(&words[places[*at]]), write(each)));
+                effect.writes.iter().map(|(at, each)| format!("{}: {}", text(&arguments[places[*at]]), write(each)));
             [told(&effect.reply)].into_iter().chain(writes).collect::<Vec<_>>().join("; ")
         }
     }

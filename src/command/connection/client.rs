@@ -20,71 +20,71 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 /// `CLIENT ID`
-pub fn id(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn id(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Integer(context.session.client.id as i64))
 }
 
 /// `CLIENT GETNAME`
-pub fn getname(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn getname(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let name = context.session.client.facts.lock().name.clone();
     done(if name.is_empty() { Reply::Null } else { Reply::Bulk(name) })
 }
 
 /// `CLIENT SETNAME name`
-pub fn setname(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    if !is_printable(&words[2]) {
+pub fn setname(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    if !is_printable(&arguments[2]) {
         return done(Reply::error(BAD_NAME));
     }
-    context.session.client.facts.lock().name = Bytes::copy_from_slice(&words[2]);
+    context.session.client.facts.lock().name = Bytes::copy_from_slice(&arguments[2]);
     done(Reply::Ok)
 }
 
 /// `CLIENT SETINFO LIB-NAME|LIB-VER value`
-pub fn setinfo(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let field: fn(&mut Facts) -> &mut Bytes = match &words[2] {
+pub fn setinfo(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let field: fn(&mut Facts) -> &mut Bytes = match &arguments[2] {
         attribute if is(attribute, "LIB-NAME") => |facts| &mut facts.library_name,
         attribute if is(attribute, "LIB-VER") => |facts| &mut facts.library_version,
         other => return done(Reply::error(format!("ERR Unrecognized option '{}'", text(other)))),
     };
-    if !is_printable(&words[3]) {
-        let attribute = text(&words[2]).to_lowercase();
+    if !is_printable(&arguments[3]) {
+        let attribute = text(&arguments[2]).to_lowercase();
         return done(Reply::error(format!("ERR {attribute} cannot contain spaces, newlines or special characters.")));
     }
-    *field(&mut context.session.client.facts.lock()) = Bytes::copy_from_slice(&words[3]);
+    *field(&mut context.session.client.facts.lock()) = Bytes::copy_from_slice(&arguments[3]);
     done(Reply::Ok)
 }
 
 /// `CLIENT NO-EVICT ON|OFF`
-pub fn no_evict(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    done(on_or_off(&words[2]).map_or_else(syntax_error, |on| {
+pub fn no_evict(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    done(on_or_off(&arguments[2]).map_or_else(syntax_error, |on| {
         context.session.client.no_evict.store(on, Relaxed);
         Reply::Ok
     }))
 }
 
 /// `CLIENT NO-TOUCH ON|OFF`
-pub fn no_touch(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    done(on_or_off(&words[2]).map_or_else(syntax_error, |on| {
+pub fn no_touch(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    done(on_or_off(&arguments[2]).map_or_else(syntax_error, |on| {
         context.session.client.no_touch.store(on, Relaxed);
         Reply::Ok
     }))
 }
 
-fn on_or_off(word: &[u8]) -> Option<bool> {
-    if is(word, "ON") { Some(true) } else { is(word, "OFF").then_some(false) }
+fn on_or_off(argument: &[u8]) -> Option<bool> {
+    if is(argument, "ON") { Some(true) } else { is(argument, "OFF").then_some(false) }
 }
 
 /// `CLIENT REPLY ON|OFF|SKIP`
-pub fn reply(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn reply(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let session = &mut *context.session;
-    if is(&words[2], "ON") {
+    if is(&arguments[2], "ON") {
         session.replies = Replies::On;
         session.muted = false;
         session.answered_anyway = true;
-    } else if is(&words[2], "OFF") {
+    } else if is(&arguments[2], "OFF") {
         session.replies = Replies::Off;
         session.muted = true;
-    } else if is(&words[2], "SKIP") {
+    } else if is(&arguments[2], "SKIP") {
         if session.replies != Replies::Off {
             session.replies = Replies::SkipNext;
         }
@@ -96,14 +96,14 @@ pub fn reply(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `CLIENT INFO`
-pub fn info(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn info(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Verbatim(describe(&context.session.client)))
 }
 
 /// `CLIENT LIST [TYPE type] [ID id …]`
-pub fn list(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn list(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let mut wanted = context.server.clients.all();
-    match &words[2..] {
+    match &arguments[2..] {
         [] => {}
         [option, kind] if is(option, "TYPE") => match Type::read(kind) {
             Ok(kind) => wanted.retain(|client| kind == Type::of(client)),
@@ -203,16 +203,16 @@ impl Filter {
     }
 }
 
-fn positive(word: &[u8], name: &str) -> Result<u64, Reply> {
-    match parse_integer(word) {
+fn positive(argument: &[u8], name: &str) -> Result<u64, Reply> {
+    match parse_integer(argument) {
         Some(number) if number > 0 => Ok(number as u64),
         _ => Err(Reply::error(format!("ERR {name} should be greater than 0"))),
     }
 }
 
 /// `CLIENT KILL addr` or `CLIENT KILL filter value …`
-pub fn kill(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let (filter, old_form) = match &words[2..] {
+pub fn kill(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let (filter, old_form) = match &arguments[2..] {
         [address] => (Filter { address: Some(text(address).into_owned()), ..Filter::default() }, true),
         options => match Filter::read(options, |name| context.server.users.get(name)) {
             Ok(filter) => (filter, false),
@@ -240,7 +240,7 @@ pub fn kill(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `CLIENT HELP`
-pub fn help(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     help_lines(
         "CLIENT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
         &[
@@ -289,8 +289,8 @@ mod tests {
     use super::*;
     use crate::session::clients::Clients;
 
-    fn words(text: &str) -> Vec<Bytes> {
-        text.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
+    fn arguments(text: &str) -> Vec<Bytes> {
+        text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect()
     }
 
     #[test]
@@ -300,7 +300,7 @@ mod tests {
         let a = clients.enter(9, "h:1".into(), "l:9".into(), 4).unwrap();
         let b = clients.enter(9, "h:2".into(), "l:9".into(), 5).unwrap();
         let takes = |text: &str| {
-            let filter = Filter::read(&words(text), user).unwrap();
+            let filter = Filter::read(&arguments(text), user).unwrap();
             (filter.takes(&a, a.id), filter.takes(&b, a.id))
         };
         assert_eq!(takes("laddr l:9"), (false, true));
@@ -309,7 +309,7 @@ mod tests {
         assert_eq!(takes("type pubsub skipme no"), (false, false));
         assert_eq!(takes("id 2 user default"), (false, true));
         assert_eq!(takes("maxage 1000"), (false, false));
-        let refused = |text: &str| Filter::read(&words(text), user).unwrap_err();
+        let refused = |text: &str| Filter::read(&arguments(text), user).unwrap_err();
         assert_eq!(refused("id 0"), Reply::error("ERR client-id should be greater than 0"));
         assert_eq!(refused("type x"), Reply::error("ERR Unknown client type 'x'"));
         assert_eq!(refused("user xx"), Reply::error("ERR No such user 'xx'"));

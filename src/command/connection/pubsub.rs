@@ -44,36 +44,36 @@ pub fn not_for_subscribers(name: &str) -> Reply {
 }
 
 /// `SUBSCRIBE channel …`
-pub fn subscribe(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    enter(context, words, Kind::Channel)
+pub fn subscribe(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    enter(context, arguments, Kind::Channel)
 }
 
 /// `PSUBSCRIBE pattern …`
-pub fn psubscribe(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    enter(context, words, Kind::Pattern)
+pub fn psubscribe(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    enter(context, arguments, Kind::Pattern)
 }
 
 /// `SSUBSCRIBE shardchannel …`: alone of its kind it is refused in a transaction, as in Redis 7.0.
-pub fn ssubscribe(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn ssubscribe(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     if !context.may_wait {
         return done(Reply::error("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client"));
     }
-    enter(context, words, Kind::Shard)
+    enter(context, arguments, Kind::Shard)
 }
 
 /// `UNSUBSCRIBE [channel …]`
-pub fn unsubscribe(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    strike(context, words, Kind::Channel)
+pub fn unsubscribe(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    strike(context, arguments, Kind::Channel)
 }
 
 /// `PUNSUBSCRIBE [pattern …]`
-pub fn punsubscribe(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    strike(context, words, Kind::Pattern)
+pub fn punsubscribe(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    strike(context, arguments, Kind::Pattern)
 }
 
 /// `SUNSUBSCRIBE [shardchannel …]`
-pub fn sunsubscribe(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    strike(context, words, Kind::Shard)
+pub fn sunsubscribe(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    strike(context, arguments, Kind::Shard)
 }
 
 /// The words a client is answered with when it enters and leaves.
@@ -92,22 +92,22 @@ fn changed(verb: &'static str, name: Reply, kind: Kind, counts: [u32; KINDS.len(
     Reply::Push(vec![Reply::Bulk(Bytes::from_static(verb.as_bytes())), name, Reply::Integer(count)])
 }
 
-fn enter(context: &mut CommandContext, words: &[Bytes], kind: Kind) -> Step {
+fn enter(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
     let verb = verbs(kind).0;
     let (lines, counts, come) = context.session.client.resubscribe(|register, client| {
         let one = |name: &Bytes| {
             register.subscribe(client.id, client, kind, name);
             changed(verb, Reply::Bulk(name.clone()), kind, register.counts(client.id))
         };
-        words[1..].iter().map(one).collect()
+        arguments[1..].iter().map(one).collect()
     });
     answer(context, lines, counts, come)
 }
 
-fn strike(context: &mut CommandContext, words: &[Bytes], kind: Kind) -> Step {
+fn strike(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
     let verb = verbs(kind).1;
     let (lines, counts, come) = context.session.client.resubscribe(|register, client| {
-        let names = if words.len() > 1 { words[1..].to_vec() } else { register.names(client.id, kind) };
+        let names = if arguments.len() > 1 { arguments[1..].to_vec() } else { register.names(client.id, kind) };
         if names.is_empty() {
             return vec![changed(verb, Reply::Null, kind, register.counts(client.id))];
         }
@@ -129,18 +129,18 @@ fn answer(context: &mut CommandContext, lines: Vec<Reply>, counts: [u32; KINDS.l
 }
 
 /// `PUBLISH channel message`
-pub fn publish(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    send(context, words, false)
+pub fn publish(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    send(context, arguments, false)
 }
 
 /// `SPUBLISH shardchannel message`
-pub fn spublish(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    send(context, words, true)
+pub fn spublish(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    send(context, arguments, true)
 }
 
-fn send(context: &mut CommandContext, words: &[Bytes], shard: bool) -> Step {
+fn send(context: &mut CommandContext, arguments: &[Bytes], shard: bool) -> Step {
     let coordinator = context.server.coordinator.clone();
-    let published = Published { shard, channel: words[1].clone(), message: words[2].clone() };
+    let published = Published { shard, channel: arguments[1].clone(), message: arguments[2].clone() };
     Step::Start(Box::new(move || {
         let received = coordinator.publish(&published);
         Box::pin(async move { Reply::Integer(received.await as i64) })
@@ -148,11 +148,11 @@ fn send(context: &mut CommandContext, words: &[Bytes], shard: bool) -> Step {
 }
 
 /// `PING` of a RESP2 client with subscriptions.
-pub fn ping(words: &[Bytes]) -> Reply {
-    match words {
+pub fn ping(arguments: &[Bytes]) -> Reply {
+    match arguments {
         [_] | [_, _] => Reply::Array(vec![
             Reply::Bulk(Bytes::from_static(b"pong")),
-            Reply::Bulk(words.get(1).cloned().unwrap_or_default()),
+            Reply::Bulk(arguments.get(1).cloned().unwrap_or_default()),
         ]),
         _ => arguments::wrong_number_of_arguments("ping"),
     }

@@ -30,12 +30,12 @@ use crate::command::{CommandContext, done};
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::acks::AckLog;
 use crate::domain::causality::Hlc;
-use crate::domain::collection::Needs;
+use crate::domain::collection::AccessPattern;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::watch_version::WatchVersion;
 use crate::dynamo::gossip::swaps::{Place, Places};
-use crate::dynamo::message::operation::{Act, Operation, Outcome};
+use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
 use crate::peer::handshake::KNOWS_SPANS;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
@@ -51,7 +51,7 @@ pub const GO: Reply = Reply::Ok;
 pub const QUEUED: Reply = Reply::Simple("QUEUED");
 
 /// `MULTI`
-pub fn multi(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn multi(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     if context.session.transaction.is_some() {
         return done(Reply::error("ERR MULTI calls can not be nested"));
     }
@@ -60,7 +60,7 @@ pub fn multi(context: &mut CommandContext, _words: &[Bytes]) -> Step {
 }
 
 /// `DISCARD`
-pub fn discard(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn discard(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     if context.session.end_transaction().is_none() {
         return done(Reply::error("ERR DISCARD without MULTI"));
     }
@@ -69,13 +69,13 @@ pub fn discard(context: &mut CommandContext, _words: &[Bytes]) -> Step {
 }
 
 /// `UNWATCH`
-pub fn unwatch(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn unwatch(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     context.session.watches.take();
     done(Reply::Ok)
 }
 
 /// `WATCH key [key …]`
-pub fn watch(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn watch(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     if context.session.transaction.is_some() {
         return done(Reply::error("ERR WATCH inside MULTI is not allowed"));
     }
@@ -83,9 +83,11 @@ pub fn watch(context: &mut CommandContext, words: &[Bytes]) -> Step {
     if context.session.watches.bytes() as u64 > limit {
         return done(Reply::error("ERR too many keys are watched (client-query-buffer-limit); none was added"));
     }
-    let look = Look::of(context);
-    let looks: Result<Vec<Operation>, Reply> =
-        words[1..].iter().map(|key| context.operation(key, Act::Get).map(|get| look.by_version(get))).collect();
+    let look = WatchedState::of(context);
+    let looks: Result<Vec<Operation>, Reply> = arguments[1..]
+        .iter()
+        .map(|key| context.operation(key, OperationKind::Get).map(|get| look.by_version(get)))
+        .collect();
     match looks {
         Err(reply) => {
             context.session.watches.fail();
@@ -99,7 +101,7 @@ pub fn watch(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `EXEC`: [`GO`], or why the queue is not run.
-pub fn exec(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn exec(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let is_cluster_view = context.session.port_kind == PortKind::ClusterView;
     let refuse = |queue: &[Request]| {
         is_cluster_view
@@ -110,7 +112,7 @@ pub fn exec(context: &mut CommandContext, _words: &[Bytes]) -> Step {
         Err(refusal) => done(refusal),
         Ok(watched) if watched.is_empty() => done(GO),
         Ok(watched) => {
-            let look = Look::of(context);
+            let look = WatchedState::of(context);
             Step::Wait(Box::pin(async move { look.compare(watched).await }))
         }
     }
@@ -122,7 +124,7 @@ fn to_compare(session: &Session, refuse: impl Fn(&[Request]) -> Option<Reply>) -
     let Some(transaction) = &session.transaction else { return Err(Reply::error("ERR EXEC without MULTI")) };
     let unsure = session.watches.has_failed();
     let watched = session.watches.take();
-    if transaction.is_spoilt() {
+    if transaction.is_corrupted() {
         return Err(Reply::error("EXECABORT Transaction discarded because of previous errors."));
     }
     if let Some(refusal) = refuse(transaction.requests()) {
@@ -137,7 +139,7 @@ fn to_compare(session: &Session, refuse: impl Fn(&[Request]) -> Option<Reply>) -
 }
 
 /// The look at watched keys: runs beside the session, while nothing else of the connection does.
-struct Look {
+struct WatchedState {
     coordinator: Arc<Coordinator>,
     acks: Arc<AckLog>,
     watches: Arc<WatchList>,
@@ -145,12 +147,12 @@ struct Look {
     places: Places,
 }
 
-impl Look {
+impl WatchedState {
     /// What is looked at, and what the commands of an EXEC are then run on, are the same databases.
-    fn of(context: &mut CommandContext) -> Look {
+    fn of(context: &mut CommandContext) -> WatchedState {
         let places = context.server.coordinator.view().places;
         context.session.databases = places.databases();
-        Look {
+        WatchedState {
             places,
             coordinator: context.server.coordinator.clone(),
             acks: context.session.acks.clone(),
@@ -163,7 +165,7 @@ impl Look {
         if !self.coordinator.asks(&get.key) || !self.coordinator.nodes_lacking(KNOWS_SPANS).is_empty() {
             return get;
         }
-        Operation { act: excerpt::ask(Needs::Version, []), ..get }
+        Operation { kind: excerpt::ask(AccessPattern::Version, []), ..get }
     }
 
     /// Takes marks of keys.
@@ -185,7 +187,8 @@ impl Look {
     /// Whether none of the keys was touched.
     async fn compare(self, watched: Vec<Watched>) -> Reply {
         let Some(watched) = Watched::follow(watched, &self.places) else { return Reply::NullArray };
-        let get = |watched: &Watched| Operation { key: watched.key.clone(), act: Act::Get, r: watched.r, w: None };
+        let get =
+            |watched: &Watched| Operation { key: watched.key.clone(), kind: OperationKind::Get, r: watched.r, w: None };
         let outcomes = self
             .coordinator
             .run(watched.iter().map(|watched| self.by_version(get(watched))).collect(), &self.acks)

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use std::time::Duration;
 
 /// `WAIT numreplicas timeout`: the timeout is in milliseconds; 0: for ever.
-pub fn wait(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let (replicas, timeout) = match read(&words[1], &words[2]) {
+pub fn wait(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let (replicas, timeout) = match read(&arguments[1], &arguments[2]) {
         Ok(read) => read,
         Err(reply) => return done(reply),
     };

@@ -26,11 +26,11 @@ use bytes::Bytes;
 
 /// `DYN.RING [CHANGE]`: epoch, number of partitions, N of the connection's database, for each partition its first and last slot and the
 /// addresses of its homes, in order; and how far a change of the ring is. With CHANGE only that.
-pub fn ring(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn ring(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let copies = policy::in_force(context, context.session.stored()).n;
     let view = context.server.coordinator.view();
     let change = shown_change(&view, &context.server.coordinator.membership().change());
-    if words.get(1).is_some_and(|word| is(word, "CHANGE")) {
+    if arguments.get(1).is_some_and(|argument| is(argument, "CHANGE")) {
         return Step::Reply(change);
     }
     Step::Reply(match shown_ring(&view, copies) {
@@ -44,7 +44,7 @@ pub fn ring(context: &mut CommandContext, words: &[Bytes]) -> Step {
 
 /// `DYN.MEMBERS`: for each member its id, address, bus port, zone, weight, whether it can be reached, how many
 /// microseconds it takes to answer as a rule (0: nobody knows), about how many bytes are kept here for it, whether it is this node, and of how many partitions it is a home in the connection's database.
-pub fn members(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn members(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let copies = policy::in_force(context, context.session.stored()).n;
     let replica = context.server.coordinator.replica();
     Step::Reply(shown_members(&context.server.coordinator.view(), copies, |home| replica.hinted_bytes(home)))
@@ -52,14 +52,14 @@ pub fn members(context: &mut CommandContext, _words: &[Bytes]) -> Step {
 
 /// `DYN.EXPLAIN key [FIELD name]`: slot and partition, and for each replica in the order of the preference list who it is, whether it
 /// is a home, can be reached and agrees with the merge of all, and what it holds; of a collection perhaps only this member.
-pub fn explain(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn explain(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let now_ms = context.now_ms;
-    let name = match &words[2..] {
+    let name = match &arguments[2..] {
         [] => None,
-        [word, name] if is(word, "FIELD") => Some(name.clone()),
+        [argument, name] if is(argument, "FIELD") => Some(name.clone()),
         _ => return Step::Reply(syntax_error()),
     };
-    or_reply(Target::named(context, &words[1]).map(|target| {
+    or_reply(Target::named(context, &arguments[1]).map(|target| {
         let explanation = context.server.coordinator.explain(target.key().clone());
         Step::Wait(Box::pin(async move {
             let mut explanation = explanation.await;
@@ -74,7 +74,7 @@ pub fn explain(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `DYN.ACCEPTLOSS`: accepts every loss that a node has reported as unrecoverable. Returns the number of those nodes.
-pub fn accept_loss(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn accept_loss(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let coordinator = context.server.coordinator.clone();
     Step::Wait(Box::pin(async move {
         match report::accept(coordinator.membership(), coordinator.replica(), &coordinator.registers).await {

@@ -18,19 +18,19 @@ use crate::command::run::collection::excerpt;
 use crate::command::step::{Outcomes, Step, Then};
 use crate::coordinator::Coordinator;
 use crate::domain::causality::token;
-use crate::domain::collection::{Kind, Member, Needs, score, score_bytes};
+use crate::domain::collection::{AccessPattern, Kind, Member, score, score_bytes};
 use crate::domain::object::Object;
 use crate::domain::object::value::Value;
-use crate::dynamo::message::operation::{Act, Edit, Outcome, Work};
+use crate::dynamo::message::operation::{Edit, OperationKind, Outcome, Work};
 use crate::peer::handshake::KNOWS_SPANS;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
 
 /// The field's name, and what stands behind it, if these words name one.
-pub fn named(words: &[Bytes]) -> Option<(&Bytes, &[Bytes])> {
-    match words {
-        [word, name, rest @ ..] if is(word, "FIELD") => Some((name, rest)),
+pub fn named(arguments: &[Bytes]) -> Option<(&Bytes, &[Bytes])> {
+    match arguments {
+        [argument, name, rest @ ..] if is(argument, "FIELD") => Some((name, rest)),
         _ => None,
     }
 }
@@ -50,11 +50,11 @@ fn kind<V: Value>(object: &Object<V>, now_ms: u64) -> Result<Option<Kind>, Reply
 /// Reads a field's siblings at R.
 pub fn get(coordinator: &Coordinator, target: Target, name: Bytes) -> Step {
     let may_be_long = coordinator.asks(target.key()) && coordinator.nodes_lacking(KNOWS_SPANS).is_empty();
-    let act = if may_be_long { excerpt::ask(Needs::Siblings, [name.clone()]) } else { Act::Get };
+    let kind = if may_be_long { excerpt::ask(AccessPattern::Siblings, [name.clone()]) } else { OperationKind::Get };
     let answer = move |outcomes: Outcomes, now_ms| {
         told(object(outcomes).and_then(|object| context_and_values(&object, &name, now_ms)))
     };
-    Step::Ask(smallvec![target.operation(act)], Then::Answer(Box::new(answer)))
+    Step::Ask(smallvec![target.operation(kind)], Then::Answer(Box::new(answer)))
 }
 
 /// What was read: all that the key holds, or enough of a long collection.
@@ -108,7 +108,7 @@ pub fn set(
             Kind::Set => Bytes::new(),
             Kind::Hash | Kind::List => value,
         };
-        let act = Edit::act(Work::Settle { kind, member: Member { name, value }, seen });
-        Ok(Step::Ask(smallvec![writer.operation(act)], Then::Plain(wrote)))
+        let settle = Edit::kind(Work::Settle { kind, member: Member { name, value }, seen });
+        Ok(Step::Ask(smallvec![writer.operation(settle)], Then::Plain(wrote)))
     }))
 }

@@ -20,17 +20,17 @@ pub(super) struct GetOptions {
 }
 
 impl GetOptions {
-    pub(super) fn read(words: &[Bytes], copies: u8) -> Result<GetOptions, Reply> {
+    pub(super) fn read(arguments: &[Bytes], copies: u8) -> Result<GetOptions, Reply> {
         let (mut options, mut at) = (GetOptions::default(), 0);
-        while let Some(word) = words.get(at) {
+        while let Some(word) = arguments.get(at) {
             if is(word, "LOCAL") {
                 options.local = true;
                 at += 1;
             } else if is(word, "FIELD") {
-                options.field = Some(words.get(at + 1).ok_or_else(syntax_error)?.clone());
+                options.field = Some(arguments.get(at + 1).ok_or_else(syntax_error)?.clone());
                 at += 2;
             } else if is(word, "R") {
-                options.r = Some(quorum(words.get(at + 1).ok_or_else(syntax_error)?, "R", copies)?);
+                options.r = Some(quorum(arguments.get(at + 1).ok_or_else(syntax_error)?, "R", copies)?);
                 at += 2;
             } else {
                 return Err(syntax_error());
@@ -51,10 +51,10 @@ pub(super) struct WriteOptions {
 }
 
 impl WriteOptions {
-    pub(super) fn read(words: &[Bytes], copies: u8) -> Result<WriteOptions, Reply> {
+    pub(super) fn read(arguments: &[Bytes], copies: u8) -> Result<WriteOptions, Reply> {
         let (mut options, mut at) = (WriteOptions::default(), 0);
-        while let Some(word) = words.get(at) {
-            let argument = || words.get(at + 1).ok_or_else(syntax_error);
+        while let Some(word) = arguments.get(at) {
+            let argument = || arguments.get(at + 1).ok_or_else(syntax_error);
             if is(word, "CONTEXT") {
                 options.context = Some(context(argument()?)?);
                 at += 2;
@@ -65,7 +65,7 @@ impl WriteOptions {
                 options.id = Some(request_id(argument()?)?);
                 at += 2;
             } else {
-                at += options.lifetime.take(words, at).ok_or_else(syntax_error)?;
+                at += options.lifetime.take(arguments, at).ok_or_else(syntax_error)?;
             }
         }
         if options.lifetime == Lifetime::Persist { Err(syntax_error()) } else { Ok(options) }

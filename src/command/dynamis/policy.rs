@@ -29,13 +29,13 @@ fn of(policies: &[Policy], database: u8) -> Policy {
 
 /// `DYN.QUORUM [R r] [W w]`: sets this connection's quorums for its next commands; 0 or DEFAULT takes the database's
 /// again. Without arguments: the quorums in force.
-pub fn quorums(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn quorums(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let database = context.session.stored();
     let now = Quorums { r: context.session.r, w: context.session.w };
-    if words.len() == 1 {
+    if arguments.len() == 1 {
         return Step::Reply(now.shown(&in_force(context, database)));
     }
-    Step::Reply(match now.changed(&words[1..], configured(context, database).n) {
+    Step::Reply(match now.changed(&arguments[1..], configured(context, database).n) {
         Ok(next) => {
             context.session.r = next.r;
             context.session.w = next.w;
@@ -61,8 +61,8 @@ impl Quorums {
         ])
     }
 
-    fn changed(mut self, words: &[Bytes], copies: u8) -> Result<Quorums, Reply> {
-        for pair in words.chunks(2) {
+    fn changed(mut self, arguments: &[Bytes], copies: u8) -> Result<Quorums, Reply> {
+        for pair in arguments.chunks(2) {
             let [name, value] = pair else { return Err(syntax_error()) };
             let read = |name| match value {
                 value if is(value, "DEFAULT") || parse_integer(value) == Some(0) => Ok(None),
@@ -80,17 +80,17 @@ impl Quorums {
 
 /// `DYN.DATABASE index [N n] [R r] [W w] [DW d] [SLOPPY yes|no] [CONFLICT siblings|newest]`: shows a database's policy, or
 /// sets it for the whole cluster.
-pub fn database(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let index = match index(&words[1]) {
+pub fn database(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let index = match index(&arguments[1]) {
         Ok(index) => index,
         Err(reply) => return Step::Reply(reply),
     };
     let stored = context.session.databases.stored(index);
     let policy = configured(context, stored);
-    if words.len() == 2 {
+    if arguments.len() == 2 {
         return Step::Reply(shown(&policy));
     }
-    match changed(policy, &words[2..]) {
+    match changed(policy, &arguments[2..]) {
         Ok(next) => {
             let set = context.server.coordinator.set_policy(stored, next);
             Step::Wait(Box::pin(async move { set_answer(index, set.await) }))
@@ -110,8 +110,8 @@ fn set_answer(index: u8, set: Result<(), NotDone>) -> Reply {
     Reply::Error(line.replace(char::is_control, " "))
 }
 
-fn index(word: &[u8]) -> Result<u8, Reply> {
-    let index = u8::try_from(integer(word)?).ok().filter(|index| *index < DATABASES);
+fn index(argument: &[u8]) -> Result<u8, Reply> {
+    let index = u8::try_from(integer(argument)?).ok().filter(|index| *index < DATABASES);
     index.ok_or_else(|| Reply::error("ERR DB index is out of range"))
 }
 
@@ -134,8 +134,8 @@ fn shown(policy: &Policy) -> Reply {
     ])
 }
 
-fn changed(mut policy: Policy, words: &[Bytes]) -> Result<Policy, Reply> {
-    for pair in words.chunks(2) {
+fn changed(mut policy: Policy, arguments: &[Bytes]) -> Result<Policy, Reply> {
+    for pair in arguments.chunks(2) {
         let [name, value] = pair else { return Err(syntax_error()) };
         match name {
             name if is(name, "N") => policy.n = count(value)?,
@@ -153,27 +153,27 @@ fn changed(mut policy: Policy, words: &[Bytes]) -> Result<Policy, Reply> {
     Ok(policy)
 }
 
-fn count(word: &[u8]) -> Result<u8, Reply> {
-    u8::try_from(integer(word)?).map_err(|_| Reply::error("ERR value is not an integer or out of range"))
+fn count(argument: &[u8]) -> Result<u8, Reply> {
+    u8::try_from(integer(argument)?).map_err(|_| Reply::error("ERR value is not an integer or out of range"))
 }
 
-fn one_of<T>(word: &[u8], choices: [(&str, T); 2]) -> Result<T, Reply> {
-    choices.into_iter().find(|(name, _)| is(word, name)).map(|(_, choice)| choice).ok_or_else(syntax_error)
+fn one_of<T>(argument: &[u8], choices: [(&str, T); 2]) -> Result<T, Reply> {
+    choices.into_iter().find(|(name, _)| is(argument, name)).map(|(_, choice)| choice).ok_or_else(syntax_error)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::words;
+    use crate::command::arguments::target::trial::arguments;
 
     #[test]
     fn a_connection_sets_one_quorum_or_both_and_takes_them_back() {
         let none = Quorums::default();
-        let set = none.changed(&words("r 1"), 3).unwrap();
+        let set = none.changed(&arguments("r 1"), 3).unwrap();
         assert_eq!(set, Quorums { r: Some(1), w: None });
-        let set = set.changed(&words("W 3"), 3).unwrap();
+        let set = set.changed(&arguments("W 3"), 3).unwrap();
         assert_eq!(set, Quorums { r: Some(1), w: Some(3) });
-        assert_eq!(set.changed(&words("W 0 R default"), 3), Ok(none));
+        assert_eq!(set.changed(&arguments("W 0 R default"), 3), Ok(none));
     }
 
     #[test]
@@ -181,12 +181,12 @@ mod tests {
         let none = Quorums::default();
         for text in ["r 4", "w 300", "r -1", "r 1 w 4", "r x"] {
             assert!(
-                matches!(none.changed(&words(text), 3), Err(Reply::Error(line)) if line.starts_with("ERR ")),
+                matches!(none.changed(&arguments(text), 3), Err(Reply::Error(line)) if line.starts_with("ERR ")),
                 "{text}"
             );
         }
         for text in ["r", "r 1 w", "n 1", "1 r"] {
-            assert_eq!(none.changed(&words(text), 3), Err(syntax_error()), "{text}");
+            assert_eq!(none.changed(&arguments(text), 3), Err(syntax_error()), "{text}");
         }
     }
 
@@ -201,21 +201,21 @@ mod tests {
 
     #[test]
     fn a_policy_is_changed_where_it_is_named() {
-        let next = changed(Policy::default(), &words("w 3 Sloppy NO conflict newest DW 1 r 1 n 4")).unwrap();
+        let next = changed(Policy::default(), &arguments("w 3 Sloppy NO conflict newest DW 1 r 1 n 4")).unwrap();
         let expected = Policy { n: 4, r: 1, w: 3, dw: 1, sloppy: false, conflict: Conflict::Newest };
         assert_eq!(next, expected);
-        assert_eq!(changed(next, &words("sloppy yes")), Ok(Policy { sloppy: true, ..expected }));
+        assert_eq!(changed(next, &arguments("sloppy yes")), Ok(Policy { sloppy: true, ..expected }));
     }
 
     #[test]
     fn a_policy_that_contradicts_itself_is_refused_as_a_whole() {
-        let refused = changed(Policy::default(), &words("n 1"));
+        let refused = changed(Policy::default(), &arguments("n 1"));
         assert_eq!(refused, Err(Reply::error("ERR r (2) must not exceed n (1); nothing was changed")));
         for text in ["n", "n 1 r", "x 1", "sloppy maybe", "conflict oldest"] {
-            assert_eq!(changed(Policy::default(), &words(text)), Err(syntax_error()), "{text}");
+            assert_eq!(changed(Policy::default(), &arguments(text)), Err(syntax_error()), "{text}");
         }
         for text in ["n 256", "n -1", "w x", "n 0", "dw 3"] {
-            assert!(changed(Policy::default(), &words(text)).is_err(), "{text}");
+            assert!(changed(Policy::default(), &arguments(text)).is_err(), "{text}");
         }
     }
 

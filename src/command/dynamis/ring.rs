@@ -13,16 +13,16 @@ use crate::command::step::Step;
 use crate::config::CLUSTER_PORT_OFFSET;
 use crate::domain::causality::NodeId;
 use crate::domain::key::{DATABASES, Partition, Partitions};
+use crate::domain::ring_config::desired_state::{DesiredState, RequestedPosition};
 use crate::domain::ring_config::plan::Plan;
-use crate::domain::ring_config::wishes::{PositionWish, Wishes};
 use crate::domain::ring_config::{MemberList, Phase, Quorums};
 use crate::dynamo::gossip::change::Waiting;
 use crate::dynamo::gossip::state::address;
 use crate::dynamo::message::change::Progress;
 use crate::membership::NotDone;
 use crate::membership::change::ChangeStatus;
+use crate::membership::desired_state::RingRequest;
 use crate::membership::view::{Node, View};
-use crate::membership::wishes::RingRequest;
 use crate::replica::Replica;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
@@ -34,25 +34,25 @@ const SAMPLED_PARTITIONS: usize = 8;
 /// The id under which a plan shows a node that is not there yet.
 const NEWCOMER: NodeId = NodeId([0xff; 20]);
 
-fn wish(context: &CommandContext, request: RingRequest) -> Step {
+fn requested_change(context: &CommandContext, request: RingRequest) -> Step {
     let membership = context.server.coordinator.membership().clone();
     Step::Wait(Box::pin(async move {
-        match membership.wish(request).await {
+        match membership.requested_change(request).await {
             Ok(()) => Reply::Ok,
             Err(why) => Reply::error(format!("ERR {}", why.replace(char::is_control, " "))),
         }
     }))
 }
 
-fn node_id(word: &[u8]) -> Result<NodeId, Reply> {
-    let id = std::str::from_utf8(word).ok().and_then(NodeId::parse);
+fn node_id(argument: &[u8]) -> Result<NodeId, Reply> {
+    let id = std::str::from_utf8(argument).ok().and_then(NodeId::parse);
     id.ok_or_else(|| {
-        Reply::Error(format!("ERR Unknown node {}", String::from_utf8_lossy(word).replace(char::is_control, " ")))
+        Reply::Error(format!("ERR Unknown node {}", String::from_utf8_lossy(argument).replace(char::is_control, " ")))
     })
 }
 
-fn known_id(context: &CommandContext, word: &[u8]) -> Result<NodeId, Reply> {
-    let id = node_id(word)?;
+fn known_id(context: &CommandContext, argument: &[u8]) -> Result<NodeId, Reply> {
+    let id = node_id(argument)?;
     match context.server.coordinator.view().index_of(&id) {
         Some(_) => Ok(id),
         None => Err(Reply::Error(format!("ERR Unknown node {id}"))),
@@ -60,37 +60,39 @@ fn known_id(context: &CommandContext, word: &[u8]) -> Result<NodeId, Reply> {
 }
 
 /// `DYN.LEAVE [node-id]`: the member, or this node, hands over what it keeps, then stops.
-pub fn leave(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let id = match words.get(1) {
+pub fn leave(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let id = match arguments.get(1) {
         None => Ok(context.server.coordinator.view().own().id),
-        Some(word) => known_id(context, word),
+        Some(argument) => known_id(context, argument),
     };
-    id.map_or_else(Step::Reply, |id| wish(context, RingRequest::Leave(id)))
+    id.map_or_else(Step::Reply, |id| requested_change(context, RingRequest::Leave(id)))
 }
 
 /// `CLUSTER FORGET node-id [FORCE]`: the member is dead for good. With FORCE also where no vote could pass without it; done on both
 /// sides of a cut that makes two clusters.
-pub fn forget(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let force = match &words[3..] {
+pub fn forget(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let force = match &arguments[3..] {
         [] => false,
-        [word] if is(word, "FORCE") => true,
+        [argument] if is(argument, "FORCE") => true,
         _ => return Step::Reply(syntax_error()),
     };
-    known_id(context, &words[2]).map_or_else(Step::Reply, |id| wish(context, RingRequest::Forget { id, force }))
+    known_id(context, &arguments[2])
+        .map_or_else(Step::Reply, |id| requested_change(context, RingRequest::Forget { id, force }))
 }
 
 /// `CLUSTER MEET ip port [bus-port]`: this node and that one become members of one cluster. Redis has the bus port at port +
 /// 10000, and so has this.
-pub fn meet(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let port = |word: &Bytes| integer(word).ok().and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0);
+pub fn meet(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let port =
+        |argument: &Bytes| integer(argument).ok().and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0);
     let invalid = || Step::Reply(Reply::error("ERR Invalid node address specified"));
-    let bus_port = match &words[3..] {
+    let bus_port = match &arguments[3..] {
         [client] => port(client).and_then(|port| port.checked_add(CLUSTER_PORT_OFFSET)),
         [_, bus] => port(bus),
         _ => return Step::Reply(syntax_error()),
     };
     let host =
-        std::str::from_utf8(&words[2]).ok().filter(|host| !host.is_empty() && !host.contains(char::is_whitespace));
+        std::str::from_utf8(&arguments[2]).ok().filter(|host| !host.is_empty() && !host.contains(char::is_whitespace));
     let (Some(bus_port), Some(host)) = (bus_port, host) else { return invalid() };
     let (membership, other) = (context.server.coordinator.membership().clone(), address(host, bus_port));
     Step::Wait(Box::pin(async move {
@@ -106,23 +108,23 @@ pub fn meet(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `DYN.REPLACE dead-id`: this node, which has no place in the ring yet, takes that of a dead member.
-pub fn replace(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    known_id(context, &words[1]).map_or_else(Step::Reply, |id| wish(context, RingRequest::Replace(id)))
+pub fn replace(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    known_id(context, &arguments[1]).map_or_else(Step::Reply, |id| requested_change(context, RingRequest::Replace(id)))
 }
 
 /// `DYN.SPLIT`: twice as many partitions.
-pub fn split(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    alone(context, words, RingRequest::Split)
+pub fn split(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    alone(context, arguments, RingRequest::Split)
 }
 
 /// `DYN.CANCEL`: takes back whatever was asked for and reads do not go by yet.
-pub fn cancel(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    alone(context, words, RingRequest::Cancel)
+pub fn cancel(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    alone(context, arguments, RingRequest::Cancel)
 }
 
 /// A command that takes no options yet.
-fn alone(context: &CommandContext, words: &[Bytes], request: RingRequest) -> Step {
-    if words.len() > 1 { Step::Reply(syntax_error()) } else { wish(context, request) }
+fn alone(context: &CommandContext, arguments: &[Bytes], request: RingRequest) -> Step {
+    if arguments.len() > 1 { Step::Reply(syntax_error()) } else { requested_change(context, request) }
 }
 
 fn number(name: &str, value: impl Into<u64>) -> (Reply, Reply) {
@@ -214,36 +216,41 @@ fn shown_progress(node: &Node, progress: &Progress) -> Reply {
 }
 
 /// `DYN.PLAN JOIN [ZONE zone] [WEIGHT weight] | LEAVE id | WEIGHT id weight | ZONE id zone | N index n | SPLIT`: what that would move.
-pub fn plan(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn plan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let view = context.server.coordinator.view();
     let database = context.session.stored();
-    let mut wishes = Wishes::default();
-    if let Err(reply) = planned(context, &view, &words[1..], &mut wishes) {
+    let mut desired_state = DesiredState::default();
+    if let Err(reply) = planned(context, &view, &arguments[1..], &mut desired_state) {
         return Step::Reply(reply);
     }
     let replica = context.server.coordinator.replica().clone();
     let copies = policy::in_force(context, database).n;
     let configured = policy::configured(context, database);
-    let work = move || shown_plan(&view, &wishes, database, (copies, configured.n), &replica);
+    let work = move || shown_plan(&view, &desired_state, database, (copies, configured.n), &replica);
     Step::Wait(Box::pin(async move {
         crate::runtime::env::spawn_blocking(work).await.unwrap_or_else(|_| Reply::error("ERR the node is stopping"))
     }))
 }
 
-fn planned(context: &CommandContext, view: &View, words: &[Bytes], wishes: &mut Wishes) -> Result<(), Reply> {
-    let weight = |word: &[u8]| match u32::try_from(integer(word)?) {
+fn planned(
+    context: &CommandContext,
+    view: &View,
+    arguments: &[Bytes],
+    desired_state: &mut DesiredState,
+) -> Result<(), Reply> {
+    let weight = |argument: &[u8]| match u32::try_from(integer(argument)?) {
         Ok(weight @ 1..=1000) => Ok(weight),
         _ => Err(Reply::error("ERR weight must be between 1 and 1000")),
     };
-    let zone = |word: &[u8]| String::from_utf8_lossy(word).into_owned();
+    let zone = |argument: &[u8]| String::from_utf8_lossy(argument).into_owned();
     let position = |id: &NodeId| {
         view.configuration
             .target()
             .position_of(id)
             .map_or((String::new(), 1), |position| (position.zone.clone(), position.weight))
     };
-    match words {
-        [word, options @ ..] if is(word, "JOIN") => {
+    match arguments {
+        [argument, options @ ..] if is(argument, "JOIN") => {
             let (mut own_zone, mut own_weight) = (String::new(), 1);
             for pair in options.chunks(2) {
                 match pair {
@@ -252,31 +259,37 @@ fn planned(context: &CommandContext, view: &View, words: &[Bytes], wishes: &mut 
                     _ => return Err(syntax_error()),
                 }
             }
-            wishes.place(NEWCOMER, PositionWish::Own { zone: own_zone, weight: own_weight });
+            desired_state.place(NEWCOMER, RequestedPosition::Own { zone: own_zone, weight: own_weight });
         }
-        [word, id] if is(word, "LEAVE") => wishes.place(known_id(context, id)?, PositionWish::None),
-        [word, id, value] if is(word, "WEIGHT") => {
+        [argument, id] if is(argument, "LEAVE") => desired_state.place(known_id(context, id)?, RequestedPosition::None),
+        [argument, id, value] if is(argument, "WEIGHT") => {
             let id = known_id(context, id)?;
-            wishes.place(id, PositionWish::Own { zone: position(&id).0, weight: weight(value)? });
+            desired_state.place(id, RequestedPosition::Own { zone: position(&id).0, weight: weight(value)? });
         }
-        [word, id, value] if is(word, "ZONE") => {
+        [argument, id, value] if is(argument, "ZONE") => {
             let id = known_id(context, id)?;
-            wishes.place(id, PositionWish::Own { zone: zone(value), weight: position(&id).1 });
+            desired_state.place(id, RequestedPosition::Own { zone: zone(value), weight: position(&id).1 });
         }
-        [word, value] if is(word, "N") => {
+        [argument, value] if is(argument, "N") => {
             let n = u8::try_from(integer(value)?).ok().filter(|n| (1..=16).contains(n));
             let n = n.ok_or_else(|| Reply::error("ERR n must be between 1 and 16"))?;
-            (0..DATABASES).for_each(|index| wishes.quorums(index, Quorums { n, r: 1, w: 1 }));
+            (0..DATABASES).for_each(|index| desired_state.quorums(index, Quorums { n, r: 1, w: 1 }));
         }
-        [word] if is(word, "SPLIT") => wishes.splits(view.configuration.target().splits.len() as u8 + 1),
+        [argument] if is(argument, "SPLIT") => desired_state.splits(view.configuration.target().splits.len() as u8 + 1),
         _ => return Err(syntax_error()),
     }
     Ok(())
 }
 
-fn shown_plan(view: &View, wishes: &Wishes, database: u8, (copies, configured): (u8, u8), replica: &Replica) -> Reply {
+fn shown_plan(
+    view: &View,
+    desired_state: &DesiredState,
+    database: u8,
+    (copies, configured): (u8, u8),
+    replica: &Replica,
+) -> Reply {
     let now: &MemberList = view.configuration.target();
-    let after = now.with(wishes, &view.configuration.removed, None);
+    let after = now.with(desired_state, &view.configuration.removed, None);
     if after.taken().next().is_none() {
         return Reply::error("ERR nobody would be left; nothing would move");
     }
@@ -286,7 +299,7 @@ fn shown_plan(view: &View, wishes: &Wishes, database: u8, (copies, configured): 
     let finest = after.partitions(view.founded);
     let ring = |list: &MemberList| list.ring(view.founded, &nodes).refined(finest);
     let (before, later) = (ring(now), ring(&after));
-    let wanted = wishes.quorums.get(&database).map_or(configured, |wish| wish.wanted.n);
+    let wanted = desired_state.quorums.get(&database).map_or(configured, |requested_change| requested_change.wanted.n);
     let later_copies = usize::from(wanted).min(later.width());
     let plan = Plan::between((&before, copies.into()), (&later, later_copies));
     let size = Sizes::of(replica, finest);

@@ -23,8 +23,8 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 
 /// `DUMP key`: the value in Redis's format, or nil.
-pub fn dump(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    or_reply(Target::named(context, &words[1]).map(|target| {
+pub fn dump(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    or_reply(Target::named(context, &arguments[1]).map(|target| {
         let allowance = target.allowance.clone();
         target.get(move |object, now_ms| {
             let claim = allowance.claim(object.encoded_bytes())?;
@@ -39,14 +39,16 @@ pub fn dump(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]`
-pub fn restore(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn restore(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let (now_ms, limit) = (context.now_ms, value_bytes_max(context));
     let server = context.server.clone();
     let writable = move |held: &Held| match held {
         Held::Collection(_) => collection::refusal(&server.coordinator),
         _ => Ok(()),
     };
-    or_reply(Target::named(context, &words[1]).and_then(|target| restore_at(target, words, now_ms, limit, writable)))
+    or_reply(
+        Target::named(context, &arguments[1]).and_then(|target| restore_at(target, arguments, now_ms, limit, writable)),
+    )
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -58,20 +60,20 @@ struct Options {
 }
 
 impl Options {
-    fn read(words: &[Bytes]) -> Result<Options, Reply> {
+    fn read(arguments: &[Bytes]) -> Result<Options, Reply> {
         let (mut options, mut at) = (Options::default(), 0);
-        while let Some(word) = words.get(at) {
-            let number = words.get(at + 1);
-            match (word, number) {
-                (word, _) if is(word, "REPLACE") => options.replaces = true,
-                (word, _) if is(word, "ABSTTL") => options.absolute = true,
-                (word, Some(number)) if is(word, "IDLETIME") && !options.frequency => {
+        while let Some(argument) = arguments.get(at) {
+            let number = arguments.get(at + 1);
+            match (argument, number) {
+                (argument, _) if is(argument, "REPLACE") => options.replaces = true,
+                (argument, _) if is(argument, "ABSTTL") => options.absolute = true,
+                (argument, Some(number)) if is(argument, "IDLETIME") && !options.frequency => {
                     if integer(number)? < 0 {
                         return Err(Reply::error("ERR Invalid IDLETIME value, must be >= 0"));
                     }
                     (options.idle, at) = (true, at + 1);
                 }
-                (word, Some(number)) if is(word, "FREQ") && !options.idle => {
+                (argument, Some(number)) if is(argument, "FREQ") && !options.idle => {
                     if !(0..=255).contains(&integer(number)?) {
                         return Err(Reply::error("ERR Invalid FREQ value, must be >= 0 and <= 255"));
                     }
@@ -96,18 +98,18 @@ struct Restored {
 
 impl Restored {
     fn open(
-        words: &[Bytes],
+        arguments: &[Bytes],
         absolute: bool,
         now_ms: u64,
         limit: u64,
         allowance: &Allowance,
     ) -> Result<Restored, Reply> {
-        let amount = integer(&words[2])?;
+        let amount = integer(&arguments[2])?;
         if amount < 0 {
             return Err(Reply::error("ERR Invalid TTL value, must be >= 0"));
         }
         let mut meter = allowance.meter();
-        let held = payload::open_metered(&words[3], limit, &mut meter);
+        let held = payload::open_metered(&arguments[3], limit, &mut meter);
         let claim = meter.finish()?;
         let held = held.map_err(|error| Reply::error(format!("ERR {error}")))?;
         let form = if absolute { Form::PxAt } else { Form::Px };
@@ -118,11 +120,11 @@ impl Restored {
 
     /// Puts it down. `basis`: what a string has seen.
     fn put(self, writer: Target, basis: Basis, if_absent: bool) -> Step {
-        let act = match self.held {
+        let kind = match self.held {
             Held::String(value) => put(Some(value), self.expiry, basis),
             held => put_held(held, self.expiry, if_absent),
         };
-        writer.change(act, Reply::Ok).holding(self.claim)
+        writer.change(kind, Reply::Ok).holding(self.claim)
     }
 
     fn is_past(&self, now_ms: u64) -> bool {
@@ -133,20 +135,20 @@ impl Restored {
 /// `writable`: whether something of this kind can be kept now.
 fn restore_at(
     target: Target,
-    words: &[Bytes],
+    arguments: &[Bytes],
     now_ms: u64,
     limit: u64,
     writable: impl Fn(&Held) -> Result<(), Reply> + Send + 'static,
 ) -> Result<Step, Reply> {
-    let options = Options::read(&words[4..])?;
+    let options = Options::read(&arguments[4..])?;
     let writer = target.clone();
     if !options.replaces {
-        let words = words.to_vec();
+        let arguments = arguments.to_vec();
         return Ok(target.get_string(move |object, looked_ms| {
             if object.shown(looked_ms).is_some() {
                 return Err(Reply::error("BUSYKEY Target key name already exists."));
             }
-            let restored = Restored::open(&words, options.absolute, now_ms, limit, &writer.allowance)?;
+            let restored = Restored::open(&arguments, options.absolute, now_ms, limit, &writer.allowance)?;
             if restored.is_past(looked_ms) {
                 return Ok(Step::Reply(Reply::Ok));
             }
@@ -154,7 +156,7 @@ fn restore_at(
             Ok(restored.put(writer, Basis::seen(object), true))
         }));
     }
-    match Restored::open(words, options.absolute, now_ms, limit, &target.allowance) {
+    match Restored::open(arguments, options.absolute, now_ms, limit, &target.allowance) {
         // Only a command that has read something can wait for memory and start again.
         Err(reply) if reply == Refused::Deferred.into() => Ok(target.probe(|_, _| Err(Refused::Deferred.into()))),
         restored => replace(target, restored?, now_ms, writable),

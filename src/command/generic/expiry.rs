@@ -1,7 +1,7 @@
 //! Expiry: EXPIRE, PEXPIRE, EXPIREAT, PERSIST, TTL and their like.
 //!
 //! # Contract
-//! - Every command here reads at R first. A new date goes onto every live sibling ([`Act::Expire`]); a date in the past
+//! - Every command here reads at R first. A new date goes onto every live sibling ([`OperationKind::Expire`]); a date in the past
 //!   is a delete. The dates that commands show and compare are those of the sibling GET shows.
 //! - Of a collection only type and date are read, and the new date is set where it lies ([`Work::Expire`]), whatever members come and go meanwhile.
 //!   PERSIST does the same with a long one.
@@ -11,57 +11,57 @@ use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, count_changed, or_reply, put};
 use crate::command::arguments::{Form, integer, invalid_expire_time, is};
 use crate::command::step::{Step, Then};
-use crate::domain::object::value::Head;
-use crate::dynamo::message::operation::{Act, Basis, Edit, NewExpiry, Work};
+use crate::domain::object::value::Metadata;
+use crate::dynamo::message::operation::{Basis, Edit, NewExpiry, OperationKind, Work};
 use crate::peer::handshake::{KNOWS_EXCERPTS, KNOWS_SPANS};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
 
 /// `TTL key`: seconds left, rounded; -1: does not expire; -2: no such key.
-pub fn ttl(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    show(context, words, |at, now_ms| seconds(at.saturating_sub(now_ms)))
+pub fn ttl(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    show(context, arguments, |at, now_ms| seconds(at.saturating_sub(now_ms)))
 }
 
 /// `PTTL key`: as [`ttl`], in milliseconds.
-pub fn pttl(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    show(context, words, |at, now_ms| at.saturating_sub(now_ms))
+pub fn pttl(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    show(context, arguments, |at, now_ms| at.saturating_sub(now_ms))
 }
 
 /// `EXPIRETIME key`: the Unix second at which it expires; -1: does not; -2: no such key.
-pub fn expiretime(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    show(context, words, |at, _| seconds(at))
+pub fn expiretime(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    show(context, arguments, |at, _| seconds(at))
 }
 
 /// `PEXPIRETIME key`: as [`expiretime`], in milliseconds.
-pub fn pexpiretime(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    show(context, words, |at, _| at)
+pub fn pexpiretime(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    show(context, arguments, |at, _| at)
 }
 
 /// `EXPIRE key seconds [NX|XX|GT|LT]`: 1 when set, 0 when there is no key or the condition does not hold.
-pub fn expire(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    change(context, words, Form::Ex, "expire")
+pub fn expire(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    change(context, arguments, Form::Ex, "expire")
 }
 
 /// `PEXPIRE key milliseconds [NX|XX|GT|LT]`.
-pub fn pexpire(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    change(context, words, Form::Px, "pexpire")
+pub fn pexpire(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    change(context, arguments, Form::Px, "pexpire")
 }
 
 /// `EXPIREAT key unix-seconds [NX|XX|GT|LT]`.
-pub fn expireat(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    change(context, words, Form::ExAt, "expireat")
+pub fn expireat(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    change(context, arguments, Form::ExAt, "expireat")
 }
 
 /// `PEXPIREAT key unix-milliseconds [NX|XX|GT|LT]`.
-pub fn pexpireat(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    change(context, words, Form::PxAt, "pexpireat")
+pub fn pexpireat(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    change(context, arguments, Form::PxAt, "pexpireat")
 }
 
 /// `PERSIST key`: 1 when the key no longer expires, 0 when there is none or it did not.
-pub fn persist(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn persist(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let may_edit = context.server.coordinator.nodes_lacking(KNOWS_SPANS).is_empty();
-    or_reply(Target::named(context, &words[1]).map(|target| persist_at(target, may_edit)))
+    or_reply(Target::named(context, &arguments[1]).map(|target| persist_at(target, may_edit)))
 }
 
 /// Redis rounds to the nearest second.
@@ -69,8 +69,8 @@ fn seconds(ms: u64) -> u64 {
     ms.saturating_add(500) / 1000
 }
 
-fn show(context: &mut CommandContext, words: &[Bytes], number: fn(u64, u64) -> u64) -> Step {
-    or_reply(Target::named(context, &words[1]).map(|target| show_at(target, number)))
+fn show(context: &mut CommandContext, arguments: &[Bytes], number: fn(u64, u64) -> u64) -> Step {
+    or_reply(Target::named(context, &arguments[1]).map(|target| show_at(target, number)))
 }
 
 fn show_at(target: Target, number: fn(u64, u64) -> u64) -> Step {
@@ -84,27 +84,27 @@ fn show_at(target: Target, number: fn(u64, u64) -> u64) -> Step {
     })
 }
 
-fn change(context: &mut CommandContext, words: &[Bytes], form: Form, command: &'static str) -> Step {
+fn change(context: &mut CommandContext, arguments: &[Bytes], form: Form, command: &'static str) -> Step {
     let now_ms = context.now_ms;
     let may_edit = context.server.coordinator.nodes_lacking(KNOWS_EXCERPTS).is_empty();
-    let target = Target::named(context, &words[1]);
-    or_reply(target.and_then(|target| change_at(target, words, form, command, now_ms, may_edit)))
+    let target = Target::named(context, &arguments[1]);
+    or_reply(target.and_then(|target| change_at(target, arguments, form, command, now_ms, may_edit)))
 }
 
 /// `may_edit`: whether all nodes know [`Work::Expire`].
 fn change_at(
     target: Target,
-    words: &[Bytes],
+    arguments: &[Bytes],
     form: Form,
     command: &'static str,
     begun_ms: u64,
     may_edit: bool,
 ) -> Result<Step, Reply> {
-    let conditions = Conditions::read(&words[3..])?;
-    let at = form.absolute_ms(integer(&words[2])?, begun_ms).ok_or_else(|| invalid_expire_time(command))?;
+    let conditions = Conditions::read(&arguments[3..])?;
+    let at = form.absolute_ms(integer(&arguments[2])?, begun_ms).ok_or_else(|| invalid_expire_time(command))?;
     let after = move |now_ms| u64::try_from(at).ok().filter(|at| *at > now_ms);
     let (edited, writer) = (after(begun_ms).filter(|_| may_edit), target.clone());
-    let then = move |head: Head, now_ms| {
+    let then = move |head: Metadata, now_ms| {
         let current = head.expiry(now_ms);
         let Some(shown) = head.shown(now_ms).filter(|_| conditions.hold(at, current)) else {
             return Ok(Step::Reply(Reply::Integer(0)));
@@ -116,15 +116,15 @@ fn change_at(
                 Form::ExAt | Form::PxAt => NewExpiry::At(at),
             };
             return Ok(Step::Ask(
-                smallvec![writer.operation(Edit::act(Work::Expire(expiry)))],
+                smallvec![writer.operation(Edit::kind(Work::Expire(expiry)))],
                 Then::Plain(count_changed),
             ));
         }
-        let act = match after(now_ms) {
-            Some(at) => Act::Expire { at: Some(at), seen: Box::new(head) },
-            None => put(None, None, Basis::Looked(Box::new(head))),
+        let kind = match after(now_ms) {
+            Some(at) => OperationKind::Expire { at: Some(at), seen: Box::new(head) },
+            None => put(None, None, Basis::GotMetadata(Box::new(head))),
         };
-        Ok(writer.change(act, Reply::Integer(1)))
+        Ok(writer.change(kind, Reply::Integer(1)))
     };
     Ok(if edited.is_some() { target.probe(then) } else { target.look(then) })
 }
@@ -132,15 +132,15 @@ fn change_at(
 /// `may_edit`: whether all nodes know [`NewExpiry::Never`].
 fn persist_at(target: Target, may_edit: bool) -> Step {
     let writer = target.clone();
-    let then = move |head: Head, now_ms| {
+    let then = move |head: Metadata, now_ms| {
         if !head.expires(now_ms) {
             return Ok(Step::Reply(Reply::Integer(0)));
         }
         if may_edit && head.may_stand_for_more(now_ms) {
-            let edit = Edit::act(Work::Expire(NewExpiry::Never));
+            let edit = Edit::kind(Work::Expire(NewExpiry::Never));
             return Ok(Step::Ask(smallvec![writer.operation(edit)], Then::Plain(count_changed)));
         }
-        Ok(writer.change(Act::Expire { at: None, seen: Box::new(head) }, Reply::Integer(1)))
+        Ok(writer.change(OperationKind::Expire { at: None, seen: Box::new(head) }, Reply::Integer(1)))
     };
     if may_edit { target.probe(then) } else { target.look(then) }
 }
@@ -159,16 +159,16 @@ struct Conditions {
 }
 
 impl Conditions {
-    fn read(words: &[Bytes]) -> Result<Conditions, Reply> {
+    fn read(arguments: &[Bytes]) -> Result<Conditions, Reply> {
         let mut read = Conditions::default();
-        for word in words {
-            match word {
-                word if is(word, "NX") => read.absent = true,
-                word if is(word, "XX") => read.present = true,
-                word if is(word, "GT") => read.later = true,
-                word if is(word, "LT") => read.earlier = true,
-                word => {
-                    let shown = String::from_utf8_lossy(word).replace(char::is_control, " ");
+        for argument in arguments {
+            match argument {
+                argument if is(argument, "NX") => read.absent = true,
+                argument if is(argument, "XX") => read.present = true,
+                argument if is(argument, "GT") => read.later = true,
+                argument if is(argument, "LT") => read.earlier = true,
+                argument => {
+                    let shown = String::from_utf8_lossy(argument).replace(char::is_control, " ");
                     return Err(Reply::error(format!("ERR Unsupported option {shown}")));
                 }
             }
@@ -195,7 +195,7 @@ impl Conditions {
 mod tests {
     use super::*;
     use crate::command::arguments::target::trial::{
-        NOW_MS, after_get, asks, object, one, replies, target, words, writes,
+        NOW_MS, after_get, arguments, asks, object, one, replies, target, writes,
     };
     use crate::domain::causality::Context;
     use crate::domain::object::Object;
@@ -208,15 +208,15 @@ mod tests {
     }
 
     fn expire_step(text: &str) -> Step {
-        or_reply(change_at(target(), &words(text), Form::Ex, "expire", NOW_MS, true))
+        or_reply(change_at(target(), &arguments(text), Form::Ex, "expire", NOW_MS, true))
     }
 
     fn sets(step: Step) -> Option<u64> {
         let (operation, then) = asks(step);
         assert_eq!(replies(then.run(smallvec![Outcome::Written(Context::new())], NOW_MS)), Reply::Integer(1));
-        match operation.act {
-            Act::Expire { at, .. } => at,
-            act => panic!("{act:?}"),
+        match operation.kind {
+            OperationKind::Expire { at, .. } => at,
+            kind => panic!("{kind:?}"),
         }
     }
 
@@ -251,7 +251,7 @@ mod tests {
         let work = Work::Expire(NewExpiry::In(10_000));
         for (told, reply) in [(Vec::new(), 1), (work.told_unchanged(Vec::new()), 0)] {
             let (operation, then) = asks(after_get(expire_step("expire k 10"), home.object.clone()));
-            assert_eq!(format!("{:?}", operation.act), format!("{:?}", Edit::act(work.clone())));
+            assert_eq!(format!("{:?}", operation.kind), format!("{:?}", Edit::kind(work.clone())));
             let outcome = Outcome::Edited(Box::new(Edited { told, context: Context::new(), entry: None }));
             assert_eq!(replies(then.run(smallvec![outcome], NOW_MS)), Reply::Integer(reply));
         }
@@ -262,7 +262,7 @@ mod tests {
         for text in ["expire k 0", "expire k -1", "expire k -9223372036854775 lt"] {
             let (put, reply) = writes(after_get(expire_step(text), one("v")));
             assert_eq!((reply, put.value), (Reply::Integer(1), None), "{text}");
-            assert!(matches!(put.basis, Basis::Looked(_)), "{text}");
+            assert!(matches!(put.basis, Basis::GotMetadata(_)), "{text}");
         }
     }
 
@@ -309,7 +309,7 @@ mod tests {
             assert_eq!(replies(expire_step(&format!("expire k {text}"))), Reply::error(error), "{text}");
         }
         let farthest =
-            change_at(target(), &words("pexpireat k 9223372036854775807"), Form::PxAt, "pexpireat", NOW_MS, true);
+            change_at(target(), &arguments("pexpireat k 9223372036854775807"), Form::PxAt, "pexpireat", NOW_MS, true);
         assert_eq!(sets(after_get(or_reply(farthest), one("v"))), Some(i64::MAX as u64));
     }
 

@@ -12,16 +12,17 @@ use crate::command::failure;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::domain::collection::Kind;
 use crate::domain::object::Object;
-use crate::domain::object::value::{Head, Value};
-use crate::dynamo::message::operation::{Act, Basis, Edit, Work};
+use crate::domain::object::value::{Metadata, Value};
+use crate::dynamo::message::operation::{Basis, Edit, OperationKind, Work};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
 use std::collections::HashSet;
 
 /// `DEL key [key …]`: how many keys were deleted.
-pub fn del(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let targets: Result<Vec<Target>, Reply> = distinct(&words[1..]).map(|key| Target::named(context, key)).collect();
+pub fn del(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let targets: Result<Vec<Target>, Reply> =
+        distinct(&arguments[1..]).map(|key| Target::named(context, key)).collect();
     or_reply(targets.map(del_at))
 }
 
@@ -32,14 +33,14 @@ fn distinct(keys: &[Bytes]) -> impl Iterator<Item = &Bytes> {
 }
 
 /// `UNLINK key [key …]`: as [`del`]; the bytes always go in the background.
-pub fn unlink(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    del(context, words)
+pub fn unlink(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    del(context, arguments)
 }
 
 /// `EXISTS key [key …]`: how many of the named keys hold a value; a key named twice counts twice.
-pub fn exists(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn exists(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let operations: Result<Operations, Reply> =
-        words[1..].iter().map(|key| context.operation(key, Act::Probe)).collect();
+        arguments[1..].iter().map(|key| context.operation(key, OperationKind::Probe)).collect();
     match operations {
         Ok(operations) => Step::Ask(operations, Then::Plain(count_live)),
         Err(reply) => Step::Reply(reply),
@@ -47,13 +48,13 @@ pub fn exists(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `TOUCH key [key …]`: as [`exists`]; nothing is evicted by age here, so there is no age to renew.
-pub fn touch(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    exists(context, words)
+pub fn touch(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    exists(context, arguments)
 }
 
 /// `TYPE key`: `string`, `hash`, `set`, `zset`, `list`, or `none`.
-pub fn type_of(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    match context.operation(&words[1], Act::Probe) {
+pub fn type_of(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    match context.operation(&arguments[1], OperationKind::Probe) {
         Ok(operation) => Step::Ask(smallvec![operation], Then::Plain(name_type)),
         Err(reply) => Step::Reply(reply),
     }
@@ -68,12 +69,12 @@ pub fn type_name<V: Value>(object: &Object<V>, now_ms: u64) -> &'static str {
     object.shown(now_ms).map_or("none", |shown| shown.kind().map_or("string", Kind::name))
 }
 
-fn looked_one(mut outcomes: Outcomes) -> Result<Head, Reply> {
+fn looked_one(mut outcomes: Outcomes) -> Result<Metadata, Reply> {
     outcomes.pop().map_or_else(|| Err(failure::out_of_step()), looked)
 }
 
 fn count_live(outcomes: Outcomes, now_ms: u64) -> Reply {
-    let objects: Result<Vec<Head>, Reply> = outcomes.into_iter().map(looked).collect();
+    let objects: Result<Vec<Metadata>, Reply> = outcomes.into_iter().map(looked).collect();
     told(objects.map(|objects| {
         let live = objects.iter().filter(|object| object.shown(now_ms).is_some()).count();
         Reply::Integer(live as i64)
@@ -82,27 +83,31 @@ fn count_live(outcomes: Outcomes, now_ms: u64) -> Reply {
 
 /// Reads every key, then deletes those that are live.
 fn del_at(targets: Vec<Target>) -> Step {
-    let gets = targets.iter().map(|target| target.clone().operation(Act::Probe)).collect();
+    let gets = targets.iter().map(|target| target.clone().operation(OperationKind::Probe)).collect();
     let then = move |outcomes: Outcomes, now_ms| {
-        let objects: Result<Vec<Head>, Reply> = outcomes.into_iter().map(looked).collect();
+        let objects: Result<Vec<Metadata>, Reply> = outcomes.into_iter().map(looked).collect();
         or_reply(objects.map(|objects| del_live(targets, objects, now_ms)))
     };
     Step::Ask(gets, Then::With(Box::new(then)))
 }
 
-fn del_live(targets: Vec<Target>, objects: Vec<Head>, now_ms: u64) -> Step {
+fn del_live(targets: Vec<Target>, objects: Vec<Metadata>, now_ms: u64) -> Step {
     // That may be one member for all, and nothing can be written on it. Nor does a busy collection hold still between a read and a write.
     if let ([target], [head]) = (&targets[..], &objects[..])
         && head.may_stand_for_more(now_ms)
     {
-        let deletion = target.clone().operation(Edit::exclusive_act(Work::deletion()));
+        let deletion = target.clone().operation(Edit::exclusive_kind(Work::deletion()));
         return Step::Ask(smallvec![deletion], Then::Plain(count_changed));
     }
     let alone = targets.len() == 1;
     let live = targets.into_iter().zip(objects).filter(|(_, object)| object.shown(now_ms).is_some());
     let puts: Operations = live
         .map(|(target, object)| {
-            target.operation(put(None, None, if alone { Basis::Looked(Box::new(object)) } else { as_read(object) }))
+            target.operation(put(
+                None,
+                None,
+                if alone { Basis::GotMetadata(Box::new(object)) } else { as_read(object) },
+            ))
         })
         .collect();
     if puts.is_empty() {
@@ -119,13 +124,13 @@ fn count_deleted(outcomes: Outcomes, _now_ms: u64) -> Reply {
 mod tests {
     use super::*;
     use crate::command::arguments::target::trial::{
-        NOW_MS, after_get, asks_many, feed, object, one, replies, target_named, words, writes,
+        NOW_MS, after_get, arguments, asks_many, feed, object, one, replies, target_named, writes,
     };
     use crate::domain::causality::Context;
     use crate::dynamo::message::operation::{Failure, Outcome};
 
     fn seen(object: Object) -> Outcome {
-        Outcome::Looked(Box::new(object.into_head()))
+        Outcome::GotMetadata(Box::new(object.into_metadata()))
     }
 
     fn del_of(keys: &[&str]) -> Step {
@@ -136,7 +141,7 @@ mod tests {
     fn one_key_is_deleted_only_as_it_was_seen() {
         let (put, reply) = writes(after_get(del_of(&["a"]), one("v")));
         assert_eq!((reply, put.value), (Reply::Integer(1), None));
-        assert!(matches!(put.basis, Basis::Looked(head) if *head == one("v").into_head()));
+        assert!(matches!(put.basis, Basis::GotMetadata(head) if *head == one("v").into_metadata()));
     }
 
     #[test]
@@ -148,8 +153,8 @@ mod tests {
 
     #[test]
     fn a_key_named_twice_is_one_key() {
-        let words = words("b a b a");
-        assert!(distinct(&words).eq([&words[0], &words[1]]));
+        let arguments = arguments("b a b a");
+        assert!(distinct(&arguments).eq([&arguments[0], &arguments[1]]));
     }
 
     #[test]
@@ -159,7 +164,7 @@ mod tests {
         let keys: Vec<&[u8]> = puts.iter().map(|put| put.key.user_key()).collect();
         assert_eq!(keys, [b"a", b"c"]);
         for operation in &puts {
-            let Act::Put(put) = &operation.act else { panic!("{operation:?}") };
+            let OperationKind::Put(put) = &operation.kind else { panic!("{operation:?}") };
             assert!(
                 put.value.is_none() && matches!(&put.basis, Basis::Given(context) if **context == one("v").context)
             );

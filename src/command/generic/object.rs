@@ -12,7 +12,7 @@ use crate::command::step::{Outcomes, Step, Then};
 use crate::command::{CommandContext, done};
 use crate::config::Config;
 use crate::domain::collection::{Collection, Held, Kind};
-use crate::domain::object::value::Head;
+use crate::domain::object::value::Metadata;
 use crate::dynamo::message::operation::Operation;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
@@ -34,16 +34,16 @@ const NOT_LFU: &str = "ERR An LFU maxmemory policy is not selected, access frequ
                        switching between policies at runtime LRU and LFU data will take some time to adjust.";
 
 /// `OBJECT ENCODING key`: `int`, `embstr` or `raw`; of collections what the settings say.
-pub fn encoding(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn encoding(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let config = context.server.config.load_full();
-    tell(context, words, move |Excerpt { held, beside }| {
+    tell(context, arguments, move |Excerpt { held, beside }| {
         Reply::Bulk(Bytes::from_static(encoding_of(held, *beside, &config).as_bytes()))
     })
 }
 
 /// `OBJECT REFCOUNT key`
-pub fn refcount(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    tell(context, words, |excerpt| {
+pub fn refcount(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    tell(context, arguments, |excerpt| {
         let number = if let Held::String(value) = &excerpt.held { parse_integer(value) } else { None };
         let is_shared = number.is_some_and(|number| (0..SHARED_NUMBERS).contains(&number));
         Reply::Integer(if is_shared { SHARED_REFERENCES } else { 1 })
@@ -51,21 +51,21 @@ pub fn refcount(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `OBJECT IDLETIME key`: seconds since it was last written.
-pub fn idletime(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let idle = |head: Head, now_ms: u64| {
+pub fn idletime(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let idle = |head: Metadata, now_ms: u64| {
         let seconds = now_ms.saturating_sub(head.highest().ms()) / 1000;
         Ok(Step::Reply(head.shown(now_ms).map_or(Reply::Null, |_| Reply::Integer(seconds as i64))))
     };
-    or_reply(Target::named(context, &words[2]).map(|target| target.probe(idle)))
+    or_reply(Target::named(context, &arguments[2]).map(|target| target.probe(idle)))
 }
 
 /// `OBJECT FREQ key`: an error, as in a Redis that does not evict by frequency.
-pub fn freq(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    tell(context, words, |_| Reply::error(NOT_LFU))
+pub fn freq(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    tell(context, arguments, |_| Reply::error(NOT_LFU))
 }
 
 /// `OBJECT HELP`
-pub fn help(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Array(HELP.map(Reply::Simple).to_vec()))
 }
 
@@ -88,8 +88,12 @@ const HELP: [&str; 15] = [
     "    Prints this help.",
 ];
 
-fn tell(context: &mut CommandContext, words: &[Bytes], what: impl FnOnce(&Excerpt) -> Reply + Send + 'static) -> Step {
-    let target = Target::named(context, &words[2]);
+fn tell(
+    context: &mut CommandContext,
+    arguments: &[Bytes],
+    what: impl FnOnce(&Excerpt) -> Reply + Send + 'static,
+) -> Step {
+    let target = Target::named(context, &arguments[2]);
     or_reply(target.map(|target| tell_by(excerpt::sample(&context.server.coordinator, target, SAMPLES), what)))
 }
 
@@ -148,7 +152,7 @@ mod tests {
     use super::*;
     use crate::command::arguments::target::trial::{after_get, replies, target};
     use crate::domain::object::Object;
-    use crate::dynamo::message::operation::Act;
+    use crate::dynamo::message::operation::OperationKind;
 
     #[test]
     fn encodings_are_those_of_redis() {
@@ -167,7 +171,7 @@ mod tests {
 
     #[test]
     fn a_missing_key_is_nil_before_anything_else() {
-        let step = tell_by(target().operation(Act::Get), |_| Reply::error("not reached"));
+        let step = tell_by(target().operation(OperationKind::Get), |_| Reply::error("not reached"));
         assert_eq!(replies(after_get(step, Object::default())), Reply::Null);
     }
 }

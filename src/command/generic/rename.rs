@@ -24,7 +24,7 @@ use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::object::Object;
 use crate::domain::object::record::LONG_BYTES;
 use crate::domain::object::watch_version::WatchVersion;
-use crate::dynamo::message::operation::{Act, Basis, Edit, Outcome, Work};
+use crate::dynamo::message::operation::{Basis, Edit, OperationKind, Outcome, Work};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
@@ -33,37 +33,37 @@ use smallvec::smallvec;
 pub const PASSES_MAX: u8 = 64;
 
 /// `RENAME key newkey`
-pub fn rename(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn rename(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let answers = Answers { missing: Reply::error("ERR no such key"), done: Reply::Ok };
-    within(context, words, Transfer { moves: true, replaces: true, answers })
+    within(context, arguments, Transfer { moves: true, replaces: true, answers })
 }
 
 /// `RENAMENX key newkey`: 1, or 0 when the new key has a value.
-pub fn renamenx(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn renamenx(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let answers = Answers { missing: Reply::error("ERR no such key"), done: Reply::Integer(1) };
-    within(context, words, Transfer { moves: true, replaces: false, answers })
+    within(context, arguments, Transfer { moves: true, replaces: false, answers })
 }
 
 /// `COPY source destination [DB index] [REPLACE]`: 1, or 0 when there is nothing to copy or something in the way.
-pub fn copy(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    or_reply(CopyOptions::read(&words[3..], context.session.database).and_then(|options| {
+pub fn copy(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    or_reply(CopyOptions::read(&arguments[3..], context.session.database).and_then(|options| {
         let transfer = Transfer { moves: false, replaces: options.replaces, answers: Answers::count() };
-        transfer.across(context, &words[1], &words[2], options.database)
+        transfer.across(context, &arguments[1], &arguments[2], options.database)
     }))
 }
 
 /// `MOVE key index`: 1, or 0 when there is nothing to move or something in the way.
-pub fn move_to(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    or_reply(database(&words[2]).and_then(|database| {
+pub fn move_to(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    or_reply(database(&arguments[2]).and_then(|database| {
         let transfer = Transfer { moves: true, replaces: false, answers: Answers::count() };
-        transfer.across(context, &words[1], &words[1], database)
+        transfer.across(context, &arguments[1], &arguments[1], database)
     }))
 }
 
 /// RENAME and RENAMENX. A key that is given its own name is only looked for.
-fn within(context: &mut CommandContext, words: &[Bytes], transfer: Transfer) -> Step {
-    or_reply(Target::named(context, &words[1]).and_then(|from| {
-        let to = Target::named(context, &words[2])?;
+fn within(context: &mut CommandContext, arguments: &[Bytes], transfer: Transfer) -> Step {
+    or_reply(Target::named(context, &arguments[1]).and_then(|from| {
+        let to = Target::named(context, &arguments[2])?;
         Ok(if from.key() == to.key() { transfer.onto_itself(from) } else { transfer.begin(from, to) })
     }))
 }
@@ -74,12 +74,12 @@ struct CopyOptions {
 }
 
 impl CopyOptions {
-    fn read(words: &[Bytes], here: u8) -> Result<CopyOptions, Reply> {
+    fn read(arguments: &[Bytes], here: u8) -> Result<CopyOptions, Reply> {
         let (mut options, mut at) = (CopyOptions { database: here, replaces: false }, 0);
-        while let Some(word) = words.get(at) {
-            match words.get(at + 1) {
-                _ if is(word, "REPLACE") => options.replaces = true,
-                Some(index) if is(word, "DB") => {
+        while let Some(argument) = arguments.get(at) {
+            match arguments.get(at + 1) {
+                _ if is(argument, "REPLACE") => options.replaces = true,
+                Some(index) if is(argument, "DB") => {
                     options.database = database(index)?;
                     at += 1;
                 }
@@ -138,7 +138,8 @@ impl Transfer {
 
     /// Reads both keys, and decides.
     fn begin(self, from: Target, to: Target) -> Step {
-        let reads = smallvec![from.clone().operation(Act::Get), to.clone().operation(Act::GetString)];
+        let reads =
+            smallvec![from.clone().operation(OperationKind::Get), to.clone().operation(OperationKind::GetString)];
         let then = move |outcomes: Outcomes, now_ms| {
             let objects: Result<Vec<Object>, Reply> = outcomes.into_iter().map(got).collect();
             or_reply(objects.and_then(|mut objects| {
@@ -189,7 +190,7 @@ struct Way {
 
 impl Way {
     /// What deletes the old key if it is as it was read; `None` if it is to stay.
-    fn removal(&self, old: Object, now_ms: u64) -> Option<Act> {
+    fn removal(&self, old: Object, now_ms: u64) -> Option<OperationKind> {
         self.moves.then(|| {
             if is_broken(Mutation::RenameDeletesUnread) {
                 return put(None, None, Basis::Local);
@@ -197,7 +198,7 @@ impl Way {
             // A digest will do for all members, unless the home that decides has missed one: then it has to be told them.
             if self.pass == 1 && old.has_members() && old.encoded_bytes() >= LONG_BYTES {
                 let seen = Some(WatchVersion::of_live(self.from.key(), &old, now_ms));
-                return Act::Edit(Box::new(Edit {
+                return OperationKind::Edit(Box::new(Edit {
                     work: Work::deletion(),
                     seen,
                     is_exclusive: true,
@@ -209,7 +210,7 @@ impl Way {
     }
 
     /// Writes the oldest value in place of what `basis` names, then the others beside it.
-    fn carry(self, carried: Carried, removal: Option<Act>, basis: Basis) -> Step {
+    fn carry(self, carried: Carried, removal: Option<OperationKind>, basis: Basis) -> Step {
         let (oldest, others) = match carried {
             Carried::Strings { oldest, others } => (oldest, others),
             Carried::Collection(collection, expiry) => return self.carry_whole(collection, expiry, removal),
@@ -228,7 +229,7 @@ impl Way {
     }
 
     /// Puts a collection in the place of what the new key holds.
-    fn carry_whole(self, collection: Collection, expiry: Option<u64>, removal: Option<Act>) -> Step {
+    fn carry_whole(self, collection: Collection, expiry: Option<u64>, removal: Option<OperationKind>) -> Step {
         let if_absent = !self.replaces && self.pass == 1;
         let whole = self.to.clone().operation(put_held(Held::Collection(collection), expiry, if_absent));
         let then = move |mut outcomes: Outcomes, _| match outcomes.pop() {
@@ -239,7 +240,7 @@ impl Way {
         Step::Ask(smallvec![whole], Then::With(Box::new(then)))
     }
 
-    fn carry_others(self, others: Operations, removal: Option<Act>, mut written: Context) -> Step {
+    fn carry_others(self, others: Operations, removal: Option<OperationKind>, mut written: Context) -> Step {
         let then = move |outcomes: Outcomes, _| {
             for outcome in &outcomes {
                 if let Outcome::Written(context) = outcome {
@@ -268,7 +269,7 @@ impl Way {
     }
 
     /// Deletes the old key, if it is as it was read. `written`: what the writes to the new key have seen.
-    fn clear(self, removal: Option<Act>, written: Context) -> Step {
+    fn clear(self, removal: Option<OperationKind>, written: Context) -> Step {
         let Some(removal) = removal else { return Step::Reply(self.done) };
         let delete = self.from.clone().operation(removal);
         let then = move |mut outcomes: Outcomes, _| match outcomes.pop() {
@@ -290,7 +291,7 @@ impl Way {
             return Step::Reply(half_done("the new key was written, the old one is still there", changed));
         }
         self.pass += 1;
-        let read = self.from.clone().operation(Act::Get);
+        let read = self.from.clone().operation(OperationKind::Get);
         let then = move |outcomes: Outcomes, now_ms| match got_one(outcomes) {
             Ok(old) => match Carried::of(&old, now_ms) {
                 Some(carried) => {

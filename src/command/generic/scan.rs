@@ -19,7 +19,7 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::request::acks::AckLog;
 use crate::coordinator::scan::Scan;
 use crate::domain::key::StorageKey;
-use crate::dynamo::message::operation::{Act, Failure, Operation, Outcome};
+use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::scan::cursor::{Cursor, Next};
 use crate::dynamo::scan::slot_ranges::SlotRanges;
 use crate::resp::reply::Reply;
@@ -65,11 +65,11 @@ fn cover_of_scan(context: &CommandContext) -> SlotRanges {
 }
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
-pub fn scan(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let Some(from) = read_cursor(&words[1]).map(Cursor::read) else {
+pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let Some(from) = read_cursor(&arguments[1]).map(Cursor::read) else {
         return done(Reply::error("ERR invalid cursor"));
     };
-    let options = match Options::read(&words[2..]) {
+    let options = match Options::read(&arguments[2..]) {
         Ok(options) => options,
         Err(reply) => return done(reply),
     };
@@ -115,17 +115,20 @@ impl OfType {
         while rest.peek().is_some() {
             let some: Vec<Reply> = rest.by_ref().take(LOOKS_AT_ONCE).collect();
             let look = |key: &Reply| match key {
-                Reply::Bulk(key) => {
-                    Some(Operation { key: StorageKey::any(self.database, key), act: Act::Probe, r: self.r, w: None })
-                }
+                Reply::Bulk(key) => Some(Operation {
+                    key: StorageKey::any(self.database, key),
+                    kind: OperationKind::Probe,
+                    r: self.r,
+                    w: None,
+                }),
                 _ => None,
             };
             let outcomes = self.coordinator.run(some.iter().filter_map(look).collect(), &AckLog::default()).await;
             let now_ms = self.coordinator.now_ms();
             for (key, outcome) in some.into_iter().zip(outcomes) {
                 match outcome {
-                    Outcome::Looked(head) if is(&self.kind, type_name(&head, now_ms)) => found.push(key),
-                    Outcome::Looked(_) => {}
+                    Outcome::GotMetadata(head) if is(&self.kind, type_name(&head, now_ms)) => found.push(key),
+                    Outcome::GotMetadata(_) => {}
                     Outcome::Failed(failure) => return Err(failure),
                     _ => return Err(Failure::ForwardLost),
                 }
@@ -179,9 +182,9 @@ fn answer<T>(found: Result<T, Failure>, reply: impl FnOnce(T) -> Reply) -> Reply
 }
 
 /// `KEYS pattern`
-pub fn keys(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn keys(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let (coordinator, cover) = (context.server.coordinator.clone(), cover(context));
-    let (database, r, pattern) = (context.session.stored(), context.session.r, words[1].clone());
+    let (database, r, pattern) = (context.session.stored(), context.session.r, arguments[1].clone());
     let is_all = pattern == "*";
     let meter = Arc::new(Mutex::new(context.allowance().meter()));
     let counted = meter.clone();
@@ -197,7 +200,7 @@ pub fn keys(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `RANDOMKEY`: nil when there is none.
-pub fn randomkey(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn randomkey(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let (coordinator, cover) = (context.server.coordinator.clone(), cover(context));
     let (database, r) = (context.session.stored(), context.session.r);
     Step::Wait(Box::pin(async move {
@@ -206,7 +209,7 @@ pub fn randomkey(context: &mut CommandContext, _words: &[Bytes]) -> Step {
 }
 
 /// `DBSIZE`: the keys of the session's database.
-pub fn dbsize(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn dbsize(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let (coordinator, cover) = (context.server.coordinator.clone(), cover(context));
     let (database, r) = (context.session.stored(), context.session.r);
     Step::Wait(Box::pin(async move {

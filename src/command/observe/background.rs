@@ -162,20 +162,21 @@ impl Row {
 }
 
 /// `DYN.BACKGROUND`: a row for each task.
-pub fn list(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn list(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Array(rows(context.server).iter().map(Row::shown).collect()))
 }
 
-fn task(word: &[u8]) -> Result<Task, Reply> {
+fn task(argument: &[u8]) -> Result<Task, Reply> {
     let names = || Task::ALL.map(Task::name).join(", ");
-    let refusal = || format!("ERR there is no task '{}', only {}", text(word).replace(char::is_control, " "), names());
-    Task::named(word).ok_or_else(|| Reply::Error(refusal()))
+    let refusal =
+        || format!("ERR there is no task '{}', only {}", text(argument).replace(char::is_control, " "), names());
+    Task::named(argument).ok_or_else(|| Reply::Error(refusal()))
 }
 
 /// Steers a task, and answers with its row.
-fn steer(context: &CommandContext, word: &[u8], steer: impl FnOnce(&Replica, Task) -> Result<(), Reply>) -> Step {
+fn steer(context: &CommandContext, argument: &[u8], steer: impl FnOnce(&Replica, Task) -> Result<(), Reply>) -> Step {
     let replica = context.server.coordinator.replica();
-    let steered = task(word).and_then(|task| steer(replica, task).map(|()| task));
+    let steered = task(argument).and_then(|task| steer(replica, task).map(|()| task));
     done(match steered {
         Ok(task) => {
             pauses::apply(replica);
@@ -186,8 +187,8 @@ fn steer(context: &CommandContext, word: &[u8], steer: impl FnOnce(&Replica, Tas
 }
 
 /// `DYN.BACKGROUND PAUSE task [seconds]`
-pub fn pause(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let seconds = match &words[3..] {
+pub fn pause(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let seconds = match &arguments[3..] {
         [] => Ok(PAUSE_S),
         [seconds] => integer(seconds),
         _ => Err(crate::command::arguments::syntax_error()),
@@ -199,7 +200,7 @@ pub fn pause(context: &mut CommandContext, words: &[Bytes]) -> Step {
         }
         Err(refusal) => return done(refusal),
     };
-    steer(context, &words[2], |replica, task| {
+    steer(context, &arguments[2], |replica, task| {
         let refuse =
             |why: &str| Err(Reply::Error(format!("ERR {} cannot be paused: {why}; RATE slows it", task.name())));
         match task.pausing() {
@@ -222,8 +223,8 @@ pub fn pause(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `DYN.BACKGROUND RESUME task`
-pub fn resume(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    steer(context, &words[2], |replica, task| {
+pub fn resume(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    steer(context, &arguments[2], |replica, task| {
         if replica.throttle.is_paused(task) {
             replica.throttle.pause(task, None);
             tracing::info!(task = task.name(), "goes on again, by DYN.BACKGROUND");
@@ -233,14 +234,14 @@ pub fn resume(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `DYN.BACKGROUND RATE task bytes`
-pub fn rate(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let bytes_per_s = std::str::from_utf8(&words[3]).ok().and_then(memory);
+pub fn rate(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let bytes_per_s = std::str::from_utf8(&arguments[3]).ok().and_then(memory);
     let Some(bytes_per_s) = bytes_per_s.filter(|bytes| *bytes == 0 || *bytes >= BYTES_PER_S_MIN) else {
         return done(Reply::error(
             "ERR the bytes a second are 1mb or more, with Redis's units; 0: only the common budget holds; nothing was changed",
         ));
     };
-    steer(context, &words[2], |replica, task| {
+    steer(context, &arguments[2], |replica, task| {
         replica.throttle.limit(task, bytes_per_s);
         tracing::info!(
             task = task.name(),
@@ -252,7 +253,7 @@ pub fn rate(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `DYN.BACKGROUND HELP`
-pub fn help(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     help_lines(
         "DYN.BACKGROUND [<subcommand> <task> [<arg>]]. Without a subcommand it lists the tasks. Subcommands are:",
         &[

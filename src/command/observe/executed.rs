@@ -13,7 +13,7 @@ pub struct Executed<'a> {
     /// Its row in the table.
     pub entry: &'static Entry,
     /// Its words.
-    pub words: &'a [Bytes],
+    pub arguments: &'a [Bytes],
     /// The database the connection was in afterwards, as Redis tells it.
     pub database: u8,
     /// How long it took, see [`crate::command::run::timings`].

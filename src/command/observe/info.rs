@@ -49,8 +49,8 @@ const ON_DEMAND: [&str; 2] = ["commandstats", "latencystats"];
 const COUNTING_WAIT_MAX: Duration = Duration::from_millis(200);
 
 /// `INFO [section …]`
-pub fn info(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let (server, port_kind, mut wanted) = (context.server.clone(), context.session.port_kind, wanted(&words[1..]));
+pub fn info(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let (server, port_kind, mut wanted) = (context.server.clone(), context.session.port_kind, wanted(&arguments[1..]));
     let is_counting = server.coordinator.replica().is_backfilling();
     if !wanted.contains(&KEYSPACE) || !(is_counting || server.lifetimes.is_old(server.coordinator.replica())) {
         return done(Reply::Verbatim(render(&server, port_kind, &wanted)));
@@ -76,9 +76,9 @@ pub(super) fn numbers(server: &Arc<Server>) -> String {
 }
 
 /// The sections that the words name, in order.
-fn wanted(words: &[Bytes]) -> Vec<&'static str> {
-    let named = |name: &str| words.iter().any(|word| word.eq_ignore_ascii_case(name.as_bytes()));
-    let (all, default) = (named("all") || named("everything"), words.is_empty() || named("default"));
+fn wanted(arguments: &[Bytes]) -> Vec<&'static str> {
+    let named = |name: &str| arguments.iter().any(|argument| argument.eq_ignore_ascii_case(name.as_bytes()));
+    let (all, default) = (named("all") || named("everything"), arguments.is_empty() || named("default"));
     let takes = |section: &&str| all || named(section) || (default && !ON_DEMAND.contains(section));
     SECTIONS.into_iter().filter(takes).collect()
 }
@@ -123,8 +123,9 @@ mod tests {
     use super::*;
 
     fn sections(text: &str) -> Vec<&'static str> {
-        let words: Vec<Bytes> = text.split_whitespace().map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-        wanted(&words)
+        let arguments: Vec<Bytes> =
+            text.split_whitespace().map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect();
+        wanted(&arguments)
     }
 
     #[test]

@@ -97,7 +97,7 @@ impl Watching {
     pub fn listen(
         &mut self,
         (number, entry): (usize, &Entry),
-        words: &[Bytes],
+        arguments: &[Bytes],
         database: u8,
         is_guarded: bool,
         step: Step,
@@ -109,7 +109,7 @@ impl Watching {
         }
         let trace = Arc::new(Mutex::new(Trace { needs_names: writes, ..Trace::default() }));
         let step = match step {
-            Step::Wait(waiting) if entry.command.name == "sort" => sorted(waiting, words, database, &trace),
+            Step::Wait(waiting) if entry.command.name == "sort" => sorted(waiting, arguments, database, &trace),
             Step::Wait(_) | Step::Start(_) | Step::Reply(_) => return step,
             Step::Ask(..) => trace::listen(step, &trace, writes && self.wanted.has(b'n') && !is_guarded),
         };
@@ -118,9 +118,9 @@ impl Watching {
     }
 
     /// A command is answered. Gives the events that may be published now: all commands before theirs are answered.
-    pub fn answered(&mut self, number: usize, entry: Option<&Entry>, words: &[Bytes], reply: &Reply) -> Vec<Event> {
+    pub fn answered(&mut self, number: usize, entry: Option<&Entry>, arguments: &[Bytes], reply: &Reply) -> Vec<Event> {
         let Some(trace) = self.traces.remove(&number) else { return Vec::new() };
-        let events = entry.map(|entry| rules::events(entry, words, reply, &trace.lock())).unwrap_or_default();
+        let events = entry.map(|entry| rules::events(entry, arguments, reply, &trace.lock())).unwrap_or_default();
         self.waiting.insert(number, events);
         let still = match self.traces.first_key_value() {
             Some((first, _)) => self.waiting.split_off(first),
@@ -141,8 +141,11 @@ impl Watching {
 }
 
 /// A SORT by keys that follow from others: what it stored is known by its answer.
-fn sorted(waiting: Waiting, words: &[Bytes], database: u8, trace: &Arc<Mutex<Trace>>) -> Step {
-    let store = words.iter().rposition(|word| word.eq_ignore_ascii_case(b"store")).and_then(|at| words.get(at + 1));
+fn sorted(waiting: Waiting, arguments: &[Bytes], database: u8, trace: &Arc<Mutex<Trace>>) -> Step {
+    let store = arguments
+        .iter()
+        .rposition(|argument| argument.eq_ignore_ascii_case(b"store"))
+        .and_then(|at| arguments.get(at + 1));
     let Some(to) = store.map(|to| StorageKey::any(database, to)) else { return Step::Wait(waiting) };
     let trace = trace.clone();
     Step::Wait(Box::pin(async move {

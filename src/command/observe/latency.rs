@@ -34,7 +34,7 @@ pub const PART: &str = "command-";
 pub const REPLICA: &str = "replica-";
 
 /// `LATENCY LATEST`
-pub fn latest(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn latest(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let events = context.server.events.lock();
     let told = events.latest().map(|(event, at_s, latest_ms, most_ms)| {
         let numbers = [at_s, latest_ms, most_ms].map(|number| Reply::Integer(number as i64));
@@ -44,8 +44,8 @@ pub fn latest(context: &mut CommandContext, _words: &[Bytes]) -> Step {
 }
 
 /// `LATENCY HISTORY event`
-pub fn history(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let (event, events) = (text(&words[2]), context.server.events.lock());
+pub fn history(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let (event, events) = (text(&arguments[2]), context.server.events.lock());
     let told = events
         .history(&event)
         .map(|sample| Reply::Array(vec![Reply::Integer(sample.at_s as i64), Reply::Integer(sample.took_ms as i64)]));
@@ -53,9 +53,9 @@ pub fn history(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `LATENCY RESET [event …]`
-pub fn reset(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn reset(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let mut events = context.server.events.lock();
-    let forgotten = match &words[2..] {
+    let forgotten = match &arguments[2..] {
         [] => events.forget_all(),
         names => names.iter().filter(|name| events.forget(&text(name))).count(),
     };
@@ -63,8 +63,8 @@ pub fn reset(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `LATENCY GRAPH event`
-pub fn graph(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let (event, events) = (text(&words[2]), context.server.events.lock());
+pub fn graph(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let (event, events) = (text(&arguments[2]), context.server.events.lock());
     let samples: Vec<_> = events.history(&event).copied().collect();
     done(match events.most_ms(&event) {
         Some(most_ms) => Reply::Verbatim(graph::draw(&event, &samples, most_ms, context.now_ms / 1000)),
@@ -73,7 +73,7 @@ pub fn graph(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `LATENCY DOCTOR`
-pub fn doctor(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn doctor(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let config = context.server.config.load();
     if config.latency_monitor_threshold == 0 {
         return done(Reply::Verbatim(
@@ -135,11 +135,11 @@ fn advice(event: &str, config: &Config) -> &'static str {
 }
 
 /// `LATENCY HISTOGRAM [command …]`
-pub fn histogram(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn histogram(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let mut seen = vec![false; table().entries.len()];
     let is_new = |entry: &&Entry| !std::mem::replace(&mut seen[usize::from(entry.number)], true);
     // A command that is named twice is shown once, so the reply cannot outgrow the table.
-    let named: Vec<&Entry> = match &words[2..] {
+    let named: Vec<&Entry> = match &arguments[2..] {
         [] => table().entries.iter().collect(),
         names => {
             names.iter().filter_map(|name| table().whole_name(name)).flat_map(with_subcommands).filter(is_new).collect()
@@ -197,7 +197,7 @@ pub async fn watch_log(server: Arc<Server>) {
 }
 
 /// `LATENCY HELP`
-pub fn help(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     help_lines(
         "LATENCY <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
         &[

@@ -107,8 +107,8 @@ fn percent(part: u64, whole: u64) -> f64 {
 }
 
 /// `MEMORY USAGE key [SAMPLES count]`
-pub fn usage(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let wrong = match &words[3..] {
+pub fn usage(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let wrong = match &arguments[3..] {
         [] => None,
         [option, count] if is(option, "SAMPLES") => match integer(count) {
             Ok(count) if count < 0 => Some(syntax_error()),
@@ -120,7 +120,7 @@ pub fn usage(context: &mut CommandContext, words: &[Bytes]) -> Step {
     if let Some(refusal) = wrong {
         return done(refusal);
     }
-    match Target::named(context, &words[2]) {
+    match Target::named(context, &arguments[2]) {
         Err(refusal) => done(refusal),
         Ok(target) => {
             let key_bytes = target.key().as_bytes().len();
@@ -146,7 +146,7 @@ fn bytes(outcome: Outcome, now_ms: u64) -> Result<Option<usize>, Reply> {
 }
 
 /// `MEMORY STATS`: waits while keys are still being counted after an unclean stop.
-pub fn stats(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn stats(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let (server, meant) = (context.server.clone(), context.session.databases);
     if !server.coordinator.replica().is_backfilling() {
         return done(stats_of(&server, meant));
@@ -215,7 +215,7 @@ fn stats_of(server: &Server, meant: Databases) -> Reply {
 }
 
 /// `MEMORY DOCTOR`
-pub fn doctor(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn doctor(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let memory = Memory::of(context.server);
     let complaints = memory.complaints(context.server.clients.count() as u64);
     done(Reply::Verbatim(match complaints.as_slice() {
@@ -239,17 +239,17 @@ pub fn doctor(context: &mut CommandContext, _words: &[Bytes]) -> Step {
 }
 
 /// `MEMORY PURGE`: the allocator gives back what it can by itself, so there is nothing to do.
-pub fn purge(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn purge(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Ok)
 }
 
 /// `MEMORY MALLOC-STATS`
-pub fn malloc_stats(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn malloc_stats(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Verbatim("Stats not supported for the current allocator".to_owned()))
 }
 
 /// `MEMORY HELP`
-pub fn help(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     help_lines(
         "MEMORY <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
         &[

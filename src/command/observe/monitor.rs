@@ -18,7 +18,7 @@ use std::fmt::Write;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// `MONITOR`
-pub fn monitor(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn monitor(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     if !context.may_wait {
         return done(Reply::error("ERR MONITOR isn't allowed for DENY BLOCKING client"));
     }
@@ -67,9 +67,9 @@ pub fn show<'a>(server: &Server, address: &str, executed: impl Iterator<Item = E
 fn line(now: Duration, address: &str, executed: &Executed<'_>, out: &mut String) {
     // Writing to a String cannot fail.
     let _ = write!(out, "+{}.{:06} [{} {address}]", now.as_secs(), now.subsec_micros(), executed.database);
-    for word in shown(executed.entry, executed.words) {
+    for argument in shown(executed.entry, executed.arguments) {
         out.push(' ');
-        quote(word, out);
+        quote(argument, out);
     }
     out.push_str("\r\n");
 }
@@ -82,14 +82,14 @@ mod tests {
 
     #[test]
     fn a_line_is_redis_s() {
-        let words = ["keys", "*"].map(Bytes::from);
+        let arguments = ["keys", "*"].map(Bytes::from);
         let entry = table().named(b"get").unwrap();
         let mut out = String::new();
         let now = Duration::from_micros(1_339_518_083_007_412);
         line(
             now,
             "127.0.0.1:60866",
-            &Executed { entry, words: &words, database: 3, took_us: 0, waits: Waits::default() },
+            &Executed { entry, arguments: &arguments, database: 3, took_us: 0, waits: Waits::default() },
             &mut out,
         );
         assert_eq!(out, "+1339518083.007412 [3 127.0.0.1:60866] \"keys\" \"*\"\r\n");

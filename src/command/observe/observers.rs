@@ -89,7 +89,7 @@ mod tests {
     fn executed(name: &str, took_us: u64) -> Executed<'static> {
         Executed {
             entry: table().whole_name(name.as_bytes()).unwrap(),
-            words: &[],
+            arguments: &[],
             database: 0,
             took_us,
             waits: Waits::default(),

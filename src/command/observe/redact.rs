@@ -13,20 +13,23 @@ use std::fmt::Write;
 const REDIS_SECRETS: [&str; 2] = ["masterauth", "masteruser"];
 
 /// The words with secrets hidden.
-pub fn shown<'a>(entry: &Entry, words: &'a [Bytes]) -> impl Iterator<Item = &'a [u8]> {
+pub fn shown<'a>(entry: &Entry, arguments: &'a [Bytes]) -> impl Iterator<Item = &'a [u8]> {
     let hides: fn(&[Bytes], usize) -> bool = match &*entry.name {
         "auth" => |_, at| at > 0,
         "hello" => after_auth,
         "acl|setuser" => |_, at| at > 1,
         "acl|dryrun" => |_, at| at > 3,
-        "config|set" => |words, at| at > 2 && at % 2 == 1 && is_secret(&words[at - 1]),
+        "config|set" => |arguments, at| at > 2 && at % 2 == 1 && is_secret(&arguments[at - 1]),
         _ => |_, _| false,
     };
-    words.iter().enumerate().map(move |(at, word)| if hides(words, at) { REDACTED.as_bytes() } else { word })
+    arguments
+        .iter()
+        .enumerate()
+        .map(move |(at, argument)| if hides(arguments, at) { REDACTED.as_bytes() } else { argument })
 }
 
-fn after_auth(words: &[Bytes], at: usize) -> bool {
-    (1..=2).any(|before| at.checked_sub(before).is_some_and(|at| at > 1 && is(&words[at], "AUTH")))
+fn after_auth(arguments: &[Bytes], at: usize) -> bool {
+    (1..=2).any(|before| at.checked_sub(before).is_some_and(|at| at > 1 && is(&arguments[at], "AUTH")))
 }
 
 fn is_secret(name: &[u8]) -> bool {
@@ -35,9 +38,9 @@ fn is_secret(name: &[u8]) -> bool {
 }
 
 /// Appends a word in quotes, as MONITOR writes it.
-pub fn quote(word: &[u8], out: &mut String) {
+pub fn quote(argument: &[u8], out: &mut String) {
     out.push('"');
-    for byte in word {
+    for byte in argument {
         match byte {
             b'\\' | b'"' => out.extend(['\\', char::from(*byte)]),
             b'\n' => out.push_str("\\n"),
@@ -59,10 +62,11 @@ mod tests {
     use crate::command::table::{Found, find};
 
     fn line(text: &str) -> String {
-        let words: Vec<Bytes> = text.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-        let Found::Command(entry) = find(&words) else { panic!("{text} is a command") };
-        let words: Vec<_> = shown(entry, &words).map(String::from_utf8_lossy).collect();
-        words.join(" ")
+        let arguments: Vec<Bytes> =
+            text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect();
+        let Found::Command(entry) = find(&arguments) else { panic!("{text} is a command") };
+        let arguments: Vec<_> = shown(entry, &arguments).map(String::from_utf8_lossy).collect();
+        arguments.join(" ")
     }
 
     #[test]

@@ -37,35 +37,35 @@ const SHOWN: usize = 10;
 
 /// What is kept of a command.
 pub fn entry(executed: &Executed<'_>, session: &Session, now_ms: u64) -> Slow {
-    let mut words: Vec<Bytes> = Vec::new();
-    for (at, word) in shown(executed.entry, executed.words).enumerate() {
-        if at + 1 == WORDS_MAX && executed.words.len() > WORDS_MAX {
-            words.push(format!("... ({} more arguments)", executed.words.len() - at).into());
+    let mut arguments: Vec<Bytes> = Vec::new();
+    for (at, argument) in shown(executed.entry, executed.arguments).enumerate() {
+        if at + 1 == WORDS_MAX && executed.arguments.len() > WORDS_MAX {
+            arguments.push(format!("... ({} more arguments)", executed.arguments.len() - at).into());
             break;
         }
-        words.push(shortened(word));
+        arguments.push(shortened(argument));
     }
     Slow {
         at_s: now_ms / 1000,
         took_us: executed.took_us,
         waits: executed.waits.within(executed.took_us),
-        words,
+        arguments,
         address: session.client.address.clone(),
         name: session.client.facts.lock().name.clone(),
     }
 }
 
-fn shortened(word: &[u8]) -> Bytes {
-    if word.len() <= WORD_BYTES_MAX {
-        return Bytes::copy_from_slice(word);
+fn shortened(argument: &[u8]) -> Bytes {
+    if argument.len() <= WORD_BYTES_MAX {
+        return Bytes::copy_from_slice(argument);
     }
-    let more = format!("... ({} more bytes)", word.len() - WORD_BYTES_MAX);
-    [&word[..WORD_BYTES_MAX], more.as_bytes()].concat().into()
+    let more = format!("... ({} more bytes)", argument.len() - WORD_BYTES_MAX);
+    [&argument[..WORD_BYTES_MAX], more.as_bytes()].concat().into()
 }
 
 /// `SLOWLOG GET [count]`
-pub fn get(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let count = match &words[2..] {
+pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let count = match &arguments[2..] {
         [] => SHOWN,
         [count] => match wanted(count) {
             Ok(count) => count,
@@ -74,7 +74,7 @@ pub fn get(context: &mut CommandContext, words: &[Bytes]) -> Step {
         _ => {
             return done(Reply::error(format!(
                 "ERR unknown subcommand or wrong number of arguments for '{}'. Try SLOWLOG HELP.",
-                text(&words[1])
+                text(&arguments[1])
             )));
         }
     };
@@ -92,8 +92,8 @@ fn wanted(count: &[u8]) -> Result<usize, Reply> {
 }
 
 /// `DYN.SLOWLOG [count]`: the entries with where their time went, and the replica that was waited for.
-pub fn explained(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let count = match &words[1..] {
+pub fn explained(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let count = match &arguments[1..] {
         [] => Ok(SHOWN),
         [count] => wanted(count),
         _ => Err(syntax_error()),
@@ -113,7 +113,7 @@ fn explanation(id: u64, slow: &Slow, view: &View) -> Reply {
         number("id", id),
         number("unix-time", slow.at_s),
         number("took-us", slow.took_us),
-        (Reply::text("command"), Reply::Array(slow.words.iter().cloned().map(Reply::Bulk).collect())),
+        (Reply::text("command"), Reply::Array(slow.arguments.iter().cloned().map(Reply::Bulk).collect())),
         (Reply::text("client"), Reply::text(slow.address.clone())),
         (Reply::text("client-name"), Reply::Bulk(slow.name.clone())),
     ];
@@ -134,25 +134,25 @@ fn told(id: u64, slow: &Slow) -> Reply {
         Reply::Integer(id as i64),
         Reply::Integer(slow.at_s as i64),
         Reply::Integer(slow.took_us as i64),
-        Reply::Array(slow.words.iter().cloned().map(Reply::Bulk).collect()),
+        Reply::Array(slow.arguments.iter().cloned().map(Reply::Bulk).collect()),
         Reply::text(slow.address.clone()),
         Reply::Bulk(slow.name.clone()),
     ])
 }
 
 /// `SLOWLOG LEN`
-pub fn len(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn len(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Integer(context.server.slow_log.lock().len() as i64))
 }
 
 /// `SLOWLOG RESET`
-pub fn reset(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn reset(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     context.server.slow_log.lock().clear();
     done(Reply::Ok)
 }
 
 /// `SLOWLOG HELP`
-pub fn help(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     help_lines(
         "SLOWLOG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
         &[
@@ -175,13 +175,14 @@ mod tests {
     use crate::command::table::table;
     use crate::session::clients::Clients;
 
-    fn kept(words: &[&str]) -> Vec<String> {
+    fn kept(arguments: &[&str]) -> Vec<String> {
         let session = Session::new(Clients::new().enter(1, "a:1".into(), "b:2".into(), 3).unwrap(), true);
-        let words: Vec<Bytes> = words.iter().map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
+        let arguments: Vec<Bytes> =
+            arguments.iter().map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect();
         let entry = super::entry(
             &Executed {
                 entry: table().named(b"mget").unwrap(),
-                words: &words,
+                arguments: &arguments,
                 database: 0,
                 took_us: 7,
                 waits: Waits::default(),
@@ -190,15 +191,21 @@ mod tests {
             2500,
         );
         assert_eq!((entry.at_s, entry.took_us, &*entry.address), (2, 7, "a:1"));
-        entry.words.iter().map(|word| text(word).into_owned()).collect()
+        entry.arguments.iter().map(|argument| text(argument).into_owned()).collect()
     }
 
     #[test]
     fn an_entry_says_where_its_time_went_and_names_who_was_waited_for() {
         let view = View::five();
         let waits = Waits { turn_us: 0, peers_us: 60, fsync_us: 10, slowest: Some(view.nodes[2].tag) };
-        let slow =
-            |waits| Slow { at_s: 1, took_us: 100, waits, words: vec![], address: String::new(), name: Bytes::new() };
+        let slow = |waits| Slow {
+            at_s: 1,
+            took_us: 100,
+            waits,
+            arguments: vec![],
+            address: String::new(),
+            name: Bytes::new(),
+        };
         let entries = |waits| match explanation(7, &slow(waits), &view) {
             Reply::Map(entries) => entries,
             other => panic!("{other:?}"),
@@ -217,9 +224,9 @@ mod tests {
 
     #[test]
     fn words_are_cut_where_redis_cuts_them() {
-        let words = |count| vec!["w"; count];
-        assert_eq!(kept(&words(32)), words(32));
-        let cut = kept(&words(34));
+        let arguments = |count| vec!["w"; count];
+        assert_eq!(kept(&arguments(32)), arguments(32));
+        let cut = kept(&arguments(34));
         assert_eq!((cut.len(), &*cut[31]), (32, "... (3 more arguments)"));
         assert_eq!(kept(&[&"a".repeat(128)]), ["a".repeat(128)]);
         assert_eq!(kept(&[&"a".repeat(130)]), [format!("{}... (2 more bytes)", "a".repeat(128))]);

@@ -1,7 +1,7 @@
 //! Runs the commands of one read buffer, from requests to answers.
 //!
 //! Contract: [`run`] begins every request as the table says (unknown names, wrong numbers of words and missing logins are
-//! refused in Redis's words), in the order and rounds of [`super::scheduler`], and gives one [`Answer`] for each request that
+//! refused in Redis's words), in the order and rounds of [`super::scheduler`], and gives one [`ClientReply`] for each request that
 //! is to be answered, in order, with the protocol it is to be written in. Requests after QUIT are not begun. While the node
 //! looks for its cluster, what Redis refuses while it loads is refused.
 //!
@@ -45,7 +45,7 @@ use admit::admit;
 use bytes::Bytes;
 use early_replies::EarlyReplies;
 use lookups::Lookups;
-pub use pending_reply::Answer;
+pub use pending_reply::ClientReply;
 use pending_reply::{PendingReply, SubCommand, add_request, answers};
 pub use presence::Presence;
 use reply_memory::ReplyMemory;
@@ -56,7 +56,7 @@ use std::sync::atomic::Ordering::Relaxed;
 #[derive(Debug)]
 pub struct Batched {
     /// The answers, in order.
-    pub answers: Vec<Answer>,
+    pub answers: Vec<ClientReply>,
     /// Whether the client is still there. When it is not, the answers are those that came before the command it waited in.
     pub is_here: bool,
     /// The memory of the answers, to be kept until they are written.
@@ -123,16 +123,16 @@ pub async fn released<P: Presence>(server: &Arc<Server>, session: &Session, requ
 
 /// Whether a request, or an EXEC with its whole transaction, may change something, or be told to other nodes.
 fn may_write(session: &Session, request: &Request) -> bool {
-    let Found::Command(entry) = table::find(&request.words) else { return false };
+    let Found::Command(entry) = table::find(&request.arguments) else { return false };
     let changes = |entry: &Entry| entry.command.is(flag::WRITE) || entry.command.publishes();
-    let writes = |words: &[Bytes]| matches!(table::find(words), Found::Command(entry) if changes(entry));
+    let writes = |arguments: &[Bytes]| matches!(table::find(arguments), Found::Command(entry) if changes(entry));
     let queued = session.transaction.iter().flat_map(|transaction| transaction.requests());
-    changes(entry) || (entry.command.runs_queue() && queued.into_iter().any(|request| writes(&request.words)))
+    changes(entry) || (entry.command.runs_queue() && queued.into_iter().any(|request| writes(&request.arguments)))
 }
 
 /// Whether a step may write. One of a command that only reads does so where it is judged together with a write before it.
 fn writes(step: &Step) -> bool {
-    matches!(step, Step::Ask(operations, _) if operations.iter().any(|operation| !operation.act.is_read()))
+    matches!(step, Step::Ask(operations, _) if operations.iter().any(|operation| !operation.kind.is_read()))
 }
 
 struct Batch<'a, P> {
@@ -176,13 +176,13 @@ impl<'a, P> Batch<'a, P> {
         let cluster_map = (session.port_kind == PortKind::ClusterView).then(|| server.cluster_map());
         for request in &requests {
             let refuse = |entry: &'static Entry| {
-                redirect::refusal(cluster_map.as_ref()?, session.cluster_session, entry.command, &request.words)
+                redirect::refusal(cluster_map.as_ref()?, session.cluster_session, entry.command, &request.arguments)
             };
             add_request(
                 &mut pending,
                 &mut sub_commands,
                 PendingReply::of(request, session.protocol, refuse),
-                request.words.len(),
+                request.arguments.len(),
             );
         }
         Batch {
@@ -233,7 +233,7 @@ impl<'a, P> Batch<'a, P> {
     /// Runs a unit's handler, or queues or refuses it.
     fn dispatch(&mut self, number: usize) -> Step {
         let sub_command = self.sub_commands[number];
-        let words = &self.requests[sub_command.pending_reply].words[..];
+        let arguments = &self.requests[sub_command.pending_reply].arguments[..];
         let pending_reply = &mut self.pending[sub_command.pending_reply];
         if pending_reply.queued {
             return Step::Reply(QUEUED);
@@ -244,29 +244,30 @@ impl<'a, P> Batch<'a, P> {
         }
         let is_queueing = self.session.transaction.is_some() && !pending_reply.child;
         let admitted =
-            admit(pending_reply.found, words, self.session, pending_reply.child, &mut pending_reply.permitted);
-        if let (Some(Err(denied)), true) = (pending_reply.permitted, sub_command.word <= 1) {
-            permission::note(self.server, self.session, pending_reply, words, denied);
+            admit(pending_reply.found, arguments, self.session, pending_reply.child, &mut pending_reply.permitted);
+        if let (Some(Err(denied)), true) = (pending_reply.permitted, sub_command.argument <= 1) {
+            permission::note(self.server, self.session, pending_reply, arguments, denied);
         }
         let answerable = |handler| match self.server.is_loading() && !pending_reply.is(flag::LOADING) {
             true => Err(Reply::error(LOOKING)),
             false => Ok(handler),
         };
         let admitted = admitted.and_then(answerable);
-        let handler =
-            match admitted.and_then(|handler| pending_reply.refusal.take().map_or(Ok(handler), |why| Err(*why))) {
-                Ok(handler) => handler,
-                Err(refusal) => {
-                    pending_reply.rejected = true;
-                    let spoils = is_queueing || pending_reply.runs_queue();
-                    return Step::Reply(if spoils { self.spoil(sub_command.pending_reply, refusal) } else { refusal });
-                }
-            };
+        let handler = match admitted
+            .and_then(|handler| pending_reply.refusal.take().map_or(Ok(handler), |why| Err(*why)))
+        {
+            Ok(handler) => handler,
+            Err(refusal) => {
+                pending_reply.rejected = true;
+                let spoils = is_queueing || pending_reply.runs_queue();
+                return Step::Reply(if spoils { self.corrupt(sub_command.pending_reply, refusal) } else { refusal });
+            }
+        };
         if is_queueing && !pending_reply.is(flag::AT_ONCE) {
             return Step::Reply(self.queue(sub_command.pending_reply));
         }
         if self.session.port_kind == PortKind::ClusterView
-            && let Some(refusal) = redirect::leaves_the_database(words)
+            && let Some(refusal) = redirect::leaves_the_database(arguments)
         {
             return Step::Reply(refusal);
         }
@@ -275,14 +276,14 @@ impl<'a, P> Batch<'a, P> {
         }
         let (may_wait, writes) = (!pending_reply.child, pending_reply.is(flag::WRITE));
         let mut context = CommandContext { session: self.session, server: self.server, now_ms: self.now_ms, may_wait };
-        let step = match sub_command.word {
-            0 => handler(&mut context, words),
-            word => handler(&mut context, &[words[0].clone(), words[word].clone()]),
+        let step = match sub_command.argument {
+            0 => handler(&mut context, arguments),
+            argument => handler(&mut context, &[arguments[0].clone(), arguments[argument].clone()]),
         };
         let step = match (&mut self.watching, pending_reply.found) {
             (Some(watching), Some(entry)) => {
                 let is_guarded = !may_wait && self.watch_guard.guards();
-                watching.listen((number, entry), words, self.session.stored(), is_guarded, step)
+                watching.listen((number, entry), arguments, self.session.stored(), is_guarded, step)
             }
             _ => step,
         };
@@ -303,8 +304,8 @@ impl<'a, P> Batch<'a, P> {
         client.queued.store(i32::try_from(transaction.len()).unwrap_or(i32::MAX), Relaxed);
         client.queued_bytes.store(transaction.bytes(), Relaxed);
         if transaction.bytes() as u64 <= limit {
-            if transaction.running_bytes() as u64 > self.session.ration.holder.request_bytes_max() {
-                transaction.spoil();
+            if transaction.running_bytes() as u64 > self.session.read_budget.holder.request_bytes_max() {
+                transaction.corrupt();
                 return Refused::NoMemory.into();
             }
             return QUEUED;
@@ -315,14 +316,14 @@ impl<'a, P> Batch<'a, P> {
     }
 
     /// A request was refused while others were queued, or an EXEC at any time: what it answers.
-    fn spoil(&mut self, pending_reply: usize, refusal: Reply) -> Reply {
+    fn corrupt(&mut self, pending_reply: usize, refusal: Reply) -> Reply {
         if let (true, Reply::Error(why)) = (self.pending[pending_reply].runs_queue(), &refusal) {
             self.session.end_transaction();
             self.session.watches.take();
             let why = why.strip_prefix("ERR ").unwrap_or(why);
             return Reply::error(format!("EXECABORT Transaction discarded because of: {why}"));
         }
-        self.session.transaction.iter_mut().for_each(Transaction::spoil);
+        self.session.transaction.iter_mut().for_each(Transaction::corrupt);
         refusal
     }
 
@@ -337,7 +338,7 @@ impl<'a, P> Batch<'a, P> {
         for request in &queue {
             // Where it is run was judged when it was queued.
             let child = PendingReply { child: true, ..PendingReply::of(request, self.session.protocol, |_| None) };
-            add_request(&mut self.pending, &mut sub_commands, child, request.words.len());
+            add_request(&mut self.pending, &mut sub_commands, child, request.arguments.len());
         }
         self.requests.extend(queue);
         self.sub_commands.splice(number + 1..number + 1, sub_commands);
@@ -345,10 +346,10 @@ impl<'a, P> Batch<'a, P> {
 
     /// Whether a unit can be held up by a pause. What is refused anyway is refused at once, and what has begun goes on.
     fn can_be_held(&self, next: usize) -> bool {
-        let SubCommand { pending_reply, word } = self.sub_commands[next];
-        let words = self.requests[pending_reply].words.len();
-        let runs = self.pending[pending_reply].found.is_some_and(|entry| entry.command.takes(words));
-        word < 2 && !self.pending[pending_reply].child && runs && self.session.is_logged_in()
+        let SubCommand { pending_reply, argument } = self.sub_commands[next];
+        let arguments = self.requests[pending_reply].arguments.len();
+        let runs = self.pending[pending_reply].found.is_some_and(|entry| entry.command.takes(arguments));
+        argument < 2 && !self.pending[pending_reply].child && runs && self.session.is_logged_in()
     }
 
     /// Tells others what this connection is about to do.
@@ -376,7 +377,7 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
             self.session.swap_scope(now);
             return Begun { reads_only: reads_only && !writes(&step), step };
         }
-        if sub_command.word > 1 {
+        if sub_command.argument > 1 {
             return Begun { step: self.dispatch(number), reads_only };
         }
         if self.looks_around(number)
@@ -423,7 +424,7 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
     fn answer(&mut self, number: usize, mut reply: Reply) {
         self.early_replies.got_on = true;
         self.may_postpone = true;
-        let SubCommand { pending_reply, word } = self.sub_commands[number];
+        let SubCommand { pending_reply, argument } = self.sub_commands[number];
         self.pending[pending_reply].answered = self.timings.now();
         if self.pending[pending_reply].runs_queue() && !self.pending[pending_reply].rejected {
             if reply == GO {
@@ -440,31 +441,31 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
             self.session.databases = self.server.coordinator.databases();
         }
         if let Some(watching) = &mut self.watching {
-            let (found, words) = (self.pending[pending_reply].found, &self.requests[pending_reply].words);
-            let events = watching.answered(number, found, words, &reply);
+            let (found, arguments) = (self.pending[pending_reply].found, &self.requests[pending_reply].arguments);
+            let events = watching.answered(number, found, arguments, &reply);
             watching.publish(&self.server.coordinator, &events);
         }
         let pending_reply = &mut self.pending[pending_reply];
         if let Some(entry) = pending_reply.found {
-            let claim = self.reply_memory.count(&self.session.ration, entry, pending_reply.child, &mut reply);
+            let claim = self.reply_memory.count(&self.session.read_budget, entry, pending_reply.child, &mut reply);
             pending_reply.claim.join(claim);
         }
-        pending_reply.take(reply, word > 0);
+        pending_reply.take(reply, argument > 0);
     }
 
     async fn run(&mut self, operations: Vec<Operation>) -> Vec<Outcome> {
-        let has_room = !self.session.ration.is_over()
+        let has_room = !self.session.read_budget.is_over()
             || self.early_replies.send(&mut self.pending[..self.asked], self.session, self.presence).await;
-        let Session { acks, ration, .. } = &*self.session;
+        let Session { acks, read_budget, .. } = &*self.session;
         // Writes release their memory when they are done, so what was left out gets another try after them.
         let is_postponed =
-            !has_room && self.may_postpone && operations.iter().any(|operation| !operation.act.is_read());
+            !has_room && self.may_postpone && operations.iter().any(|operation| !operation.kind.is_read());
         if is_postponed {
             self.may_postpone = false;
-            ration.close();
+            read_budget.close();
         }
         let (mut outcomes, Times { begun, ended, waits }) =
-            self.server.coordinator.run_timed(operations, acks, ration).await;
+            self.server.coordinator.run_timed(operations, acks, read_budget).await;
         if self.early_replies.is_exhausted() && !is_postponed {
             early_replies::fail(&mut outcomes);
         }
@@ -480,7 +481,7 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
     fn came(&mut self, number: usize, outcomes: &Outcomes, now_ms: u64) {
         let pending_reply = self.sub_commands[number].pending_reply;
         if let Some(entry) = self.pending[pending_reply].found {
-            self.lookups.came(entry, &self.requests[pending_reply].words, outcomes, now_ms);
+            self.lookups.came(entry, &self.requests[pending_reply].arguments, outcomes, now_ms);
         }
     }
 

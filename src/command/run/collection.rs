@@ -1,7 +1,7 @@
 //! Runs the commands that are functions of what their keys hold ([`collection`](crate::command::collection)).
 //!
 //! # Contract
-//! - A command that writes and names one key travels to a home of that key, and is judged there and carried out in one step ([`judge`]); so are
+//! - A command that writes and names one key travels to a home of that key, and is judged there and carried out in one step ([`evaluate`]); so are
 //!   several of one pipeline that name the same key.
 //! - One that only reads gets all its keys at R. One that writes and names several does so, too, and then changes each key in one step:
 //!   first those that gain something, and only once that is acknowledged those that merely lose. So an element that moves is never nowhere.
@@ -21,12 +21,12 @@ use crate::command::step::{Outcomes, Step, Then};
 use crate::command::table::{Command, Entry, Found, Keys, find, flag, sort};
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::acks::AckLog;
-use crate::coordinator::request::ration::{READS_AT_ONCE, Ration};
+use crate::coordinator::request::read_budget::{READS_AT_ONCE, ReadBudget};
 use crate::domain::allowance::{Allowance, Meter};
-use crate::domain::collection::{Held, Judgement, Needs, Request, Selection};
+use crate::domain::collection::{AccessPattern, Evaluation, Held, Request, Selection};
 use crate::domain::key::StorageKey;
 use crate::domain::object::indexed::listing::Listing;
-use crate::dynamo::message::operation::{Act, Edit, Operation, Outcome, Work};
+use crate::dynamo::message::operation::{Edit, Operation, OperationKind, Outcome, Work};
 use crate::peer::handshake::{KNOWS_EXCERPTS, KNOWS_MEMBERS};
 use crate::resp::encode::{Protocol, array_of_bulks};
 use crate::resp::reply::Reply;
@@ -49,17 +49,17 @@ mod many;
 mod taking;
 
 /// Runs any of them.
-pub fn run(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    or_reply(begin(context, words))
+pub fn run(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    or_reply(begin(context, arguments))
 }
 
 /// What a request of one key comes to, by what that key holds.
-pub fn judge(request: &Request, selection: &Selection, now_ms: u64) -> Judgement {
-    let Selection { held, beside, words } = selection;
+pub fn evaluate_request(request: &Request, selection: &Selection, now_ms: u64) -> Evaluation {
+    let Selection { held, beside, arguments } = selection;
     let Request { resp3, seed, allowance, .. } = request;
-    let words = words.as_ref().unwrap_or(&request.words);
-    let call = Call { words, now_ms, resp3: *resp3, seed: *seed, allowance };
-    let effect = match evaluated(words) {
+    let arguments = arguments.as_ref().unwrap_or(&request.arguments);
+    let call = Call { arguments, now_ms, resp3: *resp3, seed: *seed, allowance };
+    let effect = match evaluated(arguments) {
         Some((entry, evaluate)) => evaluate(&call, std::slice::from_ref(held)).map(|mut effect| {
             match &mut effect.reply {
                 Reply::Integer(length) if entry.command.tells_length => *length += *beside as i64,
@@ -70,22 +70,22 @@ pub fn judge(request: &Request, selection: &Selection, now_ms: u64) -> Judgement
             }
             effect
         }),
-        None if excerpt::needs(words).is_some() => Err(Reply::Encoded(Excerpt::told(selection))),
+        None if excerpt::needs(arguments).is_some() => Err(Reply::Encoded(Excerpt::told(selection))),
         // Another release sent it.
         None => Err(Reply::error("ERR the node that keeps this key does not know this command; nothing was changed")),
     };
     let (reply, writes) = match effect {
         Ok(effect) => (effect.reply, effect.writes),
-        Err(Reply::Error(line)) => return Judgement { told: Err(line), writes: Vec::new() },
+        Err(Reply::Error(line)) => return Evaluation { told: Err(line), writes: Vec::new() },
         Err(reply) => (reply, Vec::new()),
     };
     // A reply shares its values, however often it names them; encoding copies each.
     match allowance.claim(reply.bytes()) {
-        Ok(claim) => Judgement {
+        Ok(claim) => Evaluation {
             told: Ok(claim.cover(reply.encoded(protocol(request)))),
             writes: writes.into_iter().map(|(_, write)| write).collect(),
         },
-        Err(refused) => Judgement { told: Err(refused.line().to_owned()), writes: Vec::new() },
+        Err(refused) => Evaluation { told: Err(refused.line().to_owned()), writes: Vec::new() },
     }
 }
 
@@ -95,13 +95,13 @@ fn protocol(request: &Request) -> Protocol {
 
 /// The fast path of LRANGE and LPOS: elements are encoded or compared where they lie.
 pub fn tell(request: &Request, elements: &[&[u8]]) -> Option<Bytes> {
-    if request.needs == Needs::Elements {
-        return Some(lpos_among(&request.words, elements)?.encoded(protocol(request)));
+    if request.needs == AccessPattern::Elements {
+        return Some(lpos_among(&request.arguments, elements)?.encoded(protocol(request)));
     }
-    let [name, _, start, end] = &request.words[..] else { return None };
+    let [name, _, start, end] = &request.arguments[..] else { return None };
     let told = match request.needs {
         _ if !is(name, "LRANGE") => return None,
-        Needs::Ranks { .. } => 0..elements.len(),
+        AccessPattern::Ranks { .. } => 0..elements.len(),
         _ => places(parse_integer(start)?, parse_integer(end)?, elements.len()),
     };
     let elements = &elements[told];
@@ -112,12 +112,12 @@ pub fn tell(request: &Request, elements: &[&[u8]]) -> Option<Bytes> {
 }
 
 /// What a request with these words has to see of its key.
-pub fn needs(words: &[Bytes]) -> Needs {
-    match find(words) {
-        Found::Command(entry) if entry.command.key_places(words).count() == 1 || moves(entry) => {
-            (entry.command.needs)(words)
+pub fn needs(arguments: &[Bytes]) -> AccessPattern {
+    match find(arguments) {
+        Found::Command(entry) if entry.command.key_places(arguments).count() == 1 || moves(entry) => {
+            (entry.command.needs)(arguments)
         }
-        _ => excerpt::needs(words).unwrap_or_default(),
+        _ => excerpt::needs(arguments).unwrap_or_default(),
     }
 }
 
@@ -134,20 +134,20 @@ pub fn refusal(coordinator: &Coordinator) -> Result<(), Reply> {
     )))
 }
 
-fn evaluated(words: &[Bytes]) -> Option<(&'static Entry, Evaluate)> {
-    match find(words) {
+fn evaluated(arguments: &[Bytes]) -> Option<(&'static Entry, Evaluate)> {
+    match find(arguments) {
         Found::Command(entry) => evaluator(entry).map(|evaluate| (entry, evaluate)),
         _ => None,
     }
 }
 
 /// A command as it travels.
-pub fn request(entry: &Entry, words: &[Bytes], needs: Needs, protocol: Protocol) -> Request {
+pub fn request(entry: &Entry, arguments: &[Bytes], needs: AccessPattern, protocol: Protocol) -> Request {
     Request {
-        words: words.to_vec(),
+        arguments: arguments.to_vec(),
         resp3: protocol == Protocol::Resp3,
         seed: random_u64(),
-        makes_room: !entry.command.is(flag::DENYOOM),
+        frees_space: !entry.command.is(flag::DENYOOM),
         needs,
         reserved: 0,
         allowance: Default::default(),
@@ -163,52 +163,55 @@ pub fn edits_one_key(entry: &Entry) -> bool {
         && !keys.iter().flatten().any(Keys::move_about)
 }
 
-fn begin(context: &mut CommandContext, words: &[Bytes]) -> Result<Step, Reply> {
-    let (entry, evaluate) = evaluated(words).ok_or_else(failure::out_of_step)?;
+fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let (entry, evaluate) = evaluated(arguments).ok_or_else(failure::out_of_step)?;
     let command = entry.command;
     let further_keys = further_keys(entry);
     let writes = command.is(flag::WRITE);
     refusal(&context.server.coordinator)?;
     let mut places = SmallVec::<[usize; 2]>::new();
-    command.key_places(words).for_each(|place| places.push(place));
-    let needs = if places.len() == 1 || moves(entry) { (command.needs)(words) } else { Needs::All };
-    let request = request(entry, words, needs, context.session.protocol);
+    command.key_places(arguments).for_each(|place| places.push(place));
+    let needs = if places.len() == 1 || moves(entry) { (command.needs)(arguments) } else { AccessPattern::All };
+    let request = request(entry, arguments, needs, context.session.protocol);
     match (writes, &places[..]) {
-        (true, [place]) if further_keys.is_none() || !has_pattern(words) => {
+        (true, [place]) if further_keys.is_none() || !has_pattern(arguments) => {
             let work = Work::Run(vec![request]);
-            let act = if is_exclusive(entry) { Edit::exclusive_act(work) } else { Edit::act(work) };
-            let operation = context.operation(&words[*place], act)?;
+            let kind = if is_exclusive(entry) { Edit::exclusive_kind(work) } else { Edit::kind(work) };
+            let operation = context.operation(&arguments[*place], kind)?;
             if !context.may_wait {
                 context.session.changed = Some(operation.key.clone());
             }
             Ok(Step::Ask(smallvec![operation], Then::Plain(answer)))
         }
         // Whoever asks in one transaction how many there are now is told another number than anybody else who adds one.
-        (false, [place]) if !context.may_wait && further_keys.is_none() && has_changed(context, &words[*place]) => {
-            let operation = context.operation(&words[*place], Edit::exclusive_act(Work::Run(vec![request])))?;
+        (false, [place]) if !context.may_wait && further_keys.is_none() && has_changed(context, &arguments[*place]) => {
+            let operation = context.operation(&arguments[*place], Edit::exclusive_kind(Work::Run(vec![request])))?;
             Ok(Step::Ask(smallvec![operation], Then::Plain(answer)))
         }
         // An element that goes from one end of a list to the other.
-        (true, [from, to]) if matches!(&entry.name[..], "lmove" | "rpoplpush") && words[*from] == words[*to] => {
-            let operation = context.operation(&words[*from], Edit::exclusive_act(Work::Run(vec![request])))?;
+        (true, [from, to])
+            if matches!(&entry.name[..], "lmove" | "rpoplpush") && arguments[*from] == arguments[*to] =>
+        {
+            let operation = context.operation(&arguments[*from], Edit::exclusive_kind(Work::Run(vec![request])))?;
             Ok(Step::Ask(smallvec![operation], Then::Plain(answer)))
         }
         _ => {
-            let targets = without_repeats(entry, words, &places).map(|place| {
+            let targets = without_repeats(entry, arguments, &places).map(|place| {
                 if writes {
-                    crate::command::storable(&words[*place])?;
+                    crate::command::storable(&arguments[*place])?;
                 }
-                Target::named(context, &words[*place])
+                Target::named(context, &arguments[*place])
             });
             let targets = targets.collect::<Result<Vec<Target>, Reply>>()?;
             let by_excerpts = moves(entry) && context.server.coordinator.nodes_lacking(KNOWS_EXCERPTS).is_empty();
             let (excerpt, without_members) = (by_excerpts.then_some(needs), without_members(entry));
-            let request = Request { allowance: Allowance::deferring(context.session.ration.clone()), ..request };
+            let request = Request { allowance: Allowance::deferring(context.session.read_budget.clone()), ..request };
             let many = Many { request, evaluate, targets, excerpt, without_members };
-            match further_keys.filter(|_| has_pattern(words)) {
+            match further_keys.filter(|_| has_pattern(arguments)) {
                 Some(further) => {
-                    let ration = context.session.ration.clone();
-                    let others = Others { further, database: context.session.stored(), r: context.session.r, ration };
+                    let read_budget = context.session.read_budget.clone();
+                    let others =
+                        Others { further, database: context.session.stored(), r: context.session.r, read_budget };
                     let (coordinator, acks) = (context.server.coordinator.clone(), context.session.acks.clone());
                     Ok(Step::Wait(Box::pin(async move {
                         others.run(many, &coordinator, &acks).await.unwrap_or_else(|error| error)
@@ -228,7 +231,7 @@ fn begin(context: &mut CommandContext, words: &[Bytes]) -> Result<Step, Reply> {
 /// The places of the keys that a command has to read. A source that is named again adds nothing to a union, an intersection or a difference of sets.
 fn without_repeats<'a>(
     entry: &Entry,
-    words: &'a [Bytes],
+    arguments: &'a [Bytes],
     places: &'a [usize],
 ) -> impl Iterator<Item = &'a usize> + use<'a> {
     // Destinations and the first key of a difference have a role of their own.
@@ -240,7 +243,7 @@ fn without_repeats<'a>(
     };
     let (own, sources) = places.split_at(first_source.min(places.len()));
     let mut seen = HashSet::new();
-    own.iter().chain(sources.iter().filter(move |place| seen.insert(&words[**place])))
+    own.iter().chain(sources.iter().filter(move |place| seen.insert(&arguments[**place])))
 }
 
 /// Whether only one of several clients may be told the same: who takes a member, and who adds a field that was not there.
@@ -265,8 +268,8 @@ fn has_changed(context: &CommandContext, key: &[u8]) -> bool {
 }
 
 /// Whether a SORT may need keys that it does not name.
-fn has_pattern(words: &[Bytes]) -> bool {
-    sort::arguments_of("BY", words).chain(sort::arguments_of("GET", words)).next().is_some()
+fn has_pattern(arguments: &[Bytes]) -> bool {
+    sort::arguments_of("BY", arguments).chain(sort::arguments_of("GET", arguments)).next().is_some()
 }
 
 /// The keys that follow from what others hold. No round can hold them for their command, so it runs when all before it are
@@ -275,28 +278,32 @@ struct Others {
     further: FurtherKeys,
     database: u8,
     r: Option<u8>,
-    ration: Arc<Ration>,
+    read_budget: Arc<ReadBudget>,
 }
 
 impl Others {
     /// Reads all that the command needs, then does what it has decided on.
     async fn run(self, many: Many, coordinator: &Arc<Coordinator>, acks: &AckLog) -> Result<Reply, Reply> {
-        let allowance = &Allowance::immediate(self.ration.clone());
+        let allowance = &Allowance::immediate(self.read_budget.clone());
         let (mut held, mut meter) = (Vec::new(), allowance.meter());
-        let outcomes = coordinator.read_within(many.reads().into_vec(), acks, &self.ration).await;
+        let outcomes = coordinator.read_within(many.reads().into_vec(), acks, &self.read_budget).await;
         read_into(&mut held, outcomes, coordinator.now_ms(), &mut meter)?;
-        let Request { words, resp3, seed, .. } = &many.request;
-        let call = |now_ms| Call { words, now_ms, resp3: *resp3, seed: *seed, allowance };
+        let Request { arguments, resp3, seed, .. } = &many.request;
+        let call = |now_ms| Call { arguments, now_ms, resp3: *resp3, seed: *seed, allowance };
         loop {
             let keys = (self.further)(&call(coordinator.now_ms()), &held)?;
             if keys.is_empty() {
                 break;
             }
-            let read =
-                |key: &Bytes| Operation { key: StorageKey::any(self.database, key), act: Act::Get, r: self.r, w: None };
+            let read = |key: &Bytes| Operation {
+                key: StorageKey::any(self.database, key),
+                kind: OperationKind::Get,
+                r: self.r,
+                w: None,
+            };
             let _names = allowance.claim(keys.iter().map(|key| key.len() + size_of::<Bytes>()).sum())?;
             for keys in keys.chunks(READS_AT_ONCE) {
-                let outcomes = coordinator.read_within(keys.iter().map(read).collect(), acks, &self.ration).await;
+                let outcomes = coordinator.read_within(keys.iter().map(read).collect(), acks, &self.read_budget).await;
                 read_into(&mut held, outcomes, coordinator.now_ms(), &mut meter)?;
             }
         }
@@ -306,7 +313,7 @@ impl Others {
             step = match step {
                 Step::Reply(reply) => return Ok(reply),
                 Step::Ask(operations, then) => {
-                    let outcomes = coordinator.run_timed(operations.into_vec(), acks, &self.ration).await.0;
+                    let outcomes = coordinator.run_timed(operations.into_vec(), acks, &self.read_budget).await.0;
                     then.run(outcomes.into(), coordinator.now_ms())
                 }
                 Step::Wait(_) | Step::Start(_) => return Err(failure::out_of_step()),
@@ -328,16 +335,16 @@ impl Many {
     /// Whether it may be judged where its only key lies.
     fn asks(&self, coordinator: &Coordinator) -> bool {
         self.targets.iter().all(|target| match self.request.needs {
-            Needs::All => false,
-            Needs::Each => coordinator.replica().has_index(target.key()),
+            AccessPattern::All => false,
+            AccessPattern::Each => coordinator.replica().has_index(target.key()),
             _ => coordinator.asks(target.key()),
         })
     }
 
     /// Has it judged where its only key is read, if that can be done; else judges it by what was read.
     fn ask(self) -> Step {
-        let act = || Act::Ask(Box::new(self.request.clone()));
-        let operations = self.targets.iter().map(|target| target.clone().operation(act())).collect();
+        let kind = || OperationKind::Ask(Box::new(self.request.clone()));
+        let operations = self.targets.iter().map(|target| target.clone().operation(kind())).collect();
         let then = move |outcomes: Outcomes, now_ms| match &outcomes[..] {
             [Outcome::Edited(_)] => answer(outcomes, now_ms),
             [Outcome::Listed(listing)] => told(listed(&self.request, Listing::clone(listing))),

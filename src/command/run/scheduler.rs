@@ -19,12 +19,12 @@
 //!   order of frames prevents that; not having written yet does. The reverse goes in one round: a write is in the
 //!   coordinator's own copy, and in its frames, before a read behind it looks. So do any number of writes of one key, or of
 //!   reads.
-//! - Commands that only add to a number ([`Act::Increment`]) run in one round, and those on one key as one operation: each
+//! - Commands that only add to a number ([`OperationKind::Increment`]) run in one round, and those on one key as one operation: each
 //!   gets the number after its own amount, and a pipeline of them costs what one costs.
-//! - So do commands that are judged where their only key is kept ([`Act::Edit`]): each sees what those before it left.
+//! - So do commands that are judged where their only key is kept ([`OperationKind::Edit`]): each sees what those before it left.
 //! - A command of which an operation raced begins again, at most [`ATTEMPTS_MAX`] times; one that has changed something by
 //!   then ([`Then::Committed`]) is told and goes on itself.
-//! - A command of which a read was left out, since there was no room for its answer yet ([`Outcome::Crowded`]), begins again, too.
+//! - A command of which a read was left out, since there was no room for its answer yet ([`Outcome::Deferred`]), begins again, too.
 //!   So does one whose claim for memory was [deferred](Step::is_deferred).
 //! - [`Step::Wait`] begins when everything before it is answered; nothing after it begins meanwhile.
 //! - [`Step::Start`] begins then, too; what is after it goes on at once, and its reply is waited for at the end.
@@ -35,7 +35,7 @@
 use crate::command::step::{Operations, Outcomes, Step, Then, Waiting};
 use crate::domain::causality::Context;
 use crate::domain::key::Token;
-use crate::dynamo::message::operation::{Act, Counted, Edited, Failure, Operation, Outcome, Work};
+use crate::dynamo::message::operation::{Counted, Edited, Failure, Operation, OperationKind, Outcome, Work};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use foldhash::{HashMap, HashMapExt, HashSet};
@@ -223,7 +223,7 @@ fn take<H: Host>(
         Step::Start(start) => return Some((number, Barrier::Start(start))),
         Step::Ask(operations, then) => {
             debug_assert!(
-                !begun.reads_only || operations.iter().all(|operation| operation.act.is_read()),
+                !begun.reads_only || operations.iter().all(|operation| operation.kind.is_read()),
                 "a command that only reads writes: {operations:?}"
             );
             debug_assert!(
@@ -234,8 +234,10 @@ fn take<H: Host>(
                 _ if begun.reads_only => Access::SurelyDone,
                 _ if !then.answers() => Access::Alone,
                 _ if operations.iter().all(writes_blindly) => Access::SurelyDone,
-                [Operation { act: Act::Increment(_), .. }] => Access::Adds,
-                [Operation { act: Act::Edit(edit), .. }] if matches!(edit.work, Work::Run(_)) => Access::Edits,
+                [Operation { kind: OperationKind::Increment(_), .. }] => Access::Adds,
+                [Operation { kind: OperationKind::Edit(edit), .. }] if matches!(edit.work, Work::Run(_)) => {
+                    Access::Edits
+                }
                 _ => Access::Alone,
             };
             if declared.is_empty() && !then.answers() {
@@ -255,7 +257,7 @@ fn covers(declared: &Declared, operations: &Operations) -> bool {
 
 /// Whether an operation writes whatever is there, so that it cannot race and nothing follows from what it finds.
 fn writes_blindly(operation: &Operation) -> bool {
-    matches!(&operation.act, Act::Put(put) if !put.basis.may_race())
+    matches!(&operation.kind, OperationKind::Put(put) if !put.basis.may_race())
 }
 
 /// Runs rounds until no task is left.
@@ -305,21 +307,24 @@ fn gather(going: &mut [Task]) -> (Vec<Operation>, Vec<Share>) {
                 (&other.key, other.r, other.w) == (&operation.key, operation.r, operation.w)
             });
             let at = at.unwrap_or(operations.len());
-            match (operations.get_mut(at).map(|other| &mut other.act), &mut operation.act) {
-                (Some(Act::Increment(amounts)), Act::Increment(more)) => {
+            match (operations.get_mut(at).map(|other| &mut other.kind), &mut operation.kind) {
+                (Some(OperationKind::Increment(amounts)), OperationKind::Increment(more)) => {
                     shares.push(Share::Amounts { operation: at, amounts: behind(amounts.len(), more.len()) });
                     amounts.extend_from_slice(more);
                 }
-                (Some(Act::Edit(edit)), Act::Edit(more)) => match (&mut edit.work, &mut more.work) {
-                    (Work::Run(requests), Work::Run(others)) => {
-                        shares.push(Share::Amounts { operation: at, amounts: behind(requests.len(), others.len()) });
-                        requests.append(others);
-                        edit.is_exclusive |= more.is_exclusive;
+                (Some(OperationKind::Edit(edit)), OperationKind::Edit(more)) => {
+                    match (&mut edit.work, &mut more.work) {
+                        (Work::Run(requests), Work::Run(others)) => {
+                            shares
+                                .push(Share::Amounts { operation: at, amounts: behind(requests.len(), others.len()) });
+                            requests.append(others);
+                            edit.is_exclusive |= more.is_exclusive;
+                        }
+                        _ => debug_assert!(false, "only commands of one key answer after an edit"),
                     }
-                    _ => debug_assert!(false, "only commands of one key answer after an edit"),
-                },
+                }
                 _ => {
-                    shares.push(Share::Amounts { operation: at, amounts: 0..amounts_of(&operation.act) });
+                    shares.push(Share::Amounts { operation: at, amounts: 0..amounts_of(&operation.kind) });
                     adding.reserve(tasks - adding.len());
                     adding.insert(Place::of(&operation), at);
                     operations.push(operation);
@@ -336,10 +341,10 @@ fn behind(others: usize, count: usize) -> Range<usize> {
 }
 
 /// How many amounts or requests an operation has that may be shared.
-fn amounts_of(act: &Act) -> usize {
-    match act {
-        Act::Increment(amounts) => amounts.len(),
-        Act::Edit(edit) => match &edit.work {
+fn amounts_of(kind: &OperationKind) -> usize {
+    match kind {
+        OperationKind::Increment(amounts) => amounts.len(),
+        OperationKind::Edit(edit) => match &edit.work {
             Work::Run(requests) => requests.len(),
             Work::Write { .. } | Work::Settle { .. } | Work::Expire(_) => 1,
         },
@@ -381,7 +386,7 @@ fn advance<H: Host>(
     now_ms: u64,
 ) -> Option<(usize, Barrier)> {
     let begins_again = !matches!(task.then, Then::Committed(_));
-    if begins_again && outcomes.iter().any(|outcome| matches!(outcome, Outcome::Crowded)) {
+    if begins_again && outcomes.iter().any(|outcome| matches!(outcome, Outcome::Deferred)) {
         // Nothing was in its way but what else the client asked for.
         let begun = host.begin(task.number, true);
         return take(host, tasks, task.number, begun, task.declared, task.attempts);
@@ -394,7 +399,7 @@ fn advance<H: Host>(
     let (begun, attempts) = if raced {
         (host.begin(task.number, true), task.attempts + 1)
     } else {
-        let outcomes = if begins_again { outcomes } else { without_crowded(outcomes) };
+        let outcomes = if begins_again { outcomes } else { without_deferred(outcomes) };
         host.came(task.number, &outcomes, now_ms);
         let step = task.then.run(outcomes, now_ms);
         match begins_again && step.is_deferred() {
@@ -406,8 +411,8 @@ fn advance<H: Host>(
 }
 
 /// The outcomes of a command that cannot begin again: what was left out has failed.
-fn without_crowded(mut outcomes: Outcomes) -> Outcomes {
-    let left_out = outcomes.iter_mut().filter(|outcome| matches!(outcome, Outcome::Crowded));
+fn without_deferred(mut outcomes: Outcomes) -> Outcomes {
+    let left_out = outcomes.iter_mut().filter(|outcome| matches!(outcome, Outcome::Deferred));
     left_out.for_each(|outcome| *outcome = Outcome::Failed(Failure::NoMemory));
     outcomes
 }
@@ -488,7 +493,7 @@ impl LockMode {
     /// Whether a task's operation on the key has to wait.
     fn keeps(self, task: &Task, operation: &Operation) -> bool {
         match self {
-            LockMode::Writers => !operation.act.is_read(),
+            LockMode::Writers => !operation.kind.is_read(),
             LockMode::AllButAdders => task.access != Access::Adds,
             LockMode::AllButEditors => task.access != Access::Edits,
             LockMode::All => true,

@@ -13,7 +13,7 @@ use crate::command::step::{Operations, Step, Then};
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::acks::AckLog;
 use crate::domain::key::StorageKey;
-use crate::dynamo::message::operation::{Act, Basis, Operation, Outcome, Work};
+use crate::dynamo::message::operation::{Basis, Operation, OperationKind, Outcome, Work};
 use crate::resp::reply::Reply;
 use crate::session::transaction::Seen;
 use std::sync::Arc;
@@ -104,9 +104,9 @@ where
 {
     // Who overwrites a long collection blindly has to bring along what it held.
     for at in 0..seen.len() {
-        let overwrites = |operation: &&Operation| operation.key == seen[at].key && is_blind(&operation.act);
+        let overwrites = |operation: &&Operation| operation.key == seen[at].key && is_blind(&operation.kind);
         let Some(put) = operations.iter().find(overwrites).filter(|_| seen[at].object.is_none()) else { continue };
-        let (mut outcomes, now_ms) = ask(vec![Operation { act: Act::Get, ..put.clone() }]).await;
+        let (mut outcomes, now_ms) = ask(vec![Operation { kind: OperationKind::Get, ..put.clone() }]).await;
         if let Some(touched) = touched(std::slice::from_ref(&put.key), &outcomes, &seen, now_ms) {
             return Reply::error(touched);
         }
@@ -129,7 +129,7 @@ where
             Step::Ask(next, after) => {
                 (operations, then) = (next, after);
                 // Unlike those of a string, expiry and deletion of a collection do not bring along what was read.
-                if let [Operation { act: Act::Edit(edit), .. }] = &operations[..]
+                if let [Operation { kind: OperationKind::Edit(edit), .. }] = &operations[..]
                     && (matches!(edit.work, Work::Expire(_)) || edit.work.deletes())
                     && !matches!(then, Then::Committed(_))
                 {
@@ -147,7 +147,9 @@ where
 fn touched(keys: &[StorageKey], outcomes: &[Outcome], seen: &[Seen], now_ms: u64) -> Option<&'static str> {
     let is_later = |(key, outcome): (&StorageKey, &Outcome)| match outcome {
         Outcome::Raced => true,
-        Outcome::Looked(head) => seen.iter().any(|seen| seen.key == *key && seen.version.is_touched(key, head, now_ms)),
+        Outcome::GotMetadata(head) => {
+            seen.iter().any(|seen| seen.key == *key && seen.version.is_touched(key, head, now_ms))
+        }
         Outcome::Got(object) => {
             seen.iter().any(|seen| seen.key == *key && seen.version.is_touched(key, object, now_ms))
         }
@@ -160,16 +162,16 @@ fn touched(keys: &[StorageKey], outcomes: &[Outcome], seen: &[Seen], now_ms: u64
 /// Makes blind writes of the keys depend on what was seen, and has them read whole, to be compared with that.
 fn bind(operations: &mut Operations, seen: &[Seen]) {
     for operation in operations {
-        match operation.act {
-            Act::Probe => operation.act = Act::Look,
-            Act::GetString | Act::Ask(_) => operation.act = Act::Get,
+        match operation.kind {
+            OperationKind::Probe => operation.kind = OperationKind::GetMetadata,
+            OperationKind::GetString | OperationKind::Ask(_) => operation.kind = OperationKind::Get,
             _ => {}
         }
-        if let Act::Edit(edit) = &mut operation.act {
+        if let OperationKind::Edit(edit) = &mut operation.kind {
             edit.seen = seen.iter().find(|seen| seen.key == operation.key).map(|seen| seen.version.clone());
         }
-        if is_blind(&operation.act)
-            && let Act::Put(put) = &mut operation.act
+        if is_blind(&operation.kind)
+            && let OperationKind::Put(put) = &mut operation.kind
             && let Some(object) =
                 seen.iter().find(|seen| seen.key == operation.key).and_then(|seen| seen.object.clone())
         {
@@ -178,8 +180,8 @@ fn bind(operations: &mut Operations, seen: &[Seen]) {
     }
 }
 
-fn is_blind(act: &Act) -> bool {
-    matches!(act, Act::Put(put) if matches!(put.basis, Basis::Local))
+fn is_blind(kind: &OperationKind) -> bool {
+    matches!(kind, OperationKind::Put(put) if matches!(put.basis, Basis::Local))
 }
 
 #[cfg(test)]
@@ -200,8 +202,8 @@ mod tests {
         Seen { version: WatchVersion::of(&key, &object, 1, Hlc(0)), key, object: Some(object) }
     }
 
-    fn operation(name: &str, act: Act) -> Operation {
-        Operation { key: seen(name).key, act, r: None, w: None }
+    fn operation(name: &str, kind: OperationKind) -> Operation {
+        Operation { key: seen(name).key, kind, r: None, w: None }
     }
 
     #[test]
@@ -211,13 +213,13 @@ mod tests {
             operation("a", write(Basis::Local)),
             operation("b", write(Basis::Local)),
             operation("a", write(Basis::Nothing)),
-            operation("a", Act::Get),
+            operation("a", OperationKind::Get),
         ]
         .into_iter()
         .collect();
         bind(&mut operations, &[seen("a")]);
-        let bound = operations.iter().map(|operation| match &operation.act {
-            Act::Put(put) => matches!(put.basis, Basis::Seen(_)),
+        let bound = operations.iter().map(|operation| match &operation.kind {
+            OperationKind::Put(put) => matches!(put.basis, Basis::Seen(_)),
             _ => false,
         });
         assert_eq!(bound.collect::<Vec<_>>(), [true, false, false, false]);
@@ -226,7 +228,7 @@ mod tests {
     #[test]
     fn a_key_is_guarded_until_it_is_written_first() {
         let mut guard = WatchGuard::new(vec![seen("a"), seen("b")]);
-        let asks = |name| -> Operations { [operation(name, Act::Get)].into_iter().collect() };
+        let asks = |name| -> Operations { [operation(name, OperationKind::Get)].into_iter().collect() };
         assert_eq!(guard.lift(&asks("c")).len(), 0);
         assert_eq!(guard.lift(&asks("a")).len(), 1);
         assert_eq!(guard.lift(&asks("a")).len(), 0);
@@ -268,7 +270,7 @@ mod tests {
     #[tokio::test]
     async fn what_is_read_of_a_guarded_key_must_be_as_it_was_and_of_others_need_not() {
         let reply = |name: &str| {
-            let operations: Operations = [operation(name, Act::Get)].into_iter().collect();
+            let operations: Operations = [operation(name, OperationKind::Get)].into_iter().collect();
             let then = Then::Plain(|_: Outcomes, _| Reply::Ok);
             async move { answered(operations, then, vec![vec![Outcome::Got(one("w"))]]).await.0 }
         };
@@ -285,7 +287,7 @@ mod tests {
         }));
         let (reply, asked) = answered(operations, then, vec![vec![written()], vec![Outcome::Raced]]).await;
         assert_eq!(reply, Reply::Integer(1));
-        let bound = |operations: &Vec<Operation>| matches!(&operations[0].act, Act::Put(put) if matches!(put.basis, Basis::Seen(_)));
+        let bound = |operations: &Vec<Operation>| matches!(&operations[0].kind, OperationKind::Put(put) if matches!(put.basis, Basis::Seen(_)));
         assert_eq!(asked.iter().map(bound).collect::<Vec<_>>(), [true, false]);
     }
 }

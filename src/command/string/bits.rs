@@ -17,40 +17,41 @@ use crate::command::arguments::{integer, is, parse_integer, syntax_error};
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::string::substrings::{clamped_range, replace, value_bytes_max};
 use crate::domain::object::Object;
-use crate::dynamo::message::operation::{Act, Basis};
+use crate::dynamo::message::operation::{Basis, OperationKind};
 use crate::resp::reply::Reply;
 use bitmap::Join;
 use bytes::Bytes;
 use std::ops::Range;
 
 /// `SETBIT key offset value`: the bit as it was before.
-pub fn setbit(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn setbit(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let limit = value_bytes_max(context);
-    or_reply(Target::named(context, &words[1]).and_then(|target| setbit_at(target, words, limit)))
+    or_reply(Target::named(context, &arguments[1]).and_then(|target| setbit_at(target, arguments, limit)))
 }
 
 /// `GETBIT key offset`: the bit, 0 beyond the end.
-pub fn getbit(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn getbit(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let limit = value_bytes_max(context);
-    or_reply(Target::named(context, &words[1]).and_then(|target| getbit_at(target, words, limit)))
+    or_reply(Target::named(context, &arguments[1]).and_then(|target| getbit_at(target, arguments, limit)))
 }
 
 /// `BITCOUNT key [start end [BYTE|BIT]]`: how many bits are set.
-pub fn bitcount(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    or_reply(Target::named(context, &words[1]).map(|target| bitcount_at(target, words[2..].to_vec())))
+pub fn bitcount(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    or_reply(Target::named(context, &arguments[1]).map(|target| bitcount_at(target, arguments[2..].to_vec())))
 }
 
 /// `BITPOS key bit [start [end [BYTE|BIT]]]`: where the first such bit is; -1: nowhere. Without an end the row goes on
 /// in the dark, so a clear bit is always found.
-pub fn bitpos(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    or_reply(Target::named(context, &words[1]).and_then(|target| bitpos_at(target, words)))
+pub fn bitpos(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    or_reply(Target::named(context, &arguments[1]).and_then(|target| bitpos_at(target, arguments)))
 }
 
 /// `BITOP AND|OR|XOR|NOT destkey key [key …]`: the length of the result, which replaces `destkey`; without any bytes,
 /// `destkey` is deleted.
-pub fn bitop(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    or_reply(Join::named(words).and_then(|join| {
-        let targets: Result<Vec<Target>, Reply> = words[2..].iter().map(|key| Target::named(context, key)).collect();
+pub fn bitop(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    or_reply(Join::named(arguments).and_then(|join| {
+        let targets: Result<Vec<Target>, Reply> =
+            arguments[2..].iter().map(|key| Target::named(context, key)).collect();
         targets.map(|targets| bitop_at(join, targets))
     }))
 }
@@ -66,9 +67,9 @@ pub fn offset(word: &[u8], width: Option<u8>, limit: u64) -> Result<u64, Reply> 
     bits.ok_or_else(|| Reply::error("ERR bit offset is not an integer or out of range"))
 }
 
-fn setbit_at(target: Target, words: &[Bytes], limit: u64) -> Result<Step, Reply> {
-    let at = offset(&words[2], None, limit)?;
-    let on = match parse_integer(&words[3]) {
+fn setbit_at(target: Target, arguments: &[Bytes], limit: u64) -> Result<Step, Reply> {
+    let at = offset(&arguments[2], None, limit)?;
+    let on = match parse_integer(&arguments[3]) {
         Some(0) => false,
         Some(1) => true,
         _ => return Err(Reply::error("ERR bit is not an integer or out of range")),
@@ -83,8 +84,8 @@ fn setbit_at(target: Target, words: &[Bytes], limit: u64) -> Result<Step, Reply>
     }))
 }
 
-fn getbit_at(target: Target, words: &[Bytes], limit: u64) -> Result<Step, Reply> {
-    let at = offset(&words[2], None, limit)?;
+fn getbit_at(target: Target, arguments: &[Bytes], limit: u64) -> Result<Step, Reply> {
+    let at = offset(&arguments[2], None, limit)?;
     Ok(target.get_string(move |object, now_ms| {
         let value = string(&object, now_ms)?.unwrap_or_default();
         Ok(Step::Reply(Reply::Integer(bitmap::bit(&value, at).into())))
@@ -106,10 +107,10 @@ fn bits_of(start: i64, end: i64, in_bits: bool, bytes: usize) -> Option<Range<u6
     clamped_range(start, end, bytes as u64 * 8 / scale).map(|(from, to)| from * scale..to * scale)
 }
 
-fn bitcount_at(target: Target, words: Vec<Bytes>) -> Step {
+fn bitcount_at(target: Target, arguments: Vec<Bytes>) -> Step {
     target.get_string(move |object, now_ms| {
         let Some(value) = string(&object, now_ms)? else { return Ok(Step::Reply(Reply::Integer(0))) };
-        let counted = match &words[..] {
+        let counted = match &arguments[..] {
             [] => Some(0..value.len() as u64 * 8),
             [start, end, unit @ ..] if unit.len() <= 1 => {
                 let (start, end) = (integer(start)?, integer(end)?);
@@ -125,18 +126,18 @@ fn bitcount_at(target: Target, words: Vec<Bytes>) -> Step {
     })
 }
 
-fn bitpos_at(target: Target, words: &[Bytes]) -> Result<Step, Reply> {
-    let wanted = match integer(&words[2])? {
+fn bitpos_at(target: Target, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let wanted = match integer(&arguments[2])? {
         0 => false,
         1 => true,
         _ => return Err(Reply::error("ERR The bit argument must be 1 or 0.")),
     };
-    let words = words[3..].to_vec();
+    let arguments = arguments[3..].to_vec();
     Ok(target.get_string(move |object, now_ms| {
         let Some(value) = string(&object, now_ms)? else {
             return Ok(Step::Reply(Reply::Integer(if wanted { -1 } else { 0 })));
         };
-        let searched = match &words[..] {
+        let searched = match &arguments[..] {
             [] => bits_of(0, -1, false, value.len()),
             [start] => bits_of(integer(start)?, -1, false, value.len()),
             [start, end, unit @ ..] if unit.len() <= 1 => {
@@ -147,7 +148,7 @@ fn bitpos_at(target: Target, words: &[Bytes]) -> Result<Step, Reply> {
             _ => return Err(syntax_error()),
         };
         // Beyond the last byte all is clear; a range without an end reaches there, if it begins in the value at all.
-        let beyond = (!wanted && words.len() < 2).then_some(value.len() as u64 * 8);
+        let beyond = (!wanted && arguments.len() < 2).then_some(value.len() as u64 * 8);
         let found = searched.and_then(|bits| bitmap::first(&value, bits, wanted).or(beyond));
         Ok(Step::Reply(Reply::Integer(found.map_or(-1, |at| at as i64))))
     }))
@@ -155,7 +156,7 @@ fn bitpos_at(target: Target, words: &[Bytes]) -> Result<Step, Reply> {
 
 /// Reads the destination and every source, then writes the destination.
 fn bitop_at(join: Join, targets: Vec<Target>) -> Step {
-    let reads: Operations = targets.iter().map(|target| target.clone().operation(Act::GetString)).collect();
+    let reads: Operations = targets.iter().map(|target| target.clone().operation(OperationKind::GetString)).collect();
     let writer = targets[0].clone();
     let then = move |outcomes: Outcomes, now_ms| {
         let objects: Result<Vec<Object>, Reply> = outcomes.into_iter().map(got).collect();

@@ -16,42 +16,42 @@ use crate::command::arguments::target::{Target, or_reply, put, string};
 use crate::command::failure;
 use crate::command::step::{Outcomes, Step, Then};
 use crate::command::string::long_double::LongDouble;
-use crate::dynamo::message::operation::{Act, Basis, Failure, Outcome};
+use crate::dynamo::message::operation::{Basis, Failure, OperationKind, Outcome};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
 
 /// `INCR key`: the number after it.
-pub fn incr(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    add(context, &words[1], 1)
+pub fn incr(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    add(context, &arguments[1], 1)
 }
 
 /// `DECR key`: the number after it.
-pub fn decr(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    add(context, &words[1], -1)
+pub fn decr(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    add(context, &arguments[1], -1)
 }
 
 /// `INCRBY key increment`: the number after it.
-pub fn incrby(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    or_reply(integer(&words[2]).map(|amount| add(context, &words[1], amount)))
+pub fn incrby(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    or_reply(integer(&arguments[2]).map(|amount| add(context, &arguments[1], amount)))
 }
 
 /// `DECRBY key decrement`: the number after it.
-pub fn decrby(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    or_reply(decrement(&words[2]).map(|amount| add(context, &words[1], amount)))
+pub fn decrby(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    or_reply(decrement(&arguments[2]).map(|amount| add(context, &arguments[1], amount)))
 }
 
 /// `INCRBYFLOAT key increment`: the number after it, as text. The key keeps its expiry.
-pub fn incrbyfloat(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    or_reply(Target::named(context, &words[1]).map(|target| add_float(target, words[2].clone())))
+pub fn incrbyfloat(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    or_reply(Target::named(context, &arguments[1]).map(|target| add_float(target, arguments[2].clone())))
 }
 
-fn decrement(word: &[u8]) -> Result<i64, Reply> {
-    integer(word)?.checked_neg().ok_or_else(|| Reply::error("ERR decrement would overflow"))
+fn decrement(argument: &[u8]) -> Result<i64, Reply> {
+    integer(argument)?.checked_neg().ok_or_else(|| Reply::error("ERR decrement would overflow"))
 }
 
 fn add(context: &mut CommandContext, key: &Bytes, amount: i64) -> Step {
-    match context.operation(key, Act::Increment(smallvec![amount])) {
+    match context.operation(key, OperationKind::Increment(smallvec![amount])) {
         Ok(operation) => Step::Ask(smallvec![operation], Then::Plain(counted)),
         Err(reply) => Step::Reply(reply),
     }

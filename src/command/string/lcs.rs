@@ -13,7 +13,7 @@ use crate::command::arguments::{integer, is, syntax_error};
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::string::substrings::value_bytes_max;
 use crate::domain::allowance::Allowance;
-use crate::dynamo::message::operation::Act;
+use crate::dynamo::message::operation::OperationKind;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use chart::{Chart, Match};
@@ -25,12 +25,12 @@ pub const CELLS_AT_ONCE: u64 = 1 << 20;
 const CELL_BYTES: u64 = 4;
 
 /// `LCS key1 key2 [LEN|IDX] [MINMATCHLEN n] [WITHMATCHLEN]`
-pub fn lcs(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn lcs(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let limit = value_bytes_max(context);
-    let allowance = Allowance::deferring(context.session.ration.clone());
+    let allowance = Allowance::deferring(context.session.read_budget.clone());
     let reads: Result<Operations, Reply> =
-        words[1..3].iter().map(|key| context.operation(key, Act::GetString)).collect();
-    or_reply(reads.and_then(|reads| Ok(read(reads, Options::read(&words[3..])?, limit, allowance))))
+        arguments[1..3].iter().map(|key| context.operation(key, OperationKind::GetString)).collect();
+    or_reply(reads.and_then(|reads| Ok(read(reads, Options::read(&arguments[3..])?, limit, allowance))))
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -42,16 +42,16 @@ struct Options {
 }
 
 impl Options {
-    fn read(words: &[Bytes]) -> Result<Options, Reply> {
+    fn read(arguments: &[Bytes]) -> Result<Options, Reply> {
         let (mut options, mut at) = (Options::default(), 0);
-        while let Some(word) = words.get(at) {
-            match word {
-                word if is(word, "IDX") => options.matches = true,
-                word if is(word, "LEN") => options.length_only = true,
-                word if is(word, "WITHMATCHLEN") => options.with_lengths = true,
-                word if is(word, "MINMATCHLEN") => {
+        while let Some(argument) = arguments.get(at) {
+            match argument {
+                argument if is(argument, "IDX") => options.matches = true,
+                argument if is(argument, "LEN") => options.length_only = true,
+                argument if is(argument, "WITHMATCHLEN") => options.with_lengths = true,
+                argument if is(argument, "MINMATCHLEN") => {
                     at += 1;
-                    let least = integer(words.get(at).ok_or_else(syntax_error)?)?;
+                    let least = integer(arguments.get(at).ok_or_else(syntax_error)?)?;
                     options.match_bytes_min = u64::try_from(least).unwrap_or(0);
                 }
                 _ => return Err(syntax_error()),
@@ -129,15 +129,15 @@ fn shown(found: &Match, with_length: bool) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::{NOW_MS, feed, one, replies, target_named, words};
+    use crate::command::arguments::target::trial::{NOW_MS, arguments, feed, one, replies, target_named};
     use crate::domain::object::Object;
     use crate::dynamo::message::operation::Outcome;
 
     const LIMIT: u64 = 512 << 20;
 
     fn asked(options: &str, a: Object, b: Object, limit: u64) -> Step {
-        let reads = ["a", "b"].map(|key| target_named(key).operation(Act::GetString)).into_iter().collect();
-        let options: Vec<Bytes> = if options.is_empty() { vec![] } else { words(options) };
+        let reads = ["a", "b"].map(|key| target_named(key).operation(OperationKind::GetString)).into_iter().collect();
+        let options: Vec<Bytes> = if options.is_empty() { vec![] } else { arguments(options) };
         let step = or_reply(Options::read(&options).map(|options| read(reads, options, limit, Allowance::default())));
         if matches!(step, Step::Reply(_)) { step } else { feed(step, [Outcome::Got(a), Outcome::Got(b)]) }
     }

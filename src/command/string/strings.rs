@@ -4,7 +4,7 @@
 //! - Options, their order, errors and nil replies are those of Redis 7. A wrong form asks nothing.
 //! - A write without conditions has [`Basis::Local`]: it replaces everything its coordinator holds. One with conditions
 //!   has [`Basis::Seen`].
-//! - What looks at the key is decided by the key's first home ([`Act::is_exclusive`]). Where nodes do not see each other, two may each
+//! - What looks at the key is decided by the key's first home ([`OperationKind::is_exclusive`]). Where nodes do not see each other, two may each
 //!   grant an `NX` (docs/consistency.md): nothing here is a lock.
 
 use crate::command::arguments::target::{
@@ -14,22 +14,22 @@ use crate::command::arguments::{Form, Lifetime, is, syntax_error, wrong_number_o
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::{CommandContext, failure, storable};
 use crate::domain::object::Object;
-use crate::dynamo::message::operation::{Act, Basis, Operation, Outcome};
+use crate::dynamo::message::operation::{Basis, Operation, OperationKind, Outcome};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
 use std::collections::HashMap;
 
 /// `GET key`: the value, or nil.
-pub fn get(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    ask(context.operation(&words[1], Act::GetString), |outcomes, now_ms| {
+pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    ask(context.operation(&arguments[1], OperationKind::GetString), |outcomes, now_ms| {
         told(got_one(outcomes).map(|object| value_or_null(&object, now_ms)))
     })
 }
 
 /// `STRLEN key`: the value's length in bytes; 0 without one.
-pub fn strlen(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    ask(context.operation(&words[1], Act::GetString), |outcomes, now_ms| {
+pub fn strlen(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    ask(context.operation(&arguments[1], OperationKind::GetString), |outcomes, now_ms| {
         told(got_one(outcomes).map(|object| {
             told(string(&object, now_ms).map(|value| Reply::Integer(value.map_or(0, |value| value.len()) as i64)))
         }))
@@ -38,9 +38,9 @@ pub fn strlen(context: &mut CommandContext, words: &[Bytes]) -> Step {
 
 /// `MGET key [key …]`: each value or nil, in order. One key that cannot be read fails the command: half an answer would
 /// look like missing keys.
-pub fn mget(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn mget(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let operations: Result<Operations, Reply> =
-        words[1..].iter().map(|key| context.operation(key, Act::GetString)).collect();
+        arguments[1..].iter().map(|key| context.operation(key, OperationKind::GetString)).collect();
     match operations {
         Ok(operations) => Step::Ask(operations, Then::Plain(mget_answer)),
         Err(reply) => Step::Reply(reply),
@@ -54,53 +54,59 @@ fn mget_answer(outcomes: Outcomes, now_ms: u64) -> Reply {
 }
 
 /// `SET key value [NX|XX] [GET] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL]`.
-pub fn set(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let now_ms = context.now_ms;
-    or_reply(Target::named(context, &words[1]).and_then(|target| set_at(target, words, now_ms)))
+    or_reply(Target::named(context, &arguments[1]).and_then(|target| set_at(target, arguments, now_ms)))
 }
 
 /// `SETNX key value`: 1 when the key was absent and is written, 0 otherwise.
-pub fn setnx(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let value = words[2].clone();
-    or_reply(Target::named(context, &words[1]).map(|target| setnx_at(target, value)))
+pub fn setnx(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let value = arguments[2].clone();
+    or_reply(Target::named(context, &arguments[1]).map(|target| setnx_at(target, value)))
 }
 
 /// `SETEX key seconds value`.
-pub fn setex(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn setex(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let now_ms = context.now_ms;
-    or_reply(Target::named(context, &words[1]).and_then(|target| set_until(target, words, Form::Ex, "setex", now_ms)))
+    or_reply(
+        Target::named(context, &arguments[1])
+            .and_then(|target| set_until(target, arguments, Form::Ex, "setex", now_ms)),
+    )
 }
 
 /// `PSETEX key milliseconds value`.
-pub fn psetex(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn psetex(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let now_ms = context.now_ms;
-    or_reply(Target::named(context, &words[1]).and_then(|target| set_until(target, words, Form::Px, "psetex", now_ms)))
+    or_reply(
+        Target::named(context, &arguments[1])
+            .and_then(|target| set_until(target, arguments, Form::Px, "psetex", now_ms)),
+    )
 }
 
 /// `GETSET key value`: the old value or nil; the new one does not expire.
-pub fn getset(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let value = words[2].clone();
-    or_reply(Target::named(context, &words[1]).map(|target| getset_at(target, value)))
+pub fn getset(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let value = arguments[2].clone();
+    or_reply(Target::named(context, &arguments[1]).map(|target| getset_at(target, value)))
 }
 
 /// `GETDEL key`: the value or nil; a value is deleted.
-pub fn getdel(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    or_reply(Target::named(context, &words[1]).map(getdel_at))
+pub fn getdel(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    or_reply(Target::named(context, &arguments[1]).map(getdel_at))
 }
 
 /// `GETEX key [EX s|PX ms|EXAT s|PXAT ms|PERSIST]`: the value or nil, and a new expiry for it.
-pub fn getex(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn getex(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let now_ms = context.now_ms;
-    or_reply(Target::named(context, &words[1]).and_then(|target| getex_at(target, words, now_ms)))
+    or_reply(Target::named(context, &arguments[1]).and_then(|target| getex_at(target, arguments, now_ms)))
 }
 
 /// `MSET key value [key value …]`: OK once every key is acknowledged. Each key is written by itself: when one fails the
 /// others stay written, and the error says how many. A key named twice gets its last value.
-pub fn mset(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    if words.len().is_multiple_of(2) {
+pub fn mset(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    if arguments.len().is_multiple_of(2) {
         return Step::Reply(wrong_number_of_arguments("mset"));
     }
-    let puts = last_values(&words[1..])
+    let puts = last_values(&arguments[1..])
         .into_iter()
         .map(|(key, value)| context.operation(key, put(Some(value.clone()), None, Basis::Local)));
     match puts.collect::<Result<Operations, Reply>>() {
@@ -110,21 +116,21 @@ pub fn mset(context: &mut CommandContext, words: &[Bytes]) -> Step {
 }
 
 /// `MSETNX key value [key value …]`: 1 when none of the keys had a value and all are written; 0, and nothing is, otherwise.
-pub fn msetnx(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    if words.len().is_multiple_of(2) {
+pub fn msetnx(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    if arguments.len().is_multiple_of(2) {
         return Step::Reply(wrong_number_of_arguments("msetnx"));
     }
     let named = |(key, value): (&Bytes, &Bytes)| {
         storable(key)?;
         Ok((Target::named(context, key)?, value.clone()))
     };
-    let pairs: Result<Vec<(Target, Bytes)>, Reply> = last_values(&words[1..]).into_iter().map(named).collect();
+    let pairs: Result<Vec<(Target, Bytes)>, Reply> = last_values(&arguments[1..]).into_iter().map(named).collect();
     or_reply(pairs.map(msetnx_at))
 }
 
 /// Reads every key, then writes all or none.
 fn msetnx_at(pairs: Vec<(Target, Bytes)>) -> Step {
-    let gets = pairs.iter().map(|(target, _)| target.clone().operation(Act::GetString)).collect();
+    let gets = pairs.iter().map(|(target, _)| target.clone().operation(OperationKind::GetString)).collect();
     let then = move |outcomes: Outcomes, now_ms| {
         let objects: Result<Vec<Object>, Reply> = outcomes.into_iter().map(got).collect();
         or_reply(objects.map(|objects| match objects.iter().any(|object| object.shown(now_ms).is_some()) {
@@ -224,20 +230,20 @@ struct SetOptions {
 }
 
 impl SetOptions {
-    fn read(words: &[Bytes]) -> Result<SetOptions, Reply> {
+    fn read(arguments: &[Bytes]) -> Result<SetOptions, Reply> {
         let (mut options, mut at) = (SetOptions::default(), 0);
-        while let Some(word) = words.get(at) {
-            if is(word, "NX") && options.condition != Condition::IfPresent {
+        while let Some(argument) = arguments.get(at) {
+            if is(argument, "NX") && options.condition != Condition::IfPresent {
                 options.condition = Condition::IfAbsent;
                 at += 1;
-            } else if is(word, "XX") && options.condition != Condition::IfAbsent {
+            } else if is(argument, "XX") && options.condition != Condition::IfAbsent {
                 options.condition = Condition::IfPresent;
                 at += 1;
-            } else if is(word, "GET") {
+            } else if is(argument, "GET") {
                 options.get = true;
                 at += 1;
             } else {
-                at += options.lifetime.take(words, at).ok_or_else(syntax_error)?;
+                at += options.lifetime.take(arguments, at).ok_or_else(syntax_error)?;
             }
         }
         if options.lifetime == Lifetime::Persist { Err(syntax_error()) } else { Ok(options) }
@@ -249,10 +255,10 @@ impl SetOptions {
     }
 }
 
-fn set_at(target: Target, words: &[Bytes], now_ms: u64) -> Result<Step, Reply> {
-    let options = SetOptions::read(&words[3..])?;
+fn set_at(target: Target, arguments: &[Bytes], now_ms: u64) -> Result<Step, Reply> {
+    let options = SetOptions::read(&arguments[3..])?;
     let expiry = options.lifetime.moment(now_ms, "set")?;
-    let value = words[2].clone();
+    let value = arguments[2].clone();
     if !options.looks() {
         return Ok(write(target, value, expiry));
     }
@@ -285,9 +291,9 @@ fn setnx_at(target: Target, value: Bytes) -> Step {
     })
 }
 
-fn set_until(target: Target, words: &[Bytes], form: Form, command: &str, now_ms: u64) -> Result<Step, Reply> {
-    let expiry = form.moment(&words[2], now_ms, command)?;
-    Ok(write(target, words[3].clone(), Some(expiry)))
+fn set_until(target: Target, arguments: &[Bytes], form: Form, command: &str, now_ms: u64) -> Result<Step, Reply> {
+    let expiry = form.moment(&arguments[2], now_ms, command)?;
+    Ok(write(target, arguments[3].clone(), Some(expiry)))
 }
 
 fn getset_at(target: Target, value: Bytes) -> Step {
@@ -306,10 +312,10 @@ fn getdel_at(target: Target) -> Step {
     })
 }
 
-fn getex_at(target: Target, words: &[Bytes], asked_ms: u64) -> Result<Step, Reply> {
+fn getex_at(target: Target, arguments: &[Bytes], asked_ms: u64) -> Result<Step, Reply> {
     let (mut lifetime, mut at) = (Lifetime::default(), 2);
-    while at < words.len() {
-        at += lifetime.take(words, at).ok_or_else(syntax_error)?;
+    while at < arguments.len() {
+        at += lifetime.take(arguments, at).ok_or_else(syntax_error)?;
     }
     if lifetime == Lifetime::Keep {
         return Err(syntax_error());
@@ -323,9 +329,11 @@ fn getex_at(target: Target, words: &[Bytes], asked_ms: u64) -> Result<Step, Repl
         let expires = object.expires(now_ms);
         Ok(match moment {
             Some(at) if at <= now_ms => writer.change(put(None, None, Basis::seen(object)), reply),
-            Some(at) => writer.change(Act::Expire { at: Some(at), seen: Box::new(object.into_head()) }, reply),
+            Some(at) => {
+                writer.change(OperationKind::Expire { at: Some(at), seen: Box::new(object.into_metadata()) }, reply)
+            }
             None if lifetime == Lifetime::Persist && expires => {
-                writer.change(Act::Expire { at: None, seen: Box::new(object.into_head()) }, reply)
+                writer.change(OperationKind::Expire { at: None, seen: Box::new(object.into_metadata()) }, reply)
             }
             None => Step::Reply(reply),
         })

@@ -16,25 +16,25 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 
 /// `APPEND key value`: the length after it.
-pub fn append(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    let (limit, tail) = (value_bytes_max(context), words[2].clone());
-    or_reply(Target::named(context, &words[1]).map(|target| append_at(target, tail, limit)))
+pub fn append(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let (limit, tail) = (value_bytes_max(context), arguments[2].clone());
+    or_reply(Target::named(context, &arguments[1]).map(|target| append_at(target, tail, limit)))
 }
 
 /// `GETRANGE key start end`: the bytes between two indexes, both included; negative ones count from the end.
-pub fn getrange(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    or_reply(Target::named(context, &words[1]).and_then(|target| getrange_at(target, words)))
+pub fn getrange(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    or_reply(Target::named(context, &arguments[1]).and_then(|target| getrange_at(target, arguments)))
 }
 
 /// `SUBSTR key start end`: the old name of [`getrange`].
-pub fn substr(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    getrange(context, words)
+pub fn substr(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    getrange(context, arguments)
 }
 
 /// `SETRANGE key offset value`: the length after it. A gap is filled with zeros.
-pub fn setrange(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn setrange(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let limit = value_bytes_max(context);
-    or_reply(Target::named(context, &words[1]).and_then(|target| setrange_at(target, words, limit)))
+    or_reply(Target::named(context, &arguments[1]).and_then(|target| setrange_at(target, arguments, limit)))
 }
 
 /// The longest value a command may make, in bytes: `proto-max-bulk-len`.
@@ -64,9 +64,10 @@ fn append_at(target: Target, tail: Bytes, limit: u64) -> Step {
     })
 }
 
-fn setrange_at(target: Target, words: &[Bytes], limit: u64) -> Result<Step, Reply> {
-    let offset = u64::try_from(integer(&words[2])?).map_err(|_negative| Reply::error("ERR offset is out of range"))?;
-    let (writer, patch) = (target.clone(), words[3].clone());
+fn setrange_at(target: Target, arguments: &[Bytes], limit: u64) -> Result<Step, Reply> {
+    let offset =
+        u64::try_from(integer(&arguments[2])?).map_err(|_negative| Reply::error("ERR offset is out of range"))?;
+    let (writer, patch) = (target.clone(), arguments[3].clone());
     Ok(target.get_string(move |object, now_ms| {
         let old = string(&object, now_ms)?.unwrap_or_default();
         if patch.is_empty() {
@@ -80,8 +81,8 @@ fn setrange_at(target: Target, words: &[Bytes], limit: u64) -> Result<Step, Repl
     }))
 }
 
-fn getrange_at(target: Target, words: &[Bytes]) -> Result<Step, Reply> {
-    let (start, end) = (integer(&words[2])?, integer(&words[3])?);
+fn getrange_at(target: Target, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let (start, end) = (integer(&arguments[2])?, integer(&arguments[3])?);
     Ok(target.get_string(move |object, now_ms| {
         let value = string(&object, now_ms)?.unwrap_or_default();
         let piece = range(start, end, value.len() as u64);

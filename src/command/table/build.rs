@@ -3,7 +3,7 @@
 use super::argument::Argument;
 use super::place::{Find, Options};
 use super::{Command, Group, Keys};
-use crate::command::collection::needs::{self, FindNeeds};
+use crate::command::collection::needs::{self, FindAccessPattern};
 
 /// A command.
 pub const fn command(name: &'static str, arity: i8, flags: u16, group: Group) -> Command {
@@ -52,7 +52,7 @@ const fn blank(name: &'static str, arity: i8, flags: u16, group: Group) -> Comma
 
 impl Command {
     /// It has to see only a part of its collection.
-    pub const fn needs(mut self, needs: FindNeeds) -> Command {
+    pub const fn needs(mut self, needs: FindAccessPattern) -> Command {
         self.needs = needs;
         self
     }

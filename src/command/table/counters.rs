@@ -7,8 +7,8 @@ use super::{Command, Group};
 
 const KEY: Argument = key("key");
 
-const fn counter(name: &'static str, words: i8) -> Command {
-    command(name, words, WRITE | DENYOOM | FAST, Group::String).one_key(&["RW", "access", "update"])
+const fn counter(name: &'static str, arguments: i8) -> Command {
+    command(name, arguments, WRITE | DENYOOM | FAST, Group::String).one_key(&["RW", "access", "update"])
 }
 
 pub(super) const COMMANDS: &[Command] = &[

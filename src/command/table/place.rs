@@ -41,34 +41,34 @@ pub struct Options(pub &'static [(&'static str, usize)]);
 impl Options {
     /// The places of the options from `first` on that are followed by all their arguments. An argument is never taken for an option,
     /// whatever it spells.
-    pub fn places(self, words: &[Bytes], first: usize) -> impl Iterator<Item = usize> {
+    pub fn places(self, arguments: &[Bytes], first: usize) -> impl Iterator<Item = usize> {
         let mut next = first;
         std::iter::from_fn(move || {
-            let (place, word) = (next, words.get(next)?);
-            let option = self.0.iter().find(|(name, _)| word.eq_ignore_ascii_case(name.as_bytes()));
-            next += 1 + option.map_or(0, |(_, arguments)| *arguments);
-            (next <= words.len()).then_some(place)
+            let (place, argument) = (next, arguments.get(next)?);
+            let option = self.0.iter().find(|(name, _)| argument.eq_ignore_ascii_case(name.as_bytes()));
+            next += 1 + option.map_or(0, |(_, count)| *count);
+            (next <= arguments.len()).then_some(place)
         })
     }
 }
 
 impl Keys {
     /// The places of these keys among a request's words.
-    pub fn places(self, words: &[Bytes]) -> impl Iterator<Item = usize> + use<> {
+    pub fn places(self, arguments: &[Bytes]) -> impl Iterator<Item = usize> + use<> {
         let first = i64::from(self.first);
-        let end = words.len() as i64 - 1;
+        let end = arguments.len() as i64 - 1;
         let (first, last, step) = match self.find {
             Find::Range { last, step } => {
                 let last = i64::from(last);
                 (first, if last < 0 { end + 1 + last } else { last.min(end) }, step.max(1) as usize)
             }
             Find::Counted => {
-                let count = words.get(first as usize).and_then(|word| parse_integer(word)).unwrap_or(0);
+                let count = arguments.get(first as usize).and_then(|argument| parse_integer(argument)).unwrap_or(0);
                 (first + 1, first.saturating_add(count).min(end), 1)
             }
             Find::Behind(keyword, options) | Find::Hidden(Some((keyword, options))) => {
-                let is_it = |place: &usize| words[*place].eq_ignore_ascii_case(keyword.as_bytes());
-                let option = options.places(words, first as usize).filter(is_it).last();
+                let is_it = |place: &usize| arguments[*place].eq_ignore_ascii_case(keyword.as_bytes());
+                let option = options.places(arguments, first as usize).filter(is_it).last();
                 let place = option.map_or(end + 1, |place| place as i64 + 1);
                 (place, place.min(end), 1)
             }
@@ -107,8 +107,9 @@ mod tests {
     }
 
     fn places(keys: Keys, text: &str) -> Vec<usize> {
-        let words: Vec<Bytes> = text.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-        keys.places(&words).collect()
+        let arguments: Vec<Bytes> =
+            text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect();
+        keys.places(&arguments).collect()
     }
 
     #[test]

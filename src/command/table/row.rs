@@ -4,7 +4,7 @@ use super::argument::Argument;
 use super::flag;
 use super::group::Group;
 use super::place::Keys;
-use crate::command::collection::needs::FindNeeds;
+use crate::command::collection::needs::FindAccessPattern;
 use bytes::Bytes;
 
 /// A command, or a subcommand of one.
@@ -37,7 +37,7 @@ pub struct Command {
     /// Its subcommands, if it is a container.
     pub subcommands: &'static [Command],
     /// What it has to see of the only collection it names, if it is a function of what its keys hold.
-    pub needs: FindNeeds,
+    pub needs: FindAccessPattern,
     /// Whether it answers how many members there are then, also of those it was not shown.
     pub tells_length: bool,
 }
@@ -49,9 +49,9 @@ impl Command {
     }
 
     /// Whether it may be given so many words.
-    pub fn takes(&self, words: usize) -> bool {
+    pub fn takes(&self, arguments: usize) -> bool {
         let arity = i64::from(self.arity);
-        if arity >= 0 { words as i64 == arity } else { words as i64 >= -arity }
+        if arity >= 0 { arguments as i64 == arity } else { arguments as i64 >= -arity }
     }
 
     /// Whether it runs what a transaction has queued.
@@ -113,7 +113,7 @@ impl Command {
     }
 
     /// The places of the keys among a request's words.
-    pub fn key_places(&self, words: &[Bytes]) -> impl Iterator<Item = usize> {
-        self.keys.into_iter().flatten().flat_map(move |keys| keys.places(words))
+    pub fn key_places(&self, arguments: &[Bytes]) -> impl Iterator<Item = usize> {
+        self.keys.into_iter().flatten().flat_map(move |keys| keys.places(arguments))
     }
 }

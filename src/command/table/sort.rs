@@ -15,9 +15,9 @@ const DESTINATION: &str = "For the optional STORE keyword. It is marked 'unknown
 const OPTIONS: Options = Options(&[("BY", 1), ("GET", 1), ("LIMIT", 2), ("STORE", 1)]);
 
 /// The arguments that a SORT request gives to an option that takes one: BY, GET or STORE.
-pub fn arguments_of<'a>(option: &'a str, words: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> {
-    let places = OPTIONS.places(words, 2).filter(|place| words[*place].eq_ignore_ascii_case(option.as_bytes()));
-    places.filter_map(|place| words.get(place + 1))
+pub fn arguments_of<'a>(option: &'a str, arguments: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> {
+    let places = OPTIONS.places(arguments, 2).filter(|place| arguments[*place].eq_ignore_ascii_case(option.as_bytes()));
+    places.filter_map(|place| arguments.get(place + 1))
 }
 
 pub(super) const COMMANDS: &[Command] = &[

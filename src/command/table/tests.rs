@@ -1,12 +1,12 @@
 use super::*;
 use std::collections::HashSet;
 
-fn words(text: &str) -> Vec<Bytes> {
-    text.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
+fn arguments(text: &str) -> Vec<Bytes> {
+    text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect()
 }
 
 fn found(text: &str) -> Option<&'static str> {
-    match find(&words(text)) {
+    match find(&arguments(text)) {
         Found::Command(entry) => Some(&entry.name),
         _ => None,
     }
@@ -27,8 +27,8 @@ fn every_command_is_found_in_any_case_and_no_name_stands_twice() {
     assert_eq!(found("command"), Some("command"));
     assert_eq!(found("ge"), None);
     assert_eq!(found(&"x".repeat(1000)), None);
-    assert!(matches!(find(&words("client x")), Found::NoSubcommand(_)));
-    assert!(matches!(find(&words("client|id")), Found::Unknown));
+    assert!(matches!(find(&arguments("client x")), Found::NoSubcommand(_)));
+    assert!(matches!(find(&arguments("client|id")), Found::Unknown));
 }
 
 #[test]
@@ -66,7 +66,7 @@ fn keys_and_flags_agree() {
         // WATCH looks at keys; Redis gives it neither flag.
         let reads = reads || entry.name == "watch";
         assert!(writes || reads, "{} has a key but neither reads nor writes", entry.name);
-        assert_eq!(access.iter().all(|word| !matches!(*word, "RW" | "OW" | "RM")), reads, "{}", entry.name);
+        assert_eq!(access.iter().all(|argument| !matches!(*argument, "RW" | "OW" | "RM")), reads, "{}", entry.name);
         assert!(
             command.key_places(&vec![Bytes::from("1"); command.arity.unsigned_abs().into()]).count() > 0,
             "{}",
@@ -86,9 +86,9 @@ fn words_are_counted_as_redis_counts_them() {
 
 #[test]
 fn keys_stand_where_they_should() {
-    let places = |name: &str, words| {
+    let places = |name: &str, arguments| {
         let command = table().whole_name(name.as_bytes()).unwrap().command;
-        command.key_places(&vec![Bytes::new(); words]).collect::<Vec<_>>()
+        command.key_places(&vec![Bytes::new(); arguments]).collect::<Vec<_>>()
     };
     assert_eq!(places("get", 2), [1]);
     assert_eq!(places("mset", 5), [1, 3]);

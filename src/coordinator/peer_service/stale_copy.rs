@@ -14,7 +14,7 @@ use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
-use crate::dynamo::message::data::{Answer, Refusal, Requests, read_answers};
+use crate::dynamo::message::data::{Refusal, Requests, Response, read_responses};
 use crate::membership::view::View;
 use crate::replica::serve::OldCopy;
 use crate::storage::commit::batch::Batch;
@@ -25,14 +25,14 @@ use tokio::time::{Instant, timeout_at};
 
 /// Judges the old copies of one frame, one after the other, and puts in what became of each. Those for which there is no time
 /// left stay refused.
-pub async fn check_stale_copies(coordinator: Arc<Coordinator>, answers: &mut [Answer], copies: Vec<OldCopy>) {
+pub async fn check_stale_copies(coordinator: Arc<Coordinator>, answers: &mut [Response], copies: Vec<OldCopy>) {
     let deadline = Instant::now() + coordinator.request_timeout();
     for copy in copies {
         let at = copy.at;
-        let Ok(judged) = timeout_at(deadline, coordinator.check_stale_copy(copy)).await else { return };
-        answers[at] = match judged {
-            Ok(durable) => Answer::Applied { durable },
-            Err(refusal) => Answer::Refused(refusal),
+        let Ok(evaluated) = timeout_at(deadline, coordinator.check_stale_copy(copy)).await else { return };
+        answers[at] = match evaluated {
+            Ok(durable) => Response::Applied { durable },
+            Err(refusal) => Response::Refused(refusal),
         };
     }
 }
@@ -80,9 +80,9 @@ impl Coordinator {
             let mut requests = Requests::default();
             requests.read(key, Digest(0));
             let answer = link.ask(requests.into_body(), self.request_timeout()).await.map_err(|_| Refusal::Old)?;
-            match read_answers(&answer, 1).ok().and_then(|answers| answers.into_iter().next()) {
-                Some(Answer::Same) => {}
-                Some(Answer::Object(object)) => held.push(object),
+            match read_responses(&answer, 1).ok().and_then(|answers| answers.into_iter().next()) {
+                Some(Response::Same) => {}
+                Some(Response::Object(object)) => held.push(object),
                 _ => return Err(Refusal::Old),
             }
         }

@@ -51,7 +51,7 @@ impl Log {
 
     /// Rounds with writes that another coordinator ran.
     fn away(&self) -> Vec<Arc<InFlightBatch>> {
-        self.open.iter().filter(|in_flight| in_flight.is_away()).cloned().collect()
+        self.open.iter().filter(|in_flight| in_flight.is_down()).cloned().collect()
     }
 
     fn standing(&self) -> Option<usize> {

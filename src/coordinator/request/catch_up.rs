@@ -10,7 +10,7 @@ use crate::coordinator::Coordinator;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
-use crate::dynamo::message::data::{Answer, Requests, read_answers};
+use crate::dynamo::message::data::{Requests, Response, read_responses};
 use crate::membership::view::{Node, View};
 use crate::repair::reconcile;
 use crate::replica::write::edit::COLLECTION_BYTES_MAX;
@@ -137,7 +137,7 @@ impl Coordinator {
         let gc_watermark = self.replica.gc_watermark().max(Hlc(1));
         let mut requests = Requests::default();
         requests.read(key, Digest::default());
-        let Some(Answer::Object(mut object)) = ask(node, requests, self.time_for(COLLECTION_BYTES_MAX)).await else {
+        let Some(Response::Object(mut object)) = ask(node, requests, self.time_for(COLLECTION_BYTES_MAX)).await else {
             return None;
         };
         let conflict = view.policies[usize::from(key.database())].conflict;
@@ -163,15 +163,15 @@ impl Coordinator {
         let mut requests = Requests::default();
         requests.write(key, &object, false, home, gc_watermark);
         match ask(node, requests, self.time_for(object.len())).await? {
-            Answer::Applied { .. } => Some(()),
+            Response::Applied { .. } => Some(()),
             _ => None,
         }
     }
 }
 
-async fn ask(node: &Node, requests: Requests, timeout: Duration) -> Option<Answer> {
+async fn ask(node: &Node, requests: Requests, timeout: Duration) -> Option<Response> {
     let answers = node.link.as_ref()?.ask(requests.into_body(), timeout).await.ok()?;
-    spawn_blocking(move || read_answers(&answers, 1).ok()?.pop()).await.ok()?
+    spawn_blocking(move || read_responses(&answers, 1).ok()?.pop()).await.ok()?
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use super::waits::Times;
 use crate::coordinator::{Asker, Coordinator};
 use crate::domain::causality::Context;
 use crate::domain::collection::{Change, Collection, Held, Kind, Member, Write};
-use crate::dynamo::message::operation::{Act, Edit, Failure, NewExpiry, Operation, Outcome, Work};
+use crate::dynamo::message::operation::{Edit, Failure, NewExpiry, Operation, OperationKind, Outcome, Work};
 use crate::replica::write::edit::{COLLECTION_BYTES_MAX, COLLECTION_MEMBERS_MAX};
 use crate::runtime::env::spawn_blocking;
 use std::pin::Pin;
@@ -39,7 +39,7 @@ struct Rest {
 
 /// Whether an operation is to be cut. One beyond the limits is not: it is refused whole.
 pub(super) fn is_long(operation: &Operation) -> bool {
-    let Act::Edit(edit) = &operation.act else { return false };
+    let OperationKind::Edit(edit) = &operation.kind else { return false };
     let Edit { work: Work::Write { writes, .. }, is_atomic: false, .. } = &**edit else { return false };
     let [write @ Write::Replace(Held::Collection(Collection { members, .. }))] = &writes[..] else { return false };
     (WHOLE_MEMBERS_MAX + 1..=COLLECTION_MEMBERS_MAX).contains(&members.len()) && write.bytes() <= COLLECTION_BYTES_MAX
@@ -50,7 +50,7 @@ fn cut(operation: &mut Operation) -> Option<Rest> {
     if !is_long(operation) {
         return None;
     }
-    let Act::Edit(edit) = &mut operation.act else { return None };
+    let OperationKind::Edit(edit) = &mut operation.kind else { return None };
     let Work::Write { writes, expiry, .. } = &mut edit.work else { return None };
     let [Write::Replace(Held::Collection(Collection { kind, members }))] = &mut writes[..] else { return None };
     let mut first = Vec::new();
@@ -127,7 +127,7 @@ impl Coordinator {
     async fn add_rest(self: &Arc<Self>, first: Operation, rest: Rest, asker: Asker<'_>) -> Result<Context, Failure> {
         let (Operation { key, r, w, .. }, mut context) = (first, Context::new());
         for work in rest {
-            let (chunk, mut attempts) = (Operation { key: key.clone(), act: Edit::act(work), r, w }, 1..ATTEMPTS_MAX);
+            let (chunk, mut attempts) = (Operation { key: key.clone(), kind: Edit::kind(work), r, w }, 1..ATTEMPTS_MAX);
             context = loop {
                 match self.run_from(vec![chunk.clone()], asker, Instant::now()).await.0.pop() {
                     Some(Outcome::Edited(edited)) => break edited.context,
@@ -152,8 +152,8 @@ mod tests {
 
     fn storing(kind: Kind, members: Vec<Member>, expiry: Option<u64>) -> Operation {
         let writes = vec![Write::Replace(Held::Collection(Collection { kind, members }))];
-        let act = Edit::act(Work::Write { writes, expiry, if_absent: true });
-        Operation { key: StorageKey::new(0, b"key").unwrap(), act, r: None, w: None }
+        let kind = Edit::kind(Work::Write { writes, expiry, if_absent: true });
+        Operation { key: StorageKey::new(0, b"key").unwrap(), kind, r: None, w: None }
     }
 
     #[test]
@@ -165,7 +165,7 @@ mod tests {
         let mut rest: Vec<Work> = cut(&mut operation).unwrap().collect();
         assert!(matches!(rest.pop(), Some(Work::Expire(NewExpiry::At(7)))));
 
-        let Act::Edit(first) = operation.act else { panic!() };
+        let OperationKind::Edit(first) = operation.kind else { panic!() };
         let Work::Write { writes, expiry: Some(7), if_absent: true } = first.work else { panic!() };
         let [Write::Replace(Held::Collection(Collection { members: first, .. }))] = &writes[..] else { panic!() };
         assert_eq!(first.iter().filter(|member| member.value == "newer").count(), 50);

@@ -1,15 +1,15 @@
 //! The context of a running batch: its coordinator, its view of the members, and what may be kept of large values.
 
 use super::fast_path;
-use super::ration::Ration;
+use super::read_budget::ReadBudget;
 use super::route::{self, homes, policy};
 use crate::coordinator::Coordinator;
 use crate::domain::causality::NodeTag;
-use crate::domain::collection::{Request, Told};
+use crate::domain::collection::{EncodedReply, Request};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::dynamo::message::forward::Knows;
-use crate::dynamo::message::operation::{Act, Failure, Operation, Outcome, Work};
+use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome, Work};
 use crate::dynamo::quorum::get;
 use crate::membership::view::{Node, View};
 use crate::peer::handshake::{
@@ -29,7 +29,7 @@ pub struct Ctx<'a> {
     /// Its view when the batch started.
     pub view: &'a Arc<View>,
     /// What may be kept of large values; `None` if nobody counts them.
-    pub ration: Option<&'a Arc<Ration>>,
+    pub read_budget: Option<&'a Arc<ReadBudget>>,
     /// Whether reads that begin now may end as [`Outcome::Packed`].
     pub takes_packed: bool,
 }
@@ -42,37 +42,37 @@ impl Ctx<'_> {
 
     /// What a read comes to that needs only this node's own copy, if it can be read. `None`: others are needed for it.
     pub fn shown_here(&self, operation: &Operation) -> Option<Outcome> {
-        let Operation { key, act, .. } = operation;
-        if !act.is_read() || !fast_path::is_open() {
+        let Operation { key, kind, .. } = operation;
+        if !kind.is_read() || !fast_path::is_open() {
             return None;
         }
         let (policy, me) = (policy(self.view, operation), self.view.me as u16);
         if !get::needs_only(me, homes(self.view, key, policy.n), policy.r) {
             return None;
         }
-        if matches!(act, Act::Probe)
+        if matches!(kind, OperationKind::Probe)
             && let Some(head) = self.coordinator.replica.probe_indexed(key)
         {
-            return Some(Outcome::Looked(Box::new(head)));
+            return Some(Outcome::GotMetadata(Box::new(head)));
         }
-        if matches!(act, Act::Look | Act::Probe) {
+        if matches!(kind, OperationKind::GetMetadata | OperationKind::Probe) {
             let copy = self.coordinator.replica.peek_as_home(key).ok()?;
-            return Some(Outcome::Looked(Box::new(copy.into_head())));
+            return Some(Outcome::GotMetadata(Box::new(copy.into_metadata())));
         }
         if self.is_over() {
-            return Some(Outcome::Crowded);
+            return Some(Outcome::Deferred);
         }
-        if let Act::Ask(request) = act
+        if let OperationKind::Ask(request) = kind
             && let Some(told) = self.coordinator.replica.answer_indexed(key, request, self.coordinator.now_ms())
         {
             return Some(self.answered(told));
         }
-        if let Act::Ask(request) = act
+        if let OperationKind::Ask(request) = kind
             && let Some(listed) = self.listed(key, request)
         {
             return Some(listed);
         }
-        if !matches!(act, Act::GetString) && self.is_too_large(key) {
+        if !matches!(kind, OperationKind::GetString) && self.is_too_large(key) {
             return Some(Outcome::Failed(Failure::NoMemory));
         }
         if self.takes_packed
@@ -80,28 +80,30 @@ impl Ctx<'_> {
         {
             return Some(record.map_or_else(|| Outcome::Got(Object::default()), Outcome::Packed));
         }
-        let sample = matches!(act, Act::GetString).then(|| self.coordinator.replica.sample_indexed(key)).flatten();
+        let sample =
+            matches!(kind, OperationKind::GetString).then(|| self.coordinator.replica.sample_indexed(key)).flatten();
         let object = sample.or_else(|| self.coordinator.replica.glance_as_home(key))?;
-        Some(self.keep(object).map_or(Outcome::Crowded, |object| Outcome::Got(self.shown(object))))
+        Some(self.keep(object).map_or(Outcome::Deferred, |object| Outcome::Got(self.shown(object))))
     }
 
     /// What a client of this node is told one after the other of a long collection that is here. `None` if it has to be read whole.
     pub fn listed(&self, key: &StorageKey, request: &Request) -> Option<Outcome> {
-        let ration = self.ration.filter(|ration| ration.is_clients())?;
+        let read_budget = self.read_budget.filter(|read_budget| read_budget.is_clients())?;
         let listing = self.coordinator.replica.list_indexed(key, request, self.coordinator.now_ms())?;
-        let kept = if ration.is_over() { None } else { ration.keep_listing(listing) };
-        Some(kept.map_or(Outcome::Crowded, |listing| Outcome::Listed(Box::new(listing))))
+        let kept = if read_budget.is_over() { None } else { read_budget.keep_listing(listing) };
+        Some(kept.map_or(Outcome::Deferred, |listing| Outcome::Listed(Box::new(listing))))
     }
 
     /// The outcome of a read that was evaluated here. If its claim for memory was deferred, it is left out.
-    pub fn answered(&self, told: Told) -> Outcome {
-        if told.is_err() && self.is_over() { Outcome::Crowded } else { Outcome::told(vec![told]) }
+    pub fn answered(&self, told: EncodedReply) -> Outcome {
+        if told.is_err() && self.is_over() { Outcome::Deferred } else { Outcome::told(vec![told]) }
     }
 
     /// Whether decoding this node's copy of a large collection would take more memory than a request may use.
     pub fn is_too_large(&self, key: &StorageKey) -> bool {
         let replica = &self.coordinator.replica;
-        self.ration.is_some_and(|ration| replica.decoded_bytes(key) as u64 > ration.holder.request_bytes_max())
+        self.read_budget
+            .is_some_and(|read_budget| replica.decoded_bytes(key) as u64 > read_budget.holder.request_bytes_max())
     }
 
     /// Whether this node is the only home of a key that is kept `n` times.
@@ -111,53 +113,55 @@ impl Ctx<'_> {
 
     /// Whether nothing more is to be read for now.
     pub fn is_over(&self) -> bool {
-        self.ration.is_some_and(|ration| ration.is_over())
+        self.read_budget.is_some_and(|read_budget| read_budget.is_over())
     }
 
     /// Whether the client holds more than one request may, because other nodes have sent that much.
     pub fn exceeds_limit(&self) -> bool {
-        self.ration.is_some_and(|ration| ration.is_over() && !ration.is_within_limit(0))
+        self.read_budget.is_some_and(|read_budget| read_budget.is_over() && !read_budget.is_within_limit(0))
     }
 
     /// Keeps what was read here; `None` if there is no room for it.
     pub fn keep(&self, object: Object) -> Option<Object> {
-        match self.ration {
-            Some(ration) => ration.keep(object),
+        match self.read_budget {
+            Some(read_budget) => read_budget.keep(object),
             None => Some(object),
         }
     }
 
     /// An object on its way to other nodes: it counts until none of them needs it any more.
     pub fn sent(&self, object: Bytes) -> Bytes {
-        match self.ration {
-            Some(ration) if object.len() >= LARGE_BYTES => ration.holder.take(object.len() as u64).cover(object),
+        match self.read_budget {
+            Some(read_budget) if object.len() >= LARGE_BYTES => {
+                read_budget.holder.take(object.len() as u64).cover(object)
+            }
             _ => object,
         }
     }
 
     /// Whether there is room for a long value that is about to be asked of another node.
     pub fn expects_long(&self) -> bool {
-        self.ration.is_none_or(|ration| ration.expects_long())
+        self.read_budget.is_none_or(|read_budget| read_budget.expects_long())
     }
 
     /// Keeps what another node has sent.
     pub fn take_in(&self, object: Object) -> Object {
-        match self.ration {
-            Some(ration) => ration.take_in(object),
+        match self.read_budget {
+            Some(read_budget) => read_budget.take_in(object),
             None => object,
         }
     }
 
     /// Keeps what another coordinator has answered. The answer to a read is left out if the client holds too much with it.
     pub fn take_in_outcome(&self, outcome: Outcome, is_read: bool) -> Outcome {
-        match self.ration {
-            Some(ration) => ration.take_in_outcome(outcome, is_read),
+        match self.read_budget {
+            Some(read_budget) => read_budget.take_in_outcome(outcome, is_read),
             None => outcome,
         }
     }
 
     /// Whether a node knows heads; else it is sent whole objects.
-    pub fn knows_heads(&self, node: u16) -> bool {
+    pub fn knows_metadata(&self, node: u16) -> bool {
         self.view.nodes[usize::from(node)].link.as_ref().is_none_or(|link| link.knows(KNOWS_HEADS))
     }
 
@@ -186,10 +190,10 @@ impl Ctx<'_> {
     }
 
     /// Whether a node can be asked to do this.
-    pub fn knows_act(&self, node: u16, act: &Act) -> bool {
-        match act {
-            Act::Expire { .. } => self.knows_heads(node),
-            Act::Edit(edit) => {
+    pub fn knows_kind(&self, node: u16, kind: &OperationKind) -> bool {
+        match kind {
+            OperationKind::Expire { .. } => self.knows_metadata(node),
+            OperationKind::Edit(edit) => {
                 let needed = if matches!(edit.work, Work::Expire(_)) { KNOWS_EXCERPTS } else { KNOWS_MEMBERS };
                 let link = &self.view.nodes[usize::from(node)].link;
                 link.as_ref().is_none_or(|link| link.knows(needed))

@@ -6,7 +6,7 @@ use super::outbound::{Behind, Outbound, Ready, UNPLACED};
 use super::read_op::{Purpose, ReadOp, ReadValue, Tentative};
 use super::route::{Forwarding, Route, first_home, homes, policy, reaches, readable, route_of, typical_us, wanted};
 use crate::domain::causality::{Hlc, NodeTag};
-use crate::domain::collection::Needs;
+use crate::domain::collection::AccessPattern;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::object::digest::Digest;
@@ -16,7 +16,7 @@ use crate::domain::object::value::Length;
 use crate::domain::policy::Policy;
 use crate::dynamo::handoff::ALL_HOMES;
 use crate::dynamo::message::data::ONE_OF_SEVERAL;
-use crate::dynamo::message::operation::{Act, Basis, Failure, Operation, Outcome};
+use crate::dynamo::message::operation::{Basis, Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::quorum::{Candidates, TooFew, get, put};
 use crate::replica::write::edit::Change;
 use crate::replica::write::increment::{Addition, Reading};
@@ -105,14 +105,16 @@ impl<'a> Dispatch<'a> {
             self.ctx.coordinator.stats.gets.add(1);
             return Op::over(operation.key, outcome);
         }
-        if matches!(operation.act, Act::Get | Act::GetString | Act::Ask(_)) && self.ctx.is_over() {
-            return Op::over(operation.key, Outcome::Crowded);
+        if matches!(operation.kind, OperationKind::Get | OperationKind::GetString | OperationKind::Ask(_))
+            && self.ctx.is_over()
+        {
+            return Op::over(operation.key, Outcome::Deferred);
         }
         let policy = policy(self.ctx.view, &operation);
         let replica = &self.ctx.coordinator.replica;
         let has_failed = avoid.contains(&(self.ctx.view.me as u16));
-        let unable = has_failed || replica.is_incomplete(&operation.key) || !replica.takes(&operation.act);
-        let is_read = operation.act.is_read();
+        let unable = has_failed || replica.is_incomplete(&operation.key) || !replica.takes(&operation.kind);
+        let is_read = operation.kind.is_read();
         // A home node may have refused a forwarded read only for lack of memory. Avoiding too many of them would leave the read
         // to fallback nodes, which do not have the key, so they are asked for their copies instead.
         let asks_all_homes = is_read && !avoid.is_empty() && !reaches(self.ctx.view, &operation.key, policy, avoid);
@@ -127,9 +129,9 @@ impl<'a> Dispatch<'a> {
         };
         let is_long = self.is_long(&operation, policy.n);
         // Where not every read meets every write, this node's clients see theirs only if it makes them itself.
-        let is_exclusive = operation.act.is_exclusive();
+        let is_exclusive = operation.kind.is_exclusive();
         // What takes the place of a collection may be long itself, and does not depend on it.
-        let replaces = matches!(&operation.act, Act::Edit(edit) if edit.work.replaces());
+        let replaces = matches!(&operation.kind, OperationKind::Edit(edit) if edit.work.replaces());
         let to_first = ((is_long && !replaces) || is_exclusive) && asked && policy.quorums_overlap();
         let first = if to_first { first_home(self.ctx.view, &operation.key, policy.n, avoid) } else { None };
         // A first home that may be away is worth waiting for only where it saves sending a long collection.
@@ -138,7 +140,7 @@ impl<'a> Dispatch<'a> {
         // Where nothing changes there is no order to keep, and a hop is saved.
         if let Some(first) =
             first.filter(|first| is_long && followed.is_none() && !unable && self.ctx.knows_changes(*first))
-            && let Some((outcome, known)) = replica.judge_quiet(&operation.key, &operation.act, self.now_ms)
+            && let Some((outcome, known)) = replica.evaluate_quiet(&operation.key, &operation.kind, self.now_ms)
             && let Route::Here(candidates) =
                 route_of(self.ctx.view, &operation.key, policy.n, Forwarding::Never, avoid, false)
         {
@@ -152,7 +154,7 @@ impl<'a> Dispatch<'a> {
         };
         let placed = match placed {
             // An older release would take the head for an object, and knows nothing of members.
-            Route::At(node) if !self.ctx.knows_act(node, &operation.act) => {
+            Route::At(node) if !self.ctx.knows_kind(node, &operation.kind) => {
                 route_of(self.ctx.view, &operation.key, policy.n, Forwarding::Never, avoid, false)
             }
             placed => placed,
@@ -179,33 +181,41 @@ impl<'a> Dispatch<'a> {
                 }
                 Op::new(operation.key.clone(), OpState::away(operation, node, &self.ctx))
             }
-            Route::Here(candidates) => match operation.act {
-                Act::Get => self.begin_get::<Bytes>(at, operation.key, Purpose::Show, policy, candidates, own),
-                Act::GetString => self.begin_get::<Bytes>(at, operation.key, Purpose::String, policy, candidates, own),
-                Act::Ask(request) => {
+            Route::Here(candidates) => match operation.kind {
+                OperationKind::Get => {
+                    self.begin_get::<Bytes>(at, operation.key, Purpose::Show, policy, candidates, own)
+                }
+                OperationKind::GetString => {
+                    self.begin_get::<Bytes>(at, operation.key, Purpose::String, policy, candidates, own)
+                }
+                OperationKind::Ask(request) => {
                     self.begin_get::<Bytes>(at, operation.key, Purpose::Ask(request), policy, candidates, own)
                 }
-                Act::Probe if self.known(&operation.key, &Purpose::Probe, policy.n).is_some() => {
+                OperationKind::Probe if self.known(&operation.key, &Purpose::Probe, policy.n).is_some() => {
                     self.begin_get::<Bytes>(at, operation.key, Purpose::Probe, policy, candidates, Digest::default())
                 }
-                Act::Probe => self.begin_get::<Length>(at, operation.key, Purpose::Probe, policy, candidates, own),
-                Act::Look => {
+                OperationKind::Probe => {
+                    self.begin_get::<Length>(at, operation.key, Purpose::Probe, policy, candidates, own)
+                }
+                OperationKind::GetMetadata => {
                     // Heads are short: whoever is asked sends its own.
                     self.begin_get::<Length>(at, operation.key, Purpose::Show, policy, candidates, Digest::default())
                 }
-                Act::Edit(_) if by_index => {
+                OperationKind::Edit(_) if by_index => {
                     self.may_leave = false;
                     self.begin_put(at, operation, None, policy, candidates)
                 }
                 // There is nobody to ask what else is known of it.
-                Act::Edit(ref edit)
+                OperationKind::Edit(ref edit)
                     if edit.goes_by_index() && !unable && self.ctx.is_alone(&operation.key, policy.n) =>
                 {
                     self.may_leave = false;
                     let reading = Reading::own(self.gc_watermark);
                     self.begin_put(at, operation, Some(reading), policy, candidates)
                 }
-                Act::Increment(_) | Act::Edit(_) => self.read_first(at, operation, policy, candidates, own),
+                OperationKind::Increment(_) | OperationKind::Edit(_) => {
+                    self.read_first(at, operation, policy, candidates, own)
+                }
                 _ => {
                     self.may_leave = forwarding == Forwarding::Once && !has_failed;
                     self.begin_put(at, operation, None, policy, candidates)
@@ -223,7 +233,7 @@ impl<'a> Dispatch<'a> {
         {
             return Some(*node);
         }
-        let is_plain = matches!(&operation.act, Act::Put(put) if matches!(put.basis, Basis::Local));
+        let is_plain = matches!(&operation.kind, OperationKind::Put(put) if matches!(put.basis, Basis::Local));
         let last = &self.ctx.coordinator.last_coordinators;
         let node = last.of(token, self.now_ms).filter(|_| is_plain)?;
         let n = policy(self.ctx.view, operation).n;
@@ -234,12 +244,12 @@ impl<'a> Dispatch<'a> {
     /// Whether an operation changes members of a long collection, sees some, or needs none, of which this node is a home.
     fn is_long(&self, operation: &Operation, n: u8) -> bool {
         let replica = &self.ctx.coordinator.replica;
-        let is_indexed = match &operation.act {
-            Act::Edit(edit) => edit.goes_by_index(),
-            Act::GetString | Act::Probe | Act::Increment(_) => true,
+        let is_indexed = match &operation.kind {
+            OperationKind::Edit(edit) => edit.goes_by_index(),
+            OperationKind::GetString | OperationKind::Probe | OperationKind::Increment(_) => true,
             // What is told one after the other is told where the client is.
-            Act::Ask(request) => {
-                !matches!(request.needs, Needs::All | Needs::Each)
+            OperationKind::Ask(request) => {
+                !matches!(request.needs, AccessPattern::All | AccessPattern::Each)
                     && !replica.is_listed(&operation.key, request, self.now_ms)
             }
             _ => false,
@@ -278,7 +288,9 @@ impl<'a> Dispatch<'a> {
     /// Coordinates here a read that another coordinator is slow to answer; `None` if nothing is gained by it.
     pub fn take_over(&mut self, at: u32, op: &Op) -> Option<Op> {
         let (operation, slow) = op.away_read()?;
-        if matches!(operation.act, Act::Ask(_) | Act::Probe) || self.ctx.coordinator.replica.has_index(&operation.key) {
+        if matches!(operation.kind, OperationKind::Ask(_) | OperationKind::Probe)
+            || self.ctx.coordinator.replica.has_index(&operation.key)
+        {
             // What it is asked about is long: it would have to come here.
             return None;
         }
@@ -295,9 +307,9 @@ impl<'a> Dispatch<'a> {
         };
         self.slow = Some(slow);
         let (key, own) = (operation.key.clone(), Digest::default());
-        let op = match operation.act {
-            Act::Look => self.begin_get::<Length>(at, key, Purpose::Show, policy, candidates, own),
-            Act::GetString => self.begin_get::<Bytes>(at, key, Purpose::String, policy, candidates, own),
+        let op = match operation.kind {
+            OperationKind::GetMetadata => self.begin_get::<Length>(at, key, Purpose::Show, policy, candidates, own),
+            OperationKind::GetString => self.begin_get::<Bytes>(at, key, Purpose::String, policy, candidates, own),
             _ => self.begin_get::<Bytes>(at, key, Purpose::Show, policy, candidates, own),
         };
         Some(op).filter(|op| !op.is_decided())
@@ -348,15 +360,15 @@ impl<'a> Dispatch<'a> {
             own,
             gc_watermark: self.gc_watermark,
             purpose,
-            is_crowded: false,
+            is_deferred: false,
             known,
             record: None,
         });
         if asks.first() == Some(&me) {
             asks.remove(0);
             asks.extend(read_op.look_here(&key, &self.ctx));
-            if read_op.is_crowded {
-                return Op::over(key, Outcome::Crowded);
+            if read_op.is_deferred {
+                return Op::over(key, Outcome::Deferred);
             }
             read_op.own = read_op.machine.digest_of(me).unwrap_or(own);
         }
@@ -417,7 +429,7 @@ impl<'a> Dispatch<'a> {
             // In no ring: what it acknowledged would go with it. Whoever has forwarded it turns to another node.
             return Op::over(key, Outcome::Failed(Failure::NotHome));
         }
-        let among_homes = (is_home && self.spares_fallbacks(&key, &operation.act))
+        let among_homes = (is_home && self.spares_fallbacks(&key, &operation.kind))
             .then(|| put::Put::start(me, candidates.clone(), put::Wanted { sloppy: false, ..wanted }).ok());
         let (machine, mut sends) =
             match among_homes.flatten().map_or_else(|| put::Put::start(me, candidates, wanted), Ok) {
@@ -428,20 +440,20 @@ impl<'a> Dispatch<'a> {
         let home = self.kept_for(own, is_home, policy);
         let replica = &self.ctx.coordinator.replica;
         let (conflict, now_ms, may_read) = (policy.conflict, self.now_ms, reading.is_none());
-        let stored = match &operation.act {
-            Act::Put(put) => replica.put(&mut self.batch, &key, put, conflict, home, now_ms),
-            Act::Expire { at, seen } => {
+        let stored = match &operation.kind {
+            OperationKind::Put(put) => replica.put(&mut self.batch, &key, put, conflict, home, now_ms),
+            OperationKind::Expire { at, seen } => {
                 let expiry = Expiry { seen, at: *at, reading: reading.as_ref().map(|reading| &reading.object) };
                 replica.expire(&mut self.batch, &key, expiry, conflict, home, now_ms)
             }
-            Act::Increment(amounts) => match reading {
+            OperationKind::Increment(amounts) => match reading {
                 Some(reading) => {
                     replica.increment(&mut self.batch, &key, Addition { amounts, reading }, conflict, home, now_ms)
                 }
                 // Only a long collection is compared and not read.
                 None => Err(replica.probe_indexed(&key).map_or(NotStored::Lacks, |_| Failure::WrongType.into())),
             },
-            Act::Edit(edit) => {
+            OperationKind::Edit(edit) => {
                 let bytes_max = self.ctx.collection_bytes_max(&key, policy.n);
                 match reading {
                     Some(reading) => {
@@ -454,7 +466,11 @@ impl<'a> Dispatch<'a> {
                         .unwrap_or(Err(NotStored::Lacks)),
                 }
             }
-            Act::Get | Act::GetString | Act::Ask(_) | Act::Look | Act::Probe => Err(NotStored::Raced),
+            OperationKind::Get
+            | OperationKind::GetString
+            | OperationKind::Ask(_)
+            | OperationKind::GetMetadata
+            | OperationKind::Probe => Err(NotStored::Raced),
         };
         let stored = match stored {
             Ok(stored) => stored,
@@ -491,13 +507,13 @@ impl<'a> Dispatch<'a> {
     }
 
     /// Whether a write changes some members of a collection that is [too long for a hint](HINTED_BYTES_MAX).
-    fn spares_fallbacks(&self, key: &StorageKey, act: &Act) -> bool {
-        let Act::Edit(edit) = act else { return false };
+    fn spares_fallbacks(&self, key: &StorageKey, kind: &OperationKind) -> bool {
+        let OperationKind::Edit(edit) = kind else { return false };
         self.ctx.coordinator.replica.long_bytes(key) > HINTED_BYTES_MAX && !edit.work.deletes() && !edit.work.replaces()
     }
 
     /// Goes on with a write that a replica took for older than what it has settled.
-    pub fn stamp_anew(&mut self, Behind { at, key, machine, written, stamps_left }: Behind) -> Op {
+    pub fn timestamp_again(&mut self, Behind { at, key, machine, written, timestamps_left }: Behind) -> Op {
         let me = self.ctx.view.me as u16;
         let policy = self.ctx.view.policies[usize::from(key.database())];
         let is_home = machine.is_read(me);
@@ -510,7 +526,7 @@ impl<'a> Dispatch<'a> {
         let replica = &self.ctx.coordinator.replica;
         let Ok(stored) = replica.restamp(&mut self.batch, &key, written, home, self.now_ms) else { return unsure(key) };
         let run = self.stored_here(at, own, machine, stored, is_home);
-        let op = Op::stamped_anew(key, run, stamps_left);
+        let op = Op::restamped_copy(key, run, timestamps_left);
         op.send(&sends, at, &self.ctx, &mut self.outbound);
         op
     }

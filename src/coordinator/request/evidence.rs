@@ -3,7 +3,7 @@
 use crate::domain::causality::{Context, Dot, Hlc};
 use crate::domain::object::Object;
 use crate::domain::object::counter::Entry;
-use crate::dynamo::message::operation::{Act, Operation, Outcome};
+use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
 
 /// By what one knows that a replica holds a write.
 #[derive(Clone, Debug)]
@@ -25,8 +25,8 @@ impl Evidence {
             Outcome::Edited(edited) => (edited.context.clone(), edited.entry),
             _ => return None,
         };
-        let expiries = match operation.map(|operation| &operation.act) {
-            Some(Act::Expire { seen, .. }) => {
+        let expiries = match operation.map(|operation| &operation.kind) {
+            Some(OperationKind::Expire { seen, .. }) => {
                 let deadlines = seen.deadlines();
                 seen.live(now_ms).map(|sibling| (sibling.dot, deadlines.register(sibling).0)).collect()
             }
@@ -67,8 +67,8 @@ mod tests {
         let mut replaced = after.clone();
         let later = Dot { hlc: Hlc(7), ..dot };
         replaced.overwrite(Sibling::new(later, NodeTag(1), Some(Bytes::from_static(b"w")), None));
-        let act = Act::Expire { at: Some(9_000), seen: Box::new(before.clone().into_head()) };
-        let operation = Operation { key: StorageKey::new(0, b"key").unwrap(), act, r: None, w: None };
+        let kind = OperationKind::Expire { at: Some(9_000), seen: Box::new(before.clone().into_metadata()) };
+        let operation = Operation { key: StorageKey::new(0, b"key").unwrap(), kind, r: None, w: None };
         let outcome = Outcome::Written(after.context.clone());
         let evidence = Evidence::of(Some(&operation), &outcome, 0).unwrap();
         assert_eq!(before.context, after.context, "the context does not show it");

@@ -18,7 +18,7 @@ use super::op::lone_failure;
 use super::route::{is_alone, policy};
 use super::waits::Waits;
 use crate::coordinator::{Asker, Coordinator};
-use crate::dynamo::message::operation::{Act, Failure, Operation, Outcome};
+use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::membership::view::View;
 use crate::replica::write::edit::{COLLECTION_BYTES_MAX, Change};
 use crate::replica::write::increment::Reading;
@@ -35,13 +35,13 @@ use tokio::sync::oneshot;
 pub fn read(
     coordinator: &Arc<Coordinator>,
     operations: &[Operation],
-    Asker { ration, takes_packed, .. }: Asker<'_>,
+    Asker { read_budget, takes_packed, .. }: Asker<'_>,
 ) -> Option<Vec<Outcome>> {
-    if !is_open() || !operations.iter().all(|operation| operation.act.is_read()) {
+    if !is_open() || !operations.iter().all(|operation| operation.kind.is_read()) {
         return None;
     }
     let view = coordinator.glance();
-    let ctx = Ctx { coordinator, view: &view, ration, takes_packed };
+    let ctx = Ctx { coordinator, view: &view, read_budget, takes_packed };
     let was_over = ctx.is_over();
     // Not collected: that would not know how many there are.
     let mut shown = Vec::with_capacity(operations.len());
@@ -49,7 +49,7 @@ pub fn read(
         let Some(outcome) = ctx.shown_here(operation) else {
             // These reads are repeated on the general path. An earlier read that was deferred stays deferred.
             drop(shown);
-            ration.filter(|_| !was_over).inspect(|ration| ration.read_anew());
+            read_budget.filter(|_| !was_over).inspect(|read_budget| read_budget.read_again());
             return None;
         };
         shown.push(outcome);
@@ -72,7 +72,7 @@ pub async fn write(coordinator: &Arc<Coordinator>, operations: &[Operation], ack
         let replica = &coordinator.replica;
         if !operations.iter().all(|operation| is_lone(coordinator, &view, operation))
             || operations.iter().any(|operation| replica.is_incomplete(&operation.key))
-            || !operations.iter().all(|operation| replica.takes(&operation.act))
+            || !operations.iter().all(|operation| replica.takes(&operation.kind))
         {
             return None;
         }
@@ -112,9 +112,9 @@ pub async fn write(coordinator: &Arc<Coordinator>, operations: &[Operation], ack
 /// Whether it is such a write, its key has one home, this node, and it asks for nothing but that home's word.
 fn is_lone(coordinator: &Coordinator, view: &View, operation: &Operation) -> bool {
     let policy = policy(view, operation);
-    let is_taken = || match &operation.act {
-        Act::Edit(edit) => edit.goes_by_index() && !coordinator.replica.has_index(&operation.key),
-        act => matches!(act, Act::Put(_)),
+    let is_taken = || match &operation.kind {
+        OperationKind::Edit(edit) => edit.goes_by_index() && !coordinator.replica.has_index(&operation.key),
+        kind => matches!(kind, OperationKind::Put(_)),
     };
     policy.n == 1 && policy.dw == 0 && is_taken() && is_alone(view, &operation.key, 1)
 }
@@ -125,10 +125,10 @@ fn store(coordinator: &Coordinator, view: &View, operations: &[Operation], batch
     for (at, operation) in operations.iter().enumerate() {
         let conflict = view.policies[usize::from(operation.key.database())].conflict;
         // Behind one that could not be stamped none is begun, so that all keep their order.
-        let stored = match &operation.act {
+        let stored = match &operation.kind {
             _ if !unleased.is_empty() => Err(NotStored::Failed(Failure::ClockSpent)),
-            Act::Put(put) => replica.put(batch, &operation.key, put, conflict, None, now_ms),
-            Act::Edit(edit) => {
+            OperationKind::Put(put) => replica.put(batch, &operation.key, put, conflict, None, now_ms),
+            OperationKind::Edit(edit) => {
                 let change =
                     Change { edit, reading: Reading::own(replica.gc_watermark()), bytes_max: COLLECTION_BYTES_MAX };
                 // One before it may have found the collection long.

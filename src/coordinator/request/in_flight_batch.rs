@@ -10,7 +10,7 @@ use super::ctx::Ctx;
 use super::dispatch::Dispatch;
 use super::op::{Ended, Op, OpState};
 use super::outbound::{Behind, Frame, Outbound, Ready, UNPLACED};
-use super::ration::{Ration, time_to_move};
+use super::read_budget::{ReadBudget, time_to_move};
 use super::route::Forwarding;
 use super::waits::{Cause, WaitLog, Waits};
 use crate::coordinator::{Asker, Coordinator};
@@ -18,9 +18,9 @@ use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::record::SLOW_BYTES;
-use crate::dynamo::message::data::read_answers;
+use crate::dynamo::message::data::read_responses;
 use crate::dynamo::message::forward;
-use crate::dynamo::message::operation::{Act, Failure, Operation, Outcome, Work};
+use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome, Work};
 use crate::membership::view::View;
 use crate::peer::handshake::KNOWS_PUTS;
 use crate::peer::link::CallError;
@@ -50,7 +50,7 @@ pub struct InFlightBatch {
     /// Whether it reads all of a collection that is too long for a link's task: others would take this node for away.
     reads_long: bool,
     wake: Option<Arc<Notify>>,
-    ration: Option<Arc<Ration>>,
+    read_budget: Option<Arc<ReadBudget>>,
     /// Alive while anything sent may still be answered: whoever waits for an answer holds it.
     epoch: Weak<EpochGuard>,
     /// When the first frame was sent.
@@ -95,8 +95,12 @@ impl InFlightBatch {
         // Before anything is read or stamped.
         let epoch = Arc::new(coordinator.replica.in_flight.enter());
         let view = coordinator.view();
-        let mut dispatch =
-            Dispatch::new(Ctx { coordinator, view: &view, ration: asker.ration, takes_packed: asker.takes_packed });
+        let mut dispatch = Dispatch::new(Ctx {
+            coordinator,
+            view: &view,
+            read_budget: asker.read_budget,
+            takes_packed: asker.takes_packed,
+        });
         let (count, mut longest, mut reads_long) = (operations.len(), 0, false);
         let mut ops = Vec::with_capacity(count);
         for (at, operation) in operations.into_iter().enumerate() {
@@ -105,8 +109,8 @@ impl InFlightBatch {
             }
             // Before, for it may be deleted; and after, for it may not have been read yet.
             let before = coordinator.replica.long_bytes(&operation.key);
-            reads_long |= before > SLOW_BYTES && matches!(operation.act, Act::Get);
-            if let Act::Edit(edit) = &operation.act
+            reads_long |= before > SLOW_BYTES && matches!(operation.kind, OperationKind::Get);
+            if let OperationKind::Edit(edit) = &operation.kind
                 && matches!(edit.work, Work::Write { .. })
             {
                 longest = longest.max(edit.bytes());
@@ -120,7 +124,11 @@ impl InFlightBatch {
         let Dispatch { outbound, batch, own_puts, sync, hedge_after, .. } = dispatch;
         let undecided = ops.iter().filter(|op| !op.is_decided()).count();
         // Large values were read here, and may have to come from another home. That may have to index a collection, or to catch up.
-        let deadline = match asker.ration.map_or(0, |ration| ration.kept_bytes()).max(MEMBERS_COST * longest as u64) {
+        let deadline = match asker
+            .read_budget
+            .map_or(0, |read_budget| read_budget.kept_bytes())
+            .max(MEMBERS_COST * longest as u64)
+        {
             0 => deadline,
             bytes => deadline + time_to_move(bytes),
         };
@@ -130,7 +138,7 @@ impl InFlightBatch {
             deadline,
             reads_long,
             wake: asker.acks.map(AckLog::wake),
-            ration: asker.ration.cloned(),
+            read_budget: asker.read_budget.cloned(),
             epoch: Arc::downgrade(&epoch),
             sent: OnceLock::new(),
             state: Mutex::new(State {
@@ -246,7 +254,7 @@ impl InFlightBatch {
     }
 
     /// Whether another coordinator ran some of its writes and more replicas may have them than it said.
-    pub fn is_away(&self) -> bool {
+    pub fn is_down(&self) -> bool {
         self.state.lock().ops.iter().any(|op| op.away_write().is_some())
     }
 
@@ -264,7 +272,12 @@ impl InFlightBatch {
     }
 
     fn ctx(&self) -> Ctx<'_> {
-        Ctx { coordinator: &self.coordinator, view: &self.view, ration: self.ration.as_ref(), takes_packed: false }
+        Ctx {
+            coordinator: &self.coordinator,
+            view: &self.view,
+            read_budget: self.read_budget.as_ref(),
+            takes_packed: false,
+        }
     }
 
     fn left(&self) -> Duration {
@@ -359,7 +372,7 @@ impl InFlightBatch {
         let answers = match result {
             Ok(body) => {
                 health.answered();
-                read_answers(&body, ops.len()).map_err(|_| true)
+                read_responses(&body, ops.len()).map_err(|_| true)
             }
             Err(CallError::NotSent) => Err(false),
             Err(error) => {
@@ -420,7 +433,7 @@ impl InFlightBatch {
         self.send(outbound);
         self.go_on(ready, Vec::new());
         if !behind.is_empty() {
-            self.stamp_anew(behind);
+            self.timestamp_again(behind);
         }
         if let Some(wake) = &self.wake {
             wake.notify_waiters();
@@ -446,12 +459,12 @@ impl InFlightBatch {
     }
 
     /// Stamps writes anew, once this node's clock may go as far as it was told to. On a link's task, as all that peers answer.
-    fn stamp_anew(self: &Arc<Self>, behind: Vec<Behind>) {
+    fn timestamp_again(self: &Arc<Self>, behind: Vec<Behind>) {
         let (in_flight, epoch) = (self.clone(), self.epoch.upgrade());
         tokio::spawn(async move {
             let _epoch = epoch;
             in_flight.coordinator.replica.clock.leased().await;
-            in_flight.coordinator.stats.stamped_anew.fetch_add(behind.len() as u64, Ordering::Relaxed);
+            in_flight.coordinator.stats.restamped_copy.fetch_add(behind.len() as u64, Ordering::Relaxed);
             in_flight.go_on(Vec::new(), behind);
         });
     }
@@ -473,7 +486,7 @@ impl InFlightBatch {
             }
             begun.push((ready.at, dispatch.add(ready)));
         }
-        begun.extend(behind.into_iter().map(|behind| (behind.at, dispatch.stamp_anew(behind))));
+        begun.extend(behind.into_iter().map(|behind| (behind.at, dispatch.timestamp_again(behind))));
         let Dispatch { outbound, batch, own_puts, sync, .. } = dispatch;
         let waiter = {
             let mut state = self.state.lock();
@@ -499,7 +512,7 @@ impl InFlightBatch {
         let body = {
             let state = self.state.lock();
             let operations = ops.iter().filter_map(|at| match &state.ops[*at as usize].state {
-                OpState::Away { operation, .. } => operation.as_deref(),
+                OpState::Forwarded { operation, .. } => operation.as_deref(),
                 _ => None,
             });
             forward::request_body(operations, self.ctx().knows(node))

@@ -10,7 +10,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::dynamo::message::operation::{Act, Operation};
+use crate::dynamo::message::operation::{Operation, OperationKind};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Batches that write at most so many bytes are not counted.
@@ -79,9 +79,9 @@ pub fn is_large(written_bytes: usize) -> bool {
 
 /// What a batch writes.
 pub fn written_bytes(operations: &[Operation]) -> usize {
-    let written = |operation: &Operation| match &operation.act {
-        Act::Put(put) => put.value.as_ref().map_or(0, |value| value.len()),
-        Act::Edit(edit) => edit.bytes(),
+    let written = |operation: &Operation| match &operation.kind {
+        OperationKind::Put(put) => put.value.as_ref().map_or(0, |value| value.len()),
+        OperationKind::Edit(edit) => edit.bytes(),
         _ => 0,
     };
     operations.iter().map(written).sum()
@@ -102,8 +102,8 @@ mod tests {
     fn batch(bytes: usize) -> Vec<Operation> {
         let key = StorageKey::new(0, &Bytes::from_static(b"k")).unwrap();
         let put = Put { value: Some(Bytes::from(vec![0; bytes])), expiry: None, basis: Basis::Local, id: None };
-        let read = Operation { key: key.clone(), act: Act::Get, r: None, w: None };
-        vec![read, Operation { key, act: Act::Put(put), r: None, w: None }]
+        let read = Operation { key: key.clone(), kind: OperationKind::Get, r: None, w: None };
+        vec![read, Operation { key, kind: OperationKind::Put(put), r: None, w: None }]
     }
 
     fn now<T>(future: impl Future<Output = T>) -> Option<T> {

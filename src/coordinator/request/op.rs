@@ -12,8 +12,8 @@ use super::route::{first_home, policy};
 use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
 use crate::domain::object::value::Length;
-use crate::dynamo::message::data::{Answer, Refusal};
-use crate::dynamo::message::operation::{Act, Failure, Operation, Outcome};
+use crate::dynamo::message::data::{Refusal, Response};
+use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::quorum::{Verdict, put};
 use crate::peer::link::CallError;
 use crate::replica::write::Stored;
@@ -39,7 +39,7 @@ pub struct Op {
     ended: Option<Ended>,
     decided: bool,
     /// How often its write may still be stamped anew.
-    stamps_left: u8,
+    timestamps_left: u8,
     /// How often others may still catch up for it.
     catch_ups_left: u8,
 }
@@ -58,11 +58,11 @@ pub enum OpState {
     /// A read coordinated here.
     Get(Box<ReadOp>),
     /// The same, of heads.
-    Look(Box<ReadOp<Length>>),
+    GetMetadata(Box<ReadOp<Length>>),
     /// A read whose write is another operation of the batch.
     Continued(u32),
     /// At another coordinator.
-    Away {
+    Forwarded {
         /// Kept to be placed anew.
         operation: Option<Box<Operation>>,
         /// Which one.
@@ -79,13 +79,13 @@ pub enum OpState {
 impl OpState {
     /// That of an operation which is handed to a node.
     pub fn away(operation: Operation, node: u16, ctx: &Ctx<'_>) -> OpState {
-        let w = if operation.act.is_read() { 0 } else { policy(ctx.view, &operation).w };
-        OpState::Away { operation: Some(Box::new(operation)), node, w, written: None }
+        let w = if operation.kind.is_read() { 0 } else { policy(ctx.view, &operation).w };
+        OpState::Forwarded { operation: Some(Box::new(operation)), node, w, written: None }
     }
 }
 
 /// How often a write is stamped anew at most: each time it is told of a replica that has settled more than the last.
-const STAMPS_MAX: u8 = 4;
+const TIMESTAMPS_MAX: u8 = 4;
 
 /// How often others catch up for one write, or this node for one read. Then whole objects are sent.
 const CATCH_UPS_MAX: u8 = 8;
@@ -93,12 +93,12 @@ const CATCH_UPS_MAX: u8 = 8;
 impl Op {
     /// An operation under way.
     pub fn new(key: StorageKey, state: OpState) -> Op {
-        Op { key, state, ended: None, decided: false, stamps_left: STAMPS_MAX, catch_ups_left: CATCH_UPS_MAX }
+        Op { key, state, ended: None, decided: false, timestamps_left: TIMESTAMPS_MAX, catch_ups_left: CATCH_UPS_MAX }
     }
 
     /// A write that was stamped anew.
-    pub fn stamped_anew(key: StorageKey, state: OpState, stamps_left: u8) -> Op {
-        Op { stamps_left, ..Op::new(key, state) }
+    pub fn restamped_copy(key: StorageKey, state: OpState, timestamps_left: u8) -> Op {
+        Op { timestamps_left, ..Op::new(key, state) }
     }
 
     /// An operation that ended before anything was sent.
@@ -153,15 +153,15 @@ impl Op {
     pub fn is_settled(&self) -> bool {
         match &self.state {
             OpState::Put { machine, .. } => machine.all_answered(),
-            OpState::Away { written, .. } => written.is_none(),
-            OpState::Get(_) | OpState::Look(_) | OpState::Continued(_) | OpState::Over => true,
+            OpState::Forwarded { written, .. } => written.is_none(),
+            OpState::Get(_) | OpState::GetMetadata(_) | OpState::Continued(_) | OpState::Over => true,
         }
     }
 
     /// A read that another coordinator has not answered yet, and which one.
     pub fn away_read(&self) -> Option<(&Operation, u16)> {
         match &self.state {
-            OpState::Away { operation: Some(operation), node, .. } if operation.act.is_read() => {
+            OpState::Forwarded { operation: Some(operation), node, .. } if operation.kind.is_read() => {
                 Some((operation, *node))
             }
             _ => None,
@@ -170,20 +170,20 @@ impl Op {
 
     /// Whether it is a write that another coordinator has not answered yet.
     pub fn is_writing_away(&self) -> bool {
-        matches!(&self.state, OpState::Away { operation: Some(operation), .. } if !operation.act.is_read())
+        matches!(&self.state, OpState::Forwarded { operation: Some(operation), .. } if !operation.kind.is_read())
     }
 
     /// A write that another coordinator ran, to ask its replicas about.
     pub fn away_write(&self) -> Option<(StorageKey, Evidence)> {
         match &self.state {
-            OpState::Away { written: Some(evidence), .. } => Some((self.key.clone(), evidence.clone())),
+            OpState::Forwarded { written: Some(evidence), .. } => Some((self.key.clone(), evidence.clone())),
             _ => None,
         }
     }
 
     /// So many of `homes` replicas hold the write that another coordinator ran.
     pub fn confirmed(&mut self, holders: u8, homes: u8) {
-        if let OpState::Away { w, written, .. } = &mut self.state {
+        if let OpState::Forwarded { w, written, .. } = &mut self.state {
             *w = (*w).max(holders);
             if holders >= homes {
                 *written = None;
@@ -195,7 +195,7 @@ impl Op {
     pub fn acknowledged(&self) -> Option<usize> {
         let acknowledged = match &self.state {
             OpState::Put { machine, .. } => machine.acknowledged(),
-            OpState::Away { w, .. } if *w > 0 => *w,
+            OpState::Forwarded { w, .. } if *w > 0 => *w,
             _ => return None,
         };
         Some(usize::from(acknowledged).saturating_sub(1))
@@ -211,8 +211,8 @@ impl Op {
         match &self.state {
             _ if self.decided => None,
             OpState::Get(read_op) => read_op.machine.awaited(),
-            OpState::Look(read_op) => read_op.machine.awaited(),
-            OpState::Away { node, .. } => Some(*node),
+            OpState::GetMetadata(read_op) => read_op.machine.awaited(),
+            OpState::Forwarded { node, .. } => Some(*node),
             _ => None,
         }
     }
@@ -221,7 +221,7 @@ impl Op {
     pub fn hedge(&mut self, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) -> u64 {
         match &mut self.state {
             OpState::Get(read_op) => read_op.hedge(&self.key, at, ctx, outbound),
-            OpState::Look(read_op) => read_op.hedge(&self.key, at, ctx, outbound),
+            OpState::GetMetadata(read_op) => read_op.hedge(&self.key, at, ctx, outbound),
             _ => 0,
         }
     }
@@ -242,7 +242,7 @@ impl Op {
             }
             let frame = outbound.frame(send.to);
             match (&stored.head, &stored.changes) {
-                (Some(head), _) if !again && ctx.knows_heads(send.to) => {
+                (Some(head), _) if !again && ctx.knows_metadata(send.to) => {
                     frame.requests.write_head(&self.key, head, send.sync, home, stored.gc_watermark);
                 }
                 (_, Some(changes)) if !again && ctx.knows_changes(send.to) => {
@@ -288,18 +288,18 @@ impl Op {
     }
 
     /// A replica has answered.
-    pub fn answered(&mut self, node: u16, answer: Answer, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
+    pub fn answered(&mut self, node: u16, answer: Response, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
         if let OpState::Get(read_op) = &mut self.state
-            && !matches!(answer, Answer::Same)
+            && !matches!(answer, Response::Same)
         {
             read_op.decode_own(&self.key, ctx);
         }
         match (&mut self.state, answer) {
-            (OpState::Put { machine, .. }, Answer::Applied { durable }) => {
+            (OpState::Put { machine, .. }, Response::Applied { durable }) => {
                 let sends = machine.applied(node, durable);
                 self.send(&sends, at, ctx, outbound);
             }
-            (OpState::Put { machine, stored, .. }, Answer::Refused(Refusal::Lacks)) => {
+            (OpState::Put { machine, stored, .. }, Response::Refused(Refusal::Lacks)) => {
                 let again = machine.send_again(node);
                 let sends_changes = stored.as_ref().is_some_and(|stored| stored.changes.is_some());
                 match again {
@@ -312,13 +312,13 @@ impl Op {
                     _ => self.send_copies(again.as_slice(), true, at, ctx, outbound),
                 }
             }
-            (OpState::Get(read_op), Answer::Object(_) | Answer::Refused(Refusal::Ahead | Refusal::Long))
+            (OpState::Get(read_op), Response::Object(_) | Response::Refused(Refusal::Ahead | Refusal::Long))
                 if matches!(read_op.purpose, Purpose::Confirm(_)) && !self.decided =>
             {
                 let read = (std::mem::replace(&mut read_op.purpose, Purpose::Show), read_op.machine.needed());
                 self.hand_on(read, node, at, ctx, outbound);
             }
-            (OpState::Get(_), Answer::Refused(Refusal::Ahead)) if !self.decided => match self.catch_ups_left {
+            (OpState::Get(_), Response::Refused(Refusal::Ahead)) if !self.decided => match self.catch_ups_left {
                 0 => outbound.read_whole(node, &self.key, at),
                 _ => {
                     let (lagging, waited) = (Lagging::Own, CATCH_UPS_MAX - self.catch_ups_left);
@@ -326,55 +326,59 @@ impl Op {
                     self.catch_ups_left -= 1;
                 }
             },
-            (OpState::Get(read_op), Answer::Same) => read_op.machine.answered(&self.key, node, read_op.own, None),
-            (OpState::Look(read_op), Answer::Same) => read_op.machine.answered(&self.key, node, read_op.own, None),
-            (OpState::Look(read_op), answer @ (Answer::Head(_) | Answer::Object(_))) => {
+            (OpState::Get(read_op), Response::Same) => read_op.machine.answered(&self.key, node, read_op.own, None),
+            (OpState::GetMetadata(read_op), Response::Same) => {
+                read_op.machine.answered(&self.key, node, read_op.own, None)
+            }
+            (OpState::GetMetadata(read_op), answer @ (Response::Metadata(_) | Response::Object(_))) => {
                 let mut head = match answer {
-                    Answer::Head(head) => *head,
+                    Response::Metadata(head) => *head,
                     // An older release sends all it has.
-                    Answer::Object(object) => object.into_head(),
+                    Response::Object(object) => object.into_metadata(),
                     _ => return,
                 };
                 ctx.coordinator.replica.drop_flushed_siblings(self.key.database(), &mut head);
                 read_op.machine.answered(&self.key, node, read_op.own, Some(head));
             }
-            (OpState::Get(read_op), Answer::Object(mut object)) => {
+            (OpState::Get(read_op), Response::Object(mut object)) => {
                 // It may not have heard of a flush yet.
                 ctx.coordinator.replica.drop_flushed_siblings(self.key.database(), &mut object);
                 let object = ctx.take_in(object);
                 if !self.decided && read_op.purpose.only_reads() && ctx.exceeds_limit() {
-                    return self.conclude(Outcome::Crowded);
+                    return self.conclude(Outcome::Deferred);
                 }
                 read_op.machine.answered(&self.key, node, read_op.own, Some(object));
             }
-            (OpState::Get(read_op), Answer::Refused(Refusal::Damaged)) => {
+            (OpState::Get(read_op), Response::Refused(Refusal::Damaged)) => {
                 read_op.failed(&self.key, (node, true), at, ctx, outbound);
             }
-            (OpState::Look(read_op), Answer::Refused(Refusal::Damaged)) => {
+            (OpState::GetMetadata(read_op), Response::Refused(Refusal::Damaged)) => {
                 read_op.failed(&self.key, (node, true), at, ctx, outbound);
             }
-            (OpState::Get(_), Answer::Refused(Refusal::Long)) if !self.decided && !ctx.expects_long() => {
-                self.conclude(Outcome::Crowded);
+            (OpState::Get(_), Response::Refused(Refusal::Long)) if !self.decided && !ctx.expects_long() => {
+                self.conclude(Outcome::Deferred);
             }
-            (OpState::Get(read_op), Answer::Refused(Refusal::Long)) if !self.decided => {
+            (OpState::Get(read_op), Response::Refused(Refusal::Long)) if !self.decided => {
                 let read = (std::mem::replace(&mut read_op.purpose, Purpose::Show), read_op.machine.needed());
                 self.hand_on(read, node, at, ctx, outbound);
             }
-            (OpState::Look(read_op), Answer::Refused(Refusal::Long)) if !self.decided => {
+            (OpState::GetMetadata(read_op), Response::Refused(Refusal::Long)) if !self.decided => {
                 let read = (Purpose::Probe, read_op.machine.needed());
                 self.hand_on(read, node, at, ctx, outbound);
             }
-            (OpState::Put { .. }, Answer::Behind(settled)) => self.fell_behind(node, settled, at, ctx, outbound),
+            (OpState::Put { .. }, Response::Behind(settled)) => self.fell_behind(node, settled, at, ctx, outbound),
             // Its store failed: the copy may be there after a restart.
-            (OpState::Put { .. }, Answer::Refused(Refusal::Storage)) => self.failed(node, true, at, ctx, outbound),
+            (OpState::Put { .. }, Response::Refused(Refusal::Storage)) => self.failed(node, true, at, ctx, outbound),
             // The replica may have stopped reading because of what it has sent already.
-            (OpState::Get(read_op), Answer::Refused(_))
+            (OpState::Get(read_op), Response::Refused(_))
                 if !self.decided && read_op.purpose.only_reads() && ctx.is_over() =>
             {
-                self.conclude(Outcome::Crowded);
+                self.conclude(Outcome::Deferred);
             }
-            (OpState::Get(read_op), Answer::Refused(_)) => read_op.refused(&self.key, node, at, ctx, outbound),
-            (OpState::Look(read_op), Answer::Refused(_)) => read_op.refused(&self.key, node, at, ctx, outbound),
+            (OpState::Get(read_op), Response::Refused(_)) => read_op.refused(&self.key, node, at, ctx, outbound),
+            (OpState::GetMetadata(read_op), Response::Refused(_)) => {
+                read_op.refused(&self.key, node, at, ctx, outbound)
+            }
             _ => self.failed(node, false, at, ctx, outbound),
         }
     }
@@ -384,21 +388,21 @@ impl Op {
         let n = ctx.view.policies[usize::from(self.key.database())].n;
         let first = first_home(ctx.view, &self.key, n, &[])
             .filter(|first| usize::from(*first) != ctx.view.me && ctx.view.nodes[usize::from(*first)].is_in_service());
-        let (act, node) = match purpose {
+        let (kind, node) = match purpose {
             Purpose::Confirm(tentative) => {
                 let Tentative { operation, first, .. } = *tentative;
-                if !operation.act.is_read() {
+                if !operation.kind.is_read() {
                     ctx.coordinator.last_coordinators.note(self.key.token(), first, ctx.coordinator.now_ms());
                 }
                 self.state = OpState::away(operation, first, ctx);
                 return outbound.hand_on(first, at);
             }
-            Purpose::String => (Act::GetString, refuser),
-            Purpose::Ask(request) => (Act::Ask(request), first.unwrap_or(refuser)),
-            Purpose::Probe => (Act::Probe, first.unwrap_or(refuser)),
-            Purpose::Show | Purpose::Add(_) => (Act::Get, refuser),
+            Purpose::String => (OperationKind::GetString, refuser),
+            Purpose::Ask(request) => (OperationKind::Ask(request), first.unwrap_or(refuser)),
+            Purpose::Probe => (OperationKind::Probe, first.unwrap_or(refuser)),
+            Purpose::Show | Purpose::Add(_) => (OperationKind::Get, refuser),
         };
-        self.state = OpState::away(Operation { key: self.key.clone(), act, r: Some(r), w: None }, node, ctx);
+        self.state = OpState::away(Operation { key: self.key.clone(), kind, r: Some(r), w: None }, node, ctx);
         outbound.hand_on(node, at);
     }
 
@@ -429,9 +433,9 @@ impl Op {
     fn fell_behind(&mut self, node: u16, settled: Hlc, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
         ctx.coordinator.replica.pass(settled);
         match std::mem::replace(&mut self.state, OpState::Over) {
-            OpState::Put { machine, stored: Some(written), .. } if !self.decided && self.stamps_left > 0 => {
-                let stamps_left = self.stamps_left - 1;
-                outbound.behind.push(Behind { at: UNPLACED, key: self.key.clone(), machine, written, stamps_left });
+            OpState::Put { machine, stored: Some(written), .. } if !self.decided && self.timestamps_left > 0 => {
+                let timestamps_left = self.timestamps_left - 1;
+                outbound.behind.push(Behind { at: UNPLACED, key: self.key.clone(), machine, written, timestamps_left });
             }
             state => {
                 self.state = state;
@@ -454,39 +458,43 @@ impl Op {
                 self.send(&sends, at, ctx, outbound);
             }
             OpState::Get(read_op) => read_op.failed(&self.key, (node, false), at, ctx, outbound),
-            OpState::Look(read_op) => read_op.failed(&self.key, (node, false), at, ctx, outbound),
-            OpState::Away { .. } | OpState::Continued(_) | OpState::Over => {}
+            OpState::GetMetadata(read_op) => read_op.failed(&self.key, (node, false), at, ctx, outbound),
+            OpState::Forwarded { .. } | OpState::Continued(_) | OpState::Over => {}
         }
     }
 
     /// The other coordinator has answered. It may be too late, or of no use, when others were asked meanwhile; and that
     /// one may not have heard of a flush yet.
     pub fn end(&mut self, mut outcome: Outcome, ctx: &Ctx<'_>) {
-        let is_shown = matches!(outcome, Outcome::Got(_) | Outcome::Looked(_));
-        let is_taken_over = matches!(self.state, OpState::Get(_) | OpState::Look(_) | OpState::Over);
+        let is_shown = matches!(outcome, Outcome::Got(_) | Outcome::GotMetadata(_));
+        let is_taken_over = matches!(self.state, OpState::Get(_) | OpState::GetMetadata(_) | OpState::Over);
         if is_taken_over && (self.decided || !is_shown) {
             return;
         }
         // An older release sends whole objects.
         let looks = match &self.state {
-            OpState::Away { operation: Some(operation), .. } => matches!(operation.act, Act::Look | Act::Probe),
-            state => matches!(state, OpState::Look(_)),
+            OpState::Forwarded { operation: Some(operation), .. } => {
+                matches!(operation.kind, OperationKind::GetMetadata | OperationKind::Probe)
+            }
+            state => matches!(state, OpState::GetMetadata(_)),
         };
         outcome = match outcome {
-            Outcome::Got(object) if looks => Outcome::Looked(Box::new(object.into_head())),
+            Outcome::Got(object) if looks => Outcome::GotMetadata(Box::new(object.into_metadata())),
             outcome => outcome,
         };
         match &mut outcome {
             Outcome::Got(object) => ctx.coordinator.replica.drop_flushed_siblings(self.key.database(), object),
-            Outcome::Looked(head) => ctx.coordinator.replica.drop_flushed_siblings(self.key.database(), head),
+            Outcome::GotMetadata(head) => ctx.coordinator.replica.drop_flushed_siblings(self.key.database(), head),
             _ => {}
         }
         let is_read = match &self.state {
-            OpState::Away { operation, .. } => operation.as_ref().is_some_and(|operation| operation.act.is_read()),
+            OpState::Forwarded { operation, .. } => {
+                operation.as_ref().is_some_and(|operation| operation.kind.is_read())
+            }
             _ => is_taken_over,
         };
         let outcome = ctx.take_in_outcome(outcome, is_read);
-        if let OpState::Away { operation, written, w, .. } = &mut self.state {
+        if let OpState::Forwarded { operation, written, w, .. } = &mut self.state {
             *written = Evidence::of(operation.take().as_deref(), &outcome, ctx.coordinator.now_ms());
             // What failed is not waited for.
             if written.is_none() {
@@ -499,7 +507,7 @@ impl Op {
     /// Records the outcome. A read drops its copies and ignores late answers: the batch may be remembered for WAIT indefinitely, and must not hold
     /// memory for large values meanwhile.
     fn conclude(&mut self, outcome: Outcome) {
-        if matches!(self.state, OpState::Get(_) | OpState::Look(_)) {
+        if matches!(self.state, OpState::Get(_) | OpState::GetMetadata(_)) {
             self.state = OpState::Over;
         }
         self.ended = Some(Ended::Outcome(outcome));
@@ -508,7 +516,7 @@ impl Op {
 
     /// The other coordinator did not answer. A write it may have got is not repeated.
     pub fn unforwarded(&mut self, node: u16, error: &CallError) {
-        let OpState::Away { operation, w, .. } = &mut self.state else { return };
+        let OpState::Forwarded { operation, w, .. } = &mut self.state else { return };
         let again = *w == 0 || matches!(error, CallError::NotSent);
         self.ended = Some(match operation.take().filter(|_| again) {
             Some(operation) => Ended::Unplaced(operation, node),
@@ -524,10 +532,10 @@ impl Op {
             OpState::Get(read_op) => {
                 Failure::ReadShort { answered: read_op.machine.answers(), needed: read_op.machine.needed() }
             }
-            OpState::Look(read_op) => {
+            OpState::GetMetadata(read_op) => {
                 Failure::ReadShort { answered: read_op.machine.answers(), needed: read_op.machine.needed() }
             }
-            OpState::Away { .. } | OpState::Continued(_) | OpState::Over => Failure::ForwardLost,
+            OpState::Forwarded { .. } | OpState::Continued(_) | OpState::Over => Failure::ForwardLost,
         };
         self.conclude(Outcome::Failed(failure));
     }
@@ -546,8 +554,12 @@ impl Op {
                 outcome
             }
             OpState::Get(read_op) if !self.decided => read_op.conclude(&self.key, ctx, outbound),
-            OpState::Look(read_op) if !self.decided => read_op.conclude(&self.key, ctx, outbound),
-            OpState::Get(_) | OpState::Look(_) | OpState::Away { .. } | OpState::Continued(_) | OpState::Over => None,
+            OpState::GetMetadata(read_op) if !self.decided => read_op.conclude(&self.key, ctx, outbound),
+            OpState::Get(_)
+            | OpState::GetMetadata(_)
+            | OpState::Forwarded { .. }
+            | OpState::Continued(_)
+            | OpState::Over => None,
         };
         let Some(outcome) = outcome else { return };
         self.conclude(outcome);
@@ -598,7 +610,7 @@ mod tests {
     fn only_a_store_that_surely_wrote_nothing_says_that_nothing_was_changed() {
         let failure = |error: StorageError| {
             let alone = [Candidate { node: 0, home: true, other_home: false, reachable: true }].into_iter().collect();
-            let wanted = put::Wanted { needs: put::Needs { n: 1, w: 1, dw: 0 }, other: None, sloppy: true };
+            let wanted = put::Wanted { needs: put::Thresholds { n: 1, w: 1, dw: 0 }, other: None, sloppy: true };
             let (mut machine, _) = put::Put::start(0, alone, wanted).unwrap();
             own_failed(&mut machine, 0, &error);
             let failure = put_failure(&machine, Some(&error.to_string()));

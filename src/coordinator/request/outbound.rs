@@ -38,7 +38,7 @@ pub struct Behind {
     /// What was sent.
     pub written: Stored,
     /// How often it may be stamped anew after this.
-    pub stamps_left: u8,
+    pub timestamps_left: u8,
 }
 
 /// What is to be sent to one peer.

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 const GRACE: Duration = Duration::from_secs(5);
 
 /// How often it is looked for such batches.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The batches that are waited for.
 #[derive(Default)]
@@ -51,7 +51,7 @@ impl Overdue {
     /// Looks for batches that have waited for too long, for ever.
     pub async fn watch(&self) {
         loop {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
             self.look(Instant::now());
         }
     }

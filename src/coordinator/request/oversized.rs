@@ -4,7 +4,7 @@ use super::route::policy;
 use super::waits::Times;
 use crate::coordinator::{Asker, Coordinator};
 use crate::domain::object::Object;
-use crate::dynamo::message::operation::{Act, Failure, Operation, Outcome};
+use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::membership::view::View;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -42,16 +42,16 @@ impl Coordinator {
 
 /// Whether it may come to nothing for its length.
 pub(in crate::coordinator) fn is_long(operation: &Operation) -> bool {
-    let value = if let Act::Put(put) = &operation.act { put.value.as_ref() } else { None };
+    let value = if let OperationKind::Put(put) = &operation.kind { put.value.as_ref() } else { None };
     !operation.key.is_storable() || value.is_some_and(|value| value.len() > SENT_BYTES_MAX)
 }
 
 /// What comes of an operation that is too long; `None` if it is not.
 fn outcome(view: &View, operation: &Operation) -> Option<Outcome> {
-    match operation.act {
+    match operation.kind {
         _ if !is_long(operation) => None,
-        Act::Get | Act::GetString | Act::Ask(_) => Some(Outcome::Got(Object::default())),
-        Act::Look | Act::Probe => Some(Outcome::Looked(Box::default())),
+        OperationKind::Get | OperationKind::GetString | OperationKind::Ask(_) => Some(Outcome::Got(Object::default())),
+        OperationKind::GetMetadata | OperationKind::Probe => Some(Outcome::GotMetadata(Box::default())),
         _ if !operation.key.is_storable() => Some(Outcome::Failed(Failure::KeyTooLong)),
         // Who keeps the only copy need not send it.
         _ => (policy(view, operation).n > 1).then_some(Outcome::Failed(Failure::ValueTooLong)),
@@ -65,18 +65,20 @@ mod tests {
     use crate::dynamo::message::operation::{Basis, Put};
     use bytes::Bytes;
 
-    fn put(value: Option<Bytes>) -> Act {
-        Act::Put(Put { value, expiry: None, basis: Basis::Local, id: None })
+    fn put(value: Option<Bytes>) -> OperationKind {
+        OperationKind::Put(Put { value, expiry: None, basis: Basis::Local, id: None })
     }
 
     #[test]
     fn a_key_that_is_too_long_is_empty_and_stays_so() {
         let view = View::five();
-        let of = |bytes: usize, act| {
-            outcome(&view, &Operation { key: StorageKey::any(0, &vec![b'k'; bytes]), act, r: None, w: None })
+        let of = |bytes: usize, kind| {
+            outcome(&view, &Operation { key: StorageKey::any(0, &vec![b'k'; bytes]), kind, r: None, w: None })
         };
-        assert!(of(KEY_BYTES_MAX, Act::Get).is_none() && of(KEY_BYTES_MAX, put(None)).is_none());
-        assert!(matches!(of(KEY_BYTES_MAX + 1, Act::Get), Some(Outcome::Got(object)) if object == Object::default()));
+        assert!(of(KEY_BYTES_MAX, OperationKind::Get).is_none() && of(KEY_BYTES_MAX, put(None)).is_none());
+        assert!(
+            matches!(of(KEY_BYTES_MAX + 1, OperationKind::Get), Some(Outcome::Got(object)) if object == Object::default())
+        );
         assert!(matches!(of(KEY_BYTES_MAX + 1, put(None)), Some(Outcome::Failed(Failure::KeyTooLong))));
     }
 
@@ -84,7 +86,8 @@ mod tests {
     fn a_value_that_no_frame_holds_is_refused_where_others_are_to_have_it() {
         let mut view = View::five();
         let value = Bytes::from(vec![0; SENT_BYTES_MAX + 1]);
-        let write = |value: Bytes| Operation { key: StorageKey::any(0, b"k"), act: put(Some(value)), r: None, w: None };
+        let write =
+            |value: Bytes| Operation { key: StorageKey::any(0, b"k"), kind: put(Some(value)), r: None, w: None };
         assert!(outcome(&view, &write(value.slice(1..))).is_none());
         assert!(matches!(outcome(&view, &write(value.clone())), Some(Outcome::Failed(Failure::ValueTooLong))));
         view.policies[0].n = 1;

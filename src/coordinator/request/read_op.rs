@@ -12,9 +12,9 @@ use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::record::Record;
 use crate::domain::object::summary::Summary;
-use crate::domain::object::value::{Head, Length, Value};
+use crate::domain::object::value::{Length, Metadata, Value};
 use crate::dynamo::message::data::{Refusal, looking};
-use crate::dynamo::message::operation::{Act, Failure, Operation, Outcome};
+use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::quorum::{Verdict, get};
 use crate::replica::Replica;
 use crate::replica::separated_values::Copied;
@@ -33,7 +33,7 @@ pub struct ReadOp<V = Bytes> {
     /// What is to be done with what it gets.
     pub purpose: Purpose,
     /// This node's own copy is large, and there is no room for it.
-    pub is_crowded: bool,
+    pub is_deferred: bool,
     /// What this node has of a long collection: others are only asked whether they know more. `None`: what they have is read.
     pub known: Option<Box<Summary>>,
     /// This node's own record, as long as all others have the same and it need not be decoded.
@@ -45,11 +45,11 @@ pub struct ReadOp<V = Bytes> {
 pub enum Purpose {
     /// To be shown.
     Show,
-    /// For an [`Act::GetString`].
+    /// For an [`OperationKind::GetString`].
     String,
     /// To be shown to a command; whoever can answers that.
     Ask(Box<Request>),
-    /// For an [`Act::Probe`].
+    /// For an [`OperationKind::Probe`].
     Probe,
     /// To be added to, or written on.
     Add(Box<Operation>),
@@ -64,7 +64,7 @@ impl Purpose {
     }
 }
 
-/// What an operation comes to by this node's copy of a [quiet](Replica::judge_quiet) long collection. It holds if no home of R knows more; else the first home decides.
+/// What an operation comes to by this node's copy of a [quiet](Replica::evaluate_quiet) long collection. It holds if no home of R knows more; else the first home decides.
 #[derive(Debug)]
 pub struct Tentative {
     /// What was asked.
@@ -121,9 +121,9 @@ impl ReadValue for Bytes {
                 read_op.repair(key, ctx, outbound);
                 Some(Outcome::Got(ctx.shown(read_op.machine.take_merged())))
             }
-            Purpose::Probe => Some(Outcome::Looked(Box::new(read_op.machine.take_merged().into_head()))),
+            Purpose::Probe => Some(Outcome::GotMetadata(Box::new(read_op.machine.take_merged().into_metadata()))),
             Purpose::Add(operation) => {
-                if matches!(operation.act, Act::Edit(_)) {
+                if matches!(operation.kind, OperationKind::Edit(_)) {
                     // It may find that there is nothing to change.
                     read_op.repair(key, ctx, outbound);
                 }
@@ -154,20 +154,20 @@ impl ReadValue for Length {
         looking(own)
     }
 
-    fn read_here(replica: &Replica, key: &StorageKey) -> Result<Head, Refusal> {
-        replica.peek_as_home(key).map(Copied::into_head)
+    fn read_here(replica: &Replica, key: &StorageKey) -> Result<Metadata, Refusal> {
+        replica.peek_as_home(key).map(Copied::into_metadata)
     }
 
-    fn keep(_: &Ctx<'_>, head: Head) -> Option<Head> {
+    fn keep(_: &Ctx<'_>, head: Metadata) -> Option<Metadata> {
         Some(head)
     }
 
     fn won(read_op: &mut ReadOp<Length>, _: &StorageKey, _: &Ctx<'_>, _: &mut Outbound) -> Option<Outcome> {
-        Some(Outcome::Looked(Box::new(read_op.machine.take_merged())))
+        Some(Outcome::GotMetadata(Box::new(read_op.machine.take_merged())))
     }
 
     fn run(read_op: Box<ReadOp<Length>>) -> OpState {
-        OpState::Look(read_op)
+        OpState::GetMetadata(read_op)
     }
 }
 
@@ -227,7 +227,7 @@ impl<V: ReadValue> ReadOp<V> {
             return get::Asks::new();
         }
         let takes_packed = match &self.purpose {
-            Purpose::Add(operation) => matches!(operation.act, Act::Edit(_)),
+            Purpose::Add(operation) => matches!(operation.kind, OperationKind::Edit(_)),
             Purpose::Show | Purpose::String => V::MAY_COMPARE && ctx.takes_packed,
             Purpose::Ask(_) | Purpose::Probe | Purpose::Confirm(_) => false,
         };
@@ -244,7 +244,7 @@ impl<V: ReadValue> ReadOp<V> {
             Ok(object) => {
                 // What is no number is not kept anyway.
                 let kept = if matches!(self.purpose, Purpose::Add(_)) { Some(object) } else { V::keep(ctx, object) };
-                self.is_crowded |= kept.is_none();
+                self.is_deferred |= kept.is_none();
                 kept.into_iter().for_each(|object| self.machine.answered(key, me, self.own, Some(object)));
                 get::Asks::new()
             }
@@ -260,7 +260,7 @@ impl<V: ReadValue> ReadOp<V> {
     /// What is to be added to goes on instead. Call it until it has given an outcome, no longer.
     pub fn conclude(&mut self, key: &StorageKey, ctx: &Ctx<'_>, outbound: &mut Outbound) -> Option<Outcome> {
         match self.machine.verdict() {
-            _ if self.is_crowded => Some(Outcome::Crowded),
+            _ if self.is_deferred => Some(Outcome::Deferred),
             Verdict::Pending => None,
             Verdict::Lost => {
                 ctx.coordinator.stats.quorums_missed.fetch_add(1, Ordering::Relaxed);
@@ -305,7 +305,7 @@ impl ReadOp {
             && reading.is_none()
             && let Some(head) = replica.probe_indexed(key)
         {
-            return Some(Outcome::Looked(Box::new(head)));
+            return Some(Outcome::GotMetadata(Box::new(head)));
         }
         if is_string
             && reading.is_none()
@@ -331,9 +331,9 @@ impl ReadOp {
             object = object.merge(reading.object, ctx.view.policies[usize::from(key.database())].conflict);
         }
         if is_probe {
-            return Some(Outcome::Looked(Box::new(object.into_head())));
+            return Some(Outcome::GotMetadata(Box::new(object.into_metadata())));
         }
-        Some(ctx.keep(object).map_or(Outcome::Crowded, |object| Outcome::Got(ctx.shown(object))))
+        Some(ctx.keep(object).map_or(Outcome::Deferred, |object| Outcome::Got(ctx.shown(object))))
     }
 
     /// A home knew more than this node, which has caught up with it since, or tried.

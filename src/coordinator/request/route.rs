@@ -44,7 +44,7 @@ pub fn policy(view: &View, operation: &Operation) -> Policy {
 
 /// What a write needs: in the ring that is read, and in the other one while the ring changes. `policy`: as [`policy`] gives it.
 pub fn wanted(view: &View, key: &StorageKey, policy: Policy, w: Option<u8>) -> put::Wanted {
-    let needs = |policy: Policy| put::Needs { n: policy.n, w: policy.w, dw: policy.dw };
+    let needs = |policy: Policy| put::Thresholds { n: policy.n, w: policy.w, dw: policy.dw };
     #[cfg(feature = "simulation")]
     if is_broken(Mutation::WriteToOneRing) {
         return put::Wanted { needs: needs(policy), other: None, sloppy: policy.sloppy };

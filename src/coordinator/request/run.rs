@@ -7,12 +7,12 @@ use super::in_flight_batch::{InFlightBatch, Started};
 use super::large_write_limiter;
 use super::op::Ended;
 use super::oversized;
-use super::ration::{COLLECTION_READ_WEIGHT, READS_AT_ONCE, Ration, time_to_move};
+use super::read_budget::{COLLECTION_READ_WEIGHT, READS_AT_ONCE, ReadBudget, time_to_move};
 use super::route::Forwarding;
 use super::waits::{Times, Waits};
 use crate::coordinator::{Asker, Coordinator};
 use crate::domain::allowance::Allowance;
-use crate::dynamo::message::operation::{Act, Failure, Operation, Outcome};
+use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::peer::outbox::Size;
 use crate::runtime::memory_budget::policy::Lane;
 use crate::storage::commit::paged::deltas::IndexState;
@@ -32,14 +32,14 @@ impl Coordinator {
     }
 
     /// As [`Coordinator::run`]; says when it began, its turn having come, when it ended, and what it waited for. Large values that are read are kept as
-    /// far as the ration goes: the others are [left out](Outcome::Crowded).
+    /// far as the ration goes: the others are [left out](Outcome::Deferred).
     pub async fn run_timed(
         self: &Arc<Self>,
         operations: Vec<Operation>,
         acks: &AckLog,
-        ration: &Arc<Ration>,
+        read_budget: &Arc<ReadBudget>,
     ) -> (Vec<Outcome>, Times) {
-        let asker = Asker { acks: Some(acks), ration: Some(ration), takes_packed: false };
+        let asker = Asker { acks: Some(acks), read_budget: Some(read_budget), takes_packed: false };
         if operations.len() * COLLECTION_READ_WEIGHT > READS_AT_ONCE && first_slice(&operations) < operations.len() {
             return Box::pin(self.run_in_slices(operations, asker)).await;
         }
@@ -68,16 +68,16 @@ impl Coordinator {
         self: &Arc<Self>,
         reads: Vec<Operation>,
         acks: &AckLog,
-        ration: &Arc<Ration>,
+        read_budget: &Arc<ReadBudget>,
     ) -> Vec<Outcome> {
         let mut outcomes = vec![Outcome::Failed(Failure::NoMemory); reads.len()];
         let (mut left, mut got_on): (Vec<usize>, bool) = ((0..reads.len()).collect(), true);
-        while !left.is_empty() && (!ration.is_over() || ration.widen(got_on).await) {
+        while !left.is_empty() && (!read_budget.is_over() || read_budget.widen(got_on).await) {
             let asked = std::mem::take(&mut left);
             let operations = asked.iter().map(|place| reads[*place].clone()).collect();
-            for (place, outcome) in asked.iter().zip(self.run_timed(operations, acks, ration).await.0) {
+            for (place, outcome) in asked.iter().zip(self.run_timed(operations, acks, read_budget).await.0) {
                 match outcome {
-                    Outcome::Crowded => left.push(*place),
+                    Outcome::Deferred => left.push(*place),
                     outcome => outcomes[*place] = outcome,
                 }
             }
@@ -103,7 +103,8 @@ impl Coordinator {
         if large_write_limiter::is_large(written) && operations.iter().any(chunked_write::is_long) {
             return self.run_in_chunks(operations, asker, now).await;
         }
-        let holder = asker.ration.map(|ration| &ration.holder).filter(|_| large_write_limiter::is_large(written));
+        let holder =
+            asker.read_budget.map(|read_budget| &read_budget.holder).filter(|_| large_write_limiter::is_large(written));
         // Before its turn: whoever has one never waits for memory.
         if let Some(holder) = holder
             && (written as u64 > holder.request_bytes_max() || holder.ensure(written as u64).await.is_err())
@@ -134,8 +135,8 @@ impl Coordinator {
 
     /// Runs operations that another node forwarded.
     pub(in crate::coordinator) async fn run_here(self: &Arc<Self>, mut operations: Vec<Operation>) -> Vec<Outcome> {
-        let requests = operations.iter_mut().flat_map(|operation| operation.act.requests());
-        requests.for_each(|request| self.replica.find_needs(request));
+        let requests = operations.iter_mut().flat_map(|operation| operation.kind.requests());
+        requests.for_each(|request| self.replica.find_access_pattern(request));
         self.stats.forwarded_in.fetch_add(operations.len() as u64, Ordering::Relaxed);
         let holder = self.memory.holder(Lane::Forwarded);
         let written = large_write_limiter::written_bytes(&operations);
@@ -143,8 +144,8 @@ impl Coordinator {
         if large_write_limiter::is_large(written) && !holder.try_reserve(written as u64) {
             return vec![Outcome::Failed(Failure::NotHome); operations.len()];
         }
-        let ration = Ration::new(holder);
-        let asker = Asker { ration: Some(&ration), ..Asker::default() };
+        let read_budget = ReadBudget::new(holder);
+        let asker = Asker { read_budget: Some(&read_budget), ..Asker::default() };
         self.run_placed(operations, asker, Forwarding::Never, Instant::now() + self.time_for(written)).await.0
     }
 
@@ -155,7 +156,7 @@ impl Coordinator {
         forwarding: Forwarding,
         mut deadline: Instant,
     ) -> (Vec<Outcome>, Waits) {
-        asker.ration.inspect(|ration| set_allowances(&mut operations, ration));
+        asker.read_budget.inspect(|read_budget| set_allowances(&mut operations, read_budget));
         if let Some(reading) = self.replica.fetch_ahead(operations.iter().map(|operation| &operation.key)) {
             let _ = reading.await;
         }
@@ -189,10 +190,10 @@ impl Coordinator {
         let has_index = || self.replica.has_index(&operation.key);
         // Among several nodes it is worth a look at the record, but not for what is nearly always a string.
         let may_be_long = || has_index() || self.glance().nodes.len() > 1;
-        let uses_index = match &operation.act {
-            Act::Edit(edit) => edit.goes_by_index() && may_be_long(),
-            Act::Ask(_) | Act::Probe => may_be_long(),
-            Act::GetString | Act::Increment(_) => has_index(),
+        let uses_index = match &operation.kind {
+            OperationKind::Edit(edit) => edit.goes_by_index() && may_be_long(),
+            OperationKind::Ask(_) | OperationKind::Probe => may_be_long(),
+            OperationKind::GetString | OperationKind::Increment(_) => has_index(),
             _ => false,
         };
         uses_index && self.replica.index_state(&operation.key) == IndexState::Cold
@@ -263,9 +264,9 @@ impl Coordinator {
 fn first_slice(operations: &[Operation]) -> usize {
     let mut reads = 0;
     let is_beyond = |operation: &Operation| {
-        reads += match operation.act {
-            Act::Get | Act::Ask(_) => COLLECTION_READ_WEIGHT,
-            _ => usize::from(operation.act.is_read()),
+        reads += match operation.kind {
+            OperationKind::Get | OperationKind::Ask(_) => COLLECTION_READ_WEIGHT,
+            _ => usize::from(operation.kind.is_read()),
         };
         reads > READS_AT_ONCE
     };
@@ -274,9 +275,10 @@ fn first_slice(operations: &[Operation]) -> usize {
 
 /// Lets the commands among the operations claim memory from a ration. One that is part of an edit cannot be deferred: those behind it would
 /// overtake it.
-fn set_allowances(operations: &mut [Operation], ration: &Arc<Ration>) {
+fn set_allowances(operations: &mut [Operation], read_budget: &Arc<ReadBudget>) {
     for operation in operations {
-        let allowance = if matches!(operation.act, Act::Ask(_)) { Allowance::deferring } else { Allowance::immediate };
-        operation.act.requests().iter_mut().for_each(|request| request.allowance = allowance(ration.clone()));
+        let allowance =
+            if matches!(operation.kind, OperationKind::Ask(_)) { Allowance::deferring } else { Allowance::immediate };
+        operation.kind.requests().iter_mut().for_each(|request| request.allowance = allowance(read_budget.clone()));
     }
 }

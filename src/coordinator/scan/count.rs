@@ -11,7 +11,7 @@ use crate::dynamo::message::keys::{Count, read_counts};
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::scan::Position;
 use crate::dynamo::scan::key_count::{KeyCount, add_up};
-use crate::dynamo::scan::range_quorum::Question;
+use crate::dynamo::scan::range_quorum::RangeRequest;
 use crate::dynamo::scan::slot_ranges::{PartitionRange, SlotRanges};
 use crate::membership::view::View;
 use crate::runtime::env::spawn_blocking;
@@ -48,9 +48,9 @@ impl Coordinator {
         let unknown = Arc::new(AtomicBool::new(false));
         let partition_ranges: Vec<PartitionRange> = cover.ahead(&Position::token(0), view.ring.partitions()).collect();
         self.check_not_lost(database, &partition_ranges)?;
-        let ask = |question: Question, timeout| {
-            let count = Count { database, slots: slots(&question, &partition_ranges) };
-            self.clone().count_of(view.clone(), question.node, count, timeout, unknown.clone())
+        let ask = |request: RangeRequest, timeout| {
+            let count = Count { database, slots: slots(&request, &partition_ranges) };
+            self.clone().count_of(view.clone(), request.node, count, timeout, unknown.clone())
         };
         let deadline = Instant::now() + self.request_timeout();
         let answers = match survey(&view, policy(&view, database, r), &partition_ranges, deadline, ask).await {
@@ -58,8 +58,8 @@ impl Coordinator {
             answers => answers?,
         };
         let mut key_counts = vec![KeyCount::default(); partition_ranges.len()];
-        for (question, counts) in answers {
-            question.partition_ranges.iter().zip(counts).for_each(|(at, count)| key_counts[*at].add(count));
+        for (request, counts) in answers {
+            request.partition_ranges.iter().zip(counts).for_each(|(at, count)| key_counts[*at].add(count));
         }
         let sum = add_up(&key_counts);
         let mut total = sum.known;

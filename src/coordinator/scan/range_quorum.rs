@@ -6,7 +6,7 @@ use crate::domain::key::Slots;
 use crate::domain::policy::Policy;
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::quorum::get::{Asks, Get, Wanted, quickest_first};
-use crate::dynamo::scan::range_quorum::{Question, RangeQuorum};
+use crate::dynamo::scan::range_quorum::{RangeQuorum, RangeRequest};
 use crate::dynamo::scan::slot_ranges::PartitionRange;
 use crate::membership::view::View;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 /// The slots that a question is about.
-pub fn slots(question: &Question, partition_ranges: &[PartitionRange]) -> Vec<Slots> {
+pub fn slots(question: &RangeRequest, partition_ranges: &[PartitionRange]) -> Vec<Slots> {
     question.partition_ranges.iter().map(|at| partition_ranges[*at].slots).collect()
 }
 
@@ -31,8 +31,8 @@ pub async fn survey<A, F>(
     (database, policy): (u8, Policy),
     partition_ranges: &[PartitionRange],
     deadline: Instant,
-    ask: impl Fn(Question, Duration) -> F,
-) -> Result<Vec<(Question, A)>, Failure>
+    ask: impl Fn(RangeRequest, Duration) -> F,
+) -> Result<Vec<(RangeRequest, A)>, Failure>
 where
     A: Send + 'static,
     F: Future<Output = Option<A>> + Send + 'static,
@@ -44,7 +44,7 @@ where
     let mut asked = JoinSet::new();
     let mut answers = Vec::new();
     loop {
-        for question in survey.questions() {
+        for question in survey.requests() {
             let left = deadline.saturating_duration_since(Instant::now());
             // Leave time to turn to another node, if there is one.
             let timeout = if question.has_spare { left * 2 / 5 } else { left };

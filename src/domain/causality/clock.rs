@@ -48,7 +48,7 @@ impl HybridClock {
     }
 
     /// A new stamp: above `above`, above every earlier stamp, and not before `now_ms`.
-    pub fn stamp(&mut self, now_ms: u64, above: Hlc) -> Result<Hlc, LeaseSpent> {
+    pub fn timestamp(&mut self, now_ms: u64, above: Hlc) -> Result<Hlc, LeaseSpent> {
         let next = self.last.max(above).0.checked_add(1).ok_or(LeaseSpent)?;
         let next = Hlc(next).max(Hlc::from_ms(now_ms));
         if next >= self.lease {
@@ -159,44 +159,44 @@ mod tests {
     #[test]
     fn nothing_is_stamped_at_the_lease() {
         let mut clock = HybridClock::new(Hlc(0), Hlc(12), 500);
-        assert_eq!(clock.stamp(0, Hlc(10)), Ok(Hlc(11)));
-        assert_eq!(clock.stamp(0, Hlc(0)), Err(LeaseSpent));
+        assert_eq!(clock.timestamp(0, Hlc(10)), Ok(Hlc(11)));
+        assert_eq!(clock.timestamp(0, Hlc(0)), Err(LeaseSpent));
         clock.extend(Hlc(13));
-        assert_eq!(clock.stamp(0, Hlc(0)), Ok(Hlc(12)));
+        assert_eq!(clock.timestamp(0, Hlc(0)), Ok(Hlc(12)));
     }
 
     #[test]
     fn above_the_last_hlc_of_all_there_is_no_stamp() {
         let mut clock = HybridClock::new(Hlc(0), Hlc(u64::MAX), 500);
-        assert_eq!(clock.stamp(0, Hlc(u64::MAX)), Err(LeaseSpent));
-        assert_eq!(clock.stamp(0, Hlc(0)), Ok(Hlc(1)), "and the clock has not moved");
+        assert_eq!(clock.timestamp(0, Hlc(u64::MAX)), Err(LeaseSpent));
+        assert_eq!(clock.timestamp(0, Hlc(0)), Ok(Hlc(1)), "and the clock has not moved");
     }
 
     #[test]
     fn what_an_advance_returns_is_below_every_later_stamp_and_above_every_earlier_one() {
         let mut clock = HybridClock::new(Hlc(0), Hlc::from_ms(50), 500);
-        let before = clock.stamp(10, Hlc(0)).unwrap();
+        let before = clock.timestamp(10, Hlc(0)).unwrap();
         let reading = clock.advance(20);
         assert!(before < reading && reading == Hlc::from_ms(20));
-        assert!(clock.stamp(5, Hlc(0)).unwrap() > reading);
+        assert!(clock.timestamp(5, Hlc(0)).unwrap() > reading);
         assert_eq!(clock.advance(90), Hlc(Hlc::from_ms(50).0 - 1), "no further than the lease");
         clock.raise(Hlc::from_ms(70));
-        assert_eq!(clock.stamp(90, Hlc(0)), Err(LeaseSpent));
+        assert_eq!(clock.timestamp(90, Hlc(0)), Err(LeaseSpent));
     }
 
     #[test]
     fn a_clock_that_has_ended_says_nothing_new_and_the_next_life_goes_on_there() {
         let mut clock = HybridClock::new(Hlc(0), Hlc::from_ms(4000), 500);
-        let last = clock.stamp(10, Hlc(0)).unwrap();
+        let last = clock.timestamp(10, Hlc(0)).unwrap();
         let lease = clock.end();
         assert!(last < lease && lease < Hlc::from_ms(11));
         clock.extend(Hlc::from_ms(9000));
         clock.hear(300, Hlc::from_ms(200));
         clock.raise(Hlc::from_ms(300));
-        assert_eq!(clock.stamp(20, Hlc(0)), Err(LeaseSpent));
+        assert_eq!(clock.timestamp(20, Hlc(0)), Err(LeaseSpent));
         assert_eq!((clock.last(), clock.advance(20)), (last, last), "what is told of it holds for the next life, too");
         let mut next = HybridClock::new(lease, Hlc::from_ms(4000), 500);
-        assert!(next.stamp(5, Hlc(0)).is_ok_and(|stamp| stamp > lease && stamp < Hlc::from_ms(11)));
+        assert!(next.timestamp(5, Hlc(0)).is_ok_and(|timestamp| timestamp > lease && timestamp < Hlc::from_ms(11)));
     }
 
     #[test]
@@ -220,9 +220,9 @@ mod tests {
                 if hear {
                     clock.hear(now_ms, Hlc(other));
                 } else {
-                    let stamp = clock.stamp(now_ms, Hlc(other)).unwrap();
-                    prop_assert!(stamp > last && stamp > Hlc(other) && stamp.ms() >= now_ms);
-                    last = stamp;
+                    let timestamp = clock.timestamp(now_ms, Hlc(other)).unwrap();
+                    prop_assert!(timestamp > last && timestamp > Hlc(other) && timestamp.ms() >= now_ms);
+                    last = timestamp;
                 }
             }
         }

@@ -70,8 +70,8 @@ pub fn decode(text: &[u8]) -> Result<Context, TokenError> {
 }
 
 fn entry(bytes: &[u8]) -> (Actor, Hlc) {
-    let mut words = bytes.chunks_exact(8).map(|word| word.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte)));
-    let mut next = || words.next().unwrap_or_default();
+    let mut arguments = bytes.chunks_exact(8).map(|word| word.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte)));
+    let mut next = || arguments.next().unwrap_or_default();
     (Actor { node: NodeTag(next()), actor_epoch: Hlc(next()) }, Hlc(next()))
 }
 

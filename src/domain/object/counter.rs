@@ -41,7 +41,7 @@ pub struct Increment<'a> {
     /// Which node mints the dot, should one be needed.
     pub writer: NodeTag,
     /// Above [`Object::highest`].
-    pub stamp: Hlc,
+    pub timestamp: Hlc,
     /// The time, in Unix milliseconds: what has expired is not added to.
     pub now_ms: u64,
 }
@@ -129,7 +129,7 @@ impl<V: Value> Object<V> {
         conflict: Conflict,
         doubtful: impl Fn(&Sibling<V>) -> bool,
     ) -> Result<(Numbers, Entry), NotAdded> {
-        debug_assert!(increment.stamp > self.highest());
+        debug_assert!(increment.timestamp > self.highest());
         let now_ms = increment.now_ms;
         if self.shown(now_ms).is_some_and(|sibling| sibling.name.is_some()) {
             return Err(NotAdded::Collection);
@@ -153,7 +153,7 @@ impl<V: Value> Object<V> {
             }
             None => self.start_counter(increment, sum, conflict, doubtful),
         };
-        Ok((numbers, Entry { sibling: dot, actor: increment.actor, hlc: increment.stamp }))
+        Ok((numbers, Entry { sibling: dot, actor: increment.actor, hlc: increment.timestamp }))
     }
 
     fn start_counter(
@@ -163,10 +163,10 @@ impl<V: Value> Object<V> {
         conflict: Conflict,
         doubtful: impl Fn(&Sibling<V>) -> bool,
     ) -> Dot {
-        let dot = Dot { hlc: increment.stamp, actor: increment.actor };
+        let dot = Dot { hlc: increment.timestamp, actor: increment.actor };
         let mut counter = Sibling::new(dot, increment.writer, Some(V::from(Bytes::from_static(BASE))), None);
         counter.counter = true;
-        counter.increments.push((increment.actor, increment.stamp, sum));
+        counter.increments.push((increment.actor, increment.timestamp, sum));
         self.siblings.retain(|old| doubtful(old));
         self.context.add(dot);
         self.siblings.push(counter);
@@ -196,9 +196,9 @@ impl<V> Sibling<V> {
             Ok(at) => {
                 let entry = &mut self.increments[at];
                 let sum = entry.2.checked_add(sum).ok_or(NotAdded::ActorFull)?;
-                *entry = (increment.actor, increment.stamp, sum);
+                *entry = (increment.actor, increment.timestamp, sum);
             }
-            Err(at) => self.increments.insert(at, (increment.actor, increment.stamp, sum)),
+            Err(at) => self.increments.insert(at, (increment.actor, increment.timestamp, sum)),
         }
         Ok(())
     }

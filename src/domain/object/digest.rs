@@ -33,7 +33,7 @@ impl<V> Object<V> {
         with_key(self.siblings.len() * SIBLING_BYTES + increments * INCREMENT_BYTES, key, |mut rest| {
             self.siblings
                 .iter()
-                .for_each(|sibling| put_words(sibling.dot, sibling.expiry, &sibling.increments, &mut rest));
+                .for_each(|sibling| put_arguments(sibling.dot, sibling.expiry, &sibling.increments, &mut rest));
         })
     }
 
@@ -52,7 +52,7 @@ impl<V> Sibling<V> {
 
 /// The digest of an object whose only sibling is a string that was not added to.
 pub(super) fn of_string(dot: Dot, expiry: Register, key: &StorageKey) -> Digest {
-    with_key(SIBLING_BYTES, key, |mut rest| put_words(dot, expiry, &[], &mut rest))
+    with_key(SIBLING_BYTES, key, |mut rest| put_arguments(dot, expiry, &[], &mut rest))
 }
 
 /// Hashes so many bytes, and then the key. One pass over a small piece costs a third of feeding a streaming hasher.
@@ -75,36 +75,36 @@ fn with_key(bytes: usize, key: &StorageKey, fill: impl FnOnce(&mut [u8])) -> Dig
 /// The digest of a sibling that has these.
 pub(super) fn of_sibling(dot: Dot, expiry: Register, increments: &[(Actor, Hlc, i64)]) -> u128 {
     if increments.is_empty() {
-        let mut words = [0; SIBLING_BYTES];
-        put_words(dot, expiry, increments, &mut &mut words[..]);
-        return xxh3_128(&words);
+        let mut arguments = [0; SIBLING_BYTES];
+        put_arguments(dot, expiry, increments, &mut &mut arguments[..]);
+        return xxh3_128(&arguments);
     }
-    let mut words = Vec::with_capacity(SIBLING_BYTES + increments.len() * INCREMENT_BYTES);
-    put_words(dot, expiry, increments, &mut words);
-    xxh3_128(&words)
+    let mut arguments = Vec::with_capacity(SIBLING_BYTES + increments.len() * INCREMENT_BYTES);
+    put_arguments(dot, expiry, increments, &mut arguments);
+    xxh3_128(&arguments)
 }
 
 #[inline]
-fn put_words(dot: Dot, (set, at): Register, increments: &[(Actor, Hlc, i64)], out: &mut impl BufMut) {
+fn put_arguments(dot: Dot, (set, at): Register, increments: &[(Actor, Hlc, i64)], out: &mut impl BufMut) {
     let at = at.map_or(0, |at| at.wrapping_add(1));
-    let words = [dot.actor.node.0, dot.actor.actor_epoch.0, dot.hlc.0, set.0, at, increments.len() as u64];
-    out.put_slice(words.map(u64::to_le_bytes).as_flattened());
+    let arguments = [dot.actor.node.0, dot.actor.actor_epoch.0, dot.hlc.0, set.0, at, increments.len() as u64];
+    out.put_slice(arguments.map(u64::to_le_bytes).as_flattened());
     for (actor, hlc, sum) in increments {
-        let words = [actor.node.0, actor.actor_epoch.0, hlc.0, *sum as u64];
-        out.put_slice(words.map(u64::to_le_bytes).as_flattened());
+        let arguments = [actor.node.0, actor.actor_epoch.0, hlc.0, *sum as u64];
+        out.put_slice(arguments.map(u64::to_le_bytes).as_flattened());
     }
 }
 
 /// The digest of an object with members, by the sum of its siblings' digests. (Where no member is left, homes forget the lifetime by turns, and it
 /// does not count.)
 pub fn of_members(digests: u128, (set, at): Register, key: &StorageKey) -> Digest {
-    let mut words = [0; 6 * size_of::<u64>()];
-    let mut rest = &mut words[..];
+    let mut arguments = [0; 6 * size_of::<u64>()];
+    let mut rest = &mut arguments[..];
     rest.put_u128_le(digests);
     rest.put_u64_le(set.0);
     rest.put_u64_le(at.map_or(0, |at| at.wrapping_add(1)));
     rest.put_u128_le(xxh3_128(key.as_bytes()));
-    Digest(xxh3_128(&words))
+    Digest(xxh3_128(&arguments))
 }
 
 #[cfg(test)]
@@ -139,16 +139,16 @@ mod tests {
             key in proptest::collection::vec(any::<u8>(), 0..300),
         ) {
             let (key, object) = (StorageKey::new(1, &key).unwrap(), object(&siblings));
-            let mut words = Vec::new();
+            let mut arguments = Vec::new();
             for sibling in &object.siblings {
                 let Dot { hlc, actor } = sibling.dot;
-                words.extend([actor.node.0, actor.actor_epoch.0, hlc.0, sibling.expiry.0.0]);
-                words.extend([sibling.expiry.1.map_or(0, |at| at.wrapping_add(1)), sibling.increments.len() as u64]);
+                arguments.extend([actor.node.0, actor.actor_epoch.0, hlc.0, sibling.expiry.0.0]);
+                arguments.extend([sibling.expiry.1.map_or(0, |at| at.wrapping_add(1)), sibling.increments.len() as u64]);
                 for (actor, hlc, sum) in &sibling.increments {
-                    words.extend([actor.node.0, actor.actor_epoch.0, hlc.0, *sum as u64]);
+                    arguments.extend([actor.node.0, actor.actor_epoch.0, hlc.0, *sum as u64]);
                 }
             }
-            let mut bytes: Vec<u8> = words.into_iter().flat_map(u64::to_le_bytes).collect();
+            let mut bytes: Vec<u8> = arguments.into_iter().flat_map(u64::to_le_bytes).collect();
             bytes.extend_from_slice(key.as_bytes());
             prop_assert_eq!(object.digest(&key), Digest(xxh3_128(&bytes)));
         }

@@ -49,7 +49,7 @@ pub struct Editor<'a, V> {
     /// The time, in Unix milliseconds.
     pub now_ms: u64,
     /// A new stamp above the one given, and above all it gave before; `None`: the clock may go no further now.
-    pub stamp: &'a mut dyn FnMut(Hlc) -> Option<Hlc>,
+    pub timestamp: &'a mut dyn FnMut(Hlc) -> Option<Hlc>,
     /// Whether a sibling may be forgotten elsewhere: nothing is added to it, it is written anew instead.
     pub doubtful: &'a dyn Fn(&Sibling<V>) -> bool,
 }
@@ -149,8 +149,8 @@ impl<V: Value> Session<'_, '_, V> {
                 Change::Put(member) if names.last(&member.name) != Some(at) => continue,
                 Change::Put(Member { name, value }) => self.put(kind, name.clone(), value.clone())?,
                 Change::Add(name, amount) => self.add(kind, name, *amount)?,
-                Change::PushHead(value) => self.push(value, |stamp| MIDDLE - stamp.0)?,
-                Change::PushTail(value) => self.push(value, |stamp| MIDDLE + stamp.0)?,
+                Change::PushHead(value) => self.push(value, |timestamp| MIDDLE - timestamp.0)?,
+                Change::PushTail(value) => self.push(value, |timestamp| MIDDLE + timestamp.0)?,
                 Change::Insert { after, before, value } => self.insert(after.as_ref(), before.as_ref(), value)?,
             };
         }
@@ -188,31 +188,31 @@ impl<V: Value> Session<'_, '_, V> {
         self.register = match expiry {
             _ if is_new => Register::default(),
             None => (Hlc(highest.0.saturating_add(1)), None),
-            Some(_) => (self.stamp_above(highest)?, expiry),
+            Some(_) => (self.timestamp_above(highest)?, expiry),
         };
         self.object.lifetime = self.register;
         for Member { name, value } in &collection.members {
             match collection.kind {
                 // Positions are those of the list they come from.
-                Kind::List => self.push(value, |stamp| MIDDLE + stamp.0)?,
+                Kind::List => self.push(value, |timestamp| MIDDLE + timestamp.0)?,
                 kind => self.put(kind, name.clone(), value.clone())?,
             };
         }
         Ok(())
     }
 
-    fn stamp_above(&mut self, above: Hlc) -> Result<Hlc, NotEdited> {
-        self.last = (self.editor.stamp)(above.max(self.last)).ok_or(NotEdited::ClockSpent)?;
+    fn timestamp_above(&mut self, above: Hlc) -> Result<Hlc, NotEdited> {
+        self.last = (self.editor.timestamp)(above.max(self.last)).ok_or(NotEdited::ClockSpent)?;
         Ok(self.last)
     }
 
-    fn stamp(&mut self) -> Result<Hlc, NotEdited> {
+    fn timestamp(&mut self) -> Result<Hlc, NotEdited> {
         let above = if self.last == Hlc::default() { self.object.highest() } else { self.last };
-        self.stamp_above(above)
+        self.timestamp_above(above)
     }
 
     fn dot(&mut self) -> Result<Dot, NotEdited> {
-        self.stamp().map(|hlc| Dot { hlc, actor: self.editor.actor })
+        self.timestamp().map(|hlc| Dot { hlc, actor: self.editor.actor })
     }
 
     /// A tombstone for what was removed.
@@ -256,8 +256,8 @@ impl<V: Value> Session<'_, '_, V> {
     fn insert(&mut self, after: Option<&Bytes>, before: Option<&Bytes>, value: &Bytes) -> Result<bool, NotEdited> {
         let (after, before) = match (after, before) {
             (Some(after), Some(before)) => (after, before),
-            (None, _) => return self.push(value, |stamp| MIDDLE - stamp.0),
-            (_, None) => return self.push(value, |stamp| MIDDLE + stamp.0),
+            (None, _) => return self.push(value, |timestamp| MIDDLE - timestamp.0),
+            (_, None) => return self.push(value, |timestamp| MIDDLE + timestamp.0),
         };
         let dot = self.dot()?;
         let prefixes = (STEP_BYTES..=after.len()).step_by(STEP_BYTES).map(|length| &after[..length]);
@@ -273,7 +273,7 @@ impl<V: Value> Session<'_, '_, V> {
 
     /// Adds to a member's newest sibling; where there is none begins one at zero.
     fn add(&mut self, kind: Kind, name: &Bytes, amount: i64) -> Result<bool, NotEdited> {
-        let hlc = self.stamp()?;
+        let hlc = self.timestamp()?;
         let Editor { actor, writer, now_ms, doubtful, .. } = *self.editor;
         let dot = Dot { hlc, actor };
         let Some(at) = self.object.siblings.iter().rposition(|sibling| sibling.is_named(kind, name)) else {
@@ -287,7 +287,7 @@ impl<V: Value> Session<'_, '_, V> {
             return Ok(true);
         };
         let amounts = [amount];
-        let increment = Increment { amounts: &amounts, actor, writer, stamp: hlc, now_ms };
+        let increment = Increment { amounts: &amounts, actor, writer, timestamp: hlc, now_ms };
         let sibling = &mut self.object.siblings[at];
         if !doubtful(sibling) && sibling.add(&increment, amount).is_ok() {
             self.edited.entry = Some(Entry { sibling: sibling.dot, actor, hlc });

@@ -204,7 +204,7 @@ mod tests {
         }
     }
 
-    fn stamps(object: &Object) -> Vec<u64> {
+    fn timestamps(object: &Object) -> Vec<u64> {
         object.siblings.iter().map(|sibling| sibling.dot.hlc.0).collect()
     }
 
@@ -330,7 +330,7 @@ mod tests {
         old.put(&Default::default(), sibling(3, 30, Some("new")), Conflict::Siblings);
         assert!(old.has_forgotten(Hlc(10), &held) && !old.has_forgotten(Hlc(7), &held));
         assert_eq!(old.drop_forgotten(Hlc(10), &held), 1);
-        assert_eq!(stamps(&old), [5, 30]);
+        assert_eq!(timestamps(&old), [5, 30]);
     }
 
     #[test]
@@ -341,7 +341,7 @@ mod tests {
         let may = |dot: &Dot| dot.hlc != Hlc(8);
         assert_eq!(object.drop_stable(Hlc(4), may), 0);
         assert_eq!(object.drop_stable(Hlc(10), may), 1);
-        assert_eq!(stamps(&object), [8, 30]);
+        assert_eq!(timestamps(&object), [8, 30]);
         assert!(object.context.covers(&Dot { hlc: Hlc(5), actor: actor(1) }));
     }
 

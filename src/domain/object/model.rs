@@ -135,8 +135,8 @@ pub(crate) fn run(steps: &[Step], conflict: Conflict) -> Vec<Vec<Replica>> {
             }
             Step::Expire { at, when } => {
                 let mut replica = latest(at);
-                let stamp = Hlc(replica.object.highest().0.max(clock) + 1);
-                replica.object.expire(0, stamp, Some(when));
+                let timestamp = Hlc(replica.object.highest().0.max(clock) + 1);
+                replica.object.expire(0, timestamp, Some(when));
                 (at, replica)
             }
             Step::Increment { at, read, by } => (at, increment(latest(at), at, latest(read), &mut clock, by, conflict)),
@@ -198,18 +198,18 @@ fn receive(mut replica: Replica, other: Replica, conflict: Conflict) -> Replica 
 fn increment(replica: Replica, at: usize, read: Replica, clock: &mut u64, by: i64, conflict: Conflict) -> Replica {
     let mut replica = receive(replica, read, conflict);
     *clock = (*clock).max(replica.object.highest().0) + 1;
-    let (stamp, node) = (Hlc(*clock), NodeTag(at as u64));
+    let (timestamp, node) = (Hlc(*clock), NodeTag(at as u64));
     let actor = Actor { node, actor_epoch: replica.actor_epoch };
     let amounts = [by];
-    let increment = Increment { amounts: &amounts, actor, writer: node, stamp, now_ms: 0 };
+    let increment = Increment { amounts: &amounts, actor, writer: node, timestamp, now_ms: 0 };
     replica.object.increment(&increment, conflict, |_| false).expect("small numbers");
     let to = replica.values().last().copied().unwrap_or_else(|| {
-        let (counter, all) = (Dot { hlc: stamp, actor }, replica.history.keys().copied().collect());
+        let (counter, all) = (Dot { hlc: timestamp, actor }, replica.history.keys().copied().collect());
         replica.history.insert(counter, all);
         replica.kinds.insert(counter, Kind::Counter);
         counter
     });
-    replica.added.insert(stamp, (to, by));
+    replica.added.insert(timestamp, (to, by));
     replica
 }
 

@@ -32,19 +32,19 @@ impl<V: Value> Object<V> {
         Object { context, siblings: vec![sibling], lifetime: self.lifetime }
     }
 
-    /// Sets the expiry of all that is live at `now_ms`: each sibling's own register, and the one that members share. `stamp` must be above
+    /// Sets the expiry of all that is live at `now_ms`: each sibling's own register, and the one that members share. `timestamp` must be above
     /// [`Object::highest`].
-    pub fn expire(&mut self, now_ms: u64, stamp: Hlc, at: Option<u64>) {
-        debug_assert!(stamp > self.highest());
+    pub fn expire(&mut self, now_ms: u64, timestamp: Hlc, at: Option<u64>) {
+        debug_assert!(timestamp > self.highest());
         let deadlines = self.deadlines();
         let mut is_shared = false;
         for sibling in &mut self.siblings {
             let is_live = deadlines.is_live(sibling, now_ms);
             is_shared |= is_live && sibling.name.is_some();
-            sibling.expiry = if is_live { (stamp, at) } else { deadlines.register(sibling) };
+            sibling.expiry = if is_live { (timestamp, at) } else { deadlines.register(sibling) };
         }
         if is_shared {
-            self.lifetime = (stamp, at);
+            self.lifetime = (timestamp, at);
         }
     }
 }

@@ -15,7 +15,7 @@
 use super::Object;
 use super::encode::{VERSION_OF_MEMBERS, has_members};
 use super::packed::Packed;
-use super::value::{Apart, Held, Value};
+use super::value::{BlobRef, Held, Value};
 use crate::domain::causality::Hlc;
 use crate::util::codec::small_bytes::build;
 use crate::util::codec::{self, Damaged, Reader, put_u8, put_u64};
@@ -68,7 +68,7 @@ impl Record {
     }
 
     /// How many bytes its values have that lie apart.
-    pub fn bytes_apart(&self) -> usize {
+    pub fn blob_bytes(&self) -> usize {
         self.object.apart().map(|apart| apart.bytes as usize).sum()
     }
 
@@ -108,7 +108,7 @@ fn assemble(
 #[inline]
 pub fn packed(record: &[u8]) -> Option<(Option<Hlc>, Packed<'_>)> {
     let ([WHOLE, actor_epoch @ ..], _) = record.split_first_chunk::<HEADER_BYTES>()? else { return None };
-    if is_long_collection(record) {
+    if is_large_collection(record) {
         return None;
     }
     let object = packed_unchecked(record)?;
@@ -134,7 +134,7 @@ pub fn is_slow_collection(object: &[u8]) -> bool {
 }
 
 /// Whether it is the record of a long collection: one that has all members, or the root of their pages.
-pub fn is_long_collection(record: &[u8]) -> bool {
+pub fn is_large_collection(record: &[u8]) -> bool {
     is_root(record) || (record.len() >= LONG_BYTES && record[0] == WHOLE && record[HEADER_BYTES] == VERSION_OF_MEMBERS)
 }
 
@@ -156,12 +156,13 @@ pub fn object_bytes(record: &Bytes) -> Bytes {
 /// How many bytes a record has, wherever its values lie.
 pub fn whole_bytes(record: &Bytes) -> usize {
     let apart = if is_whole(record) { None } else { Record::decode(record).ok() };
-    record.len() + apart.map_or(0, |record| record.bytes_apart())
+    record.len() + apart.map_or(0, |record| record.blob_bytes())
 }
 
 /// Whether two records, sound and of one key, say the same, wherever their values lie.
 pub fn is_same(a: &Bytes, b: &Bytes) -> bool {
-    let head = |record: &Bytes| Record::decode(record).map(|record| (record.actor_epoch, record.object.into_head()));
+    let head =
+        |record: &Bytes| Record::decode(record).map(|record| (record.actor_epoch, record.object.into_metadata()));
     a == b || (is_whole(a) != is_whole(b) && matches!((head(a), head(b)), (Ok(a), Ok(b)) if a == b))
 }
 
@@ -171,7 +172,7 @@ pub fn separate<E>(
     record: &Bytes,
     head: &[u8],
     bytes_min: usize,
-    write: &mut dyn FnMut(&Bytes) -> Result<Apart, E>,
+    write: &mut dyn FnMut(&Bytes) -> Result<BlobRef, E>,
 ) -> Result<Option<Bytes>, E> {
     let body = record.len().checked_sub(SEAL_BYTES).filter(|bytes| *bytes >= bytes_min.max(HEADER_BYTES));
     // Commands look at all members. To read a million would hold up every commit.
@@ -183,7 +184,7 @@ pub fn separate<E>(
     let object = read.object.with(|value| match value {
         Held::Here(value) if value.len() >= bytes_min => {
             is_any = true;
-            write(&value).map(|apart| Held::Apart(Box::new(apart)))
+            write(&value).map(|apart| Held::BlobRef(Box::new(apart)))
         }
         value => Ok(value),
     })?;
@@ -219,7 +220,7 @@ mod tests {
         let mut written = Vec::new();
         let mut write = |value: &Bytes| {
             written.push(value.clone());
-            Ok::<_, Infallible>(Apart { file: 3, offset: written.len() as u64, bytes: value.len() as u32, crc: 0 })
+            Ok::<_, Infallible>(BlobRef { file: 3, offset: written.len() as u64, bytes: value.len() as u32, crc: 0 })
         };
         let Ok(left) = separate(&encoded, b"key", 100, &mut write);
         let left = left.unwrap();
@@ -232,7 +233,7 @@ mod tests {
         assert_eq!(read.object.value_bytes(), whole.object.value_bytes());
         assert!(Record::decode_whole(&head).is_err(), "they are not there");
         let Ok(back) = read.object.with(|value| match value {
-            Held::Apart(apart) => Ok::<_, Infallible>(Held::Here(written[apart.offset as usize - 1].clone())),
+            Held::BlobRef(apart) => Ok::<_, Infallible>(Held::Here(written[apart.offset as usize - 1].clone())),
             here => Ok(here),
         });
         assert_eq!(Record { actor_epoch: read.actor_epoch, object: back }.encode(), encoded);
@@ -241,7 +242,7 @@ mod tests {
 
     #[test]
     fn what_is_small_or_no_record_is_left_as_it_is() {
-        let mut never = |_: &Bytes| -> Result<Apart, Infallible> { panic!("there is nothing to write") };
+        let mut never = |_: &Bytes| -> Result<BlobRef, Infallible> { panic!("there is nothing to write") };
         for record in [record(&[99, 50]).encode(), Bytes::from(vec![1; 500]), Bytes::from(vec![7; 500]), Bytes::new()] {
             let Ok(left) = separate(&record, &[], 100, &mut never);
             assert_eq!(left, None);

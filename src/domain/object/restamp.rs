@@ -49,14 +49,14 @@ impl<V: Value> Object<V> {
     ) -> Option<bool> {
         let is_written = |actor: Actor, hlc: Hlc| actor.node == node && (first..=last).contains(&hlc);
         let (mut above, mut is_any) = (self.highest(), false);
-        let mut stamp = || {
+        let mut timestamp = || {
             above = next(above)?;
             is_any = true;
             Some(above)
         };
         let before = self.lifetime;
         if before.1.is_some() && (first..=last).contains(&before.0) {
-            self.lifetime.0 = stamp()?;
+            self.lifetime.0 = timestamp()?;
         }
         for sibling in &mut self.siblings {
             if sibling.name.is_some() && sibling.expiry == before {
@@ -64,7 +64,7 @@ impl<V: Value> Object<V> {
             }
             if is_written(sibling.dot.actor, sibling.dot.hlc) {
                 let is_own_register = sibling.expiry.0 == sibling.dot.hlc;
-                sibling.dot = Dot { actor: name(sibling.dot.actor), hlc: stamp()? };
+                sibling.dot = Dot { actor: name(sibling.dot.actor), hlc: timestamp()? };
                 if is_own_register {
                     sibling.expiry.0 = sibling.dot.hlc;
                 }
@@ -72,7 +72,7 @@ impl<V: Value> Object<V> {
             }
             for (actor, hlc, _) in &mut sibling.increments {
                 if is_written(*actor, *hlc) {
-                    *hlc = stamp()?;
+                    *hlc = timestamp()?;
                 }
             }
         }

@@ -34,7 +34,7 @@ impl Home {
     }
 
     /// What it wrote may be lost: it goes on under a new name.
-    pub(crate) fn begin_anew(&mut self, last: Hlc) {
+    pub(crate) fn restart(&mut self, last: Hlc) {
         self.last = Hlc(last.0 + 1);
         self.actor_epoch = self.last;
     }
@@ -54,12 +54,12 @@ impl Home {
             read.iter().fold(self.object.clone(), |whole, read| whole.merge((*read).clone(), Conflict::Siblings));
         let mut object = whole;
         let last = &mut self.last;
-        let mut stamp = |above: Hlc| {
+        let mut timestamp = |above: Hlc| {
             *last = Hlc(above.max(*last).0 + 1).max(Hlc::from_ms(now_ms));
             Some(*last)
         };
         let actor = Actor { node: NodeTag(self.node), actor_epoch: self.actor_epoch };
-        let editor = &mut Editor { actor, writer: actor.node, now_ms, stamp: &mut stamp, doubtful: &|_| false };
+        let editor = &mut Editor { actor, writer: actor.node, now_ms, timestamp: &mut timestamp, doubtful: &|_| false };
         let edited = object.edit(write, expiry, editor)?;
         self.object = object;
         Ok(edited)

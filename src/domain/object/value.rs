@@ -16,7 +16,7 @@ pub(super) const KINDS: u8 = APART | LENGTH;
 const APART: u8 = 64;
 const LENGTH: u8 = 128;
 
-const APART_BYTES: usize = 24;
+const BLOB_REF_BYTES: usize = 24;
 
 /// What may stand for a value.
 pub trait Value: Clone + Debug + PartialEq + From<Bytes> {
@@ -68,7 +68,7 @@ impl Value for Bytes {
 
 /// Where a large value lies on this node's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Apart {
+pub struct BlobRef {
     /// The number of the file.
     pub file: u64,
     /// Where in it the value begins.
@@ -85,7 +85,7 @@ pub enum Held {
     /// Its bytes.
     Here(Bytes),
     /// A large one, and where it lies. Boxed: there are few of them.
-    Apart(Box<Apart>),
+    BlobRef(Box<BlobRef>),
 }
 
 impl From<Bytes> for Held {
@@ -96,13 +96,13 @@ impl From<Bytes> for Held {
 
 impl Value for Held {
     fn kind(&self) -> u8 {
-        if matches!(self, Held::Apart(_)) { APART } else { 0 }
+        if matches!(self, Held::BlobRef(_)) { APART } else { 0 }
     }
 
     fn put(&self, out: &mut Vec<u8>) {
         match self {
             Held::Here(value) => put_bytes(out, value),
-            Held::Apart(apart) => {
+            Held::BlobRef(apart) => {
                 put_u64(out, apart.file);
                 put_u64(out, apart.offset);
                 put_u32(out, apart.bytes);
@@ -116,7 +116,7 @@ impl Value for Held {
             0 => reader.shared().map(Held::Here),
             APART => {
                 let (file, offset) = (reader.u64()?, reader.u64()?);
-                Ok(Held::Apart(Box::new(Apart { file, offset, bytes: reader.u32()?, crc: reader.u32()? })))
+                Ok(Held::BlobRef(Box::new(BlobRef { file, offset, bytes: reader.u32()?, crc: reader.u32()? })))
             }
             _ => Err(Damaged::Malformed("value that is only a length")),
         }
@@ -125,28 +125,28 @@ impl Value for Held {
     fn bytes(&self) -> usize {
         match self {
             Held::Here(value) => value.len(),
-            Held::Apart(apart) => apart.bytes as usize,
+            Held::BlobRef(apart) => apart.bytes as usize,
         }
     }
 
     fn encoded_bytes(&self) -> usize {
         match self {
             Held::Here(value) => value.len(),
-            Held::Apart(_) => APART_BYTES,
+            Held::BlobRef(_) => BLOB_REF_BYTES,
         }
     }
 
     fn at_hand(&self) -> Option<&[u8]> {
         match self {
             Held::Here(value) => Some(value),
-            Held::Apart(_) => None,
+            Held::BlobRef(_) => None,
         }
     }
 
     fn shared(&self) -> Option<Bytes> {
         match self {
             Held::Here(value) => Some(value.clone()),
-            Held::Apart(_) => None,
+            Held::BlobRef(_) => None,
         }
     }
 }
@@ -156,7 +156,7 @@ impl Value for Held {
 pub struct Length(pub u32);
 
 /// All that an object says but its values.
-pub type Head = Object<Length>;
+pub type Metadata = Object<Length>;
 
 impl From<Bytes> for Length {
     fn from(bytes: Bytes) -> Length {
@@ -210,7 +210,7 @@ impl<V: Value> Object<V> {
     }
 
     /// All but the values.
-    pub fn into_head(self) -> Head {
+    pub fn into_metadata(self) -> Metadata {
         let Ok(head) = self.with(|value| Ok::<_, Infallible>(Length(value.bytes() as u32)));
         head
     }
@@ -232,7 +232,7 @@ impl Object {
 impl Object<Held> {
     /// What a head says, with the values that are here. Of its siblings those are left out that were replaced here. `None`: the value of
     /// another is not here.
-    pub fn with_values(&self, head: Head) -> Option<Object<Held>> {
+    pub fn with_values(&self, head: Metadata) -> Option<Object<Held>> {
         let mut siblings = Vec::with_capacity(head.siblings.len());
         for sibling in head.siblings {
             let own = self.sibling(&sibling.dot).and_then(|own| own.value.as_ref());
@@ -251,9 +251,9 @@ impl Object<Held> {
     }
 
     /// Where its large values lie.
-    pub fn apart(&self) -> impl Iterator<Item = &Apart> {
+    pub fn apart(&self) -> impl Iterator<Item = &BlobRef> {
         self.siblings.iter().filter_map(|sibling| match &sibling.value {
-            Some(Held::Apart(apart)) => Some(&**apart),
+            Some(Held::BlobRef(apart)) => Some(&**apart),
             _ => None,
         })
     }
@@ -275,7 +275,7 @@ mod tests {
                 let held = a.clone().into_held();
                 let merged = held.merged(b.clone().into_held(), Conflict::Siblings);
                 let is_missing = |sibling: &Sibling| sibling.value.is_some() && !a.context.covers(&sibling.dot);
-                match held.with_values(b.clone().into_head()) {
+                match held.with_values(b.clone().into_metadata()) {
                     Some(copy) => prop_assert_eq!(held.merged(copy, Conflict::Siblings), merged),
                     None => prop_assert!(b.siblings.iter().any(is_missing)),
                 }
@@ -285,11 +285,11 @@ mod tests {
         #[test]
         fn a_head_says_all_but_the_values(steps in steps()) {
             for object in run(&steps, Conflict::Siblings).into_iter().flatten().map(|state| state.object) {
-                let head = object.clone().into_head();
+                let head = object.clone().into_metadata();
                 let mut bytes = Vec::new();
                 head.encode(&mut bytes);
                 let bytes = Bytes::from(bytes);
-                prop_assert_eq!(&Head::decode(&bytes).unwrap(), &head);
+                prop_assert_eq!(&Metadata::decode(&bytes).unwrap(), &head);
                 prop_assert!(object.siblings.iter().all(|sibling| sibling.value.is_none()) || Object::<Bytes>::decode(&bytes).is_err());
                 let key = crate::domain::key::StorageKey::new(0, b"key").unwrap();
                 prop_assert_eq!((head.digest(&key), head.value_bytes()), (object.digest(&key), object.value_bytes()));

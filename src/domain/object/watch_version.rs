@@ -12,7 +12,7 @@
 
 use super::Object;
 use super::digest::{Digest, of_members};
-use super::value::{Head, Value};
+use super::value::{Metadata, Value};
 use crate::domain::causality::{Context, Hlc};
 use crate::domain::key::StorageKey;
 use bytes::Bytes;
@@ -45,7 +45,7 @@ impl WatchVersion {
         WatchVersion { gc_watermark, ..self }
     }
 
-    /// As it is told to who has [asked](crate::domain::collection::Needs::Version) for it.
+    /// As it is told to who has [asked](crate::domain::collection::AccessPattern::Version) for it.
     pub fn encoded(&self) -> Bytes {
         postcard::to_allocvec(self).unwrap_or_default().into()
     }
@@ -57,7 +57,7 @@ impl WatchVersion {
 
     /// The mark of a key without a value: only a live one touches it, whatever was there before.
     pub fn of_nothing(key: &StorageKey) -> WatchVersion {
-        WatchVersion::of_live(key, &Head::default(), 0)
+        WatchVersion::of_live(key, &Metadata::default(), 0)
     }
 
     /// The mark of what lives alone: what came and went meanwhile does not touch it.
@@ -141,7 +141,7 @@ mod tests {
     fn nothing_is_touched_by_what_lives_and_not_by_what_is_gone() {
         let nothing = WatchVersion::of_nothing(&key());
         let gone = object(vec![sibling(5, None, None), sibling(6, Some("v"), Some(NOW_MS))]);
-        assert!(!nothing.is_touched(&key(), &Head::default(), NOW_MS));
+        assert!(!nothing.is_touched(&key(), &Metadata::default(), NOW_MS));
         assert!(!nothing.is_touched(&key(), &gone, NOW_MS));
         assert!(nothing.is_touched(&key(), &gone, NOW_MS - 1));
     }

@@ -305,12 +305,12 @@ fn the_load_of_a_failed_node_spreads_over_all() {
     for n in [3, 8] {
         let failed = 5;
         let lists = partitions(&ring).map(|partition| ring.preference(partition));
-        let mut stand_ins: BTreeMap<u16, u32> = BTreeMap::new();
+        let mut fallback_nodes: BTreeMap<u16, u32> = BTreeMap::new();
         for list in lists.filter(|list| list[..n].contains(&failed)) {
-            *stand_ins.entry(list[n]).or_default() += 1;
+            *fallback_nodes.entry(list[n]).or_default() += 1;
         }
-        let most = stand_ins.values().max().copied().unwrap_or(0);
-        assert!(stand_ins.len() >= 10 && most <= 250, "{stand_ins:?}");
+        let most = fallback_nodes.values().max().copied().unwrap_or(0);
+        assert!(fallback_nodes.len() >= 10 && most <= 250, "{fallback_nodes:?}");
     }
 }
 

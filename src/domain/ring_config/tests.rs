@@ -28,8 +28,8 @@ fn list(nodes: std::ops::Range<u8>) -> MemberList {
     }
 }
 
-fn own(weight: u32) -> PositionWish {
-    PositionWish::Own { zone: String::new(), weight }
+fn own(weight: u32) -> RequestedPosition {
+    RequestedPosition::Own { zone: String::new(), weight }
 }
 
 fn founded() -> Partitions {
@@ -49,33 +49,33 @@ fn moved(before: &MemberList, after: &MemberList) -> usize {
 #[test]
 fn what_is_wished_for_already_changes_nothing() {
     let list = list(0..4);
-    let mut wishes = Wishes::default();
-    (0..4).for_each(|n| wishes.place(id(n), own(1)));
-    wishes.quorums(3, Quorums { n: 3, r: 2, w: 2 });
-    assert_eq!(list.with(&wishes, &BTreeSet::new(), None), list);
+    let mut desired_state = DesiredState::default();
+    (0..4).for_each(|n| desired_state.place(id(n), own(1)));
+    desired_state.quorums(3, Quorums { n: 3, r: 2, w: 2 });
+    assert_eq!(list.with(&desired_state, &BTreeSet::new(), None), list);
 }
 
 #[test]
 fn who_takes_a_dead_members_position_moves_nothing_else() {
     let list = list(0..6);
-    let mut wishes = Wishes::default();
-    wishes.place(id(9), PositionWish::InsteadOf { dead: id(2), zone: "elsewhere".to_owned(), weight: 7 });
-    assert_eq!(list.with(&wishes, &BTreeSet::new(), None), list, "not before it is declared dead");
-    let replaced = list.with(&wishes, &[id(2)].into(), None);
+    let mut desired_state = DesiredState::default();
+    desired_state.place(id(9), RequestedPosition::InsteadOf { dead: id(2), zone: "elsewhere".to_owned(), weight: 7 });
+    assert_eq!(list.with(&desired_state, &BTreeSet::new(), None), list, "not before it is declared dead");
+    let replaced = list.with(&desired_state, &[id(2)].into(), None);
     assert_eq!(moved(&list, &replaced), 128, "its 128 homes and no other");
     assert_eq!(replaced.position_of(&id(9)).map(|position| position.id), Some(id(2)));
     // A second one comes too late for that position, and gets one of its own.
-    wishes.place(id(8), PositionWish::InsteadOf { dead: id(2), zone: String::new(), weight: 1 });
-    let both = replaced.with(&wishes, &[id(2)].into(), None);
+    desired_state.place(id(8), RequestedPosition::InsteadOf { dead: id(2), zone: String::new(), weight: 1 });
+    let both = replaced.with(&desired_state, &[id(2)].into(), None);
     assert_eq!(both.position_of(&id(8)).map(|position| position.id), Some(id(8)));
 }
 
 #[test]
 fn another_weight_is_a_position_left_and_a_position_taken() {
     let list = list(0..4);
-    let mut wishes = Wishes::default();
-    wishes.place(id(1), own(2));
-    let heavier = list.with(&wishes, &BTreeSet::new(), None);
+    let mut desired_state = DesiredState::default();
+    desired_state.place(id(1), own(2));
+    let heavier = list.with(&desired_state, &BTreeSet::new(), None);
     assert_eq!(heavier.check(), Ok(()));
     assert_eq!(heavier.positions.len(), 5);
     let position = heavier.position_of(&id(1)).unwrap();
@@ -90,60 +90,60 @@ fn another_weight_is_a_position_left_and_a_position_taken() {
 #[test]
 fn a_split_moves_nothing_and_later_joins_go_on_in_the_finer_ring() {
     let list = list(0..5);
-    let mut wishes = Wishes::default();
-    wishes.splits(2);
-    let split = list.with(&wishes, &BTreeSet::new(), None);
+    let mut desired_state = DesiredState::default();
+    desired_state.splits(2);
+    let split = list.with(&desired_state, &BTreeSet::new(), None);
     assert_eq!(split.partitions(founded()).count(), 1024);
     assert_eq!(moved(&list, &split), 0);
-    wishes.place(id(7), own(1));
-    let joined = split.with(&wishes, &BTreeSet::new(), None);
+    desired_state.place(id(7), own(1));
+    let joined = split.with(&desired_state, &BTreeSet::new(), None);
     assert_eq!(moved(&split, &joined), 512, "its share of 3072");
 }
 
 #[test]
 fn cancelling_wishes_for_what_there_is() {
     let configuration = Configuration::first(list(0..4));
-    let mut wishes = Wishes::default();
-    wishes.place(id(1), PositionWish::None);
-    wishes.place(id(7), own(1));
-    wishes.quorums(0, Quorums { n: 1, r: 1, w: 1 });
-    wishes.splits(1);
-    assert_ne!(configuration.ring.with(&wishes, &BTreeSet::new(), None), configuration.ring);
-    wishes.cancel(&configuration);
-    assert_eq!(configuration.ring.with(&wishes, &BTreeSet::new(), None), configuration.ring);
+    let mut desired_state = DesiredState::default();
+    desired_state.place(id(1), RequestedPosition::None);
+    desired_state.place(id(7), own(1));
+    desired_state.quorums(0, Quorums { n: 1, r: 1, w: 1 });
+    desired_state.splits(1);
+    assert_ne!(configuration.ring.with(&desired_state, &BTreeSet::new(), None), configuration.ring);
+    desired_state.cancel(&configuration);
+    assert_eq!(configuration.ring.with(&desired_state, &BTreeSet::new(), None), configuration.ring);
 }
 
-fn any_wishes() -> impl Strategy<Value = Wishes> {
+fn any_desired_state() -> impl Strategy<Value = DesiredState> {
     let place = prop_oneof![
-        Just(PositionWish::None),
+        Just(RequestedPosition::None),
         (1u32..4).prop_map(own),
-        (0u8..8).prop_map(|n| PositionWish::InsteadOf { dead: id(n), zone: String::new(), weight: 1 }),
-        Just(PositionWish::Dead),
+        (0u8..8).prop_map(|n| RequestedPosition::InsteadOf { dead: id(n), zone: String::new(), weight: 1 }),
+        Just(RequestedPosition::Dead),
     ];
     let members = proptest::collection::vec((0u8..8, place), 0..8);
     (members, 0u8..3, proptest::option::of((0u8..16, 1u8..4))).prop_map(|(members, splits, quorums)| {
-        let mut wishes = Wishes::default();
-        members.into_iter().for_each(|(n, wanted)| wishes.place(id(n), wanted));
-        (0..splits).for_each(|n| wishes.splits(n + 1));
+        let mut desired_state = DesiredState::default();
+        members.into_iter().for_each(|(n, wanted)| desired_state.place(id(n), wanted));
+        (0..splits).for_each(|n| desired_state.splits(n + 1));
         if let Some((index, n)) = quorums {
-            wishes.quorums(index, Quorums { n, r: 1, w: n });
+            desired_state.quorums(index, Quorums { n, r: 1, w: n });
         }
-        wishes
+        desired_state
     })
 }
 
 proptest! {
     #[test]
-    fn a_target_is_reached_by_itself(wishes in any_wishes(), more in any_wishes(), dead in 0u8..8) {
+    fn a_target_is_reached_by_itself(desired_state in any_desired_state(), more in any_desired_state(), dead in 0u8..8) {
         let (list, removed) = (list(0..5), BTreeSet::from([id(dead)]));
-        let target = list.with(&wishes, &removed, None);
+        let target = list.with(&desired_state, &removed, None);
         if target.taken().next().is_some() {
             prop_assert_eq!(target.check(), Ok(()));
         }
-        prop_assert_eq!(&list.with(&wishes, &removed, Some(&target)), &target, "whoever knows the target computes the same");
-        prop_assert_eq!(&target.with(&wishes, &removed, None), &target, "and once there, nothing is left to do");
+        prop_assert_eq!(&list.with(&desired_state, &removed, Some(&target)), &target, "whoever knows the target computes the same");
+        prop_assert_eq!(&target.with(&desired_state, &removed, None), &target, "and once there, nothing is left to do");
         prop_assert!(target.position_of(&id(dead)).is_none());
-        let mut joined = wishes.clone();
+        let mut joined = desired_state.clone();
         joined.join(&more);
         let wider = list.with(&joined, &removed, Some(&target));
         if wider.taken().next().is_some() {
@@ -152,7 +152,7 @@ proptest! {
     }
 
     #[test]
-    fn wishes_are_a_semilattice(a in any_wishes(), b in any_wishes(), c in any_wishes()) {
-        crate::domain::causality::lattice::check(&a, &b, &c, |a: &mut Wishes, b: &Wishes| a.join(b));
+    fn desired_state_is_a_semilattice(a in any_desired_state(), b in any_desired_state(), c in any_desired_state()) {
+        crate::domain::causality::lattice::check(&a, &b, &c, |a: &mut DesiredState, b: &DesiredState| a.join(b));
     }
 }

@@ -19,7 +19,7 @@ pub const WAIT_MS_MAX: u64 = 3000;
 
 /// What became of asking one seed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SeedAnswer {
+pub enum SeedResponse {
     /// It let us in: the encoded cluster state.
     Admitted(Vec<u8>),
     /// It is in no cluster either.
@@ -53,7 +53,7 @@ pub enum Effect {
 pub struct Bootstrap {
     seeds: usize,
     first_is_me: bool,
-    answers: Vec<SeedAnswer>,
+    answers: Vec<SeedResponse>,
     wait_ms: u64,
 }
 
@@ -70,11 +70,11 @@ impl Bootstrap {
     }
 
     /// The next seed of this round has answered. Something comes out when the round is over.
-    pub fn answered(&mut self, answer: SeedAnswer) -> Option<Effect> {
-        if let SeedAnswer::Admitted(state) = answer {
+    pub fn answered(&mut self, answer: SeedResponse) -> Option<Effect> {
+        if let SeedResponse::Admitted(state) = answer {
             return Some(Effect::Join(state));
         }
-        self.first_is_me |= self.answers.is_empty() && answer == SeedAnswer::Myself;
+        self.first_is_me |= self.answers.is_empty() && answer == SeedResponse::Myself;
         self.answers.push(answer);
         (self.answers.len() >= self.seeds).then(|| self.end_round())
     }
@@ -82,7 +82,8 @@ impl Bootstrap {
     fn end_round(&mut self) -> Effect {
         // The own entry counts as nobody, whatever was found under that address.
         let mut others = self.answers.iter().skip(usize::from(self.first_is_me));
-        if self.first_is_me && others.all(|answer| matches!(answer, SeedAnswer::NoClusterYet | SeedAnswer::Myself)) {
+        if self.first_is_me && others.all(|answer| matches!(answer, SeedResponse::NoClusterYet | SeedResponse::Myself))
+        {
             return Effect::Found;
         }
         self.answers.clear();
@@ -94,11 +95,11 @@ impl Bootstrap {
 
 #[cfg(test)]
 mod tests {
-    use super::SeedAnswer::{Admitted, Myself, NoClusterYet, Refused, Stranger, Unreachable};
+    use super::SeedResponse::{Admitted, Myself, NoClusterYet, Refused, Stranger, Unreachable};
     use super::*;
     use proptest::prelude::*;
 
-    fn round(bootstrap: &mut Bootstrap, answers: &[SeedAnswer]) -> Option<Effect> {
+    fn round(bootstrap: &mut Bootstrap, answers: &[SeedResponse]) -> Option<Effect> {
         answers.iter().find_map(|answer| bootstrap.answered(answer.clone()))
     }
 
@@ -149,7 +150,7 @@ mod tests {
         assert_eq!(round(&mut bootstrap, &[Admitted(vec![2])]), Some(Effect::Join(vec![2])));
     }
 
-    fn any_answer() -> impl Strategy<Value = SeedAnswer> {
+    fn any_answer() -> impl Strategy<Value = SeedResponse> {
         prop_oneof![
             Just(NoClusterYet),
             Just(Unreachable),

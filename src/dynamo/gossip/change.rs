@@ -25,7 +25,7 @@
 
 use crate::domain::causality::NodeId;
 use crate::domain::key::{Partition, Partitions};
-use crate::domain::ring_config::wishes::{PositionWish, Wishes};
+use crate::domain::ring_config::desired_state::{DesiredState, RequestedPosition};
 use crate::domain::ring_config::{Configuration, MemberList, Phase};
 use crate::dynamo::message::change::ChangeReport;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,7 +39,7 @@ pub struct Facts<'a> {
     /// The latest configuration.
     pub configuration: &'a Configuration,
     /// What operators have asked for.
-    pub wishes: &'a Wishes,
+    pub desired_state: &'a DesiredState,
     /// All members but those that are gone: whoever has a place, wants one, or still holds something.
     pub members: &'a BTreeSet<NodeId>,
     /// What each of them said last, this node too.
@@ -89,7 +89,7 @@ pub fn next(facts: Facts) -> Result<Configuration, Waiting> {
     }
     if present.phase != Phase::Switched {
         let planned = present.other.as_ref();
-        let target = present.ring.with(facts.wishes, &following.removed, planned);
+        let target = present.ring.with(facts.desired_state, &following.removed, planned);
         // Whoever is last stays, whatever was wished for on two sides of a cut; and nobody could read a list beyond its bounds.
         let is_change = target != present.ring && target.check().is_ok();
         (following.phase, following.other) =
@@ -125,7 +125,7 @@ impl Facts<'_> {
     /// The member that can be declared dead now, if one is to be.
     fn death(&self) -> Result<Option<NodeId>, Waiting> {
         let configuration = self.configuration;
-        let Some(dead) = self.wishes.death(configuration) else { return Ok(None) };
+        let Some(dead) = self.desired_state.death(configuration) else { return Ok(None) };
         if self.forced.contains(&dead) {
             return Ok(Some(dead));
         }
@@ -150,8 +150,10 @@ impl Facts<'_> {
     fn let_go(&self, mut following: Configuration) -> Result<Configuration, Waiting> {
         let in_ring = following.ring.nodes();
         let wants_none = |id: &&NodeId| {
-            let wish = self.wishes.members.get(id).map(|wish| &wish.wanted);
-            !in_ring.contains(id) && !following.removed.contains(id) && wish == Some(&PositionWish::None)
+            let requested_change = self.desired_state.members.get(id).map(|requested_change| &requested_change.wanted);
+            !in_ring.contains(id)
+                && !following.removed.contains(id)
+                && requested_change == Some(&RequestedPosition::None)
         };
         let going: BTreeSet<NodeId> = self.members.iter().filter(wants_none).copied().collect();
         let holding = self.not_yet(&BTreeSet::new(), |report| report.progress.knows && report.progress.empty);

@@ -13,7 +13,7 @@
 //! of them would otherwise wait for the other.
 
 use crate::domain::causality::NodeId;
-use crate::domain::ring_config::wishes::{PositionWish, Wish};
+use crate::domain::ring_config::desired_state::{RequestedChange, RequestedPosition};
 use crate::dynamo::gossip::state::{ClusterState, MEMBERS_MAX, Member, MemberState};
 use crate::dynamo::message::control::{JoinRequest, PlaceRequest, Refusal};
 
@@ -80,7 +80,7 @@ impl ClusterState {
         let mut state = self.clone();
         state.fix_configuration();
         if let Some(dead) = request.instead_of {
-            state.wishes.place(*id, PositionWish::InsteadOf { dead, zone: zone.clone(), weight: *weight });
+            state.desired_state.place(*id, RequestedPosition::InsteadOf { dead, zone: zone.clone(), weight: *weight });
         }
         let admitted = state.enter(&request.joiner, false)?;
         *self = state;
@@ -90,8 +90,8 @@ impl ClusterState {
     /// Whether a node can take the place of a dead one.
     pub fn check_replaceable(&self, id: NodeId, dead: NodeId) -> Result<(), Refusal> {
         let impossible = |why: String| Err(Refusal::Impossible(why));
-        let taken_by = |(other, wish): (&NodeId, &Wish<PositionWish>)| {
-            let takes = matches!(&wish.wanted, PositionWish::InsteadOf { dead: wanted, .. } if *wanted == dead);
+        let taken_by = |(other, requested_change): (&NodeId, &RequestedChange<RequestedPosition>)| {
+            let takes = matches!(&requested_change.wanted, RequestedPosition::InsteadOf { dead: wanted, .. } if *wanted == dead);
             (takes && *other != id).then_some(*other)
         };
         match self.members.get(&dead) {
@@ -99,7 +99,7 @@ impl ClusterState {
             Some(_) if self.configuration().ring.position_of(&id).is_some() => impossible(format!(
                 "node {id} has a place in the ring already; only a fresh node takes that of a dead one"
             )),
-            Some(_) => match self.wishes.members.iter().find_map(taken_by) {
+            Some(_) => match self.desired_state.members.iter().find_map(taken_by) {
                 Some(other) => impossible(format!("member {other} takes the place of {dead}")),
                 None => Ok(()),
             },
@@ -119,7 +119,7 @@ impl ClusterState {
     pub fn check_address(&self, request: &JoinRequest) -> Result<(), Refusal> {
         let is_there = |other: &&Member| {
             let same_place = other.host == request.host && other.cluster_port == request.cluster_port;
-            other.id != request.id && same_place && self.is_present(other) && !self.wishes.is_dead(&other.id)
+            other.id != request.id && same_place && self.is_present(other) && !self.desired_state.is_dead(&other.id)
         };
         match self.members.values().find(is_there) {
             Some(other) => Err(Refusal::AddressTaken { address: other.address(), member: other.id }),

@@ -18,7 +18,7 @@
 //! ..   (format 2 and above) postcard of the flush vectors
 //! ..   (format 3 and above) postcard of a map: id → [`Announced`], of the members that announce something
 //! ..   (format 4 and above) postcard of the [`Swaps`]
-//! ..   (format 5) postcard of the [`Configuration`], then of the [`Wishes`]
+//! ..   (format 5) postcard of the [`Configuration`], then of the [`DesiredState`]
 //! ```
 //! What it refuses: another version, trailing bytes, partitions that are no power of two up to 16384, a member under
 //! another's id, policies that contradict themselves, policies or flush vectors that belong to no database, empty flush
@@ -29,7 +29,7 @@ use crate::domain::causality::{Hlc, NodeId, NodeTag};
 use crate::domain::key::{DATABASES, Partitions};
 use crate::domain::object::flush::{FlushVector, FlushVectors};
 use crate::domain::policy::{Conflict, Policy};
-use crate::domain::ring_config::wishes::{PositionWish, Wishes};
+use crate::domain::ring_config::desired_state::{DesiredState, RequestedPosition};
 use crate::domain::ring_config::{Configuration, MemberList, Quorums, RingPosition};
 use crate::dynamo::gossip::swaps::{Full, PROMISE_EVERY, Swaps};
 use crate::dynamo::message::control::{Announced, Summary};
@@ -84,7 +84,7 @@ pub struct ClusterState {
     pub configuration: Option<Configuration>,
     /// What is to change about it; nothing while there is none. Written behind the rest.
     #[serde(skip)]
-    pub wishes: Wishes,
+    pub desired_state: DesiredState,
 }
 
 /// One member's line. Compared field by field, generation first, when two lines meet.
@@ -187,7 +187,7 @@ impl ClusterState {
             flushes: FlushVectors::new(),
             swaps: Swaps::default(),
             configuration: None,
-            wishes: Wishes::default(),
+            desired_state: DesiredState::default(),
         }
     }
 
@@ -196,7 +196,8 @@ impl ClusterState {
         if self.cluster_id != other.cluster_id {
             return Err(NotMerged::OtherCluster { ours: self.cluster_id, theirs: other.cluster_id });
         }
-        let mut changed = self.merge_configuration(other.configuration.as_ref())? | self.wishes.join(&other.wishes);
+        let mut changed =
+            self.merge_configuration(other.configuration.as_ref())? | self.desired_state.join(&other.desired_state);
         changed |= keep_greater(&mut self.members, &other.members, Member::clone);
         changed |= keep_greater(&mut self.policies, &other.policies, PolicyEntry::order);
         for (database, line) in &other.flushes {
@@ -232,12 +233,13 @@ impl ClusterState {
         let Some(configuration) = &self.configuration else { return };
         let in_ring = configuration.in_ring();
         let is_late = |member: &&Member| {
-            let is_known = configuration.removed.contains(&member.id) || self.wishes.members.contains_key(&member.id);
+            let is_known =
+                configuration.removed.contains(&member.id) || self.desired_state.members.contains_key(&member.id);
             member.is_up() && !in_ring.contains(&member.id) && !is_known
         };
         let late: Vec<Member> = self.members.values().filter(is_late).cloned().collect();
         for member in late {
-            self.wishes.place(member.id, PositionWish::Own { zone: member.zone, weight: member.weight });
+            self.desired_state.place(member.id, RequestedPosition::Own { zone: member.zone, weight: member.weight });
         }
     }
 
@@ -377,7 +379,7 @@ impl ClusterState {
             bytes.extend(postcard::to_allocvec(&self.swaps).unwrap_or_default());
         }
         if let Some(configuration) = &self.configuration {
-            bytes.extend(postcard::to_allocvec(&(configuration, &self.wishes)).unwrap_or_default());
+            bytes.extend(postcard::to_allocvec(&(configuration, &self.desired_state)).unwrap_or_default());
         }
         bytes
     }
@@ -402,7 +404,8 @@ impl ClusterState {
         }
         if *format >= CONFIGURED_FORMAT {
             let configuration: Configuration;
-            ((configuration, state.wishes), rest) = postcard::take_from_bytes(rest).map_err(|_| StateError::Damaged)?;
+            ((configuration, state.desired_state), rest) =
+                postcard::take_from_bytes(rest).map_err(|_| StateError::Damaged)?;
             state.configuration = Some(configuration);
         }
         if !rest.is_empty() {

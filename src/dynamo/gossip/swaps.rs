@@ -43,7 +43,7 @@ pub const PROMISE_EVERY: usize = 64;
 const HLC_MAX: Hlc = Hlc(u64::MAX / 2);
 
 /// When a swap was made, and by whom.
-type Stamp = (Hlc, NodeTag);
+type Timestamp = (Hlc, NodeTag);
 
 /// What an index means, and how often it was named in a swap. A client that finds the same place twice has looked at one
 /// database all the time.
@@ -69,7 +69,7 @@ pub struct Swaps {
     folded: Hlc,
     base: Places,
     /// The swaps above.
-    since: BTreeMap<Stamp, (u8, u8)>,
+    since: BTreeMap<Timestamp, (u8, u8)>,
     /// Every later swap of that node's is above.
     promises: BTreeMap<NodeTag, Hlc>,
 }
@@ -113,8 +113,8 @@ impl Swaps {
     pub fn join(&mut self, other: &Swaps) -> bool {
         let mut joined = self.clone();
         (joined.folded, joined.base) = (self.folded, self.base).max((other.folded, other.base));
-        for (stamp, swapped) in &other.since {
-            let known = joined.since.entry(*stamp).or_insert(*swapped);
+        for (timestamp, swapped) in &other.since {
+            let known = joined.since.entry(*timestamp).or_insert(*swapped);
             *known = (*known).max(*swapped);
         }
         joined.since.retain(|(hlc, _), _| *hlc > joined.folded);
@@ -171,11 +171,11 @@ impl Swaps {
     /// What no node that keeps the rules could have written, if anything.
     pub fn check(&self) -> Result<(), &'static str> {
         let indexes = |(first, second): &(u8, u8)| first.max(second) < &DATABASES && first != second;
-        let stamps = self.since.keys().map(|(hlc, _)| *hlc);
-        if !self.since.values().all(indexes) || stamps.clone().any(|hlc| hlc <= self.folded) {
+        let timestamps = self.since.keys().map(|(hlc, _)| *hlc);
+        if !self.since.values().all(indexes) || timestamps.clone().any(|hlc| hlc <= self.folded) {
             return Err("a swap of databases is impossible");
         }
-        if stamps.chain(self.promises.values().copied()).chain([self.folded]).any(|hlc| hlc > HLC_MAX) {
+        if timestamps.chain(self.promises.values().copied()).chain([self.folded]).any(|hlc| hlc > HLC_MAX) {
             return Err("the stamp of a swap of databases is impossible");
         }
         Ok(())

@@ -17,7 +17,7 @@
 
 use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::ring_config::Configuration;
-use crate::dynamo::message::change::{Ballot, Proposal, VoteAnswer, VoteRequest};
+use crate::dynamo::message::change::{Ballot, Proposal, VoteRequest, VoteResponse};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -38,23 +38,23 @@ pub struct Acceptor {
 impl Acceptor {
     /// Answers a question. `known`: the latest configuration that is decided as far as this node knows. Where the acceptor has
     /// changed it is to be saved before the answer leaves.
-    pub fn answer(&mut self, request: &VoteRequest, known: &Configuration) -> VoteAnswer {
+    pub fn answer(&mut self, request: &VoteRequest, known: &Configuration) -> VoteResponse {
         if request.version <= known.version {
-            return VoteAnswer::Decided;
+            return VoteResponse::Decided;
         }
         if request.version > known.version + 1 || request.before != known.digest() {
-            return VoteAnswer::Behind;
+            return VoteResponse::Behind;
         }
         self.turn_to(request.version);
         if request.ballot < self.promised {
-            return VoteAnswer::Outbid(self.promised);
+            return VoteResponse::Outbid(self.promised);
         }
         self.promised = request.ballot;
         match &request.proposal {
-            None => VoteAnswer::Promised(self.accepted.clone().map(Box::new)),
+            None => VoteResponse::Promised(self.accepted.clone().map(Box::new)),
             Some(proposal) => {
                 self.accepted = Some((request.ballot, proposal.clone()));
-                VoteAnswer::Accepted
+                VoteResponse::Accepted
             }
         }
     }
@@ -116,10 +116,10 @@ impl Proposer {
     }
 
     /// A voter has answered.
-    pub fn answered(&mut self, from: NodeId, answer: VoteAnswer) -> Counted {
+    pub fn answered(&mut self, from: NodeId, answer: VoteResponse) -> Counted {
         let is_accepting = self.request.proposal.is_some();
         match answer {
-            VoteAnswer::Promised(accepted) if !is_accepting => {
+            VoteResponse::Promised(accepted) if !is_accepting => {
                 if let Some(accepted) = accepted.filter(|accepted| Some(accepted.0) > self.highest) {
                     let (ballot, proposal) = *accepted;
                     (self.highest, self.proposal) = (Some(ballot), proposal);
@@ -131,9 +131,9 @@ impl Proposer {
                 self.request.proposal = Some(self.proposal.clone());
                 Counted::Ask(self.request.clone())
             }
-            VoteAnswer::Accepted if is_accepting && self.agrees(from) => Counted::Decided(self.proposal.clone()),
-            VoteAnswer::Outbid(ballot) => Counted::Outbid(ballot),
-            VoteAnswer::Decided => Counted::Outbid(self.request.ballot),
+            VoteResponse::Accepted if is_accepting && self.agrees(from) => Counted::Decided(self.proposal.clone()),
+            VoteResponse::Outbid(ballot) => Counted::Outbid(ballot),
+            VoteResponse::Decided => Counted::Outbid(self.request.ballot),
             _ => Counted::Pending,
         }
     }

@@ -5,7 +5,7 @@
 
 use crate::domain::causality::NodeTag;
 use crate::domain::ring_config::Configuration;
-use crate::domain::ring_config::wishes::Wishes;
+use crate::domain::ring_config::desired_state::DesiredState;
 use serde::{Deserialize, Serialize};
 
 /// The longest [`Progress::trouble`] in bytes.
@@ -70,7 +70,7 @@ pub struct Proposal {
     /// The next configuration.
     pub configuration: Configuration,
     /// What its proposer knew to be wished for.
-    pub wishes: Wishes,
+    pub desired_state: DesiredState,
 }
 
 /// A question to a voter.
@@ -88,7 +88,7 @@ pub struct VoteRequest {
 
 /// A voter's answer. It is on its disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum VoteAnswer {
+pub enum VoteResponse {
     /// Nothing with a lower number will be accepted; this was accepted before, with its number.
     Promised(Option<Box<(Ballot, Proposal)>>),
     /// It is accepted.

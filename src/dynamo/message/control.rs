@@ -11,7 +11,7 @@
 //! Another first byte, another version, trailing bytes, more than [`CONTROL_BYTES_MAX`]. Nothing half read is handed out.
 
 use crate::domain::causality::{Hlc, NodeId, NodeTag};
-use crate::dynamo::message::change::{ChangeReport, VoteAnswer, VoteRequest};
+use crate::dynamo::message::change::{ChangeReport, VoteRequest, VoteResponse};
 use crate::dynamo::message::data_plane::CONTROL;
 use crate::dynamo::message::stability::Report;
 use crate::util::codec::patch::{self, Piece};
@@ -25,10 +25,10 @@ const VERSION: u8 = 2;
 /// One message about the cluster. Requests name the answers they get.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Control {
-    /// "May I move in, or: I am back." Answered by [`Control::JoinAnswer`].
+    /// "May I move in, or: I am back." Answered by [`Control::JoinResponse`].
     Join(JoinRequest),
     /// The encoded cluster state with the asker in it, or why not.
-    JoinAnswer(Result<Vec<u8>, Refusal>),
+    JoinResponse(Result<Vec<u8>, Refusal>),
     /// A packet of the failure detector. No answer.
     Swim(Vec<u8>),
     /// "This is what I know of the cluster." Answered by [`Control::Same`], [`Control::State`], or [`Control::Refused`].
@@ -66,7 +66,7 @@ pub enum Control {
     Report(Report),
     /// "I am about to stop: in this incarnation (start number) send clients elsewhere." Answered by [`Control::Same`].
     Leaving(u64),
-    /// "There is data already: let me in, and move what I am to keep." Answered by [`Control::JoinAnswer`]. This message and the
+    /// "There is data already: let me in, and move what I am to keep." Answered by [`Control::JoinResponse`]. This message and the
     /// ones below go only to nodes that [know them](crate::peer::handshake::KNOWS_CHANGES).
     TakePlace(PlaceRequest),
     /// How far a member is in the change of the ring. No answer.
@@ -74,7 +74,7 @@ pub enum Control {
     /// A question of a vote. Answered by [`Control::Voted`] or [`Control::Refused`].
     Vote(VoteRequest),
     /// The answer of a voter.
-    Voted(VoteAnswer),
+    Voted(VoteResponse),
     /// "Is the configuration of this version and digest the latest?" Answered by [`Control::Latest`].
     IsLatest(u64, u64),
     /// Whether it is, as far as this voter knows.
@@ -233,7 +233,7 @@ pub enum Refusal {
     HoldsData,
     /// Whether the cluster holds data cannot be known now.
     #[error("member {0} cannot be asked whether it holds data; nothing changed; ask again when it is up")]
-    MemberAway(NodeId),
+    MemberDown(NodeId),
     /// The member was told to leave, for good.
     #[error(
         "member {0} was told to leave the cluster; nothing changed; to join as a new node, move this directory aside and \
@@ -336,7 +336,7 @@ mod tests {
         };
         for message in [
             Control::Join(request),
-            Control::JoinAnswer(Err(Refusal::HoldsData)),
+            Control::JoinResponse(Err(Refusal::HoldsData)),
             Control::Swim(vec![1, 2, 3]),
             Control::Digest(Summary { cluster_id: 1, epoch: 2, digest: u64::MAX }),
             Control::Ping,

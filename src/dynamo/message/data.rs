@@ -20,20 +20,20 @@
 //!             u8 5 head    piece (only where no values are wanted)
 //! ```
 
-use super::data_plane::{DATA, Question};
+use super::data_plane::{DATA, RequestKind};
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::summary::Summary;
-use crate::domain::object::value::Head;
-use crate::util::codec::body::{APART_BYTES_MIN, Body};
+use crate::domain::object::value::Metadata;
+use crate::util::codec::body::{BLOB_BYTES_MIN, Body};
 use crate::util::codec::{Damaged, Reader, put_bytes, put_flag, put_u8, put_u64};
 use bytes::Bytes;
 
 const READ: u8 = 0;
 const WRITE: u8 = 1;
-const WRITE_HEAD: u8 = 2;
+const WRITE_METADATA: u8 = 2;
 const WRITE_CHANGES: u8 = 3;
 const COMPARE: u8 = 4;
 
@@ -85,11 +85,11 @@ pub enum Request {
         known: Digest,
     },
     /// Merge this into what you hold, if you hold the values that it names: then they need not travel.
-    WriteHead {
+    WriteMetadata {
         /// The key.
         key: StorageKey,
         /// The head.
-        head: Box<Head>,
+        head: Box<Metadata>,
         /// As of [`Request::Write`].
         sync: bool,
         /// As of [`Request::Write`].
@@ -138,7 +138,7 @@ impl Request {
     pub fn key(&self) -> &StorageKey {
         match self {
             Request::Read { key, .. } | Request::Compare { key, .. } => key,
-            Request::Write { key, .. } | Request::WriteHead { key, .. } | Request::WriteChanges { key, .. } => key,
+            Request::Write { key, .. } | Request::WriteMetadata { key, .. } | Request::WriteChanges { key, .. } => key,
         }
     }
 }
@@ -153,7 +153,7 @@ pub struct Requests {
 impl Default for Requests {
     fn default() -> Requests {
         let mut bytes = Vec::with_capacity(BYTES_TYPICAL);
-        bytes.extend([DATA, Question::Replicate as u8]);
+        bytes.extend([DATA, RequestKind::Replicate as u8]);
         Requests { body: bytes.into(), count: 0 }
     }
 }
@@ -175,7 +175,7 @@ impl Requests {
 
     /// Appends a write of a head, given as its bytes.
     pub fn write_head(&mut self, key: &StorageKey, head: &Bytes, sync: bool, home: Option<NodeTag>, gc_watermark: Hlc) {
-        self.put_write(WRITE_HEAD, key, head, sync, home, gc_watermark);
+        self.put_write(WRITE_METADATA, key, head, sync, home, gc_watermark);
     }
 
     /// Appends changes, given as their bytes.
@@ -209,7 +209,7 @@ impl Requests {
         gc_watermark: Hlc,
     ) {
         let out = self.body.end();
-        out.reserve(key.as_bytes().len() + object.len().min(APART_BYTES_MIN) + WRITE_HEAD_BYTES);
+        out.reserve(key.as_bytes().len() + object.len().min(BLOB_BYTES_MIN) + WRITE_HEAD_BYTES);
         put_u8(out, kind);
         put_bytes(out, key.as_bytes());
         self.body.put_bytes(object);
@@ -224,7 +224,7 @@ impl Requests {
     pub fn reserve(&mut self, more: usize) {
         if self.count == 1 {
             let out = self.body.end();
-            out.reserve((out.len() * more.min(REQUESTS_TYPICAL)).min(APART_BYTES_MIN));
+            out.reserve((out.len() * more.min(REQUESTS_TYPICAL)).min(BLOB_BYTES_MIN));
         }
     }
 
@@ -233,9 +233,9 @@ impl Requests {
         self.count
     }
 
-    /// The body of a frame whose writes are puts. See [`Question::Put`].
+    /// The body of a frame whose writes are puts. See [`RequestKind::Put`].
     pub fn into_body_of_puts(mut self) -> Body {
-        self.body.end()[1] = Question::Put as u8;
+        self.body.end()[1] = RequestKind::Put as u8;
         self.into_body()
     }
 
@@ -261,10 +261,10 @@ pub fn read_requests(body: &Bytes) -> Result<Vec<Request>, Damaged> {
                 let gc_watermark = Hlc(reader.u64()?);
                 Request::Write { key, object, sync, home: (home != 0).then_some(NodeTag(home)), gc_watermark }
             }
-            WRITE_HEAD => {
-                let head = Box::new(Head::decode(&reader.shared()?)?);
+            WRITE_METADATA => {
+                let head = Box::new(Metadata::decode(&reader.shared()?)?);
                 let (sync, home, gc_watermark) = (reader.flag()?, reader.u64()?, Hlc(reader.u64()?));
-                Request::WriteHead { key, head, sync, home: (home != 0).then_some(NodeTag(home)), gc_watermark }
+                Request::WriteMetadata { key, head, sync, home: (home != 0).then_some(NodeTag(home)), gc_watermark }
             }
             WRITE_CHANGES => {
                 let changes = reader.shared()?;
@@ -289,13 +289,13 @@ pub(super) fn read_key(reader: &mut Reader<'_>) -> Result<StorageKey, Damaged> {
 
 /// What a replica answers to one request.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Answer {
+pub enum Response {
     /// The replica holds what the asker has.
     Same,
     /// What the replica holds.
     Object(Object),
     /// The same without values: none were wanted.
-    Head(Box<Head>),
+    Metadata(Box<Metadata>),
     /// The write is merged and has left the process; `durable`: it is fsynced.
     Applied {
         /// Whether it is fsynced.
@@ -327,7 +327,7 @@ pub enum Refusal {
     Old = 5,
     /// The object is long, and the asker has others send it, too: one of them should be asked to coordinate.
     Long = 6,
-    /// The put is stamped at or below what is settled here. Travels as [`Answer::Behind`].
+    /// The put is stamped at or below what is settled here. Travels as [`Response::Behind`].
     Behind = 7,
     /// It has not all the values of a head that is to be merged, or not all that changes were made to: it needs the whole object.
     Lacks = 8,
@@ -335,41 +335,41 @@ pub enum Refusal {
     Ahead = 9,
 }
 
-impl Answer {
+impl Response {
     /// Appends the answer.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            Answer::Same => put_u8(out, SAME),
-            Answer::Object(object) => {
+            Response::Same => put_u8(out, SAME),
+            Response::Object(object) => {
                 put_u8(out, OBJECT);
                 object.encode_piece(out);
             }
-            Answer::Head(head) => {
+            Response::Metadata(head) => {
                 put_u8(out, HEAD);
                 head.encode_piece(out);
             }
-            Answer::Applied { durable } => {
+            Response::Applied { durable } => {
                 put_u8(out, APPLIED);
                 put_flag(out, *durable);
             }
-            Answer::Refused(refusal) => {
+            Response::Refused(refusal) => {
                 put_u8(out, REFUSED);
                 put_u8(out, *refusal as u8);
             }
-            Answer::Behind(settled) => {
+            Response::Behind(settled) => {
                 put_u8(out, BEHIND);
                 put_u64(out, settled.0);
             }
         }
     }
 
-    fn read(reader: &mut Reader<'_>) -> Result<Answer, Damaged> {
+    fn read(reader: &mut Reader<'_>) -> Result<Response, Damaged> {
         Ok(match reader.u8()? {
-            SAME => Answer::Same,
-            OBJECT => Answer::Object(Object::decode(&reader.shared()?)?),
-            HEAD => Answer::Head(Box::new(Head::decode(&reader.shared()?)?)),
-            APPLIED => Answer::Applied { durable: reader.flag()? },
-            REFUSED => Answer::Refused(match reader.u8()? {
+            SAME => Response::Same,
+            OBJECT => Response::Object(Object::decode(&reader.shared()?)?),
+            HEAD => Response::Metadata(Box::new(Metadata::decode(&reader.shared()?)?)),
+            APPLIED => Response::Applied { durable: reader.flag()? },
+            REFUSED => Response::Refused(match reader.u8()? {
                 0 => Refusal::Damaged,
                 1 => Refusal::Storage,
                 3 => Refusal::Rebuilding,
@@ -381,25 +381,25 @@ impl Answer {
                 9 => Refusal::Ahead,
                 _ => Refusal::Malformed,
             }),
-            BEHIND => Answer::Behind(Hlc(reader.u64()?)),
+            BEHIND => Response::Behind(Hlc(reader.u64()?)),
             _ => return Err(Damaged::Malformed("kind of answer")),
         })
     }
 }
 
 /// The body of these answers.
-pub fn answers_body(answers: &[Answer]) -> Vec<u8> {
+pub fn responses_body(answers: &[Response]) -> Vec<u8> {
     let mut body = Vec::with_capacity(2 * answers.len());
     answers.iter().for_each(|answer| answer.encode(&mut body));
     body
 }
 
 /// Reads a body of exactly `count` answers.
-pub fn read_answers(body: &Bytes, count: usize) -> Result<Vec<Answer>, Damaged> {
+pub fn read_responses(body: &Bytes, count: usize) -> Result<Vec<Response>, Damaged> {
     let mut reader = Reader::over(body);
     let mut answers = Vec::with_capacity(count.min(body.len()));
     for _ in 0..count {
-        answers.push(Answer::read(&mut reader)?);
+        answers.push(Response::read(&mut reader)?);
     }
     reader.finish()?;
     Ok(answers)
@@ -430,13 +430,13 @@ mod tests {
         requests.write(&key, &bytes, true, Some(NodeTag(5)), Hlc(0));
         requests.write(&key, &bytes, false, None, Hlc(77));
         let mut head = Vec::new();
-        self::object().into_head().encode(&mut head);
+        self::object().into_metadata().encode(&mut head);
         requests.write_head(&key, &head.into(), true, None, Hlc(7));
         let known = Summary::of(&self::object(), &key);
         requests.write_changes(&key, &bytes, false, Some(NodeTag(9)), Hlc(8));
         requests.compare(&key, &known);
         let body = Bytes::from(requests.into_body().into_parts().concat());
-        assert_eq!(&body[..2], &[DATA, Question::Replicate as u8]);
+        assert_eq!(&body[..2], &[DATA, RequestKind::Replicate as u8]);
         let object = bytes.clone();
         let expected = vec![
             Request::Read { key: key.clone(), known: Digest(12) },
@@ -448,9 +448,9 @@ mod tests {
                 gc_watermark: Hlc(0),
             },
             Request::Write { key: key.clone(), object, sync: false, home: None, gc_watermark: Hlc(77) },
-            Request::WriteHead {
+            Request::WriteMetadata {
                 key: key.clone(),
-                head: Box::new(self::object().into_head()),
+                head: Box::new(self::object().into_metadata()),
                 sync: true,
                 home: None,
                 gc_watermark: Hlc(7),
@@ -470,21 +470,21 @@ mod tests {
     #[test]
     fn answers_come_back_and_must_be_as_many_as_asked() {
         let answers = vec![
-            Answer::Same,
-            Answer::Object(object()),
-            Answer::Object(Object::default()),
-            Answer::Head(Box::new(object().into_head())),
-            Answer::Applied { durable: true },
-            Answer::Refused(Refusal::Storage),
-            Answer::Refused(Refusal::Unwritable),
-            Answer::Behind(Hlc(77)),
+            Response::Same,
+            Response::Object(object()),
+            Response::Object(Object::default()),
+            Response::Metadata(Box::new(object().into_metadata())),
+            Response::Applied { durable: true },
+            Response::Refused(Refusal::Storage),
+            Response::Refused(Refusal::Unwritable),
+            Response::Behind(Hlc(77)),
         ];
         let mut bytes = Vec::new();
         answers.iter().for_each(|answer| answer.encode(&mut bytes));
         let body = Bytes::from(bytes);
-        assert_eq!(read_answers(&body, 8), Ok(answers));
-        assert!(read_answers(&body, 7).is_err());
-        assert!(read_answers(&body, 9).is_err());
+        assert_eq!(read_responses(&body, 8), Ok(answers));
+        assert!(read_responses(&body, 7).is_err());
+        assert!(read_responses(&body, 9).is_err());
     }
 
     #[test]
@@ -499,7 +499,7 @@ mod tests {
         fn arbitrary_bytes_are_an_error_not_a_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), count in 0usize..5) {
             let body = Bytes::from(bytes);
             let _ = read_requests(&body);
-            let _ = read_answers(&body, count);
+            let _ = read_responses(&body, count);
         }
     }
 }

@@ -9,7 +9,7 @@ pub const CONTROL: u8 = 1;
 /// A data-plane body's second byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Question {
+pub enum RequestKind {
     /// Reads and writes of replicas: [`super::data`].
     Replicate = 0,
     /// Operations for another coordinator: [`super::forward`].
@@ -29,30 +29,30 @@ pub enum Question {
     Subscriptions = 7,
     /// A page of the keys a node holds: [`super::keys`].
     Keys = 8,
-    /// As [`Question::Replicate`], but every write is a coordinator's put: [`super::data`]. Only to members that say in their
+    /// As [`RequestKind::Replicate`], but every write is a coordinator's put: [`super::data`]. Only to members that say in their
     /// greeting that they know it ([`crate::peer::handshake::KNOWS_PUTS`]).
     Put = 9,
     /// What differs of a long collection: [`super::reconcile`].
     Reconcile = 10,
 }
 
-const ALL: [Question; 11] = [
-    Question::Replicate,
-    Question::Forward,
-    Question::Count,
-    Question::Rebuild,
-    Question::Exchange,
-    Question::Durable,
-    Question::Publish,
-    Question::Subscriptions,
-    Question::Keys,
-    Question::Put,
-    Question::Reconcile,
+const ALL: [RequestKind; 11] = [
+    RequestKind::Replicate,
+    RequestKind::Forward,
+    RequestKind::Count,
+    RequestKind::Rebuild,
+    RequestKind::Exchange,
+    RequestKind::Durable,
+    RequestKind::Publish,
+    RequestKind::Subscriptions,
+    RequestKind::Keys,
+    RequestKind::Put,
+    RequestKind::Reconcile,
 ];
 
-impl Question {
+impl RequestKind {
     /// Reads the second byte.
-    pub fn from_byte(byte: u8) -> Option<Question> {
-        ALL.into_iter().find(|question| *question as u8 == byte)
+    pub fn from_byte(byte: u8) -> Option<RequestKind> {
+        ALL.into_iter().find(|request| *request as u8 == byte)
     }
 }

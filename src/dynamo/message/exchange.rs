@@ -9,7 +9,7 @@
 //! ```
 
 use super::data::read_key;
-use super::data_plane::{DATA, Question};
+use super::data_plane::{DATA, RequestKind};
 use crate::domain::key::{DATABASES, StorageKey};
 use crate::domain::object::digest::Digest;
 use crate::dynamo::merkle::exchange::{Entry, LEAVES_MAX, Listing, SUMS_MAX};
@@ -64,7 +64,7 @@ pub enum Asked {
 impl ExchangeRequest {
     /// The body.
     pub fn into_body(self) -> Vec<u8> {
-        let mut out = vec![DATA, Question::Exchange as u8, self.database];
+        let mut out = vec![DATA, RequestKind::Exchange as u8, self.database];
         put_u8(&mut out, self.asker as u8);
         match self.asked {
             Asked::Sums(runs) => {
@@ -221,7 +221,7 @@ mod tests {
         ] {
             let request = ExchangeRequest { database: 15, asker, asked };
             let body = Bytes::from(request.clone().into_body());
-            assert_eq!(body[..2], [DATA, Question::Exchange as u8]);
+            assert_eq!(body[..2], [DATA, RequestKind::Exchange as u8]);
             assert_eq!(ExchangeRequest::read(&body.slice(2..)), Ok(request));
         }
         for standing in [Standing::Open, Standing::Rebuilding, Standing::Busy] {

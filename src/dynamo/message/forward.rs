@@ -28,13 +28,13 @@
 //! Act 7 goes only to nodes that [know](crate::peer::handshake::KNOWS_DELTAS) changes of long collections, act 6 only to nodes that [know](crate::peer::handshake::KNOWS_MEMBERS) members of collections, acts 4 and 5 only to nodes that [know](crate::peer::handshake::KNOWS_HEADS) them. A context travels as an object without siblings.
 
 use super::data::read_key;
-use super::data_plane::{DATA, Question};
-use super::operation::{Act, Basis, Counted, Edit, Edited, Failure, Operation, Outcome, Put};
+use super::data_plane::{DATA, RequestKind};
+use super::operation::{Basis, Counted, Edit, Edited, Failure, Operation, OperationKind, Outcome, Put};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::Request;
 use crate::domain::object::Object;
 use crate::domain::object::counter::{Amounts, Entry, Numbers};
-use crate::domain::object::value::Head;
+use crate::domain::object::value::Metadata;
 use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_flag, put_i64, put_u8, put_u64};
 use bytes::Bytes;
 use std::convert::Infallible;
@@ -53,19 +53,19 @@ const OUTCOME_BYTES: usize = 96;
 /// What a node knows that operations are forwarded to.
 #[derive(Clone, Copy, Debug)]
 pub struct Knows {
-    /// Heads. Else it is asked for whole objects, and must not be sent an [`Act::Expire`].
+    /// Heads. Else it is asked for whole objects, and must not be sent an [`OperationKind::Expire`].
     pub heads: bool,
     /// Changes of long collections. Else it is asked for whole ones.
     pub changes: bool,
-    /// [`Act::Probe`]. Else it is asked for whole heads.
+    /// [`OperationKind::Probe`]. Else it is asked for whole heads.
     pub probes: bool,
-    /// [`Act::GetString`]. Else it is asked for whole objects.
+    /// [`OperationKind::GetString`]. Else it is asked for whole objects.
     pub string_reads: bool,
 }
 
 /// The body that forwards these operations to a node that knows so much.
 pub fn request_body<'a>(operations: impl Iterator<Item = &'a Operation>, knows: Knows) -> Vec<u8> {
-    let mut out = vec![DATA, Question::Forward as u8];
+    let mut out = vec![DATA, RequestKind::Forward as u8];
     operations.for_each(|operation| put_operation(&mut out, operation, knows));
     out
 }
@@ -93,7 +93,7 @@ pub fn answer_body(outcomes: &[Outcome]) -> Vec<u8> {
                 put_u8(&mut out, 0);
                 object.encode_piece(&mut out);
             }
-            Outcome::Looked(head) => {
+            Outcome::GotMetadata(head) => {
                 put_u8(&mut out, 5);
                 head.encode_piece(&mut out);
             }
@@ -112,7 +112,7 @@ pub fn answer_body(outcomes: &[Outcome]) -> Vec<u8> {
             Outcome::Raced => put_u8(&mut out, 2),
             Outcome::Failed(failure) => put_failure(&mut out, failure),
             // Whoever asked can do so elsewhere.
-            Outcome::Crowded | Outcome::Listed(_) | Outcome::Packed(_) => put_failure(&mut out, &Failure::NotHome),
+            Outcome::Deferred | Outcome::Listed(_) | Outcome::Packed(_) => put_failure(&mut out, &Failure::NotHome),
         }
     }
     out
@@ -134,7 +134,7 @@ pub fn read_answer(body: &Bytes, count: usize) -> Result<Vec<Outcome>, Damaged> 
 fn read_outcome(reader: &mut Reader<'_>) -> Result<Outcome, Damaged> {
     Ok(match reader.u8()? {
         0 => Outcome::Got(read_object(reader)?),
-        5 => Outcome::Looked(Box::new(Head::decode(&reader.shared()?)?)),
+        5 => Outcome::GotMetadata(Box::new(Metadata::decode(&reader.shared()?)?)),
         1 => Outcome::Written(read_object(reader)?.context),
         2 => Outcome::Raced,
         3 => {
@@ -151,32 +151,32 @@ fn put_operation(out: &mut Vec<u8>, operation: &Operation, knows: Knows) {
     put_bytes(out, operation.key.as_bytes());
     put_u8(out, operation.r.unwrap_or(0));
     put_u8(out, operation.w.unwrap_or(0));
-    match &operation.act {
-        Act::Ask(request) if knows.changes => {
+    match &operation.kind {
+        OperationKind::Ask(request) if knows.changes => {
             put_u8(out, 7);
             put_bytes(out, &postcard::to_allocvec(request).unwrap_or_default());
         }
-        Act::GetString if knows.string_reads => put_u8(out, 9),
+        OperationKind::GetString if knows.string_reads => put_u8(out, 9),
         // There it is read, and judged here.
-        Act::Get | Act::GetString | Act::Ask(_) => put_u8(out, 0),
-        Act::Probe if knows.probes => put_u8(out, 8),
-        Act::Look | Act::Probe => put_u8(out, if knows.heads { 4 } else { 0 }),
-        Act::Put(put) => {
+        OperationKind::Get | OperationKind::GetString | OperationKind::Ask(_) => put_u8(out, 0),
+        OperationKind::Probe if knows.probes => put_u8(out, 8),
+        OperationKind::GetMetadata | OperationKind::Probe => put_u8(out, if knows.heads { 4 } else { 0 }),
+        OperationKind::Put(put) => {
             put_u8(out, 1);
             put_put(out, put);
         }
-        Act::Expire { at, seen } => {
+        OperationKind::Expire { at, seen } => {
             put_u8(out, 5);
             put_flag(out, at.is_some());
             at.iter().for_each(|at| put_u64(out, *at));
             seen.encode_piece(out);
         }
-        Act::Increment(amounts) => {
+        OperationKind::Increment(amounts) => {
             put_u8(out, 3);
             put_count(out, amounts.len());
             amounts.iter().for_each(|amount| put_i64(out, *amount));
         }
-        Act::Edit(edit) => {
+        OperationKind::Edit(edit) => {
             put_u8(out, 6);
             put_bytes(out, &postcard::to_allocvec(edit).unwrap_or_default());
         }
@@ -244,12 +244,12 @@ fn put_put(out: &mut Vec<u8>, put: &Put) {
         }
         Basis::Nothing => put_u8(out, 2),
         // What was seen is compared by its dots: the values stay here.
-        Basis::Seen(object) => put_hollow(out, Object::clone(object).into_head()),
-        Basis::Looked(head) => put_hollow(out, Head::clone(head)),
+        Basis::Seen(object) => put_hollow(out, Object::clone(object).into_metadata()),
+        Basis::GotMetadata(head) => put_hollow(out, Metadata::clone(head)),
     }
 }
 
-fn put_hollow(out: &mut Vec<u8>, head: Head) {
+fn put_hollow(out: &mut Vec<u8>, head: Metadata) {
     put_u8(out, 3);
     let Ok(hollow) = head.with(|_| Ok::<_, Infallible>(Bytes::new()));
     hollow.encode_piece(out);
@@ -263,32 +263,33 @@ fn read_operation(reader: &mut Reader<'_>) -> Result<Operation, Damaged> {
     let key = read_key(reader)?;
     let quorum = |byte: u8| (byte != 0).then_some(byte);
     let (r, w) = (quorum(reader.u8()?), quorum(reader.u8()?));
-    let act = match reader.u8()? {
-        0 => Act::Get,
-        1 => Act::Put(read_put(reader)?),
+    let kind = match reader.u8()? {
+        0 => OperationKind::Get,
+        1 => OperationKind::Put(read_put(reader)?),
         kind @ (2 | 5) => {
             let at = if reader.flag()? { Some(reader.u64()?) } else { None };
-            let seen = if kind == 2 { read_object(reader)?.into_head() } else { Head::decode(&reader.shared()?)? };
-            Act::Expire { at, seen: Box::new(seen) }
+            let seen =
+                if kind == 2 { read_object(reader)?.into_metadata() } else { Metadata::decode(&reader.shared()?)? };
+            OperationKind::Expire { at, seen: Box::new(seen) }
         }
-        4 => Act::Look,
-        8 => Act::Probe,
-        9 => Act::GetString,
+        4 => OperationKind::GetMetadata,
+        8 => OperationKind::Probe,
+        9 => OperationKind::GetString,
         6 => {
             let edit = postcard::from_bytes::<Edit>(reader.bytes()?);
-            Act::Edit(Box::new(edit.map_err(|_| Damaged::Malformed("edit"))?))
+            OperationKind::Edit(Box::new(edit.map_err(|_| Damaged::Malformed("edit"))?))
         }
         7 => {
             let request = postcard::from_bytes::<Request>(reader.bytes()?);
-            Act::Ask(Box::new(request.map_err(|_| Damaged::Malformed("request"))?))
+            OperationKind::Ask(Box::new(request.map_err(|_| Damaged::Malformed("request"))?))
         }
         3 => {
             let count = reader.count(AMOUNT_BYTES)?;
-            Act::Increment((0..count).map(|_| reader.i64()).collect::<Result<Amounts, _>>()?)
+            OperationKind::Increment((0..count).map(|_| reader.i64()).collect::<Result<Amounts, _>>()?)
         }
         _ => return Err(Damaged::Malformed("act")),
     };
-    Ok(Operation { key, act, r, w })
+    Ok(Operation { key, kind, r, w })
 }
 
 fn read_counted(reader: &mut Reader<'_>) -> Result<Counted, Damaged> {
@@ -331,7 +332,7 @@ fn read_object(reader: &mut Reader<'_>) -> Result<Object, Damaged> {
 mod tests {
     use super::*;
     use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
-    use crate::domain::collection::{Change, Held, Kind, Needs, Request, Write};
+    use crate::domain::collection::{AccessPattern, Change, Held, Kind, Request, Write};
     use crate::domain::key::StorageKey;
     use crate::domain::object::Sibling;
     use crate::domain::object::watch_version::WatchVersion;
@@ -355,14 +356,27 @@ mod tests {
         Counted { numbers: [Some(7), None, Some(i64::MAX)].into_iter().collect(), context: object().context, entry }
     }
 
-    fn put(basis: Basis, full: bool) -> Act {
+    fn put(basis: Basis, full: bool) -> OperationKind {
         let value = full.then(|| Bytes::from_static(b"v"));
-        Act::Put(Put { value, expiry: full.then_some(5), basis, id: full.then(|| Box::new(Bytes::from_static(b"id"))) })
+        OperationKind::Put(Put {
+            value,
+            expiry: full.then_some(5),
+            basis,
+            id: full.then(|| Box::new(Bytes::from_static(b"id"))),
+        })
     }
 
-    fn request(needs: Needs) -> Request {
-        let words = vec![Bytes::from_static(b"hset"), Bytes::from_static(b"key")];
-        Request { words, resp3: true, seed: 7, makes_room: false, needs, reserved: 0, allowance: Default::default() }
+    fn request(needs: AccessPattern) -> Request {
+        let arguments = vec![Bytes::from_static(b"hset"), Bytes::from_static(b"key")];
+        Request {
+            arguments,
+            resp3: true,
+            seed: 7,
+            frees_space: false,
+            needs,
+            reserved: 0,
+            allowance: Default::default(),
+        }
     }
 
     #[test]
@@ -371,28 +385,34 @@ mod tests {
             let bytes = postcard::to_allocvec(&request(needs)).unwrap();
             postcard::from_bytes::<Request>(&bytes).unwrap().needs
         };
-        assert_eq!([read(Needs::Number), read(Needs::First(7))], [Needs::Number, Needs::First(7)]);
-        assert_eq!([read(Needs::Least(1)), read(Needs::Drawn(1))], [Needs::All, Needs::All]);
+        assert_eq!(
+            [read(AccessPattern::Number), read(AccessPattern::First(7))],
+            [AccessPattern::Number, AccessPattern::First(7)]
+        );
+        assert_eq!(
+            [read(AccessPattern::Least(1)), read(AccessPattern::Drawn(1))],
+            [AccessPattern::All, AccessPattern::All]
+        );
     }
 
     #[test]
     fn operations_come_back_as_they_went() {
         let acts = [
-            Act::Get,
-            Act::GetString,
-            Act::Look,
-            Act::Probe,
+            OperationKind::Get,
+            OperationKind::GetString,
+            OperationKind::GetMetadata,
+            OperationKind::Probe,
             put(Basis::Local, true),
             put(Basis::given(object().context), false),
             put(Basis::Nothing, true),
             // Its values are not sent.
             put(Basis::seen(holding(b"")), false),
-            Act::Expire { at: Some(7), seen: Box::new(object().into_head()) },
-            Act::Expire { at: None, seen: Box::new(Head::default()) },
-            Act::Increment([1, -2, i64::MIN].into_iter().collect()),
-            Edit::act(Work::Run(vec![request(Needs::Last(3))])),
-            Act::Ask(Box::new(request(Needs::Named))),
-            Act::Edit(Box::new(Edit {
+            OperationKind::Expire { at: Some(7), seen: Box::new(object().into_metadata()) },
+            OperationKind::Expire { at: None, seen: Box::new(Metadata::default()) },
+            OperationKind::Increment([1, -2, i64::MIN].into_iter().collect()),
+            Edit::kind(Work::Run(vec![request(AccessPattern::Last(3))])),
+            OperationKind::Ask(Box::new(request(AccessPattern::Named))),
+            OperationKind::Edit(Box::new(Edit {
                 work: Work::Write {
                     writes: vec![
                         Write::Change(Kind::List, vec![Change::PushTail(Bytes::from_static(b"v"))]),
@@ -408,22 +428,26 @@ mod tests {
         ];
         let key = StorageKey::new(1, b"key").unwrap();
         let operations: Vec<Operation> =
-            acts.into_iter().map(|act| Operation { key: key.clone(), act, r: None, w: Some(2) }).collect();
+            acts.into_iter().map(|kind| Operation { key: key.clone(), kind, r: None, w: Some(2) }).collect();
         let knows = Knows { heads: true, changes: true, probes: true, string_reads: true };
         let body = Bytes::from(request_body(operations.iter(), knows));
         let read = read_request(&body.slice(2..)).unwrap();
         assert_eq!(format!("{read:?}"), format!("{operations:?}"));
         let knows = Knows { changes: false, string_reads: false, ..knows };
-        let later_reads = operations.iter().filter(|one| matches!(one.act, Act::GetString | Act::Ask(_)));
+        let later_reads =
+            operations.iter().filter(|one| matches!(one.kind, OperationKind::GetString | OperationKind::Ask(_)));
         let read = read_request(&Bytes::from(request_body(later_reads, knows)).slice(2..)).unwrap();
-        assert!(matches!(read[..], [Operation { act: Act::Get, .. }, Operation { act: Act::Get, .. }]));
+        assert!(matches!(
+            read[..],
+            [Operation { kind: OperationKind::Get, .. }, Operation { kind: OperationKind::Get, .. }]
+        ));
     }
 
     #[test]
     fn outcomes_come_back_as_they_went() {
         let outcomes = vec![
             Outcome::Got(object()),
-            Outcome::Looked(Box::new(object().into_head())),
+            Outcome::GotMetadata(Box::new(object().into_metadata())),
             Outcome::Written(object().context),
             Outcome::Counted(Box::new(counted())),
             Outcome::Edited(Box::new(Edited {

@@ -14,7 +14,7 @@
 //! ```
 
 use super::data::read_key;
-use super::data_plane::{DATA, Question};
+use super::data_plane::{DATA, RequestKind};
 use crate::domain::key::{DATABASES, SLOTS, Slots, StorageKey};
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
@@ -94,7 +94,7 @@ impl State {
 impl KeysRequest {
     /// The body.
     pub fn into_body(self) -> Vec<u8> {
-        let mut out = vec![DATA, Question::Keys as u8, self.database];
+        let mut out = vec![DATA, RequestKind::Keys as u8, self.database];
         put_bytes(&mut out, &self.from);
         put_u32(&mut out, self.keys_max);
         put_slots(&mut out, &self.slots);
@@ -198,7 +198,7 @@ pub struct Count {
 impl Count {
     /// The body.
     pub fn into_body(self) -> Vec<u8> {
-        let mut out = vec![DATA, Question::Count as u8, self.database];
+        let mut out = vec![DATA, RequestKind::Count as u8, self.database];
         put_slots(&mut out, &self.slots);
         out
     }

@@ -2,12 +2,12 @@
 //! forwards, once, to one that is.
 
 use crate::domain::causality::Context;
-use crate::domain::collection::{Held, Kind, Member, Request, Told, Write};
+use crate::domain::collection::{EncodedReply, Held, Kind, Member, Request, Write};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::counter::{Amounts, Entry, Numbers};
 use crate::domain::object::indexed::listing::Listing;
-use crate::domain::object::value::Head;
+use crate::domain::object::value::Metadata;
 use crate::domain::object::watch_version::WatchVersion;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ pub struct Operation {
     /// The key, with its database.
     pub key: StorageKey,
     /// What to do.
-    pub act: Act,
+    pub kind: OperationKind,
     /// R for this operation; `None`: the database's.
     pub r: Option<u8>,
     /// W for this operation; `None`: the database's.
@@ -27,7 +27,7 @@ pub struct Operation {
 
 /// What to do with a key.
 #[derive(Clone, Debug)]
-pub enum Act {
+pub enum OperationKind {
     /// Read at R: [`Outcome::Got`].
     Get,
     /// The same for who has no use for members: one of them may stand for all of a long collection.
@@ -35,8 +35,8 @@ pub enum Act {
     /// The same for a command that names no other key and changes nothing. Where it can be judged at once the outcome is
     /// [`Outcome::Edited`].
     Ask(Box<Request>),
-    /// The same without values, which nobody reads or sends: [`Outcome::Looked`].
-    Look,
+    /// The same without values, which nobody reads or sends: [`Outcome::GotMetadata`].
+    GetMetadata,
     /// The same for who only asks whether a key holds anything, of what type and until when: one member may stand for all of a long collection.
     Probe,
     /// Write at W: [`Outcome::Written`].
@@ -46,7 +46,7 @@ pub enum Act {
         /// Absolute Unix milliseconds; `None`: the key no longer expires.
         at: Option<u64>,
         /// What the command read just before (it gets at R first).
-        seen: Box<Head>,
+        seen: Box<Metadata>,
     },
     /// Read at R, then add these amounts to the number that is there, at W: [`Outcome::Counted`].
     Increment(Amounts),
@@ -61,7 +61,7 @@ pub struct Edit {
     pub work: Work,
     /// What the key looked like to a transaction that watches it: touched since, and the outcome is [`Outcome::Raced`].
     pub seen: Option<WatchVersion>,
-    /// Whether only one of several clients is to succeed, or to be told the same: see [`Act::is_exclusive`].
+    /// Whether only one of several clients is to succeed, or to be told the same: see [`OperationKind::is_exclusive`].
     #[serde(skip)]
     pub is_exclusive: bool,
     /// Whether it is one step however long it is: it overwrites what it was made of, which a first chunk alone would lose.
@@ -145,20 +145,20 @@ impl Work {
 
     /// What is told where this changed nothing. Writes that did change something tell nothing: who takes an element away learns by that
     /// whether somebody else was quicker.
-    pub fn told_unchanged(&self, told: Vec<Told>) -> Vec<Told> {
+    pub fn told_unchanged(&self, told: Vec<EncodedReply>) -> Vec<EncodedReply> {
         if matches!(self, Work::Write { .. } | Work::Expire(_)) { vec![Ok(Bytes::new())] } else { told }
     }
 }
 
 impl Edit {
     /// The operation that does this, whatever was seen before.
-    pub fn act(work: Work) -> Act {
-        Act::Edit(Box::new(Edit { work, seen: None, is_exclusive: false, is_atomic: false }))
+    pub fn kind(work: Work) -> OperationKind {
+        OperationKind::Edit(Box::new(Edit { work, seen: None, is_exclusive: false, is_atomic: false }))
     }
 
-    /// The same, [exclusively](Act::is_exclusive).
-    pub fn exclusive_act(work: Work) -> Act {
-        Act::Edit(Box::new(Edit { work, seen: None, is_exclusive: true, is_atomic: false }))
+    /// The same, [exclusively](OperationKind::is_exclusive).
+    pub fn exclusive_kind(work: Work) -> OperationKind {
+        OperationKind::Edit(Box::new(Edit { work, seen: None, is_exclusive: true, is_atomic: false }))
     }
 
     /// Whether it may be done by the index of a long collection: it changes members or their expiry, or removes or replaces all.
@@ -172,11 +172,11 @@ impl Edit {
         }
     }
 
-    /// See [`Act::makes_room`].
-    pub fn makes_room(&self) -> bool {
+    /// See [`OperationKind::frees_space`].
+    pub fn frees_space(&self) -> bool {
         match &self.work {
-            Work::Run(requests) => requests.iter().all(|request| request.makes_room),
-            Work::Write { writes, .. } => writes.iter().all(Write::makes_room),
+            Work::Run(requests) => requests.iter().all(|request| request.frees_space),
+            Work::Write { writes, .. } => writes.iter().all(Write::frees_space),
             Work::Settle { .. } => false,
             Work::Expire(expiry) => *expiry != NewExpiry::Never,
         }
@@ -185,7 +185,7 @@ impl Edit {
     /// How many bytes it brings, about.
     pub fn bytes(&self) -> usize {
         match &self.work {
-            Work::Run(requests) => requests.iter().flat_map(|request| &request.words).map(Bytes::len).sum(),
+            Work::Run(requests) => requests.iter().flat_map(|request| &request.arguments).map(Bytes::len).sum(),
             Work::Write { writes, .. } => writes.iter().map(Write::bytes).sum(),
             Work::Settle { member, .. } => member.name.len() + member.value.len(),
             Work::Expire(_) => 0,
@@ -193,22 +193,27 @@ impl Edit {
     }
 }
 
-impl Act {
+impl OperationKind {
     /// Whether it only removes, now or later: that is taken also where there is no room for more.
-    pub fn makes_room(&self) -> bool {
+    pub fn frees_space(&self) -> bool {
         match self {
-            Act::Put(put) => put.value.is_none(),
-            Act::Expire { at, .. } => at.is_some(),
-            Act::Edit(edit) => edit.makes_room(),
-            Act::Get | Act::GetString | Act::Ask(_) | Act::Look | Act::Probe | Act::Increment(_) => false,
+            OperationKind::Put(put) => put.value.is_none(),
+            OperationKind::Expire { at, .. } => at.is_some(),
+            OperationKind::Edit(edit) => edit.frees_space(),
+            OperationKind::Get
+            | OperationKind::GetString
+            | OperationKind::Ask(_)
+            | OperationKind::GetMetadata
+            | OperationKind::Probe
+            | OperationKind::Increment(_) => false,
         }
     }
 
     /// The commands in it that are judged where the key lies.
     pub fn requests(&mut self) -> &mut [Request] {
         match self {
-            Act::Ask(request) => std::slice::from_mut(request),
-            Act::Edit(edit) => match &mut edit.work {
+            OperationKind::Ask(request) => std::slice::from_mut(request),
+            OperationKind::Edit(edit) => match &mut edit.work {
                 Work::Run(requests) => requests,
                 Work::Write { .. } | Work::Settle { .. } | Work::Expire(_) => &mut [],
             },
@@ -220,15 +225,22 @@ impl Act {
     /// an element. All such operations on a key go to its first home, which decides one after the other.
     pub fn is_exclusive(&self) -> bool {
         match self {
-            Act::Put(put) => matches!(put.basis, Basis::Seen(_)),
-            Act::Edit(edit) => edit.is_exclusive,
+            OperationKind::Put(put) => matches!(put.basis, Basis::Seen(_)),
+            OperationKind::Edit(edit) => edit.is_exclusive,
             _ => false,
         }
     }
 
     /// Whether it changes nothing.
     pub fn is_read(&self) -> bool {
-        matches!(self, Act::Get | Act::GetString | Act::Ask(_) | Act::Look | Act::Probe)
+        matches!(
+            self,
+            OperationKind::Get
+                | OperationKind::GetString
+                | OperationKind::Ask(_)
+                | OperationKind::GetMetadata
+                | OperationKind::Probe
+        )
     }
 }
 
@@ -258,7 +270,7 @@ pub enum Basis {
     /// that reading did not show, nothing is written and the outcome is [`Outcome::Raced`]: read again, decide again.
     Seen(Box<Object>),
     /// The same, of a command that needed no values.
-    Looked(Box<Head>),
+    GotMetadata(Box<Metadata>),
 }
 
 impl Basis {
@@ -269,7 +281,7 @@ impl Basis {
 
     /// Whether a write that has seen this may race.
     pub fn may_race(&self) -> bool {
-        matches!(self, Basis::Seen(_) | Basis::Looked(_))
+        matches!(self, Basis::Seen(_) | Basis::GotMetadata(_))
     }
 
     /// [`Basis::Seen`].
@@ -277,7 +289,7 @@ impl Basis {
         Basis::Seen(Box::new(object))
     }
 
-    /// The same of what an [`Act::GetString`] has read. One member that may stand for all cannot be compared with them: those go that its context covers.
+    /// The same of what an [`OperationKind::GetString`] has read. One member that may stand for all cannot be compared with them: those go that its context covers.
     pub fn seen_string(object: Object, now_ms: u64) -> Basis {
         if object.may_stand_for_more(now_ms) { Basis::given(object.context) } else { Basis::seen(object) }
     }
@@ -292,32 +304,32 @@ pub enum Outcome {
     /// short, and its object is [packed](crate::domain::object::packed).
     Packed(Bytes),
     /// The same without values.
-    Looked(Box<Head>),
+    GotMetadata(Box<Metadata>),
     /// Acknowledged W times. The context covers the write and everything its coordinator had seen.
     Written(Context),
     /// Added and acknowledged W times.
     Counted(Box<Counted>),
     /// Changed and acknowledged W times, or found to need no change.
     Edited(Box<Edited>),
-    /// What an [`Act::Ask`] is told, if that is long. It never leaves its node.
+    /// What an [`OperationKind::Ask`] is told, if that is long. It never leaves its node.
     Listed(Box<Listing>),
     /// See [`Basis::Seen`]. Nothing was written.
     Raced,
     /// A read that was left out, since large values read beside it take all the room there is; to be asked for again. It never
     /// leaves its node.
-    Crowded,
+    Deferred,
     /// Not done, or not known to be done: the failure says which.
     Failed(Failure),
 }
 
 impl Outcome {
     /// That of commands which have changed nothing.
-    pub fn told(told: Vec<Told>) -> Outcome {
+    pub fn told(told: Vec<EncodedReply>) -> Outcome {
         Outcome::Edited(Box::new(Edited { told, context: Context::new(), entry: None }))
     }
 }
 
-/// What an [`Act::Increment`] came to.
+/// What an [`OperationKind::Increment`] came to.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Counted {
     /// The number after each amount.
@@ -328,11 +340,11 @@ pub struct Counted {
     pub entry: Entry,
 }
 
-/// What an [`Act::Edit`] came to.
+/// What an [`OperationKind::Edit`] came to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Edited {
     /// What each request's client is told.
-    pub told: Vec<Told>,
+    pub told: Vec<EncodedReply>,
     /// Covers everything the coordinator had seen.
     pub context: Context,
     /// Where a number was added last.

@@ -13,7 +13,7 @@
 //! # What it refuses
 //! Anything left over, and a kind that there is not. Nothing half read is handed out.
 
-use super::data_plane::{DATA, Question};
+use super::data_plane::{DATA, RequestKind};
 use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_flag, put_u32};
 use bytes::Bytes;
 
@@ -32,7 +32,7 @@ impl Published {
     /// The body.
     pub fn body(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(7 + self.channel.len() + self.message.len());
-        out.extend([DATA, Question::Publish as u8]);
+        out.extend([DATA, RequestKind::Publish as u8]);
         put_flag(&mut out, self.shard);
         put_bytes(&mut out, &self.channel);
         out.extend_from_slice(&self.message);
@@ -72,7 +72,7 @@ const KINDS: u8 = 3;
 impl Survey {
     /// The body.
     pub fn body(&self) -> Vec<u8> {
-        let mut out = vec![DATA, Question::Subscriptions as u8, self.kind];
+        let mut out = vec![DATA, RequestKind::Subscriptions as u8, self.kind];
         let (exactly, names) = match &self.names {
             Names::Matching(pattern) => (false, pattern.as_slice()),
             Names::These(names) => (true, &names[..]),

@@ -6,7 +6,7 @@
 //! ```
 
 use super::data::read_key;
-use super::data_plane::{DATA, Question};
+use super::data_plane::{DATA, RequestKind};
 use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
 use crate::util::codec::{Damaged, Reader, put_bytes, put_flag, put_u16, put_u64};
@@ -27,7 +27,7 @@ pub struct RebuildRequest {
 impl RebuildRequest {
     /// The body.
     pub fn into_body(self) -> Vec<u8> {
-        let mut out = vec![DATA, Question::Rebuild as u8];
+        let mut out = vec![DATA, RequestKind::Rebuild as u8];
         put_u16(&mut out, self.partition);
         put_bytes(&mut out, self.after.as_ref().map_or(&[][..], StorageKey::as_bytes));
         out

@@ -11,7 +11,7 @@
 //! ```
 
 use super::data::read_key;
-use super::data_plane::{DATA, Question};
+use super::data_plane::{DATA, RequestKind};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::indexed::difference::{Difference, Outline};
@@ -33,7 +33,7 @@ pub struct ReconcileRequest {
 
 /// The body of a [`ReconcileRequest`].
 pub fn request_body(key: &StorageKey, outline: Option<&Outline>) -> Vec<u8> {
-    let mut out = vec![DATA, Question::Reconcile as u8];
+    let mut out = vec![DATA, RequestKind::Reconcile as u8];
     put_bytes(&mut out, key.as_bytes());
     put_flag(&mut out, outline.is_some());
     if let Some(Outline { summary, context, sums }) = outline {

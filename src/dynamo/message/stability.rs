@@ -1,7 +1,7 @@
 //! What members tell each other about their watermarks ([`crate::dynamo::stability`]).
 //!
 //! Sent as [`Control::Report`](super::control::Control::Report), which nobody answers. The question whether a member has
-//! fsynced what it has taken in is [`Question::Durable`](super::data_plane::Question::Durable); it has no content, and its
+//! fsynced what it has taken in is [`Question::Durable`](super::data_plane::RequestKind::Durable); it has no content, and its
 //! answer is empty: it comes, or it does not. It comes when the requests that ran there have ended, too.
 
 use crate::domain::causality::Hlc;

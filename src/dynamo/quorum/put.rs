@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 
 /// What a write asks for in one ring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Needs {
+pub struct Thresholds {
     /// N.
     pub n: u8,
     /// W.
@@ -19,9 +19,9 @@ pub struct Needs {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Wanted {
     /// In the ring that is read.
-    pub needs: Needs,
+    pub needs: Thresholds,
     /// In the other one, while the ring changes.
-    pub other: Option<Needs>,
+    pub other: Option<Thresholds>,
     /// Whether fallbacks count.
     pub sloppy: bool,
 }
@@ -186,7 +186,7 @@ impl Put {
         }
     }
 
-    fn verdict_in(&self, ring: Ring, needs: Needs) -> Verdict {
+    fn verdict_in(&self, ring: Ring, needs: Thresholds) -> Verdict {
         let applied = self.count(ring, is_applied);
         // Most ask for no durable copy: then none is counted.
         let lacks_durable = needs.dw > 0 && self.durable(ring) < needs.dw;
@@ -206,7 +206,7 @@ impl Put {
 
     /// How many have acknowledged, and how many are needed, in the ring that lacks most.
     fn weakest(&self) -> (u8, u8) {
-        let standing = |ring, needs: Needs| (self.count(ring, is_applied), needs.w);
+        let standing = |ring, needs: Thresholds| (self.count(ring, is_applied), needs.w);
         let read = standing(Ring::Read, self.wanted.needs);
         let Some(needs) = self.wanted.other else { return read };
         let lacks = |(applied, w): (u8, u8)| i16::from(w) - i16::from(applied);
@@ -358,7 +358,7 @@ impl Put {
 
 impl Wanted {
     /// What is needed in each ring.
-    fn rings(&self) -> impl Iterator<Item = (Ring, Needs)> + use<> {
+    fn rings(&self) -> impl Iterator<Item = (Ring, Thresholds)> + use<> {
         [(Ring::Read, Some(self.needs)), (Ring::Other, self.other)]
             .into_iter()
             .filter_map(|(ring, needs)| Some((ring, needs?)))
@@ -381,12 +381,12 @@ mod tests {
     use proptest::prelude::*;
 
     fn wanted(w: u8, dw: u8, sloppy: bool) -> Wanted {
-        Wanted { needs: Needs { n: 3, w, dw }, other: None, sloppy }
+        Wanted { needs: Thresholds { n: 3, w, dw }, other: None, sloppy }
     }
 
     /// As [`wanted`] in both rings.
     fn wanted_in_both(w: u8, dw: u8, sloppy: bool) -> Wanted {
-        let needs = Needs { n: 3, w, dw };
+        let needs = Thresholds { n: 3, w, dw };
         Wanted { needs, other: Some(needs), sloppy }
     }
 
@@ -500,9 +500,12 @@ mod tests {
 
     #[test]
     fn a_failed_fsync_passes_to_the_next_and_then_is_lost() {
-        let (mut put, _) =
-            Put::start(0, candidates("HH"), Wanted { needs: Needs { n: 2, w: 1, dw: 1 }, other: None, sloppy: false })
-                .unwrap();
+        let (mut put, _) = Put::start(
+            0,
+            candidates("HH"),
+            Wanted { needs: Thresholds { n: 2, w: 1, dw: 1 }, other: None, sloppy: false },
+        )
+        .unwrap();
         put.applied(1, false);
         assert_eq!(put.failed(0, false).as_slice(), [send(1, None, true)]);
         assert!(put.failed(1, false).is_empty(), "a disk that fails is not asked for ever");
@@ -532,8 +535,11 @@ mod tests {
 
     #[test]
     fn each_ring_has_needs_of_its_own() {
-        let wanted =
-            Wanted { needs: Needs { n: 3, w: 2, dw: 0 }, other: Some(Needs { n: 2, w: 2, dw: 1 }), sloppy: false };
+        let wanted = Wanted {
+            needs: Thresholds { n: 3, w: 2, dw: 0 },
+            other: Some(Thresholds { n: 2, w: 2, dw: 1 }),
+            sloppy: false,
+        };
         // a b c before, a x after.
         let (mut put, _) = Put::start(1, candidates("BHHO"), wanted).unwrap();
         put.applied(1, true);
@@ -635,7 +641,7 @@ mod tests {
             events in proptest::collection::vec((0u16..6, any::<bool>()), 0..12),
         ) {
             let all = candidates(&spec);
-            let needs = |w| Needs { n: 6, w, dw: 0 };
+            let needs = |w| Thresholds { n: 6, w, dw: 0 };
             let wanted = Wanted { needs: needs(w), other: Some(needs(other_w)), sloppy: false };
             let Ok((mut put, sends)) = Put::start(0, all.clone(), wanted) else { return Ok(()) };
             let (mut open, mut applied): (Vec<u16>, Vec<u16>) = (sends.iter().map(|send| send.to).collect(), vec![]);

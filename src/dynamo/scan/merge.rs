@@ -63,13 +63,13 @@ pub fn merge(pages: Vec<NodePage>, flush_digest: u64, now_ms: u64) -> Merged {
     let (mut keys, mut looked) = (Vec::with_capacity(copies.len()), 0);
     for copies in copies.chunk_by(|a, b| a.listed.key == b.listed.key) {
         looked += 1;
-        keys.extend(judge(copies, now_ms).map(|found| (copies[0].listed.key.clone(), found)));
+        keys.extend(evaluate(copies, now_ms).map(|found| (copies[0].listed.key.clone(), found)));
     }
     Merged { until: until.map(Position::before), keys, looked }
 }
 
 /// What the copies of one key say; `None` if it is dead.
-fn judge(copies: &[Copy], now_ms: u64) -> Option<Found> {
+fn evaluate(copies: &[Copy], now_ms: u64) -> Option<Found> {
     let Some(states) = copies.iter().map(|copy| copy.listed.state).collect::<Option<Vec<State>>>() else {
         return Some(Found::Unsure);
     };

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 /// What one node is to be asked.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Question {
+pub struct RangeRequest {
     /// The node.
     pub node: u16,
     /// Whether it is asked as a fallback.
@@ -49,24 +49,24 @@ impl RangeQuorum {
     }
 
     /// Takes the questions to be asked now.
-    pub fn questions(&mut self) -> Vec<Question> {
+    pub fn requests(&mut self) -> Vec<RangeRequest> {
         let gets = &self.gets;
-        let question = |((node, from_fallback), partition_ranges): (_, Vec<usize>)| {
+        let request = |((node, from_fallback), partition_ranges): (_, Vec<usize>)| {
             let has_spare = partition_ranges.iter().any(|at| gets[*at].has_spare());
-            Question { node, from_fallback, partition_ranges, has_spare }
+            RangeRequest { node, from_fallback, partition_ranges, has_spare }
         };
-        std::mem::take(&mut self.open).into_iter().map(question).collect()
+        std::mem::take(&mut self.open).into_iter().map(request).collect()
     }
 
     /// A question was answered.
-    pub fn answered(&mut self, question: &Question) {
-        question.partition_ranges.iter().for_each(|at| self.gets[*at].counted(question.node));
+    pub fn answered(&mut self, request: &RangeRequest) {
+        request.partition_ranges.iter().for_each(|at| self.gets[*at].counted(request.node));
     }
 
     /// A question was refused, or will not be answered.
-    pub fn failed(&mut self, question: &Question) {
-        for at in &question.partition_ranges {
-            let asks = self.gets[*at].failed(question.node);
+    pub fn failed(&mut self, request: &RangeRequest) {
+        for at in &request.partition_ranges {
+            let asks = self.gets[*at].failed(request.node);
             self.ask(*at, &asks);
         }
     }
@@ -95,18 +95,18 @@ mod tests {
         Get::start(0, home.into_iter().chain(fallback).collect(), wanted).unwrap()
     }
 
-    fn question(node: u16, from_fallback: bool, partition_ranges: &[usize], has_spare: bool) -> Question {
-        Question { node, from_fallback, partition_ranges: partition_ranges.to_vec(), has_spare }
+    fn request(node: u16, from_fallback: bool, partition_ranges: &[usize], has_spare: bool) -> RangeRequest {
+        RangeRequest { node, from_fallback, partition_ranges: partition_ranges.to_vec(), has_spare }
     }
 
     #[test]
     fn one_question_to_each_node_for_all_its_stretches() {
         let mut survey = RangeQuorum::default();
         [[0, 1], [1, 2], [0, 2]].into_iter().for_each(|homes| survey.add(get(homes, &[])));
-        let asked = survey.questions();
-        let wanted = [(0, [0, 2]), (1, [0, 1]), (2, [1, 2])].map(|(node, of)| question(node, false, &of, false));
+        let asked = survey.requests();
+        let wanted = [(0, [0, 2]), (1, [0, 1]), (2, [1, 2])].map(|(node, of)| request(node, false, &of, false));
         assert_eq!(asked, wanted);
-        assert!(survey.questions().is_empty(), "nobody is asked twice");
+        assert!(survey.requests().is_empty(), "nobody is asked twice");
         assert_eq!(survey.missed(), Some((0, 2)));
         asked[1..].iter().for_each(|asked| survey.answered(asked));
         assert_eq!(survey.missed(), Some((1, 2)), "of the first and the last stretch node 0 has said nothing");
@@ -119,15 +119,15 @@ mod tests {
         let mut survey = RangeQuorum::default();
         survey.add(get([1, 2], &[3]));
         survey.add(get([1, 3], &[4]));
-        let asked = survey.questions();
-        assert_eq!(asked[0], question(1, false, &[0, 1], true));
+        let asked = survey.requests();
+        assert_eq!(asked[0], request(1, false, &[0, 1], true));
         survey.failed(&asked[0]);
         asked[1..].iter().for_each(|asked| survey.answered(asked));
-        let instead = survey.questions();
-        assert_eq!(instead, [question(3, true, &[0], false), question(4, true, &[1], false)]);
+        let instead = survey.requests();
+        assert_eq!(instead, [request(3, true, &[0], false), request(4, true, &[1], false)]);
         survey.answered(&instead[0]);
         survey.failed(&instead[1]);
-        assert!(survey.questions().is_empty());
+        assert!(survey.requests().is_empty());
         assert_eq!(survey.missed(), Some((1, 2)));
     }
 
@@ -135,8 +135,8 @@ mod tests {
     fn fallback_nodes_alone_are_not_enough() {
         let mut survey = RangeQuorum::default();
         survey.add(get([1, 2], &[3, 4]));
-        survey.questions().iter().for_each(|home| survey.failed(home));
-        let fallbacks = survey.questions();
+        survey.requests().iter().for_each(|home| survey.failed(home));
+        let fallbacks = survey.requests();
         assert_eq!(fallbacks.len(), 2);
         fallbacks.iter().for_each(|fallback| survey.answered(fallback));
         assert_eq!(survey.missed(), Some((0, 2)));

@@ -277,10 +277,10 @@ impl Village {
             Happens::Write { by, misses } => {
                 // Stamps of different nodes never meet: the last digit is the node's.
                 self.clocks[by] += 10;
-                let stamp = self.clocks[by] + by as u64;
-                self.written.insert(stamp);
+                let timestamp = self.clocks[by] + by as u64;
+                self.written.insert(timestamp);
                 for home in (0..3).filter(|home| Some(*home) != misses.filter(|missing| *missing != by)) {
-                    self.has[home].insert(stamp);
+                    self.has[home].insert(timestamp);
                 }
                 self.missed[by].extend(misses.filter(|missing| *missing != by).map(|missing| TAGS[missing]));
             }
@@ -334,13 +334,13 @@ impl Village {
                     "{at} is ahead of what {other} takes for possible"
                 );
             }
-            for stamp in self.written.iter().filter(|stamp| Hlc(**stamp / 10 * 10) <= cluster_watermark) {
+            for timestamp in self.written.iter().filter(|timestamp| Hlc(**timestamp / 10 * 10) <= cluster_watermark) {
                 // Lost by all who had it before it was fsynced anywhere: then nobody has it.
-                let somewhere = self.has.iter().any(|has| has.contains(stamp));
+                let somewhere = self.has.iter().any(|has| has.contains(timestamp));
                 for home in 0..3 {
                     assert!(
-                        !somewhere || self.fsynced[home].contains(stamp),
-                        "machine {at} has cluster watermark {cluster_watermark:?}, but home {home} has not fsynced {stamp}"
+                        !somewhere || self.fsynced[home].contains(timestamp),
+                        "machine {at} has cluster watermark {cluster_watermark:?}, but home {home} has not fsynced {timestamp}"
                     );
                 }
             }

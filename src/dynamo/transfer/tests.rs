@@ -121,10 +121,10 @@ proptest! {
         let after = after.map(|policy| policy.capped(next.width()));
         // Each write lies on W of the old homes.
         let mut held: BTreeMap<NodeTag, BTreeSet<usize>> = BTreeMap::new();
-        for (number, (partition, chance)) in writes.iter().enumerate() {
+        for (number, (partition, random)) in writes.iter().enumerate() {
             let homes = old.homes(Partition(*partition), usize::from(before[0].n));
             for at in 0..usize::from(before[0].w) {
-                let home = homes[(usize::from(*chance) + at) % homes.len()];
+                let home = homes[(usize::from(*random) + at) % homes.len()];
                 held.entry(tag(home)).or_default().insert(number);
             }
         }

@@ -3,14 +3,14 @@
 use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::key::Partitions;
 use crate::domain::policy::Policy;
-use crate::domain::ring_config::wishes::PositionWish;
+use crate::domain::ring_config::desired_state::RequestedPosition;
 use crate::domain::ring_config::{Configuration, Phase};
 use crate::dynamo::gossip::change::{Facts, next};
 use crate::dynamo::gossip::state::tests::member;
 use crate::dynamo::gossip::state::{ClusterState, Member};
 use crate::dynamo::message::change::{Ballot, ChangeReport, Progress, Proposal, VoteRequest};
 use crate::dynamo::message::control::Control;
-use crate::membership::long_question::LongQuestion;
+use crate::membership::long_request::LongRequest;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +26,7 @@ fn large() -> ClusterState {
         let id = NodeId(random.random());
         let host = format!("10.0.{}.{}", place / 250, place % 250);
         state.members.insert(id, Member { id, host, joined: place as u64, ..member(1) });
-        state.wishes.place(id, PositionWish::Own { zone: String::new(), weight: 1 });
+        state.desired_state.place(id, RequestedPosition::Own { zone: String::new(), weight: 1 });
     }
     state.fix_configuration();
     state
@@ -39,8 +39,8 @@ fn step(state: &ClusterState) -> Configuration {
     let progress = Progress { version: configuration.version, knows: true, complete: true, ..Progress::default() };
     let report = ChangeReport { digest: configuration.digest(), progress };
     let reports: BTreeMap<NodeId, ChangeReport> = members.iter().map(|id| (*id, report.clone())).collect();
-    let (wishes, founded, forced) = (&state.wishes, state.founded().unwrap(), &BTreeSet::new());
-    next(Facts { configuration: &configuration, wishes, members: &members, reports: &reports, founded, forced })
+    let (desired_state, founded, forced) = (&state.desired_state, state.founded().unwrap(), &BTreeSet::new());
+    next(Facts { configuration: &configuration, desired_state, members: &members, reports: &reports, founded, forced })
         .unwrap()
 }
 
@@ -48,24 +48,25 @@ fn step(state: &ClusterState) -> Configuration {
 fn each_step_of_a_change_takes_a_small_part_of_the_state() {
     let mut state = large();
     let told = |before: &ClusterState, state: &ClusterState, what: &str| {
-        let (patched, whole) = LongQuestion::new(&Control::SetState(state.encode()), &before.encode()).bytes();
+        let (patched, whole) = LongRequest::new(&Control::SetState(state.encode()), &before.encode()).bytes();
         println!("{what}: {patched} bytes instead of {whole}");
         assert!(patched < 1000 && whole > 30_000, "{what}: {patched} of {whole}");
     };
     let before = state.clone();
     let (id, _) = state.members.first_key_value().unwrap();
     let id = *id;
-    state.wishes.place(id, PositionWish::Own { zone: String::new(), weight: 2 });
+    state.desired_state.place(id, RequestedPosition::Own { zone: String::new(), weight: 2 });
     told(&before, &state, "the wish");
     for phase in [Phase::Transfer, Phase::Switched, Phase::Stable] {
         let before = state.clone();
         let configuration = step(&state);
         assert_eq!(configuration.phase, phase);
-        let proposal = Some(Proposal { configuration: configuration.clone(), wishes: state.wishes.clone() });
+        let proposal =
+            Some(Proposal { configuration: configuration.clone(), desired_state: state.desired_state.clone() });
         let known = state.configuration();
         let request =
             VoteRequest { version: known.version + 1, before: known.digest(), ballot: Ballot::default(), proposal };
-        let (patched, whole) = LongQuestion::new(&Control::Vote(request), &before.encode()).bytes();
+        let (patched, whole) = LongRequest::new(&Control::Vote(request), &before.encode()).bytes();
         println!("the vote on {phase:?}: {patched} bytes instead of {whole}");
         assert!(patched < 1000, "{patched} of {whole}");
         state.configuration = Some(configuration);

@@ -4,7 +4,7 @@ use super::*;
 use crate::domain::ring_config::{Phase, Quorums};
 use crate::dynamo::message::change::Progress;
 use crate::dynamo::message::control::PlaceRequest;
-use crate::membership::wishes::RingRequest;
+use crate::membership::desired_state::RingRequest;
 
 /// Reports for a node as long as it lives: copying and handing over take no time.
 fn move_at_once(test_node: &TestNode) {
@@ -105,7 +105,7 @@ async fn a_fresh_node_joins_a_cluster_with_data_and_serves_once_all_know() {
 async fn two_joins_asked_of_two_nodes_and_a_leave_become_whatever_changes_it_takes() {
     let test_nodes = three_with_data().await;
     let (four, five) = tokio::join!(newcomer(4, &test_nodes[0]), newcomer(5, &test_nodes[2]));
-    test_nodes[1].membership.wish(RingRequest::Leave(test_nodes[0].id)).await.unwrap();
+    test_nodes[1].membership.requested_change(RingRequest::Leave(test_nodes[0].id)).await.unwrap();
     timeout(SOON * 2, test_nodes[0].membership.gone()).await.expect("who leaves hears that it can go");
     settled(&[&test_nodes[1], &test_nodes[2], &four, &five], 4).await;
     let refused = timeout(SOON, async {
@@ -116,7 +116,7 @@ async fn two_joins_asked_of_two_nodes_and_a_leave_become_whatever_changes_it_tak
         Control::decode(&outcome.await.unwrap())
     });
     let refused = refused.await.unwrap();
-    assert!(matches!(refused, Ok(Control::JoinAnswer(Err(Refusal::WasToldToLeave(_))))), "{refused:?}");
+    assert!(matches!(refused, Ok(Control::JoinResponse(Err(Refusal::WasToldToLeave(_))))), "{refused:?}");
 }
 
 #[tokio::test]
@@ -125,8 +125,11 @@ async fn a_dead_member_is_replaced_and_nothing_else_moves() {
     let four = newcomer(4, &test_nodes[0]).await;
     settled(&[&test_nodes[0], &test_nodes[1], &test_nodes[2], &four], 4).await;
     let before = test_nodes[0].membership.view();
-    let alive =
-        test_nodes[0].membership.wish(RingRequest::Forget { id: test_nodes[2].id, force: false }).await.unwrap_err();
+    let alive = test_nodes[0]
+        .membership
+        .requested_change(RingRequest::Forget { id: test_nodes[2].id, force: false })
+        .await
+        .unwrap_err();
     assert!(alive.contains("is not away") && alive.contains("nothing changed"), "{alive}");
     let dead = test_nodes.pop().unwrap();
     dead.close().await;
@@ -158,7 +161,7 @@ async fn what_waits_for_a_member_that_is_away_can_be_taken_back() {
     let waits = |test_node: &TestNode| format!("{:?}", test_node.membership.change().waits_for);
     until("the third is waited for", || waits(&test_nodes[0]).contains(&test_nodes[2].id.to_string())).await;
     assert!(!four.membership.is_formed());
-    test_nodes[1].membership.wish(RingRequest::Cancel).await.unwrap();
+    test_nodes[1].membership.requested_change(RingRequest::Cancel).await.unwrap();
     until("nothing is wished for", || {
         let view = test_nodes[0].membership.view();
         view.phase == Phase::Stable && view.ring.width() == 3
@@ -176,8 +179,8 @@ async fn quorums_and_weights_change_by_a_vote() {
     assert_eq!((view.configuration.ring.quorums[7], view.phase), (Quorums { n: 3, r: 1, w: 3 }, Phase::Stable));
     // What is not named stays as it was asked for.
     let weigh = |zone: Option<&str>, weight| RingRequest::Weigh { zone: zone.map(str::to_owned), weight };
-    test_nodes[0].membership.wish(weigh(Some("attic"), None)).await.unwrap();
-    test_nodes[0].membership.wish(weigh(None, Some(3))).await.unwrap();
+    test_nodes[0].membership.requested_change(weigh(Some("attic"), None)).await.unwrap();
+    test_nodes[0].membership.requested_change(weigh(None, Some(3))).await.unwrap();
     until("it weighs more", || {
         let view = test_nodes[2].membership.view();
         let position = view.configuration.ring.position_of(&test_nodes[0].id).cloned();
@@ -236,7 +239,7 @@ async fn of_two_nodes_the_last_one_goes_on_alone_only_by_force() {
     move_at_once(&one);
     two.close().await;
     until("one misses the other", || one.reachable() == 1).await;
-    let forget = |force| one.membership.wish(RingRequest::Forget { id: two.id, force });
+    let forget = |force| one.membership.requested_change(RingRequest::Forget { id: two.id, force });
     let refused = forget(false).await.unwrap_err();
     assert!(refused.contains("FORCE") && refused.contains("nothing changed"), "{refused}");
     forget(true).await.unwrap();
@@ -252,9 +255,10 @@ async fn whose_death_by_force_was_taken_back_has_a_vote_again() {
         away.close().await;
     }
     until("one misses both", || one.reachable() == 1).await;
-    let forget = |of: usize| one.membership.wish(RingRequest::Forget { id: test_nodes[of].id, force: true });
+    let forget =
+        |of: usize| one.membership.requested_change(RingRequest::Forget { id: test_nodes[of].id, force: true });
     forget(1).await.unwrap();
-    one.membership.wish(RingRequest::Cancel).await.unwrap();
+    one.membership.requested_change(RingRequest::Cancel).await.unwrap();
     sleep(Duration::from_millis(300)).await;
     forget(2).await.unwrap();
     sleep(Duration::from_secs(2)).await;

@@ -31,11 +31,11 @@ impl Link {
                 Some(Ok(Err(error))) => Err(Ending::Io(error)),
                 _ => Err(Ending::Closed),
             },
-            ending = self.read_answers(read, buffer, &outbox) => ending,
+            ending = self.read_responses(read, buffer, &outbox) => ending,
         }
     }
 
-    async fn read_answers(
+    async fn read_responses(
         &self,
         mut read: Reader,
         mut buffer: BytesMut,

@@ -1,7 +1,7 @@
 //! Fault injection for simulations: duplicated messages, broken connections, killed nodes. Not part of a server.
 
 use super::Link;
-use crate::dynamo::message::data_plane::{DATA, Question};
+use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::peer::frame::Kind;
 use crate::peer::outbox::{Outbox, OutgoingFrame};
 use crate::runtime::env::simulation::sent_again_after;
@@ -31,8 +31,9 @@ impl Link {
 /// Perhaps sends copies for a replica once more, later, while the connection stands. Only what may be repeated: a
 /// forwarded request is never sent twice.
 pub(super) fn send_again(outbox: Option<Arc<Outbox>>, body: &Body) {
-    let begins =
-        |start: &[u8]| [Question::Replicate, Question::Put].iter().any(|of| start.starts_with(&[DATA, *of as u8]));
+    let begins = |start: &[u8]| {
+        [RequestKind::Replicate, RequestKind::Put].iter().any(|of| start.starts_with(&[DATA, *of as u8]))
+    };
     let is_copies = body.parts().next().is_some_and(begins);
     let (Some(outbox), true) = (outbox, is_copies) else { return };
     let Some(after) = sent_again_after() else { return };

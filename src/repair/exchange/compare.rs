@@ -22,7 +22,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// How long an answer may take.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Who is given what is missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -175,7 +175,7 @@ pub(in crate::repair) async fn counts(
 /// Asks for an answer that may have so many bytes of copies, and counts the bytes.
 async fn ask(link: &Link, replica: &Replica, body: Body, copies_bytes: usize) -> Result<Bytes, Broken> {
     let bytes = body.len();
-    let answer = link.ask(body, ANSWER_TIMEOUT + time_to_merge(bytes + copies_bytes)).await?;
+    let answer = link.ask(body, RESPONSE_TIMEOUT + time_to_merge(bytes + copies_bytes)).await?;
     replica.stats.exchange_bytes.fetch_add((bytes + answer.len()) as u64, Ordering::Relaxed);
     Ok(answer)
 }

@@ -8,7 +8,7 @@ use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::summary::Summary;
 use crate::domain::policy::Conflict;
-use crate::dynamo::message::data::{Answer, Refusal, Requests, read_answers};
+use crate::dynamo::message::data::{Refusal, Requests, Response, read_responses};
 use crate::repair::{ASKED_MAX, reconcile};
 use crate::replica::Replica;
 use crate::runtime::env::spawn_blocking;
@@ -135,14 +135,14 @@ async fn look_again(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<Vec<Differ
     let mut requests = Requests::default();
     known.iter().for_each(|(key, digest)| requests.read(key, *digest));
     let (answers, count) = (peer.ask_for_copies(requests.into_body()).await?, known.len());
-    let answers = spawn_blocking(move || read_answers(&answers, count)).await??;
+    let answers = spawn_blocking(move || read_responses(&answers, count)).await??;
     let mut differing = Vec::new();
     for ((key, _), answer) in known.into_iter().zip(answers) {
         match answer {
-            Answer::Same => {}
-            Answer::Object(theirs) => differing.push(Differing { key, theirs: Some(theirs), gc_watermark }),
-            Answer::Refused(Refusal::Damaged) => differing.push(Differing { key, theirs: None, gc_watermark }),
-            Answer::Refused(_) | Answer::Applied { .. } | Answer::Behind(_) | Answer::Head(_) => {
+            Response::Same => {}
+            Response::Object(theirs) => differing.push(Differing { key, theirs: Some(theirs), gc_watermark }),
+            Response::Refused(Refusal::Damaged) => differing.push(Differing { key, theirs: None, gc_watermark }),
+            Response::Refused(_) | Response::Applied { .. } | Response::Behind(_) | Response::Metadata(_) => {
                 return Err(Broken::Refused);
             }
         }
@@ -199,8 +199,8 @@ async fn give(
     }
     let mut requests = Requests::default();
     give.iter().for_each(|(key, object, _)| requests.write(key, object, sync, None, gc_watermark));
-    let answers = read_answers(&peer.ask(requests.into_body()).await?, give.len())?;
-    if !answers.iter().all(|answer| matches!(answer, Answer::Applied { durable } if *durable || !sync)) {
+    let answers = read_responses(&peer.ask(requests.into_body()).await?, give.len())?;
+    if !answers.iter().all(|answer| matches!(answer, Response::Applied { durable } if *durable || !sync)) {
         return Err(Broken::Refused);
     }
     Ok(give.iter().filter(|(_, _, changed)| !changed).count() as u64)

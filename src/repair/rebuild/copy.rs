@@ -32,7 +32,7 @@ use xxhash_rust::xxh3::Xxh3;
 pub enum Failed {
     /// A node that is down may still hold these keys.
     #[error("{0} keys are stored here but on no other home node that answered, and one home node is down")]
-    Unjudged(usize),
+    Unconfirmed(usize),
     /// This node's store failed.
     #[error("storing the copies failed: {0}")]
     Storage(String),
@@ -184,7 +184,7 @@ pub async fn drop_forgotten(
         return Ok(());
     }
     let replica = replica.clone();
-    let judged = spawn_blocking(move || {
+    let evaluated = spawn_blocking(move || {
         let Wanted { view, partition, slots, .. } = wanted;
         let (from, to) = view.ring.partitions().range(partition);
         let is_rebuilt = |key: &StorageKey| slots.contains(key) && databases & (1 << key.database()) != 0;
@@ -199,11 +199,11 @@ pub async fn drop_forgotten(
         let keys = replica.settled(&from, to.as_ref().map(|to| to.as_slice()), given.gc_watermark, &may);
         let keys = keys.map_err(|error| Failed::Storage(error.to_string()))?;
         if !all_answered && !keys.is_empty() {
-            return Err(Failed::Unjudged(keys.len()));
+            return Err(Failed::Unconfirmed(keys.len()));
         }
         replica.forget_stable(keys, given.gc_watermark, &may).map_err(|error| Failed::Storage(error.to_string()))
     });
-    let forgotten = judged.await.map_err(|error| Failed::Storage(error.to_string()))??;
+    let forgotten = evaluated.await.map_err(|error| Failed::Storage(error.to_string()))??;
     if forgotten > 0 {
         tracing::warn!(
             values = forgotten,

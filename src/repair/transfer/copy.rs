@@ -34,7 +34,7 @@ const TELL_EVERY: Duration = Duration::from_millis(500);
 const COMPLAIN_EVERY: Duration = Duration::from_secs(10);
 
 /// What is said while this node's disk takes nothing.
-const NO_ROOM: &str = "this node's disk is full, or fails: make room, and copying goes on by itself";
+const NO_SPACE: &str = "this node's disk is full, or fails: make room, and copying goes on by itself";
 
 /// What is said while an operator has it wait.
 pub(super) const PAUSED: &str = "paused on this node: DYN.BACKGROUND RESUME transfer has it go on";
@@ -105,7 +105,7 @@ pub(super) async fn run(ctx: &Ctx, view: &View, mut progress: Progress) {
         ctx.membership.report(progress.clone());
     }
     while !(is_durable(ctx).await && has_adopted(ctx)) {
-        complain(&mut progress, NO_ROOM.to_owned(), &mut complained);
+        complain(&mut progress, NO_SPACE.to_owned(), &mut complained);
         ctx.membership.report(progress.clone());
         tokio::time::sleep(AGAIN).await;
     }
@@ -228,7 +228,7 @@ async fn stream(
     loop {
         ctx.replica.throttle.allowed(Task::Transfer).await;
         if !ctx.replica.is_writable() {
-            return Err(NO_ROOM.to_owned());
+            return Err(NO_SPACE.to_owned());
         }
         let _epoch = ctx.replica.in_flight.enter();
         for _ in 0..ASKED_MAX {
@@ -277,7 +277,7 @@ async fn store(ctx: &Ctx, view: &View, databases: u16, page: Page, gc_watermark:
     ctx.replica.submit(batch, false, move |result| drop(told.send(result)));
     match hear.await {
         Ok(Ok(_)) => Ok(true),
-        Ok(Err(_)) if !ctx.replica.is_writable() => Err(NO_ROOM.to_owned()),
+        Ok(Err(_)) if !ctx.replica.is_writable() => Err(NO_SPACE.to_owned()),
         Ok(Err(error)) => Err(format!("storing copies failed on this node: {error}")),
         Err(_) => Err("this node is stopping".to_owned()),
     }
@@ -300,7 +300,7 @@ fn merge(
             // A damaged record: another home has it, and comparing finds that.
             Ok(()) | Err(Refusal::Malformed) => {}
             Err(Refusal::Old) => return Ok(None),
-            Err(Refusal::Storage | Refusal::Unwritable) => return Err(NO_ROOM.to_owned()),
+            Err(Refusal::Storage | Refusal::Unwritable) => return Err(NO_SPACE.to_owned()),
             Err(refusal) => return Err(format!("this node refused a copy: {refusal:?}")),
         }
     }

@@ -9,7 +9,7 @@ use crate::domain::causality::Dot;
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::record::SLOW_BYTES;
-use crate::dynamo::message::data::{Answer, Refusal, Requests, read_answers};
+use crate::dynamo::message::data::{Refusal, Requests, Response, read_responses};
 use crate::dynamo::transfer::Share;
 use crate::repair::reconcile;
 use crate::runtime::env::spawn_blocking;
@@ -101,12 +101,12 @@ async fn known_elsewhere(ctx: &Ctx, share: &Share, keys: &[StorageKey]) -> Resul
         keys.iter().zip(&digests).for_each(|(key, digest)| requests.read(key, *digest));
         let away = |why: &dyn std::fmt::Display| format!("{} must say what it has forgotten: {why}", node.address());
         let answer = link.ask(requests.into_body(), TIMEOUT).await.map_err(|error| away(&error))?;
-        let answers = read_answers(&answer, keys.len()).map_err(|error| away(&error))?;
+        let answers = read_responses(&answer, keys.len()).map_err(|error| away(&error))?;
         ctx.replica.throttle.take(Task::Transfer, answer.len() as u64).await;
         for (key, answer) in keys.iter().zip(answers) {
             match answer {
-                Answer::Same | Answer::Refused(Refusal::Damaged) => drop(known.whole.insert(key.clone())),
-                Answer::Object(object) => {
+                Response::Same | Response::Refused(Refusal::Damaged) => drop(known.whole.insert(key.clone())),
+                Response::Object(object) => {
                     known.siblings.extend(object.siblings.iter().map(|sibling| (key.clone(), sibling.dot)));
                 }
                 _ => return Err(away(&"it fills up itself")),

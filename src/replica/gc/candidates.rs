@@ -79,9 +79,9 @@ impl GcCandidates {
 
     /// A leaf may hold something to be forgotten.
     pub fn mark(&self, database: u8, leaf: u32) {
-        let words =
+        let arguments =
             self.databases[usize::from(database)].get_or_init(|| (0..WORDS).map(|_| AtomicU64::new(0)).collect());
-        let (word, bit) = (&words[leaf as usize / 64], 1 << (leaf % 64));
+        let (word, bit) = (&arguments[leaf as usize / 64], 1 << (leaf % 64));
         // Nearly always it is marked already: do not take the line away from other cores.
         if word.load(Ordering::Relaxed) & bit == 0 {
             word.fetch_or(bit, Ordering::AcqRel);
@@ -89,25 +89,25 @@ impl GcCandidates {
     }
 
     fn unmark(&self, database: u8, leaf: u32) {
-        if let Some(words) = self.databases[usize::from(database)].get() {
-            words[leaf as usize / 64].fetch_and(!(1 << (leaf % 64)), Ordering::AcqRel);
+        if let Some(arguments) = self.databases[usize::from(database)].get() {
+            arguments[leaf as usize / 64].fetch_and(!(1 << (leaf % 64)), Ordering::AcqRel);
         }
     }
 
     /// The marked leaves of a database, ascending.
     pub fn leaves(&self, database: u8) -> Vec<u32> {
-        let words = self.databases.get(usize::from(database)).and_then(OnceLock::get);
+        let arguments = self.databases.get(usize::from(database)).and_then(OnceLock::get);
         let bits = |(at, word): (usize, &AtomicU64)| {
             let bits = word.load(Ordering::Acquire);
             (0..64).filter(move |bit| bits >> bit & 1 == 1).map(move |bit| (at * 64 + bit) as u32)
         };
-        words.into_iter().flat_map(|words| words.iter().enumerate().flat_map(bits)).collect()
+        arguments.into_iter().flat_map(|arguments| arguments.iter().enumerate().flat_map(bits)).collect()
     }
 
     /// Whether any leaf is marked.
     pub fn is_any(&self) -> bool {
-        let marked = |words: &[AtomicU64]| words.iter().any(|word| word.load(Ordering::Acquire) != 0);
-        self.databases.iter().filter_map(OnceLock::get).any(|words| marked(words))
+        let marked = |arguments: &[AtomicU64]| arguments.iter().any(|word| word.load(Ordering::Acquire) != 0);
+        self.databases.iter().filter_map(OnceLock::get).any(|arguments| marked(arguments))
     }
 
     /// A record changes from one object to another.
@@ -292,7 +292,7 @@ impl Replica {
         if keys.is_empty() {
             return Ok(0);
         }
-        let (mut batch, mut forgotten) = (Batch::making_room(), 0);
+        let (mut batch, mut forgotten) = (Batch::freeing_space(), 0);
         for key in keys {
             forgotten += self.store.edit(&mut batch, key.as_bytes(), |old| {
                 let Some(Ok(mut record)) = old.as_ref().map(Record::decode) else { return (0, Edit::Keep) };

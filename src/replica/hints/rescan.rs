@@ -66,7 +66,7 @@ impl Replica {
         let (mut after, mut dropped) = (None, 0);
         loop {
             let page = self.hint_page(home, after.as_ref(), PAGE, now_ms)?;
-            let mut batch = Batch::making_room();
+            let mut batch = Batch::freeing_space();
             for (name, meta) in &page {
                 if is_old(meta) || bytes > bytes_left {
                     self.store.put_meta(&mut batch, Keyspace::Hints, name.clone(), None);
@@ -115,7 +115,7 @@ impl Replica {
 
     /// Records durably that copies for `home` may have no hint, which schedules a search for them.
     pub(in crate::replica) fn seek_unhinted(self: &Arc<Self>, home: NodeTag) -> Result<(), StorageError> {
-        let mut batch = Batch::making_room();
+        let mut batch = Batch::freeing_space();
         self.store.put_meta(&mut batch, Keyspace::Meta, orphans_name(home), Some(Bytes::new()));
         self.commit_now(batch, true)?;
         self.hints.usage.set_orphans(home, true);
@@ -137,7 +137,7 @@ impl Replica {
 
     /// Every copy that wanted it has a hint for this home again.
     pub fn clear_orphans(self: &Arc<Self>, home: NodeTag) -> Result<(), StorageError> {
-        let mut batch = Batch::making_room();
+        let mut batch = Batch::freeing_space();
         self.store.put_meta(&mut batch, Keyspace::Meta, orphans_name(home), None);
         self.commit_now(batch, true)?;
         self.hints.usage.set_orphans(home, false);

@@ -24,7 +24,7 @@ impl Replica {
             let key = StorageKey::from_bytes(Bytes::copy_from_slice(key));
             if let Some(key) = key {
                 let sound = Record::decode(&record);
-                bytes += key.as_bytes().len() + record.len() + sound.as_ref().map_or(0, Record::bytes_apart);
+                bytes += key.as_bytes().len() + record.len() + sound.as_ref().map_or(0, Record::blob_bytes);
                 let object =
                     sound.map_or(Bytes::new(), |_| if is_whole(&record) { object_bytes(&record) } else { record });
                 page.objects.push((key, object));

@@ -7,7 +7,7 @@ use super::slot_counter::{Found, SlotCounter};
 use crate::domain::key::{DATABASES, SLOTS, Slots, StorageKey};
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::record::Record;
-use crate::domain::object::value::Head;
+use crate::domain::object::value::Metadata;
 use crate::dynamo::scan::slot_ranges::SlotRanges;
 use crate::replica::Replica;
 use crate::storage::commit::paged::deltas::Skip;
@@ -114,14 +114,14 @@ impl Replica {
     }
 
     /// What a scan has found, if that is of this database. Of a long collection that it has skipped, one member stands for all.
-    pub(super) fn scanned(&self, database: u8, key: &[u8], value: Option<&[u8]>) -> Option<(StorageKey, Head)> {
+    pub(super) fn scanned(&self, database: u8, key: &[u8], value: Option<&[u8]>) -> Option<(StorageKey, Metadata)> {
         let key = StorageKey::from_bytes(Bytes::copy_from_slice(key)).filter(|key| key.database() == database)?;
         let part = |indexed: &Indexed| indexed.part(&[]).filter(|_| self.flushes.spares(database, indexed.lowest()));
         let mut head = match value {
-            Some(value) => Record::decode(&Bytes::copy_from_slice(value)).ok()?.object.into_head(),
+            Some(value) => Record::decode(&Bytes::copy_from_slice(value)).ok()?.object.into_metadata(),
             None => match self.store.read_indexed(key.as_bytes(), part).ok()?.flatten() {
-                Some(part) => part.into_head(),
-                None => self.peek(&key).ok()?.into_head(),
+                Some(part) => part.into_metadata(),
+                None => self.peek(&key).ok()?.into_metadata(),
             },
         };
         self.flushes.drop_flushed(database, &mut head);

@@ -211,7 +211,7 @@ impl Replica {
             },
         };
         let record = Record::decode(&bytes).ok()?;
-        Some((record.object.digest(key), bytes.len() + record.bytes_apart()))
+        Some((record.object.digest(key), bytes.len() + record.blob_bytes()))
     }
 
     /// Shows the committed, sound keys of some leaves (ascending) in order: key, digest, length of the record.

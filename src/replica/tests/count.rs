@@ -95,8 +95,8 @@ proptest! {
         let replica = replica_over(Arc::new(MemoryEngine::new()), Hlc(0));
         let mut now_ms = wall_ms() + 1_000_000;
         let mut naive: BTreeMap<u8, u64> = BTreeMap::new();
-        for (number, kind, life, passes, counted) in steps {
-            let expiry = (kind > 1).then_some(now_ms + life);
+        for (number, kind, incarnation, passes, counted) in steps {
+            let expiry = (kind > 1).then_some(now_ms + incarnation);
             put(&replica, &key(number), expiry, kind == 0);
             naive.remove(&number);
             if kind > 0 {

@@ -5,7 +5,7 @@ use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::domain::policy::Policy;
-use crate::dynamo::message::data::{Answer, Refusal, Request};
+use crate::dynamo::message::data::{Refusal, Request, Response};
 use crate::dynamo::message::operation::Basis;
 use crate::replica::serve::Terms;
 use bytes::Bytes;
@@ -28,7 +28,7 @@ fn rule_7_who_copies_takes_writes_and_answers_no_read() {
     let terms = Terms { is_copying: Some(&all), ..Terms::of(&POLICIES) };
     let read = Request::Read { key: key(), known: Digest::default() };
     let answers = serve_by(&copying, vec![write(None), read], terms);
-    assert_eq!(answers, [Answer::Applied { durable: false }, Answer::Refused(Refusal::Rebuilding)]);
+    assert_eq!(answers, [Response::Applied { durable: false }, Response::Refused(Refusal::Rebuilding)]);
     assert_eq!(values(&copying.read(&key()).unwrap()), ["a"]);
 }
 
@@ -38,7 +38,7 @@ fn rule_17_who_is_in_no_ring_takes_nothing_for_others() {
     let leaver = replica();
     let terms = Terms { takes_hints: false, ..Terms::of(&POLICIES) };
     let answers = serve_by(&leaver, vec![write(Some(NodeTag(9))), write(None)], terms);
-    assert_eq!(answers, [Answer::Refused(Refusal::Unwritable), Answer::Applied { durable: false }]);
+    assert_eq!(answers, [Response::Refused(Refusal::Unwritable), Response::Applied { durable: false }]);
 }
 
 /// All homes have what lies here; what is kept for one that is away may lie nowhere else.

@@ -7,7 +7,7 @@ use crate::domain::object::gc::GcBounds;
 use crate::domain::object::{Object, Sibling};
 use crate::domain::policy::{Conflict, Policy};
 use crate::dynamo::merkle::tree::Run;
-use crate::dynamo::message::data::{Answer, Refusal, Request};
+use crate::dynamo::message::data::{Refusal, Request, Response};
 use crate::dynamo::message::operation::{Basis, Put};
 use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
@@ -296,7 +296,7 @@ fn a_frame_hands_out_the_copies_that_are_still_to_be_judged() {
         *told.lock().unwrap() = Some((answers, old))
     });
     let (answers, copies) = heard.lock().unwrap().take().unwrap();
-    assert!(matches!(answers[..], [Answer::Applied { .. }, Answer::Refused(Refusal::Old)]));
+    assert!(matches!(answers[..], [Response::Applied { .. }, Response::Refused(Refusal::Old)]));
     assert_eq!(copies, [OldCopy { at: 1, key: key(), object: old, sync: true, is_put: false }]);
     assert!(!lies_here(&replica));
 }

@@ -49,7 +49,7 @@ impl Replica {
         let flushed = self.flushes.version();
         let oldest = difference.part.siblings.first();
         let is_flushed = oldest.is_some_and(|oldest| !self.flushes.spares(key.database(), oldest.dot.hlc));
-        if is_flushed || (home.is_none() && !self.can_judge(gc_watermark)) {
+        if is_flushed || (home.is_none() && !self.can_evaluate(gc_watermark)) {
             return None;
         }
         let (bytes, arriving) = (difference.part.encoded_bytes(), Arriving { asked, difference, gc_watermark, home });

@@ -9,7 +9,7 @@
 use super::increment::Reading;
 use super::{NotStored, Stored, Written};
 use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
-use crate::domain::collection::{Judge, Judgement, MEMBER_BYTES, Request, Told, Write};
+use crate::domain::collection::{EncodedReply, Evaluation, Evaluator, MEMBER_BYTES, Request, Write};
 use crate::domain::key::StorageKey;
 use crate::domain::object::counter::Entry;
 use crate::domain::object::delta::{Delta, encode_changes};
@@ -97,14 +97,14 @@ struct RecordEdit<'a> {
 
 impl Replica {
     /// Who judges commands. A second call changes nothing.
-    pub fn judge_by(&self, judge: Judge) {
-        let _ = self.judge.set(judge);
+    pub fn set_evaluator(&self, evaluator: Evaluator) {
+        let _ = self.evaluator.set(evaluator);
     }
 
     /// Finds out what a request of another node has to see: that one may know less of the commands.
-    pub fn find_needs(&self, request: &mut Request) {
-        if let Some(judge) = self.judge.get() {
-            request.needs = (judge.needs)(&request.words);
+    pub fn find_access_pattern(&self, request: &mut Request) {
+        if let Some(evaluator) = self.evaluator.get() {
+            request.needs = (evaluator.needs)(&request.arguments);
         }
     }
 
@@ -118,7 +118,7 @@ impl Replica {
         home: Option<NodeTag>,
         now_ms: u64,
     ) -> Result<Stored, NotStored> {
-        batch.removing(change.edit.makes_room());
+        batch.removing(change.edit.frees_space());
         self.rewrite(batch, key, (home, now_ms), |old| {
             let packed = old.as_ref().and_then(|old| self.edit_packed(key, old, &change, now_ms));
             packed.unwrap_or_else(|| self.edit_decoded(key, old, change, (conflict, home.is_none()), now_ms))
@@ -190,8 +190,11 @@ impl Replica {
         };
         let told = match &edit.work {
             Work::Run(requests) => {
-                let judge = self.judge.get().ok_or(NotStored::Raced)?;
-                requests.iter().map(|request| editing.run(request, *judge)).collect::<Result<Vec<Told>, Failure>>()?
+                let evaluator = self.evaluator.get().ok_or(NotStored::Raced)?;
+                requests
+                    .iter()
+                    .map(|request| editing.run(request, *evaluator))
+                    .collect::<Result<Vec<EncodedReply>, Failure>>()?
             }
             Work::Write { if_absent: true, .. } if editing.object.shown(now_ms).is_some() => {
                 return Err(NotStored::Raced);
@@ -237,12 +240,12 @@ impl Replica {
 /// Whether these begin by adding members to a key that holds another type.
 fn adds_other_kind(writes: &[Write], object: &Object<Held>, now_ms: u64) -> bool {
     let Some(write @ Write::Change(kind, _)) = writes.first() else { return false };
-    !write.makes_room() && object.shown(now_ms).is_some_and(|shown| shown.kind() != Some(*kind))
+    !write.frees_space() && object.shown(now_ms).is_some_and(|shown| shown.kind() != Some(*kind))
 }
 
 /// What an edit has come to.
 struct Made {
-    told: Vec<Told>,
+    told: Vec<EncodedReply>,
     /// Where a number was added last.
     entry: Option<Entry>,
     /// The first stamp.
@@ -259,8 +262,9 @@ enum Full {
 
 impl RecordEdit<'_> {
     /// Judges a command by what is here now, and carries it out.
-    fn run(&mut self, request: &Request, judge: Judge) -> Result<Told, Failure> {
-        let Judgement { told, writes } = (judge.judge)(request, &self.object.select(request, self.now_ms), self.now_ms);
+    fn run(&mut self, request: &Request, evaluator: Evaluator) -> Result<EncodedReply, Failure> {
+        let Evaluation { told, writes } =
+            (evaluator.evaluate)(request, &self.object.select(request, self.now_ms), self.now_ms);
         Ok(match self.write(&writes, None)? {
             Ok(()) => told,
             Err(Full::Collection) => Err(too_long(self.bytes_max).to_owned()),
@@ -272,7 +276,7 @@ impl RecordEdit<'_> {
         let Some(shown) = self.object.shown(self.now_ms) else { return Ok(()) };
         let at = expiry.at(self.object.expiry(self.now_ms), self.replica.clock.now_ms());
         let at = at.filter(|_| shown.kind().is_some()).ok_or(NotStored::Raced)?;
-        let hlc = self.replica.stamp(self.now_ms, self.object.highest())?;
+        let hlc = self.replica.timestamp(self.now_ms, self.object.highest())?;
         self.object.expire(self.now_ms, hlc, at);
         // By the context WAIT knows who has it.
         self.object.context.add(Dot { hlc, actor: self.actor });
@@ -308,13 +312,18 @@ impl RecordEdit<'_> {
         let may_exceed = !before.has_room(added, self.bytes_max);
         let old = (may_exceed || may_fail).then(|| self.object.clone());
         let (replica, now_ms, first) = (self.replica, self.now_ms, &mut self.first);
-        let mut stamp = |above: Hlc| {
-            let stamp = replica.stamp(now_ms, above).ok()?;
-            first.get_or_insert(stamp);
-            Some(stamp)
+        let mut timestamp = |above: Hlc| {
+            let timestamp = replica.timestamp(now_ms, above).ok()?;
+            first.get_or_insert(timestamp);
+            Some(timestamp)
         };
-        let mut editor =
-            Editor { actor: self.actor, writer: replica.tag, now_ms, stamp: &mut stamp, doubtful: self.doubtful };
+        let mut editor = Editor {
+            actor: self.actor,
+            writer: replica.tag,
+            now_ms,
+            timestamp: &mut timestamp,
+            doubtful: self.doubtful,
+        };
         let full = match change(&mut self.object, &mut editor) {
             Err(NotEdited::ClockSpent) => return Err(Failure::ClockSpent),
             Err(NotEdited::PositionFull) => Full::Position,

@@ -14,7 +14,7 @@
 use super::edit::Change;
 use super::{NotStored, Stored, Written};
 use crate::domain::causality::{Actor, Context, Dot, Hlc};
-use crate::domain::collection::{self, Collection, Held, Judgement, Kind, Member, Request, Told, Write};
+use crate::domain::collection::{self, Collection, EncodedReply, Evaluation, Held, Kind, Member, Request, Write};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::packed::{Packed, Totals, put_string, string_bytes};
@@ -83,12 +83,12 @@ impl Replica {
         now_ms: u64,
     ) -> Option<Written> {
         let (Work::Run(requests), None) = (&edit.work, &edit.seen) else { return None };
-        let names = |request: &Request| request.names().filter(|_| !request.makes_room).map(|names| names.len());
+        let names = |request: &Request| request.names().filter(|_| !request.frees_space).map(|names| names.len());
         let is_read = reading.object.is_empty()
             && reading.record.as_ref().is_none_or(|read| std::ptr::eq(&read[..], &old[..]) || read == old);
         if requests.iter().map(names).sum::<Option<usize>>()? > NAMES_MAX
             || !is_read
-            || !self.can_judge(reading.gc_watermark)
+            || !self.can_evaluate(reading.gc_watermark)
         {
             return None;
         }
@@ -97,7 +97,7 @@ impl Replica {
         let (kind, mut puts, mut context) = (held.kind()?, Puts::new(), held.context());
         let mut told = Vec::with_capacity(requests.len());
         for request in requests {
-            told.push(self.judge_packed(request, (old, &held, kind), &mut puts, now_ms)?);
+            told.push(self.evaluate_packed(request, (old, &held, kind), &mut puts, now_ms)?);
         }
         let edited = |context: &Context| Box::new(Edited { told, context: context.clone(), entry: None });
         if puts.is_empty() {
@@ -106,7 +106,7 @@ impl Replica {
         let actor = self.actor(kept, now_ms, held.highest()).ok()?;
         let mut members = SmallVec::<[_; 1]>::new();
         for member in puts {
-            let dot = Dot { hlc: self.stamp(now_ms, held.highest()).ok()?, actor };
+            let dot = Dot { hlc: self.timestamp(now_ms, held.highest()).ok()?, actor };
             context.add(dot);
             members.push((dot, member));
         }
@@ -122,13 +122,13 @@ impl Replica {
     }
 
     /// Judges a request by what is held and what those before it have put. `None` if it does more than put.
-    fn judge_packed(
+    fn evaluate_packed(
         &self,
         request: &Request,
         (record, held, kind): (&Bytes, &Packed<'_>, Kind),
         puts: &mut Puts,
         now_ms: u64,
-    ) -> Option<Told> {
+    ) -> Option<EncodedReply> {
         let mut members: Vec<Member> = Vec::new();
         for name in request.names()? {
             if members.iter().all(|member| member.name != name) {
@@ -137,7 +137,7 @@ impl Replica {
             }
         }
         let selection = Held::Collection(Collection { kind, members }).into();
-        let Judgement { told, writes } = (self.judge.get()?.judge)(request, &selection, now_ms);
+        let Evaluation { told, writes } = (self.evaluator.get()?.evaluate)(request, &selection, now_ms);
         for write in writes {
             let changes = match write {
                 Write::Change(of, changes) if of == kind => changes,
@@ -165,7 +165,7 @@ impl Replica {
         let Some(copy) = Packed::of(object).filter(|copy| self.is_packed_current(key, copy, now_ms)) else {
             return false;
         };
-        if !self.can_judge(gc_watermark) || self.has_index(key) || self.damaged_values.has(key) {
+        if !self.can_evaluate(gc_watermark) || self.has_index(key) || self.damaged_values.has(key) {
             return false;
         }
         let merge = |old: Option<Bytes>| {
@@ -185,7 +185,7 @@ impl Replica {
             if !is_newer || unseen.first()?.hlc <= settled {
                 return None;
             }
-            self.hear_stamp(now_ms, copy.highest(), || unseen.last().map(|dot| dot.actor.node));
+            self.observe_timestamp(now_ms, copy.highest(), || unseen.last().map(|dot| dot.actor.node));
             for dot in unseen.iter().filter(|dot| dot.actor.node != self.tag) {
                 self.flushes.seen.raise(key.database(), dot.actor.node, dot.hlc);
             }

@@ -92,18 +92,18 @@ impl Replica {
         let doubts = self.doubts(key, &reading, at_home);
         let doubtful = |sibling: &Sibling<Held>| doubts.as_ref().is_some_and(|doubts| doubts.has(sibling));
         let mut object = record.object.clone().merge(reading.object.into_held(), conflict);
-        let (stamp, actor_epoch) = self.name(record.actor_epoch, now_ms, object.highest())?;
+        let (timestamp, actor_epoch) = self.name(record.actor_epoch, now_ms, object.highest())?;
         #[cfg(feature = "simulation")]
         let actor_epoch = crate::replica::fault_injection::actor_epoch_to_add(record, actor_epoch);
         let named = |actor_epoch| Increment {
             amounts,
             actor: Actor { node: self.tag, actor_epoch },
             writer: self.tag,
-            stamp,
+            timestamp,
             now_ms,
         };
         let (actor_epoch, added) = match object.increment(&named(actor_epoch), conflict, doubtful) {
-            Err(NotAdded::ActorFull) => (stamp, object.increment(&named(stamp), conflict, doubtful)),
+            Err(NotAdded::ActorFull) => (timestamp, object.increment(&named(timestamp), conflict, doubtful)),
             added => (actor_epoch, added),
         };
         let added = added.map_err(|why| match why {
@@ -117,7 +117,7 @@ impl Replica {
     /// Whether a reading is too old to be taken in by a home: see [`Replica::merge`].
     pub(super) fn may_be_forgotten(&self, reading: &Reading, held: &Object<Held>) -> bool {
         let gc_watermark = self.gc_watermark();
-        !self.can_judge(reading.gc_watermark)
+        !self.can_evaluate(reading.gc_watermark)
             || (reading.gc_watermark < gc_watermark && reading.object.has_forgotten(gc_watermark, held))
     }
 
@@ -127,7 +127,7 @@ impl Replica {
             return None;
         }
         let gc_watermark = if self.knows_gc_watermark() { self.gc_watermark() } else { Hlc(u64::MAX) };
-        let is_sure = reading.of_home && self.can_judge(reading.gc_watermark);
+        let is_sure = reading.of_home && self.can_evaluate(reading.gc_watermark);
         let shown = reading.object.siblings.iter().map(|sibling| sibling.dot);
         Some(Doubts { gc_watermark, shown: shown.filter(|_| is_sure).collect() })
     }

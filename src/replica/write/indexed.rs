@@ -9,7 +9,7 @@
 use super::edit::{Size, too_long};
 use super::{NotStored, Stored, keyed};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
-use crate::domain::collection::{Judge, Judgement, Kind, MEMBER_BYTES, Member, Request, Told, Write};
+use crate::domain::collection::{EncodedReply, Evaluation, Evaluator, Kind, MEMBER_BYTES, Member, Request, Write};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::counter::Entry;
@@ -67,7 +67,7 @@ struct IndexEdit<'a> {
 
 /// What commands have come to.
 struct Made {
-    told: Vec<Told>,
+    told: Vec<EncodedReply>,
     context: Context,
     first: Option<Hlc>,
     entry: Option<Entry>,
@@ -85,11 +85,11 @@ impl Replica {
         bytes_max: usize,
         now_ms: u64,
     ) -> Option<Result<Stored, NotStored>> {
-        let judge = *self.judge.get()?;
+        let evaluator = *self.evaluator.get()?;
         if !edit.goes_by_index() || self.is_incomplete(key) {
             return None;
         }
-        batch.removing(edit.makes_room());
+        batch.removing(edit.frees_space());
         if edit.work.deletes() {
             return self.delete_indexed(batch, key, edit.seen.as_ref(), now_ms);
         }
@@ -119,8 +119,8 @@ impl Replica {
                 unlogged,
                 entry: None,
             };
-            let told: Result<Vec<Told>, Stop> = match &edit.work {
-                Work::Run(requests) => requests.iter().map(|request| editing.run(request, judge)).collect(),
+            let told: Result<Vec<EncodedReply>, Stop> = match &edit.work {
+                Work::Run(requests) => requests.iter().map(|request| editing.run(request, evaluator)).collect(),
                 Work::Write { writes, .. } => editing.write(writes).map(|()| Vec::new()),
                 Work::Expire(expiry) => editing.expire(*expiry).map(|()| Vec::new()),
                 Work::Settle { kind, member, seen } => editing.settle((*kind, member), seen).map(|()| Vec::new()),
@@ -181,13 +181,13 @@ impl Replica {
         home: Option<NodeTag>,
     ) -> Result<(), Refusal> {
         let (before, deltas) = read_changes(changes).map_err(|_| Refusal::Malformed)?;
-        if home.is_none() && !self.can_judge(gc_watermark) {
+        if home.is_none() && !self.can_evaluate(gc_watermark) {
             return Err(Refusal::Rebuilding);
         }
         deltas.iter().for_each(|delta| self.hear(&delta.written));
-        let stamps = || deltas.iter().map(|delta| delta.written.newest());
+        let timestamps = || deltas.iter().map(|delta| delta.written.newest());
         let settled = self.collectable_up_to();
-        if stamps().max().is_none_or(|newest| newest <= settled) {
+        if timestamps().max().is_none_or(|newest| newest <= settled) {
             return Err(Refusal::Behind);
         }
         // Not of tombstones: a new expiry brings along those that are there, however old.
@@ -269,14 +269,14 @@ impl Replica {
 }
 
 impl IndexEdit<'_> {
-    fn run(&mut self, request: &Request, judge: Judge) -> Result<Told, Stop> {
+    fn run(&mut self, request: &Request, evaluator: Evaluator) -> Result<EncodedReply, Stop> {
         let selection = self.indexed.select(request);
         let _claim = match request.allowance.claim(if selection.is_none() { self.indexed.decoded_bytes() } else { 0 }) {
             Ok(claim) => claim,
             Err(refused) => return Ok(Err(refused.line().to_owned())),
         };
         let selection = selection.or_else(|| Some(self.indexed.held()?.into())).ok_or(Stop::NeedsAll)?;
-        let Judgement { told, writes } = (judge.judge)(request, &selection, self.now_ms);
+        let Evaluation { told, writes } = (evaluator.evaluate)(request, &selection, self.now_ms);
         if writes.is_empty() {
             return Ok(told);
         }
@@ -294,13 +294,13 @@ impl IndexEdit<'_> {
             .map_err(|_| Stop::ClockSpent)
     }
 
-    fn stamp(&self) -> Result<Hlc, Stop> {
-        self.replica.stamp(self.now_ms, self.indexed.highest()).map_err(|_| Stop::ClockSpent)
+    fn timestamp(&self) -> Result<Hlc, Stop> {
+        self.replica.timestamp(self.now_ms, self.indexed.highest()).map_err(|_| Stop::ClockSpent)
     }
 
     fn expire(&mut self, expiry: NewExpiry) -> Result<(), Stop> {
         let at = expiry.at(self.indexed.expiry(), self.replica.clock.now_ms()).ok_or(Stop::Raced)?;
-        let dot = Dot { actor: self.actor()?, hlc: self.stamp()? };
+        let dot = Dot { actor: self.actor()?, hlc: self.timestamp()? };
         self.deltas = self.indexed.expire(dot, at).ok_or(Stop::NeedsAll)?;
         self.first = Some(dot.hlc);
         Ok(())
@@ -313,8 +313,8 @@ impl IndexEdit<'_> {
         let before = self.indexed.part_with(BTreeSet::from([&member.name[..]])).filter(|_| is_plain);
         let (before, actor, highest) = (before.ok_or(Stop::NeedsAll)?, self.actor()?, self.indexed.highest());
         let (replica, now_ms, mut after) = (self.replica, self.now_ms, before.clone());
-        let mut stamp = |above: Hlc| replica.stamp(now_ms, above.max(highest)).ok();
-        let mut editor = Editor { actor, writer: replica.tag, now_ms, stamp: &mut stamp, doubtful: &|_| false };
+        let mut timestamp = |above: Hlc| replica.timestamp(now_ms, above.max(highest)).ok();
+        let mut editor = Editor { actor, writer: replica.tag, now_ms, timestamp: &mut timestamp, doubtful: &|_| false };
         after.settle_member((kind, member), seen, &mut editor)?;
         self.first = Some(after.newest());
         self.deltas.push(self.indexed.take(actor.actor_epoch, &before, after).ok_or(Stop::NeedsAll)?);
@@ -328,12 +328,12 @@ impl IndexEdit<'_> {
     fn write(&mut self, writes: &[Write]) -> Result<(), Stop> {
         let (actor, highest, size) = (self.actor()?, self.indexed.highest(), self.size());
         let (replica, now_ms, first) = (self.replica, self.now_ms, &mut self.first);
-        let mut stamp = |above: Hlc| {
-            let stamp = replica.stamp(now_ms, above.max(highest)).ok()?;
-            first.get_or_insert(stamp);
-            Some(stamp)
+        let mut timestamp = |above: Hlc| {
+            let timestamp = replica.timestamp(now_ms, above.max(highest)).ok()?;
+            first.get_or_insert(timestamp);
+            Some(timestamp)
         };
-        let mut editor = Editor { actor, writer: replica.tag, now_ms, stamp: &mut stamp, doubtful: &|_| false };
+        let mut editor = Editor { actor, writer: replica.tag, now_ms, timestamp: &mut timestamp, doubtful: &|_| false };
         if let [write] = writes
             && size.has_room(write.bytes(), self.bytes_max)
             && self.indexed.edit_in_place(write, &mut editor, &mut self.unlogged)?
@@ -355,7 +355,7 @@ impl IndexEdit<'_> {
             members: (size.members + members(&after)).saturating_sub(members(&before)),
         };
         // A tombstone may be longer than the member that it is left for.
-        if size_after.outgrows(size, self.bytes_max) && !writes.iter().all(Write::makes_room) {
+        if size_after.outgrows(size, self.bytes_max) && !writes.iter().all(Write::frees_space) {
             return Err(Stop::Full);
         }
         self.entry = entry;

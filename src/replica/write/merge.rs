@@ -18,7 +18,7 @@ use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::difference::{Difference, Outline};
 use crate::domain::object::indexed::encoded::Encoded;
 use crate::domain::object::record::{Record, SLOW_BYTES, is_slow_collection};
-use crate::domain::object::value::{Head, Held, Value};
+use crate::domain::object::value::{Held, Metadata, Value};
 use crate::domain::policy::Conflict;
 use crate::replica::clock::wall_ms;
 #[cfg(feature = "simulation")]
@@ -46,7 +46,7 @@ impl SlowMerges {
 /// A copy that comes from another node.
 enum Incoming {
     Whole(Object<Held>),
-    Head(Head),
+    Metadata(Metadata),
 }
 
 /// By what a copy is taken in.
@@ -113,11 +113,11 @@ impl Replica {
     }
 
     /// As [`Replica::merge`] or [`Replica::merge_put`], of a copy without its values. If one of those is not here, nothing was changed: [`Refusal::Lacks`].
-    pub fn merge_head(
+    pub fn merge_metadata(
         &self,
         batch: &mut Batch,
         key: &StorageKey,
-        head: Head,
+        head: Metadata,
         (gc_watermark, is_put): (Hlc, bool),
         conflict: Conflict,
         home: Option<NodeTag>,
@@ -125,7 +125,7 @@ impl Replica {
         let terms = Terms { gc_watermark, is_put, conflict, home };
         self.begin_merge(batch, &head, terms)?;
         let bytes = head.encoded_bytes() + head.value_bytes();
-        self.merge_locked(batch, key, (Incoming::Head(head), bytes), terms)
+        self.merge_locked(batch, key, (Incoming::Metadata(head), bytes), terms)
     }
 
     fn merge_whole(&self, batch: &mut Batch, key: &StorageKey, object: Object, terms: Terms) -> Result<(), Refusal> {
@@ -150,10 +150,10 @@ impl Replica {
     /// Prepares for a copy, or refuses it.
     fn begin_merge<V: Value>(&self, batch: &mut Batch, copy: &Object<V>, terms: Terms) -> Result<(), Refusal> {
         self.hear(copy);
-        if terms.home.is_none() && !self.can_judge(terms.gc_watermark) {
+        if terms.home.is_none() && !self.can_evaluate(terms.gc_watermark) {
             return Err(Refusal::Rebuilding);
         }
-        batch.removing(!copy.has_value() || (terms.is_put && copy.has_just_made_room()));
+        batch.removing(!copy.has_value() || (terms.is_put && copy.has_just_freed_space()));
         Ok(())
     }
 
@@ -327,13 +327,13 @@ impl Replica {
         let with_flushed = self.flushes.drop_flushed_keeping(key.database(), &mut record.object);
         let mut object = match copy {
             Incoming::Whole(object) => object,
-            Incoming::Head(head) => record.object.with_values(head).ok_or(Refusal::Lacks)?,
+            Incoming::Metadata(head) => record.object.with_values(head).ok_or(Refusal::Lacks)?,
         };
         self.flushes.drop_flushed(key.database(), &mut object);
         let (held, stored) = (&record.object, with_flushed.as_ref().unwrap_or(&record.object));
         let is_behind = is_put && object.is_stable(self.collectable_up_to()) && held.would_change(&object);
         #[cfg(feature = "simulation")]
-        let is_behind = is_behind && !fault_injection::takes_settled_stamps();
+        let is_behind = is_behind && !fault_injection::accepts_stable_timestamps();
         if is_behind {
             return Err(Refusal::Behind);
         }

@@ -96,12 +96,13 @@ impl Replica {
             }
             let (mut object, highest) = (indexed.part(&[])?, indexed.highest());
             let actor = self.actor(indexed.actor_epoch(), now_ms, highest).ok()?;
-            let mut stamp = |above: Hlc| {
-                let stamp = self.stamp(now_ms, above.max(highest)).ok()?;
-                first.get_or_insert(stamp);
-                Some(stamp)
+            let mut timestamp = |above: Hlc| {
+                let timestamp = self.timestamp(now_ms, above.max(highest)).ok()?;
+                first.get_or_insert(timestamp);
+                Some(timestamp)
             };
-            let mut editor = Editor { actor, writer: self.tag, now_ms, stamp: &mut stamp, doubtful: &|_| false };
+            let mut editor =
+                Editor { actor, writer: self.tag, now_ms, timestamp: &mut timestamp, doubtful: &|_| false };
             object.edit(writes.first()?, *expiry, &mut editor).ok()?;
             let before = Size { bytes: indexed.bytes(), members: indexed.len() };
             let has_room = !object.has_members() || !Size::of(&object).outgrows(before, bytes_max);

@@ -14,7 +14,7 @@ fn open() -> RequestParser {
 }
 
 fn owned(request: &Request) -> Words {
-    request.words.iter().map(|word| word.to_vec()).collect()
+    request.arguments.iter().map(|argument| argument.to_vec()).collect()
 }
 
 /// Feeds the pieces as a connection would; what came out, and how the stream ended.
@@ -50,11 +50,11 @@ fn refusal(parser: &mut RequestParser, stream: &[u8]) -> String {
     feed(parser, [stream]).1.map_or_else(String::new, |error| error.to_string())
 }
 
-fn spelled(words: &[Vec<u8>]) -> Vec<u8> {
-    let mut out = format!("*{}\r\n", words.len()).into_bytes();
-    for word in words {
-        out.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
-        out.extend_from_slice(word);
+fn spelled(arguments: &[Vec<u8>]) -> Vec<u8> {
+    let mut out = format!("*{}\r\n", arguments.len()).into_bytes();
+    for argument in arguments {
+        out.extend_from_slice(format!("${}\r\n", argument.len()).as_bytes());
+        out.extend_from_slice(argument);
         out.extend_from_slice(b"\r\n");
     }
     out
@@ -113,7 +113,7 @@ fn strangers_are_held_short() {
 #[test]
 fn limits_change_at_runtime_and_hold_for_the_whole_request() {
     let mut parser = open();
-    parser.set_limits(Limits { request_words: 3, bulk_bytes: 8, request_bytes: 30 });
+    parser.set_limits(Limits { request_arguments: 3, bulk_bytes: 8, request_bytes: 30 });
     assert_eq!(feed(&mut parser, [b"*1\r\n$8\r\n12345678\r\n".as_slice()]).0.len(), 1);
     let whole = spelled(&[b"12345678".to_vec(), b"123456".to_vec()]);
     assert_eq!(whole.len(), 30);
@@ -123,10 +123,10 @@ fn limits_change_at_runtime_and_hold_for_the_whole_request() {
         ProtocolError::TooBigRequest.to_string()
     );
     parser = open();
-    parser.set_limits(Limits { request_words: 3, bulk_bytes: 8, request_bytes: 30 });
+    parser.set_limits(Limits { request_arguments: 3, bulk_bytes: 8, request_bytes: 30 });
     assert_eq!(refusal(&mut parser, b"*4\r\n"), "Protocol error: invalid multibulk length");
     parser = open();
-    parser.set_limits(Limits { request_words: 3, bulk_bytes: 8, request_bytes: 30 });
+    parser.set_limits(Limits { request_arguments: 3, bulk_bytes: 8, request_bytes: 30 });
     assert_eq!(refusal(&mut parser, b"*1\r\n$9\r\n"), "Protocol error: invalid bulk length");
 }
 
@@ -178,14 +178,14 @@ fn words_are_slices_of_the_buffer() {
     let start = buffer.as_ptr() as usize;
     let array = open().next(&mut buffer).expect("sound").expect("whole");
     let line = open().next(&mut buffer).expect("sound").expect("whole");
-    assert_eq!(array.words[0].as_ptr() as usize - start, 8);
-    assert_eq!(line.words[1].as_ptr() as usize - start, 19);
+    assert_eq!(array.arguments[0].as_ptr() as usize - start, 8);
+    assert_eq!(line.arguments[1].as_ptr() as usize - start, 19);
 }
 
 /// Bits of protocol, so that random streams get further than their first byte.
 fn fragment() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
-        4 => prop::collection::vec(prop::collection::vec(any::<u8>(), 0..20), 1..5).prop_map(|words| spelled(&words)),
+        4 => prop::collection::vec(prop::collection::vec(any::<u8>(), 0..20), 1..5).prop_map(|arguments| spelled(&arguments)),
         2 => prop::sample::select(vec![
             "*2\r\n", "$3\r\n", "*0\r\n", "*-1\r\n", "\r\n", "*", "$", "\r", "\n", "PING\r\n", "set 'a b' \"c\"\r\n",
             "*1\r\n$2\r\nok\r\n", "*1\r\r$1\n\rx..", "\"", "$1048577\r\n", "*99\r\n", "\0",
@@ -233,7 +233,7 @@ proptest! {
     fn sound_requests_are_what_redis_protocol_reads(
         requests in prop::collection::vec(prop::collection::vec(prop::collection::vec(any::<u8>(), 0..300), 1..8), 1..5),
     ) {
-        let stream: Vec<u8> = requests.iter().flat_map(|words| spelled(words)).collect();
+        let stream: Vec<u8> = requests.iter().flat_map(|arguments| spelled(arguments)).collect();
         let mut rest = Bytes::from(stream.clone());
         let mut read = Vec::new();
         while let Some((BytesFrame::Array(frames), used)) = decode_bytes(&rest).expect("sound") {
@@ -259,19 +259,19 @@ proptest! {
 proptest! {
     #[test]
     fn what_is_passed_over_leaves_the_others_as_they_are(
-        words in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..30), 1..5),
+        arguments in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..30), 1..5),
         cut in any::<prop::sample::Index>(),
         steps in proptest::collection::vec(1usize..20, 1..9),
     ) {
         let other = vec![b"GET".to_vec(), b"a".to_vec()];
-        let unwanted = spelled(&words);
+        let unwanted = spelled(&arguments);
         let mut stream = [spelled(&other), unwanted.clone(), spelled(&other), b"PING\r\n".to_vec()].concat();
         let rest = stream.split_off(spelled(&other).len() + cut.index(unwanted.len()));
         let (mut parser, mut buffer, mut taken) = (open(), BytesMut::from(&stream[..]), Vec::new());
         while let Some(request) = parser.next(&mut buffer).unwrap() {
             taken.push(owned(&request));
         }
-        let passes = parser.words_left > 0;
+        let passes = parser.arguments_left > 0;
         parser.skip_unfinished();
         parser.skip_unfinished();
         let mut rest = &rest[..];
@@ -287,7 +287,7 @@ proptest! {
                 break;
             }
         }
-        let unwanted = if passes { Vec::new() } else { words };
+        let unwanted = if passes { Vec::new() } else { arguments };
         prop_assert_eq!(taken, [other.clone(), unwanted, other, vec![b"PING".to_vec()]]);
         prop_assert!(buffer.is_empty());
     }

@@ -40,7 +40,7 @@ pub type HolderId = u64;
 
 /// Somebody who waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Wish {
+struct Demand {
     holder: HolderId,
     bytes: u64,
 }
@@ -48,7 +48,7 @@ struct Wish {
 #[derive(Debug, Default)]
 struct Queue {
     overdraft: Option<HolderId>,
-    waiting: VecDeque<Wish>,
+    waiting: VecDeque<Demand>,
 }
 
 /// The books. See the module.
@@ -100,7 +100,7 @@ impl Admission {
         let granted = overdraws || (queue.waiting.is_empty() && self.admit(lane, holder, bytes));
         match granted {
             true => self.charge(holder, bytes),
-            false => self.lanes[lane as usize].waiting.push_back(Wish { holder, bytes }),
+            false => self.lanes[lane as usize].waiting.push_back(Demand { holder, bytes }),
         }
         granted
     }
@@ -145,7 +145,9 @@ impl Admission {
 
     /// A holder waits no longer; what it holds stays held. Gives those who need not wait any longer, in order.
     pub fn give_up(&mut self, holder: HolderId) -> Vec<HolderId> {
-        self.lanes.iter_mut().for_each(|lane| lane.waiting.retain(|wish| wish.holder != holder));
+        self.lanes
+            .iter_mut()
+            .for_each(|lane| lane.waiting.retain(|requested_change| requested_change.holder != holder));
         self.grant()
     }
 
@@ -168,7 +170,7 @@ impl Admission {
         let mut granted = Vec::new();
         // Those come first for whom others wait.
         for lane in [Lane::Replica, Lane::Forwarded, Lane::Client] {
-            while let Some(Wish { holder, bytes }) = self.lanes[lane as usize].waiting.front().copied()
+            while let Some(Demand { holder, bytes }) = self.lanes[lane as usize].waiting.front().copied()
                 && self.admit(lane, holder, bytes)
             {
                 self.lanes[lane as usize].waiting.pop_front();

@@ -80,7 +80,7 @@ pub enum TlsError {
 
 /// The CA certificates that this node trusts.
 #[derive(Debug)]
-pub(super) struct Authorities {
+pub(super) struct CaCertificates {
     /// The trust anchors that rustls verifies chains against.
     pub(super) roots: Arc<RootCertStore>,
     /// The same certificates, unparsed.
@@ -91,7 +91,7 @@ pub(super) struct Authorities {
 type Setting<'a> = (&'static str, &'a str);
 
 /// How a file looked: where it was, when it was written, how long it is.
-pub(super) type Stamp = (String, Option<(SystemTime, u64)>);
+pub(super) type Timestamp = (String, Option<(SystemTime, u64)>);
 
 /// What this node shows to whoever dials it.
 pub(super) fn own(config: &Config, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, TlsError> {
@@ -147,7 +147,7 @@ fn certified_key(
 }
 
 /// Who signs the certificates of clients and nodes.
-pub(super) fn authorities(config: &Config) -> Result<Authorities, TlsError> {
+pub(super) fn ca_certificates(config: &Config) -> Result<CaCertificates, TlsError> {
     let (file, dir) = (&config.tls_ca_cert_file, &config.tls_ca_cert_dir);
     if file.is_empty() && dir.is_empty() {
         let wanted_by = if config.tls_cluster != TlsCluster::No { "tls-cluster" } else { "tls-auth-clients" };
@@ -168,12 +168,12 @@ pub(super) fn authorities(config: &Config) -> Result<Authorities, TlsError> {
     }
     match roots.is_empty() {
         true => Err(unusable("tls-ca-cert-dir", dir, "no file in it holds the certificate of an authority".to_owned())),
-        false => Ok(Authorities { roots: Arc::new(roots), certificates: trusted }),
+        false => Ok(CaCertificates { roots: Arc::new(roots), certificates: trusted }),
     }
 }
 
 /// How all files look that are read.
-pub(super) fn stamps(config: &Config) -> Vec<Stamp> {
+pub(super) fn timestamps(config: &Config) -> Vec<Timestamp> {
     let named = [
         &config.tls_cert_file,
         &config.tls_key_file,
@@ -185,11 +185,11 @@ pub(super) fn stamps(config: &Config) -> Vec<Stamp> {
     if !config.tls_ca_cert_dir.is_empty() {
         paths.extend(files_of(&config.tls_ca_cert_dir).unwrap_or_default());
     }
-    let stamp = |path: &String| {
+    let timestamp = |path: &String| {
         let data = fs::metadata(path).ok()?;
         Some((data.modified().ok()?, data.len()))
     };
-    paths.into_iter().map(|path| (path.clone(), stamp(&path))).collect()
+    paths.into_iter().map(|path| (path.clone(), timestamp(&path))).collect()
 }
 
 fn files_of(dir: &str) -> io::Result<Vec<String>> {

@@ -3,7 +3,7 @@
 //! As in OpenSSL, a trusted CA certificate may also be presented itself. That is how the self-signed certificates of
 //! `openssl req -x509` are used, and it grants nothing new: the holder of that key could sign any certificate.
 
-use super::credentials::{Authorities, TlsError};
+use super::credentials::{CaCertificates, TlsError};
 use super::{expiry, explain};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 /// See the module.
 #[derive(Debug)]
 pub(super) struct OfOurs {
-    authorities: Arc<Authorities>,
+    ca_certificates: Arc<CaCertificates>,
     algorithms: WebPkiSupportedAlgorithms,
     clients: Arc<dyn ClientCertVerifier>,
     /// Whether a client may present no certificate at all.
@@ -26,20 +26,20 @@ pub(super) struct OfOurs {
 
 impl OfOurs {
     pub(super) fn new(
-        authorities: &Arc<Authorities>,
+        ca_certificates: &Arc<CaCertificates>,
         provider: &Arc<CryptoProvider>,
         is_optional: bool,
     ) -> Result<Arc<OfOurs>, TlsError> {
-        let clients = WebPkiClientVerifier::builder_with_provider(authorities.roots.clone(), provider.clone());
+        let clients = WebPkiClientVerifier::builder_with_provider(ca_certificates.roots.clone(), provider.clone());
         let clients = clients.build().map_err(|error| TlsError::Refused(error.to_string()))?;
         let algorithms = provider.signature_verification_algorithms;
-        Ok(Arc::new(OfOurs { authorities: authorities.clone(), algorithms, clients, is_optional }))
+        Ok(Arc::new(OfOurs { ca_certificates: ca_certificates.clone(), algorithms, clients, is_optional }))
     }
 
     /// Overrides `error` if it only objects that the certificate is a CA's, and that very certificate is trusted.
     fn allow_trusted_ca(&self, error: Error, certificate: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
         let is_allowed = matches!(explain::verifier_error(&error), Some(webpki::Error::CaUsedAsEndEntity))
-            && self.authorities.certificates.iter().any(|trusted| **trusted == **certificate)
+            && self.ca_certificates.certificates.iter().any(|trusted| **trusted == **certificate)
             && expiry::expires_s(certificate).is_some_and(|end| now.as_secs().cast_signed() <= end);
         if is_allowed { Ok(()) } else { Err(error) }
     }
@@ -101,7 +101,7 @@ impl ServerCertVerifier for OfOurs {
         let parsed = ParsedCertificate::try_from(certificate)?;
         verify_server_cert_signed_by_trust_anchor(
             &parsed,
-            &self.authorities.roots,
+            &self.ca_certificates.roots,
             intermediates,
             now,
             self.algorithms.all,

@@ -91,8 +91,9 @@ pub async fn read(stream: &mut (impl AsyncRead + Unpin), head: &mut Vec<u8>) -> 
 /// Understands a head without its end.
 pub fn parse(head: &[u8]) -> Result<Request<'_>, Refusal> {
     let mut lines = std::str::from_utf8(head).map_err(|_| Refusal::Unreadable)?.split("\r\n");
-    let mut words = lines.next().unwrap_or_default().split(' ');
-    let (Some(method), Some(target), Some(version), None) = (words.next(), words.next(), words.next(), words.next())
+    let mut arguments = lines.next().unwrap_or_default().split(' ');
+    let (Some(method), Some(target), Some(version), None) =
+        (arguments.next(), arguments.next(), arguments.next(), arguments.next())
     else {
         return Err(Refusal::Unreadable);
     };

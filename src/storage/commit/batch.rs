@@ -38,15 +38,15 @@ impl Batch {
     }
 
     /// An empty one for removals, which go on below the floor of free space: they are what makes room.
-    pub fn making_room() -> Batch {
+    pub fn freeing_space() -> Batch {
         let mut batch = Batch::default();
-        batch.parts.makes_room = true;
+        batch.parts.frees_space = true;
         batch
     }
 
     /// Whether the edits that follow only remove: the floor of free space does not hold for them either.
     pub fn removing(&mut self, only_removes: bool) {
-        self.parts.makes_room = only_removes;
+        self.parts.frees_space = only_removes;
     }
 
     /// Whether submitting it would write nothing and wait for nothing.

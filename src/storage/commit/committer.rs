@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 use super::group_commit::GroupCommit;
 use super::io_worker::{self, IoDone, IoWorker, Next};
 use super::parts::Parts;
-use super::queue::{Queue, Submission, Told};
+use super::queue::{Completion, Queue, Submission};
 use super::settings::{Done, Fsync};
 use super::shared::Shared;
 use crate::storage::data_dir::commit_id::CommitId;
@@ -91,7 +91,7 @@ impl Committer {
     /// Takes a batch in; `done` is told what became of it.
     pub(super) fn submit(&self, parts: Parts, sync: bool, done: Done) {
         self.shared.counters.queued_bytes.fetch_add(parts.bytes, Ordering::AcqRel);
-        let submission = Submission { parts, sync, done: Told::new(done) };
+        let submission = Submission { parts, sync, done: Completion::new(done) };
         // Large values are written first; light work does not wait for them.
         let ready = if submission.is_light() { Some(submission) } else { self.io_worker.keep(submission) };
         if let Some(submission) = ready {

@@ -17,7 +17,7 @@ use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 
 /// So long a start waits for the whole count: a few hints are there from the beginning.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The thread that counts.
 pub(super) struct HintCount {
@@ -34,7 +34,7 @@ impl HintCount {
         let thread = std::thread::Builder::new().name("hint-count".into()).spawn(move || run(&shared, &stop, &told))?;
         // The first word: it sees the engine as it is now. The second: it is done.
         if matches!(hear.recv(), Ok(Progress::Begun)) {
-            let _ = hear.recv_timeout(ANSWER_TIMEOUT);
+            let _ = hear.recv_timeout(RESPONSE_TIMEOUT);
         }
         Ok(HintCount { ended, thread: Some(thread) })
     }

@@ -5,7 +5,7 @@ use super::paged::delta_writer::PIECE_BYTES;
 use super::paged::indexes::{QUICK_BYTES_MAX, Skip};
 use super::store::Store;
 use crate::domain::object::indexed::root::Layout;
-use crate::domain::object::record::{is_long_collection, is_root};
+use crate::domain::object::record::{is_large_collection, is_root};
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
@@ -30,7 +30,7 @@ impl Store {
                 if record_of(key).is_some() {
                     return ControlFlow::Continue(());
                 }
-                if is_long_collection(value) {
+                if is_large_collection(value) {
                     let is_quick = is_root(value) || (skip == Skip::Slow && value.len() <= QUICK_BYTES_MAX);
                     long = Some((Bytes::copy_from_slice(key), is_quick.then(|| Layout::of(value).ok()).flatten()));
                     return ControlFlow::Break(());

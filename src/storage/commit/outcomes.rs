@@ -7,12 +7,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use parking_lot::Mutex;
 
-use super::queue::Told;
+use super::queue::Completion;
 use super::settings::Committed;
 use crate::storage::error::StorageError;
 
 /// What to tell a submitter, once all locks are released.
-pub(super) type Outcome = (Told, Result<Committed, StorageError>);
+pub(super) type Outcome = (Completion, Result<Committed, StorageError>);
 
 /// See the module.
 #[derive(Default)]

@@ -20,7 +20,7 @@ pub(super) struct Parts {
     /// The store's count of failed groups before the first edit.
     pub failures_seen: Option<u64>,
     /// It makes room: the floor of free space does not hold for it.
-    pub makes_room: bool,
+    pub frees_space: bool,
     /// A change that cannot be made: the whole batch is refused.
     pub refused: Option<StorageError>,
 }

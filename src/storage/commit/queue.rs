@@ -26,16 +26,16 @@ pub(super) const LARGE_BYTES: usize = 1 << 20;
 pub(super) struct Submission {
     pub parts: Parts,
     pub sync: bool,
-    pub done: Told,
+    pub done: Completion,
 }
 
 /// Who is to be told what became of a batch. Should a thread end by a panic that has it in hand, they are told so: nobody else
 /// would wake them.
-pub(super) struct Told(Option<Done>);
+pub(super) struct Completion(Option<Done>);
 
-impl Told {
-    pub(super) fn new(done: Done) -> Told {
-        Told(Some(done))
+impl Completion {
+    pub(super) fn new(done: Done) -> Completion {
+        Completion(Some(done))
     }
 
     pub(super) fn tell(mut self, outcome: Result<Committed, StorageError>) {
@@ -51,7 +51,7 @@ impl Told {
     }
 }
 
-impl Drop for Told {
+impl Drop for Completion {
     fn drop(&mut self) {
         if let Some(done) = self.0.take() {
             let why = "the thread that had it in hand ended by a fault of this program".to_owned();
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     fn bytes(bytes: u64) -> Submission {
-        Submission { parts: Parts { bytes, ..Parts::default() }, sync: false, done: Told::new(Box::new(|_| ())) }
+        Submission { parts: Parts { bytes, ..Parts::default() }, sync: false, done: Completion::new(Box::new(|_| ())) }
     }
 
     #[test]

@@ -119,11 +119,11 @@ impl Shared {
     }
 
     /// Refuses edits where they could not be committed.
-    pub(super) fn check_open(&self, makes_room: bool) -> Result<(), StorageError> {
+    pub(super) fn check_open(&self, frees_space: bool) -> Result<(), StorageError> {
         if self.broken.load(Ordering::Relaxed) {
             return Err(StorageError::Poisoned);
         }
-        if self.disk_full.load(Ordering::Relaxed) && !makes_room {
+        if self.disk_full.load(Ordering::Relaxed) && !frees_space {
             return Err(StorageError::DiskFull { free_bytes_min: self.free_bytes_min.load(Ordering::Relaxed) });
         }
         self.stall.check(&*self.engine)?;

@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::domain::object::record;
-use crate::domain::object::value::Apart;
+use crate::domain::object::value::BlobRef;
 
 use super::batch::{Batch, Edit};
 use super::committer::Committer;
@@ -96,7 +96,7 @@ impl Store {
     /// The record of a key in [`Keyspace::Objects`]: the newest, committed or not. May read the disk.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         match self.shared.newest(key)? {
-            Some(record) if record::is_long_collection(&record) => self.shared.newest_whole(key),
+            Some(record) if record::is_large_collection(&record) => self.shared.newest_whole(key),
             record => Ok(record),
         }
     }
@@ -107,7 +107,7 @@ impl Store {
     }
 
     /// A value that lies apart from the record that [`Store::get`] gave. `None` if it is gone, since that record was replaced, or damaged.
-    pub fn value(&self, apart: &Apart) -> Result<Option<Bytes>, StorageError> {
+    pub fn value(&self, apart: &BlobRef) -> Result<Option<Bytes>, StorageError> {
         self.shared.engine.value(apart)
     }
 
@@ -158,7 +158,7 @@ impl Store {
             Some((old, entry_id)) => (old, Some(entry_id)),
             None => (shared.committed(key)?, None),
         };
-        let long = old.as_ref().filter(|old| record::is_long_collection(old));
+        let long = old.as_ref().filter(|old| record::is_large_collection(old));
         let stored = long.map(|record| shared.stored(key, record)).transpose()?;
         let (old, gone) = match &stored {
             Some(stored) => {
@@ -192,7 +192,7 @@ impl Store {
             self.leave_layout(batch, key, (&stored.chain.layout, None), &gone);
         }
         let bytes = keyed.bytes();
-        shared.indexes.changed(key, keyed.value().filter(|value| record::is_long_collection(value)).map(<[u8]>::len));
+        shared.indexes.changed(key, keyed.value().filter(|value| record::is_large_collection(value)).map(<[u8]>::len));
         batch.parts.touch(changing.put_with(keyed, gone), bytes);
         Ok(answer)
     }
@@ -200,7 +200,7 @@ impl Store {
     /// A batch is about to change something.
     pub(super) fn begin_edit(&self, batch: &mut Batch) -> Result<(), StorageError> {
         let shared = &*self.shared;
-        shared.check_open(batch.parts.makes_room)?;
+        shared.check_open(batch.parts.frees_space)?;
         batch.committer.get_or_insert_with(|| self.committer.clone());
         batch.parts.failures_seen.get_or_insert_with(|| shared.counters.failures.load(Ordering::Acquire));
         Ok(())

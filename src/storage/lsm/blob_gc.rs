@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 
-use crate::domain::object::value::Apart;
+use crate::domain::object::value::BlobRef;
 
 /// A blob, by its place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -23,8 +23,8 @@ pub(super) struct Blob {
     pub(super) bytes: u32,
 }
 
-impl From<&Apart> for Blob {
-    fn from(apart: &Apart) -> Blob {
+impl From<&BlobRef> for Blob {
+    fn from(apart: &BlobRef) -> Blob {
         Blob { file: apart.file, offset: apart.offset, bytes: apart.bytes }
     }
 }

@@ -11,7 +11,7 @@
 //! | 2 | length of the storage key |
 //! | 4 | length of the value |
 //! | … | the storage key |
-//! | … | the value; its CRC32 is in the record that names it ([`Apart`]) |
+//! | … | the value; its CRC32 is in the record that names it ([`BlobRef`]) |
 //!
 //! Of a blob that is gone the value may be a hole. A record that is [prepared](Blobs::prepare) has a file of its own; the others of one
 //! segment of the log share one.
@@ -36,7 +36,7 @@ use quick_cache::sync::Cache;
 
 use super::blob_gc::{Blob, BlobGc, Gone, Named};
 use crate::domain::object::record::{self, Record};
-use crate::domain::object::value::{Apart, Held};
+use crate::domain::object::value::{BlobRef, Held};
 use crate::runtime::env::Instant;
 use crate::storage::damage_log;
 use crate::storage::data_dir::checksummed_file::{At, FileError};
@@ -85,8 +85,8 @@ struct Found {
 #[derive(Clone)]
 struct Weight;
 
-impl Weighter<Apart, Bytes> for Weight {
-    fn weight(&self, _blob: &Apart, value: &Bytes) -> u64 {
+impl Weighter<BlobRef, Bytes> for Weight {
+    fn weight(&self, _blob: &BlobRef, value: &Bytes) -> u64 {
         value.len() as u64
     }
 }
@@ -108,7 +108,7 @@ pub(super) struct Blobs {
     found: Mutex<Vec<u64>>,
     looking: Mutex<Option<Found>>,
     /// Values written or read lately.
-    near: Cache<Apart, Bytes, Weight>,
+    near: Cache<BlobRef, Bytes, Weight>,
     bytes: AtomicU64,
 }
 
@@ -184,21 +184,21 @@ impl Blobs {
 
     /// The same writes, with heads in the place of records that have large values; those are in files now. Gives how many bytes they
     /// have. `None` if there are none. One caller at a time.
-    pub(super) fn put_apart(&self, writes: &[Write]) -> io::Result<Option<(Vec<Write>, u64)>> {
+    pub(super) fn put_blob(&self, writes: &[Write]) -> io::Result<Option<(Vec<Write>, u64)>> {
         let is_large = |write: &Write| write.space == Keyspace::Objects && write.keyed.bytes() >= BLOB_BYTES_MIN;
         if !writes.iter().any(is_large) {
             return Ok(None);
         }
         let (mut all, mut bytes) = (Vec::with_capacity(writes.len()), 0);
         for write in writes {
-            let head = if is_large(write) { self.head_of(&write.keyed)? } else { None };
+            let head = if is_large(write) { self.metadata_of(&write.keyed)? } else { None };
             bytes += head.as_ref().map_or(0, |head| write.keyed.bytes().saturating_sub(head.bytes()) as u64);
             all.push(head.map_or_else(|| write.clone(), |keyed| Write { space: write.space, keyed }));
         }
         Ok(Some((all, bytes)))
     }
 
-    fn head_of(&self, keyed: &KeyValue) -> io::Result<Option<KeyValue>> {
+    fn metadata_of(&self, keyed: &KeyValue) -> io::Result<Option<KeyValue>> {
         let ready = {
             let mut ready = self.ready.lock();
             let at = ready.iter().position(|ready| ready.record.is_same_piece(keyed));
@@ -218,7 +218,7 @@ impl Blobs {
         let read = |keyed: &KeyValue| keyed.shared_value().and_then(|record| Record::decode(&record).ok());
         let (Some(whole), Some(head)) = (read(record), read(head)) else { return };
         for (here, apart) in whole.object.siblings.into_iter().zip(head.object.siblings) {
-            if let (Some(Held::Here(value)), Some(Held::Apart(apart))) = (here.value, apart.value) {
+            if let (Some(Held::Here(value)), Some(Held::BlobRef(apart))) = (here.value, apart.value) {
                 self.near.insert(*apart, value);
             }
         }
@@ -237,7 +237,7 @@ impl Blobs {
         Ok(head.map(|head| KeyValue::new(head, key.len())))
     }
 
-    fn write(&self, active: &mut Option<ActiveFile>, key: &[u8], value: &Bytes) -> io::Result<Apart> {
+    fn write(&self, active: &mut Option<ActiveFile>, key: &[u8], value: &Bytes) -> io::Result<BlobRef> {
         let active = match active {
             Some(active) => active,
             None => active.insert(self.create()?),
@@ -259,7 +259,7 @@ impl Blobs {
         self.bytes.fetch_add(value.len() as u64, Ordering::Relaxed);
         self.blob_gc.lock().added(active.number);
         self.unsynced.lock().insert(active.number);
-        Ok(Apart { file: active.number, offset, bytes: value.len() as u32, crc: crc.finalize() })
+        Ok(BlobRef { file: active.number, offset, bytes: value.len() as u32, crc: crc.finalize() })
     }
 
     fn create(&self) -> io::Result<ActiveFile> {
@@ -277,20 +277,20 @@ impl Blobs {
     }
 
     /// What was written until now may never come to disk, whatever a sync says: all that is needed of it is to be [written
-    /// anew](Blobs::write_anew).
-    pub(super) fn begin_anew(&self) {
+    /// anew](Blobs::write_again).
+    pub(super) fn restart(&self) {
         self.begin_file();
         self.unsynced.lock().clear();
     }
 
     /// The same record, its large values written once more, to another file.
-    pub(super) fn write_anew(&self, keyed: KeyValue) -> io::Result<KeyValue> {
+    pub(super) fn write_again(&self, keyed: KeyValue) -> io::Result<KeyValue> {
         let record = keyed.shared_value().filter(|record| !record::is_whole(record));
         let Some(Ok(Record { actor_epoch, object })) = record.map(|record| Record::decode(&record)) else {
             return Ok(keyed);
         };
         let object = object.with(|value| match value {
-            Held::Apart(apart) => match self.read(&apart)? {
+            Held::BlobRef(apart) => match self.read(&apart)? {
                 Some(value) => Ok(Held::Here(value)),
                 None => Err(io::Error::other("a large value is gone that is to be written anew")),
             },
@@ -321,7 +321,7 @@ impl Blobs {
 
     /// Whether all values that a record names are there, as far as it is a head. What names them in the log is to be synced with
     /// them: who has written both may not have come to that. `sound`: those that were found whole before.
-    pub(super) fn has_all_of(&self, write: &Write, sound: &mut HashSet<Apart>) -> Result<bool, FileError> {
+    pub(super) fn has_all_of(&self, write: &Write, sound: &mut HashSet<BlobRef>) -> Result<bool, FileError> {
         let record =
             write.keyed.shared_value().filter(|record| write.space == Keyspace::Objects && !record::is_whole(record));
         let Some(Ok(record)) = record.map(|record| Record::decode(&record)) else { return Ok(true) };
@@ -345,7 +345,7 @@ impl Blobs {
     }
 
     /// Whether a value is on the disk as it was written. Reads it in chunks, past the caches.
-    pub(super) fn is_intact(&self, blob: &Apart) -> io::Result<bool> {
+    pub(super) fn is_intact(&self, blob: &BlobRef) -> io::Result<bool> {
         let mut file = match UncachedFile::open(&path(&self.folder, blob.file)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             file => file?,
@@ -363,7 +363,7 @@ impl Blobs {
     }
 
     /// Reads a value. `None` if it is gone, or not what was written.
-    pub(super) fn read(&self, blob: &Apart) -> io::Result<Option<Bytes>> {
+    pub(super) fn read(&self, blob: &BlobRef) -> io::Result<Option<Bytes>> {
         if let Some(value) = self.near.get(blob) {
             return Ok(Some(value));
         }
@@ -389,7 +389,7 @@ impl Blobs {
         }
         let read = |record: &Bytes| Record::decode(record).ok();
         let (Some(old), new) = (read(old), new.filter(|new| !record::is_whole(new)).and_then(read)) else { return };
-        let is_kept = |blob: &Apart| new.as_ref().is_some_and(|new| new.object.apart().any(|other| other == blob));
+        let is_kept = |blob: &BlobRef| new.as_ref().is_some_and(|new| new.object.apart().any(|other| other == blob));
         for blob in old.object.apart().filter(|blob| !is_kept(blob)) {
             self.near.remove(blob);
             self.blob_gc.lock().add_candidate(Bytes::copy_from_slice(key), blob.into(), segment);
@@ -547,7 +547,7 @@ impl Found {
 }
 
 /// The CRC32 of what lies in a value's place.
-fn sum(file: &File, blob: &Apart) -> io::Result<u32> {
+fn sum(file: &File, blob: &BlobRef) -> io::Result<u32> {
     let (mut crc, mut chunk) = (crc32fast::Hasher::new(), vec![0; CHUNK_BYTES]);
     let (mut at, end) = (blob.offset, blob.offset + u64::from(blob.bytes));
     while at < end {

@@ -208,10 +208,10 @@ fn a_large_value_has_a_file_of_its_own_until_its_table_is_written_out() {
 fn large_values_that_were_replaced_do_not_pile_up_from_life_to_life() {
     let folder = tempfile::tempdir().unwrap();
     let settings = DiskSettings { memtable_bytes: 1 << 20, ..small() };
-    for life in 0..8 {
+    for incarnation in 0..8 {
         let engine = DiskEngine::open(folder.path(), &settings).unwrap();
         for value in 0..10 {
-            let write = large(1, life * 10 + value);
+            let write = large(1, incarnation * 10 + value);
             engine.write_blobs_ahead(&write.keyed, false);
             engine.commit(&[write], false).unwrap();
         }

@@ -127,7 +127,7 @@ impl Wal {
     }
 
     /// Values that lie elsewhere count as bytes of this segment: all of that is read after a crash.
-    pub(super) fn count_apart(&mut self, bytes: u64) {
+    pub(super) fn count_blobs(&mut self, bytes: u64) {
         self.bytes += bytes;
     }
 
@@ -260,7 +260,7 @@ pub(super) fn reopened(folder: &Path, number: u64) -> io::Result<Unsynced> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::wal_record::VALUE_BYTES_APART;
+    use super::super::wal_record::BLOB_REF_BYTES;
     use super::super::wal_replay::{self, Found, Replayed, Segment, numbers};
     use super::*;
     use crate::storage::engine::Keyspace;
@@ -353,11 +353,11 @@ mod tests {
         let large = |byte: u8, bytes: usize| Write::put(Keyspace::Objects, "large", vec![byte; bytes]);
         let writes = [
             write(3),
-            large(1, VALUE_BYTES_APART),
-            large(2, VALUE_BYTES_APART - 1),
-            large(3, 3 * VALUE_BYTES_APART),
+            large(1, BLOB_REF_BYTES),
+            large(2, BLOB_REF_BYTES - 1),
+            large(3, 3 * BLOB_REF_BYTES),
             write(6),
-            large(4, VALUE_BYTES_APART),
+            large(4, BLOB_REF_BYTES),
         ];
         let bytes = log.append(&writes, &ValueFiles::new(PathBuf::new())).unwrap();
         assert_eq!(log.bytes(), HEADER_BYTES as u64 + bytes);

@@ -33,7 +33,7 @@ const ELSEWHERE: u8 = 0x80;
 const VALUE_REF_BYTES: usize = 12;
 
 /// A value of at least so many bytes is written as it is, not copied into its record.
-pub(super) const VALUE_BYTES_APART: usize = 64 << 10;
+pub(super) const BLOB_REF_BYTES: usize = 64 << 10;
 
 /// What a record's checksum covers begins here.
 const CRC_FROM: usize = 8;
@@ -47,17 +47,17 @@ pub(super) fn encode<'a>(
     elsewhere: &mut dyn FnMut(&Write) -> Option<ValueRef>,
 ) -> Vec<(usize, &'a [u8])> {
     let value = |write: &'a Write| write.value().unwrap_or_default();
-    let is_apart = |value: &[u8]| value.len() >= VALUE_BYTES_APART;
-    let short = |write: &'a Write| if is_apart(value(write)) { VALUE_REF_BYTES } else { value(write).len() };
+    let is_blob = |value: &[u8]| value.len() >= BLOB_REF_BYTES;
+    let short = |write: &'a Write| if is_blob(value(write)) { VALUE_REF_BYTES } else { value(write).len() };
     let bytes: usize = writes.iter().map(|write| WRITE_HEAD_BYTES + write.key().len() + short(write)).sum();
     record.reserve(RECORD_HEAD_BYTES + bytes);
     record.put_u32(0);
     record.put_u32(0);
     record.put_u64(sequence);
-    let (mut apart, mut bytes_apart) = (Vec::new(), 0);
+    let (mut apart, mut blob_bytes) = (Vec::new(), 0);
     for write in writes {
         let value = value(write);
-        let value_ref = if is_apart(value) { elsewhere(write) } else { None };
+        let value_ref = if is_blob(value) { elsewhere(write) } else { None };
         record.put_u8(write.space.index() as u8 | value_ref.map_or(0, |_| ELSEWHERE));
         record.put_u16(write.key().len() as u16);
         record.put_u32(write.value().map_or(NO_VALUE, |value| value.len() as u32));
@@ -65,14 +65,14 @@ pub(super) fn encode<'a>(
         if let Some(ValueRef { number, crc }) = value_ref {
             record.put_u64(number);
             record.put_u32(crc);
-        } else if is_apart(value) {
+        } else if is_blob(value) {
             apart.push((record.len(), value));
-            bytes_apart += value.len();
+            blob_bytes += value.len();
         } else {
             record.put_slice(value);
         }
     }
-    let bytes = record.len() - RECORD_HEAD_BYTES + bytes_apart;
+    let bytes = record.len() - RECORD_HEAD_BYTES + blob_bytes;
     record[..4].copy_from_slice(&(bytes as u32).to_be_bytes());
     let (mut crc, mut from) = (crc32fast::Hasher::new(), CRC_FROM);
     for (place, value) in &apart {
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn it_gives_its_writes_back_wherever_their_values_lie() {
-        let large = |byte: u8| Write::put(Keyspace::Hints, "large", vec![byte; VALUE_BYTES_APART]);
+        let large = |byte: u8| Write::put(Keyspace::Hints, "large", vec![byte; BLOB_REF_BYTES]);
         let written =
             [Write::put(Keyspace::Objects, "key", "value"), large(1), Write::remove(Keyspace::Meta, "gone"), large(2)];
         let value_ref = ValueRef { number: 5, crc: 7 };

@@ -55,9 +55,9 @@ impl Rewriting<'_> {
             }
         }
         // Nor are files with large values to be believed that these name.
-        self.state.blobs.begin_anew();
+        self.state.blobs.restart();
         for keyed in self.state.unflushed() {
-            let keyed = self.state.blobs.write_anew(keyed)?;
+            let keyed = self.state.blobs.write_again(keyed)?;
             self.put(Write { space: Keyspace::Objects, keyed })?;
         }
         self.write_record()?;

@@ -7,7 +7,7 @@ use super::put_count;
 use bytes::Bytes;
 
 /// A piece of at least so many bytes is shared, not copied. In a simulation many objects are that long.
-pub const APART_BYTES_MIN: usize = if cfg!(feature = "simulation") { 64 } else { 64 * 1024 };
+pub const BLOB_BYTES_MIN: usize = if cfg!(feature = "simulation") { 64 } else { 64 * 1024 };
 
 /// Bytes to be sent.
 #[derive(Clone, Debug, Default)]
@@ -42,7 +42,7 @@ impl Body {
     /// Appends bytes as they are.
     #[inline]
     pub fn put(&mut self, piece: &Bytes) {
-        if piece.len() < APART_BYTES_MIN {
+        if piece.len() < BLOB_BYTES_MIN {
             self.flat.extend_from_slice(piece);
         } else {
             self.apart.push((self.flat.len(), piece.clone()));
@@ -100,7 +100,7 @@ impl Body {
     /// The bytes, if they are short and in one piece.
     #[inline]
     pub fn short(&self) -> Option<&[u8]> {
-        (self.apart.is_empty() && self.flat.len() < APART_BYTES_MIN).then_some(&self.flat)
+        (self.apart.is_empty() && self.flat.len() < BLOB_BYTES_MIN).then_some(&self.flat)
     }
 
     /// All bytes in one piece.
@@ -143,7 +143,7 @@ mod tests {
         fn it_holds_what_was_put_in(pieces in proptest::collection::vec((any::<u8>(), any::<bool>(), 0usize..3), 0..6)) {
             let (mut body, mut plain) = (Body::default(), Vec::new());
             for (byte, is_long, more) in pieces {
-                let piece = Bytes::from(vec![byte; if is_long { APART_BYTES_MIN - 1 + more } else { more }]);
+                let piece = Bytes::from(vec![byte; if is_long { BLOB_BYTES_MIN - 1 + more } else { more }]);
                 body.put_bytes(&piece);
                 put_bytes(&mut plain, &piece);
                 body.end().push(byte);
@@ -159,7 +159,7 @@ mod tests {
 
     #[test]
     fn a_long_piece_is_shared() {
-        let piece = Bytes::from(vec![7; APART_BYTES_MIN]);
+        let piece = Bytes::from(vec![7; BLOB_BYTES_MIN]);
         let mut body = Body::default();
         body.put_bytes(&piece);
         assert!(body.into_parts().iter().any(|part| part.as_ptr() == piece.as_ptr()));

@@ -22,27 +22,27 @@ pub struct Model {
 
 impl Model {
     /// Runs one request as a server would.
-    pub fn run(&mut self, words: &[Bytes], protocol: Protocol, seed: u64) -> Value {
-        let reply = self.reply(words, protocol, seed).unwrap_or_else(|error| error);
+    pub fn run(&mut self, arguments: &[Bytes], protocol: Protocol, seed: u64) -> Value {
+        let reply = self.reply(arguments, protocol, seed).unwrap_or_else(|error| error);
         Value::read(&mut &reply.encoded(protocol)[..])
     }
 
-    fn reply(&mut self, words: &[Bytes], protocol: Protocol, seed: u64) -> Result<Reply, Reply> {
-        if words[0] == "SET" {
-            self.keys.insert(words[1].clone(), Held::String(words[2].clone()));
+    fn reply(&mut self, arguments: &[Bytes], protocol: Protocol, seed: u64) -> Result<Reply, Reply> {
+        if arguments[0] == "SET" {
+            self.keys.insert(arguments[1].clone(), Held::String(arguments[2].clone()));
             return Ok(Reply::Ok);
         }
-        if words[0] == "GETRANGE" {
-            let held = self.keys.get(&words[1]).cloned().unwrap_or_default();
+        if arguments[0] == "GETRANGE" {
+            let held = self.keys.get(&arguments[1]).cloned().unwrap_or_default();
             return match held {
                 Held::Nothing => Ok(Reply::text("")),
                 Held::String(value) => Ok(Reply::Bulk(value.slice(value.len().min(BEHIND_ESTIMATE)..))),
                 Held::Collection(_) => Err(wrong_type()),
             };
         }
-        let (places, effect) = evaluate(words, protocol, seed, |key| self.held(key))?;
+        let (places, effect) = evaluate(arguments, protocol, seed, |key| self.held(key))?;
         for (place, write) in effect.writes {
-            self.write(&words[places[place]], write);
+            self.write(&arguments[places[place]], write);
         }
         Ok(effect.reply)
     }

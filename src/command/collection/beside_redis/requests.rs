@@ -15,12 +15,12 @@ pub enum Order {
     /// The order of its pairs.
     AnyPairs,
     /// Which members it tells.
-    Chance,
+    Random,
     /// All but whether it is an error.
     Open,
 }
 
-use Order::{Any, AnyPairs, Chance, Same};
+use Order::{Any, AnyPairs, Random, Same};
 
 /// Forms. `h s z l` name a key, mostly of that kind, `x` a sorted set whose scores are all 0; `m` a member, `v` a value, `i` an index,
 /// `n` a small number, `d` a score, `b` an end of a range of scores, `e` one of names. `p` is a key for estimates, `w` one for places; `o a` are a
@@ -42,8 +42,8 @@ const FORMS: &[(&str, Order)] = &[
     ("HDEL h m [m] [m]", Same),
     ("HINCRBY h m i", Same),
     ("HINCRBYFLOAT h m d", Same),
-    ("HRANDFIELD h", Chance),
-    ("HRANDFIELD h n [WITHVALUES]", Chance),
+    ("HRANDFIELD h", Random),
+    ("HRANDFIELD h n [WITHVALUES]", Random),
     ("HSCAN h 0|x [MATCH g] COUNT 100|1000|0|x", AnyPairs),
     ("SADD s m [m] [m] [m]", Same),
     ("SADD s m m m m m m m m m m m", Same),
@@ -53,10 +53,10 @@ const FORMS: &[(&str, Order)] = &[
     ("SISMEMBER s m", Same),
     ("SMISMEMBER s m [m] [m]", Same),
     ("SMOVE s s m", Same),
-    ("SPOP s", Chance),
-    ("SPOP s n", Chance),
-    ("SRANDMEMBER s", Chance),
-    ("SRANDMEMBER s n", Chance),
+    ("SPOP s", Random),
+    ("SPOP s n", Random),
+    ("SRANDMEMBER s", Random),
+    ("SRANDMEMBER s n", Random),
     ("SINTER s [s] [s]", Any),
     ("SUNION s [s] [s]", Any),
     ("SDIFF s [s] [s]", Any),
@@ -79,7 +79,7 @@ const FORMS: &[(&str, Order)] = &[
     ("ZPOPMIN z [n]", Same),
     ("ZPOPMAX z [n]", Same),
     ("ZMPOP 1|2|n z [z] MIN|MAX [COUNT n]", Same),
-    ("ZRANDMEMBER z", Chance),
+    ("ZRANDMEMBER z", Random),
     ("ZSCAN z 0 [MATCH g] COUNT 100|1000|0|x", AnyPairs),
     ("ZUNION 1|2|n z|s [z|s] [WEIGHTS d [d]] [AGGREGATE SUM|MIN|MAX] [WITHSCORES]", Same),
     ("ZUNION 2 z|s z|s [WEIGHTS d d] [AGGREGATE SUM|MIN|MAX] [WITHSCORES]", Same),
@@ -175,69 +175,71 @@ const KEYS: &[&str] = &["h1", "h2", "s1", "s2", "z1", "z2", "l1", "l2", "q1", "n
 /// One request.
 pub struct Request {
     /// Its words.
-    pub words: Vec<Bytes>,
+    pub arguments: Vec<Bytes>,
     /// What of its reply may differ.
     pub order: Order,
 }
 
 impl fmt::Display for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let words: Vec<String> = self.words.iter().map(|word| format!("{}", word.escape_ascii())).collect();
-        write!(f, "{}", words.join(" ").replace("  ", " \"\" "))
+        let arguments: Vec<String> =
+            self.arguments.iter().map(|argument| format!("{}", argument.escape_ascii())).collect();
+        write!(f, "{}", arguments.join(" ").replace("  ", " \"\" "))
     }
 }
 
-fn one<'a>(chance: &mut StdRng, of: &[&'a str]) -> &'a str {
-    of[chance.random_range(..of.len())]
+fn one<'a>(random: &mut StdRng, of: &[&'a str]) -> &'a str {
+    of[random.random_range(..of.len())]
 }
 
 impl Request {
     /// A request, mostly without faults.
-    pub fn any(chance: &mut StdRng) -> Request {
-        let (form, order) = FORMS[chance.random_range(..FORMS.len())];
-        let mut words: Vec<&str> = Vec::new();
-        fill(chance, form, &mut words);
-        let mut words: Vec<Bytes> = words.into_iter().map(|word| Bytes::from(word.to_owned())).collect();
+    pub fn any(random: &mut StdRng) -> Request {
+        let (form, order) = FORMS[random.random_range(..FORMS.len())];
+        let mut arguments: Vec<&str> = Vec::new();
+        fill(random, form, &mut arguments);
+        let mut arguments: Vec<Bytes> =
+            arguments.into_iter().map(|argument| Bytes::from(argument.to_owned())).collect();
         // A small COUNT ends a scan early there. SET and GETRANGE are not under test, and lists of names need equal scores.
-        let is_left =
-            ["SET", "GETRANGE", "SSCAN", "HSCAN", "ZSCAN"].iter().any(|name| words[0] == name) || form.contains(" x");
-        let is_plain = order != Chance && !is_left;
-        if is_plain && chance.random_ratio(1, 15) {
-            spoil(chance, &mut words);
+        let is_left = ["SET", "GETRANGE", "SSCAN", "HSCAN", "ZSCAN"].iter().any(|name| arguments[0] == name)
+            || form.contains(" x");
+        let is_plain = order != Random && !is_left;
+        if is_plain && random.random_ratio(1, 15) {
+            corrupt(random, &mut arguments);
         }
-        Request { words, order }
+        Request { arguments, order }
     }
 }
 
 /// Leaves a word out, says it twice, or puts a stray one in.
-fn spoil(chance: &mut StdRng, words: &mut Vec<Bytes>) {
-    let at = chance.random_range(1..=words.len());
-    match chance.random_range(..4u32) {
-        0 if at < words.len() => {
-            words.remove(at);
+fn corrupt(random: &mut StdRng, arguments: &mut Vec<Bytes>) {
+    let at = random.random_range(1..=arguments.len());
+    match random.random_range(..4u32) {
+        0 if at < arguments.len() => {
+            arguments.remove(at);
         }
-        1 if at < words.len() => words.insert(at, words[at].clone()),
-        2 if at < words.len() => words[at] = Bytes::from(one(chance, STRAY)),
-        _ => words.insert(at, Bytes::from(one(chance, STRAY))),
+        1 if at < arguments.len() => arguments.insert(at, arguments[at].clone()),
+        2 if at < arguments.len() => arguments[at] = Bytes::from(one(random, STRAY)),
+        _ => arguments.insert(at, Bytes::from(one(random, STRAY))),
     }
 }
 
-fn fill<'a>(chance: &mut StdRng, form: &'a str, words: &mut Vec<&'a str>) {
+fn fill<'a>(random: &mut StdRng, form: &'a str, arguments: &mut Vec<&'a str>) {
     let mut rest = form.trim_start();
     while !rest.is_empty() {
         let end = match rest.strip_prefix('[') {
             Some(inside) => {
                 let end = closing(inside);
-                if chance.random_ratio(2, 5) {
-                    fill(chance, &inside[..end], words);
+                if random.random_ratio(2, 5) {
+                    fill(random, &inside[..end], arguments);
                 }
                 end + 2
             }
             None => {
                 let end = rest.find(' ').unwrap_or(rest.len());
                 let choices: Vec<&str> = rest[..end].split('|').collect();
-                let choice = one(chance, &choices);
-                words.push(blank(chance, choice));
+                let choice = one(random, &choices);
+                arguments.push(blank(random, choice));
                 end
             }
         };
@@ -254,29 +256,29 @@ fn closing(inside: &str) -> usize {
     found.expect("brackets are closed")
 }
 
-fn blank<'a>(chance: &mut StdRng, word: &'a str) -> &'a str {
-    let mut key = |of: &[&'static str]| if chance.random_ratio(1, 25) { one(chance, KEYS) } else { one(chance, of) };
-    match word {
+fn blank<'a>(random: &mut StdRng, argument: &'a str) -> &'a str {
+    let mut key = |of: &[&'static str]| if random.random_ratio(1, 25) { one(random, KEYS) } else { one(random, of) };
+    match argument {
         "h" => key(&["h1", "h2"]),
         "s" => key(&["s1", "s2", "s3"]),
         "z" => key(&["z1", "z2", "z3"]),
         "l" => key(&["l1", "l2"]),
         "q" => "q1",
-        "x" => one(chance, &["x1", "x2"]),
-        "m" => one(chance, MEMBERS),
-        "v" => one(chance, VALUES),
-        "i" => one(chance, INDEXES),
-        "n" => one(chance, NUMBERS),
-        "d" => one(chance, SCORES),
-        "b" => one(chance, BOUNDS),
-        "e" => one(chance, NAMES),
+        "x" => one(random, &["x1", "x2"]),
+        "m" => one(random, MEMBERS),
+        "v" => one(random, VALUES),
+        "i" => one(random, INDEXES),
+        "n" => one(random, NUMBERS),
+        "d" => one(random, SCORES),
+        "b" => one(random, BOUNDS),
+        "e" => one(random, NAMES),
         "p" => key(&["p1", "p2", "p3"]),
         "w" => key(&["w1", "w2"]),
-        "o" => one(chance, LONGITUDES),
-        "a" => one(chance, LATITUDES),
-        "r" => one(chance, DISTANCES),
-        "u" => one(chance, UNITS),
-        "g" => one(chance, GLOBS),
-        word => word,
+        "o" => one(random, LONGITUDES),
+        "a" => one(random, LATITUDES),
+        "r" => one(random, DISTANCES),
+        "u" => one(random, UNITS),
+        "g" => one(random, GLOBS),
+        argument => argument,
     }
 }

@@ -75,18 +75,18 @@ impl Oracle {
         stream.set_nodelay(true).expect("a socket takes options");
         let mut oracle = Oracle(BufReader::new(stream));
         let version = if protocol == Protocol::Resp3 { "3" } else { "2" };
-        for words in [&["HELLO", version][..], &["SELECT", database], &["FLUSHDB"]] {
-            oracle.run(&words.iter().map(|word| Bytes::from(word.to_string())).collect::<Vec<_>>());
+        for arguments in [&["HELLO", version][..], &["SELECT", database], &["FLUSHDB"]] {
+            oracle.run(&arguments.iter().map(|argument| Bytes::from(argument.to_string())).collect::<Vec<_>>());
         }
         oracle
     }
 
     /// Runs one request.
-    pub fn run(&mut self, words: &[Bytes]) -> Value {
-        let mut request = format!("*{}\r\n", words.len()).into_bytes();
-        for word in words {
-            request.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
-            request.extend_from_slice(word);
+    pub fn run(&mut self, arguments: &[Bytes]) -> Value {
+        let mut request = format!("*{}\r\n", arguments.len()).into_bytes();
+        for argument in arguments {
+            request.extend_from_slice(format!("${}\r\n", argument.len()).as_bytes());
+            request.extend_from_slice(argument);
             request.extend_from_slice(b"\r\n");
         }
         self.0.get_mut().write_all(&request).expect("Redis reads");

@@ -51,22 +51,22 @@ struct Found<'a> {
 }
 
 /// A length that is not negative, in a unit: metres, and those of the unit.
-fn radius(words: &[Bytes]) -> Result<(Shape, f64), Reply> {
-    let radius = double_or(&words[0], "ERR need numeric radius")?;
+fn radius(arguments: &[Bytes]) -> Result<(Shape, f64), Reply> {
+    let radius = double_or(&arguments[0], "ERR need numeric radius")?;
     if radius < 0.0 {
         return Err(Reply::error("ERR radius cannot be negative"));
     }
-    let metres = unit(&words[1])?;
+    let metres = unit(&arguments[1])?;
     Ok((Shape::Circle { radius: radius * metres }, metres))
 }
 
-fn rectangle(words: &[Bytes]) -> Result<(Shape, f64), Reply> {
-    let width = double_or(&words[0], "ERR need numeric width")?;
-    let height = double_or(&words[1], "ERR need numeric height")?;
+fn rectangle(arguments: &[Bytes]) -> Result<(Shape, f64), Reply> {
+    let width = double_or(&arguments[0], "ERR need numeric width")?;
+    let height = double_or(&arguments[1], "ERR need numeric height")?;
     if width < 0.0 || height < 0.0 {
         return Err(Reply::error("ERR height or width cannot be negative"));
     }
-    let metres = unit(&words[2])?;
+    let metres = unit(&arguments[2])?;
     Ok((Shape::Rectangle { width: width * metres, height: height * metres }, metres))
 }
 
@@ -81,62 +81,62 @@ fn place_of(name: &[u8], members: &[Member]) -> Result<Point, Reply> {
 
 impl Request {
     /// Reads all words of a command. `members`: of its source at least those that it names, and any one.
-    fn of(words: &[Bytes], form: Form, members: &[Member]) -> Result<Request, Reply> {
+    fn of(arguments: &[Bytes], form: Form, members: &[Member]) -> Result<Request, Reply> {
         let (center, shape, options) = match form {
             Form::Search => (None, None, 2),
             Form::SearchStore => (None, None, 3),
-            _ if is_around_member(&words[0]) => {
-                let center = place_of(&words[2], members)?;
+            _ if is_around_member(&arguments[0]) => {
+                let center = place_of(&arguments[2], members)?;
                 // Without a source Redis does not look at the radius.
                 let nothing = (Shape::Circle { radius: 0.0 }, 1.0);
-                (Some(center), Some(if members.is_empty() { nothing } else { radius(&words[3..])? }), 5)
+                (Some(center), Some(if members.is_empty() { nothing } else { radius(&arguments[3..])? }), 5)
             }
-            _ => (Some(point(&words[2], &words[3])?), Some(radius(&words[4..])?), 6),
+            _ => (Some(point(&arguments[2], &arguments[3])?), Some(radius(&arguments[4..])?), 6),
         };
         let mut request = Request { center, shape, ..Request::default() };
-        request.read(form, &words[options..], members)?;
+        request.read(form, &arguments[options..], members)?;
         Ok(request)
     }
 
-    fn read(&mut self, form: Form, words: &[Bytes], members: &[Member]) -> Result<(), Reply> {
+    fn read(&mut self, form: Form, arguments: &[Bytes], members: &[Member]) -> Result<(), Reply> {
         let is_search = matches!(form, Form::Search | Form::SearchStore);
         let (mut from_member, mut from_place, mut by_radius, mut by_box) = (false, false, false, false);
         let (mut stores, mut stores_distance) = (false, false);
-        let mut rest = words;
-        while let [word, behind @ ..] = rest {
+        let mut rest = arguments;
+        while let [argument, behind @ ..] = rest {
             let mut used = 0;
-            match word {
-                word if is(word, "WITHDIST") => self.with_distance = true,
-                word if is(word, "WITHHASH") => self.with_hash = true,
-                word if is(word, "WITHCOORD") => self.with_place = true,
-                word if is(word, "ANY") => self.any = true,
-                word if is(word, "ASC") => self.ascending = Some(true),
-                word if is(word, "DESC") => self.ascending = Some(false),
-                word if is(word, "COUNT") && !behind.is_empty() => {
+            match argument {
+                argument if is(argument, "WITHDIST") => self.with_distance = true,
+                argument if is(argument, "WITHHASH") => self.with_hash = true,
+                argument if is(argument, "WITHCOORD") => self.with_place = true,
+                argument if is(argument, "ANY") => self.any = true,
+                argument if is(argument, "ASC") => self.ascending = Some(true),
+                argument if is(argument, "DESC") => self.ascending = Some(false),
+                argument if is(argument, "COUNT") && !behind.is_empty() => {
                     let count = integer(&behind[0])?;
                     let count = usize::try_from(count).ok().filter(|count| *count > 0);
                     (self.count, used) = (count.ok_or_else(|| Reply::error("ERR COUNT must be > 0"))?, 1);
                 }
-                word if form == Form::Radius && is(word, "STORE") && !behind.is_empty() => {
+                argument if form == Form::Radius && is(argument, "STORE") && !behind.is_empty() => {
                     (self.stores_distance, stores, used) = (false, true, 1);
                 }
-                word if form == Form::Radius && is(word, "STOREDIST") && !behind.is_empty() => {
+                argument if form == Form::Radius && is(argument, "STOREDIST") && !behind.is_empty() => {
                     (self.stores_distance, stores_distance, used) = (true, true, 1);
                 }
-                word if form == Form::SearchStore && is(word, "STOREDIST") => self.stores_distance = true,
-                word if is_search && !from_place && is(word, "FROMMEMBER") && !behind.is_empty() => {
+                argument if form == Form::SearchStore && is(argument, "STOREDIST") => self.stores_distance = true,
+                argument if is_search && !from_place && is(argument, "FROMMEMBER") && !behind.is_empty() => {
                     self.center = Some(place_of(&behind[0], members)?);
                     (from_member, used) = (true, 1);
                 }
-                word if is_search && !from_member && is(word, "FROMLONLAT") && behind.len() >= 2 => {
+                argument if is_search && !from_member && is(argument, "FROMLONLAT") && behind.len() >= 2 => {
                     self.center = Some(point(&behind[0], &behind[1])?);
                     (from_place, used) = (true, 2);
                 }
-                word if is_search && !by_box && is(word, "BYRADIUS") && behind.len() >= 2 => {
+                argument if is_search && !by_box && is(argument, "BYRADIUS") && behind.len() >= 2 => {
                     self.shape = Some(radius(behind)?);
                     (by_radius, used) = (true, 2);
                 }
-                word if is_search && !by_radius && is(word, "BYBOX") && behind.len() >= 3 => {
+                argument if is_search && !by_radius && is(argument, "BYBOX") && behind.len() >= 3 => {
                     self.shape = Some(rectangle(behind)?);
                     (by_box, used) = (true, 3);
                 }
@@ -215,18 +215,18 @@ fn is_around_member(command: &[u8]) -> bool {
 }
 
 /// The scores of the cells that a command of one key looks through; none if it is refused.
-pub fn ranges(words: &[Bytes], members: &[Member]) -> Vec<ScoreRange> {
+pub fn ranges(arguments: &[Bytes], members: &[Member]) -> Vec<ScoreRange> {
     // Without STORE the other forms mean the same.
-    let form = if is(&words[0], "GEOSEARCH") { Form::Search } else { Form::RadiusReadOnly };
-    let asked = Request::of(words, form, members).and_then(|request| request.check(form, &words[0]));
+    let form = if is(&arguments[0], "GEOSEARCH") { Form::Search } else { Form::RadiusReadOnly };
+    let asked = Request::of(arguments, form, members).and_then(|request| request.check(form, &arguments[0]));
     let cells = asked.map(|(center, shape, _)| cover(center, shape)).unwrap_or_default();
     cells.into_iter().map(|cell| cell.scores()).map(|(from, to)| (score_order(from), score_order(to))).collect()
 }
 
 fn search(call: &Call<'_>, keys: &[Held], form: Form) -> Result<Effect, Reply> {
     let members = members(keys, usize::from(form == Form::SearchStore), SORTED_SET)?;
-    let request = Request::of(call.words, form, members)?;
-    let (center, shape, metres) = request.check(form, &call.words[0])?;
+    let request = Request::of(call.arguments, form, members)?;
+    let (center, shape, metres) = request.check(form, &call.arguments[0])?;
     let found = if members.is_empty() { Vec::new() } else { request.find(members, center, shape) };
     let Some(stored) = request.stored else {
         return Effect::reply(Reply::Array(

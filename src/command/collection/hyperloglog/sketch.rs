@@ -320,14 +320,14 @@ fn tau(mut x: f64) -> f64 {
 fn murmur(bytes: &[u8]) -> u64 {
     const FACTOR: u64 = 0xc6a4_a793_5bd1_e995;
     let mut hash = 0xadc8_3b19 ^ (bytes.len() as u64).wrapping_mul(FACTOR);
-    let (words, rest) = bytes.as_chunks::<8>();
-    for word in words {
-        let word = u64::from_le_bytes(*word).wrapping_mul(FACTOR);
-        hash = (hash ^ (word ^ word >> 47).wrapping_mul(FACTOR)).wrapping_mul(FACTOR);
+    let (arguments, rest) = bytes.as_chunks::<8>();
+    for argument in arguments {
+        let argument = u64::from_le_bytes(*argument).wrapping_mul(FACTOR);
+        hash = (hash ^ (argument ^ argument >> 47).wrapping_mul(FACTOR)).wrapping_mul(FACTOR);
     }
     if !rest.is_empty() {
-        let word = rest.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte));
-        hash = (hash ^ word).wrapping_mul(FACTOR);
+        let argument = rest.iter().rev().fold(0, |argument, byte| argument << 8 | u64::from(*byte));
+        hash = (hash ^ argument).wrapping_mul(FACTOR);
     }
     hash = (hash ^ hash >> 47).wrapping_mul(FACTOR);
     hash ^ hash >> 47

@@ -20,10 +20,10 @@ struct Options {
 }
 
 impl Options {
-    fn read(words: &[Bytes]) -> Result<Options, Reply> {
+    fn read(arguments: &[Bytes]) -> Result<Options, Reply> {
         let mut options = Options { rank: 1, count: None, compared_max: 0 };
         let positive = |value, error| integer_from(0, value, error).map(|number| number as usize);
-        for option in words.chunks(2) {
+        for option in arguments.chunks(2) {
             match option {
                 [name, value] if is(name, "RANK") => options.rank = rank(value)?,
                 [name, value] if is(name, "COUNT") => {
@@ -39,8 +39,8 @@ impl Options {
     }
 }
 
-fn rank(word: &[u8]) -> Result<i64, Reply> {
-    match integer(word)? {
+fn rank(argument: &[u8]) -> Result<i64, Reply> {
+    match integer(argument)? {
         0 => Err(Reply::error(
             "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... \
              or use negative to start from the end of the list",
@@ -56,15 +56,15 @@ fn limit(number: usize) -> usize {
 
 /// `LPOS key element [RANK rank] [COUNT count] [MAXLEN length]`: the index of the element, or nil; with COUNT an array of indexes.
 pub fn lpos(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    let options = Options::read(&call.words[3..])?;
+    let options = Options::read(&call.arguments[3..])?;
     let list = members(keys, 0, LIST)?;
-    Effect::reply(find(options, list.len(), |place| list[place].value == call.words[2]))
+    Effect::reply(find(options, list.len(), |place| list[place].value == call.arguments[2]))
 }
 
 /// The same of the elements of a list, as they lie.
-pub fn lpos_among(words: &[Bytes], elements: &[&[u8]]) -> Option<Reply> {
-    let options = Options::read(words.get(3..)?).ok()?;
-    Some(find(options, elements.len(), |place| elements[place] == words[2]))
+pub fn lpos_among(arguments: &[Bytes], elements: &[&[u8]]) -> Option<Reply> {
+    let options = Options::read(arguments.get(3..)?).ok()?;
+    Some(find(options, elements.len(), |place| elements[place] == arguments[2]))
 }
 
 fn find(options: Options, length: usize, is_equal: impl Fn(usize) -> bool) -> Reply {
@@ -83,31 +83,31 @@ fn find(options: Options, length: usize, is_equal: impl Fn(usize) -> bool) -> Re
 
 /// `LINSERT key BEFORE|AFTER pivot element`: the length after it; -1 without such a pivot, 0 without a list.
 pub fn linsert(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    let is_after = match &call.words[2] {
-        word if is(word, "AFTER") => true,
-        word if is(word, "BEFORE") => false,
+    let is_after = match &call.arguments[2] {
+        argument if is(argument, "AFTER") => true,
+        argument if is(argument, "BEFORE") => false,
         _ => return Err(syntax_error()),
     };
     let list = members(keys, 0, LIST)?;
     if list.is_empty() {
         return Effect::reply(Reply::Integer(0));
     }
-    let Some(pivot) = list.iter().position(|element| element.value == call.words[3]) else {
+    let Some(pivot) = list.iter().position(|element| element.value == call.arguments[3]) else {
         return Effect::reply(Reply::Integer(-1));
     };
     let place = pivot + usize::from(is_after);
     let name = |element: &Member| element.name.clone();
     let after = place.checked_sub(1).and_then(|place| list.get(place)).map(name);
-    let insert = Change::Insert { after, before: list.get(place).map(name), value: call.words[4].clone() };
+    let insert = Change::Insert { after, before: list.get(place).map(name), value: call.arguments[4].clone() };
     change(number(list.len() + 1), LIST, vec![insert])
 }
 
 /// `LREM key count element`: takes so many equal elements away, all if 0, from the end if negative; how many there were.
 pub fn lrem(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    let count = integer(&call.words[2])?;
+    let count = integer(&call.arguments[2])?;
     let list = members(keys, 0, LIST)?;
     let wanted = limit(usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX));
-    let matches = |element: &&Member| element.value == call.words[3];
+    let matches = |element: &&Member| element.value == call.arguments[3];
     let changes = match count < 0 {
         true => removals(list.iter().rev().filter(matches).take(wanted)),
         false => removals(list.iter().filter(matches).take(wanted)),

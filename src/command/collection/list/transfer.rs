@@ -11,8 +11,8 @@ use crate::resp::reply::Reply;
 /// `LMOVE source destination PUSHED|RIGHT PUSHED|RIGHT`: takes an element from one end of a list, adds it to an end of another and tells it;
 /// nil without a source.
 pub fn lmove(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    let from = end(&call.words[3]).ok_or_else(syntax_error)?;
-    let to = end(&call.words[4]).ok_or_else(syntax_error)?;
+    let from = end(&call.arguments[3]).ok_or_else(syntax_error)?;
+    let to = end(&call.arguments[4]).ok_or_else(syntax_error)?;
     transfer(call, keys, from, to)
 }
 
@@ -21,8 +21,8 @@ pub fn rpoplpush(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     transfer(call, keys, End::Tail, End::Head)
 }
 
-fn end(word: &[u8]) -> Option<End> {
-    if is(word, "LEFT") { Some(End::Head) } else { is(word, "RIGHT").then_some(End::Tail) }
+fn end(argument: &[u8]) -> Option<End> {
+    if is(argument, "LEFT") { Some(End::Head) } else { is(argument, "RIGHT").then_some(End::Tail) }
 }
 
 fn transfer(call: &Call<'_>, keys: &[Held], from: End, to: End) -> Result<Effect, Reply> {
@@ -31,7 +31,7 @@ fn transfer(call: &Call<'_>, keys: &[Held], from: End, to: End) -> Result<Effect
     // Added first: whoever reads in between finds the element twice rather than nowhere, and a list of one element is never empty.
     let (added, removed) = (to.push(taken.value.clone()), Change::Remove(taken.name.clone()));
     let reply = Reply::Bulk(taken.value.clone());
-    if call.words[1] == call.words[2] {
+    if call.arguments[1] == call.arguments[2] {
         return change(reply, LIST, vec![added, removed]);
     }
     let writes = vec![(1, Write::Change(LIST, vec![added])), (0, Write::Change(LIST, vec![removed]))];
@@ -40,7 +40,7 @@ fn transfer(call: &Call<'_>, keys: &[Held], from: End, to: End) -> Result<Effect
 
 /// `LMPOP numkeys key [key …] PUSHED|RIGHT [COUNT count]`: the first key that has elements, and what is taken from it.
 pub fn lmpop(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    let request = Pop::read(&call.words[1..], |word| end(word).map(|end| end == End::Tail))?;
+    let request = Pop::read(&call.arguments[1..], |argument| end(argument).map(|end| end == End::Tail))?;
     let end = if request.from_end { End::Tail } else { End::Head };
     for (place, name) in request.keys.iter().enumerate() {
         let list = members(keys, place, LIST)?;

@@ -46,9 +46,9 @@ pub fn sdiffstore(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 
 /// `SINTERCARD numkeys key [key …] [LIMIT limit]`: how many members all have, counted up to the limit.
 pub fn sintercard(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    let words = &call.words[1..];
-    let count = integer_from(1, &words[0], "ERR numkeys should be greater than 0")?;
-    let options = usize::try_from(count).ok().and_then(|count| words[1..].get(count..));
+    let arguments = &call.arguments[1..];
+    let count = integer_from(1, &arguments[0], "ERR numkeys should be greater than 0")?;
+    let options = usize::try_from(count).ok().and_then(|count| arguments[1..].get(count..));
     let options = options.ok_or_else(|| Reply::error("ERR Number of keys can't be greater than number of args"))?;
     let mut limit = 0;
     for option in options.chunks(2) {

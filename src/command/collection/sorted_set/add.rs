@@ -32,17 +32,17 @@ struct Options {
 
 impl Options {
     /// Reads the options from the third word on, and says where the scores begin.
-    fn read(words: &[Bytes]) -> (Options, usize) {
+    fn read(arguments: &[Bytes]) -> (Options, usize) {
         let mut options = Options::default();
         let mut at = 2;
-        while let Some(word) = words.get(at) {
-            let option = match word {
-                word if is(word, "NX") => &mut options.only_new,
-                word if is(word, "XX") => &mut options.only_known,
-                word if is(word, "GT") => &mut options.only_greater,
-                word if is(word, "LT") => &mut options.only_less,
-                word if is(word, "CH") => &mut options.counts_changed,
-                word if is(word, "INCR") => &mut options.adds,
+        while let Some(argument) = arguments.get(at) {
+            let option = match argument {
+                argument if is(argument, "NX") => &mut options.only_new,
+                argument if is(argument, "XX") => &mut options.only_known,
+                argument if is(argument, "GT") => &mut options.only_greater,
+                argument if is(argument, "LT") => &mut options.only_less,
+                argument if is(argument, "CH") => &mut options.counts_changed,
+                argument if is(argument, "INCR") => &mut options.adds,
                 _ => break,
             };
             *option = true;
@@ -82,19 +82,19 @@ impl Options {
 
 /// `ZADD key [NX|XX] [GT|LT] [CH] [INCR] score member [score member …]`: how many are new, or changed with CH; with INCR the new score.
 pub fn zadd(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    let (options, start) = Options::read(call.words);
+    let (options, start) = Options::read(call.arguments);
     add(call, keys, options, start)
 }
 
 /// `ZINCRBY key increment member`: the new score.
 pub fn zincrby(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     // Redis reads ZADD's options here, too.
-    let (options, start) = Options::read(call.words);
+    let (options, start) = Options::read(call.arguments);
     add(call, keys, Options { adds: true, ..options }, start)
 }
 
 fn add(call: &Call<'_>, keys: &[Held], options: Options, start: usize) -> Result<Effect, Reply> {
-    let (pairs, rest) = call.words[start..].as_chunks::<2>();
+    let (pairs, rest) = call.arguments[start..].as_chunks::<2>();
     if !rest.is_empty() || pairs.is_empty() {
         return Err(syntax_error());
     }

@@ -86,30 +86,30 @@ struct Options {
 }
 
 impl Options {
-    fn read(words: &[Bytes], sources: &mut [Source<'_>], join: Join, used: Use) -> Result<Options, Reply> {
+    fn read(arguments: &[Bytes], sources: &mut [Source<'_>], join: Join, used: Use) -> Result<Options, Reply> {
         let mut options = Options { aggregate: Aggregate::Sum, with_scores: false, limit: usize::MAX };
         let is_weighed = join != Join::Difference && used != Use::Counted;
-        let mut rest = words;
-        while let [word, behind @ ..] = rest {
+        let mut rest = arguments;
+        while let [argument, behind @ ..] = rest {
             rest = behind;
-            match word {
-                word if is_weighed && is(word, "WEIGHTS") && behind.len() >= sources.len() => {
+            match argument {
+                argument if is_weighed && is(argument, "WEIGHTS") && behind.len() >= sources.len() => {
                     for (source, weight) in sources.iter_mut().zip(behind) {
                         source.weight = double_or(weight, "ERR weight value is not a float")?;
                     }
                     rest = &behind[sources.len()..];
                 }
-                word if is_weighed && is(word, "AGGREGATE") && !behind.is_empty() => {
+                argument if is_weighed && is(argument, "AGGREGATE") && !behind.is_empty() => {
                     options.aggregate = match &behind[0] {
-                        word if is(word, "SUM") => Aggregate::Sum,
-                        word if is(word, "MIN") => Aggregate::Min,
-                        word if is(word, "MAX") => Aggregate::Max,
+                        argument if is(argument, "SUM") => Aggregate::Sum,
+                        argument if is(argument, "MIN") => Aggregate::Min,
+                        argument if is(argument, "MAX") => Aggregate::Max,
                         _ => return Err(syntax_error()),
                     };
                     rest = &behind[1..];
                 }
-                word if used == Use::Told && is(word, "WITHSCORES") => options.with_scores = true,
-                word if used == Use::Counted && is(word, "LIMIT") && !behind.is_empty() => {
+                argument if used == Use::Told && is(argument, "WITHSCORES") => options.with_scores = true,
+                argument if used == Use::Counted && is(argument, "LIMIT") && !behind.is_empty() => {
                     let limit = integer_from(0, &behind[0], "ERR LIMIT can't be negative")?;
                     options.limit = if limit == 0 { usize::MAX } else { limit as usize };
                     rest = &behind[1..];
@@ -123,16 +123,16 @@ impl Options {
 
 fn run(call: &Call<'_>, keys: &[Held], command: &str, join: Join, used: Use) -> Result<Effect, Reply> {
     let is_stored = used == Use::Stored;
-    let words = &call.words[if is_stored { 2 } else { 1 }..];
-    let count = integer(&words[0])?;
+    let arguments = &call.arguments[if is_stored { 2 } else { 1 }..];
+    let count = integer(&arguments[0])?;
     if count < 1 {
         return Err(Reply::error(format!("ERR at least 1 input key is needed for '{command}' command")));
     }
-    let count = usize::try_from(count).ok().filter(|count| *count < words.len()).ok_or_else(syntax_error)?;
+    let count = usize::try_from(count).ok().filter(|count| *count < arguments.len()).ok_or_else(syntax_error)?;
     let first = usize::from(is_stored);
     let mut sources: Vec<Source> =
         (first..first + count).map(|place| Source::of(keys.get(place))).collect::<Result<_, _>>()?;
-    let options = Options::read(&words[1 + count..], &mut sources, join, used)?;
+    let options = Options::read(&arguments[1 + count..], &mut sources, join, used)?;
     if join != Join::Difference {
         // The smallest first: that is quickest, and sums of fractions depend on the order.
         sources.sort_by_key(|source| source.members.len());

@@ -36,7 +36,7 @@ enum Range<'a> {
 impl<'a> Bounds<'a> {
     /// Reads a range of scores.
     pub fn scores(min: &[u8], max: &[u8]) -> Result<Bounds<'a>, Reply> {
-        let end = |word: &[u8]| match word {
+        let end = |argument: &[u8]| match argument {
             [b'(', number @ ..] => range_end(number).map(|number| (number, false)),
             number => range_end(number).map(|number| (number, true)),
         };
@@ -46,7 +46,7 @@ impl<'a> Bounds<'a> {
 
     /// Reads a range of names. It is meant for members that all have one score.
     pub fn names(min: &'a [u8], max: &'a [u8]) -> Result<Bounds<'a>, Reply> {
-        let end = |word: &'a [u8]| match word {
+        let end = |argument: &'a [u8]| match argument {
             b"-" => Some(End::Before),
             b"+" => Some(End::Behind),
             [b'[', name @ ..] => Some(End::At { name, included: true }),

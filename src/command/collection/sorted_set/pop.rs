@@ -21,7 +21,7 @@ pub fn zpopmax(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 }
 
 fn pop(call: &Call<'_>, keys: &[Held], from_end: bool) -> Result<Effect, Reply> {
-    let wanted = match &call.words[2..] {
+    let wanted = match &call.arguments[2..] {
         [] => None,
         [wanted] => Some(count(wanted)?),
         _ => return Err(syntax_error()),
@@ -34,13 +34,9 @@ fn pop(call: &Call<'_>, keys: &[Held], from_end: bool) -> Result<Effect, Reply> 
 
 /// `ZMPOP numkeys key [key …] MIN|MAX [COUNT count]`: the first key that has members, and what is taken from it.
 pub fn zmpop(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    let request =
-        Pop::read(
-            &call.words[1..],
-            |word| {
-                if is(word, "MIN") { Some(false) } else { is(word, "MAX").then_some(true) }
-            },
-        )?;
+    let request = Pop::read(&call.arguments[1..], |argument| {
+        if is(argument, "MIN") { Some(false) } else { is(argument, "MAX").then_some(true) }
+    })?;
     for (place, name) in request.keys.iter().enumerate() {
         if members(keys, place, SORTED_SET)?.is_empty() {
             continue;

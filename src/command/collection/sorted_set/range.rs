@@ -6,7 +6,7 @@ use crate::command::arguments::{integer, is, syntax_error};
 use crate::command::collection::held::{bulks, change, number, pairs, places, store};
 use crate::command::collection::scored::Scored;
 use crate::command::collection::{Call, Effect};
-use crate::domain::collection::{Change, Held, Needs};
+use crate::domain::collection::{AccessPattern, Change, Held};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
@@ -31,22 +31,22 @@ struct Options {
 
 impl Options {
     /// Reads the options. Only ZRANGE and ZRANGESTORE leave `by` and `reverse` open; what is stored always has its scores.
-    fn read(words: &[Bytes], by: Option<By>, reverse: Option<bool>, stored: bool) -> Result<Options, Reply> {
+    fn read(arguments: &[Bytes], by: Option<By>, reverse: Option<bool>, stored: bool) -> Result<Options, Reply> {
         let (mut chosen, mut turned) = (by, reverse);
         let (mut with_scores, mut offset, mut limit) = (false, 0, -1);
-        let mut rest = words;
-        while let [word, behind @ ..] = rest {
+        let mut rest = arguments;
+        while let [argument, behind @ ..] = rest {
             rest = behind;
-            match word {
-                word if !stored && is(word, "WITHSCORES") => with_scores = true,
-                word if is(word, "LIMIT") && behind.len() >= 2 => {
+            match argument {
+                argument if !stored && is(argument, "WITHSCORES") => with_scores = true,
+                argument if is(argument, "LIMIT") && behind.len() >= 2 => {
                     (offset, limit) = (integer(&behind[0])?, integer(&behind[1])?);
                     rest = &behind[2..];
                 }
                 // Each may be said once, and only where the command's name leaves it open.
-                word if turned.is_none() && is(word, "REV") => turned = Some(true),
-                word if chosen.is_none() && is(word, "BYLEX") => chosen = Some(By::Name),
-                word if chosen.is_none() && is(word, "BYSCORE") => chosen = Some(By::Score),
+                argument if turned.is_none() && is(argument, "REV") => turned = Some(true),
+                argument if chosen.is_none() && is(argument, "BYLEX") => chosen = Some(By::Name),
+                argument if chosen.is_none() && is(argument, "BYSCORE") => chosen = Some(By::Score),
                 _ => return Err(syntax_error()),
             }
         }
@@ -121,19 +121,19 @@ fn fixed(name: &[u8]) -> Option<(Option<By>, Option<bool>)> {
 }
 
 /// What a command on a range has to see. One that is refused whatever its key holds needs no member.
-pub fn needs(words: &[Bytes]) -> Needs {
+pub fn needs(arguments: &[Bytes]) -> AccessPattern {
     let needs = || {
-        let [name, _, first, second, options @ ..] = words else { return None };
+        let [name, _, first, second, options @ ..] = arguments else { return None };
         let (by, reverse) = fixed(name)?;
         let Options { by, reverse: is_reverse, offset, limit, .. } = Options::read(options, by, reverse, false).ok()?;
         let (min, max) = if is_reverse { (second, first) } else { (first, second) };
         let bounds = match by {
             By::Rank => {
-                return Some(Needs::Ranks {
+                return Some(AccessPattern::Ranks {
                     start: integer(first).ok()?,
                     end: integer(second).ok()?,
                     is_reverse,
-                    words: 2,
+                    arguments: 2,
                 });
             }
             By::Score => Bounds::scores(min, max).ok()?,
@@ -141,20 +141,20 @@ pub fn needs(words: &[Bytes]) -> Needs {
         };
         // A negative offset leads to nothing, a negative limit is none.
         let [skipped, count] = [offset, limit].map(|number| usize::try_from(number).unwrap_or(usize::MAX));
-        Some(Needs::Span { ends: bounds.ends(), is_reverse, skipped, count })
+        Some(AccessPattern::Span { ends: bounds.ends(), is_reverse, skipped, count })
     };
-    needs().unwrap_or(Needs::Number)
+    needs().unwrap_or(AccessPattern::Number)
 }
 
 /// Whether a command tells the scores of a range, too; or why it tells nothing. `None` if it tells no range.
-pub fn tells_scores(words: &[Bytes]) -> Option<Result<bool, Reply>> {
-    let (by, reverse) = fixed(words.first()?)?;
-    Some(Options::read(words.get(4..)?, by, reverse, false).map(|options| options.with_scores))
+pub fn tells_scores(arguments: &[Bytes]) -> Option<Result<bool, Reply>> {
+    let (by, reverse) = fixed(arguments.first()?)?;
+    Some(Options::read(arguments.get(4..)?, by, reverse, false).map(|options| options.with_scores))
 }
 
 fn answer(call: &Call<'_>, keys: &[Held], by: Option<By>, reverse: Option<bool>) -> Result<Effect, Reply> {
-    let options = Options::read(&call.words[4..], by, reverse, false)?;
-    let found = options.select(&call.words[2..4], || scored(keys, 0))?;
+    let options = Options::read(&call.arguments[4..], by, reverse, false)?;
+    let found = options.select(&call.arguments[2..4], || scored(keys, 0))?;
     Effect::reply(match options.with_scores {
         true => pairs(call.resp3, found.iter().map(|member| (member.name.clone(), Reply::Double(member.score)))),
         false => Reply::Array(bulks(found.iter().map(|member| member.name))),
@@ -193,19 +193,19 @@ pub fn zrevrangebylex(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 
 /// `ZRANGESTORE destination source min max [BYSCORE|BYLEX] [REV] [LIMIT offset count]`: how many there are.
 pub fn zrangestore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    let options = Options::read(&call.words[5..], None, None, true)?;
-    let found = options.select(&call.words[3..5], || scored(keys, 1))?;
+    let options = Options::read(&call.arguments[5..], None, None, true)?;
+    let found = options.select(&call.arguments[3..5], || scored(keys, 1))?;
     store(keys, SORTED_SET, found.iter().map(Scored::kept).collect())
 }
 
 /// `ZCOUNT key min max`: how many members have a score in between.
 pub fn zcount(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    count(Bounds::scores(&call.words[2], &call.words[3])?, keys)
+    count(Bounds::scores(&call.arguments[2], &call.arguments[3])?, keys)
 }
 
 /// `ZLEXCOUNT key min max`: how many members have a name in between.
 pub fn zlexcount(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    count(Bounds::names(&call.words[2], &call.words[3])?, keys)
+    count(Bounds::names(&call.arguments[2], &call.arguments[3])?, keys)
 }
 
 fn count(bounds: Bounds<'_>, keys: &[Held]) -> Result<Effect, Reply> {
@@ -229,7 +229,7 @@ pub fn zremrangebylex(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 
 fn remove(call: &Call<'_>, keys: &[Held], by: By) -> Result<Effect, Reply> {
     let options = Options::read(&[], Some(by), Some(false), false)?;
-    let found = options.select(&call.words[2..4], || scored(keys, 0))?;
+    let found = options.select(&call.arguments[2..4], || scored(keys, 0))?;
     let changes: Vec<Change> = found.iter().map(|member| Change::Remove(member.name.clone())).collect();
     change(number(changes.len()), SORTED_SET, changes)
 }

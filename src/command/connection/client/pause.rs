@@ -14,8 +14,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// `CLIENT PAUSE milliseconds [WRITE|ALL]`
-pub fn pause(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    done(read_pause(&words[2..]).map_or_else(
+pub fn pause(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    done(read_pause(&arguments[2..]).map_or_else(
         |refusal| refusal,
         |(time, held)| {
             context.server.pause.begin(held, Instant::now(), time);
@@ -24,15 +24,15 @@ pub fn pause(context: &mut CommandContext, words: &[Bytes]) -> Step {
     ))
 }
 
-fn read_pause(words: &[Bytes]) -> Result<(Duration, Held), Reply> {
-    let held = match words {
+fn read_pause(arguments: &[Bytes]) -> Result<(Duration, Held), Reply> {
+    let held = match arguments {
         [_] => Held::All,
         [_, mode] if is(mode, "ALL") => Held::All,
         [_, mode] if is(mode, "WRITE") => Held::Writes,
         [_, _] => return Err(Reply::error("ERR CLIENT PAUSE mode must be WRITE or ALL")),
         _ => return Err(no_such_form("PAUSE")),
     };
-    match parse_integer(&words[0]) {
+    match parse_integer(&arguments[0]) {
         None => Err(Reply::error("ERR timeout is not an integer or out of range")),
         Some(timeout_ms) => match u64::try_from(timeout_ms) {
             Err(_) => Err(Reply::error("ERR timeout is negative")),
@@ -42,14 +42,14 @@ fn read_pause(words: &[Bytes]) -> Result<(Duration, Held), Reply> {
 }
 
 /// `CLIENT UNPAUSE`
-pub fn unpause(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn unpause(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     context.server.pause.end();
     done(Reply::Ok)
 }
 
 /// `CLIENT UNBLOCK client-id [TIMEOUT|ERROR]`
-pub fn unblock(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    done(read_unblock(&words[2..]).map_or_else(
+pub fn unblock(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    done(read_unblock(&arguments[2..]).map_or_else(
         |refusal| refusal,
         |(id, how)| {
             let client = context.server.clients.all().into_iter().find(|client| client.id as i64 == id);
@@ -58,15 +58,15 @@ pub fn unblock(context: &mut CommandContext, words: &[Bytes]) -> Step {
     ))
 }
 
-fn read_unblock(words: &[Bytes]) -> Result<(i64, Unblock), Reply> {
-    let how = match words {
+fn read_unblock(arguments: &[Bytes]) -> Result<(i64, Unblock), Reply> {
+    let how = match arguments {
         [_] => Unblock::TimedOut,
         [_, reason] if is(reason, "TIMEOUT") => Unblock::TimedOut,
         [_, reason] if is(reason, "ERROR") => Unblock::WithError,
         [_, _] => return Err(Reply::error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")),
         _ => return Err(no_such_form("UNBLOCK")),
     };
-    Ok((integer(&words[0])?, how))
+    Ok((integer(&arguments[0])?, how))
 }
 
 /// Too many words for a subcommand that takes some, or some more.
@@ -77,14 +77,14 @@ fn no_such_form(subcommand: &str) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::words;
+    use crate::command::arguments::target::trial::arguments;
 
     #[test]
     fn a_pause_is_read_as_redis_reads_it() {
-        assert_eq!(read_pause(&words("5")), Ok((Duration::from_millis(5), Held::All)));
-        assert_eq!(read_pause(&words("5 write")), Ok((Duration::from_millis(5), Held::Writes)));
-        assert_eq!(read_pause(&words("9223372036854775807 ALL")).map(|read| read.1), Ok(Held::All));
-        let refused = |text: &str| match read_pause(&words(text)) {
+        assert_eq!(read_pause(&arguments("5")), Ok((Duration::from_millis(5), Held::All)));
+        assert_eq!(read_pause(&arguments("5 write")), Ok((Duration::from_millis(5), Held::Writes)));
+        assert_eq!(read_pause(&arguments("9223372036854775807 ALL")).map(|read| read.1), Ok(Held::All));
+        let refused = |text: &str| match read_pause(&arguments(text)) {
             Err(Reply::Error(line)) => line,
             other => panic!("{other:?}"),
         };
@@ -96,10 +96,10 @@ mod tests {
 
     #[test]
     fn who_is_to_go_on_is_read_as_redis_reads_it() {
-        assert_eq!(read_unblock(&words("7")), Ok((7, Unblock::TimedOut)));
-        assert_eq!(read_unblock(&words("7 Error")), Ok((7, Unblock::WithError)));
-        assert_eq!(read_unblock(&words("x")), Err(Reply::error("ERR value is not an integer or out of range")));
+        assert_eq!(read_unblock(&arguments("7")), Ok((7, Unblock::TimedOut)));
+        assert_eq!(read_unblock(&arguments("7 Error")), Ok((7, Unblock::WithError)));
+        assert_eq!(read_unblock(&arguments("x")), Err(Reply::error("ERR value is not an integer or out of range")));
         let reason = "ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR";
-        assert_eq!(read_unblock(&words("x foo")), Err(Reply::error(reason)));
+        assert_eq!(read_unblock(&arguments("x foo")), Err(Reply::error(reason)));
     }
 }

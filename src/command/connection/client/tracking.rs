@@ -15,21 +15,21 @@ const REFUSED: &str = "ERR CLIENT TRACKING is not to be had: nodes cannot tell i
                        nothing was changed; cache with an expiry instead";
 
 /// `CLIENT TRACKING ON|OFF [REDIRECT client-id] [PREFIX prefix …] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`
-pub fn tracking(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn tracking(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let is_known = |id: i64| context.server.clients.all().iter().any(|client| client.id as i64 == id);
-    done(match options(&words[3..], is_known) {
+    done(match options(&arguments[3..], is_known) {
         Err(refusal) => refusal,
-        Ok(()) if is(&words[2], "OFF") => Reply::Ok,
-        Ok(()) if is(&words[2], "ON") => Reply::error(REFUSED),
+        Ok(()) if is(&arguments[2], "OFF") => Reply::Ok,
+        Ok(()) if is(&arguments[2], "ON") => Reply::error(REFUSED),
         Ok(()) => syntax_error(),
     })
 }
 
 /// Reads the options, though nothing comes of them: what Redis would not understand is refused in its words.
-fn options(words: &[Bytes], is_known: impl Fn(i64) -> bool) -> Result<(), Reply> {
+fn options(arguments: &[Bytes], is_known: impl Fn(i64) -> bool) -> Result<(), Reply> {
     let (mut at, mut redirect) = (0, 0);
-    while let Some(option) = words.get(at) {
-        at += match words.get(at + 1) {
+    while let Some(option) = arguments.get(at) {
+        at += match arguments.get(at + 1) {
             _ if ["BCAST", "OPTIN", "OPTOUT", "NOLOOP"].iter().any(|flag| is(option, flag)) => 1,
             Some(_) if is(option, "PREFIX") => 2,
             Some(_) if is(option, "REDIRECT") && redirect != 0 => {
@@ -49,19 +49,19 @@ fn options(words: &[Bytes], is_known: impl Fn(i64) -> bool) -> Result<(), Reply>
 }
 
 /// `CLIENT CACHING YES|NO`
-pub fn caching(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn caching(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::error(
         "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled",
     ))
 }
 
 /// `CLIENT GETREDIR`: -1, nothing is redirected.
-pub fn getredir(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn getredir(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Integer(-1))
 }
 
 /// `CLIENT TRACKINGINFO`
-pub fn trackinginfo(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn trackinginfo(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Map(vec![
         (Reply::text("flags"), Reply::Set(vec![Reply::text("off")])),
         (Reply::text("redirect"), Reply::Integer(-1)),
@@ -72,11 +72,11 @@ pub fn trackinginfo(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::words;
+    use crate::command::arguments::target::trial::arguments;
 
     #[test]
     fn options_are_read_before_they_are_refused() {
-        let read = |text: &str| options(&words(text), |id| id == 5);
+        let read = |text: &str| options(&arguments(text), |id| id == 5);
         assert_eq!(read("bcast OPTIN optout NoLoop prefix a prefix b redirect 5"), Ok(()));
         assert_eq!(read("prefix"), Err(syntax_error()));
         assert_eq!(read("foo"), Err(syntax_error()));

@@ -12,27 +12,27 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 
 /// `PUBSUB CHANNELS [pattern]`
-pub fn channels(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    list(context, words, Kind::Channel)
+pub fn channels(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    list(context, arguments, Kind::Channel)
 }
 
 /// `PUBSUB SHARDCHANNELS [pattern]`
-pub fn shardchannels(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    list(context, words, Kind::Shard)
+pub fn shardchannels(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    list(context, arguments, Kind::Shard)
 }
 
 /// `PUBSUB NUMSUB [channel …]`
-pub fn numsub(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    count(context, words, Kind::Channel)
+pub fn numsub(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    count(context, arguments, Kind::Channel)
 }
 
 /// `PUBSUB SHARDNUMSUB [shardchannel …]`
-pub fn shardnumsub(context: &mut CommandContext, words: &[Bytes]) -> Step {
-    count(context, words, Kind::Shard)
+pub fn shardnumsub(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    count(context, arguments, Kind::Shard)
 }
 
 /// `PUBSUB NUMPAT`: how many different patterns are subscribed to in the whole cluster.
-pub fn numpat(context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn numpat(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let survey = Survey { kind: Kind::Pattern as u8, names: Names::Matching(None) };
     let found = survey_for(context, survey);
     Step::Wait(Box::pin(async move { Reply::Integer(found.await.len() as i64) }))
@@ -45,14 +45,14 @@ fn survey_for(context: &CommandContext, survey: Survey) -> Found {
 }
 
 /// The names that somebody in the whole cluster is subscribed to.
-fn list(context: &mut CommandContext, words: &[Bytes], kind: Kind) -> Step {
-    let pattern = match &words[2..] {
+fn list(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
+    let pattern = match &arguments[2..] {
         [] => None,
         [pattern] => Some(pattern.clone()),
         _ => {
             return done(Reply::error(format!(
                 "ERR unknown subcommand or wrong number of arguments for '{}'. Try PUBSUB HELP.",
-                text(&words[1])
+                text(&arguments[1])
             )));
         }
     };
@@ -61,8 +61,8 @@ fn list(context: &mut CommandContext, words: &[Bytes], kind: Kind) -> Step {
 }
 
 /// How many clients of the whole cluster are subscribed to each of these names.
-fn count(context: &mut CommandContext, words: &[Bytes], kind: Kind) -> Step {
-    let names = words[2..].to_vec();
+fn count(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
+    let names = arguments[2..].to_vec();
     if names.is_empty() {
         return done(Reply::Array(Vec::new()));
     }
@@ -81,7 +81,7 @@ fn count(context: &mut CommandContext, words: &[Bytes], kind: Kind) -> Step {
 }
 
 /// `PUBSUB HELP`
-pub fn help(_context: &mut CommandContext, _words: &[Bytes]) -> Step {
+pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     help_lines(
         "PUBSUB <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
         &[

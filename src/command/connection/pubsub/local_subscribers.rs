@@ -99,8 +99,8 @@ fn encode(published: &Published, protocol: Protocol, pattern: Option<&Bytes>) ->
         None if published.shard => b"smessage",
         None => b"message",
     };
-    let words = [Some(&Bytes::copy_from_slice(kind)), pattern, Some(&published.channel), Some(&published.message)];
-    let push = Reply::Push(words.into_iter().flatten().map(|word| Reply::Bulk(word.clone())).collect());
+    let arguments = [Some(&Bytes::copy_from_slice(kind)), pattern, Some(&published.channel), Some(&published.message)];
+    let push = Reply::Push(arguments.into_iter().flatten().map(|argument| Reply::Bulk(argument.clone())).collect());
     let mut out = Body::from(Vec::with_capacity(64 + published.channel.len() + published.message.len()));
     push.encode(protocol, &mut out);
     out.into_bytes()

@@ -60,7 +60,7 @@ fn a_spoilt_transaction_a_failed_watch_and_foreign_keys_run_nothing_and_leave_no
     let unsure = refused(&session);
     assert!(unsure.starts_with("EXECABORT Transaction discarded because a WATCH before it failed"), "{unsure}");
     assert!(session.watches.is_empty() && !session.watches.has_failed());
-    session.transaction.as_mut().unwrap().spoil();
+    session.transaction.as_mut().unwrap().corrupt();
     watch(&session);
     assert_eq!(refused(&session), "EXECABORT Transaction discarded because of previous errors.");
     assert!(session.watches.is_empty() && !session.watches.has_failed());
@@ -96,7 +96,7 @@ fn a_key_that_cannot_be_read_discards_the_transaction() {
 
 #[test]
 fn marks_bear_the_index_and_the_r_they_were_read_with_and_one_failure_is_enough() {
-    let look = |key| Operation { r: Some(3), ..target_named(key).operation(Act::Get) };
+    let look = |key| Operation { r: Some(3), ..target_named(key).operation(OperationKind::Get) };
     let version = |key: &StorageKey, object: &Object| WatchVersion::of(key, object, NOW_MS, Hlc(7));
     let read = marks(vec![look("k")], vec![Outcome::Got(one("v"))], (2, place()), NOW_MS, Hlc(7)).unwrap();
     let key = target_named("k").key().clone();

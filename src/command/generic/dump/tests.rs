@@ -1,13 +1,13 @@
 use super::*;
 use crate::command::arguments::target::trial::{NOW_MS, after_get, object, one, replies, target, writes};
 use crate::domain::object::Object;
-use crate::dynamo::message::operation::Act;
+use crate::dynamo::message::operation::OperationKind;
 
 const LIMIT: u64 = 1000;
 
-fn restore_of(words: &[&[u8]]) -> Step {
-    let words: Vec<Bytes> = words.iter().map(|word| Bytes::copy_from_slice(word)).collect();
-    or_reply(restore_at(target(), &words, NOW_MS, LIMIT, |_| Ok(())))
+fn restore_of(arguments: &[&[u8]]) -> Step {
+    let arguments: Vec<Bytes> = arguments.iter().map(|argument| Bytes::copy_from_slice(argument)).collect();
+    or_reply(restore_at(target(), &arguments, NOW_MS, LIMIT, |_| Ok(())))
 }
 
 fn dumped() -> Vec<u8> {
@@ -42,7 +42,7 @@ fn a_lifetime_that_is_over_leaves_nothing() {
 
 #[test]
 fn wrong_parcels_and_lifetimes_change_nothing() {
-    let refused = |words: &[&[u8]]| match replies(after_get(restore_of(words), Object::default())) {
+    let refused = |arguments: &[&[u8]]| match replies(after_get(restore_of(arguments), Object::default())) {
         Reply::Error(line) => line,
         other => panic!("{other:?}"),
     };
@@ -55,8 +55,8 @@ fn wrong_parcels_and_lifetimes_change_nothing() {
 
 #[test]
 fn wrong_options_ask_nothing() {
-    let refused = |words: &[&[u8]]| {
-        let all: Vec<&[u8]> = [&b"restore"[..], b"k", b"0", b""].iter().chain(words).copied().collect();
+    let refused = |arguments: &[&[u8]]| {
+        let all: Vec<&[u8]> = [&b"restore"[..], b"k", b"0", b""].iter().chain(arguments).copied().collect();
         replies(restore_of(&all))
     };
     assert_eq!(refused(&[b"idletime"]), syntax_error());
@@ -69,5 +69,5 @@ fn wrong_options_ask_nothing() {
 fn a_dump_that_is_restored_is_written_as_it_was() {
     let step = restore_of(&[b"restore", b"k", b"0", &payload::pack(b"12345"), b"replace"]);
     let Step::Ask(operations, _) = step else { panic!("answered") };
-    assert!(matches!(&operations[0].act, Act::Put(put) if put.value.as_deref() == Some(b"12345")));
+    assert!(matches!(&operations[0].kind, OperationKind::Put(put) if put.value.as_deref() == Some(b"12345")));
 }

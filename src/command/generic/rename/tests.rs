@@ -1,6 +1,6 @@
 use super::*;
 use crate::command::arguments::target::trial::{
-    NOW_MS, asks, asks_many, feed, object, one, replies, target_named, words, writes,
+    NOW_MS, arguments, asks, asks_many, feed, object, one, replies, target_named, writes,
 };
 use crate::domain::collection::Kind;
 use crate::domain::object::members::Name;
@@ -25,7 +25,7 @@ fn written(hlc: u64) -> Outcome {
 fn after_put(step: Step, outcome: Outcome) -> (Vec<u8>, Put, Step) {
     let (operation, then) = asks(step);
     let key = operation.key.user_key().to_vec();
-    let Act::Put(put) = operation.act else { panic!("{:?}", operation.act) };
+    let OperationKind::Put(put) = operation.kind else { panic!("{:?}", operation.kind) };
     (key, put, then.run(smallvec![outcome], NOW_MS))
 }
 
@@ -62,9 +62,9 @@ fn all_siblings_are_carried_in_order_and_nothing_that_is_not_live() {
     let (others, then) = asks_many(step);
     let beside: Vec<_> = others
         .iter()
-        .map(|operation| match &operation.act {
-            Act::Put(Put { value, expiry, basis: Basis::Nothing, .. }) => (value.clone().unwrap(), *expiry),
-            act => panic!("{act:?}"),
+        .map(|operation| match &operation.kind {
+            OperationKind::Put(Put { value, expiry, basis: Basis::Nothing, .. }) => (value.clone().unwrap(), *expiry),
+            kind => panic!("{kind:?}"),
         })
         .collect();
     assert_eq!(beside, [("b".into(), Some(NOW_MS + 9)), ("c".into(), None)]);
@@ -92,7 +92,7 @@ fn what_changed_meanwhile_is_carried_over_in_place_of_what_was_carried_before() 
     let (_, _, step) = after_put(begun(transfer(true, true), one("v"), one("w")), written(7));
     let (_, _, step) = after_put(step, Outcome::Raced);
     let (operation, then) = asks(step);
-    assert!(matches!(operation.act, Act::Get) && operation.key.user_key() == b"old");
+    assert!(matches!(operation.kind, OperationKind::Get) && operation.key.user_key() == b"old");
     let (key, put, step) = after_put(then.run(smallvec![Outcome::Got(one("v2"))], NOW_MS), written(8));
     assert_eq!((&key[..], put.value), (&b"new"[..], Some("v2".into())));
     assert!(matches!(put.basis, Basis::Given(seen) if *seen == object(&[(7, None, None)]).context));
@@ -148,7 +148,7 @@ fn a_failure_says_how_far_it_came() {
 
 #[test]
 fn options_of_copy() {
-    let read = |text: &str| CopyOptions::read(&words(text), 3).map(|options| (options.database, options.replaces));
+    let read = |text: &str| CopyOptions::read(&arguments(text), 3).map(|options| (options.database, options.replaces));
     assert_eq!(read("replace DB 5 db 6"), Ok((6, true)));
     assert_eq!(CopyOptions::read(&[], 3).map(|options| (options.database, options.replaces)), Ok((3, false)));
     assert_eq!(read("DB"), Err(syntax_error()));
@@ -164,7 +164,7 @@ fn a_long_collection_is_deleted_by_its_digest_and_if_that_differs_as_it_was_seen
     }
     let carried = || [Outcome::told(Vec::new())];
     let (deletion, then) = asks(feed(begun(transfer(true, true), long.clone(), one("w")), carried()));
-    let Act::Edit(edit) = deletion.act else { panic!("{:?}", deletion.act) };
+    let OperationKind::Edit(edit) = deletion.kind else { panic!("{:?}", deletion.kind) };
     let (seen, mut later) = (edit.seen.unwrap(), long.clone());
     later.siblings.pop();
     assert!(edit.work.deletes() && edit.is_exclusive);

@@ -48,7 +48,7 @@ pub(super) fn dynamo(server: &Arc<Server>, out: &mut String) {
         "read_repairs": stats.read_repairs.load(Relaxed),
         "reads_with_siblings": stats.reads_with_siblings.load(Relaxed),
         "quorums_missed": stats.quorums_missed.load(Relaxed),
-        "writes_stamped_anew": stats.stamped_anew.load(Relaxed),
+        "writes_stamped_anew": stats.restamped_copy.load(Relaxed),
         "hints_placed": stats.hints_placed.load(Relaxed),
         "hints_taken": replica.stats.hints_taken.load(Relaxed),
         "hints_pending": store.hints.map_or(-1, |hints| hints as i64),

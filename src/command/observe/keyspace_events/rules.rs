@@ -49,11 +49,11 @@ impl Events {
 
 /// What a command is called whose changes of one key are published, and the class. Those that put something in a key's place whatever it
 /// held, and find that this is nothing, merely delete it.
-fn named(name: &str, words: &[Bytes]) -> Option<(u8, &'static str)> {
+fn named(name: &str, arguments: &[Bytes]) -> Option<(u8, &'static str)> {
     let places = |at: usize| {
-        words.get(1).and_then(|count| std::str::from_utf8(count).ok()?.parse::<usize>().ok()).map(|keys| keys + at)
+        arguments.get(1).and_then(|count| std::str::from_utf8(count).ok()?.parse::<usize>().ok()).map(|keys| keys + at)
     };
-    let end = || places(2).and_then(|place| words.get(place));
+    let end = || places(2).and_then(|place| arguments.get(place));
     Some(match name {
         "set" | "setnx" | "getset" | "setex" | "psetex" | "mset" | "msetnx" | "bitop" | "dyn.set" => (b'$', "set"),
         "append" => (b'$', "append"),
@@ -73,7 +73,7 @@ fn named(name: &str, words: &[Bytes]) -> Option<(u8, &'static str)> {
         "sinterstore" => (b's', "sinterstore"),
         "sunionstore" => (b's', "sunionstore"),
         "sdiffstore" => (b's', "sdiffstore"),
-        "zadd" if words.iter().skip(2).any(|word| is(word, "INCR")) => (b'z', "zincr"),
+        "zadd" if arguments.iter().skip(2).any(|argument| is(argument, "INCR")) => (b'z', "zincr"),
         "zadd" | "geoadd" => (b'z', "zadd"),
         "zincrby" => (b'z', "zincr"),
         "zrem" => (b'z', "zrem"),
@@ -100,7 +100,7 @@ fn named(name: &str, words: &[Bytes]) -> Option<(u8, &'static str)> {
         "linsert" => (b'l', "linsert"),
         "ltrim" => (b'l', "ltrim"),
         "lrem" => (b'l', "lrem"),
-        "sort" if sort::arguments_of("STORE", words).next().is_some() => (b'l', "sortstore"),
+        "sort" if sort::arguments_of("STORE", arguments).next().is_some() => (b'l', "sortstore"),
         _ => return None,
     })
 }
@@ -130,7 +130,7 @@ fn is_always_told(name: &str) -> bool {
 }
 
 /// The events of a command that was answered.
-pub fn events(entry: &Entry, words: &[Bytes], reply: &Reply, trace: &Trace) -> Vec<Event> {
+pub fn events(entry: &Entry, arguments: &[Bytes], reply: &Reply, trace: &Trace) -> Vec<Event> {
     let mut events = Events::default();
     // A BITFIELD of which every part overflowed has written nothing new.
     let is_refused =
@@ -138,7 +138,7 @@ pub fn events(entry: &Entry, words: &[Bytes], reply: &Reply, trace: &Trace) -> V
     if matches!(reply, Reply::Error(_)) || (entry.command.name == "bitfield" && is_refused(reply)) {
         return events.0;
     }
-    misses(entry, words, trace, &mut events);
+    misses(entry, arguments, trace, &mut events);
     let name = entry.command.name;
     match (name, &trace.keys[..]) {
         ("rename" | "renamenx" | "copy" | "move", [from, to]) if to.written.is_some() => {
@@ -162,11 +162,11 @@ pub fn events(entry: &Entry, words: &[Bytes], reply: &Reply, trace: &Trace) -> V
                 events.add(b's', "sadd", &to.key);
             }
         }
-        ("lmove" | "rpoplpush", keys) => moved(name, words, keys, &mut events),
+        ("lmove" | "rpoplpush", keys) => moved(name, arguments, keys, &mut events),
         _ => {
             for traced in &trace.keys {
                 if let Some(written) = traced.written {
-                    one(name, words, traced, written, &mut events);
+                    one(name, arguments, traced, written, &mut events);
                 }
             }
         }
@@ -175,7 +175,7 @@ pub fn events(entry: &Entry, words: &[Bytes], reply: &Reply, trace: &Trace) -> V
 }
 
 /// A key was written by itself.
-fn one(name: &str, words: &[Bytes], traced: &Traced, written: Written, events: &mut Events) {
+fn one(name: &str, arguments: &[Bytes], traced: &Traced, written: Written, events: &mut Events) {
     let key = &traced.key;
     match written {
         Written::Expires => events.add(b'g', "expire", key),
@@ -187,20 +187,21 @@ fn one(name: &str, words: &[Bytes], traced: &Traced, written: Written, events: &
                 Some(Kind::Set) => Some((b's', "sadd")),
                 Some(Kind::SortedSet) => Some((b'z', "zadd")),
                 Some(Kind::Hash | Kind::List) => Some((b'h', "hset")),
-                None => named(name, words),
+                None => named(name, arguments),
             };
             match named {
                 _ if !is_told => {}
                 Some(event) if takes_away(name) => lost(traced, event, events),
                 Some((class, event)) if members > 0 => {
-                    let replaces = name == "restore" && words.iter().skip(4).any(|word| is(word, "REPLACE"));
+                    let replaces =
+                        name == "restore" && arguments.iter().skip(4).any(|argument| is(argument, "REPLACE"));
                     if replaces {
                         events.add(b'n', "new", key);
                     } else {
                         events.add_new(traced);
                     }
                     events.add(class, event, key);
-                    let keeps = words.iter().skip(3).any(|word| is(word, "KEEPTTL"));
+                    let keeps = arguments.iter().skip(3).any(|argument| is(argument, "KEEPTTL"));
                     if event == "set" && expires && !keeps {
                         events.add(b'g', "expire", key);
                     }
@@ -222,20 +223,20 @@ fn lost(traced: &Traced, (class, name): (u8, &'static str), events: &mut Events)
 }
 
 /// An element went from one end to another.
-fn moved(name: &str, words: &[Bytes], keys: &[Traced], events: &mut Events) {
+fn moved(name: &str, arguments: &[Bytes], keys: &[Traced], events: &mut Events) {
     let (Some(from), Some(to)) = (keys.first(), keys.last()) else { return };
     if from.written.is_none() || to.written.is_none() || from.members == Some(0) {
         return;
     }
-    let is_left = |at: usize| name == "lmove" && words.get(at).is_some_and(|word| is(word, "LEFT"));
+    let is_left = |at: usize| name == "lmove" && arguments.get(at).is_some_and(|argument| is(argument, "LEFT"));
     events.add_new(to);
     events.add(b'l', if name == "rpoplpush" || is_left(4) { "lpush" } else { "rpush" }, &to.key);
     lost(from, (b'l', if is_left(3) { "lpop" } else { "rpop" }), events);
 }
 
 /// Keys that were read for their own sake and hold nothing.
-fn misses(entry: &Entry, words: &[Bytes], trace: &Trace, events: &mut Events) {
-    let names = |name: &str, from: usize| words.iter().skip(from).any(|word| is(word, name));
+fn misses(entry: &Entry, arguments: &[Bytes], trace: &Trace, events: &mut Events) {
+    let names = |name: &str, from: usize| arguments.iter().skip(from).any(|argument| is(argument, name));
     let name = entry.command.name;
     let (skipped, most) = match name {
         // MEMORY USAGE, OBJECT ENCODING and their like only look at what is there.

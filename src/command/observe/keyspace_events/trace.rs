@@ -11,7 +11,7 @@ use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::{Found, Group, find};
 use crate::domain::collection::{Change, Held, Kind, Request, Write};
 use crate::domain::key::StorageKey;
-use crate::dynamo::message::operation::{Act, NewExpiry, Operation, Outcome, Work};
+use crate::dynamo::message::operation::{NewExpiry, Operation, OperationKind, Outcome, Work};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::HashSet;
@@ -118,7 +118,7 @@ impl Trace {
                 });
                 self.read(key, held.as_ref());
             }
-            (What::Reads, Outcome::Looked(head)) => {
+            (What::Reads, Outcome::GotMetadata(head)) => {
                 let held = head.shown(now_ms).map(|_| Held::String(Bytes::new()));
                 self.read(key, held.as_ref());
             }
@@ -205,7 +205,7 @@ enum What {
     Counts {
         /// Whether the first and the last count the members.
         counts: bool,
-        told: Told,
+        told: Notification,
     },
     Puts {
         is_value: bool,
@@ -221,7 +221,7 @@ enum What {
 }
 
 /// How the answer to a command is found among those of the others around it.
-enum Told {
+enum Notification {
     /// It is the one before the last, or the only one.
     Itself,
     /// It was asked how many members it has changed; the client is told how many are new, or that, if it has asked for it.
@@ -230,20 +230,23 @@ enum Told {
     Score,
 }
 
-impl Told {
+impl Notification {
     /// The answer, and whether anything has changed, if that is known by it.
-    fn of(&self, all: &[crate::domain::collection::Told]) -> (crate::domain::collection::Told, Option<bool>) {
+    fn of(
+        &self,
+        all: &[crate::domain::collection::EncodedReply],
+    ) -> (crate::domain::collection::EncodedReply, Option<bool>) {
         let own = if all.len() > 1 { all.len() - 2 } else { 0 };
         let Some(answer) = all.get(own).cloned() else { return (Err("ERR no answer".to_owned()), None) };
         match (self, &answer) {
-            (Told::Changes { are_asked_for }, Ok(_)) => {
+            (Notification::Changes { are_asked_for }, Ok(_)) => {
                 let changed = count(Some(&answer)).unwrap_or_default();
                 let added =
                     count(all.last()).unwrap_or_default().saturating_sub(count(all.first()).unwrap_or_default());
                 let told = if *are_asked_for { answer } else { Ok(Bytes::from(format!(":{added}\r\n"))) };
                 (told, Some(changed > 0))
             }
-            (Told::Score, Ok(score)) => {
+            (Notification::Score, Ok(score)) => {
                 let is_changed = !is_null(score) && all.get(1).is_none_or(|before| before.as_ref() != Ok(score));
                 (answer, Some(is_changed))
             }
@@ -257,20 +260,24 @@ fn is_null(reply: &[u8]) -> bool {
 }
 
 /// The number that a request was told.
-fn count(told: Option<&crate::domain::collection::Told>) -> Option<usize> {
+fn count(told: Option<&crate::domain::collection::EncodedReply>) -> Option<usize> {
     std::str::from_utf8(told?.as_ref().ok()?).ok()?.strip_prefix(':')?.trim_end().parse().ok()
 }
 
 impl Plan {
     /// What is to be learnt of an operation, which may be given more to tell.
     fn of(operation: &mut Operation) -> Plan {
-        let what = match &mut operation.act {
-            Act::Ask(request) if excerpt::needs(&request.words).is_some() => What::ReadsExcerpt,
-            Act::Get | Act::GetString | Act::Look | Act::Probe | Act::Ask(_) => What::Reads,
-            Act::Put(put) => What::Puts { is_value: put.value.is_some(), expires: put.expiry.is_some() },
-            Act::Expire { at, .. } => What::Sets { expires: at.is_some() },
-            Act::Increment(_) => What::Adds,
-            Act::Edit(edit) => match &mut edit.work {
+        let what = match &mut operation.kind {
+            OperationKind::Ask(request) if excerpt::needs(&request.arguments).is_some() => What::ReadsExcerpt,
+            OperationKind::Get
+            | OperationKind::GetString
+            | OperationKind::GetMetadata
+            | OperationKind::Probe
+            | OperationKind::Ask(_) => What::Reads,
+            OperationKind::Put(put) => What::Puts { is_value: put.value.is_some(), expires: put.expiry.is_some() },
+            OperationKind::Expire { at, .. } => What::Sets { expires: at.is_some() },
+            OperationKind::Increment(_) => What::Adds,
+            OperationKind::Edit(edit) => match &mut edit.work {
                 Work::Run(requests) => surround(requests),
                 Work::Write { writes, .. } => What::Writes(writes.clone()),
                 Work::Settle { kind, .. } => What::Settles(*kind),
@@ -283,42 +290,46 @@ impl Plan {
 
 /// Has the members counted before and after the only request.
 fn surround(requests: &mut Vec<Request>) -> What {
-    let [request] = &mut requests[..] else { return What::Counts { counts: false, told: Told::Itself } };
-    let words = request.words.clone();
-    let Found::Command(entry) = find(&words) else { return What::Counts { counts: false, told: Told::Itself } };
+    let [request] = &mut requests[..] else { return What::Counts { counts: false, told: Notification::Itself } };
+    let arguments = request.arguments.clone();
+    let Found::Command(entry) = find(&arguments) else {
+        return What::Counts { counts: false, told: Notification::Itself };
+    };
     let name = entry.command.name;
     let counting = match entry.command.group {
         Group::Hash => "hlen",
         Group::Set => "scard",
         Group::SortedSet | Group::Geo => "zcard",
         Group::List => "llen",
-        _ => return What::Counts { counts: false, told: Told::Itself },
+        _ => return What::Counts { counts: false, told: Notification::Itself },
     };
-    let key = entry.command.key_places(&words).next().and_then(|place| words.get(place)).cloned().unwrap_or_default();
-    let asks = |words: Vec<Bytes>| Request {
-        needs: collection::needs(&words),
-        words,
+    let key =
+        entry.command.key_places(&arguments).next().and_then(|place| arguments.get(place)).cloned().unwrap_or_default();
+    let asks = |arguments: Vec<Bytes>| Request {
+        needs: collection::needs(&arguments),
+        arguments,
         resp3: request.resp3,
         seed: request.seed,
-        makes_room: true,
+        frees_space: true,
         reserved: 0,
         allowance: Default::default(),
     };
     let counts = || asks(vec![Bytes::from_static(counting.as_bytes()), key.clone()]);
-    let tells_score = name == "zincrby" || (name == "zadd" && words.iter().skip(2).any(|word| is(word, "INCR")));
+    let tells_score =
+        name == "zincrby" || (name == "zadd" && arguments.iter().skip(2).any(|argument| is(argument, "INCR")));
     let (before, after) = (counts(), counts());
-    let (told, mut all) = match (name, words.last()) {
+    let (told, mut all) = match (name, arguments.last()) {
         (_, Some(member)) if tells_score => {
             let score = asks(vec![Bytes::from_static(b"zscore"), key.clone(), member.clone()]);
-            (Told::Score, vec![before, score])
+            (Notification::Score, vec![before, score])
         }
         ("zadd" | "geoadd", _) => {
-            let are_asked_for = words.iter().skip(2).any(|word| is(word, "CH"));
-            request.words.insert(2, Bytes::from_static(b"CH"));
-            request.needs = collection::needs(&request.words);
-            (Told::Changes { are_asked_for }, vec![before])
+            let are_asked_for = arguments.iter().skip(2).any(|argument| is(argument, "CH"));
+            request.arguments.insert(2, Bytes::from_static(b"CH"));
+            request.needs = collection::needs(&request.arguments);
+            (Notification::Changes { are_asked_for }, vec![before])
         }
-        _ => (Told::Itself, vec![before]),
+        _ => (Notification::Itself, vec![before]),
     };
     all.push(request.clone());
     all.push(after);
@@ -329,7 +340,7 @@ fn surround(requests: &mut Vec<Request>) -> What {
 /// A command's step, listened to. `looks_first`: whether what it writes is to be looked at before, if it does not do that itself.
 pub fn listen(step: Step, trace: &Arc<Mutex<Trace>>, looks_first: bool) -> Step {
     let Step::Ask(mut operations, then) = step else { return step };
-    let writes = operations.iter().any(|operation| !operation.act.is_read());
+    let writes = operations.iter().any(|operation| !operation.kind.is_read());
     if looks_first && writes && !operations.iter().any(is_counted) {
         return look_first(operations, then, trace);
     }
@@ -364,9 +375,9 @@ pub fn listen(step: Step, trace: &Arc<Mutex<Trace>>, looks_first: bool) -> Step 
 
 /// Whether an operation tells by itself how many members there were.
 fn is_counted(operation: &Operation) -> bool {
-    let Act::Edit(edit) = &operation.act else { return false };
+    let OperationKind::Edit(edit) = &operation.kind else { return false };
     let Work::Run(requests) = &edit.work else { return false };
-    let counted = |request: &Request| match find(&request.words) {
+    let counted = |request: &Request| match find(&request.arguments) {
         Found::Command(entry) => {
             matches!(entry.command.group, Group::Hash | Group::Set | Group::SortedSet | Group::Geo | Group::List)
         }
@@ -379,7 +390,7 @@ fn is_counted(operation: &Operation) -> bool {
 fn look_first(operations: Operations, then: Then, trace: &Arc<Mutex<Trace>>) -> Step {
     let look = |operation: &Operation| Operation {
         key: operation.key.clone(),
-        act: Act::Probe,
+        kind: OperationKind::Probe,
         r: operation.r,
         w: operation.w,
     };
@@ -389,7 +400,7 @@ fn look_first(operations: Operations, then: Then, trace: &Arc<Mutex<Trace>>) -> 
         {
             let mut trace = trace.lock();
             for (operation, outcome) in operations.iter().zip(&outcomes) {
-                if let Outcome::Looked(head) = outcome {
+                if let Outcome::GotMetadata(head) = outcome {
                     let is_found = head.shown(now_ms).is_some();
                     trace.reads.push((operation.key.clone(), is_found));
                     trace.of(&operation.key).members = Some(usize::from(is_found));
@@ -404,38 +415,43 @@ fn look_first(operations: Operations, then: Then, trace: &Arc<Mutex<Trace>>) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::{NOW_MS, asks, one, replies, target, target_named, words};
+    use crate::command::arguments::target::trial::{NOW_MS, arguments, asks, one, replies, target, target_named};
     use crate::domain::causality::Context;
     use crate::dynamo::message::operation::{Edit, Edited};
     use crate::resp::reply::Reply;
     use smallvec::smallvec;
 
     fn request(line: &str) -> Request {
-        let words = words(line);
+        let arguments = arguments(line);
         Request {
-            needs: collection::needs(&words),
-            words,
+            needs: collection::needs(&arguments),
+            arguments,
             resp3: false,
             seed: 0,
-            makes_room: false,
+            frees_space: false,
             reserved: 0,
             allowance: Default::default(),
         }
     }
 
     /// What a command that is judged where its key lies asks for, what its client is told when that is answered so, and what is known then.
-    fn judged(line: &str, told: &[&'static str]) -> (Vec<String>, Reply, Option<Traced>) {
-        let operation = target().operation(Edit::act(Work::Run(vec![request(line)])));
+    fn evaluated(line: &str, told: &[&'static str]) -> (Vec<String>, Reply, Option<Traced>) {
+        let operation = target().operation(Edit::kind(Work::Run(vec![request(line)])));
         let answer = |mut outcomes: Outcomes, _| match outcomes.pop() {
             Some(Outcome::Edited(mut edited)) => edited.told.pop().unwrap().map_or_else(Reply::Error, Reply::Encoded),
             outcome => panic!("{outcome:?}"),
         };
         let trace = Arc::new(Mutex::new(Trace::default()));
         let (operation, then) = asks(listen(Step::Ask(smallvec![operation], Then::Plain(answer)), &trace, true));
-        let Act::Edit(edit) = operation.act else { panic!("it is judged there") };
+        let OperationKind::Edit(edit) = operation.kind else { panic!("it is judged there") };
         let Work::Run(requests) = edit.work else { panic!("it is judged there") };
         let line = |request: Request| {
-            request.words.iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect::<Vec<_>>().join(" ")
+            request
+                .arguments
+                .iter()
+                .map(|argument| String::from_utf8_lossy(argument).into_owned())
+                .collect::<Vec<_>>()
+                .join(" ")
         };
         let told = told.iter().map(|told| Ok(Bytes::from(format!("{told}\r\n")))).collect();
         let edited = Outcome::Edited(Box::new(Edited { told, context: Context::new(), entry: None }));
@@ -449,7 +465,7 @@ mod tests {
 
     #[test]
     fn members_are_counted_around_a_command_and_its_client_is_told_the_same() {
-        let (asked, reply, traced) = judged("hdel k f", &[":1", ":1", ":0"]);
+        let (asked, reply, traced) = evaluated("hdel k f", &[":1", ":1", ":0"]);
         assert_eq!(asked, ["hlen k", "hdel k f", "hlen k"]);
         assert_eq!(reply, Reply::Encoded(Bytes::from_static(b":1\r\n")));
         let traced = traced.unwrap();
@@ -459,40 +475,43 @@ mod tests {
     #[test]
     fn a_score_that_changes_is_a_change_though_no_member_is_new() {
         for (line, told) in [("zadd k 2 a", ":0\r\n"), ("zadd k ch 2 a", ":1\r\n")] {
-            let (asked, reply, traced) = judged(line, &[":1", ":1", ":1"]);
+            let (asked, reply, traced) = evaluated(line, &[":1", ":1", ":1"]);
             assert!(asked[1].starts_with("zadd k CH "), "{asked:?}");
             assert_eq!((reply, traced.unwrap().written), (Reply::Encoded(told.into()), holds(1, true)), "{line}");
         }
-        assert_eq!(judged("zadd k 2 a", &[":1", ":0", ":1"]).2.unwrap().written, holds(1, false));
-        let (asked, _, traced) = judged("zincrby k 0 a", &[":1", "$1\r\n2", "$1\r\n2", ":1"]);
+        assert_eq!(evaluated("zadd k 2 a", &[":1", ":0", ":1"]).2.unwrap().written, holds(1, false));
+        let (asked, _, traced) = evaluated("zincrby k 0 a", &[":1", "$1\r\n2", "$1\r\n2", ":1"]);
         assert_eq!(asked, ["zcard k", "zscore k a", "zincrby k 0 a", "zcard k"]);
         assert_eq!(traced.unwrap().written, holds(1, false));
-        assert_eq!(judged("zincrby k 1 a", &[":0", "$-1", "$1\r\n1", ":1"]).2.unwrap().written, holds(1, true));
-        assert_eq!(judged("zadd k nx incr 1 a", &[":1", "$1\r\n1", "$-1", ":1"]).2.unwrap().written, holds(1, false));
+        assert_eq!(evaluated("zincrby k 1 a", &[":0", "$-1", "$1\r\n1", ":1"]).2.unwrap().written, holds(1, true));
+        assert_eq!(
+            evaluated("zadd k nx incr 1 a", &[":1", "$1\r\n1", "$-1", ":1"]).2.unwrap().written,
+            holds(1, false)
+        );
     }
 
     #[test]
     fn a_blind_write_is_looked_at_first_where_that_is_wanted() {
         let put = crate::command::arguments::target::put;
         let write = || {
-            let act = put(Some(Bytes::from_static(b"v")), None, crate::dynamo::message::operation::Basis::Local);
-            Step::Ask(smallvec![target_named("a").operation(act)], Then::Plain(|_, _| Reply::Ok))
+            let kind = put(Some(Bytes::from_static(b"v")), None, crate::dynamo::message::operation::Basis::Local);
+            Step::Ask(smallvec![target_named("a").operation(kind)], Then::Plain(|_, _| Reply::Ok))
         };
         let trace = Arc::new(Mutex::new(Trace::default()));
         let (operation, then) = asks(listen(write(), &trace, true));
-        assert!(matches!(operation.act, Act::Probe));
-        let step = then.run(smallvec![Outcome::Looked(Box::new(one("v").into_head()))], NOW_MS);
+        assert!(matches!(operation.kind, OperationKind::Probe));
+        let step = then.run(smallvec![Outcome::GotMetadata(Box::new(one("v").into_metadata()))], NOW_MS);
         let (operation, then) = asks(step);
-        assert!(matches!(operation.act, Act::Put(_)));
+        assert!(matches!(operation.kind, OperationKind::Put(_)));
         assert_eq!(replies(then.run(smallvec![Outcome::Written(Context::new())], NOW_MS)), Reply::Ok);
         let traced = trace.lock().keys.pop().unwrap();
         assert_eq!((traced.members, traced.written), (Some(1), holds(1, true)));
-        assert!(matches!(asks(listen(write(), &trace, false)).0.act, Act::Put(_)));
+        assert!(matches!(asks(listen(write(), &trace, false)).0.kind, OperationKind::Put(_)));
     }
 
     #[test]
     fn what_is_left_of_a_collection_follows_from_its_changes() {
-        let names = |text: &str| -> HashSet<Bytes> { words(text).into_iter().collect() };
+        let names = |text: &str| -> HashSet<Bytes> { arguments(text).into_iter().collect() };
         let remove =
             |name: &'static str| Write::Change(Kind::Set, vec![Change::Remove(Bytes::from_static(name.as_bytes()))]);
         assert_eq!(left(&mut names("a b"), &[remove("a"), remove("x")]), 1);

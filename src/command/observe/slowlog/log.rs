@@ -16,7 +16,7 @@ pub struct Slow {
     /// What it waited for meanwhile.
     pub waits: Waits,
     /// Its words, shortened.
-    pub words: Vec<Bytes>,
+    pub arguments: Vec<Bytes>,
     /// The client's address.
     pub address: String,
     /// The client's name.
@@ -70,7 +70,7 @@ mod tests {
             at_s: 0,
             took_us,
             waits: Waits::default(),
-            words: Vec::new(),
+            arguments: Vec::new(),
             address: String::new(),
             name: Bytes::new(),
         }

@@ -23,16 +23,16 @@ const SHOWN_BYTES: usize = 128;
 /// a name and a number of words it still needs.
 pub fn admit(
     found: Option<&'static Entry>,
-    words: &[Bytes],
+    arguments: &[Bytes],
     session: &Session,
     child: bool,
     permitted: &mut Option<Result<(), Denied>>,
 ) -> Result<Handler, Reply> {
-    let Some(entry) = found else { return Err(Reply::error(not_found(words))) };
-    let handler = handler(entry).filter(|_| entry.command.takes(words.len()));
+    let Some(entry) = found else { return Err(Reply::error(not_found(arguments))) };
+    let handler = handler(entry).filter(|_| entry.command.takes(arguments.len()));
     let Some(handler) = handler else { return Err(wrong_number_of_arguments(&entry.name)) };
     if child {
-        return permission::refusal(entry, words, session, child, permitted).map_or(Ok(handler), Err);
+        return permission::refusal(entry, arguments, session, child, permitted).map_or(Ok(handler), Err);
     }
     if !session.is_logged_in() && !entry.command.is(flag::NO_AUTH) {
         return Err(Reply::error("NOAUTH Authentication required."));
@@ -40,7 +40,7 @@ pub fn admit(
     if session.transaction.is_some() && entry.command.is(flag::NO_MULTI) {
         return Err(Reply::error("ERR Command not allowed inside a transaction"));
     }
-    if let Some(refusal) = permission::refusal(entry, words, session, child, permitted) {
+    if let Some(refusal) = permission::refusal(entry, arguments, session, child, permitted) {
         return Err(refusal);
     }
     if session.is_subscribed() && session.protocol == Protocol::Resp2 && !pubsub::is_for_subscribers(&entry.name) {
@@ -53,25 +53,25 @@ pub fn admit(
 }
 
 /// What C would print of a word: all before its first NUL.
-fn printed(word: &[u8]) -> &[u8] {
-    word.split(|byte| *byte == 0).next().unwrap_or_default()
+fn printed(argument: &[u8]) -> &[u8] {
+    argument.split(|byte| *byte == 0).next().unwrap_or_default()
 }
 
 /// The error for words that name nothing.
-fn not_found(words: &[Bytes]) -> String {
-    let first = |word: &Bytes| text(printed(&word[..word.len().min(SHOWN_BYTES)])).into_owned();
-    if let Found::NoSubcommand(container) = table::find(words) {
+fn not_found(arguments: &[Bytes]) -> String {
+    let first = |argument: &Bytes| text(printed(&argument[..argument.len().min(SHOWN_BYTES)])).into_owned();
+    if let Found::NoSubcommand(container) = table::find(arguments) {
         let name = container.name.to_uppercase();
-        return format!("ERR unknown subcommand '{}'. Try {name} HELP.", first(&words[1]));
+        return format!("ERR unknown subcommand '{}'. Try {name} HELP.", first(&arguments[1]));
     }
     let mut shown = String::new();
-    for word in &words[1..] {
+    for argument in &arguments[1..] {
         if shown.len() >= SHOWN_BYTES {
             break;
         }
-        shown.push_str(&format!("'{}' ", text(printed(&word[..word.len().min(SHOWN_BYTES - shown.len())]))));
+        shown.push_str(&format!("'{}' ", text(printed(&argument[..argument.len().min(SHOWN_BYTES - shown.len())]))));
     }
-    format!("ERR unknown command '{}', with args beginning with: {shown}", first(&words[0]))
+    format!("ERR unknown command '{}', with args beginning with: {shown}", first(&arguments[0]))
 }
 
 #[cfg(test)]
@@ -81,8 +81,8 @@ mod tests {
     use crate::session::user::{Rules, User};
     use std::sync::Arc;
 
-    fn words(text: &str) -> Vec<Bytes> {
-        text.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
+    fn arguments(text: &str) -> Vec<Bytes> {
+        text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect()
     }
 
     fn refusal(text: &str, authenticated: bool) -> String {
@@ -94,12 +94,12 @@ mod tests {
     }
 
     fn refusal_to(session: &Session, text: &str) -> String {
-        let words = words(text);
-        let found = match table::find(&words) {
+        let arguments = arguments(text);
+        let found = match table::find(&arguments) {
             Found::Command(entry) => Some(entry),
             _ => None,
         };
-        match admit(found, &words, session, false, &mut None) {
+        match admit(found, &arguments, session, false, &mut None) {
             Err(Reply::Error(text)) => text,
             Err(other) => panic!("{other:?}"),
             Ok(_) => String::new(),

@@ -64,8 +64,8 @@ mod tests {
     use bytes::Bytes;
 
     fn pending_reply(line: &str, reply: Reply) -> PendingReply {
-        let words = line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-        let pending_reply = PendingReply::of(&Request { words }, Protocol::Resp2, |_| None);
+        let arguments = line.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect();
+        let pending_reply = PendingReply::of(&Request { arguments }, Protocol::Resp2, |_| None);
         PendingReply { reply: Some(reply), ..pending_reply }
     }
 

@@ -23,7 +23,7 @@ pub struct EarlyReplies {
 
 /// What was left out once more has failed.
 pub fn fail(outcomes: &mut [Outcome]) {
-    let left_out = outcomes.iter_mut().filter(|outcome| matches!(outcome, Outcome::Crowded));
+    let left_out = outcomes.iter_mut().filter(|outcome| matches!(outcome, Outcome::Deferred));
     left_out.for_each(|outcome| *outcome = Outcome::Failed(Failure::NoMemory));
 }
 
@@ -58,12 +58,12 @@ impl EarlyReplies {
         let has_room = tokio::select! {
             biased;
             () = std::future::ready(()), if !is_here => None,
-            has_room = session.ration.widen(got_on) => Some(has_room),
+            has_room = session.read_budget.widen(got_on) => Some(has_room),
             () = session.client.killed() => None,
             () = presence.gone() => None,
         };
         if has_room.is_none() {
-            session.ration.close();
+            session.read_budget.close();
         }
         self.was_refused = has_room != Some(true);
         !self.was_refused

@@ -9,7 +9,7 @@
 mod edits;
 mod reads;
 
-use super::pending_reply::Answer;
+use super::pending_reply::ClientReply;
 use crate::command::Server;
 use crate::command::arguments::target::{told, written};
 use crate::command::failure::WRONG_TYPE;
@@ -21,7 +21,7 @@ use crate::coordinator::Asker;
 use crate::coordinator::request::fast_path;
 use crate::coordinator::request::waits::{Times, Waits};
 use crate::domain::key::{KEY_BYTES_MAX, StorageKey};
-use crate::dynamo::message::operation::{Act, Basis, Operation, Outcome, Put};
+use crate::dynamo::message::operation::{Basis, Operation, OperationKind, Outcome, Put};
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::session::{PortKind, Replies, Session};
@@ -37,7 +37,7 @@ pub fn only(server: &Server, session: &Session, requests: &[Request]) -> Option<
     let is_refused = |entry: &Entry| !is_of_strings(entry) && collection::refusal(&server.coordinator).is_err();
     let is_long = |request: &Request| {
         let database = server.coordinator.databases().stored(session.database);
-        server.coordinator.replica().has_index(&StorageKey::any(database, &request.words[1]))
+        server.coordinator.replica().has_index(&StorageKey::any(database, &request.arguments[1]))
     };
     // A long hash is sent as it is read.
     let is_listed = |entry: &Entry| entry.name == "hgetall" && requests.iter().any(is_long);
@@ -46,7 +46,7 @@ pub fn only(server: &Server, session: &Session, requests: &[Request]) -> Option<
 
 /// The plain command that all requests are.
 fn common(requests: &[Request]) -> Option<&'static Entry> {
-    let first = &requests.first()?.words;
+    let first = &requests.first()?.arguments;
     let Found::Command(entry) = table::find(first) else { return None };
     let plain_words = match &entry.name[..] {
         "get" | "hgetall" => Some(2),
@@ -54,9 +54,10 @@ fn common(requests: &[Request]) -> Option<&'static Entry> {
         _ if collection::edits_one_key(entry) => None,
         _ => return None,
     };
-    let takes = |words: usize| plain_words.map_or_else(|| entry.command.takes(words), |plain| words == plain);
-    let alike = |Request { words }: &Request| {
-        takes(words.len()) && words[0].eq_ignore_ascii_case(&first[0]) && words[1].len() <= KEY_BYTES_MAX
+    let takes =
+        |arguments: usize| plain_words.map_or_else(|| entry.command.takes(arguments), |plain| arguments == plain);
+    let alike = |Request { arguments }: &Request| {
+        takes(arguments.len()) && arguments[0].eq_ignore_ascii_case(&first[0]) && arguments[1].len() <= KEY_BYTES_MAX
     };
     requests.iter().all(alike).then_some(entry)
 }
@@ -82,7 +83,7 @@ pub async fn run(
     requests: &[Request],
     entry: &'static Entry,
     started: Instant,
-) -> Vec<Answer> {
+) -> Vec<ClientReply> {
     session.databases = server.coordinator.databases();
     session.take_reply();
     session.client.last_command.store(entry.number, Relaxed);
@@ -91,17 +92,17 @@ pub async fn run(
     if !is_read && !is_of_strings {
         let (replies, waits) = edits::run(server, session, requests, entry).await;
         let answers: Vec<_> =
-            replies.into_iter().map(|reply| Answer { reply, protocol: session.protocol, after: 0 }).collect();
+            replies.into_iter().map(|reply| ClientReply { reply, protocol: session.protocol, after: 0 }).collect();
         count(server, session, entry, requests, &answers, (started.elapsed().as_micros() as u64, waits));
         return answers;
     }
     // Not collected: that would not know how many there are.
     let mut operations = Vec::with_capacity(requests.len());
     operations.extend(requests.iter().map(|request| operation(session, request, is_of_strings)));
-    let asker = Asker { acks: Some(&session.acks), ration: Some(&session.ration), takes_packed: true };
+    let asker = Asker { acks: Some(&session.acks), read_budget: Some(&session.read_budget), takes_packed: true };
     let (mut outcomes, Times { ended, waits, .. }) = server.coordinator.run_from(operations, asker, started).await;
-    if session.ration.is_over() {
-        let left_out = outcomes.iter().position(|outcome| matches!(outcome, Outcome::Crowded));
+    if session.read_budget.is_over() {
+        let left_out = outcomes.iter().position(|outcome| matches!(outcome, Outcome::Deferred));
         outcomes.truncate(left_out.unwrap_or(outcomes.len()));
     }
     let took = ended - started;
@@ -111,7 +112,7 @@ pub async fn run(
         (true, false) => reads::hgetall(outcome, session.protocol, || *now_ms),
         (false, _) => told(written(outcome).map(|_| Reply::Ok)),
     };
-    let answer = |outcome| Answer { reply: reply(outcome), protocol: session.protocol, after: 0 };
+    let answer = |outcome| ClientReply { reply: reply(outcome), protocol: session.protocol, after: 0 };
     // Not collected: that would shrink the outcomes' memory to what answers need.
     let mut answers = Vec::with_capacity(outcomes.len());
     answers.extend(outcomes.into_iter().map(answer));
@@ -121,12 +122,14 @@ pub async fn run(
 
 /// What a request asks for. Its key is no longer than keys may be.
 fn operation(session: &Session, request: &Request, is_of_strings: bool) -> Operation {
-    let act = match request.words.get(2) {
-        None if is_of_strings => Act::GetString,
-        None => Act::Get,
-        Some(value) => Act::Put(Put { value: Some(value.clone()), expiry: None, basis: Basis::Local, id: None }),
+    let kind = match request.arguments.get(2) {
+        None if is_of_strings => OperationKind::GetString,
+        None => OperationKind::Get,
+        Some(value) => {
+            OperationKind::Put(Put { value: Some(value.clone()), expiry: None, basis: Basis::Local, id: None })
+        }
     };
-    Operation { key: StorageKey::any(session.stored(), &request.words[1]), act, r: session.r, w: session.w }
+    Operation { key: StorageKey::any(session.stored(), &request.arguments[1]), kind, r: session.r, w: session.w }
 }
 
 fn count(
@@ -134,7 +137,7 @@ fn count(
     session: &Session,
     entry: &'static Entry,
     requests: &[Request],
-    answers: &[Answer],
+    answers: &[ClientReply],
     (took_us, waits): (u64, Waits),
 ) {
     let (stats, config) = (&server.stats, server.config.load());
@@ -169,7 +172,7 @@ fn count(
     }
     let executed = requests[..answers.len()].iter().map(|request| Executed {
         entry,
-        words: &request.words,
+        arguments: &request.arguments,
         database: session.database,
         took_us,
         waits,
@@ -185,8 +188,9 @@ mod tests {
     use bytes::Bytes;
 
     fn name(lines: &[&str]) -> Option<&'static str> {
-        let words = |line: &&str| line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-        let requests: Vec<Request> = lines.iter().map(|line| Request { words: words(line) }).collect();
+        let arguments =
+            |line: &&str| line.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect();
+        let requests: Vec<Request> = lines.iter().map(|line| Request { arguments: arguments(line) }).collect();
         common(&requests).map(|entry| &*entry.name)
     }
 

@@ -28,10 +28,10 @@ enum Counted {
 
 impl Lookups {
     /// A command's operations came to this.
-    pub fn came(&mut self, entry: &Entry, words: &[Bytes], outcomes: &Outcomes, now_ms: u64) {
+    pub fn came(&mut self, entry: &Entry, arguments: &[Bytes], outcomes: &Outcomes, now_ms: u64) {
         let found = outcomes.iter().filter_map(|outcome| match outcome {
             Outcome::Got(object) => Some(object.live(now_ms).next().is_some()),
-            Outcome::Looked(head) => Some(head.live(now_ms).next().is_some()),
+            Outcome::GotMetadata(head) => Some(head.live(now_ms).next().is_some()),
             Outcome::Listed(_) => Some(true),
             // It was judged by an index.
             Outcome::Edited(_) if entry.command.is(flag::READONLY) => Some(true),
@@ -41,7 +41,7 @@ impl Lookups {
         if found.peek().is_none() {
             return;
         }
-        let (skipped, most) = match counted(entry, words) {
+        let (skipped, most) = match counted(entry, arguments) {
             Counted::None => (0, 0),
             Counted::First => (0, 1),
             Counted::AllButFirst => (1, usize::MAX),
@@ -63,8 +63,8 @@ impl Lookups {
     }
 }
 
-fn counted(entry: &Entry, words: &[Bytes]) -> Counted {
-    let names = |name: &str, from: usize| words.iter().skip(from).any(|word| is(word, name));
+fn counted(entry: &Entry, arguments: &[Bytes]) -> Counted {
+    let names = |name: &str, from: usize| arguments.iter().skip(from).any(|argument| is(argument, name));
     match entry.command.name {
         // MEMORY USAGE.
         "usage" => Counted::None,
@@ -80,7 +80,7 @@ fn counted(entry: &Entry, words: &[Bytes]) -> Counted {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::words;
+    use crate::command::arguments::target::trial::arguments;
     use crate::command::table::{Found, find};
     use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
     use crate::domain::object::{Object, Sibling};
@@ -94,10 +94,10 @@ mod tests {
             Outcome::Got(object)
         };
         let outcomes = [object(None), object(Some(10))].into_iter().collect();
-        let words = words(line);
-        let Found::Command(entry) = find(&words) else { panic!("{line} is no command") };
+        let arguments = arguments(line);
+        let Found::Command(entry) = find(&arguments) else { panic!("{line} is no command") };
         let mut lookups = Lookups::default();
-        lookups.came(entry, &words, &outcomes, 11);
+        lookups.came(entry, &arguments, &outcomes, 11);
         (lookups.hits, lookups.misses)
     }
 

@@ -18,7 +18,7 @@ use crate::session::Scope;
 
 /// A reply and how to write it.
 #[derive(Debug)]
-pub struct Answer {
+pub struct ClientReply {
     /// The reply.
     pub reply: Reply,
     /// The protocol the connection spoke then.
@@ -38,7 +38,7 @@ pub struct PendingReply {
     /// The memory of the reply.
     pub claim: Claim,
     pub protocol: Protocol,
-    /// See [`Answer::after`].
+    /// See [`ClientReply::after`].
     pub after: u64,
     /// The database of the connection when it had begun.
     pub database: u8,
@@ -69,7 +69,7 @@ impl PendingReply {
         protocol: Protocol,
         refuse: impl FnOnce(&'static Entry) -> Option<Reply>,
     ) -> PendingReply {
-        let found = match table::find(&request.words) {
+        let found = match table::find(&request.arguments) {
             Found::Command(entry) => Some(entry),
             Found::NoSubcommand(_) | Found::Unknown => None,
         };
@@ -124,7 +124,7 @@ impl PendingReply {
     }
 
     /// Its answer, of which nothing is kept but whether it was an error.
-    pub fn hand_over(&mut self) -> Option<Answer> {
+    pub fn hand_over(&mut self) -> Option<ClientReply> {
         let error = match &self.reply {
             Some(Reply::Error(line)) => Some(line.clone()),
             _ => None,
@@ -135,18 +135,18 @@ impl PendingReply {
         answer
     }
 
-    pub fn answer(mut self) -> Option<Answer> {
+    pub fn answer(mut self) -> Option<ClientReply> {
         self.take_answer()
     }
 
-    fn take_answer(&mut self) -> Option<Answer> {
+    fn take_answer(&mut self) -> Option<ClientReply> {
         let reply = match self.reply.take().filter(|_| !self.silent)? {
             Reply::Error(line) if self.sum > 0 && !self.found.is_some_and(|entry| entry.command.is(flag::READONLY)) => {
                 failure::of_another_key(self.sum, &line)
             }
             reply => reply,
         };
-        Some(Answer { reply, protocol: self.protocol, after: self.after })
+        Some(ClientReply { reply, protocol: self.protocol, after: self.after })
     }
 
     /// Takes a unit's answer; `part`: of one key among others. The first error in doubt speaks, or else the first.
@@ -169,7 +169,7 @@ impl PendingReply {
 pub struct SubCommand {
     pub pending_reply: usize,
     /// The key's place among the words; 0: all of the request.
-    pub word: usize,
+    pub argument: usize,
 }
 
 /// Gives a request of so many words its slot, and the units it begins as.
@@ -177,15 +177,15 @@ pub fn add_request(
     pending: &mut Vec<PendingReply>,
     sub_commands: &mut Vec<SubCommand>,
     mut added: PendingReply,
-    words: usize,
+    arguments: usize,
 ) {
     let pending_reply = pending.len();
-    if added.refusal.is_none() && words > 2 && added.found.is_some_and(|entry| entry.command.adds_up()) {
-        added.left = words - 1;
-        sub_commands.extend((1..words).map(|word| SubCommand { pending_reply, word }));
+    if added.refusal.is_none() && arguments > 2 && added.found.is_some_and(|entry| entry.command.adds_up()) {
+        added.left = arguments - 1;
+        sub_commands.extend((1..arguments).map(|argument| SubCommand { pending_reply, argument }));
     } else {
         added.left = 1;
-        sub_commands.push(SubCommand { pending_reply, word: 0 });
+        sub_commands.push(SubCommand { pending_reply, argument: 0 });
     }
     pending.push(added);
 }
@@ -207,18 +207,18 @@ pub fn executed<'a>(
         let entry = pending_reply.found.filter(|_| pending_reply.has_run() && pending_reply.is_due())?;
         let took_us = timings.between_us(pending_reply.began, pending_reply.answered);
         let waits = timings.waits_between(pending_reply.began, pending_reply.answered);
-        Some(Executed { entry, words: &requests[at].words, database: pending_reply.database, took_us, waits })
+        Some(Executed { entry, arguments: &requests[at].arguments, database: pending_reply.database, took_us, waits })
     })
 }
 
 /// The answers to the first `asked` requests; the others are children of EXECs, in the order of those.
-pub fn answers(mut pending: Vec<PendingReply>, asked: usize) -> Vec<Answer> {
+pub fn answers(mut pending: Vec<PendingReply>, asked: usize) -> Vec<ClientReply> {
     let mut children = pending.split_off(asked).into_iter();
     let mut answers = Vec::with_capacity(asked);
     for mut pending_reply in pending {
         if let Some((_, count)) = pending_reply.children {
             let came_late = children.as_slice().get(..count).is_some_and(found_touched);
-            let whole: Vec<Answer> = children.by_ref().take(count).filter_map(PendingReply::answer).collect();
+            let whole: Vec<ClientReply> = children.by_ref().take(count).filter_map(PendingReply::answer).collect();
             // Commands of the transaction may have changed the protocol, as the last one shows.
             pending_reply.protocol = whole.last().map_or(pending_reply.protocol, |last| last.protocol);
             pending_reply.after = whole.iter().map(|answer| answer.after).fold(pending_reply.after, u64::max);
@@ -248,13 +248,13 @@ mod tests {
     use super::*;
     use bytes::Bytes;
 
-    fn words(text: &str) -> Vec<Bytes> {
-        text.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
+    fn arguments(text: &str) -> Vec<Bytes> {
+        text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect()
     }
 
     /// What `del a b c` answers when its parts answer so.
     fn del(parts: &[Reply]) -> Reply {
-        let request = Request { words: words("del a b c").into() };
+        let request = Request { arguments: arguments("del a b c").into() };
         let mut pending_reply =
             PendingReply { left: parts.len(), ..PendingReply::of(&request, Protocol::Resp2, |_| None) };
         parts.iter().for_each(|part| pending_reply.take(part.clone(), true));
@@ -281,7 +281,7 @@ mod tests {
     /// What an EXEC answers whose commands are these and answered so.
     fn exec(children: &[(&str, Option<Reply>)]) -> Option<Reply> {
         let pending_reply = |line: &str, reply| {
-            let request = Request { words: words(line).into() };
+            let request = Request { arguments: arguments(line).into() };
             PendingReply { reply, ..PendingReply::of(&request, Protocol::Resp2, |_| None) }
         };
         let mut pending = vec![PendingReply { children: Some((1, children.len())), ..pending_reply("exec", None) }];

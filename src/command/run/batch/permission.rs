@@ -16,7 +16,7 @@ use bytes::Bytes;
 /// Why a request is refused to its user, if it is. `permitted` remembers the judgement.
 pub fn refusal(
     entry: &'static Entry,
-    words: &[Bytes],
+    arguments: &[Bytes],
     session: &Session,
     child: bool,
     permitted: &mut Option<Result<(), Denied>>,
@@ -25,8 +25,8 @@ pub fn refusal(
         return None;
     }
     let rules = session.user.rules();
-    match permitted.get_or_insert_with(|| check(&rules, entry, words)) {
-        Ok(()) => refused_patterns(&rules, entry, words),
+    match permitted.get_or_insert_with(|| check(&rules, entry, arguments)) {
+        Ok(()) => refused_patterns(&rules, entry, arguments),
         Err(denied) => Some(Reply::error(if child { changed_since(*denied) } else { told(entry, *denied) })),
     }
 }
@@ -55,11 +55,11 @@ fn changed_since(denied: Denied) -> String {
 }
 
 /// Notes a refusal.
-pub fn note(server: &Server, session: &Session, pending: &PendingReply, words: &[Bytes], denied: Denied) {
+pub fn note(server: &Server, session: &Session, pending: &PendingReply, arguments: &[Bytes], denied: Denied) {
     let (reason, object) = match denied {
         Denied::Command => (Reason::Command, pending.found.map(|entry| entry.name.as_bytes()).unwrap_or_default()),
-        Denied::Key(place) => (Reason::Key, &words[place][..]),
-        Denied::Channel(place) => (Reason::Channel, &words[place][..]),
+        Denied::Key(place) => (Reason::Key, &arguments[place][..]),
+        Denied::Channel(place) => (Reason::Channel, &arguments[place][..]),
     };
     let in_transaction = session.transaction.is_some() || pending.child;
     let refused = Refused { reason, in_transaction, object: object.to_vec(), user: session.user.name.clone() };

@@ -1,6 +1,6 @@
 //! The client of a batch, as far as its commands have to know it: whether it is there, and how it gets first answers.
 
-use super::pending_reply::Answer;
+use super::pending_reply::ClientReply;
 
 /// Whether the client is still there.
 pub trait Presence {
@@ -8,5 +8,5 @@ pub trait Presence {
     fn gone(&self) -> impl Future<Output = ()> + Send;
 
     /// Hands over the first answers, before the others are known. False: the client is gone.
-    fn hand_over(&self, answers: Vec<Answer>) -> impl Future<Output = bool> + Send;
+    fn hand_over(&self, answers: Vec<ClientReply>) -> impl Future<Output = bool> + Send;
 }

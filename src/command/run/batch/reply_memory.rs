@@ -6,7 +6,7 @@
 //! - An EXEC cannot stop. A large reply that does not fit is replaced by `OOM`, unless its command has changed something.
 
 use crate::command::table::{Entry, flag};
-use crate::coordinator::request::ration::Ration;
+use crate::coordinator::request::read_budget::ReadBudget;
 use crate::domain::allowance::{Account, Claim, Refused, UNCOUNTED_BYTES};
 use crate::resp::reply::Reply;
 use crate::runtime::memory_budget::LARGE_BYTES;
@@ -36,7 +36,7 @@ impl ReplyMemory {
     }
 
     /// Counts a reply, or replaces it. `is_child`: it is part of an EXEC's.
-    pub fn count(&mut self, ration: &Ration, entry: &Entry, is_child: bool, reply: &mut Reply) -> Claim {
+    pub fn count(&mut self, read_budget: &ReadBudget, entry: &Entry, is_child: bool, reply: &mut Reply) -> Claim {
         let was_waited_for = std::mem::take(&mut self.was_waited_for);
         // Large values were counted when they were read or made.
         let bytes = if was_waited_for { reply.bytes() } else { reply.bytes_without(LARGE_BYTES) };
@@ -47,9 +47,9 @@ impl ReplyMemory {
         let has_keys = entry.command.key_specifications().next().is_some();
         // The replies of a pipeline are bounded by the ration of its reads and by `is_full`.
         if (!is_child && !was_waited_for) || entry.command.is(flag::WRITE) || matches!(reply, Reply::Several(_)) {
-            return ration.charge(bytes as u64);
+            return read_budget.charge(bytes as u64);
         }
-        ration.claim(bytes as u64, false).unwrap_or_else(|_| {
+        read_budget.claim(bytes as u64, false).unwrap_or_else(|_| {
             if is_child && !has_keys {
                 self.refused.push(entry.number);
             }

@@ -5,7 +5,7 @@ use crate::command::collection::Effect;
 use crate::command::failure;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::domain::collection::Write;
-use crate::dynamo::message::operation::{Act, Edit, Outcome, Work};
+use crate::dynamo::message::operation::{Edit, OperationKind, Outcome, Work};
 use crate::resp::reply::Reply;
 
 /// How often a key is tried that was read anew meanwhile.
@@ -24,12 +24,12 @@ fn sorted(targets: &[Target], writes: Vec<(usize, Write)>) -> (Vec<Change>, Vec<
             None => changes.push((target.clone(), vec![write])),
         }
     }
-    changes.into_iter().partition(|(_, writes)| !writes.iter().all(Write::makes_room))
+    changes.into_iter().partition(|(_, writes)| !writes.iter().all(Write::frees_space))
 }
 
 /// Whether members are taken away, as by SMOVE: only one client is told that it has done that.
 fn takes(writes: &[Write]) -> bool {
-    writes.iter().all(|write| matches!(write, Write::Change(..)) && write.makes_room())
+    writes.iter().all(|write| matches!(write, Write::Change(..)) && write.frees_space())
 }
 
 /// A command that has begun to change its keys.
@@ -60,7 +60,7 @@ impl Changing {
         let operation = |(target, writes): &Change| {
             let work = Work::Write { writes: writes.clone(), expiry: None, if_absent: false };
             let edit = Edit { work, seen: None, is_exclusive: takes(writes), is_atomic: self.names_a_key_twice };
-            target.clone().operation(Act::Edit(Box::new(edit)))
+            target.clone().operation(OperationKind::Edit(Box::new(edit)))
         };
         let operations: Operations = changes.iter().map(operation).collect();
         Step::Ask(operations, Then::Committed(Box::new(move |outcomes, _| self.written(changes, outcomes))))

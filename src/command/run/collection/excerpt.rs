@@ -1,13 +1,13 @@
 //! Excerpts of long collections: the few members that a command of several keys has to see, read where each key lies.
 //!
-//! A request for one has an empty first word, which is the name of no command; then the [`Needs`], and the names that these refer to. It is told an
+//! A request for one has an empty first word, which is the name of no command; then the [`AccessPattern`], and the names that these refer to. It is told an
 //! [`Excerpt`]. Both are in postcard's format.
 
 use crate::command::arguments::target::{Target, got};
 use crate::command::failure;
 use crate::coordinator::Coordinator;
-use crate::domain::collection::{Held, Member, Needs, Request, Selection};
-use crate::dynamo::message::operation::{Act, Edited, Operation, Outcome};
+use crate::domain::collection::{AccessPattern, Held, Member, Request, Selection};
+use crate::dynamo::message::operation::{Edited, Operation, OperationKind, Outcome};
 use crate::peer::handshake::KNOWS_EXCERPTS;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
@@ -57,13 +57,13 @@ impl Excerpt {
 }
 
 /// The read of an excerpt. Of a key that has no index it gets all.
-pub fn ask(needs: Needs, names: impl IntoIterator<Item = Bytes>) -> Act {
-    let words = [Bytes::new(), encoded(&needs)].into_iter().chain(names).collect();
-    Act::Ask(Box::new(Request {
-        words,
+pub fn ask(needs: AccessPattern, names: impl IntoIterator<Item = Bytes>) -> OperationKind {
+    let arguments = [Bytes::new(), encoded(&needs)].into_iter().chain(names).collect();
+    OperationKind::Ask(Box::new(Request {
+        arguments,
         resp3: false,
         seed: 0,
-        makes_room: false,
+        frees_space: false,
         needs,
         reserved: 0,
         allowance: Default::default(),
@@ -73,12 +73,12 @@ pub fn ask(needs: Needs, names: impl IntoIterator<Item = Bytes>) -> Act {
 /// Reads a key for who is content with so many members of a long collection: the first in the order of its index, which for all but lists is by chance.
 pub fn sample(coordinator: &Coordinator, target: Target, count: usize) -> Operation {
     let may_be_long = coordinator.asks(target.key()) && coordinator.nodes_lacking(KNOWS_EXCERPTS).is_empty();
-    target.operation(if may_be_long { ask(Needs::First(count), []) } else { Act::Get })
+    target.operation(if may_be_long { ask(AccessPattern::First(count), []) } else { OperationKind::Get })
 }
 
 /// What a request with these words asks for; `None` if it is a command.
-pub fn needs(words: &[Bytes]) -> Option<Needs> {
-    match words {
+pub fn needs(arguments: &[Bytes]) -> Option<AccessPattern> {
+    match arguments {
         [first, needs, ..] if first.is_empty() => postcard::from_bytes(needs).ok(),
         _ => None,
     }

@@ -13,8 +13,8 @@ use crate::command::collection::needs;
 use crate::command::step::{Outcomes, Step, Then};
 use crate::command::table::{Entry, flag};
 use crate::coordinator::Coordinator;
-use crate::domain::collection::{Held, Needs};
-use crate::dynamo::message::operation::Act;
+use crate::domain::collection::{AccessPattern, Held};
+use crate::dynamo::message::operation::OperationKind;
 use crate::peer::handshake::KNOWS_SPANS;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
@@ -35,7 +35,7 @@ enum JoinKind {
     Intersection,
     Difference,
     /// So much of the only source.
-    Range(Needs),
+    Range(AccessPattern),
 }
 
 /// A command that is reading its keys.
@@ -52,7 +52,7 @@ impl Join {
         let kind = match &entry.name[..] {
             "sinter" | "sinterstore" | "sintercard" | "zinter" | "zinterstore" | "zintercard" => JoinKind::Intersection,
             "sdiff" | "sdiffstore" | "zdiff" | "zdiffstore" => JoinKind::Difference,
-            "zrangestore" => JoinKind::Range(range(&many.request.words)?),
+            "zrangestore" => JoinKind::Range(range(&many.request.arguments)?),
             _ => return None,
         };
         let first = usize::from(entry.command.is(flag::WRITE));
@@ -62,27 +62,27 @@ impl Join {
 
     /// The first round.
     pub(super) fn begin(self, many: Many) -> Step {
-        let act = |place: usize| match self.kind {
-            JoinKind::Range(needs) if place == self.first => excerpt::ask(needs, many.request.words[3..5].to_vec()),
-            _ => excerpt::ask(Needs::Number, []),
+        let kind = |place: usize| match self.kind {
+            JoinKind::Range(needs) if place == self.first => excerpt::ask(needs, many.request.arguments[3..5].to_vec()),
+            _ => excerpt::ask(AccessPattern::Number, []),
         };
-        let reads = (0..many.targets.len()).map(|place| (place, act(place))).collect();
+        let reads = (0..many.targets.len()).map(|place| (place, kind(place))).collect();
         let read = many.targets.iter().map(|_| Excerpt { held: Held::Nothing, beside: 0 }).collect();
         Joining { many, join: self, read }.read(reads, Joining::read_driver)
     }
 }
 
 /// What ZRANGESTORE has to see of its source.
-fn range(words: &[Bytes]) -> Option<Needs> {
-    let zrange = [&[Bytes::from_static(b"ZRANGE")], words.get(2..)?].concat();
-    Some(needs::span(&zrange)).filter(|needs| *needs != Needs::Number)
+fn range(arguments: &[Bytes]) -> Option<AccessPattern> {
+    let zrange = [&[Bytes::from_static(b"ZRANGE")], arguments.get(2..)?].concat();
+    Some(needs::span(&zrange)).filter(|needs| *needs != AccessPattern::Number)
 }
 
 impl Joining {
     /// Reads some of the keys, and goes on.
-    fn read(mut self, reads: Vec<(usize, Act)>, next: fn(Joining, u64) -> Result<Step, Reply>) -> Step {
-        let (places, acts): (Vec<usize>, Vec<Act>) = reads.into_iter().unzip();
-        let operations = places.iter().zip(acts).map(|(place, act)| self.many.targets[*place].clone().operation(act));
+    fn read(mut self, reads: Vec<(usize, OperationKind)>, next: fn(Joining, u64) -> Result<Step, Reply>) -> Step {
+        let (places, acts): (Vec<usize>, Vec<OperationKind>) = reads.into_iter().unzip();
+        let operations = places.iter().zip(acts).map(|(place, kind)| self.many.targets[*place].clone().operation(kind));
         let operations = operations.collect();
         let then = move |outcomes: Outcomes, now_ms| {
             for (place, outcome) in places.into_iter().zip(outcomes) {
@@ -114,16 +114,16 @@ impl Joining {
         };
         match self.read[driver].beside {
             0 => self.read_others(now_ms),
-            _ => Ok(self.read(vec![(driver, Act::Get)], Joining::read_others)),
+            _ => Ok(self.read(vec![(driver, OperationKind::Get)], Joining::read_others)),
         }
     }
 
     /// ZRANGESTORE was shown its range and nothing else.
-    fn ask_for_all(&mut self, needs: Needs) {
-        let words = &mut self.many.request.words;
+    fn ask_for_all(&mut self, needs: AccessPattern) {
+        let arguments = &mut self.many.request.arguments;
         match needs {
-            Needs::Ranks { .. } => words[3..5].clone_from_slice(&["0", "-1"].map(Bytes::from)),
-            _ => words.extend(["LIMIT", "0", "-1"].map(Bytes::from)),
+            AccessPattern::Ranks { .. } => arguments[3..5].clone_from_slice(&["0", "-1"].map(Bytes::from)),
+            _ => arguments.extend(["LIMIT", "0", "-1"].map(Bytes::from)),
         }
     }
 
@@ -137,11 +137,11 @@ impl Joining {
         if unread.is_empty() || members.is_empty() {
             return self.evaluate(now_ms);
         }
-        let act = |place: usize| match members.len() <= NAMES_MAX.min(self.read[place].length() / 2) {
-            true => excerpt::ask(Needs::Named, members.iter().map(|member| member.name.clone())),
-            false => Act::Get,
+        let kind = |place: usize| match members.len() <= NAMES_MAX.min(self.read[place].length() / 2) {
+            true => excerpt::ask(AccessPattern::Named, members.iter().map(|member| member.name.clone())),
+            false => OperationKind::Get,
         };
-        let reads = unread.into_iter().map(|place| (place, act(place))).collect();
+        let reads = unread.into_iter().map(|place| (place, kind(place))).collect();
         Ok(self.read(reads, Joining::evaluate))
     }
 

@@ -6,8 +6,8 @@ use crate::command::collection::{Call, Effect, Evaluate};
 use crate::command::failure;
 use crate::command::step::{Operations, Outcomes};
 use crate::command::table::Entry;
-use crate::domain::collection::{Held, Needs, Request};
-use crate::dynamo::message::operation::{Act, Outcome};
+use crate::domain::collection::{AccessPattern, Held, Request};
+use crate::dynamo::message::operation::{OperationKind, Outcome};
 use crate::resp::reply::Reply;
 use std::ops::Range;
 
@@ -17,7 +17,7 @@ pub(super) struct Many {
     pub(super) evaluate: Evaluate,
     pub(super) targets: Vec<Target>,
     /// What it has to see of each key, if an excerpt will do.
-    pub(super) excerpt: Option<Needs>,
+    pub(super) excerpt: Option<AccessPattern>,
     /// The places of the keys whose members it has no use for: [`without_members`].
     pub(super) without_members: Range<usize>,
 }
@@ -25,12 +25,14 @@ pub(super) struct Many {
 impl Many {
     /// Reads its keys.
     pub(super) fn reads(&self) -> Operations {
-        let act = || match self.excerpt {
-            Some(needs) => excerpt::ask(needs, self.request.words.last().filter(|_| needs == Needs::Named).cloned()),
-            None => Act::Get,
+        let kind = || match self.excerpt {
+            Some(needs) => {
+                excerpt::ask(needs, self.request.arguments.last().filter(|_| needs == AccessPattern::Named).cloned())
+            }
+            None => OperationKind::Get,
         };
-        let act = |place| if self.without_members.contains(&place) { Act::GetString } else { act() };
-        self.targets.iter().enumerate().map(|(place, target)| target.clone().operation(act(place))).collect()
+        let kind = |place| if self.without_members.contains(&place) { OperationKind::GetString } else { kind() };
+        self.targets.iter().enumerate().map(|(place, target)| target.clone().operation(kind(place))).collect()
     }
 
     /// What it comes to, by what its keys hold.
@@ -41,8 +43,8 @@ impl Many {
 
     /// The same, by what was made of the reads.
     pub(super) fn evaluate_held(&self, held: &[Held], now_ms: u64) -> Result<Effect, Reply> {
-        let Request { words, resp3, seed, allowance, .. } = &self.request;
-        (self.evaluate)(&Call { words, now_ms, resp3: *resp3, seed: *seed, allowance }, held)
+        let Request { arguments, resp3, seed, allowance, .. } = &self.request;
+        (self.evaluate)(&Call { arguments, now_ms, resp3: *resp3, seed: *seed, allowance }, held)
     }
 }
 

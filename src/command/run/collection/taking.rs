@@ -69,12 +69,12 @@ impl Taking {
 
     /// LMPOP and ZMPOP: pops from the key that was found, as if no other had been named.
     fn pop(self, place: usize) -> Step {
-        let words = &self.many.request.words;
-        let rest = words.iter().skip(2 + self.many.targets.len());
-        let alone = [words[0].clone(), Bytes::from_static(b"1"), words[2 + place].clone()];
-        let words: Vec<Bytes> = alone.into_iter().chain(rest.cloned()).collect();
-        let request = Request { needs: needs::popped_of_any(&words), words, ..self.many.request.clone() };
-        let operation = self.many.targets[place].clone().operation(Edit::exclusive_act(Work::Run(vec![request])));
+        let arguments = &self.many.request.arguments;
+        let rest = arguments.iter().skip(2 + self.many.targets.len());
+        let alone = [arguments[0].clone(), Bytes::from_static(b"1"), arguments[2 + place].clone()];
+        let arguments: Vec<Bytes> = alone.into_iter().chain(rest.cloned()).collect();
+        let request = Request { needs: needs::popped_of_any(&arguments), arguments, ..self.many.request.clone() };
+        let operation = self.many.targets[place].clone().operation(Edit::exclusive_kind(Work::Run(vec![request])));
         let then = move |outcomes: Outcomes, now_ms| match &outcomes[..] {
             [Outcome::Edited(edited)] if matches!(edited.told.first(), Some(Ok(told)) if is_null(told)) => self.read(),
             [Outcome::Raced] => self.read(),
@@ -91,13 +91,13 @@ impl Taking {
             [Change::PushTail(value)] => ("-1", value),
             _ => return None,
         };
-        let key = self.many.request.words[2].clone();
-        let words = vec![Bytes::from_static(b"lrem"), key, Bytes::from_static(count.as_bytes()), value.clone()];
-        Some(Request { needs: needs::equal(&words), words, makes_room: true, ..self.many.request.clone() })
+        let key = self.many.request.arguments[2].clone();
+        let arguments = vec![Bytes::from_static(b"lrem"), key, Bytes::from_static(count.as_bytes()), value.clone()];
+        Some(Request { needs: needs::equal(&arguments), arguments, frees_space: true, ..self.many.request.clone() })
     }
 
     fn add(self, write: Write, added: Added) -> Step {
-        let operation = self.target(1).operation(Edit::act(writing(write)));
+        let operation = self.target(1).operation(Edit::kind(writing(write)));
         let then = move |outcomes: Outcomes, _| match outcome(outcomes) {
             Ok(Some(_)) => self.take_added(added),
             Ok(None) => self.read(),
@@ -107,7 +107,7 @@ impl Taking {
     }
 
     fn take_added(mut self, mut added: Added) -> Step {
-        let operation = self.target(0).operation(Edit::exclusive_act(writing(added.taken.clone())));
+        let operation = self.target(0).operation(Edit::exclusive_kind(writing(added.taken.clone())));
         let then = move |outcomes: Outcomes, _| {
             if let [Outcome::Failed(Failure::ForwardLost | Failure::WriteUnsure { .. })] = &outcomes[..]
                 && !added.is_unsure
@@ -133,7 +133,7 @@ impl Taking {
     fn withdraw(mut self, withdrawal: Request) -> Step {
         self.attempts += 1;
         // Of several that withdraw equal elements, each has to take another one.
-        let operation = self.target(1).operation(Edit::exclusive_act(Work::Run(vec![withdrawal.clone()])));
+        let operation = self.target(1).operation(Edit::exclusive_kind(Work::Run(vec![withdrawal.clone()])));
         let then = move |outcomes: Outcomes, _| match outcome(outcomes) {
             Ok(Some(_)) => self.read(),
             Ok(None) if self.attempts < ATTEMPTS_MAX => self.withdraw(withdrawal),
@@ -171,23 +171,23 @@ fn is_null(told: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::{asks, asks_many, replies, target_named, words};
+    use crate::command::arguments::target::trial::{arguments, asks, asks_many, replies, target_named};
     use crate::command::collection::evaluators::evaluator;
     use crate::command::table::{Found, find};
     use crate::domain::causality::Context;
-    use crate::domain::collection::{Kind, Needs};
-    use crate::dynamo::message::operation::{Act, Edited};
+    use crate::domain::collection::{AccessPattern, Kind};
+    use crate::dynamo::message::operation::{Edited, OperationKind};
 
     fn taking(line: &str, keys: &[&str]) -> Taking {
-        let words = words(line);
-        let Found::Command(entry) = find(&words) else { panic!("{line}") };
+        let arguments = arguments(line);
+        let Found::Command(entry) = find(&arguments) else { panic!("{line}") };
         let evaluate = evaluator(entry).unwrap();
         let request = Request {
-            words,
+            arguments,
             resp3: false,
             seed: 0,
-            makes_room: false,
-            needs: Needs::All,
+            frees_space: false,
+            needs: AccessPattern::All,
             reserved: 0,
             allowance: Default::default(),
         };
@@ -211,10 +211,10 @@ mod tests {
     /// What a step writes to which key, and how it goes on.
     fn writes(step: Step) -> (String, String, Then) {
         let (operation, then) = asks(step);
-        let Act::Edit(edit) = operation.act else { panic!("{operation:?}") };
+        let OperationKind::Edit(edit) = operation.kind else { panic!("{operation:?}") };
         let what = match edit.work {
             Work::Write { writes, .. } => format!("{writes:?}"),
-            Work::Run(requests) => format!("{:?}", requests[0].words),
+            Work::Run(requests) => format!("{:?}", requests[0].arguments),
             work => panic!("{work:?}"),
         };
         (String::from_utf8_lossy(operation.key.user_key()).into_owned(), what, then)
@@ -246,7 +246,7 @@ mod tests {
             let (key, withdrawn, then) = writes(step);
             assert_eq!((key.as_str(), withdrawn.as_str()), ("to", r#"[b"lrem", b"to", b"1", b"v"]"#));
             let (reads, _) = asks_many(then.run(edited(&[":1\r\n"]), 0));
-            assert!(reads.len() == 2 && reads.iter().all(|read| read.act.is_read()));
+            assert!(reads.len() == 2 && reads.iter().all(|read| read.kind.is_read()));
         }
     }
 

@@ -69,11 +69,11 @@ fn key(number: u8) -> StorageKey {
 
 fn put(number: u8, value: u64, basis: Basis) -> Operation {
     let put = Put { value: Some(Bytes::from(value.to_string())), expiry: None, basis, id: None };
-    Operation { key: key(number), act: Act::Put(put), r: None, w: None }
+    Operation { key: key(number), kind: OperationKind::Put(put), r: None, w: None }
 }
 
 fn get(number: u8) -> Operation {
-    Operation { key: key(number), act: Act::Get, r: None, w: None }
+    Operation { key: key(number), kind: OperationKind::Get, r: None, w: None }
 }
 
 /// What a read saw: the fake store answers with the value as an HLC in a context of one entry.
@@ -150,8 +150,8 @@ impl Host for Fake {
                 (Step::Ask(operations, then), false)
             }
             Order::Add(to, amount) => {
-                let act = Act::Increment([amount.into()].into_iter().collect());
-                let operation = Operation { key: key(to), act, r: None, w: None };
+                let kind = OperationKind::Increment([amount.into()].into_iter().collect());
+                let operation = Operation { key: key(to), kind, r: None, w: None };
                 let then = Then::Plain(|outcomes, _| Reply::Integer(after(&outcomes[0])));
                 (Step::Ask([operation].into_iter().collect(), then), false)
             }
@@ -253,21 +253,21 @@ impl Host for Fake {
     async fn run(&mut self, operations: Vec<Operation>) -> Vec<Outcome> {
         self.rounds.lock().push(operations.len());
         let mut store = self.store.lock();
-        let mut write = |operation: Operation| match operation.act {
-            Act::Put(put) if matches!(put.basis, Basis::Seen(_)) && *self.races_left.lock() > 0 => {
+        let mut write = |operation: Operation| match operation.kind {
+            OperationKind::Put(put) if matches!(put.basis, Basis::Seen(_)) && *self.races_left.lock() > 0 => {
                 *self.races_left.lock() -= 1;
                 Outcome::Raced
             }
-            Act::Put(put) => {
+            OperationKind::Put(put) => {
                 let value = String::from_utf8(put.value.unwrap().to_vec()).unwrap().parse().unwrap();
                 store.insert(operation.key.as_bytes().to_vec(), value);
                 Outcome::Written(Default::default())
             }
-            Act::Increment(_) if *self.races_left.lock() > 0 => {
+            OperationKind::Increment(_) if *self.races_left.lock() > 0 => {
                 *self.races_left.lock() -= 1;
                 Outcome::Raced
             }
-            Act::Increment(amounts) => {
+            OperationKind::Increment(amounts) => {
                 let number = store.entry(operation.key.as_bytes().to_vec()).or_default();
                 let add = |amount: i64| {
                     *number = number.wrapping_add_signed(amount);
@@ -275,10 +275,10 @@ impl Host for Fake {
                 };
                 counted(amounts.into_iter().map(add).collect())
             }
-            act => unreachable!("{act:?}"),
+            kind => unreachable!("{kind:?}"),
         };
-        let late = |operation: Operation| match operation.act {
-            Act::Get => Err(operation.key),
+        let late = |operation: Operation| match operation.kind {
+            OperationKind::Get => Err(operation.key),
             _ => Ok(write(operation)),
         };
         let begun: Vec<Result<Outcome, StorageKey>> = operations.into_iter().map(late).collect();

@@ -14,16 +14,20 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 
 /// `BITFIELD key [GET kind offset | [OVERFLOW WRAP|SAT|FAIL] SET kind offset value | INCRBY kind offset increment …]`
-pub fn bitfield(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn bitfield(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let limit = value_bytes_max(context);
-    or_reply(Target::named(context, &words[1]).and_then(|target| bitfield_at(target, operations(&words[2..], limit)?)))
+    or_reply(
+        Target::named(context, &arguments[1])
+            .and_then(|target| bitfield_at(target, operations(&arguments[2..], limit)?)),
+    )
 }
 
 /// `BITFIELD_RO key [GET kind offset …]`
-pub fn bitfield_ro(context: &mut CommandContext, words: &[Bytes]) -> Step {
+pub fn bitfield_ro(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let limit = value_bytes_max(context);
     or_reply(
-        Target::named(context, &words[1]).and_then(|target| bitfield_ro_at(target, operations(&words[2..], limit)?)),
+        Target::named(context, &arguments[1])
+            .and_then(|target| bitfield_ro_at(target, operations(&arguments[2..], limit)?)),
     )
 }
 
@@ -32,42 +36,42 @@ pub fn bitfield_ro(context: &mut CommandContext, words: &[Bytes]) -> Step {
 struct FieldOperation {
     kind: Kind,
     at: u64,
-    act: FieldAct,
+    action: FieldAction,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum FieldAct {
+enum FieldAction {
     Get,
     Set(i64, Overflow),
     Add(i64, Overflow),
 }
 
-fn operations(words: &[Bytes], limit: u64) -> Result<Vec<FieldOperation>, Reply> {
+fn operations(arguments: &[Bytes], limit: u64) -> Result<Vec<FieldOperation>, Reply> {
     let (mut operations, mut overflow, mut at) = (Vec::new(), Overflow::default(), 0);
-    while let Some(word) = words.get(at) {
-        let left = words.len() - at - 1;
+    while let Some(word) = arguments.get(at) {
+        let left = arguments.len() - at - 1;
         if is(word, "OVERFLOW") && left >= 1 {
-            overflow = overflow_named(&words[at + 1])?;
+            overflow = overflow_named(&arguments[at + 1])?;
             at += 2;
             continue;
         }
-        let make: Option<fn(i64, Overflow) -> FieldAct> = match word {
+        let make: Option<fn(i64, Overflow) -> FieldAction> = match word {
             word if is(word, "GET") && left >= 2 => None,
-            word if is(word, "SET") && left >= 3 => Some(FieldAct::Set),
-            word if is(word, "INCRBY") && left >= 3 => Some(FieldAct::Add),
+            word if is(word, "SET") && left >= 3 => Some(FieldAction::Set),
+            word if is(word, "INCRBY") && left >= 3 => Some(FieldAction::Add),
             _ => return Err(syntax_error()),
         };
-        let kind = Kind::named(&words[at + 1]).ok_or_else(|| {
+        let kind = Kind::named(&arguments[at + 1]).ok_or_else(|| {
             let example = "Use something like i16 u8. Note that u64 is not supported but i64 is.";
             Reply::error(format!("ERR Invalid bitfield type. {example}"))
         })?;
-        let place = offset(&words[at + 2], Some(kind.bits), limit)?;
-        let act = match make {
-            None => FieldAct::Get,
-            Some(make) => make(integer(&words[at + 3])?, overflow),
+        let place = offset(&arguments[at + 2], Some(kind.bits), limit)?;
+        let action = match make {
+            None => FieldAction::Get,
+            Some(make) => make(integer(&arguments[at + 3])?, overflow),
         };
         at += if make.is_some() { 4 } else { 3 };
-        operations.push(FieldOperation { kind, at: place, act });
+        operations.push(FieldOperation { kind, at: place, action });
     }
     Ok(operations)
 }
@@ -80,7 +84,7 @@ fn overflow_named(word: &[u8]) -> Result<Overflow, Reply> {
 
 /// The last bit that a list of operations may write; `None` if it only gets.
 fn last_written(operations: &[FieldOperation]) -> Option<u64> {
-    let written = operations.iter().filter(|operation| operation.act != FieldAct::Get);
+    let written = operations.iter().filter(|operation| operation.action != FieldAction::Get);
     written.map(|operation| operation.at + u64::from(operation.kind.bits) - 1).max()
 }
 
@@ -116,14 +120,14 @@ impl FieldOperation {
     /// Does it: what it answers.
     fn run(&self, row: &mut [u8]) -> Reply {
         let old = self.kind.read(row, self.at);
-        let (wanted, overflow) = match self.act {
-            FieldAct::Get => return number(old),
-            FieldAct::Set(value, overflow) => (self.kind.given(value), overflow),
-            FieldAct::Add(step, overflow) => (old + i128::from(step), overflow),
+        let (wanted, overflow) = match self.action {
+            FieldAction::Get => return number(old),
+            FieldAction::Set(value, overflow) => (self.kind.given(value), overflow),
+            FieldAction::Add(step, overflow) => (old + i128::from(step), overflow),
         };
         let Some(new) = self.kind.fitted(wanted, overflow) else { return Reply::Null };
         self.kind.write(row, self.at, new);
-        number(if matches!(self.act, FieldAct::Set(..)) { old } else { new })
+        number(if matches!(self.action, FieldAction::Set(..)) { old } else { new })
     }
 }
 
@@ -135,14 +139,16 @@ fn number(number: i128) -> Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::arguments::target::trial::{NOW_MS, after_get, object, one, replies, target, words, writes};
+    use crate::command::arguments::target::trial::{
+        NOW_MS, after_get, arguments, object, one, replies, target, writes,
+    };
     use crate::domain::object::Object;
     use crate::dynamo::message::operation::Basis;
 
     const LIMIT: u64 = 512 << 20;
 
     fn step(text: &str) -> Step {
-        or_reply(operations(&words(text), LIMIT).and_then(|operations| bitfield_at(target(), operations)))
+        or_reply(operations(&arguments(text), LIMIT).and_then(|operations| bitfield_at(target(), operations)))
     }
 
     fn numbers(reply: Reply) -> Vec<Option<i64>> {
@@ -191,7 +197,7 @@ mod tests {
             assert!(line(step(&format!("GET u8 {place}"))).starts_with("ERR bit offset "), "{place}");
         }
         assert_eq!(line(step("SET u8 0 x")), "ERR value is not an integer or out of range");
-        let operations = operations(&words("INCRBY u8 0 1"), LIMIT).unwrap();
+        let operations = operations(&arguments("INCRBY u8 0 1"), LIMIT).unwrap();
         assert!(line(or_reply(bitfield_ro_at(target(), operations))).starts_with("ERR BITFIELD_RO only supports"));
     }
 }

@@ -21,11 +21,11 @@ pub enum Join {
 
 impl Join {
     /// The operation that BITOP's words name.
-    pub fn named(words: &[Bytes]) -> Result<Join, Reply> {
+    pub fn named(arguments: &[Bytes]) -> Result<Join, Reply> {
         let names = [("AND", Join::And), ("OR", Join::Or), ("XOR", Join::Xor), ("NOT", Join::Not)];
-        let join = names.iter().find(|(name, _)| is(&words[1], name)).map(|(_, join)| *join);
+        let join = names.iter().find(|(name, _)| is(&arguments[1], name)).map(|(_, join)| *join);
         match join.ok_or_else(syntax_error)? {
-            Join::Not if words.len() != 4 => {
+            Join::Not if arguments.len() != 4 => {
                 Err(Reply::error("ERR BITOP NOT must be called with a single source key."))
             }
             join => Ok(join),

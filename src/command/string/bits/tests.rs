@@ -1,21 +1,21 @@
 use super::*;
 use crate::command::arguments::target::trial::{
-    NOW_MS, after_get, feed, object, one, replies, target, target_named, words, writes,
+    NOW_MS, after_get, arguments, feed, object, one, replies, target, target_named, writes,
 };
 use crate::dynamo::message::operation::Outcome;
 
 const LIMIT: u64 = 512 << 20;
 
 fn setbit_of(text: &str) -> Step {
-    or_reply(setbit_at(target(), &words(text), LIMIT))
+    or_reply(setbit_at(target(), &arguments(text), LIMIT))
 }
 
 fn count(text: &str, old: Object) -> Reply {
-    replies(after_get(bitcount_at(target(), words(text)[2..].to_vec()), old))
+    replies(after_get(bitcount_at(target(), arguments(text)[2..].to_vec()), old))
 }
 
 fn position(text: &str, old: Object) -> Reply {
-    replies(after_get(or_reply(bitpos_at(target(), &words(text))), old))
+    replies(after_get(or_reply(bitpos_at(target(), &arguments(text))), old))
 }
 
 #[test]
@@ -40,8 +40,8 @@ fn wrong_offsets_and_bits_ask_nothing() {
         assert_eq!(replies(setbit_of(text)), wrong_offset, "{text}");
     }
     assert_eq!(replies(setbit_of("setbit k 0 2")), Reply::error("ERR bit is not an integer or out of range"));
-    assert_eq!(replies(or_reply(getbit_at(target(), &words("getbit k x"), LIMIT))), wrong_offset);
-    let step = or_reply(getbit_at(target(), &words("getbit k 4294967295"), LIMIT));
+    assert_eq!(replies(or_reply(getbit_at(target(), &arguments("getbit k x"), LIMIT))), wrong_offset);
+    let step = or_reply(getbit_at(target(), &arguments("getbit k 4294967295"), LIMIT));
     assert_eq!(replies(after_get(step, one("a"))), Reply::Integer(0));
 }
 
@@ -71,7 +71,7 @@ fn a_clear_bit_is_found_beyond_the_end_only_without_an_end() {
     assert_eq!(position("bitpos k 0 5", full()), Reply::Integer(-1));
     assert_eq!(position("bitpos k 0", Object::default()), Reply::Integer(0));
     assert_eq!(position("bitpos k 1 x", Object::default()), Reply::Integer(-1));
-    let refused = replies(or_reply(bitpos_at(target(), &words("bitpos k 2"))));
+    let refused = replies(or_reply(bitpos_at(target(), &arguments("bitpos k 2"))));
     assert_eq!(refused, Reply::error("ERR The bit argument must be 1 or 0."));
     assert_eq!(position("bitpos k 0", one("")), Reply::Integer(-1));
 }
@@ -94,8 +94,8 @@ fn a_joined_row_replaces_what_was_at_its_place_and_has_no_expiry() {
 
 #[test]
 fn not_takes_one_source() {
-    assert_eq!(Join::named(&words("bitop NAND d a")), Err(syntax_error()));
+    assert_eq!(Join::named(&arguments("bitop NAND d a")), Err(syntax_error()));
     let refused = Reply::error("ERR BITOP NOT must be called with a single source key.");
-    assert_eq!(Join::named(&words("bitop not d a b")), Err(refused));
-    assert_eq!(Join::named(&words("bitop not d a")), Ok(Join::Not));
+    assert_eq!(Join::named(&arguments("bitop not d a b")), Err(refused));
+    assert_eq!(Join::named(&arguments("bitop not d a")), Ok(Join::Not));
 }

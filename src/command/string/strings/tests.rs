@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::command::arguments::target::trial::{
-    NOW_MS, after_get, asks, asks_many, feed, object, one, replies, target, target_named, words, writes,
+    NOW_MS, after_get, arguments, asks, asks_many, feed, object, one, replies, target, target_named, writes,
 };
 use crate::command::failure;
 use crate::domain::causality::Context;
@@ -15,11 +15,11 @@ fn bulk(text: &str) -> Reply {
 }
 
 fn set_step(text: &str) -> Step {
-    or_reply(set_at(target(), &words(text), NOW_MS))
+    or_reply(set_at(target(), &arguments(text), NOW_MS))
 }
 
 fn getex_step(text: &str) -> Step {
-    or_reply(getex_at(target(), &words(text), NOW_MS))
+    or_reply(getex_at(target(), &arguments(text), NOW_MS))
 }
 
 fn seen(put: &Put) -> bool {
@@ -36,7 +36,7 @@ fn plain_set_is_one_round_without_memory() {
         ("set k v pxat 1", Some(1)),
     ] {
         let (operation, then) = asks(set_step(text));
-        let Act::Put(put) = operation.act else { panic!("{text}") };
+        let OperationKind::Put(put) = operation.kind else { panic!("{text}") };
         assert_eq!((put.value, put.expiry, put.id), (Some(Bytes::from("v")), expiry, None), "{text}");
         assert!(matches!(put.basis, Basis::Local), "{text}");
         assert!(matches!(then, Then::Plain(_)), "{text}");
@@ -164,7 +164,7 @@ fn setnx_getset_and_getdel() {
 
 #[test]
 fn setex_and_psetex_write_without_looking() {
-    let step = |text: &str, form| or_reply(set_until(target(), &words(text), form, "setex", NOW_MS));
+    let step = |text: &str, form| or_reply(set_until(target(), &arguments(text), form, "setex", NOW_MS));
     for (form, expiry) in [(Form::Ex, NOW_MS + 7_000), (Form::Px, NOW_MS + 7)] {
         let (put, reply) = writes(step("setex k 7 v", form));
         assert_eq!((reply, put.value, put.expiry), (Reply::Ok, Some(Bytes::from("v")), Some(expiry)));
@@ -197,7 +197,7 @@ fn getex_sets_keeps_removes_or_passes_an_expiry() {
     ] {
         let step = after_get(getex_step(&format!("getex k {text}")), expiring.clone());
         let (operation, then) = asks(step);
-        assert!(matches!(operation.act, Act::Expire { at: set, .. } if set == at), "{text}");
+        assert!(matches!(operation.kind, OperationKind::Expire { at: set, .. } if set == at), "{text}");
         assert_eq!(replies(then.run(smallvec![Outcome::Written(Context::new())], NOW_MS)), bulk("old"));
     }
     assert_eq!(replies(after_get(getex_step("getex k"), expiring.clone())), bulk("old"));
@@ -229,9 +229,9 @@ fn mset_is_ok_only_when_every_key_is() {
 
 #[test]
 fn mset_writes_a_key_named_twice_once_with_its_last_value() {
-    let words = words("a 1 b 2 a 3");
-    let pairs = last_values(&words);
-    assert_eq!(pairs, [(&words[0], &words[5]), (&words[2], &words[3])]);
+    let arguments = arguments("a 1 b 2 a 3");
+    let pairs = last_values(&arguments);
+    assert_eq!(pairs, [(&arguments[0], &arguments[5]), (&arguments[2], &arguments[3])]);
 }
 
 fn msetnx_of(pairs: &[(&str, &str)], got: impl IntoIterator<Item = Object>) -> Step {
@@ -252,10 +252,12 @@ fn msetnx_writes_the_first_key_as_it_was_seen_and_then_the_others() {
         msetnx_of(&[("a", "1"), ("b", "2"), ("c", "3")], [Object::default(), deleted.clone(), Object::default()]);
     let (first, then) = asks(step);
     assert_eq!(first.key.user_key(), b"a");
-    assert!(matches!(&first.act, Act::Put(put) if seen(put)), "{first:?}");
+    assert!(matches!(&first.kind, OperationKind::Put(put) if seen(put)), "{first:?}");
     let (others, then) = asks_many(then.run(smallvec![Outcome::Written(Context::new())], NOW_MS));
     assert_eq!(others.iter().map(|other| other.key.user_key()).collect::<Vec<_>>(), [b"b", b"c"]);
-    assert!(matches!(&others[0].act, Act::Put(put) if matches!(&put.basis, Basis::Given(c) if **c == deleted.context)));
+    assert!(
+        matches!(&others[0].kind, OperationKind::Put(put) if matches!(&put.basis, Basis::Given(c) if **c == deleted.context))
+    );
     let written = || Outcome::Written(Context::new());
     assert_eq!(replies(then.run(smallvec![written(), written()], NOW_MS)), Reply::Integer(1));
 }

@@ -1,5 +1,5 @@
 use super::*;
-use crate::command::arguments::target::trial::{NOW_MS, after_get, object, one, replies, target, words, writes};
+use crate::command::arguments::target::trial::{NOW_MS, after_get, arguments, object, one, replies, target, writes};
 use proptest::prelude::*;
 
 const LIMIT: u64 = 20;
@@ -9,7 +9,7 @@ fn too_long() -> Reply {
 }
 
 fn setrange_of(text: &str) -> Step {
-    or_reply(setrange_at(target(), &words(text), LIMIT))
+    or_reply(setrange_at(target(), &arguments(text), LIMIT))
 }
 
 #[test]
@@ -60,12 +60,12 @@ fn a_wrong_offset_asks_nothing() {
     assert_eq!(replies(setrange_of("setrange k -1 x")), Reply::error("ERR offset is out of range"));
     let not_a_number = Reply::error("ERR value is not an integer or out of range");
     assert_eq!(replies(setrange_of("setrange k one x")), not_a_number);
-    assert_eq!(replies(or_reply(getrange_at(target(), &words("getrange k 0 x")))), not_a_number);
+    assert_eq!(replies(or_reply(getrange_at(target(), &arguments("getrange k 0 x")))), not_a_number);
 }
 
 #[test]
 fn getrange_of_a_missing_key_is_empty() {
-    let piece = |text, old| replies(after_get(or_reply(getrange_at(target(), &words(text))), old));
+    let piece = |text, old| replies(after_get(or_reply(getrange_at(target(), &arguments(text))), old));
     assert_eq!(piece("getrange k 0 -1", Object::default()), Reply::Bulk(Bytes::new()));
     assert_eq!(piece("getrange k 1 -2", one("hello")), Reply::Bulk("ell".into()));
 }

@@ -20,7 +20,8 @@ fn beside(object: &mut Object, value: &'static str, node: u64, hlc: u64, expiry:
 }
 
 fn try_add(object: &mut Object, node: u64, hlc: u64, amounts: &[i64]) -> Result<(Numbers, Entry), NotAdded> {
-    let increment = Increment { amounts, actor: actor(node), writer: NodeTag(node), stamp: Hlc(hlc), now_ms: NOW_MS };
+    let increment =
+        Increment { amounts, actor: actor(node), writer: NodeTag(node), timestamp: Hlc(hlc), now_ms: NOW_MS };
     object.increment(&increment, Conflict::Siblings, |_| false)
 }
 
@@ -125,29 +126,29 @@ fn an_actor_whose_own_sum_is_full_needs_another_name() {
 fn an_actor_that_outlived_what_it_added_would_lose_it() {
     let mut kept = Object::default();
     add(&mut kept, 1, 6, 3);
-    let mut anew = holding("0", 9, 1);
-    anew.siblings = kept.siblings.clone();
-    anew.context = kept.context.clone();
-    anew.siblings[0].increments.clear();
-    let mut under_the_old_name = anew.clone();
+    let mut again = holding("0", 9, 1);
+    again.siblings = kept.siblings.clone();
+    again.context = kept.context.clone();
+    again.siblings[0].increments.clear();
+    let mut under_the_old_name = again.clone();
     add(&mut under_the_old_name, 1, 9, 1);
     assert_eq!(shown(&merged(&kept, &under_the_old_name)), "1", "which is why names go with the record");
     let increment = Increment {
         amounts: &[1],
         actor: Actor { node: NodeTag(1), actor_epoch: Hlc(9) },
         writer: NodeTag(1),
-        stamp: Hlc(9),
+        timestamp: Hlc(9),
         now_ms: 0,
     };
-    anew.increment(&increment, Conflict::Siblings, |_| false).unwrap();
-    assert_eq!(shown(&merged(&kept, &anew)), "4");
+    again.increment(&increment, Conflict::Siblings, |_| false).unwrap();
+    assert_eq!(shown(&merged(&kept, &again)), "4");
 }
 
 #[test]
 fn a_doubtful_sibling_is_neither_added_to_nor_replaced() {
     let mut object = Object::default();
     add(&mut object, 1, 5, 3);
-    let increment = Increment { amounts: &[1], actor: actor(2), writer: NodeTag(2), stamp: Hlc(9), now_ms: NOW_MS };
+    let increment = Increment { amounts: &[1], actor: actor(2), writer: NodeTag(2), timestamp: Hlc(9), now_ms: NOW_MS };
     let (numbers, entry) = object.increment(&increment, Conflict::Siblings, |old| old.dot.hlc <= Hlc(7)).unwrap();
     assert_eq!((numbers.as_slice(), entry.sibling.hlc), ([Some(4)].as_slice(), Hlc(9)));
     object.siblings.remove(0);

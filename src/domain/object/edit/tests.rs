@@ -92,7 +92,7 @@ fn run(steps: &[Step]) -> Vec<Vec<State>> {
             }
             Step::Crash { at, age } => {
                 let mut old = states[at].iter().rev().nth(age).unwrap_or(&states[at][0]).clone();
-                old.home.begin_anew(latest(at).home.last);
+                old.home.restart(latest(at).home.last);
                 (at, old)
             }
         };

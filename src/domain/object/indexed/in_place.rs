@@ -58,7 +58,7 @@ impl Indexed {
         unlogged: &mut Unlogged,
     ) -> Result<bool, NotEdited> {
         let Write::Change(kind, changes) = write else { return Ok(false) };
-        let removes = write.makes_room();
+        let removes = write.frees_space();
         let is_simple = |change: &Change| match change {
             Change::Put(member) => !self.has_rival(&member.name),
             Change::Remove(name) => removes && !self.has_rival(name),
@@ -96,7 +96,7 @@ impl Indexed {
 
     /// A new dot. With it the tombstones go.
     fn begin_write(&mut self, editor: &mut Editor<'_, Held>, unlogged: &mut Unlogged) -> Result<Dot, NotEdited> {
-        let dot = Dot { hlc: (editor.stamp)(self.highest()).ok_or(NotEdited::ClockSpent)?, actor: editor.actor };
+        let dot = Dot { hlc: (editor.timestamp)(self.highest()).ok_or(NotEdited::ClockSpent)?, actor: editor.actor };
         unlogged.first.get_or_insert(dot.hlc);
         self.changes += 1;
         self.actor_epoch = Some(editor.actor.actor_epoch);

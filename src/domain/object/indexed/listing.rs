@@ -4,7 +4,7 @@
 
 use super::Indexed;
 use super::selection::{SHOWN_MAX, between};
-use crate::domain::collection::{Kind, Member, Needs, Request};
+use crate::domain::collection::{AccessPattern, Kind, Member, Request};
 use bytes::Bytes;
 use std::ops::Range;
 use std::sync::Arc;
@@ -28,12 +28,12 @@ impl Indexed {
     fn listed(&self, request: &Request) -> Option<(Range<usize>, bool, bool)> {
         let (length, is_scored) = (self.len(), self.kind == Kind::SortedSet);
         let (ranks, is_reverse) = match request.needs {
-            Needs::Each => return Some((0..length, false, false)),
-            Needs::Ranks { start, end, is_reverse, words: 2 } => {
+            AccessPattern::Each => return Some((0..length, false, false)),
+            AccessPattern::Ranks { start, end, is_reverse, arguments: 2 } => {
                 let ranks = between(start, end, length);
                 (if is_reverse { length - ranks.end..length - ranks.start } else { ranks }, is_reverse)
             }
-            Needs::Span { is_reverse, count, .. } if is_scored && count > SHOWN_MAX => {
+            AccessPattern::Span { is_reverse, count, .. } if is_scored && count > SHOWN_MAX => {
                 (self.span(request)?, is_reverse)
             }
             _ => return None,

@@ -143,8 +143,8 @@ impl Indexed {
         layout.bytes = self.bytes;
         let Layout { name, first_block, before, next_page, bytes } = *layout;
         let mut root = vec![ROOT];
-        let words = [name, first_block, before, next_page, bytes as u64, self.actor_epoch.unwrap_or_default().0];
-        words.into_iter().for_each(|word| put_u64(&mut root, word));
+        let arguments = [name, first_block, before, next_page, bytes as u64, self.actor_epoch.unwrap_or_default().0];
+        arguments.into_iter().for_each(|word| put_u64(&mut root, word));
         put_u8(&mut root, self.kind as u8);
         Summary { digest: Digest(self.digests), seen: self.seen.clone(), newest: self.newest }.encode(&mut root);
         let ExpiryBounds { earliest, latest } = self.expiry_bounds;

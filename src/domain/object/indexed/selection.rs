@@ -3,7 +3,7 @@
 use super::Indexed;
 use super::entry::{self, HASH_BITS};
 use crate::domain::allowance::DECODED_MEMBER_BYTES;
-use crate::domain::collection::{Collection, Ends, FindRanges, Held, Kind, Member, Needs, Request, Selection};
+use crate::domain::collection::{AccessPattern, Collection, Ends, FindRanges, Held, Kind, Member, Request, Selection};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -25,16 +25,20 @@ impl Indexed {
 
     /// What a command has to see. `None` if it has to see more.
     pub fn select(&self, request: &Request) -> Option<Selection> {
-        let (mut members, mut beside, mut words) = (Vec::new(), None, None);
+        let (mut members, mut beside, mut arguments) = (Vec::new(), None, None);
         let is_scored = self.kind == Kind::SortedSet;
         let length = self.len();
         match request.needs {
-            Needs::All | Needs::Each | Needs::Elements | Needs::Version | Needs::Siblings => return None,
-            Needs::Number => {}
-            Needs::Named | Needs::Paired { .. } => members = self.named(request.names()?),
-            Needs::First(count) => members.extend(self.members(0..count.min(length))),
-            Needs::Last(count) => members.extend(self.members(length.saturating_sub(count)..length)),
-            Needs::Ranks { start, end, is_reverse, words: naming } => {
+            AccessPattern::All
+            | AccessPattern::Each
+            | AccessPattern::Elements
+            | AccessPattern::Version
+            | AccessPattern::Siblings => return None,
+            AccessPattern::Number => {}
+            AccessPattern::Named | AccessPattern::Paired { .. } => members = self.named(request.names()?),
+            AccessPattern::First(count) => members.extend(self.members(0..count.min(length))),
+            AccessPattern::Last(count) => members.extend(self.members(length.saturating_sub(count)..length)),
+            AccessPattern::Ranks { start, end, is_reverse, arguments: naming } => {
                 let ranks = between(start, end, length);
                 let ranks = if is_reverse { length - ranks.end..length - ranks.start } else { ranks };
                 if ranks.len() > SHOWN_MAX {
@@ -46,19 +50,19 @@ impl Indexed {
                     _ => (ranks, &["0", "-1"][..usize::from(naming).min(2)]),
                 };
                 members = if is_scored { self.scored(ranks) } else { self.members(ranks).collect() };
-                words = Some(renamed(request, range));
+                arguments = Some(renamed(request, range));
             }
-            Needs::Outside { start, end } => {
+            AccessPattern::Outside { start, end } => {
                 let kept = between(start, end, length);
                 if length - kept.len() > SHOWN_MAX {
                     return None;
                 }
                 members.extend(self.members(0..kept.start).chain(self.members(kept.end..length)));
                 // All of them are outside of that.
-                words = Some(renamed(request, &["1", "0"]));
+                arguments = Some(renamed(request, &["1", "0"]));
             }
-            Needs::Equal(count) => members = self.equal(request.words.last()?, count),
-            Needs::Pivot if self.kind == Kind::List => match self.equal(request.words.get(3)?, 1).first() {
+            AccessPattern::Equal(count) => members = self.equal(request.arguments.last()?, count),
+            AccessPattern::Pivot if self.kind == Kind::List => match self.equal(request.arguments.get(3)?, 1).first() {
                 Some(pivot) => {
                     let rank = self.members.rank(entry::key(self.kind, &pivot.name));
                     members.extend(self.members(rank.saturating_sub(1)..rank + 2));
@@ -66,38 +70,42 @@ impl Indexed {
                 // It is told that there is none, and no length.
                 None => (members, beside) = (self.members(0..1).collect(), Some(0)),
             },
-            Needs::Repeated(count) if count <= SHOWN_MAX => {
-                let mut chance = chance(request.seed);
-                let ranks = std::iter::repeat_with(|| chance(length)).take(count);
+            AccessPattern::Repeated(count) if count <= SHOWN_MAX => {
+                let mut random = random(request.seed);
+                let ranks = std::iter::repeat_with(|| random(length)).take(count);
                 members.extend(ranks.flat_map(|rank| self.members(rank..rank + 1)));
-                let mut all = request.words.clone();
+                let mut all = request.arguments.clone();
                 *all.get_mut(2)? = count.to_string().into();
-                words = Some(all);
+                arguments = Some(all);
             }
-            Needs::Drawn(count) if count.min(length) <= SHOWN_MAX => {
+            AccessPattern::Drawn(count) if count.min(length) <= SHOWN_MAX => {
                 let ranks = drawn(request.seed, count, length);
                 members.extend(ranks.into_iter().flat_map(|rank| self.members(rank..rank + 1)));
             }
-            Needs::Least(count) if is_scored && count <= SHOWN_MAX => members = self.scored(0..count.min(length)),
-            Needs::Greatest(count) if is_scored && count <= SHOWN_MAX => {
+            AccessPattern::Least(count) if is_scored && count <= SHOWN_MAX => {
+                members = self.scored(0..count.min(length))
+            }
+            AccessPattern::Greatest(count) if is_scored && count <= SHOWN_MAX => {
                 members = self.scored(length.saturating_sub(count)..length);
             }
-            Needs::Span { skipped, .. } if is_scored => {
+            AccessPattern::Span { skipped, .. } if is_scored => {
                 let ranks = self.span(request).filter(|ranks| ranks.len() <= SHOWN_MAX)?;
                 members = self.scored(ranks);
                 // Of several the last one counts.
                 let no_limit = ["LIMIT", "0", "-1"].map(Bytes::from);
-                words = (skipped > 0).then(|| [&request.words[..], &no_limit].concat());
+                arguments = (skipped > 0).then(|| [&request.arguments[..], &no_limit].concat());
             }
-            Needs::Between(ends) if is_scored => beside = Some(self.ranks(ends, &request.words, false)?.len()),
-            Needs::Ranges(find) if is_scored => members = self.in_ranges(find, &request.words)?,
-            Needs::Place { is_reverse } if is_scored => {
-                let member = request.words.get(2).and_then(|name| self.member(name));
+            AccessPattern::Between(ends) if is_scored => {
+                beside = Some(self.ranks(ends, &request.arguments, false)?.len())
+            }
+            AccessPattern::Ranges(find) if is_scored => members = self.in_ranges(find, &request.arguments)?,
+            AccessPattern::Place { is_reverse } if is_scored => {
+                let member = request.arguments.get(2).and_then(|name| self.member(name));
                 let rank = member.as_ref().map_or(0, |one| self.scores.rank((super::order(&one.value), &one.name)));
                 beside = Some(if is_reverse && member.is_some() { length - 1 - rank } else { rank });
                 members.extend(member);
             }
-            Needs::Page { from, count } => {
+            AccessPattern::Page { from, count } => {
                 // A cursor with all bits of the hash comes from a node of an earlier release.
                 let from = if from >> HASH_BITS == 0 { from } else { from >> (u64::BITS - HASH_BITS) };
                 let (mut rest, mut last) = (self.members.from((from, &[])).peekable(), None);
@@ -111,27 +119,30 @@ impl Indexed {
                 beside = Some(rest.peek().map_or(0, |(hash, _)| *hash as usize));
             }
             // It wants too much.
-            Needs::Drawn(_) | Needs::Repeated(_) => return None,
-            Needs::Least(_) | Needs::Greatest(_) if is_scored => return None,
+            AccessPattern::Drawn(_) | AccessPattern::Repeated(_) => return None,
+            AccessPattern::Least(_) | AccessPattern::Greatest(_) if is_scored => return None,
             // It is told that this is of another type.
-            Needs::Least(_) | Needs::Greatest(_) | Needs::Span { .. } | Needs::Between(_) => {}
-            Needs::Place { .. } | Needs::Ranges(_) | Needs::Pivot => {}
+            AccessPattern::Least(_)
+            | AccessPattern::Greatest(_)
+            | AccessPattern::Span { .. }
+            | AccessPattern::Between(_) => {}
+            AccessPattern::Place { .. } | AccessPattern::Ranges(_) | AccessPattern::Pivot => {}
         }
         let beside = beside.unwrap_or(length.saturating_sub(members.len()));
-        self.sound(Selection { held: Held::Collection(Collection { kind: self.kind, members }), beside, words })
+        self.sound(Selection { held: Held::Collection(Collection { kind: self.kind, members }), beside, arguments })
     }
 
     /// The elements of a list that a command needs, as they lie here. `None` if they do not lie side by side, or many are to be told.
-    pub fn elements(&self, needs: Needs) -> Option<Vec<&[u8]>> {
+    pub fn elements(&self, needs: AccessPattern) -> Option<Vec<&[u8]>> {
         let length = self.len();
         let ranks = match needs {
-            Needs::First(count) => 0..count.min(length),
-            Needs::Last(count) => length.saturating_sub(count)..length,
-            Needs::Ranks { start, end, is_reverse: false, .. } => between(start, end, length),
-            Needs::Elements => 0..length,
+            AccessPattern::First(count) => 0..count.min(length),
+            AccessPattern::Last(count) => length.saturating_sub(count)..length,
+            AccessPattern::Ranks { start, end, is_reverse: false, .. } => between(start, end, length),
+            AccessPattern::Elements => 0..length,
             _ => return None,
         };
-        if self.kind != Kind::List || (ranks.len() > SHOWN_MAX && needs != Needs::Elements) {
+        if self.kind != Kind::List || (ranks.len() > SHOWN_MAX && needs != AccessPattern::Elements) {
             return None;
         }
         let mut elements = Vec::with_capacity(ranks.len());
@@ -147,7 +158,7 @@ impl Indexed {
         names.into_iter().filter_map(|name| self.member(name)).collect()
     }
 
-    /// At least those of [`Needs::Equal`], in their order. The search goes piece by piece from one end, until there are enough.
+    /// At least those of [`AccessPattern::Equal`], in their order. The search goes piece by piece from one end, until there are enough.
     fn equal(&self, value: &[u8], count: i64) -> Vec<Member> {
         let (length, mut found) = (self.len(), Vec::new());
         for from in (0..length).step_by(SEARCHED_AT_ONCE) {
@@ -171,12 +182,12 @@ impl Indexed {
         self.scores.range(ranks).map(|(_, pair)| pair.member()).collect()
     }
 
-    /// The members of [`Needs::Ranges`], each once.
-    fn in_ranges(&self, FindRanges(find): FindRanges, words: &[Bytes]) -> Option<Vec<Member>> {
-        let mut members = self.named(words.iter().skip(2));
+    /// The members of [`AccessPattern::Ranges`], each once.
+    fn in_ranges(&self, FindRanges(find): FindRanges, arguments: &[Bytes]) -> Option<Vec<Member>> {
+        let mut members = self.named(arguments.iter().skip(2));
         members.extend(self.members(0..1));
-        for (from, below) in find(words, &members) {
-            let ranks = self.ranks(Ends::Scores(from, below), words, false)?;
+        for (from, below) in find(arguments, &members) {
+            let ranks = self.ranks(Ends::Scores(from, below), arguments, false)?;
             if members.len() + ranks.len() > SEARCHED_MAX {
                 return None;
             }
@@ -187,16 +198,16 @@ impl Indexed {
         Some(members)
     }
 
-    /// The ranks of the members of a [`Needs::Span`].
+    /// The ranks of the members of a [`AccessPattern::Span`].
     pub(super) fn span(&self, request: &Request) -> Option<Range<usize>> {
-        let Needs::Span { ends, is_reverse, skipped, count } = request.needs else { return None };
-        let Range { start, end } = self.ranks(ends, &request.words, is_reverse)?;
+        let AccessPattern::Span { ends, is_reverse, skipped, count } = request.needs else { return None };
+        let Range { start, end } = self.ranks(ends, &request.arguments, is_reverse)?;
         let (from, to) = (skipped.min(end - start), skipped.saturating_add(count).min(end - start));
         Some(if is_reverse { end - to..end - from } else { start + from..start + to })
     }
 
     /// The ranks between two ends. `None` if those are names, and the scores differ: then the members do not lie in the order of their names.
-    fn ranks(&self, ends: Ends, words: &[Bytes], is_reverse: bool) -> Option<Range<usize>> {
+    fn ranks(&self, ends: Ends, arguments: &[Bytes], is_reverse: bool) -> Option<Range<usize>> {
         let scores = &self.scores;
         let (start, end) = match ends {
             Ends::Scores(from, below) => (scores.rank((from, &[])), scores.rank((below, &[]))),
@@ -211,7 +222,7 @@ impl Indexed {
                     [] => 0,
                 };
                 let (min, max) = if is_reverse { (3, 2) } else { (2, 3) };
-                (rank(words.get(min)?, b'('), rank(words.get(max)?, b'['))
+                (rank(arguments.get(min)?, b'('), rank(arguments.get(max)?, b'['))
             }
         };
         Some(start..end.max(start))
@@ -220,10 +231,10 @@ impl Indexed {
 
 /// The request's words, with others for those that name a range.
 fn renamed(request: &Request, range: &'static [&'static str]) -> Vec<Bytes> {
-    let mut words = request.words.clone();
+    let mut arguments = request.arguments.clone();
     let range = range.iter().map(|index| Bytes::from_static(index.as_bytes()));
-    words.iter_mut().skip(2).zip(range).for_each(|(word, index)| *word = index);
-    words
+    arguments.iter_mut().skip(2).zip(range).for_each(|(word, index)| *word = index);
+    arguments
 }
 
 /// The places from one rank to another, both included, among so many; negative ones count from the end.
@@ -235,7 +246,7 @@ pub(super) fn between(start: i64, end: i64, length: usize) -> Range<usize> {
 }
 
 /// Draws numbers below a bound (splitmix64).
-fn chance(mut state: u64) -> impl FnMut(usize) -> usize {
+fn random(mut state: u64) -> impl FnMut(usize) -> usize {
     move |below| {
         state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -246,9 +257,9 @@ fn chance(mut state: u64) -> impl FnMut(usize) -> usize {
 
 /// So many different ranks of `length`, by chance (Floyd's sampling).
 fn drawn(seed: u64, count: usize, length: usize) -> BTreeSet<usize> {
-    let (mut chance, mut drawn) = (chance(seed), BTreeSet::new());
+    let (mut random, mut drawn) = (random(seed), BTreeSet::new());
     for last in length.saturating_sub(count)..length {
-        let rank = chance(last + 1);
+        let rank = random(last + 1);
         if !drawn.insert(rank) {
             drawn.insert(last);
         }

@@ -3,7 +3,7 @@
 use super::in_place::Unlogged;
 use super::*;
 use crate::domain::causality::{Actor, NodeTag};
-use crate::domain::collection::{Needs, Request};
+use crate::domain::collection::{AccessPattern, Request};
 use crate::domain::object::delta::{Block, encode_changes, hash, read_changes, replay};
 use crate::domain::object::edit::Editor;
 use crate::domain::object::gc::GcBounds;
@@ -18,8 +18,9 @@ const ACTOR: Actor = Actor { node: NodeTag(7), actor_epoch: Hlc(1) };
 
 /// Stamps come right above what the object holds, so a part that hides any stamp is found out.
 fn edit(object: &mut Object<Held>, write: &Write) -> bool {
-    let mut stamp = |above: Hlc| Some(Hlc(above.0 + 1));
-    let mut editor = Editor { actor: ACTOR, writer: ACTOR.node, now_ms: 5, stamp: &mut stamp, doubtful: &|_| false };
+    let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1));
+    let mut editor =
+        Editor { actor: ACTOR, writer: ACTOR.node, now_ms: 5, timestamp: &mut timestamp, doubtful: &|_| false };
     object.edit(write, None, &mut editor).unwrap().is_changed
 }
 
@@ -83,8 +84,8 @@ proptest! {
             let write = write(kind, &names, step);
             edit(&mut whole.object, &write);
             let Some(before) = indexed.part(std::slice::from_ref(&write)) else {
-                let Some(anew) = index(&whole) else { return Ok(()) };
-                (indexed, base) = anew;
+                let Some(again) = index(&whole) else { return Ok(()) };
+                (indexed, base) = again;
                 (full, block) = (Vec::new(), Block::behind(hash(&base)));
                 continue;
             };
@@ -210,9 +211,9 @@ proptest! {
                     };
                     let before = nodes[at].part(std::slice::from_ref(&write)).unwrap();
                     let mut after = before.clone();
-                    let mut stamp = |_: Hlc| { last += 1; Some(Hlc(last)) };
+                    let mut timestamp = |_: Hlc| { last += 1; Some(Hlc(last)) };
                     let actor = Actor { node: NodeTag(at as u64 + 1), actor_epoch: Hlc(at as u64 + 2) };
-                    let mut editor = Editor { actor, writer: actor.node, now_ms: 5, stamp: &mut stamp, doubtful: &|_| false };
+                    let mut editor = Editor { actor, writer: actor.node, now_ms: 5, timestamp: &mut timestamp, doubtful: &|_| false };
                     if after.edit(&write, None, &mut editor).unwrap().is_changed {
                         let summary = nodes[at].summary(&key);
                         let delta = nodes[at].take(actor.actor_epoch, &before, after).unwrap();
@@ -294,12 +295,12 @@ fn a_difference_has_what_is_new_and_a_few_members_for_each_that_is_gone() {
 }
 
 trait Tap: Sized {
-    fn tap<T>(self, act: impl FnOnce(&mut Self) -> T) -> (Self, T);
+    fn tap<T>(self, kind: impl FnOnce(&mut Self) -> T) -> (Self, T);
 }
 
 impl Tap for Indexed {
-    fn tap<T>(mut self, act: impl FnOnce(&mut Indexed) -> T) -> (Indexed, T) {
-        let answer = act(&mut self);
+    fn tap<T>(mut self, kind: impl FnOnce(&mut Indexed) -> T) -> (Indexed, T) {
+        let answer = kind(&mut self);
         (self, answer)
     }
 }
@@ -315,10 +316,11 @@ fn a_listing_shows_one_moment_whatever_is_changed_meanwhile() {
     let mut object = Object::default();
     edit(&mut object, &put(0..5000));
     let mut indexed = Indexed::of(Record { actor_epoch: Some(ACTOR.actor_epoch), object }).unwrap();
-    let ranks = |start, end, is_reverse| request(Needs::Ranks { start, end, is_reverse, words: 2 });
+    let ranks = |start, end, is_reverse| request(AccessPattern::Ranks { start, end, is_reverse, arguments: 2 });
     assert!(indexed.listing(&ranks(0, 99, false)).is_none(), "few are told at once");
     let list = |request| indexed.listing(&request).unwrap();
-    let (each, rising, falling) = (list(request(Needs::Each)), list(ranks(0, -1, false)), list(ranks(1, -1, true)));
+    let (each, rising, falling) =
+        (list(request(AccessPattern::Each)), list(ranks(0, -1, false)), list(ranks(1, -1, true)));
     let change = Write::Change(
         Kind::SortedSet,
         (0..5000).map(|number| Change::Remove(member(number).name)).chain([Change::Put(member(7000))]).collect(),
@@ -354,12 +356,12 @@ fn names(indexed: &Indexed) -> Vec<Bytes> {
     indexed.members(0..indexed.len()).map(|member| member.name).collect()
 }
 
-fn request(needs: Needs) -> Request {
+fn request(needs: AccessPattern) -> Request {
     Request {
-        words: Vec::new(),
+        arguments: Vec::new(),
         resp3: false,
         seed: 0,
-        makes_room: false,
+        frees_space: false,
         needs,
         reserved: 0,
         allowance: Default::default(),
@@ -395,8 +397,8 @@ proptest! {
         let [mut writer, mut reader] = [(); 2].map(|()| Indexed::of(whole.clone()).unwrap());
         let base = whole.encode();
         let mut block = Block::behind(hash(&base));
-        let mut stamp = |above: Hlc| Some(Hlc(above.0 + 1));
-        let mut editor = Editor { actor: ACTOR, writer: ACTOR.node, now_ms: 5, stamp: &mut stamp, doubtful: &|_| false };
+        let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1));
+        let mut editor = Editor { actor: ACTOR, writer: ACTOR.node, now_ms: 5, timestamp: &mut timestamp, doubtful: &|_| false };
         for steps in steps.chunks(batch) {
             let (before, mut unlogged, mut is_changed) = (writer.summary(&key), Unlogged::default(), false);
             for step in steps {
@@ -427,7 +429,7 @@ fn a_client_that_keeps_cursors_in_a_double_is_told_each_member_once() {
     let indexed = Indexed::of(filled(Kind::Hash, 250)).unwrap();
     let (mut from, mut told) = (0, Vec::new());
     while from != 0 || told.is_empty() {
-        let selection = indexed.select(&request(Needs::Page { from, count: 3 })).unwrap();
+        let selection = indexed.select(&request(AccessPattern::Page { from, count: 3 })).unwrap();
         let collection::Held::Collection(page) = selection.held else { panic!("a hash") };
         told.extend(page.members.into_iter().map(|member| member.name));
         from = selection.beside as f64 as u64;

@@ -23,15 +23,15 @@ fn first(nodes: &[u8]) -> Configuration {
     Configuration::first(MemberList { positions: nodes.iter().map(position).collect(), splits: Vec::new(), quorums })
 }
 
-fn own(weight: u32) -> PositionWish {
-    PositionWish::Own { zone: String::new(), weight }
+fn own(weight: u32) -> RequestedPosition {
+    RequestedPosition::Own { zone: String::new(), weight }
 }
 
 /// One node's knowledge, with all that it takes to go on.
 #[derive(Clone)]
 struct Table {
     configuration: Configuration,
-    wishes: Wishes,
+    desired_state: DesiredState,
     members: BTreeSet<NodeId>,
     reports: BTreeMap<NodeId, ChangeReport>,
     forced: BTreeSet<NodeId>,
@@ -40,8 +40,8 @@ struct Table {
 impl Table {
     fn new(nodes: &[u8]) -> Table {
         let members = nodes.iter().map(|n| id(*n)).collect();
-        let (wishes, reports, forced) = Default::default();
-        let mut table = Table { configuration: first(nodes), wishes, members, reports, forced };
+        let (desired_state, reports, forced) = Default::default();
+        let mut table = Table { configuration: first(nodes), desired_state, members, reports, forced };
         table.all_say(true, false);
         table
     }
@@ -49,7 +49,7 @@ impl Table {
     fn next(&self) -> Result<Configuration, Waiting> {
         next(Facts {
             configuration: &self.configuration,
-            wishes: &self.wishes,
+            desired_state: &self.desired_state,
             members: &self.members,
             reports: &self.reports,
             founded: Partitions::new(16).unwrap(),
@@ -77,7 +77,7 @@ impl Table {
 
     fn join(&mut self, n: u8) {
         self.members.insert(id(n));
-        self.wishes.place(id(n), own(1));
+        self.desired_state.place(id(n), own(1));
         self.says(n, true, false, true);
     }
 }
@@ -137,10 +137,10 @@ fn wishes_are_merged_until_the_switch() {
 fn a_change_is_cancelled_before_the_switch_and_not_after() {
     let mut table = Table::new(&[1, 2, 3]);
     table.join(4);
-    table.wishes.place(id(1), PositionWish::None);
+    table.desired_state.place(id(1), RequestedPosition::None);
     table.go();
     let mut cancelled = table.clone();
-    cancelled.wishes.cancel(&table.configuration);
+    cancelled.desired_state.cancel(&table.configuration);
     assert_eq!(cancelled.go(), Phase::Stable);
     assert_eq!(cancelled.configuration.ring, first(&[1, 2, 3]).ring);
     // Who was to join may keep copies already: it goes once it has none.
@@ -151,7 +151,7 @@ fn a_change_is_cancelled_before_the_switch_and_not_after() {
     assert!(cancelled.configuration.removed.contains(&id(4)));
     table.all_say(true, true);
     table.go();
-    table.wishes.cancel(&table.configuration.clone());
+    table.desired_state.cancel(&table.configuration.clone());
     table.all_say(true, false);
     table.go();
     assert!(table.configuration.ring.position_of(&id(4)).is_some(), "the change went through");
@@ -161,7 +161,7 @@ fn a_change_is_cancelled_before_the_switch_and_not_after() {
 #[test]
 fn a_leaver_goes_when_it_is_empty_by_the_version_that_has_no_place_for_it() {
     let mut table = Table::new(&[1, 2, 3, 4]);
-    table.wishes.place(id(4), PositionWish::None);
+    table.desired_state.place(id(4), RequestedPosition::None);
     table.go();
     table.all_say(true, true);
     table.go();
@@ -185,10 +185,10 @@ fn deaths_are_declared_one_at_a_time_and_never_too_many() {
     table.go();
     table.all_say(true, true);
     table.go();
-    table.wishes.place(id(2), PositionWish::Dead);
+    table.desired_state.place(id(2), RequestedPosition::Dead);
     assert_eq!(table.go(), Phase::Switched, "the change goes on without it");
     assert!(table.configuration.removed.contains(&id(2)) && !table.configuration.voters().contains(&id(2)));
-    table.wishes.place(id(3), PositionWish::Dead);
+    table.desired_state.place(id(3), RequestedPosition::Dead);
     let waiting =
         |behind: &[u8]| Err(Waiting::ForTheLastDeath { dead: id(3), behind: behind.iter().copied().map(id).collect() });
     assert_eq!(table.next(), waiting(&[1, 4, 5, 6]));
@@ -212,9 +212,9 @@ fn deaths_are_declared_one_at_a_time_and_never_too_many() {
 #[test]
 fn what_nobody_could_read_back_is_never_proposed() {
     let mut table = Table::new(&[1, 2, 3]);
-    table.wishes.splits(15);
+    table.desired_state.splits(15);
     assert_eq!(table.next(), Err(Waiting::Nothing));
-    table.wishes.splits(14);
+    table.desired_state.splits(14);
     assert_eq!(table.go(), Phase::Transfer);
     assert_eq!(table.configuration.check(), Ok(()));
 }
@@ -224,7 +224,7 @@ fn who_replaces_a_dead_member_takes_its_position() {
     let mut table = Table::new(&[1, 2, 3, 4]);
     table.members.insert(id(9));
     table.says(9, true, false, true);
-    table.wishes.place(id(9), PositionWish::InsteadOf { dead: id(2), zone: String::new(), weight: 5 });
+    table.desired_state.place(id(9), RequestedPosition::InsteadOf { dead: id(2), zone: String::new(), weight: 5 });
     table.go();
     assert!(table.configuration.removed.contains(&id(2)));
     let target = table.configuration.target();
@@ -243,7 +243,7 @@ fn the_first_vote_waits_until_all_know_the_same_members() {
     table.reports.insert(id(3), ChangeReport { digest: 7, progress: Progress::default() });
     assert_eq!(table.next(), Err(Waiting::ToKnow([id(3)].into())));
     // Unless that one is dead.
-    table.wishes.place(id(3), PositionWish::Dead);
+    table.desired_state.place(id(3), RequestedPosition::Dead);
     assert_eq!(table.go(), Phase::Transfer);
 }
 
@@ -252,7 +252,7 @@ fn the_first_vote_waits_until_all_know_the_same_members() {
 struct Actor {
     acts_by: usize,
     runs: usize,
-    wishes: Wishes,
+    desired_state: DesiredState,
     heard: BTreeMap<NodeId, ChangeReport>,
     /// The version whose copies are complete.
     complete: Option<usize>,
@@ -267,7 +267,13 @@ struct Model {
 
 impl Model {
     fn new() -> Model {
-        let actor = Actor { acts_by: 0, runs: 0, wishes: Wishes::default(), heard: BTreeMap::new(), complete: None };
+        let actor = Actor {
+            acts_by: 0,
+            runs: 0,
+            desired_state: DesiredState::default(),
+            heard: BTreeMap::new(),
+            complete: None,
+        };
         let asked = (0..4).map(id).collect();
         Model { decided: vec![first(&[0, 1, 2, 3])], actors: vec![actor; 8], asked }
     }
@@ -316,8 +322,8 @@ impl Model {
         let members: BTreeSet<NodeId> =
             self.asked.iter().filter(|id| !configuration.removed.contains(id)).copied().collect();
         let founded = Partitions::new(16).unwrap();
-        let (wishes, forced) = (&actor.wishes, &BTreeSet::new());
-        let facts = Facts { configuration, wishes, members: &members, reports: &reports, founded, forced };
+        let (desired_state, forced) = (&actor.desired_state, &BTreeSet::new());
+        let facts = Facts { configuration, desired_state, members: &members, reports: &reports, founded, forced };
         if let Ok(following) = next(facts) {
             assert_eq!((following.version, following.before), (configuration.version + 1, configuration.digest()));
             assert_eq!(following.check(), Ok(()));
@@ -348,20 +354,20 @@ proptest! {
                     let new = (0..8).find(|n| !model.asked.contains(&id(*n)));
                     if let Some(new) = new {
                         model.asked.insert(id(new));
-                        model.actors[node].wishes.place(id(new), own(1));
+                        model.actors[node].desired_state.place(id(new), own(1));
                         model.learn(usize::from(new));
                         model.actors[usize::from(new)].runs = model.decided.len() - 1;
                     }
                 }
-                1 if living.len() > 4 => model.actors[node].wishes.place(id(other as u8), PositionWish::None),
-                2 if living.len() > 4 => model.actors[node].wishes.place(id(other as u8), PositionWish::Dead),
+                1 if living.len() > 4 => model.actors[node].desired_state.place(id(other as u8), RequestedPosition::None),
+                2 if living.len() > 4 => model.actors[node].desired_state.place(id(other as u8), RequestedPosition::Dead),
                 3 => {
                     let configuration = model.decided[model.actors[node].acts_by].clone();
                     if configuration.phase != Phase::Switched {
-                        model.actors[node].wishes.cancel(&configuration);
+                        model.actors[node].desired_state.cancel(&configuration);
                     }
                 }
-                4 => model.actors[node].wishes.place(id(other as u8), own(1 + node as u32 % 2)),
+                4 => model.actors[node].desired_state.place(id(other as u8), own(1 + node as u32 % 2)),
                 5 | 6 => model.propose(node),
                 7 => model.learn(node),
                 8 | 9 => model.actors[node].runs = model.actors[node].acts_by,
@@ -384,9 +390,9 @@ proptest! {
                     }
                 }
                 _ => {
-                    let (report, wishes) = (model.report(other), model.actors[other].wishes.clone());
+                    let (report, desired_state) = (model.report(other), model.actors[other].desired_state.clone());
                     model.actors[node].heard.insert(id(other as u8), report);
-                    model.actors[node].wishes.join(&wishes);
+                    model.actors[node].desired_state.join(&desired_state);
                 }
             }
             let living = model.living();

@@ -7,14 +7,14 @@ use std::collections::BTreeSet;
 const NODES_MAX: usize = 5;
 
 /// Every swap anyone ever made, nothing folded: what the machine is held against.
-type Log = BTreeMap<Stamp, (u8, u8)>;
+type Log = BTreeMap<Timestamp, (u8, u8)>;
 
 #[derive(Clone, Debug)]
 struct Node {
     swaps: Swaps,
     members: BTreeSet<NodeTag>,
     /// The swaps that word of has come here.
-    heard: BTreeSet<Stamp>,
+    heard: BTreeSet<Timestamp>,
 }
 
 impl Node {
@@ -45,9 +45,9 @@ fn tag(node: usize) -> NodeTag {
     NodeTag(node as u64)
 }
 
-fn in_order(log: &Log, heard: &BTreeSet<Stamp>) -> Places {
+fn in_order(log: &Log, heard: &BTreeSet<Timestamp>) -> Places {
     let mut places = Places::default();
-    heard.iter().for_each(|stamp| places.swap(log[stamp]));
+    heard.iter().for_each(|timestamp| places.swap(log[timestamp]));
     places
 }
 
@@ -73,12 +73,12 @@ fn run(steps: &[Step], often: usize) -> (Vec<Node>, Log) {
                 let node = &mut nodes[at];
                 let before = node.swaps.clone();
                 node.swaps.swap(pair, now_ms, tag(at), node.members.iter().copied()).unwrap();
-                let new = node.swaps.since.keys().find(|stamp| !before.since.contains_key(*stamp)).copied();
+                let new = node.swaps.since.keys().find(|timestamp| !before.since.contains_key(*timestamp)).copied();
                 assert_eq!(new.is_some(), pair.0 != pair.1);
-                if let Some(stamp) = new {
-                    assert!(node.heard.iter().all(|heard| heard.0 < stamp.0), "above every swap it has seen");
-                    assert!(log.insert(stamp, pair).is_none(), "no stamp twice");
-                    node.heard.insert(stamp);
+                if let Some(timestamp) = new {
+                    assert!(node.heard.iter().all(|heard| heard.0 < timestamp.0), "above every swap it has seen");
+                    assert!(log.insert(timestamp, pair).is_none(), "no stamp twice");
+                    node.heard.insert(timestamp);
                 }
                 node.compact(at, often);
                 at
@@ -193,7 +193,7 @@ fn a_member_that_is_silent_too_long_is_named_and_nothing_changes() {
 
 #[test]
 fn what_nobody_could_have_written_is_told() {
-    let with = |stamp: u64, pair| Swaps { since: [((Hlc(stamp), tag(0)), pair)].into(), ..Swaps::default() };
+    let with = |timestamp: u64, pair| Swaps { since: [((Hlc(timestamp), tag(0)), pair)].into(), ..Swaps::default() };
     assert_eq!(with(1, (0, 1)).check(), Ok(()));
     assert!(with(1, (0, 16)).check().is_err());
     assert!(with(1, (3, 3)).check().is_err());

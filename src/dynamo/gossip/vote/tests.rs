@@ -2,7 +2,7 @@
 //! one thing is decided.
 
 use super::*;
-use crate::domain::ring_config::wishes::Wishes;
+use crate::domain::ring_config::desired_state::DesiredState;
 use crate::domain::ring_config::{MemberList, Quorums, RingPosition};
 use proptest::prelude::*;
 
@@ -21,14 +21,14 @@ fn known(nodes: u8) -> Configuration {
 fn proposal(before: &Configuration, by: u8) -> Proposal {
     let mut configuration = before.successor();
     configuration.removed.insert(id(100 + by));
-    Proposal { configuration, wishes: Wishes::default() }
+    Proposal { configuration, desired_state: DesiredState::default() }
 }
 
 /// A message under way.
 #[derive(Clone, Debug)]
 enum Mail {
     Question { to: u8, of: (u8, u64), request: Box<VoteRequest> },
-    Answer { from: u8, of: (u8, u64), answer: VoteAnswer },
+    Answer { from: u8, of: (u8, u64), answer: VoteResponse },
 }
 
 /// All voters, their proposers, and the mail.
@@ -147,7 +147,7 @@ fn what_one_voter_of_three_has_accepted_is_taken_up_by_whoever_hears_of_it() {
     let counted = three.answered(id(2), acceptors[1].answer(&prepare, &before));
     assert!(matches!(counted, Counted::Ask(VoteRequest { proposal: Some(taken), .. }) if taken == first));
     // The first one comes too late now.
-    assert_eq!(acceptors[1].answer(&accept, &before), VoteAnswer::Outbid(ballot));
+    assert_eq!(acceptors[1].answer(&accept, &before), VoteResponse::Outbid(ballot));
 }
 
 #[test]
@@ -156,9 +156,9 @@ fn nobody_votes_on_what_does_not_follow_from_what_it_knows() {
     let mut acceptor = Acceptor::default();
     let question = |version, before| VoteRequest { version, before, ballot: Ballot::default(), proposal: None };
     let later = before.successor();
-    assert_eq!(acceptor.answer(&question(1, before.digest()), &later), VoteAnswer::Decided);
-    assert_eq!(acceptor.answer(&question(2, later.digest()), &before), VoteAnswer::Behind);
-    assert_eq!(acceptor.answer(&question(1, 7), &before), VoteAnswer::Behind, "another history");
+    assert_eq!(acceptor.answer(&question(1, before.digest()), &later), VoteResponse::Decided);
+    assert_eq!(acceptor.answer(&question(2, later.digest()), &before), VoteResponse::Behind);
+    assert_eq!(acceptor.answer(&question(1, 7), &before), VoteResponse::Behind, "another history");
     assert_eq!(acceptor, Acceptor::default());
-    assert_eq!(acceptor.answer(&question(1, before.digest()), &before), VoteAnswer::Promised(None));
+    assert_eq!(acceptor.answer(&question(1, before.digest()), &before), VoteResponse::Promised(None));
 }

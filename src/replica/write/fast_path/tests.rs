@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::domain::causality::NodeTag;
-use crate::domain::collection::{Judge, Needs, Selection};
+use crate::domain::collection::{AccessPattern, Evaluator, Selection};
 use crate::domain::object::Object;
 use crate::domain::object::flush::{FlushVector, FlushVectors};
 use crate::domain::object::trial::{self, Home};
@@ -58,21 +58,21 @@ fn states() -> impl Strategy<Value = Vec<Object>> {
 }
 
 /// `set key name value …`, and `add`, which leaves alone what is there. Both tell the values before.
-fn judge(request: &Request, selection: &Selection, _: u64) -> Judgement {
+fn evaluate(request: &Request, selection: &Selection, _: u64) -> Evaluation {
     let hash = match &selection.held {
         Held::Collection(hash) if hash.kind == Kind::Hash => hash,
-        _ => return Judgement { told: Err("WRONGTYPE".into()), writes: Vec::new() },
+        _ => return Evaluation { told: Err("WRONGTYPE".into()), writes: Vec::new() },
     };
-    let pairs = request.words[2..].chunks(2).map(|pair| Member { name: pair[0].clone(), value: pair[1].clone() });
+    let pairs = request.arguments[2..].chunks(2).map(|pair| Member { name: pair[0].clone(), value: pair[1].clone() });
     let before: Vec<_> = pairs.clone().map(|member| hash.value(&member.name)).collect();
-    let puts = pairs.filter(|member| request.words[0] == "set" || hash.value(&member.name).is_none());
+    let puts = pairs.filter(|member| request.arguments[0] == "set" || hash.value(&member.name).is_none());
     let writes = vec![Write::Change(Kind::Hash, puts.map(collection::Change::Put).collect())];
-    Judgement { told: Ok(format!("{before:?}").into()), writes }
+    Evaluation { told: Ok(format!("{before:?}").into()), writes }
 }
 
 fn request(line: &'static str) -> Request {
-    let (words, needs) = (line.split(' ').map(Bytes::from).collect(), Needs::Paired { is_second: false });
-    Request { words, resp3: false, seed: 0, makes_room: false, needs, reserved: 0, allowance: Default::default() }
+    let (arguments, needs) = (line.split(' ').map(Bytes::from).collect(), AccessPattern::Paired { is_second: false });
+    Request { arguments, resp3: false, seed: 0, frees_space: false, needs, reserved: 0, allowance: Default::default() }
 }
 
 /// Two replicas that hold the same: one for the fast path, one for the general way.
@@ -113,7 +113,7 @@ fn on_histories(compare: impl Fn(&mut Twins, &[Object]) -> usize) {
     proptest!(ProptestConfig::with_cases(150), |(states in states(), settled in moment(), flushed in moment())| {
         let [fast, general] = [replica_behind(), replica_behind()];
         for replica in [&fast, &general] {
-            replica.judge_by(Judge { judge, tell: |_, _| None, needs: |_| Needs::All });
+            replica.set_evaluator(Evaluator { evaluate, tell: |_, _| None, needs: |_| AccessPattern::All });
             replica.raise_gc_watermark(settled);
             replica.apply_flush(&FlushVectors::from([(0, FlushVector::from_iter([(NodeTag(6), flushed)]))]));
         }
@@ -187,7 +187,7 @@ fn an_edit_writes_the_same_bytes() {
 #[test]
 fn an_edit_takes_in_a_record_that_was_read_and_is_not_here_any_more() {
     let (mut twins, mut home) = (Twins { fast: replica_behind(), general: replica_behind(), keys: 0 }, Home::new(6));
-    twins.fast.judge_by(Judge { judge, tell: |_, _| None, needs: |_| Needs::All });
+    twins.fast.set_evaluator(Evaluator { evaluate, tell: |_, _| None, needs: |_| AccessPattern::All });
     home.edit(&[], &trial::put("a", "1"), 1);
     let key = twins.holding(&home.object);
     home.edit(&[], &trial::put("b", "2"), 2);

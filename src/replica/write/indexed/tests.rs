@@ -1,14 +1,14 @@
 //! Commands by index beside the same commands on the whole.
 
 use super::*;
-use crate::domain::collection::Needs;
+use crate::domain::collection::AccessPattern;
 use crate::domain::collection::{Change, Kind};
 use crate::domain::object::flush::{FlushVector, FlushVectors};
 use crate::domain::policy::Conflict;
 use crate::dynamo::merkle::sum::Sum;
 use crate::dynamo::merkle::tree::Run;
-use crate::dynamo::message::data::Answer;
-use crate::dynamo::message::operation::Act;
+use crate::dynamo::message::data::Response;
+use crate::dynamo::message::operation::OperationKind;
 use crate::replica::clock::wall_ms;
 use crate::replica::tests::{key, replica};
 use crate::replica::write::edit::{self, COLLECTION_BYTES_MAX};
@@ -18,38 +18,40 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 /// `push value` at the end, `pop` at the head, `rush value` as push but by looking at everything, `length`.
-fn judge(request: &Request, selection: &crate::domain::collection::Selection, _: u64) -> Judgement {
+fn evaluate(request: &Request, selection: &crate::domain::collection::Selection, _: u64) -> Evaluation {
     let members = match &selection.held {
         crate::domain::collection::Held::Collection(collection) => &collection.members[..],
         _ => &[],
     };
     let length = members.len() + selection.beside;
-    let (told, changes) = match (&request.words[0][..], members.first()) {
-        (b"push" | b"rush", _) => ((length + 1).to_string().into(), vec![Change::PushTail(request.words[1].clone())]),
+    let (told, changes) = match (&request.arguments[0][..], members.first()) {
+        (b"push" | b"rush", _) => {
+            ((length + 1).to_string().into(), vec![Change::PushTail(request.arguments[1].clone())])
+        }
         (b"pop", Some(first)) => (first.value.clone(), vec![Change::Remove(first.name.clone())]),
         _ => (length.to_string().into(), Vec::new()),
     };
     let writes = if changes.is_empty() { Vec::new() } else { vec![Write::Change(Kind::List, changes)] };
-    Judgement { told: Ok(told), writes }
+    Evaluation { told: Ok(told), writes }
 }
 
-const JUDGE: Judge = Judge { judge, tell: |_, _| None, needs: |words| request_of(words).needs };
+const EVALUATOR: Evaluator = Evaluator { evaluate, tell: |_, _| None, needs: |arguments| request_of(arguments).needs };
 
 fn request(line: &str) -> Request {
     request_of(&line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect::<Vec<Bytes>>())
 }
 
-fn request_of(words: &[Bytes]) -> Request {
-    let needs = match &words[0][..] {
-        b"length" => Needs::Number,
-        b"rush" => Needs::All,
-        _ => Needs::First(1),
+fn request_of(arguments: &[Bytes]) -> Request {
+    let needs = match &arguments[0][..] {
+        b"length" => AccessPattern::Number,
+        b"rush" => AccessPattern::All,
+        _ => AccessPattern::First(1),
     };
     Request {
-        words: words.to_vec(),
+        arguments: arguments.to_vec(),
         resp3: false,
         seed: 0,
-        makes_room: false,
+        frees_space: false,
         needs,
         reserved: 0,
         allowance: Default::default(),
@@ -69,7 +71,7 @@ fn store(replica: &Arc<Replica>, line: &str) -> (Edited, bool) {
 
 /// Gives what other homes are sent, too.
 fn change(replica: &Arc<Replica>, line: &str) -> (Edited, Option<Bytes>, bool) {
-    let Act::Edit(edit) = Edit::act(Work::Run(vec![request(line)])) else { panic!("an edit") };
+    let OperationKind::Edit(edit) = Edit::kind(Work::Run(vec![request(line)])) else { panic!("an edit") };
     let mut batch = Batch::new();
     let by_index = replica.edit_indexed(&mut batch, &key(), &edit, COLLECTION_BYTES_MAX, wall_ms());
     let is_indexed = by_index.is_some();
@@ -94,7 +96,7 @@ fn sum(replica: &Replica) -> Sum {
 #[test]
 fn a_long_list_is_changed_by_index_and_adds_up_as_if_it_were_not() {
     let replica = replica();
-    replica.judge_by(JUDGE);
+    replica.set_evaluator(EVALUATOR);
     let (mut model, mut indexed) = (VecDeque::new(), 0);
     for number in 0..3000 {
         let (told, expected, is_indexed) = match number % 7 {
@@ -128,7 +130,7 @@ fn a_long_list_is_changed_by_index_and_adds_up_as_if_it_were_not() {
 #[test]
 fn nothing_that_was_flushed_is_seen_by_index() {
     let replica = replica();
-    replica.judge_by(JUDGE);
+    replica.set_evaluator(EVALUATOR);
     (0..600).for_each(|number| drop(run(&replica, &format!("push {number}"))));
     assert!(run(&replica, "length").1);
     let line = FlushVector::from_iter([(replica.tag, replica.clock.last())]);
@@ -140,7 +142,7 @@ fn nothing_that_was_flushed_is_seen_by_index() {
 #[test]
 fn another_home_applies_changes_in_their_order_and_adds_up_alike() {
     let [writer, reader] = [replica(), replica()];
-    writer.judge_by(JUDGE);
+    writer.set_evaluator(EVALUATOR);
     (0..600).for_each(|number| drop(run(&writer, &format!("push {number}"))));
     let take = |changes: &Bytes| {
         let mut batch = Batch::new();
@@ -158,13 +160,13 @@ fn another_home_applies_changes_in_their_order_and_adds_up_alike() {
     reader.submit(batch, false, |result| assert!(result.is_ok()));
     // One by index, one by looking at everything, one that removes.
     let changes = ["push second", "rush third", "pop"].map(|line| change(&writer, line).1.unwrap());
-    assert_eq!(reader.compare(&key(), &known(&writer)), Answer::Same, "it knows no more");
-    assert_eq!(writer.compare(&key(), &known(&reader)), Answer::Refused(Refusal::Ahead));
+    assert_eq!(reader.compare(&key(), &known(&writer)), Response::Same, "it knows no more");
+    assert_eq!(writer.compare(&key(), &known(&reader)), Response::Refused(Refusal::Ahead));
     assert_eq!(take(&changes[1]), Err(Refusal::Lacks), "one has overtaken the other");
     for changes in changes.iter().chain(&changes) {
         assert_eq!(take(changes), Ok(()), "once more changes nothing");
     }
     assert_eq!(reader.read(&key()).unwrap(), writer.read(&key()).unwrap());
     assert_eq!(sum(&reader), sum(&writer));
-    assert_eq!(writer.compare(&key(), &known(&reader)), Answer::Same);
+    assert_eq!(writer.compare(&key(), &known(&reader)), Response::Same);
 }

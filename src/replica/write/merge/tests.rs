@@ -22,8 +22,8 @@ fn terms(home: Option<NodeTag>) -> Terms {
 /// What a node makes of an object: it writes or removes these fields.
 pub(in crate::replica::write) fn edited(mut object: Object, node: u64, fields: &[(usize, bool)]) -> Object {
     let (actor, now_ms) = (Actor { node: NodeTag(node), actor_epoch: Hlc(1) }, wall_ms());
-    let mut stamp = |above: Hlc| Some(Hlc(above.0 + 1).max(Hlc::from_ms(now_ms)));
-    let mut editor = Editor { actor, writer: actor.node, now_ms, stamp: &mut stamp, doubtful: &|_| false };
+    let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1).max(Hlc::from_ms(now_ms)));
+    let mut editor = Editor { actor, writer: actor.node, now_ms, timestamp: &mut timestamp, doubtful: &|_| false };
     for (field, is_written) in fields {
         let (name, value) = (field.to_string().into(), Bytes::from_static(&[b'v'; 1000]));
         let change = if *is_written { Change::Put(Member { name, value }) } else { Change::Remove(name) };

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::domain::causality::NodeTag;
-use crate::domain::collection::{self, Change, Collection, Judge, Kind, Member, Needs, Write};
+use crate::domain::collection::{self, AccessPattern, Change, Collection, Evaluator, Kind, Member, Write};
 use crate::domain::object::edit::Editor;
 use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::operation::{Edit, Work};
@@ -17,8 +17,9 @@ const OTHER: Actor = Actor { node: NodeTag(9), actor_epoch: Hlc(1) };
 
 fn edit(object: &mut Object, change: impl Iterator<Item = Change>) {
     let now_ms = wall_ms();
-    let mut stamp = |above: Hlc| Some(Hlc(above.0 + 1).max(Hlc::from_ms(now_ms)));
-    let mut editor = Editor { actor: OTHER, writer: OTHER.node, now_ms, stamp: &mut stamp, doubtful: &|_| false };
+    let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1).max(Hlc::from_ms(now_ms)));
+    let mut editor =
+        Editor { actor: OTHER, writer: OTHER.node, now_ms, timestamp: &mut timestamp, doubtful: &|_| false };
     object.edit(&Write::Change(Kind::Hash, change.collect()), None, &mut editor).unwrap();
 }
 
@@ -48,7 +49,11 @@ pub(in crate::replica::write) fn committed<T>(replica: &Arc<Replica>, write: imp
 /// A home that holds this, and has its index.
 fn holding(object: &Object) -> Arc<Replica> {
     let replica = replica();
-    replica.judge_by(Judge { judge: |_, _, _| panic!("no command is run"), tell: |_, _| None, needs: |_| Needs::All });
+    replica.set_evaluator(Evaluator {
+        evaluate: |_, _, _| panic!("no command is run"),
+        tell: |_, _| None,
+        needs: |_| AccessPattern::All,
+    });
     committed(&replica, |batch| replica.merge(batch, &key(), object.clone(), Hlc(1), Conflict::Siblings, None))
         .unwrap();
     assert!(replica.summary_indexed(&key(), wall_ms()).is_some());
@@ -112,9 +117,9 @@ proptest! {
         // The same stamps, given to an edit of the whole.
         let (mut whole, actor) = (own.clone(), copy.siblings[0].dot.actor);
         let register = Some(stored.first).filter(|first| *first != copy.siblings[0].dot.hlc);
-        let mut stamps = register.into_iter().chain(copy.siblings.iter().map(|sibling| sibling.dot.hlc));
-        let mut stamp = |_| stamps.next();
-        let mut editor = Editor { actor, writer: actor.node, now_ms: wall_ms(), stamp: &mut stamp, doubtful: &|_| false };
+        let mut timestamps = register.into_iter().chain(copy.siblings.iter().map(|sibling| sibling.dot.hlc));
+        let mut timestamp = |_| timestamps.next();
+        let mut editor = Editor { actor, writer: actor.node, now_ms: wall_ms(), timestamp: &mut timestamp, doubtful: &|_| false };
         whole.edit(&write, expiry, &mut editor).unwrap();
         prop_assert_eq!((&held(&writer), &copy), (&whole, &whole));
 

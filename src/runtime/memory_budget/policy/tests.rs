@@ -15,9 +15,9 @@ fn what_fits_is_granted_and_of_the_rest_one_at_a_time() {
     assert!(admission.ask(Lane::Client, 2, 1_000), "who has it is not kept waiting");
     assert!(admission.ask(Lane::Replica, 5, 700), "the other lanes have their own");
     assert_eq!((admission.used(), admission.waiting()), (2_260, 1));
-    assert_eq!(admission.release(2, 1_499), [], "it still holds a byte");
+    assert!(admission.release(2, 1_499).is_empty(), "it still holds a byte");
     assert_eq!(admission.release(2, 1), [3]);
-    assert_eq!(admission.release(5, 700), []);
+    assert!(admission.release(5, 700).is_empty());
     assert_eq!(admission.used(), 70);
 }
 

@@ -10,7 +10,7 @@ use super::write_back::WriteBack;
 use crate::domain::object::delta::{self, Block, Delta};
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::root::Layout;
-use crate::domain::object::record::{LONG_BYTES, is_long_collection};
+use crate::domain::object::record::{LONG_BYTES, is_large_collection};
 use crate::runtime::env::spawn_blocking;
 use crate::storage::key_value::KeyValue;
 use bytes::Bytes;
@@ -178,7 +178,7 @@ impl Open {
     pub(in crate::storage::commit) fn short_record(&self, key: &[u8]) -> Option<KeyValue> {
         let record = self.has_shrunk().then(|| self.indexed.record())??;
         Some(KeyValue::new(record.encode_behind(key), key.len()))
-            .filter(|keyed| !keyed.value().is_some_and(is_long_collection))
+            .filter(|keyed| !keyed.value().is_some_and(is_large_collection))
     }
 
     /// Frees it; a long one not on the thread that serves everybody.

@@ -20,7 +20,7 @@ use crate::domain::object::delta::Delta;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::encoded::Encoded;
 use crate::domain::object::indexed::root::Layout;
-use crate::domain::object::record::{Record, is_long_collection, is_root};
+use crate::domain::object::record::{Record, is_large_collection, is_root};
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::pending_writes::KeyLock;
 use crate::storage::commit::shared::Shared;
@@ -51,7 +51,7 @@ impl Shared {
 
     /// Reads what the index of a collection needs; `None` if it is not long. It counts only if nobody has changed the key meanwhile.
     fn load(&self, key: &[u8], losses: u64) -> Result<Option<Slot>, StorageError> {
-        let Some(record) = self.newest(key)?.filter(|record| is_long_collection(record)) else { return Ok(None) };
+        let Some(record) = self.newest(key)?.filter(|record| is_large_collection(record)) else { return Ok(None) };
         let Some(stored) = self.stored(key, &record)? else { return Ok(Some(Slot::DAMAGED)) };
         let Some(indexed) = stored.index() else {
             return match stored.pages.failure() {
@@ -130,7 +130,7 @@ impl Store {
     /// How soon they would be done. Reads the record of a key of which nothing is remembered.
     pub fn index_state(&self, key: &[u8]) -> IndexState {
         self.shared.indexes.state(key).unwrap_or_else(|| match self.shared.newest(key) {
-            Ok(Some(record)) if is_long_collection(&record) => IndexState::Cold,
+            Ok(Some(record)) if is_large_collection(&record) => IndexState::Cold,
             _ => IndexState::None,
         })
     }
@@ -371,7 +371,7 @@ impl Store {
         is_meant: impl FnOnce(&Indexed, &Indexed) -> bool,
     ) -> Result<bool, StorageError> {
         let (shared, key) = (&*self.shared, keyed.shared_key());
-        let Some(record) = keyed.shared_value().filter(|record| is_long_collection(record)) else { return Ok(false) };
+        let Some(record) = keyed.shared_value().filter(|record| is_large_collection(record)) else { return Ok(false) };
         self.begin_edit(batch)?;
         let changing = shared.pending_writes.lock(&key);
         let Some(open) = shared.open(&key)? else { return Ok(false) };
@@ -396,7 +396,7 @@ impl Store {
         // What a disk does not show cannot be removed from it; no record names it any more.
         let gone = open.keys(&key).or_else(|| shared.search_behind(&key).ok()).unwrap_or_default();
         self.leave_layout(batch, &key, (&open.layout, None), &gone);
-        shared.indexes.changed(&key, keyed.value().filter(|value| is_long_collection(value)).map(<[u8]>::len));
+        shared.indexes.changed(&key, keyed.value().filter(|value| is_large_collection(value)).map(<[u8]>::len));
         batch.parts.touch(changing.put_with(keyed, gone), bytes);
         open.discard();
     }

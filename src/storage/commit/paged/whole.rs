@@ -5,7 +5,7 @@ use super::pages::{Failure, PagesOf};
 use crate::domain::object::delta;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::root::Layout;
-use crate::domain::object::record::{Record, is_long_collection, is_root};
+use crate::domain::object::record::{Record, is_large_collection, is_root};
 use crate::storage::commit::shared::Shared;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
@@ -104,11 +104,11 @@ impl Shared {
         // The blocks may have twice the bytes of the members: they are read before the lock is taken.
         let losses = || self.counters.losses.load(Ordering::Acquire);
         let (losses_before, before) = (losses(), self.newest(key)?);
-        let Some(before) = before.as_ref().filter(|record| is_long_collection(record)) else { return Ok(before) };
+        let Some(before) = before.as_ref().filter(|record| is_large_collection(record)) else { return Ok(before) };
         let read = self.stored(key, before)?;
         let unchanged = self.pending_writes.lock(key);
         let record = self.newest(key)?;
-        let Some(long) = record.as_ref().filter(|record| is_long_collection(record)) else { return Ok(record) };
+        let Some(long) = record.as_ref().filter(|record| is_large_collection(record)) else { return Ok(record) };
         let stored = match read.filter(|_| long == before && losses() == losses_before) {
             Some(read) => Some(Stored { chain: read.chain.read_on(key, &|block| self.newest(block))?, ..read }),
             None => self.stored(key, long)?,

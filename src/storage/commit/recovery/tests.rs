@@ -219,7 +219,7 @@ fn below_the_floor_only_what_makes_room_is_edited() {
     bench.store.set_free_bytes_min(u64::MAX);
     until("the floor holds", || !bench.store.is_writable());
     assert!(matches!(put(&bench.store, "b"), Err(StorageError::DiskFull { .. })));
-    let mut batch = Batch::making_room();
+    let mut batch = Batch::freeing_space();
     bench.store.edit(&mut batch, b"a", |_| ((), crate::storage::commit::batch::Edit::Remove)).unwrap();
     heard(&submit(&bench.store, batch, false)).unwrap();
     assert_eq!(bench.store.get(b"a").unwrap(), None);

@@ -55,7 +55,7 @@ fn seen(engine: &DiskEngine, record: &Bytes) -> Seen {
     let sibling = Record::decode(record).unwrap().object.siblings.remove(0);
     let value = match sibling.value.unwrap() {
         Held::Here(value) => value,
-        Held::Apart(apart) => engine.value(&apart).unwrap().expect("the value is there"),
+        Held::BlobRef(apart) => engine.value(&apart).unwrap().expect("the value is there"),
     };
     (sibling.dot.hlc.0, sibling.expiry.1, value)
 }

@@ -90,7 +90,7 @@ enum Failed {
     #[error("{0}")]
     Exchange(#[from] crate::storage::error::StorageError),
     #[error("the disk has no room for what it would write")]
-    NoRoom,
+    NoSpace,
     #[error("it panicked")]
     Panicked,
     #[error("the tree is closing, or a repair is waiting")]
@@ -211,7 +211,7 @@ impl Worker {
         if !fits(&count) && partition.split(to).is_some() {
             return self.split(version, at);
         }
-        let count = (count.min(2)..=count).rev().find(fits).ok_or(Failed::NoRoom)?;
+        let count = (count.min(2)..=count).rev().find(fits).ok_or(Failed::NoSpace)?;
         let runs = &partition.runs[..count];
         let is_oldest = count == partition.runs.len();
         let entries = |run: &Run| -> Result<Entries, lsm_tree::Error> {

@@ -290,13 +290,13 @@ fn files_that_no_manifest_names_are_removed_and_a_damaged_manifest_is_told() {
 fn what_does_not_shrink_is_not_compressed_again_and_again() {
     let folder = tempfile::tempdir().unwrap();
     let tables = TableFolder::new(folder.path().to_path_buf(), 1 << 20, 10);
-    let mut chance = StdRng::seed_from_u64(1);
+    let mut random = StdRng::seed_from_u64(1);
     let mut ratio = |is_random: bool| {
         let mut writer = tables.begin(1 << 20, super::table::Tier::Oldest).unwrap();
         for key in 0u32..100 {
             let mut value = [7; 1000];
             if is_random {
-                chance.fill_bytes(&mut value);
+                random.fill_bytes(&mut value);
             }
             writer.add(key.to_be_bytes().into(), Some(value.into())).unwrap();
         }

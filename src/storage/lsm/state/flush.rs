@@ -73,13 +73,13 @@ impl EngineState {
             if self.closing.load(Ordering::Acquire) {
                 return None;
             }
-            let crowded = self.tables.objects().is_behind();
+            let deferred = self.tables.objects().is_behind();
             let oldest = self.memory.read().full.front().cloned();
             if oldest.is_some() {
                 // Waiting for compaction is part of how long it takes.
                 self.write_delay.lock().begin(self.opened.elapsed());
             }
-            match (oldest, crowded) {
+            match (oldest, deferred) {
                 (Some(full), false) => return Some(full),
                 (Some(_), true) => drop(self.changed.wait_for(&mut waiting, RUNS_PAUSE)),
                 (None, _) => self.changed.wait(&mut waiting),

@@ -6,7 +6,7 @@ use crate::command::table::Entry;
 use crate::command::{Server, failure};
 use crate::coordinator::request::waits::Waits;
 use crate::domain::key::StorageKey;
-use crate::dynamo::message::operation::{Act, Edit, Operation, Outcome, Work};
+use crate::dynamo::message::operation::{Edit, Operation, OperationKind, Outcome, Work};
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::session::Session;
@@ -23,7 +23,7 @@ pub async fn run(server: &Server, session: &Session, requests: &[Request], entry
     while !groups.is_empty() {
         attempts += 1;
         let operations = groups.iter().map(|group| operation(session, requests, entry, group)).collect();
-        let (outcomes, times) = server.coordinator.run_timed(operations, &session.acks, &session.ration).await;
+        let (outcomes, times) = server.coordinator.run_timed(operations, &session.acks, &session.read_budget).await;
         waits = waits.and(times.waits);
         let mut raced = Vec::new();
         for (group, outcome) in groups.into_iter().zip(outcomes) {
@@ -34,12 +34,12 @@ pub async fn run(server: &Server, session: &Session, requests: &[Request], entry
                     }
                     continue;
                 }
-                Outcome::Raced | Outcome::Crowded if attempts < ATTEMPTS_MAX => {
+                Outcome::Raced | Outcome::Deferred if attempts < ATTEMPTS_MAX => {
                     server.stats.races.add(group.len() as u64);
                     raced.push(group);
                     continue;
                 }
-                Outcome::Raced | Outcome::Crowded => Reply::error(RACED_OUT),
+                Outcome::Raced | Outcome::Deferred => Reply::error(RACED_OUT),
                 Outcome::Failed(failure) => failure::reply(failure),
                 _ => failure::out_of_step(),
             };
@@ -51,12 +51,12 @@ pub async fn run(server: &Server, session: &Session, requests: &[Request], entry
 }
 
 fn by_key(requests: &[Request]) -> Vec<Group> {
-    if requests.iter().all(|request| request.words[1] == requests[0].words[1]) {
+    if requests.iter().all(|request| request.arguments[1] == requests[0].arguments[1]) {
         return vec![(0..requests.len() as u32).collect()];
     }
     let (mut groups, mut places) = (Vec::with_capacity(requests.len()), HashMap::with_capacity(requests.len()));
     for (at, request) in (0..).zip(requests) {
-        let place = *places.entry(&request.words[1]).or_insert(groups.len());
+        let place = *places.entry(&request.arguments[1]).or_insert(groups.len());
         if place == groups.len() {
             groups.push(Group::new());
         }
@@ -66,12 +66,12 @@ fn by_key(requests: &[Request]) -> Vec<Group> {
 }
 
 fn operation(session: &Session, requests: &[Request], entry: &Entry, group: &Group) -> Operation {
-    let words = |at: &u32| &requests[*at as usize].words[..];
-    let request = |words| collection::request(entry, words, (entry.command.needs)(words), session.protocol);
-    let work = Work::Run(group.iter().map(words).map(request).collect());
+    let arguments = |at: &u32| &requests[*at as usize].arguments[..];
+    let request = |arguments| collection::request(entry, arguments, (entry.command.needs)(arguments), session.protocol);
+    let work = Work::Run(group.iter().map(arguments).map(request).collect());
     Operation {
-        key: StorageKey::any(session.stored(), &words(&group[0])[1]),
-        act: Act::Edit(Box::new(Edit {
+        key: StorageKey::any(session.stored(), &arguments(&group[0])[1]),
+        kind: OperationKind::Edit(Box::new(Edit {
             work,
             seen: None,
             is_exclusive: collection::is_exclusive(entry),

@@ -30,7 +30,7 @@ pub fn hgetall(outcome: Outcome, protocol: Protocol, now_ms: impl Fn() -> u64) -
         return Reply::Encoded(map_of_bulks(pairs, protocol));
     }
     let call = Call {
-        words: &[],
+        arguments: &[],
         now_ms: now_ms(),
         resp3: protocol == Protocol::Resp3,
         seed: 0,

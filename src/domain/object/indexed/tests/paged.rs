@@ -67,18 +67,18 @@ fn bounds(gc_watermark: Hlc) -> GcBounds<'static> {
 }
 
 /// Does one of all that changes an index, to the member of a rank.
-fn change(indexed: &mut Indexed, (what, rank): (u8, usize), stamp: Hlc) -> Vec<Delta> {
+fn change(indexed: &mut Indexed, (what, rank): (u8, usize), timestamp: Hlc) -> Vec<Delta> {
     let (kind, rank) = (indexed.kind(), rank % indexed.len());
     let member = indexed.members(rank..rank + 1).next().unwrap();
     let other = Actor { node: NodeTag(u64::from(what) + 100), actor_epoch: Hlc(3) };
     let change = match (what, kind) {
-        (0, _) => return indexed.expire(Dot { hlc: stamp, actor: ACTOR }, Some(900_000 - rank as u64)).unwrap(),
-        (1, _) => return indexed.collect_garbage(&bounds(stamp)).unwrap(),
+        (0, _) => return indexed.expire(Dot { hlc: timestamp, actor: ACTOR }, Some(900_000 - rank as u64)).unwrap(),
+        (1, _) => return indexed.collect_garbage(&bounds(timestamp)).unwrap(),
         (2 | 3, _) => {
             // Somebody who has not seen it writes the same name.
             let mut rival = indexed.siblings_of(&member.name).pop().unwrap();
-            (rival.dot, rival.writer) = (Dot { hlc: stamp, actor: other }, other.node);
-            let context = [(other, stamp)].into_iter().collect();
+            (rival.dot, rival.writer) = (Dot { hlc: timestamp, actor: other }, other.node);
+            let context = [(other, timestamp)].into_iter().collect();
             let written = Object { context, siblings: vec![rival], lifetime: indexed.lifetime };
             return vec![indexed.apply_one(Delta { actor_epoch: Hlc(0), removed: Vec::new(), written }).unwrap()];
         }
@@ -92,8 +92,9 @@ fn change(indexed: &mut Indexed, (what, rank): (u8, usize), stamp: Hlc) -> Vec<D
     };
     let write = Write::Change(kind, vec![change]);
     let before = indexed.part(std::slice::from_ref(&write)).unwrap();
-    let (mut after, mut stamp) = (before.clone(), |above: Hlc| Some(stamp.max(Hlc(above.0 + 1))));
-    let mut editor = Editor { actor: ACTOR, writer: ACTOR.node, now_ms: 5, stamp: &mut stamp, doubtful: &|_| false };
+    let (mut after, mut timestamp) = (before.clone(), |above: Hlc| Some(timestamp.max(Hlc(above.0 + 1))));
+    let mut editor =
+        Editor { actor: ACTOR, writer: ACTOR.node, now_ms: 5, timestamp: &mut timestamp, doubtful: &|_| false };
     after.edit(&write, None, &mut editor).unwrap();
     vec![indexed.take(ACTOR.actor_epoch, &before, after).unwrap()]
 }
@@ -110,9 +111,9 @@ proptest! {
         let (key, record) = (StorageKey::new(0, b"key").unwrap(), long(kind, 300));
         let (mut kept, mut plain) = (Kept::of(record.clone()), Indexed::of(record).unwrap());
         for (at, (step, upkeep)) in (0u64..).zip(steps) {
-            let stamp = Hlc(1000 + 10 * at);
-            let deltas = change(&mut kept.indexed, step, stamp);
-            prop_assert_eq!(&deltas, &change(&mut plain, step, stamp));
+            let timestamp = Hlc(1000 + 10 * at);
+            let deltas = change(&mut kept.indexed, step, timestamp);
+            prop_assert_eq!(&deltas, &change(&mut plain, step, timestamp));
             kept.log(&deltas);
             match upkeep {
                 0 => kept.write_back(),
@@ -184,7 +185,7 @@ fn an_index_that_has_lost_a_page_tells_no_other_home_what_it_holds() {
     let mut outline = Indexed::of(record).unwrap().outline(&key).unwrap();
     outline.sums.fill(0);
     let removal = [Write::Change(Kind::Hash, vec![Change::Remove(lost.clone())])];
-    let asked = Request { words: vec!["HGET".into(), "key".into(), lost], ..request(Needs::Named) };
+    let asked = Request { arguments: vec!["HGET".into(), "key".into(), lost], ..request(AccessPattern::Named) };
     let answers: [&dyn Fn(&Indexed) -> bool; 7] = [
         &|indexed| indexed.record().is_some(),
         &|indexed| indexed.outline(&key).is_some(),
@@ -192,7 +193,7 @@ fn an_index_that_has_lost_a_page_tells_no_other_home_what_it_holds() {
         &|indexed| indexed.unseen_by(&Context::new()).is_some(),
         &|indexed| indexed.part(&removal).is_some(),
         &|indexed| indexed.select(&asked).is_some(),
-        &|indexed| indexed.listing(&request(Needs::Each)).and_then(|all| all.members(0, 300)).is_some(),
+        &|indexed| indexed.listing(&request(AccessPattern::Each)).and_then(|all| all.members(0, 300)).is_some(),
     ];
     for (at, answers) in answers.into_iter().enumerate() {
         kept.reopen();
@@ -246,7 +247,7 @@ fn every_write_is_found_in_the_pages_the_root_or_the_deltas() {
     [(2, 5), (4, 9)]
         .into_iter()
         .zip(1000..)
-        .for_each(|(step, stamp)| drop(change(&mut kept.indexed, step, Hlc(stamp))));
+        .for_each(|(step, timestamp)| drop(change(&mut kept.indexed, step, Hlc(timestamp))));
     kept.write_back();
     let deltas = change(&mut kept.indexed, (3, 77), Hlc(2000));
     kept.log(&deltas);

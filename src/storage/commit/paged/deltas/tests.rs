@@ -34,8 +34,9 @@ fn store(engine: &Arc<MemoryEngine>) -> Store {
 }
 
 fn edit(object: &mut Object<Held>, write: &Write) {
-    let mut stamp = |above: Hlc| Some(Hlc(above.0 + 1));
-    let mut editor = Editor { actor: ACTOR, writer: ACTOR.node, now_ms: 5, stamp: &mut stamp, doubtful: &|_| false };
+    let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1));
+    let mut editor =
+        Editor { actor: ACTOR, writer: ACTOR.node, now_ms: 5, timestamp: &mut timestamp, doubtful: &|_| false };
     object.edit(write, None, &mut editor).unwrap();
 }
 

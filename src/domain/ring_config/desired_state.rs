@@ -4,7 +4,7 @@
 //! - A wish says how something is to be, not what is to be done: it stays, and is fulfilled when the configuration says the
 //!   same. So asking twice is as good as asking once, wishes of several nodes become one change, and taking one back is
 //!   wishing for what there is.
-//! - [`Wishes::join`] is idempotent, commutative and associative. Of two that were made at once the greater content wins.
+//! - [`DesiredState::join`] is idempotent, commutative and associative. Of two that were made at once the greater content wins.
 
 use super::{Configuration, Quorums};
 use crate::domain::causality::NodeId;
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 /// A value and how new it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Wish<T> {
+pub struct RequestedChange<T> {
     /// Grows with each wish about the same thing.
     pub generation: u64,
     /// How it is to be.
@@ -23,7 +23,7 @@ pub struct Wish<T> {
 
 /// A member's place in the ring.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum PositionWish {
+pub enum RequestedPosition {
     /// It has none: it was asked to leave, or its join was cancelled.
     None,
     /// One with this zone and weight.
@@ -48,18 +48,18 @@ pub enum PositionWish {
 
 /// All wishes. See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wishes {
+pub struct DesiredState {
     /// The members' places in the ring.
-    pub members: BTreeMap<NodeId, Wish<PositionWish>>,
+    pub members: BTreeMap<NodeId, RequestedChange<RequestedPosition>>,
     /// The quorums of databases.
-    pub quorums: BTreeMap<u8, Wish<Quorums>>,
+    pub quorums: BTreeMap<u8, RequestedChange<Quorums>>,
     /// How often the number of partitions is to have been doubled.
-    pub splits: Wish<u8>,
+    pub splits: RequestedChange<u8>,
 }
 
-impl Wishes {
+impl DesiredState {
     /// Takes over whatever `other` knows better. Returns whether that is anything.
-    pub fn join(&mut self, other: &Wishes) -> bool {
+    pub fn join(&mut self, other: &DesiredState) -> bool {
         let mut changed = join(&mut self.members, &other.members) | join(&mut self.quorums, &other.quorums);
         if other.splits > self.splits {
             self.splits = other.splits.clone();
@@ -69,18 +69,18 @@ impl Wishes {
     }
 
     /// Wishes for a member's place.
-    pub fn place(&mut self, id: NodeId, wanted: PositionWish) {
-        wish(&mut self.members, id, wanted);
+    pub fn place(&mut self, id: NodeId, wanted: RequestedPosition) {
+        requested_change(&mut self.members, id, wanted);
     }
 
     /// Wishes for a database's quorums.
     pub fn quorums(&mut self, index: u8, wanted: Quorums) {
-        wish(&mut self.quorums, index, wanted);
+        requested_change(&mut self.quorums, index, wanted);
     }
 
     /// Wishes that the number of partitions had been doubled so often.
     pub fn splits(&mut self, wanted: u8) {
-        self.splits = Wish { generation: self.splits.generation + 1, wanted };
+        self.splits = RequestedChange { generation: self.splits.generation + 1, wanted };
     }
 
     /// Who is to be declared dead, or replaced, and is not yet: the first of them.
@@ -94,9 +94,9 @@ impl Wishes {
     }
 
     fn dead(&self) -> impl Iterator<Item = NodeId> {
-        self.members.iter().filter_map(|(id, wish)| match &wish.wanted {
-            PositionWish::Dead => Some(*id),
-            PositionWish::InsteadOf { dead, .. } => Some(*dead),
+        self.members.iter().filter_map(|(id, requested_change)| match &requested_change.wanted {
+            RequestedPosition::Dead => Some(*id),
+            RequestedPosition::InsteadOf { dead, .. } => Some(*dead),
             _ => None,
         })
     }
@@ -105,9 +105,9 @@ impl Wishes {
     pub fn cancel(&mut self, configuration: &Configuration) {
         let members: Vec<NodeId> = self.members.keys().copied().collect();
         for id in members {
-            let place = configuration.ring.position_of(&id).map_or(PositionWish::None, |position| {
+            let place = configuration.ring.position_of(&id).map_or(RequestedPosition::None, |position| {
                 let (zone, weight) = (position.zone.clone(), position.weight);
-                PositionWish::Own { zone, weight }
+                RequestedPosition::Own { zone, weight }
             });
             if !configuration.removed.contains(&id) {
                 self.place(id, place);
@@ -125,21 +125,24 @@ impl Wishes {
     }
 }
 
-fn join<K: Ord + Copy, T: Ord + Clone>(ours: &mut BTreeMap<K, Wish<T>>, theirs: &BTreeMap<K, Wish<T>>) -> bool {
+fn join<K: Ord + Copy, T: Ord + Clone>(
+    ours: &mut BTreeMap<K, RequestedChange<T>>,
+    theirs: &BTreeMap<K, RequestedChange<T>>,
+) -> bool {
     let mut changed = false;
-    for (key, wish) in theirs {
-        if ours.get(key).is_none_or(|known| wish > known) {
-            ours.insert(*key, wish.clone());
+    for (key, requested_change) in theirs {
+        if ours.get(key).is_none_or(|known| requested_change > known) {
+            ours.insert(*key, requested_change.clone());
             changed = true;
         }
     }
     changed
 }
 
-fn wish<K: Ord, T: PartialEq>(wishes: &mut BTreeMap<K, Wish<T>>, key: K, wanted: T) {
-    let known = wishes.get(&key);
+fn requested_change<K: Ord, T: PartialEq>(desired_state: &mut BTreeMap<K, RequestedChange<T>>, key: K, wanted: T) {
+    let known = desired_state.get(&key);
     if known.is_none_or(|known| known.wanted != wanted) {
         let generation = known.map_or(0, |known| known.generation) + 1;
-        wishes.insert(key, Wish { generation, wanted });
+        desired_state.insert(key, RequestedChange { generation, wanted });
     }
 }

@@ -16,21 +16,21 @@ const WHOLE_BYTES_MAX: usize = if cfg!(any(test, feature = "simulation")) { 0 } 
 
 /// See the module.
 #[derive(Clone)]
-pub(super) struct LongQuestion {
+pub(super) struct LongRequest {
     whole: Bytes,
     patched: Option<Bytes>,
 }
 
-impl LongQuestion {
+impl LongRequest {
     /// `known`: the encoded state that most members have.
-    pub(super) fn new(question: &Control, known: &[u8]) -> LongQuestion {
-        let whole = question.encode();
+    pub(super) fn new(request: &Control, known: &[u8]) -> LongRequest {
+        let whole = request.encode();
         let patched = (whole.len() > WHOLE_BYTES_MAX && !known.is_empty()).then(|| {
             let pieces = patch::between(known, &whole);
             Control::Patched(Patched { known: Patched::digest(known), pieces }).encode()
         });
         let patched = patched.filter(|patched| patched.len() < whole.len() / 2 || WHOLE_BYTES_MAX == 0);
-        LongQuestion { whole: whole.into(), patched: patched.map(Bytes::from) }
+        LongRequest { whole: whole.into(), patched: patched.map(Bytes::from) }
     }
 
     /// Asks a member.

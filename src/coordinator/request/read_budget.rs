@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! - Large values are kept as long as they fit the ration and the node's [`Memory`](crate::runtime::memory_budget); one alone always fits the ration.
-//!   The rest is *left out* ([`Outcome::Crowded`](crate::dynamo::message::operation::Outcome::Crowded)), mostly unread.
-//! - After [`Ration::widen`] what was left out can be asked for again. Nobody has to wait for it while holding on to what others
+//!   The rest is *left out* ([`Outcome::Deferred`](crate::dynamo::message::operation::Outcome::Deferred)), mostly unread.
+//! - After [`ReadBudget::widen`] what was left out can be asked for again. Nobody has to wait for it while holding on to what others
 //!   need: see [`admission`](crate::runtime::memory_budget::policy).
 //! - The first [`SMALL_BYTES_FREE`] of small values in a batch are neither counted nor left out, unless they are read behind a large one that was.
 //! - A collection counts with what it takes decoded, which can be ten times its stored size.
@@ -53,7 +53,7 @@ fn first_bytes(holder: &Holder) -> u64 {
 }
 
 /// A ration. See the module.
-pub struct Ration {
+pub struct ReadBudget {
     /// Who holds what is kept.
     pub holder: Arc<Holder>,
     most_bytes: AtomicU64,
@@ -67,17 +67,17 @@ pub struct Ration {
     is_last_try: AtomicBool,
 }
 
-impl Ration {
+impl ReadBudget {
     /// The ration of whoever holds nothing yet.
-    pub fn new(holder: Arc<Holder>) -> Arc<Ration> {
+    pub fn new(holder: Arc<Holder>) -> Arc<ReadBudget> {
         let [kept_bytes, wanted_bytes, claimed_bytes, small_bytes] = [0; 4].map(AtomicU64::new);
         let (most_bytes, is_last_try) = (AtomicU64::new(first_bytes(&holder)), AtomicBool::new(false));
-        Arc::new(Ration { holder, most_bytes, kept_bytes, wanted_bytes, claimed_bytes, small_bytes, is_last_try })
+        Arc::new(ReadBudget { holder, most_bytes, kept_bytes, wanted_bytes, claimed_bytes, small_bytes, is_last_try })
     }
 
     /// A ration of whatever there is.
-    pub fn unlimited() -> Arc<Ration> {
-        Ration::new(Memory::new(u64::MAX).holder(Lane::Client))
+    pub fn unlimited() -> Arc<ReadBudget> {
+        ReadBudget::new(Memory::new(u64::MAX).holder(Lane::Client))
     }
 
     /// Whether something was left out: whatever is asked for now would only be in the way of that.
@@ -146,11 +146,11 @@ impl Ration {
         self.most_bytes.store(first_bytes(&self.holder), Relaxed);
         self.small_bytes.store(0, Relaxed);
         self.is_last_try.store(false, Relaxed);
-        self.read_anew();
+        self.read_again();
     }
 
     /// What was kept since the last time is not, after all.
-    pub(super) fn read_anew(&self) {
+    pub(super) fn read_again(&self) {
         self.claimed_bytes.store(0, Relaxed);
         self.kept_bytes.store(0, Relaxed);
         self.wanted_bytes.store(0, Relaxed);
@@ -188,7 +188,7 @@ impl Ration {
         };
         let Some(mut share) = self.arrived(bytes) else { return outcome };
         match &mut outcome {
-            _ if is_read && !self.is_within_limit(0) => return Outcome::Crowded,
+            _ if is_read && !self.is_within_limit(0) => return Outcome::Deferred,
             Outcome::Got(object) => *object = covered(std::mem::take(object), share),
             Outcome::Edited(edited) => {
                 for told in edited.told.iter_mut().flatten() {
@@ -234,7 +234,7 @@ impl Ration {
     }
 }
 
-impl Account for Ration {
+impl Account for ReadBudget {
     fn claim(&self, bytes: u64, may_defer: bool) -> Result<Claim, Refused> {
         if self.is_free(bytes) {
             return Ok(Claim::default());
@@ -291,28 +291,28 @@ mod tests {
     #[tokio::test]
     async fn a_few_large_values_are_kept_at_a_time_and_all_small_ones() {
         let memory = Memory::new(64 << 20);
-        let ration = Ration::new(memory.holder(Lane::Client));
-        let kept: Vec<_> = (0..9).map_while(|_| ration.keep(value(1 << 20))).collect();
+        let read_budget = ReadBudget::new(memory.holder(Lane::Client));
+        let kept: Vec<_> = (0..9).map_while(|_| read_budget.keep(value(1 << 20))).collect();
         assert_eq!((kept.len(), memory.stats().used_bytes), (8, 8 << 20));
-        assert!(ration.is_over() && ration.keep(value(LARGE_BYTES - 1)).is_some());
+        assert!(read_budget.is_over() && read_budget.keep(value(LARGE_BYTES - 1)).is_some());
         drop(kept);
-        assert!(ration.widen(true).await && !ration.is_over());
-        assert!(ration.keep(value(9 << 20)).is_some(), "one alone always fits");
-        assert!(ration.keep(value(LARGE_BYTES)).is_none());
-        assert!(ration.widen(false).await);
-        let kept: Vec<_> = (0..70).map_while(|_| ration.keep(value(1 << 20))).collect();
+        assert!(read_budget.widen(true).await && !read_budget.is_over());
+        assert!(read_budget.keep(value(9 << 20)).is_some(), "one alone always fits");
+        assert!(read_budget.keep(value(LARGE_BYTES)).is_none());
+        assert!(read_budget.widen(false).await);
+        let kept: Vec<_> = (0..70).map_while(|_| read_budget.keep(value(1 << 20))).collect();
         assert_eq!(kept.len(), 64, "who could not be answered gets more");
     }
 
     #[tokio::test]
     async fn no_request_gets_more_than_there_may_be_for_one() {
         let memory = Memory::new(1 << 20);
-        let ration = Ration::new(memory.holder(Lane::Client));
+        let read_budget = ReadBudget::new(memory.holder(Lane::Client));
         let mut held = Vec::new();
         let widened = loop {
-            held.push(ration.holder.take(100 << 20));
-            ration.wanted_bytes.store(100 << 20, Relaxed);
-            if !ration.widen(true).await {
+            held.push(read_budget.holder.take(100 << 20));
+            read_budget.wanted_bytes.store(100 << 20, Relaxed);
+            if !read_budget.widen(true).await {
                 break held.len();
             }
         };

@@ -5,9 +5,9 @@
 //! - What can be known to be impossible is refused, and nothing has changed then.
 
 use super::driver::Driver;
-use super::{Answer, Command, Membership, NotDone, broadcast};
+use super::{Command, Membership, NotDone, Responder, broadcast};
 use crate::domain::causality::NodeId;
-use crate::domain::ring_config::wishes::{PositionWish, Wishes};
+use crate::domain::ring_config::desired_state::{DesiredState, RequestedPosition};
 use crate::domain::ring_config::{Configuration, Phase, Quorums};
 use crate::dynamo::gossip::change::Waiting;
 use crate::dynamo::gossip::state::ClusterState;
@@ -49,10 +49,10 @@ pub enum RingRequest {
 
 impl Membership {
     /// Asks for something. An error says why nothing changed.
-    pub async fn wish(&self, request: RingRequest) -> Result<(), String> {
+    pub async fn requested_change(&self, request: RingRequest) -> Result<(), String> {
         let (done, outcome) = oneshot::channel();
         let stopped = || "the node is stopping; nothing changed".to_owned();
-        self.commands.send(Command::Wish { request, done }).await.map_err(|_| stopped())?;
+        self.commands.send(Command::RequestChange { request, done }).await.map_err(|_| stopped())?;
         outcome.await.unwrap_or_else(|_| Err(stopped()))
     }
 }
@@ -63,7 +63,7 @@ const CHANGE_PATIENCE: Duration = Duration::from_secs(30);
 impl Membership {
     /// Has a database's N, R and W changed by a vote. Returns once they hold.
     pub(super) async fn change_quorums(&self, index: u8, quorums: Quorums) -> Result<(), NotDone> {
-        self.wish(RingRequest::Quorums(index, quorums)).await.map_err(NotDone::NothingChanged)?;
+        self.requested_change(RingRequest::Quorums(index, quorums)).await.map_err(NotDone::NothingChanged)?;
         let mut versions = self.versions();
         let holds = async {
             loop {
@@ -107,7 +107,7 @@ impl Driver {
     }
 
     /// Takes note of a wish, and tells the others.
-    pub(super) async fn wish(&mut self, request: RingRequest) -> Result<(), Refusal> {
+    pub(super) async fn requested_change(&mut self, request: RingRequest) -> Result<(), Refusal> {
         let mut state = self.state.clone().ok_or(Refusal::NoClusterYet)?;
         if self.weighs_so_already(&state, &request) {
             self.is_weighed = true;
@@ -117,8 +117,8 @@ impl Driver {
             RingRequest::Forget { id, .. } | RingRequest::Replace(id) => Some(*id),
             _ => None,
         };
-        self.all_know_how(&state.wishes, dead)?;
-        self.judge(&state, &request)?;
+        self.all_know_how(&state.desired_state, dead)?;
+        self.validate(&state, &request)?;
         if let RingRequest::Forget { id, force: true } = &request {
             self.changes.forced.insert(*id);
         }
@@ -127,10 +127,10 @@ impl Driver {
         let is_weighed = matches!(request, RingRequest::Weigh { .. });
         #[cfg(feature = "simulation")]
         let configuration = super::fault_injection::cancels_late(&configuration).unwrap_or(configuration);
-        apply(&mut state.wishes, &configuration, self.me.id, request);
+        apply(&mut state.desired_state, &configuration, self.me.id, request);
         if is_weighed {
             let planned = configuration.other.as_ref();
-            let target = configuration.ring.with(&state.wishes, &configuration.removed, planned);
+            let target = configuration.ring.with(&state.desired_state, &configuration.removed, planned);
             target.check().map_err(|why| Refusal::Impossible(why.to_owned()))?;
         }
         if let Some(dead) = dead.filter(|dead| !self.changes.forced.contains(dead)) {
@@ -161,7 +161,7 @@ impl Driver {
     /// tried again.
     pub(super) async fn weigh(&mut self) {
         let Some(state) = self.state.as_ref().filter(|_| !self.is_weighed) else { return };
-        let known = place_wanted(&state.wishes, &state.configuration(), self.me.id);
+        let known = place_wanted(&state.desired_state, &state.configuration(), self.me.id);
         let zone = Some(self.me.zone.clone()).filter(|_| self.settings.is_zone_given);
         let weight = Some(self.me.weight).filter(|_| self.settings.is_weight_given);
         let is_other = |(known_zone, known_weight): &(String, u32)| {
@@ -171,7 +171,7 @@ impl Driver {
             self.is_weighed = true;
             return;
         }
-        match self.wish(RingRequest::Weigh { zone: zone.clone(), weight }).await {
+        match self.requested_change(RingRequest::Weigh { zone: zone.clone(), weight }).await {
             Ok(()) => {
                 tracing::info!(?zone, ?weight, "the ring changes: this node was started with another zone or weight")
             }
@@ -188,11 +188,12 @@ impl Driver {
         let (configuration, me) = (state.configuration(), self.me.id);
         let position = configuration.position_of(&me);
         let position =
-            position.map(|position| PositionWish::Own { zone: position.zone.clone(), weight: position.weight });
-        let known = state.wishes.members.get(&me).map(|wish| wish.wanted.clone()).or(position);
-        let mut wishes = state.wishes.clone();
-        apply(&mut wishes, &configuration, me, request.clone());
-        wishes.members.get(&me).map(|wish| &wish.wanted) == known.as_ref()
+            position.map(|position| RequestedPosition::Own { zone: position.zone.clone(), weight: position.weight });
+        let known =
+            state.desired_state.members.get(&me).map(|requested_change| requested_change.wanted.clone()).or(position);
+        let mut desired_state = state.desired_state.clone();
+        apply(&mut desired_state, &configuration, me, request.clone());
+        desired_state.members.get(&me).map(|requested_change| &requested_change.wanted) == known.as_ref()
     }
 
     /// Whether enough voters can be reached for anything to be decided.
@@ -203,9 +204,9 @@ impl Driver {
     }
 
     /// Refuses what cannot be meant.
-    fn judge(&self, state: &ClusterState, request: &RingRequest) -> Result<(), Refusal> {
+    fn validate(&self, state: &ClusterState, request: &RingRequest) -> Result<(), Refusal> {
         let configuration = state.configuration();
-        let is_away = |id: &NodeId| self.peers.get(id).is_some_and(|peer| !peer.health.is_reachable());
+        let is_down = |id: &NodeId| self.peers.get(id).is_some_and(|peer| !peer.health.is_reachable());
         #[cfg(feature = "simulation")]
         if *request == RingRequest::Cancel && super::fault_injection::cancels_late(&configuration).is_some() {
             return Ok(());
@@ -216,13 +217,14 @@ impl Driver {
             {
                 impossible(format!("{id} is no member"))
             }
-            RingRequest::Leave(id) if is_away(id) => impossible(format!(
+            RingRequest::Leave(id) if is_down(id) => impossible(format!(
                 "{id} is away and cannot hand over what it keeps; if it is dead for good, CLUSTER FORGET it"
             )),
             RingRequest::Leave(id) => {
-                let mut wishes = state.wishes.clone();
-                wishes.place(*id, PositionWish::None);
-                let target = configuration.ring.with(&wishes, &configuration.removed, configuration.other.as_ref());
+                let mut desired_state = state.desired_state.clone();
+                desired_state.place(*id, RequestedPosition::None);
+                let target =
+                    configuration.ring.with(&desired_state, &configuration.removed, configuration.other.as_ref());
                 if target.taken().next().is_none() {
                     return impossible(format!("{id} is the last member; to end the cluster, stop the node"));
                 }
@@ -231,7 +233,7 @@ impl Driver {
             RingRequest::Forget { id, .. } if *id == self.me.id => {
                 impossible("this node is not dead; DYN.LEAVE lets it hand over what it keeps, and go")
             }
-            RingRequest::Forget { id, .. } if !is_away(id) => {
+            RingRequest::Forget { id, .. } if !is_down(id) => {
                 impossible(format!("{id} is not away; DYN.LEAVE lets it hand over what it keeps, and go"))
             }
             RingRequest::Forget { force: false, .. } | RingRequest::Replace(_) if !self.can_vote(&configuration) => {
@@ -240,11 +242,11 @@ impl Driver {
                  good, CLUSTER FORGET id FORCE does without them (done on both sides of a cut, that makes two clusters)",
                 )
             }
-            RingRequest::Replace(id) if !is_away(id) => {
+            RingRequest::Replace(id) if !is_down(id) => {
                 impossible(format!("{id} is not away; only a dead member can be replaced"))
             }
             RingRequest::Replace(id) => state.check_replaceable(self.me.id, *id),
-            RingRequest::Weigh { .. } if place_wanted(&state.wishes, &configuration, self.me.id).is_none() => {
+            RingRequest::Weigh { .. } if place_wanted(&state.desired_state, &configuration, self.me.id).is_none() => {
                 impossible("this node is to leave: it has no share of the data that could change")
             }
             RingRequest::Cancel if configuration.phase == Phase::Switched => {
@@ -262,8 +264,8 @@ impl Driver {
     }
 
     /// Refuses as long as a member might not understand a change. `except`: one that is dead.
-    fn all_know_how(&self, wishes: &Wishes, except: Option<NodeId>) -> Result<(), Refusal> {
-        let is_dead = |id: &NodeId| except == Some(*id) || wishes.is_dead(id);
+    fn all_know_how(&self, desired_state: &DesiredState, except: Option<NodeId>) -> Result<(), Refusal> {
+        let is_dead = |id: &NodeId| except == Some(*id) || desired_state.is_dead(id);
         let name = |id: NodeId| {
             let member = self.state.as_ref().and_then(|state| state.members.get(&id));
             member.map_or_else(|| id.to_string(), |member| format!("{id} at {}", member.address()))
@@ -273,17 +275,17 @@ impl Driver {
     }
 
     /// Lets a node in that has to wait for its place.
-    pub(super) async fn asked_for_place(&mut self, from: NodeId, request: PlaceRequest, answer: Answer) {
+    pub(super) async fn asked_for_place(&mut self, from: NodeId, request: PlaceRequest, answer: Responder) {
         let outcome = match from == request.joiner.id {
             true => self.admit_for_place(&request).await,
             false => Err(Refusal::Malformed("a request in the name of another node".to_owned())),
         };
-        answer(Control::JoinAnswer(outcome).encode());
+        answer(Control::JoinResponse(outcome).encode());
     }
 
     async fn admit_for_place(&mut self, request: &PlaceRequest) -> Result<Vec<u8>, Refusal> {
         let mut state = self.state.clone().ok_or(Refusal::NoClusterYet)?;
-        self.all_know_how(&state.wishes, request.instead_of)?;
+        self.all_know_how(&state.desired_state, request.instead_of)?;
         if let Some(dead) =
             request.instead_of.filter(|dead| self.peers.get(dead).is_some_and(|peer| peer.health.is_reachable()))
         {
@@ -299,33 +301,34 @@ impl Driver {
 }
 
 /// The zone and weight that a member is to have by all that was asked for; `None` if it is to have no place.
-fn place_wanted(wishes: &Wishes, configuration: &Configuration, id: NodeId) -> Option<(String, u32)> {
-    match wishes.members.get(&id).map(|wish| &wish.wanted) {
-        Some(PositionWish::Own { zone, weight } | PositionWish::InsteadOf { zone, weight, .. }) => {
+fn place_wanted(desired_state: &DesiredState, configuration: &Configuration, id: NodeId) -> Option<(String, u32)> {
+    match desired_state.members.get(&id).map(|requested_change| &requested_change.wanted) {
+        Some(RequestedPosition::Own { zone, weight } | RequestedPosition::InsteadOf { zone, weight, .. }) => {
             Some((zone.clone(), *weight))
         }
-        Some(PositionWish::None | PositionWish::Dead) => None,
+        Some(RequestedPosition::None | RequestedPosition::Dead) => None,
         None => configuration.position_of(&id).map(|position| (position.zone.clone(), position.weight)),
     }
 }
 
 /// Writes a request down.
-pub(super) fn apply(wishes: &mut Wishes, configuration: &Configuration, me: NodeId, request: RingRequest) {
+pub(super) fn apply(desired_state: &mut DesiredState, configuration: &Configuration, me: NodeId, request: RingRequest) {
     match request {
-        RingRequest::Leave(id) => wishes.place(id, PositionWish::None),
-        RingRequest::Forget { id, .. } => wishes.place(id, PositionWish::Dead),
+        RingRequest::Leave(id) => desired_state.place(id, RequestedPosition::None),
+        RingRequest::Forget { id, .. } => desired_state.place(id, RequestedPosition::Dead),
         RingRequest::Replace(dead) => {
             let known = configuration.position_of(&me).map(|position| (position.zone.clone(), position.weight));
             let (zone, weight) = known.unwrap_or((String::new(), 1));
-            wishes.place(me, PositionWish::InsteadOf { dead, zone, weight });
+            desired_state.place(me, RequestedPosition::InsteadOf { dead, zone, weight });
         }
         RingRequest::Weigh { zone, weight } => {
-            let (known_zone, known_weight) = place_wanted(wishes, configuration, me).unwrap_or((String::new(), 1));
+            let (known_zone, known_weight) =
+                place_wanted(desired_state, configuration, me).unwrap_or((String::new(), 1));
             let (zone, weight) = (zone.unwrap_or(known_zone), weight.unwrap_or(known_weight));
-            wishes.place(me, PositionWish::Own { zone, weight });
+            desired_state.place(me, RequestedPosition::Own { zone, weight });
         }
-        RingRequest::Quorums(index, quorums) => wishes.quorums(index, quorums),
-        RingRequest::Split => wishes.splits(configuration.target().splits.len() as u8 + 1),
-        RingRequest::Cancel => wishes.cancel(configuration),
+        RingRequest::Quorums(index, quorums) => desired_state.quorums(index, quorums),
+        RingRequest::Split => desired_state.splits(configuration.target().splits.len() as u8 + 1),
+        RingRequest::Cancel => desired_state.cancel(configuration),
     }
 }
