@@ -1,20 +1,29 @@
-//! The order of `src/lib.rs` holds: a module names only modules listed above it, and nothing below the line touches the
-//! outside world.
+//! Checks the layering of `src/`: a module imports only modules listed before it in `src/lib.rs`, the same holds inside
+//! each group of modules, and the lower layers perform no I/O.
 //!
-//! The test reads source text, not the compiler's mind: comments are cut away, then every path that begins with
-//! `crate::`, and every `super::` that climbs out of its module, is looked at.
+//! The tests read the source text. They strip the comments, then examine every path that begins with `crate::` and
+//! every `super::` that leaves its module.
 
 mod cycles;
 
 use std::path::{Path, PathBuf};
 
-/// The first module above the line; those listed before it know no tokio, no files, no clock, no printing.
-const FIRST_ABOVE_THE_LINE: &str = "env";
+/// The first module that may perform I/O. The modules listed before it use no tokio, files or clocks, and do not print.
+const FIRST_WITH_IO: &str = "runtime";
 
-/// What nothing below the line may say.
-const OUTSIDE_WORLD: &[&str] = &["tokio", "std::fs", "SystemTime", "Instant::now", "println!"];
+/// Pure state machines that live next to their drivers in a higher layer. They must not perform I/O either.
+const ALSO_WITHOUT_IO: &[&str] = &["runtime/memory_budget/policy", "runtime/throttle/aimd"];
 
-/// The one exception, and why: a configuration comes from a file, and this is where that is read.
+/// The modules that only group other modules. Each lists its submodules bottom-up, as `src/lib.rs` does.
+const GROUPS: &[&str] = &["util", "domain", "dynamo", "runtime"];
+
+/// The files of `src/` that are not modules of the library.
+const NOT_MODULES: &[&str] = &["lib", "main", "build"];
+
+/// Source text that indicates I/O.
+const IO_MARKERS: &[&str] = &["tokio", "std::fs", "SystemTime", "Instant::now", "println!"];
+
+/// The only I/O allowed in the lower layers: reading the configuration file.
 const READS_FILES: (&str, &str) = ("src/config/load.rs", "std::fs");
 
 /// A source file without its comments.
@@ -31,26 +40,32 @@ fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
 }
 
-/// The modules of `src/lib.rs`, bottom-up.
+/// The top-level modules, bottom-up.
 fn modules() -> Vec<String> {
-    let text = std::fs::read_to_string(root().join("src/lib.rs")).expect("src/lib.rs is there");
+    listed_in("lib")
+}
+
+/// The public modules that `src/{file}.rs` declares, in order.
+fn listed_in(file: &str) -> Vec<String> {
+    let text = std::fs::read_to_string(root().join(format!("src/{file}.rs"))).expect("the file exists");
     let named = |line: &str| Some(line.strip_prefix("pub mod ")?.strip_suffix(';')?.to_string());
     text.lines().filter_map(named).collect()
 }
 
-/// The files of a module: `src/name.rs`, or all of `src/name/`.
+/// The files of a module such as `domain/key`: `src/domain/key.rs` and everything in `src/domain/key/`.
 fn sources(module: &str) -> Vec<Source> {
     let mut found = Vec::new();
+    let depth = module.split('/').count();
     let single = root().join("src").join(format!("{module}.rs"));
     if single.exists() {
-        found.push(source(single, 1));
+        found.push(source(single, depth));
     }
-    collect(&root().join("src").join(module), 1, &mut found);
-    assert!(!found.is_empty(), "src/lib.rs lists {module}, which has no file");
+    collect(&root().join("src").join(module), depth, &mut found);
+    assert!(!found.is_empty(), "the module {module} has no file");
     found
 }
 
-/// Collects the files of a folder that lies `depth` modules deep.
+/// Collects the files of a folder that is `depth` modules deep.
 fn collect(folder: &Path, depth: usize, found: &mut Vec<Source>) {
     let Ok(entries) = std::fs::read_dir(folder) else { return };
     for entry in entries {
@@ -66,26 +81,25 @@ fn collect(folder: &Path, depth: usize, found: &mut Vec<Source>) {
 
 fn source(path: PathBuf, depth: usize) -> Source {
     let text = std::fs::read_to_string(&path).expect("a source file is readable");
-    let path = path.strip_prefix(root()).expect("it lies in the package").to_path_buf();
+    let path = path.strip_prefix(root()).expect("the file is in the package").to_path_buf();
     Source { path, code: without_comments(&text), depth }
 }
 
-/// The code alone. `//` inside a text (an address, say) cuts that line short, which hides no path
-/// anyone would write there.
+/// Strips the comments. A `//` inside a string, such as a URL, also truncates its line; no import follows one in practice.
 fn without_comments(text: &str) -> String {
     let code = |line: &str| line.split("//").next().unwrap_or_default().to_string() + "\n";
     text.lines().map(code).collect()
 }
 
-/// The modules that paths beginning with `crate::` name, `crate::{a, b::c}` included.
-fn named(code: &str) -> Vec<String> {
+/// The identifiers that follow `prefix` in paths. For `crate::`, the path `crate::{a, b::c}` yields `a` and `b`.
+fn named(code: &str, prefix: &str) -> Vec<String> {
     let mut names = Vec::new();
-    for (at, _) in code.match_indices("crate::") {
+    for (at, _) in code.match_indices(prefix) {
         let before = code[..at].chars().next_back().unwrap_or(' ');
         if before.is_alphanumeric() || before == '_' {
             continue;
         }
-        let path = &code[at + "crate::".len()..];
+        let path = &code[at + prefix.len()..];
         match path.strip_prefix('{') {
             Some(group) => names.extend(heads(group)),
             None => names.push(head(path)),
@@ -120,7 +134,7 @@ fn heads(group: &str) -> Vec<String> {
     names
 }
 
-/// The longest run of `super::` in a line, and whether the line lies in a module within the file (in this code, tests).
+/// For each line, its longest run of `super::`, and 1 if it is inside an inline module (the tests at the end of a file).
 fn climbs(code: &str) -> impl Iterator<Item = (usize, usize)> {
     let mut inside = 0;
     code.lines().map(move |line| {
@@ -133,45 +147,53 @@ fn climbs(code: &str) -> impl Iterator<Item = (usize, usize)> {
     })
 }
 
-/// docs/design.md, "Layout": a module names only modules listed above it.
-#[test]
-fn a_module_names_only_modules_listed_above_it() {
-    let modules = modules();
+/// The imports that violate the order of `modules`, which are the children of `parent` (empty for the crate root).
+fn order_violations(parent: &[&str], modules: &[String]) -> Vec<String> {
+    let prefix = format!("{}::", [&["crate"], parent].concat().join("::"));
     let mut faults = Vec::new();
     for (at, module) in modules.iter().enumerate() {
-        for source in sources(module) {
-            for name in named(&source.code) {
+        for source in sources(&[parent, &[module.as_str()]].concat().join("/")) {
+            for name in named(&source.code, &prefix) {
                 if !modules[..=at].contains(&name) {
-                    faults.push(format!("{} names crate::{name}", source.path.display()));
+                    faults.push(format!("{} imports {prefix}{name}", source.path.display()));
                 }
             }
-            if climbs(&source.code).any(|(run, inside)| run >= source.depth + inside) {
-                faults.push(format!("{} climbs out of its module by super::", source.path.display()));
+            if climbs(&source.code).any(|(run, inside)| run + parent.len() >= source.depth + inside) {
+                faults.push(format!("{} leaves {prefix}{module} through super::", source.path.display()));
             }
         }
     }
-    assert!(faults.is_empty(), "each may name only what src/lib.rs lists above it:\n{}", faults.join("\n"));
+    faults
 }
 
-/// docs/design.md, "Layout": below the line there is no tokio, no file, no clock, no printing.
 #[test]
-fn below_the_line_nothing_touches_the_world() {
+fn a_module_imports_only_modules_listed_before_it() {
+    let mut faults = order_violations(&[], &modules());
+    for group in GROUPS {
+        faults.extend(order_violations(&[group], &listed_in(group)));
+    }
+    assert!(faults.is_empty(), "a module may import only the modules listed before it:\n{}", faults.join("\n"));
+}
+
+#[test]
+fn the_lower_layers_perform_no_io() {
     let modules = modules();
-    let line = modules.iter().position(|module| module == FIRST_ABOVE_THE_LINE).expect("storage is listed");
+    let first_with_io = modules.iter().position(|module| module == FIRST_WITH_IO).expect("src/lib.rs lists it");
+    let without_io = modules[..first_with_io].iter().map(String::as_str).chain(ALSO_WITHOUT_IO.iter().copied());
     let mut faults = Vec::new();
-    for source in modules[..line].iter().flat_map(|module| sources(module)) {
-        for word in OUTSIDE_WORLD.iter().filter(|word| source.code.contains(**word)) {
-            if (source.path.as_path(), *word) != (Path::new(READS_FILES.0), READS_FILES.1) {
-                faults.push(format!("{} says {word}", source.path.display()));
+    for source in without_io.flat_map(sources) {
+        for marker in IO_MARKERS.iter().filter(|marker| source.code.contains(**marker)) {
+            if (source.path.as_path(), *marker) != (Path::new(READS_FILES.0), READS_FILES.1) {
+                faults.push(format!("{} uses {marker}", source.path.display()));
             }
         }
     }
-    assert!(faults.is_empty(), "below the line:\n{}", faults.join("\n"));
+    assert!(faults.is_empty(), "these files must not perform I/O:\n{}", faults.join("\n"));
 }
 
-/// `src/node/threads.rs`: what `yield_now` puts off waits for one thread alone, and that one may be held up.
+/// A task that calls `yield_now` can be resumed only by the same thread, which may be blocked (`src/node/threads.rs`).
 #[test]
-fn nobody_waits_for_one_thread_alone() {
+fn no_task_waits_for_one_particular_thread() {
     let sources: Vec<_> = modules().iter().flat_map(|module| sources(module)).collect();
     let is_test =
         |source: &&Source| source.path.file_stem().is_some_and(|name| name.to_string_lossy().ends_with("tests"));
@@ -182,19 +204,27 @@ fn nobody_waits_for_one_thread_alone() {
     assert!(faults.is_empty(), "use env::yield_to_ready instead of yield_now: {faults:?}");
 }
 
-/// The ground the others stand on: every folder and file of `src` is listed, and the readers find what is there.
+/// The other tests examine only listed modules, so every file and folder must be listed.
 #[test]
-fn the_map_is_whole_and_the_readers_read() {
-    let modules = modules();
-    for entry in std::fs::read_dir(root().join("src")).expect("src is there") {
-        let path = entry.expect("src can be listed").path();
-        let name = path.file_stem().and_then(|name| name.to_str()).expect("a name in ASCII").to_string();
-        assert!(modules.contains(&name) || ["lib", "main"].contains(&name.as_str()), "src/lib.rs does not list {name}");
+fn every_module_is_listed() {
+    let groups = GROUPS.iter().map(|group| (format!("src/{group}"), *group, &[][..]));
+    for (folder, file, exempt) in groups.chain([("src".to_string(), "lib", NOT_MODULES)]) {
+        let listed = listed_in(file);
+        for entry in std::fs::read_dir(root().join(folder)).expect("the folder exists") {
+            let path = entry.expect("the folder can be listed").path();
+            let name = path.file_stem().and_then(|name| name.to_str()).expect("a name in ASCII").to_string();
+            assert!(listed.contains(&name) || exempt.contains(&name.as_str()), "src/{file}.rs does not list {name}");
+        }
     }
+}
+
+#[test]
+fn imports_are_found_in_source_text() {
     let code = without_comments(
         "use crate::{ring::{a, b}, key, };\n// crate::no\nlet x = crate::peer::y; mycrate::no; $crate::node!()",
     );
-    assert_eq!(named(&code), ["ring", "key", "peer", "node"]);
+    assert_eq!(named(&code, "crate::"), ["ring", "key", "peer", "node"]);
+    assert_eq!(named(&code, "crate::peer::"), ["y"]);
     let climbing: Vec<_> = climbs("use super::a;\nmod tests {\nuse super::super::b;").collect();
     assert_eq!(climbing, [(1, 0), (0, 1), (2, 1)]);
 }
