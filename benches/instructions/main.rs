@@ -45,7 +45,7 @@ fn at_the_gate(stream: String) -> (RequestParser, BytesMut) {
 fn parser((mut parser, mut buffer): (RequestParser, BytesMut)) -> usize {
     let mut taken = 0;
     while let Some(request) = parser.next(&mut buffer).expect("sound") {
-        black_box(&request.words);
+        black_box(&request.arguments);
         taken += 1;
     }
     assert_eq!(taken, PIPELINE);

@@ -73,7 +73,7 @@ impl Side {
         // As after each write to a client: a value that finds no room would be read anew.
         self.session.read_budget = ReadBudget::unlimited();
         let mut requests: Vec<Request> =
-            lines.iter().map(|words| Request { words: words.iter().cloned().collect() }).collect();
+            lines.iter().map(|words| Request { arguments: words.iter().cloned().collect() }).collect();
         let here = Here::default();
         let mut answers = Vec::new();
         while !requests.is_empty() {
