@@ -4,7 +4,7 @@ use crate::harness::cluster::{Cluster, free_port};
 use crate::harness::prometheus;
 use crate::harness::resp::{Connection, Value};
 use crate::harness::wait;
-use dynamis::command::observe::metrics::table::METRICS;
+use dynamis::command::observe::info::metrics;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -62,7 +62,7 @@ fn metrics_say_what_info_says() {
     assert_eq!(status, 200);
     let found = prometheus::read(&page);
     let mut compared = 0;
-    for metric in METRICS {
+    for metric in metrics() {
         let value = before.get(metric.field).unwrap_or_else(|| panic!("INFO says no {}", metric.field));
         if after.get(metric.field) == Some(value) {
             let number: f64 = value.parse().expect("a number");
@@ -71,7 +71,7 @@ fn metrics_say_what_info_says() {
             compared += 1;
         }
     }
-    assert!(compared > METRICS.len() / 2, "only {compared} did not change");
+    assert!(compared > metrics().count() / 2, "only {compared} did not change");
     for (series, number) in [
         ("dynamis_commands_total{group=\"list\"}", 2.0),
         ("dynamis_commands_failed_total{group=\"list\"}", 1.0),
@@ -143,7 +143,7 @@ fn every_figure_of_dynamis_is_a_metric() {
     let cluster = Cluster::single(&[]);
     let section = cluster.connect(0).done("INFO dynamo").text();
     let names: Vec<&str> = section.lines().filter_map(|line| Some(line.split_once(':')?.0)).collect();
-    let is_metric = |name: &&&str| METRICS.iter().any(|metric| metric.field == **name);
+    let is_metric = |name: &&&str| metrics().any(|metric| metric.field == **name);
     let missing: Vec<_> = names
         .iter()
         .filter(|name| !is_metric(name) && !NO_METRICS.contains(name) && !OLDER_NAMES.contains(name))

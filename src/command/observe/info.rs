@@ -1,16 +1,18 @@
 //! INFO: the state of a node for operators, dashboards and client libraries.
 //!
-//! Contract: lines are `key:value` and CRLF under `# Section`; sections come in Redis's order, each once, however often it
-//! is named. Unknown sections are ignored. All of Redis 7.0's keys are there (facts of the process come from /proc); a key
-//! of which we have no such thing has the value that is true here: no fork ever ran, no script is cached. Nothing here
-//! asks other nodes: what is counted is this node's. After an unclean stop keys are counted behind everybody's back: until that is
-//! done `INFO keyspace` waits, and where the section comes with others it is left out rather than wrong.
+//! The reply consists of `name:value` lines, ended by CRLF, under `# Section` titles. Sections appear once each and in Redis's
+//! order, and unknown sections are ignored. Every field of Redis 7.0 is present, with facts about the process read from /proc.
+//! A field for a feature that Dynamis lacks has the value that is true here: no fork has ever run, and no script is cached.
+//!
+//! INFO never asks other nodes. After an unclean stop the node counts its keys in the background. Until it has finished,
+//! `INFO keyspace` waits, and a request for several sections omits the keyspace section instead of returning wrong counts.
 
 mod counted;
 mod dynamo;
-mod lines;
 pub mod lifetimes;
+pub mod metric;
 mod process;
+mod section;
 
 use super::latency;
 use crate::command::step::Step;
@@ -18,7 +20,8 @@ use crate::command::{CommandContext, Server, done};
 use crate::resp::reply::Reply;
 use crate::session::PortKind;
 use bytes::Bytes;
-use lines::line;
+use metric::Metric;
+use section::line;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -70,6 +73,22 @@ pub fn info(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }))
 }
 
+/// Every field that is also a metric.
+pub fn metrics() -> impl Iterator<Item = &'static Metric> {
+    [
+        process::SERVER,
+        process::CLIENTS,
+        process::MEMORY,
+        process::PERSISTENCE,
+        process::REPLICATION,
+        process::CPU,
+        counted::STATS,
+        dynamo::DYNAMO,
+    ]
+    .into_iter()
+    .flatten()
+}
+
 /// What INFO says now of all that is counted here.
 pub(super) fn numbers(server: &Arc<Server>) -> String {
     render(server, PortKind::Plain, &["server", "clients", "memory", "persistence", "stats", "cpu", "dynamo"])
@@ -107,7 +126,10 @@ fn render(server: &Arc<Server>, port_kind: PortKind, wanted: &[&'static str]) ->
                 line(&mut out, format_args!("cluster_enabled:{}", u8::from(port_kind == PortKind::ClusterView)))
             }
             KEYSPACE => process::keyspace(server, &mut out),
-            "dynamo" => dynamo::dynamo(server, &mut out),
+            "dynamo" => {
+                dynamo::dynamo(server, &mut out);
+                dynamo::wrong_clocks(server, &mut out);
+            }
             "latencystats" => {
                 latency::info_lines(server).iter().for_each(|text| line(&mut out, format_args!("{text}")));
             }
@@ -126,6 +148,17 @@ mod tests {
         let arguments: Vec<Bytes> =
             text.split_whitespace().map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect();
         wanted(&arguments)
+    }
+
+    #[test]
+    fn metric_names_are_unique_and_follow_the_conventions_of_prometheus() {
+        for (at, metric) in metrics().enumerate() {
+            let Metric { name, field, kind, .. } = metric;
+            assert!(metrics().take(at).all(|other| other.name != *name && other.field != *field), "{name} twice");
+            assert_eq!(name.ends_with("_total"), *kind == metric::Kind::Counter, "{name}");
+            assert!(!["_ms", "_us", "_percent", "_count", "_sum"].iter().any(|end| name.ends_with(end)), "{name}");
+            assert!(metric.help.ends_with('.') && !metric.help.contains(['\\', '\n']), "{name}");
+        }
     }
 
     #[test]

@@ -1,15 +1,14 @@
 //! Metrics: what is known of this node, in Prometheus's text format, or in that of OpenMetrics.
 //!
 //! # Contract
-//! - A figure that INFO has is INFO's own ([`table`]), read at the same moment by the same code, so that both always agree. What
+//! - A figure that INFO has is INFO's own ([`info::metrics`]), read at the same moment by the same code, so that both always agree. What
 //!   INFO does not know just now is left out.
 //! - Names, types and units are as Prometheus's conventions want them: seconds, bytes, and `_total` behind what only rises.
 //! - Labels are groups of commands, phases, tasks, databases and members. Their number does not grow with the data.
 
-pub mod table;
-
 use super::background::{self, Row};
 use super::info;
+use super::info::metric::Kind;
 use super::latency::histogram::Merged;
 use super::phases::Phase;
 use crate::command::table::{Entry, table as commands};
@@ -20,7 +19,6 @@ use std::collections::{BTreeMap, HashMap};
 use std::fmt::{Display, Write};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use table::{Kind, METRICS};
 
 /// How metrics are written down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +65,7 @@ pub fn render(server: &Arc<Server>, format: Format) -> String {
 /// What INFO says.
 fn of_info(text: &str, page: &mut Page) {
     let found: HashMap<&str, &str> = text.lines().filter_map(|line| line.split_once(':')).collect();
-    for metric in METRICS {
+    for metric in info::metrics() {
         let number = found.get(metric.field).and_then(|text| text.parse::<f64>().ok());
         if let Some(number) = number.filter(|number| metric.is_signed || *number >= 0.0) {
             page.family(metric.name, metric.kind, metric.help);
@@ -187,7 +185,7 @@ fn of_databases(server: &Server, page: &mut Page) {
 /// no type: so all samples are called the same in both formats.
 fn open_counter(name: &str) -> (&str, String) {
     match name.strip_suffix("_total") {
-        Some(short) if METRICS.iter().all(|other| other.name != short) => (short, Kind::Counter.to_string()),
+        Some(short) if info::metrics().all(|other| other.name != short) => (short, Kind::Counter.to_string()),
         _ => (name, "unknown".to_owned()),
     }
 }

@@ -1,6 +1,7 @@
 //! INFO's sections about this process: server, clients, memory, persistence, replication, cpu, keyspace.
 
-use super::lines::{facts, line};
+use super::metric::{counter, gauge};
+use super::section::{line, section};
 use crate::command::observe::memory::Memory;
 use crate::command::observe::process;
 use crate::command::{DYNAMIS_VERSION, REDIS_VERSION, Server};
@@ -11,115 +12,124 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-pub(super) fn server(server: &Server, port_kind: PortKind, out: &mut String) {
-    let config = server.config.load();
-    let uptime_s = server.started.elapsed().as_secs();
-    let executable = std::env::current_exe().map(|path| path.display().to_string()).unwrap_or_default();
-    let now_ms = server.coordinator.now_ms();
-    facts!(out,
-        "redis_version": REDIS_VERSION,
-        "redis_git_sha1": "00000000",
-        "redis_git_dirty": 0,
-        "redis_build_id": format_args!("dynamis-{DYNAMIS_VERSION}"),
-        "dynamis_version": DYNAMIS_VERSION,
-        "redis_mode": if port_kind == PortKind::ClusterView { "cluster" } else { "standalone" },
-        "os": process::system(),
-        "arch_bits": usize::BITS,
-        "monotonic_clock": "POSIX clock_gettime",
-        "multiplexing_api": "tokio",
-        "atomicvar_api": "rust",
-        "gcc_version": "0.0.0",
-        "process_id": std::process::id(),
-        "process_supervised": "no",
-        "run_id": server.run_id,
-        // Of the port that is asked, as of a Redis that listens there alone.
-        "tcp_port": if port_kind == PortKind::ClusterView { config.view_port().unwrap_or(config.port) } else { config.port },
-        "cluster_port": config.cluster_port(),
-        "server_time_usec": now_ms * 1000,
-        "uptime_in_seconds": uptime_s,
-        "uptime_in_days": uptime_s / 86_400,
-        "hz": 10,
-        "configured_hz": 10,
-        "lru_clock": (now_ms / 1000) & 0xff_ffff,
-        "executable": executable,
-        "config_file": server.config_file.as_deref().unwrap_or(Path::new("")).display(),
-        "io_threads_active": u8::from(config.io_threads > 1),
-    );
+section! {
+    fn server(server: &Server, port_kind: PortKind) -> SERVER {
+        let config = server.config.load();
+        let uptime_s = server.started.elapsed().as_secs();
+        let executable = std::env::current_exe().map(|path| path.display().to_string()).unwrap_or_default();
+        let now_ms = server.coordinator.now_ms();
+    }
+    "redis_version": REDIS_VERSION,
+    "redis_git_sha1": "00000000",
+    "redis_git_dirty": 0,
+    "redis_build_id": format_args!("dynamis-{DYNAMIS_VERSION}"),
+    "dynamis_version": DYNAMIS_VERSION,
+    "redis_mode": if port_kind == PortKind::ClusterView { "cluster" } else { "standalone" },
+    "os": process::system(),
+    "arch_bits": usize::BITS,
+    "monotonic_clock": "POSIX clock_gettime",
+    "multiplexing_api": "tokio",
+    "atomicvar_api": "rust",
+    "gcc_version": "0.0.0",
+    "process_id": std::process::id(),
+    "process_supervised": "no",
+    "run_id": server.run_id,
+    // Of the port that is asked, as of a Redis that listens there alone.
+    "tcp_port": if port_kind == PortKind::ClusterView { config.view_port().unwrap_or(config.port) } else { config.port },
+    "cluster_port": config.cluster_port(),
+    "server_time_usec": now_ms * 1000,
+    "uptime_in_seconds": uptime_s
+        => gauge("dynamis_uptime_seconds", "Since the process started."),
+    "uptime_in_days": uptime_s / 86_400,
+    "hz": 10,
+    "configured_hz": 10,
+    "lru_clock": (now_ms / 1000) & 0xff_ffff,
+    "executable": executable,
+    "config_file": server.config_file.as_deref().unwrap_or(Path::new("")).display(),
+    "io_threads_active": u8::from(config.io_threads > 1),
 }
 
-pub(super) fn clients(server: &Server, out: &mut String) {
-    let all = server.clients.all();
-    let most = |bytes: fn(&Client) -> usize| all.iter().map(|client| bytes(client)).max().unwrap_or(0);
-    facts!(out,
-        "connected_clients": all.len(),
-        "cluster_connections": server.coordinator.view().nodes.iter().filter(|node| node.link.is_some()).count(),
-        "maxclients": server.config.load().maxclients,
-        "client_recent_max_input_buffer":
-            most(|client| client.unread_bytes.load(Relaxed) + client.unread_room_bytes.load(Relaxed)),
-        "client_recent_max_output_buffer": most(|client| client.reply_room_bytes.load(Relaxed)),
-        "blocked_clients": server.stats.waiting(),
-        "tracking_clients": 0,
-        "clients_in_timeout_table": 0,
-    );
+section! {
+    fn clients(server: &Server) -> CLIENTS {
+        let all = server.clients.all();
+        let most = |bytes: fn(&Client) -> usize| all.iter().map(|client| bytes(client)).max().unwrap_or(0);
+    }
+    "connected_clients": all.len()
+        => gauge("dynamis_connected_clients", "Clients connected."),
+    "cluster_connections": server.coordinator.view().nodes.iter().filter(|node| node.link.is_some()).count()
+        => gauge("dynamis_cluster_connections", "Members that this node keeps a link to."),
+    "maxclients": server.config.load().maxclients
+        => gauge("dynamis_maxclients", "How many clients may be connected."),
+    "client_recent_max_input_buffer":
+        most(|client| client.unread_bytes.load(Relaxed) + client.unread_room_bytes.load(Relaxed)),
+    "client_recent_max_output_buffer": most(|client| client.reply_room_bytes.load(Relaxed)),
+    "blocked_clients": server.stats.waiting()
+        => gauge("dynamis_blocked_clients", "Clients that wait in a command."),
+    "tracking_clients": 0,
+    "clients_in_timeout_table": 0,
 }
 
-/// The process's memory as the system counts it; the allocator keeps no second book, so its figures are the same.
-pub(super) fn memory(server: &Server, out: &mut String) {
-    let memory = Memory::of(server);
-    let (used, peak) = (memory.used, memory.peak);
-    facts!(out,
-        "used_memory": used,
-        "used_memory_human": human(used),
-        "used_memory_rss": used,
-        "used_memory_rss_human": human(used),
-        "used_memory_peak": peak,
-        "used_memory_peak_human": human(peak),
-        "used_memory_peak_perc": format_args!("{:.2}%", memory.peak_percent()),
-        "used_memory_overhead": memory.overhead(),
-        "used_memory_startup": memory.startup,
-        "used_memory_dataset": memory.dataset(),
-        "used_memory_dataset_perc": format_args!("{:.2}%", memory.dataset_percent()),
-        "allocator_allocated": used,
-        "allocator_active": used,
-        "allocator_resident": used,
-        "total_system_memory": memory.machine,
-        "total_system_memory_human": human(memory.machine),
-        "used_memory_lua": 0,
-        "used_memory_vm_eval": 0,
-        "used_memory_lua_human": "0B",
-        "used_memory_scripts_eval": 0,
-        "number_of_cached_scripts": 0,
-        "number_of_functions": 0,
-        "number_of_libraries": 0,
-        "used_memory_vm_functions": 0,
-        "used_memory_vm_total": 0,
-        "used_memory_vm_total_human": "0B",
-        "used_memory_functions": 0,
-        "used_memory_scripts": 0,
-        "used_memory_scripts_human": "0B",
-        "maxmemory": 0,
-        "maxmemory_human": "0B",
-        "maxmemory_policy": "noeviction",
-        "allocator_frag_ratio": "1.00",
-        "allocator_frag_bytes": 0,
-        "allocator_rss_ratio": "1.00",
-        "allocator_rss_bytes": 0,
-        "rss_overhead_ratio": "1.00",
-        "rss_overhead_bytes": 0,
-        "mem_fragmentation_ratio": "1.00",
-        "mem_fragmentation_bytes": 0,
-        "mem_not_counted_for_evict": 0,
-        "mem_replication_backlog": 0,
-        "mem_total_replication_buffers": 0,
-        "mem_clients_slaves": 0,
-        "mem_clients_normal": memory.clients,
-        "mem_cluster_links": 0,
-        "mem_aof_buffer": server.coordinator.replica().store().stats().queued_bytes,
-        "mem_allocator": if cfg!(feature = "mimalloc") { "mimalloc" } else { "libc" },
-        "active_defrag_running": 0,
-        "lazyfree_pending_objects": 0,
-        "lazyfreed_objects": 0,
-    );
+// The process's memory as the system counts it; the allocator keeps no second book, so its figures are the same.
+section! {
+    fn memory(server: &Server) -> MEMORY {
+        let memory = Memory::of(server);
+        let (used, peak) = (memory.used, memory.peak);
+    }
+    "used_memory": used,
+    "used_memory_human": human(used),
+    "used_memory_rss": used
+        => gauge("dynamis_memory_resident_bytes", "Memory of the process."),
+    "used_memory_rss_human": human(used),
+    "used_memory_peak": peak
+        => gauge("dynamis_memory_resident_peak_bytes", "The most it ever had."),
+    "used_memory_peak_human": human(peak),
+    "used_memory_peak_perc": format_args!("{:.2}%", memory.peak_percent()),
+    "used_memory_overhead": memory.overhead(),
+    "used_memory_startup": memory.startup,
+    "used_memory_dataset": memory.dataset(),
+    "used_memory_dataset_perc": format_args!("{:.2}%", memory.dataset_percent()),
+    "allocator_allocated": used,
+    "allocator_active": used,
+    "allocator_resident": used,
+    "total_system_memory": memory.machine
+        => gauge("dynamis_memory_machine_bytes", "Memory of the machine."),
+    "total_system_memory_human": human(memory.machine),
+    "used_memory_lua": 0,
+    "used_memory_vm_eval": 0,
+    "used_memory_lua_human": "0B",
+    "used_memory_scripts_eval": 0,
+    "number_of_cached_scripts": 0,
+    "number_of_functions": 0,
+    "number_of_libraries": 0,
+    "used_memory_vm_functions": 0,
+    "used_memory_vm_total": 0,
+    "used_memory_vm_total_human": "0B",
+    "used_memory_functions": 0,
+    "used_memory_scripts": 0,
+    "used_memory_scripts_human": "0B",
+    "maxmemory": 0,
+    "maxmemory_human": "0B",
+    "maxmemory_policy": "noeviction",
+    "allocator_frag_ratio": "1.00",
+    "allocator_frag_bytes": 0,
+    "allocator_rss_ratio": "1.00",
+    "allocator_rss_bytes": 0,
+    "rss_overhead_ratio": "1.00",
+    "rss_overhead_bytes": 0,
+    "mem_fragmentation_ratio": "1.00",
+    "mem_fragmentation_bytes": 0,
+    "mem_not_counted_for_evict": 0,
+    "mem_replication_backlog": 0,
+    "mem_total_replication_buffers": 0,
+    "mem_clients_slaves": 0,
+    "mem_clients_normal": memory.clients
+        => gauge("dynamis_memory_clients_bytes", "What clients' requests and answers take."),
+    "mem_cluster_links": 0,
+    "mem_aof_buffer": server.coordinator.replica().store().stats().queued_bytes,
+    "mem_allocator": if cfg!(feature = "mimalloc") { "mimalloc" } else { "libc" },
+    "active_defrag_running": 0,
+    "lazyfree_pending_objects": 0,
+    "lazyfreed_objects": 0,
 }
 
 /// Bytes for people, as Redis writes them.
@@ -134,80 +144,85 @@ fn human(bytes: u64) -> String {
     if unit == "B" { format!("{bytes}B") } else { format!("{amount:.2}{unit}") }
 }
 
-/// There are no snapshots and no rewrites; a "save" is an fsync of everything, and the "append only file" is the store.
-pub(super) fn persistence(server: &Server, out: &mut String) {
-    let config = server.config.load();
-    let (saves, store) = (&server.saves, server.coordinator.replica().store().stats());
-    let puts = server.coordinator.stats.puts.sum();
-    facts!(out,
-        "loading": u8::from(server.is_loading()),
-        "async_loading": 0,
-        "current_cow_peak": 0,
-        "current_cow_size": 0,
-        "current_cow_size_age": 0,
-        "current_fork_perc": "0.00",
-        "current_save_keys_processed": 0,
-        "current_save_keys_total": 0,
-        "rdb_changes_since_last_save": puts.saturating_sub(saves.puts.load(Relaxed)),
-        "rdb_bgsave_in_progress": u8::from(saves.running.load(Relaxed)),
-        "bgsave_in_progress": u8::from(saves.running.load(Relaxed)),
-        "rdb_last_save_time": saves.last_s.load(Relaxed),
-        "rdb_last_bgsave_status": if saves.failed.load(Relaxed) { "err" } else { "ok" },
-        "rdb_last_bgsave_time_sec": saves.took_s.load(Relaxed),
-        "rdb_current_bgsave_time_sec": -1,
-        "rdb_saves": saves.count.load(Relaxed),
-        "rdb_last_cow_size": 0,
-        "rdb_last_load_keys_expired": 0,
-        "rdb_last_load_keys_loaded": 0,
-        "aof_enabled": 1,
-        "aof_rewrite_in_progress": 0,
-        "aof_rewrite_scheduled": 0,
-        "aof_last_rewrite_time_sec": -1,
-        "aof_current_rewrite_time_sec": -1,
-        "aof_last_bgrewrite_status": "ok",
-        "aof_rewrites": 0,
-        "aof_rewrites_consecutive_failures": 0,
-        "aof_last_write_status": if server.coordinator.replica().is_writable() { "ok" } else { "err" },
-        "aof_last_cow_size": 0,
-        "module_fork_in_progress": 0,
-        "module_fork_last_cow_size": 0,
-        "aof_current_size": store.disk_bytes,
-        "aof_base_size": 0,
-        "aof_pending_rewrite": 0,
-        "aof_buffer_length": store.queued_bytes,
-        "aof_pending_bio_fsync": u8::from(store.number > store.durable_number),
-        "aof_delayed_fsync": 0,
-        "storage_engine": config.get("storage-engine").unwrap_or_default(),
-        "appendfsync": config.get("appendfsync").unwrap_or_default(),
-    );
+// There are no snapshots and no rewrites; a "save" is an fsync of everything, and the "append only file" is the store.
+section! {
+    fn persistence(server: &Server) -> PERSISTENCE {
+        let config = server.config.load();
+        let (saves, store) = (&server.saves, server.coordinator.replica().store().stats());
+        let puts = server.coordinator.stats.puts.sum();
+    }
+    "loading": u8::from(server.is_loading())
+        => gauge("dynamis_loading", "1 while the node looks for its cluster."),
+    "async_loading": 0,
+    "current_cow_peak": 0,
+    "current_cow_size": 0,
+    "current_cow_size_age": 0,
+    "current_fork_perc": "0.00",
+    "current_save_keys_processed": 0,
+    "current_save_keys_total": 0,
+    "rdb_changes_since_last_save": puts.saturating_sub(saves.puts.load(Relaxed)),
+    "rdb_bgsave_in_progress": u8::from(saves.running.load(Relaxed)),
+    "bgsave_in_progress": u8::from(saves.running.load(Relaxed)),
+    "rdb_last_save_time": saves.last_s.load(Relaxed),
+    "rdb_last_bgsave_status": if saves.failed.load(Relaxed) { "err" } else { "ok" },
+    "rdb_last_bgsave_time_sec": saves.took_s.load(Relaxed),
+    "rdb_current_bgsave_time_sec": -1,
+    "rdb_saves": saves.count.load(Relaxed),
+    "rdb_last_cow_size": 0,
+    "rdb_last_load_keys_expired": 0,
+    "rdb_last_load_keys_loaded": 0,
+    "aof_enabled": 1,
+    "aof_rewrite_in_progress": 0,
+    "aof_rewrite_scheduled": 0,
+    "aof_last_rewrite_time_sec": -1,
+    "aof_current_rewrite_time_sec": -1,
+    "aof_last_bgrewrite_status": "ok",
+    "aof_rewrites": 0,
+    "aof_rewrites_consecutive_failures": 0,
+    "aof_last_write_status": if server.coordinator.replica().is_writable() { "ok" } else { "err" },
+    "aof_last_cow_size": 0,
+    "module_fork_in_progress": 0,
+    "module_fork_last_cow_size": 0,
+    "aof_current_size": store.disk_bytes
+        => gauge("dynamis_disk_used_bytes", "What the store takes of it."),
+    "aof_base_size": 0,
+    "aof_pending_rewrite": 0,
+    "aof_buffer_length": store.queued_bytes
+        => gauge("dynamis_memory_write_queue_bytes", "Writes that wait for the log."),
+    "aof_pending_bio_fsync": u8::from(store.number > store.durable_number),
+    "aof_delayed_fsync": 0,
+    "storage_engine": config.get("storage-engine").unwrap_or_default(),
+    "appendfsync": config.get("appendfsync").unwrap_or_default(),
 }
 
-pub(super) fn replication(server: &Server, out: &mut String) {
-    facts!(out,
-        "role": "master",
-        "connected_slaves": 0,
-        "master_failover_state": "no-failover",
-        "master_replid": server.run_id,
-        "master_replid2": "0000000000000000000000000000000000000000",
-        "master_repl_offset": 0,
-        "second_repl_offset": -1,
-        "repl_backlog_active": 0,
-        "repl_backlog_size": 0,
-        "repl_backlog_first_byte_offset": 0,
-        "repl_backlog_histlen": 0,
-    );
+section! {
+    fn replication(server: &Server) -> REPLICATION {
+    }
+    "role": "master",
+    "connected_slaves": 0,
+    "master_failover_state": "no-failover",
+    "master_replid": server.run_id,
+    "master_replid2": "0000000000000000000000000000000000000000",
+    "master_repl_offset": 0,
+    "second_repl_offset": -1,
+    "repl_backlog_active": 0,
+    "repl_backlog_size": 0,
+    "repl_backlog_first_byte_offset": 0,
+    "repl_backlog_histlen": 0,
 }
 
-pub(super) fn cpu(out: &mut String) {
-    let cpu = process::cpu();
-    facts!(out,
-        "used_cpu_sys": format_args!("{:.6}", cpu.system),
-        "used_cpu_user": format_args!("{:.6}", cpu.user),
-        "used_cpu_sys_children": format_args!("{:.6}", cpu.children_system),
-        "used_cpu_user_children": format_args!("{:.6}", cpu.children_user),
-        "used_cpu_sys_main_thread": format_args!("{:.6}", cpu.main_system),
-        "used_cpu_user_main_thread": format_args!("{:.6}", cpu.main_user),
-    );
+section! {
+    fn cpu() -> CPU {
+        let cpu = process::cpu();
+    }
+    "used_cpu_sys": format_args!("{:.6}", cpu.system)
+        => counter("dynamis_cpu_system_seconds_total", "Processor time in the system on its behalf."),
+    "used_cpu_user": format_args!("{:.6}", cpu.user)
+        => counter("dynamis_cpu_user_seconds_total", "Processor time in the program itself."),
+    "used_cpu_sys_children": format_args!("{:.6}", cpu.children_system),
+    "used_cpu_user_children": format_args!("{:.6}", cpu.children_user),
+    "used_cpu_sys_main_thread": format_args!("{:.6}", cpu.main_system),
+    "used_cpu_user_main_thread": format_args!("{:.6}", cpu.main_user),
 }
 
 /// This node's own copies, as in a Redis Cluster; DBSIZE counts the whole cluster.
