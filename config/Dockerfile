@@ -2,6 +2,8 @@
 FROM rust:1.90-slim-bookworm AS build
 WORKDIR /source
 COPY . .
+# For --version: --build-arg DYNAMIS_COMMIT=$(git rev-parse --short HEAD)
+ARG DYNAMIS_COMMIT
 RUN cargo build --release --locked --bin dynamis-server
 
 FROM debian:bookworm-slim

@@ -228,7 +228,7 @@ fn command() -> Command {
          when the ring is stable. --requirepass is that node's password",
     );
     Command::new("dynamis-server")
-        .version(env!("CARGO_PKG_VERSION"))
+        .version(version())
         .about(env!("CARGO_PKG_DESCRIPTION"))
         .after_help(
             "Flags override the file, the file overrides the defaults. -h is short, --help explains each setting.",
@@ -251,8 +251,14 @@ fn flag(setting: &'static Setting) -> Arg {
         .long_help(format!("{}\n[default: {default}{unit}] [range: {}]", setting.meaning, setting.range))
 }
 
+/// The text of `--version`. The format version rises with each release that stores something the one before cannot read.
+fn version() -> &'static str {
+    concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("DYNAMIS_COMMIT"), ", format version 3)")
+}
+
 #[cfg(test)]
 mod tests {
+    use super::version;
     use super::{Flags, command, parse};
     use crate::config::table::SETTINGS;
     use std::path::PathBuf;
@@ -331,6 +337,7 @@ mod tests {
             assert!(long.contains(setting.meaning), "{}", setting.name);
         }
         assert!(!long.contains("--appendonly"));
-        assert_eq!(read("--version"), Ok(Flags::Print(format!("dynamis-server {}\n", env!("CARGO_PKG_VERSION")))));
+        assert_eq!(read("--version"), Ok(Flags::Print(format!("dynamis-server {}\n", version()))));
+        assert!(version().ends_with(", format version 3)") && version().contains(env!("DYNAMIS_COMMIT")));
     }
 }

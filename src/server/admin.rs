@@ -193,7 +193,7 @@ mod tests {
 
     /// The status with which one is turned away who comes from there; none: he is answered.
     fn turned_away(config: &Config, from: &str, head: &str) -> Option<&'static str> {
-        let head = format!("{head}\r\nHost: a");
+        let head = format!("{head}\r\nHost: a\r\n\r\n");
         let request = request::parse(head.as_bytes()).unwrap();
         guard(&request, from.parse().unwrap(), config, &Users::new(config)).map(|answer| answer.status)
     }

@@ -1,4 +1,4 @@
-//! A request by HTTP: its head, and nothing more. What is not understood is refused.
+//! Reads the head of an HTTP request to the admin port. The body is ignored, and a malformed request is refused.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -7,28 +7,31 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 /// The longest head; Prometheus's has 300 bytes.
 pub const BYTES_MAX: usize = 8 << 10;
 
+/// The most header fields in a request.
+const HEADERS_MAX: usize = 128;
+
 const END: &[u8] = b"\r\n\r\n";
 
 /// Why a request is not answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The other end went away.
-    #[error("the connection ended before the request did")]
+    #[error("the connection was closed before the request was complete")]
     Gone,
     /// It took too long.
-    #[error("the request did not come in time")]
+    #[error("the request did not arrive in time")]
     Late,
     /// Its head is too long.
-    #[error("the request's head is longer than {} bytes", BYTES_MAX)]
+    #[error("the request's headers exceed {} bytes or {} fields", BYTES_MAX, HEADERS_MAX)]
     Long,
     /// It is no such request.
-    #[error("this is no request of HTTP/1.1")]
+    #[error("this is not a valid HTTP/1.1 request")]
     Unreadable,
     /// It is of another version.
-    #[error("HTTP/1.1 and HTTP/1.0 are understood")]
+    #[error("only HTTP/1.1 and HTTP/1.0 are supported")]
     Version,
     /// It wants something else than to read.
-    #[error("only GET and HEAD are answered")]
+    #[error("only GET and HEAD are supported")]
     Method,
 }
 
@@ -69,7 +72,7 @@ impl Request<'_> {
     }
 }
 
-/// Reads up to the end of a request's head, which is cut off.
+/// Reads a request's head, including the empty line that ends it.
 pub async fn read(stream: &mut (impl AsyncRead + Unpin), head: &mut Vec<u8>) -> Result<(), Refusal> {
     loop {
         let seen = head.len().saturating_sub(END.len() - 1);
@@ -79,7 +82,7 @@ pub async fn read(stream: &mut (impl AsyncRead + Unpin), head: &mut Vec<u8>) -> 
             Ok(bytes) => head.extend_from_slice(&chunk[..bytes]),
         }
         if let Some(end) = head[seen..].windows(END.len()).position(|window| window == END) {
-            head.truncate(seen + end);
+            head.truncate(seen + end + END.len());
             return Ok(());
         }
         if head.len() > BYTES_MAX {
@@ -88,41 +91,31 @@ pub async fn read(stream: &mut (impl AsyncRead + Unpin), head: &mut Vec<u8>) -> 
     }
 }
 
-/// Understands a head without its end.
+/// Parses a complete head.
 pub fn parse(head: &[u8]) -> Result<Request<'_>, Refusal> {
-    let mut lines = std::str::from_utf8(head).map_err(|_| Refusal::Unreadable)?.split("\r\n");
-    let mut arguments = lines.next().unwrap_or_default().split(' ');
-    let (Some(method), Some(target), Some(version), None) =
-        (arguments.next(), arguments.next(), arguments.next(), arguments.next())
-    else {
-        return Err(Refusal::Unreadable);
+    let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+    let mut parsed = httparse::Request::new(&mut headers);
+    match parsed.parse(head) {
+        Ok(httparse::Status::Complete(_)) => {}
+        Err(httparse::Error::Version) => return Err(Refusal::Version),
+        Err(httparse::Error::TooManyHeaders) => return Err(Refusal::Long),
+        Ok(httparse::Status::Partial) | Err(_) => return Err(Refusal::Unreadable),
+    }
+    let values = |name: &'static str| {
+        let named = parsed.headers.iter().filter(move |header| header.name.eq_ignore_ascii_case(name));
+        named.map(|header| std::str::from_utf8(header.value).unwrap_or_default())
     };
-    let is_token = |text: &str| {
-        !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte))
-    };
-    if !version.starts_with("HTTP/") || !is_token(method) || !target.starts_with('/') {
+    let target = parsed.path.filter(|target| target.starts_with('/')).ok_or(Refusal::Unreadable)?;
+    if values("authorization").count() > 1 || (parsed.version == Some(1) && values("host").count() == 0) {
         return Err(Refusal::Unreadable);
     }
-    if !["HTTP/1.1", "HTTP/1.0"].contains(&version) {
-        return Err(Refusal::Version);
-    }
-    let (mut has_host, mut authorization, mut takes_openmetrics) = (false, None, false);
-    for line in lines {
-        let (name, value) = line.split_once(':').filter(|(name, _)| is_token(name)).ok_or(Refusal::Unreadable)?;
-        has_host |= name.eq_ignore_ascii_case("host");
-        takes_openmetrics |= name.eq_ignore_ascii_case("accept") && value.contains("application/openmetrics-text");
-        if name.eq_ignore_ascii_case("authorization") && authorization.replace(value.trim()).is_some() {
-            return Err(Refusal::Unreadable);
-        }
-    }
-    match method {
-        _ if !has_host && version == "HTTP/1.1" => Err(Refusal::Unreadable),
-        "GET" | "HEAD" => {
-            let path = target.split('?').next().unwrap_or_default();
-            Ok(Request { is_head: method == "HEAD", path, takes_openmetrics, authorization })
-        }
-        _ => Err(Refusal::Method),
-    }
+    let Some(method @ ("GET" | "HEAD")) = parsed.method else { return Err(Refusal::Method) };
+    Ok(Request {
+        is_head: method == "HEAD",
+        path: target.split('?').next().unwrap_or_default(),
+        takes_openmetrics: values("accept").any(|value| value.contains("application/openmetrics-text")),
+        authorization: values("authorization").next(),
+    })
 }
 
 #[cfg(test)]
@@ -132,11 +125,13 @@ mod tests {
 
     #[test]
     fn requests_are_understood_or_refused() {
-        let asked = |head: &'static str| parse(head.as_bytes()).map(|request| (request.is_head, request.path));
-        assert_eq!(asked("GET /metrics?x=1 HTTP/1.1\r\nHost: a:1\r\nAccept: */*"), Ok((false, "/metrics")));
-        assert_eq!(asked("HEAD / HTTP/1.0"), Ok((true, "/")));
+        let asked = |head: &str| {
+            parse(format!("{head}\r\n\r\n").as_bytes()).map(|request| (request.is_head, request.path.to_owned()))
+        };
+        assert_eq!(asked("GET /metrics?x=1 HTTP/1.1\r\nHost: a:1\r\nAccept: */*"), Ok((false, "/metrics".to_owned())));
+        assert_eq!(asked("HEAD / HTTP/1.0"), Ok((true, "/".to_owned())));
         let openmetrics = |accept: &str| {
-            let head = format!("GET / HTTP/1.1\r\nHost: a\r\naccept: {accept}");
+            let head = format!("GET / HTTP/1.1\r\nHost: a\r\naccept: {accept}\r\n\r\n");
             parse(head.as_bytes()).unwrap().takes_openmetrics
         };
         assert!(openmetrics("text/plain;q=0.3, application/openmetrics-text;version=1.0.0") && !openmetrics("*/*"));
@@ -159,7 +154,7 @@ mod tests {
     async fn a_head_ends_at_the_empty_line_or_is_too_long() {
         let mut head = Vec::new();
         assert_eq!(read(&mut &b"GET / HTTP/1.0\r\n\r\nbody"[..], &mut head).await, Ok(()));
-        assert_eq!(head, b"GET / HTTP/1.0");
+        assert_eq!(head, b"GET / HTTP/1.0\r\n\r\n");
         assert_eq!(read(&mut &b"GET /"[..], &mut Vec::new()).await, Err(Refusal::Gone));
         assert_eq!(read(&mut &vec![b'a'; 2 * BYTES_MAX][..], &mut Vec::new()).await, Err(Refusal::Long));
         // The end may come in two pieces, at any point.
