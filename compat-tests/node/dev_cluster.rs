@@ -170,6 +170,35 @@ fn a_node_killed_by_hand_does_not_stop_the_others() {
 }
 
 #[test]
+fn logs_go_to_files_and_only_labelled_warnings_to_the_terminal() {
+    let _permit = Permit::take(3);
+    let _ports = PORTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let cluster = DevCluster::start_with(&["--port", "7660"]);
+    let read = |path: PathBuf| std::fs::read_to_string(path).unwrap();
+    kill_process(Pid::from_raw(cluster.nodes[1].pid).expect("a process id"), Signal::KILL).unwrap();
+    let terminal = || read(cluster.dir.path().join("log"));
+    wait::until("the other nodes warn", 20, || {
+        ["[node-1] ", "[node-3] "].iter().all(|label| terminal().contains(label))
+    });
+    assert!(terminal().lines().all(|line| line.starts_with("[node-") && !line.contains(" INFO ")), "{}", terminal());
+    for node in &cluster.nodes {
+        assert!(read(node.dir.with_extension("log")).contains(" INFO "));
+    }
+}
+
+#[test]
+fn a_node_that_cannot_start_says_why_on_the_terminal() {
+    let _permit = Permit::take(3);
+    let _ports = PORTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let _taken = TcpListener::bind("127.0.0.1:7671").unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let failed = command(None).args(["--dev-cluster", "3", "--port", "7670"]).current_dir(&dir).output().unwrap();
+    let terminal = String::from_utf8_lossy(&failed.stderr);
+    assert!(!failed.status.success());
+    assert!(terminal.lines().any(|line| line.starts_with("[node-2] ") && line.contains("7671")), "{terminal}");
+}
+
+#[test]
 fn sighup_does_not_stop_the_cluster() {
     let _permit = Permit::take(3);
     let _ports = PORTS.lock().unwrap_or_else(PoisonError::into_inner);

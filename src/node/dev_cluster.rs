@@ -1,9 +1,10 @@
 //! `--dev-cluster N`: a development cluster of N processes on this machine.
 //!
-//! Each node is this very program with a port and a directory of its own, from 127.0.0.1:7001 or `--port` on (cluster view
-//! +1000, node ports +10000).
-//! The first process only starts them, says where they are, and stops them all when it is told to stop. Should it be
-//! killed outright, the nodes follow it ([`follow_parent`]).
+//! Each node runs this program with its own port, directory and log file. Client ports start at 7001 or `--port`; the cluster
+//! view is 1,000 higher and the cluster bus 10,000 higher. The parent process starts the nodes, prints how to connect, shows
+//! their warnings, and stops them when it is stopped. If the parent is killed, the nodes exit too ([`follow_parent`]).
+
+mod node_log;
 
 use super::REMOVED_FILE;
 use crate::config::load::Loaded;
@@ -11,6 +12,7 @@ use crate::config::{CLUSTER_PORT_OFFSET, Config, DevCluster, VIEW_PORT_OFFSET};
 use crate::node::{hidden_flags, logging};
 use crate::runtime::memory_budget::sizes::Sizes;
 use bytes::{Buf, Bytes};
+use node_log::NodeLog;
 use redis_protocol::resp2::decode::decode_bytes;
 use redis_protocol::resp2::types::BytesFrame;
 use rustix::process::{Pid, Signal, kill_process};
@@ -38,36 +40,50 @@ const READY: Duration = Duration::from_secs(60);
 /// How long the nodes may take to stop.
 const STOPPED: Duration = Duration::from_secs(20);
 
-/// Why the nodes were not started, or did not become ready. Those that ran have been stopped.
+/// How often the parent process checks the nodes and their logs.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Why the cluster did not start or did not become ready. Any running nodes have been stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum DevClusterError {
-    /// The program could not be started again.
-    #[error("node {port} could not be started: {why}")]
+    /// The node's process could not be started.
+    #[error("could not start the node on port {port}: {why}")]
     Spawn {
-        /// Its port.
+        /// The node's client port.
         port: u16,
-        /// The system's words.
+        /// The operating system's error.
         why: std::io::Error,
     },
-    /// A node ended by itself; its own words stand above.
-    #[error("node {port} ended ({status}); its reason is printed above; the others have been stopped")]
+    /// The node's log file could not be opened.
+    #[error("could not open the log file {}: {why}; choose a writable directory with --dir", path.display())]
+    Log {
+        /// The log file.
+        path: PathBuf,
+        /// The operating system's error.
+        why: std::io::Error,
+    },
+    /// A node exited by itself.
+    #[error(
+        "the node on port {port} exited ({status}); its reason is printed above; the other nodes have been stopped"
+    )]
     Ended {
-        /// Its port.
+        /// The node's client port.
         port: u16,
-        /// How it ended.
+        /// The exit status.
         status: String,
     },
     /// The nodes did not find each other.
-    #[error("the nodes did not find each other within {} s; they have been stopped", READY.as_secs())]
+    #[error("the nodes did not find each other within {} s and have been stopped; see their log files", READY.as_secs())]
     NotReady,
-    /// Signals cannot be received.
-    #[error("signals cannot be received: {0}")]
+    /// The signal handlers could not be installed.
+    #[error("could not install the signal handlers: {0}")]
     Signals(std::io::Error),
 }
 
 struct DevNode {
     port: u16,
     dir: PathBuf,
+    log: NodeLog,
     child: Child,
 }
 
@@ -81,6 +97,8 @@ pub async fn run(cluster: DevCluster, loaded: &Loaded) -> Result<(), DevClusterE
         _ = interrupt.recv() => Ok(()),
         _ = terminate.recv() => Ok(()),
     };
+    // This comes before the stop, during which the nodes warn about losing each other.
+    print_warnings(&mut nodes);
     stop(&mut nodes).await;
     result
 }
@@ -92,7 +110,7 @@ async fn start_and_watch(
 ) -> Result<(), DevClusterError> {
     let given = loaded.overrides.iter().find(|(name, _)| name == "dir").map(|(_, dir)| PathBuf::from(dir));
     let base = given.unwrap_or_else(|| PathBuf::from("dev-cluster"));
-    // Whoever has joined since is a member, too.
+    // A node that was added by hand since the last run belongs to the cluster too.
     let is_member = |index: &u16| {
         let dir = dir_of(&base, *index);
         dir.join("identity").exists() && !dir.join(REMOVED_FILE).exists()
@@ -106,17 +124,33 @@ async fn start_and_watch(
         if Instant::now() > deadline {
             return Err(DevClusterError::NotReady);
         }
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     // The nodes keep running if the terminal has been closed.
     let _ = announce(nodes, &base);
     loop {
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
+        print_warnings(nodes);
         // One node killed by hand is what a dev cluster is for; the others go on.
         if nodes.iter_mut().all(|node| matches!(node.child.try_wait(), Ok(Some(_)))) {
             return ended(nodes);
         }
     }
+}
+
+/// Prints the warnings and errors that the nodes have logged since the last call, each labelled with its node.
+fn print_warnings(nodes: &mut [DevNode]) {
+    for node in nodes {
+        let name = node.dir.file_name().unwrap_or_default().to_string_lossy();
+        while let Some(line) = node.log.next_warning() {
+            // The terminal may have been closed; the line is still in the file.
+            let _ = writeln!(std::io::stderr(), "[{name}] {line}");
+        }
+    }
+}
+
+fn log_of(dir: &Path) -> PathBuf {
+    dir.with_extension("log")
 }
 
 fn dir_of(base: &Path, index: u16) -> PathBuf {
@@ -157,8 +191,11 @@ fn spawn(index: u16, cluster: DevCluster, base: &Path, loaded: &Loaded) -> Resul
     command.env(PARENT_VARIABLE, std::process::id().to_string()).kill_on_drop(true);
     // A process group of its own: Ctrl-C reaches this process, which then stops the nodes one clean way.
     command.process_group(0);
-    let child = command.spawn().map_err(|why| DevClusterError::Spawn { port, why })?;
-    Ok(DevNode { port, dir, child })
+    let path = log_of(&dir);
+    let opened = std::fs::create_dir_all(base).and_then(|()| NodeLog::open(&path));
+    let (writer, log) = opened.map_err(|why| DevClusterError::Log { path, why })?;
+    let child = command.stderr(writer).spawn().map_err(|why| DevClusterError::Spawn { port, why })?;
+    Ok(DevNode { port, dir, log, child })
 }
 
 fn ended(nodes: &mut [DevNode]) -> Result<(), DevClusterError> {
@@ -215,26 +252,27 @@ fn text(mut replies: Bytes) -> std::io::Result<String> {
 
 fn announce(nodes: &[DevNode], base: &Path) -> std::io::Result<()> {
     let mut out = std::io::stdout().lock();
-    writeln!(out, "{} nodes, one keyspace:", nodes.len())?;
+    writeln!(out, "A cluster of {} nodes is ready:", nodes.len())?;
     for node in nodes {
-        let pid = node.child.id().unwrap_or_default();
-        writeln!(out, "  127.0.0.1:{}  pid {pid}  {}", node.port, node.dir.display())?;
+        let (pid, log) = (node.child.id().unwrap_or_default(), log_of(&node.dir));
+        writeln!(out, "  127.0.0.1:{}  pid {pid}  {}  (log: {})", node.port, node.dir.display(), log.display())?;
     }
     let port = |index: usize| nodes[index.min(nodes.len() - 1)].port;
-    writeln!(out, "Try, each at another node:")?;
+    writeln!(out, "Any node accepts any command. In another terminal, try:")?;
     writeln!(out, "  redis-cli -p {} SET greeting hello", port(0))?;
     writeln!(out, "  redis-cli -p {} GET greeting", port(1))?;
     writeln!(out, "  redis-cli -p {} DYN.EXPLAIN greeting", port(2))?;
     let (next, dir) = (port(0) + nodes.len() as u16, dir_of(base, nodes.len() as u16));
-    writeln!(out, "One more node, while clients read and write:")?;
+    writeln!(out, "To add a node while clients read and write:")?;
     writeln!(
         out,
-        "  dynamis-server --port {next} --seeds 127.0.0.1:{} --dir {}",
+        "  {} --port {next} --seeds 127.0.0.1:{} --dir {}",
+        std::env::args().next().unwrap_or_default(),
         port(0) + CLUSTER_PORT_OFFSET,
         dir.display()
     )?;
-    writeln!(out, "Redis Cluster libraries start at 127.0.0.1:{}.", port(0) + VIEW_PORT_OFFSET)?;
-    writeln!(out, "Ctrl-C stops them all.")
+    writeln!(out, "Redis Cluster client libraries connect to 127.0.0.1:{}.", port(0) + VIEW_PORT_OFFSET)?;
+    writeln!(out, "Warnings from the nodes appear below. Ctrl-C stops the cluster.")
 }
 
 async fn stop(nodes: &mut [DevNode]) {
@@ -247,7 +285,7 @@ async fn stop(nodes: &mut [DevNode]) {
     let deadline = Instant::now() + STOPPED;
     for node in nodes {
         if tokio::time::timeout_at(deadline, node.child.wait()).await.is_err() {
-            logging::print_error(&format_args!("node {} did not stop in time and is killed", node.port));
+            logging::print_error(&format_args!("the node on port {} did not stop in time; killing it", node.port));
             // It ends with us in any case (kill_on_drop).
             let _ = node.child.kill().await;
         }
