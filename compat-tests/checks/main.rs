@@ -3,3 +3,4 @@
 mod config;
 mod docs;
 mod layers;
+mod packages;

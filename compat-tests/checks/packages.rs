@@ -1,0 +1,23 @@
+//! `cargo install --git URL` works without a package name only if exactly one package in the repository has binaries.
+
+use std::path::Path;
+use std::process::Command;
+
+fn output(program: &str, arguments: &[&str]) -> String {
+    let output = Command::new(program).args(arguments).current_dir(env!("CARGO_MANIFEST_DIR")).output().unwrap();
+    assert!(output.status.success(), "{program} {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn cargo_install_finds_one_package_with_binaries() {
+    let manifests = output("git", &["ls-files", "--cached", "--others", "--exclude-standard", "*Cargo.toml"]);
+    // Cargo does not search hidden directories.
+    let is_searched = |manifest: &&str| Path::new(manifest).iter().all(|part| !part.to_string_lossy().starts_with('.'));
+    let has_binaries = |manifest: &&str| {
+        let arguments = ["metadata", "--no-deps", "--offline", "--format-version=1", "--manifest-path", manifest];
+        output(env!("CARGO"), &arguments).contains(r#""kind":["bin"]"#)
+    };
+    let with_binaries: Vec<&str> = manifests.lines().filter(is_searched).filter(has_binaries).collect();
+    assert_eq!(with_binaries, ["Cargo.toml"], "make the other programs examples, or hide their package's directory");
+}
