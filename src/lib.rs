@@ -1,35 +1,42 @@
-//! Dynamis: Amazon's Dynamo (SOSP 2007) that speaks the Redis protocol.
+//! Dynamis: Amazon's Dynamo (SOSP 2007) with the Redis protocol.
 //!
-//! Picture: a town with one ledger kept in several houses. You may walk into any house, say what you want written
-//! down, and the clerk there sees to it that enough other houses write it down too before telling you "OK". No house
-//! is the town hall; when one burns, the others go on. When two people change one line at the same time in different
-//! houses, both versions are kept side by side until somebody who has read both settles it.
+//! Dynamis is a leaderless, replicated key-value store. A client may send any command to any node. That node acts as the
+//! coordinator: it sends a write to the key's N replicas and replies once W of them have stored it. Writes that did not see
+//! each other are kept as siblings until a client merges them.
+//!
+//! This library exists only for the `dynamis-server` binary, its tests and its benchmarks. No release has offered it to users,
+//! and any of it may change.
 //!
 //! # The map
 //!
-//! Modules are listed bottom-up. **A module names only modules listed above it**; `compat-tests/checks/layers.rs` holds that.
+//! **A module imports only from the modules listed before it**, and no files import each other in a cycle.
+//! `compat-tests/checks/layers.rs` checks both rules.
 //!
-//! ```text
-//! process   node                                        assemble, start, stop
-//! clients   resp → session → command → server           bytes ⇄ request; command table; request → Reply
-//! drivers   throttle → replica → membership → repair    async loops that drive the state machines
-//!           → coordinator
-//! I/O       env → tls → memory → storage (fjall)        clock, randomness, memory, disk, network; decide nothing
-//!           → peer (tokio)
-//! ───────── below this line: no tokio, no files, no clock, no printing ─────────
-//! machines  merkle, message, gossip, quorum, scan,      state machines: event + now → effects
-//!           handoff, rate_limit, admission, stability,
-//!           transfer, slot_owners, expiry_events
-//! types     mutation, allowance, key, causality,        values and their laws
-//!           policy, collection, object, ring,
-//!           configuration
-//! base      codec, glob, striped, histogram,            no Dynamo idea in here
-//!           ranked_map, prefetch, config
-//! ```
+//! | module | job |
+//! |---|---|
+//! | [`util`] | data structures and encodings that know nothing about Dynamo |
+//! | [`config`] | the server's settings |
+//! | [`domain`] | keys, causal contexts, objects and the ring, with the rules for merging them |
+//! | [`dynamo`] | protocol state machines and their messages |
+//! | | *the modules above use no tokio, sockets or clocks* |
+//! | [`runtime`] | clocks, randomness, sockets, TLS, the memory budget and the background throttle |
+//! | [`storage`] | the write-ahead log, the LSM tree and the data directory |
+//! | [`peer`] | connections between nodes |
+//! | [`replica`] | this node's copies: reading, timestamping, merging and storing them |
+//! | [`membership`] | the cluster's nodes and ring; it drives gossip and failure detection |
+//! | [`repair`] | hinted handoff, anti-entropy, rebuilding and garbage collection |
+//! | [`coordinator`] | quorum reads and writes |
+//! | [`resp`] | the Redis protocol |
+//! | [`session`] | the state of client connections |
+//! | [`command`] | the command table and the handlers |
+//! | [`server`] | the listeners for clients and the admin port |
+//! | [`node`] | assembling, starting and stopping a node |
 //!
-//! The way of a write: `server` reads bytes, `resp` cuts them into requests, `command` turns each into
-//! operations, `coordinator` runs a `quorum` machine for each operation, `replica` stamps and stores the local copy
-//! through `storage`, `peer` carries the object to the other homes, and the reply goes back up.
+//! # The path of a write
+//!
+//! `server` reads bytes, `resp` splits them into requests, and `command` turns each request into operations. `coordinator` runs
+//! a quorum machine for each operation: `replica` stores the local copy through `storage`, and `peer` sends it to the other
+//! replicas. The reply returns along the same path.
 
 pub mod util;
 pub mod config;
