@@ -1,4 +1,5 @@
-//! The protocol state machines and their messages. Each takes events and the time, and returns effects for a driver to perform.
+//! The protocol state machines and their messages. Each machine takes events and the current time, and returns effects
+//! for a driver to perform.
 
 pub mod merkle;
 pub mod message;

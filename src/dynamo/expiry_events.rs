@@ -1,14 +1,14 @@
-//! Expiry events: which home of a key says that it has expired, and when.
+//! Expiry notifications: decides which home node of a key publishes its `expired` event, and when.
 //!
-//! Picture: several neighbours hear the same alarm clock. The one who lives nearest calls out; the others only do if that one
-//! has gone out, and for that they keep the alarm in mind for a while.
+//! Every home node notices the same expiry, but subscribers should see it once. The first reachable home node publishes
+//! it, and the others remember it for a while in case that node goes down.
 //!
 //! # Contract
-//! - While all homes see each other, each expiry that they notice is told by one of them, once.
-//! - A home that goes away before it has told something is stood in for by the next one, if that one learns of it within
-//!   [`KEPT_MS`]. What was told within that time may then be told again.
-//! - What had expired before the node began to watch is not told.
-//! - It is bounded: of more than [`NOTICED_MAX`] expiries at once the latest are not told.
+//! - While all home nodes can reach each other, each expiry that they notice is published once, by one of them.
+//! - If a home node goes down before it publishes an event, the next home node publishes it instead, provided that it
+//!   learns of the failure within [`KEPT_MS`]. Events published within that time may then be published again.
+//! - Keys that expired before this node started watching produce no event.
+//! - Memory is bounded: if more than [`NOTICED_MAX`] expiries are pending at once, the latest ones are not published.
 
 use crate::domain::key::StorageKey;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,17 +1,18 @@
-//! Gossip: the replicated member list and settings of a cluster, and SWIM failure detection (§4.8). A member that is
-//! unreachable is still a member.
+//! Gossip: the replicated member list and settings of a cluster, and SWIM failure detection (§4.8). An unreachable node
+//! remains a member of the cluster.
 //!
-//! # Contract
-//! - [`state`]: the replicated member map and policies; merging is idempotent, commutative and associative.
-//! - [`admission`]: who is let into a cluster, and who is not.
-//! - [`bootstrap`]: whether a node that belongs to no cluster founds one, joins one, or waits.
-//! - [`detector`]: SWIM failure detection (§4.8.3) as a machine.
+//! # Modules
+//! - [`state`]: the replicated member list and policies. Merging is idempotent, commutative and associative.
+//! - [`join_check`]: decides whether a node may join the cluster.
+//! - [`bootstrap`]: decides whether a node without a cluster creates one, joins one, or waits.
+//! - [`detector`]: SWIM failure detection (§4.8.3) as a state machine.
 //! - [`median_clock`]: the median of all clocks that can be read.
-//! - [`vote`], [`change`]: how members agree on the next configuration, and which one that is.
-//! - [`registers`]: small texts that every member is to know, beside the cluster state.
-//! - [`swaps`]: which database each index means, after any SWAPDBs anywhere.
+//! - [`vote`], [`change`]: how nodes agree on the next ring configuration, and how they compute it.
+//! - [`registers`]: small values that are replicated to every node, separately from the cluster state.
+//! - [`swaps`]: the stored database that each index refers to, after `SWAPDB` commands on any nodes.
 //!
-//! All are machines: events in, effects out. No clock, no network, and randomness only from a given seed.
+//! All of these are state machines that take events and return effects. They use no clock and no network, and their
+//! only randomness comes from a seed that the caller supplies.
 
 pub mod swaps;
 pub mod registers;

@@ -1,16 +1,20 @@
-//! Hinted handoff as a state machine: which home gets its hinted copies next, page by page, with retries (§4.6).
+//! Hinted handoff as a state machine: schedules the delivery of hinted copies to their home nodes, page by page and
+//! with retries (§4.6).
 //!
 //! # Contract
-//! - Event and time in, effects out. The driver tells which homes have hints ([`Handoff::found`]), asks what to
-//!   carry now ([`Handoff::next`]) and tells how it went ([`Handoff::page_ended`]).
-//! - At most one page is under way for a home, [`Settings::pages_max`] in all. Homes take turns.
-//! - A page that broke off is carried again from its beginning. A home is done when a whole pass over its hints has left
-//!   nothing behind; else there is another pass.
-//! - The pause before either doubles each time, up to [`Settings::pause_max_ms`]. A home that becomes reachable is tried at once.
+//! - The machine takes events and the time, and returns effects. The driver reports which home nodes have hints
+//!   ([`Handoff::found`]), asks what to deliver next ([`Handoff::next`]), and reports the result
+//!   ([`Handoff::page_ended`]).
+//! - At most one page is in flight for each home node, and at most [`Settings::pages_max`] in total. Home nodes take
+//!   turns.
+//! - An interrupted page is retried from its start. Handoff to a node is complete when a full pass over its hints
+//!   leaves none behind; otherwise another pass follows.
+//! - Retries and repeated passes use exponential backoff, doubling up to [`Settings::pause_max_ms`]. A node that
+//!   becomes reachable is tried immediately.
 //!
-//! # What it refuses to do
-//! It reads no hints, sends nothing and deletes nothing; it does not judge who is up, nor who is whose home. How fast pages
-//! follow each other is not its business: whoever carries one draws from the node's budget.
+//! # Non-goals
+//! The machine does not read, send or delete hints, and it does not decide which nodes are up or which are a key's home
+//! nodes. It does not limit the rate either: the task that delivers a page draws on the node's budget.
 
 pub mod hint_limits;
 #[cfg(test)]

@@ -1,16 +1,18 @@
-//! Merkle trees: finds out where two copies differ without sending them (§4.7).
+//! Merkle trees: find where two replicas differ without transferring their data (§4.7).
 //!
 //! # Contract
-//! - [`tree::Tree`] adds up one database's copies on one node, by token: 2^18 leaves, whatever Q is. A node of it is a run
-//!   of tokens that share their first bits ([`tree::Run`]), so a partition is one node and so is a slot.
-//! - [`sum::Sum`] adds, it does not XOR: two equal hashes do not cancel, and a count goes along.
-//! - [`exchange::Exchange`] is the conversation of two homes about one database: event in, effect out. What travels grows
-//!   with the difference, not with the data, and every effect is bounded.
-//! - Writes on their way look like differences. So a leaf is looked at twice before its keys are read out, and a key is
-//!   looked at again when it is repaired.
+//! - A [`tree::Tree`] summarizes one node's copies of one database, by token. It has 2^18 leaves, regardless of the
+//!   partition count Q. Each tree node is a range of tokens with a common bit prefix ([`tree::Run`]), so every
+//!   partition and every slot is one tree node.
+//! - A [`sum::Sum`] combines hashes by addition rather than XOR, so two equal hashes do not cancel. It also carries a
+//!   count.
+//! - An [`exchange::Exchange`] is the state machine that compares one database between two home nodes. Its traffic
+//!   grows with the size of the difference, not with the size of the data, and every effect is bounded.
+//! - Writes in flight look like differences. A leaf is therefore compared twice before its keys are listed, and each
+//!   key is checked again when it is repaired.
 //!
-//! # What it refuses to do
-//! It moves no object and decides between no two: merging does that, on each side.
+//! # Non-goals
+//! This module does not transfer objects or choose between versions; each side does that by merging.
 
 pub mod exchange;
 pub mod sum;

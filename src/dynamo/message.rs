@@ -1,9 +1,9 @@
-//! Messages between nodes: the data plane ([`data`], laid out by hand, a batch at a time) and the control plane
-//! ([`control`], postcard). The first byte of a body says which.
+//! Messages between nodes. The data plane ([`data`]) uses a hand-written encoding and sends requests in batches; the
+//! control plane ([`control`]) uses postcard. The first byte of a message body identifies the plane.
 //!
 //! # Contract
-//! Decoding never panics and refuses what is left over; encoding then decoding gives the same value. A frame's integrity
-//! is the link's business.
+//! Decoding never panics, and it rejects trailing bytes. Encoding a value and decoding it returns the same value. The
+//! link layer is responsible for the integrity of each frame.
 
 pub mod change;
 pub mod control;

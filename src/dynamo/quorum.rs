@@ -1,18 +1,19 @@
-//! Quorums (§4.5, §4.6): state machines that count the answers of replicas.
+//! Quorums (§4.5, §4.6): state machines that count the responses of replicas.
 //!
-//! Picture: a messenger is sent to a few houses and comes back when enough doors have opened. Somebody who counts the
-//! doors needs no legs: these machines only count. They are told who answered, who refused and who is late; they say
-//! whom to ask next, and whether the matter is still open, won or lost. It is lost the moment it can no longer be won.
+//! The coordinator reports which replicas responded, refused or are late. The machine returns the nodes to contact
+//! next, and whether the request is still pending, has succeeded or has failed. A request fails as soon as it can no
+//! longer reach its quorum.
 //!
 //! # Contract
-//! - [`put::Put`] and [`get::Get`] are plain structs: event in, effects out. Each node's answer counts once, however often it
-//!   comes. After a verdict later answers change nothing but what repair needs.
-//! - Candidates come in preference order, each marked home or fallback, reachable or not. Sloppy: the first N *healthy*
-//!   nodes count. Strict: only homes count.
-//! - While the ring changes a write needs W homes in both rings, and a read is of one.
+//! - [`put::Put`] and [`get::Get`] are plain structs that take events and return effects. Each node's response counts
+//!   once, even if it is duplicated. After the verdict, further responses only update the information that repair
+//!   needs.
+//! - Candidates are given in preference order, each marked as a home or fallback node, and as reachable or not. A
+//!   sloppy quorum counts the first N *healthy* nodes. A strict quorum counts only home nodes.
+//! - During a ring change, a write needs W home nodes in each of the two rings, and a read uses one ring.
 //!
-//! # What it refuses to do
-//! It sends nothing, waits for nothing, and knows no clock: a deadline is an event like any other.
+//! # Non-goals
+//! The machines do not send, wait or read a clock. A deadline is an event like any other.
 
 pub mod get;
 pub mod latency;

@@ -1,23 +1,25 @@
-//! Scans over all keys: SCAN, KEYS, RANDOMKEY, DBSIZE (§4.5, §6.2).
+//! Cluster-wide key scans for `SCAN`, `KEYS`, `RANDOMKEY` and `DBSIZE` (§4.5, §6.2).
 //!
-//! Picture: a census taker walks down the street from number 0 to 16383. Every house's register is kept at several
-//! offices; for each range the census taker asks as many of them as a reader asks (R), lays their lists side by side
-//! and goes by what they say together: a name that one office has lost still stands in the other's list, and one that
-//! is struck out anywhere is looked into. When the day ends, the house number on the last page is all there is to
-//! remember: tomorrow anybody can go on from there, at any office.
+//! A scan walks the slots from 0 to 16383. For each range it fetches key lists from R replicas, as a read would, and
+//! merges them. A key that one replica has lost still appears in another's list, and a key that only some replicas have
+//! deleted is read to resolve the disagreement. The position reached is the only state, so any node can continue the
+//! scan.
 //!
 //! # Contract
-//! - Keys lie in the order of their tokens, on every node. A scan's *cursor* is a token (clients get it as a shorter number:
-//!   [`cursor`]): everything before it has been told. It
-//!   depends on nothing that changes: not on nodes, not on partitions' homes, not on what is written meanwhile.
-//! - The keys of one token are told together, so a cursor never parts them; nor is a cursor ever 0 on the way.
-//! - One node's page may end earlier than another's: only what all who were asked have told counts ([`merge`]).
-//! - A key is live if the merge of the R copies shows a value. Lists tell enough to see that for keys on which the copies
-//!   agree; the others are to be read, each at R, like any key ([`merge::Found::Unsure`]).
-//! - Hence SCAN's promise: a key that is there from start to end is told, as surely as reading it would have found it.
+//! - Every node stores keys in token order. A scan's *cursor* is a token, and all keys before it have been returned.
+//!   Clients receive it as a shorter number ([`cursor`]). It does not depend on the nodes, on the placement of
+//!   partitions, or on concurrent writes.
+//! - Keys with the same token are returned together, so a cursor never splits them. The cursor is never 0 in the middle
+//!   of a scan.
+//! - One node's page may end earlier than another's. Only the range that all queried nodes have covered counts
+//!   ([`merge`]).
+//! - A key is live if the merge of its R copies has a value. When the copies agree, the lists are enough to decide
+//!   that. The other keys must be read individually with quorum R ([`merge::Found::Unsure`]).
+//! - `SCAN` therefore returns every key that exists for the whole scan, with the same certainty as a read of that key.
 //!
-//! # What it refuses to do
-//! It asks nobody, and knows no nodes, disks or clock. It remembers nothing between two calls: no snapshot, no session.
+//! # Non-goals
+//! This module sends no requests and has no access to nodes, disks or clocks. It keeps no snapshot or session between
+//! calls.
 
 pub mod slot_ranges;
 pub mod cursor;

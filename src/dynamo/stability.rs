@@ -1,34 +1,40 @@
-//! Causal stability: up to which stamp every home has every write, so that tombstones below may be collected (§4.4, §4.6).
+//! Causal stability: finds the timestamp up to which every home node has every write, so that older tombstones can be
+//! garbage-collected (§4.4, §4.6).
 //!
-//! Each node has a *watermark*, the least watermark of all members is the *cluster watermark*, and what a node has saved of that is
-//! its *GC watermark* (`gc_watermark`): garbage collection goes by it.
+//! Each node has a *watermark*. The lowest watermark of all nodes is the *cluster watermark*. The last cluster
+//! watermark that a node has saved is its *GC watermark* (`gc_watermark`), which garbage collection uses.
 //!
-//! Picture: a village agrees to burn old letters. Nobody goes by the date on them: a letter that was late on its way would then
-//! speak up again from its ashes. Instead each says aloud up to which of *their own* letters all who should have them do
-//! have them, in their safes; the least of what was said holds for the whole village, and only what lies below may burn.
-//! When somebody has been ill and forgetful, nobody says anything new until every two houses have compared their shelves.
+//! A tombstone cannot be dropped because of its age alone, since a delayed write could then resurrect the deleted
+//! value. Instead, each node announces how far *its own* writes are durable on all their home nodes, and only data
+//! below the lowest announcement is collected. After a failure that may have lost writes, no node advances until every
+//! pair of home nodes has run anti-entropy.
 //!
 //! # Contract
-//! - A member's watermark is an HLC: every write it coordinated up to there has been fsynced by every home, and every stamp it
-//!   will ever give is above. A member that is down is taken at its last watermark.
-//! - Of two homes one begins to compare ([`begins`]), so that no pair compares twice over in a round.
-//! - Time itself is settled only where [something waits](StabilityTracker::clock_goal) for it to pass. All others go as far as the furthest of
-//!   those, or the least watermark would hold them up.
-//! - In quiet times a watermark rises by a *cycle*: read the clock; wait until every request that may bear an earlier stamp
-//!   has ended; compare with each home that missed one of its writes; have every member fsync what it has taken in, and let
-//!   the requests end that it ran meanwhile: they may have read what was there before.
-//! - After any change of who is there, in which incarnation, or of how many copies are kept (the *tag*), watermarks stand still until
-//!   a *round*: (1) everyone has closed the connections of older incarnations and seen everything end that was read from them;
-//!   (2) then every two homes have compared and fsynced; (3) and no member keeps copies for another any more.
-//! - A watermark never sinks, whatever is reported in whatever order.
+//! - A node's watermark is an HLC. Every write that the node coordinated up to that time has been fsynced by every home
+//!   node, and every timestamp that it will ever issue is higher. For a node that is down, its last watermark applies.
+//! - In each pair of home nodes, only one starts the comparison ([`begins`]), so no pair compares twice in a round.
+//! - A node advances its watermark for the mere passage of time only if
+//!   [something is waiting](StabilityTracker::clock_goal) for that time. All other nodes then advance as far as the
+//!   furthest such node, because the lowest watermark would otherwise hold it back.
+//! - In normal operation a watermark advances in a *cycle*. The node reads the clock, waits for every request that may
+//!   carry an earlier timestamp, and compares with each home node that missed one of its writes. It then asks every
+//!   node to fsync what it has received and to finish the requests that it ran in the meantime, because those may have
+//!   read older data.
+//! - After any change to the set of nodes, their incarnations or the replication factors (summarized by the *tag*),
+//!   watermarks stop until a *round* completes. First, every node closes the connections of older incarnations and
+//!   finishes all requests read from them. Second, every pair of home nodes compares and fsyncs. Third, no node holds
+//!   copies for another node any longer.
+//! - A watermark never decreases, regardless of the content and order of the reports.
 //!
 //! # Invariants
-//! - Nothing compared or fsynced before the present clock reading counts towards it: actions carry a *generation*.
-//! - While a member keeps copies for others its watermark stands still: such a copy may be older than anything here.
+//! - A comparison or fsync from before the current clock reading does not count towards that reading. Actions carry a
+//!   *generation* to enforce this.
+//! - A node's watermark does not advance while it holds copies for other nodes, because such a copy may be arbitrarily
+//!   old.
 //!
-//! # What it refuses to do
-//! It sends, fsyncs and deletes nothing. It keeps one watermark for the whole node, not one for each partition: a member that is
-//! down holds up all of them anyway, and the number that travels with copies stays one number.
+//! # Non-goals
+//! This module does not send, fsync or delete anything. It keeps one watermark for the whole node rather than one per
+//! partition: a node that is down would block all of them anyway, and copies only have to carry a single number.
 
 #[cfg(test)]
 mod tests;

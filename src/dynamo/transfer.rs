@@ -1,22 +1,23 @@
-//! Partition transfer as a state machine: what a node must copy before the next ring may be read, from whom, and when that is
-//! enough (§4.9).
+//! Partition transfer as a state machine: decides what a node must copy before reads can use the next ring, from which
+//! nodes, and when the copy is complete (§4.9).
 //!
-//! Picture: a new clerk copies the books of a house. One colleague reads them aloud from cover to cover; then the clerk lays
-//! the copy beside the books of some more colleagues, since no single one of them has every line. Only then may anybody ask the
-//! new clerk.
+//! A new home node first streams a partition from one existing replica. It then compares its copy with further
+//! replicas, because no single replica is guaranteed to have every write. Only then can it serve reads.
 //!
 //! # Contract
-//! - [`shares`] is a pure function of both rings: all nodes agree on who copies what.
-//! - A write that was acknowledged W times lies on W old homes, so N−W+1 of them hold every one of them between them: with so
-//!   many a share is compared. Dead members do not count; where fewer are left, with all there are.
-//! - A home that stays lacks what the old quorums did not need it for. Where R of the new ring and W of the old one do not
-//!   overlap on the old homes it compares, too.
-//! - What is new here is [streamed](Effect::Stream) first, from one source, so that comparing finds little. A stream that breaks
-//!   off goes on behind its last key, at another source if need be: comparing makes up for whatever one of them lacked.
-//! - At most [`Settings::streams_max`] streams run at once, and one comparison.
+//! - [`shares`] is a pure function of the two rings, so all nodes agree on which node copies what.
+//! - A write with W acknowledgements is on W of the old home nodes, so any N−W+1 of them together hold every such
+//!   write. Each share is compared with that many nodes. Dead nodes do not count; if fewer nodes remain, the share is
+//!   compared with all of them.
+//! - A home node that keeps its partition may lack writes that reached their quorum without it. It therefore compares
+//!   too, if R of the new ring and W of the old ring do not overlap on the old home nodes.
+//! - Data that is new to this node is first [streamed](Effect::Stream) from one source, so that the comparisons find
+//!   few differences. An interrupted stream resumes after its last key, from another source if necessary; the
+//!   comparisons supply whatever a source lacked.
+//! - At most [`Settings::streams_max`] streams and one comparison run at a time.
 //!
-//! # What it refuses to do
-//! It sends and stores nothing, and does not judge who can be reached.
+//! # Non-goals
+//! This module does not send or store anything, and it does not decide which nodes are reachable.
 
 #[cfg(test)]
 mod tests;

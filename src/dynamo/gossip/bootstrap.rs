@@ -1,13 +1,13 @@
-//! Cluster bootstrap: whether a node that is in no cluster founds one, joins one through its seeds, or waits.
+//! Cluster bootstrap: decides whether a node without a cluster creates one, joins one through its seeds, or waits.
 //!
 //! # Contract
-//! [`Bootstrap::start`] gives the first effect. On [`Effect::Ask`] the driver asks every seed, in order, and reports each
-//! through [`Bootstrap::answered`]; once all of a round have answered, the next effect comes out. [`Effect::Found`] and
-//! [`Effect::Join`] are final. One seed that lets us in ends the round at once.
+//! [`Bootstrap::start`] returns the first effect. On [`Effect::Ask`], the driver contacts every seed in order and
+//! passes each result to [`Bootstrap::answered`], which returns the next effect once the round is complete. A seed that
+//! admits this node ends the round immediately. [`Effect::Found`] and [`Effect::Join`] are final.
 //!
-//! # Founding once
-//! Only the first seed founds a cluster, and only after every other seed has responded that it has none. A seed that is down
-//! may hold the cluster, and the only copy of its data, so silence is never enough.
+//! # A cluster is created only once
+//! Only the first seed creates a cluster, and only after every other seed has responded that it has none. A seed that
+//! is down may hold the cluster, and the only copy of its data, so a missing response is never enough.
 
 use crate::dynamo::message::control::Refusal;
 

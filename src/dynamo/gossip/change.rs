@@ -1,27 +1,31 @@
-//! The change of the ring as a machine: which configuration follows from the present one, once what it waits for is there.
+//! Ring changes as a state machine: computes the configuration that follows the current one, once its preconditions
+//! hold.
 //!
 //! ```text
-//!            wishes                  all know it, new homes complete        all know it
+//!          requested changes       all know it, new homes complete        all know it
 //!   stable ---------> transfer --------------------------------> switched ------------> stable
-//!                      |  ^ more wishes, a death                  | ^ a death            then: who has no place and holds
-//!                      |  |                                       | |                    nothing is let go
-//!                      +--+---> stable, if all wishes are taken back
+//!                      |  ^ more requests, a dead node            | ^ a dead node        then a node with no position
+//!                      |  |                                       | |                    and no data is removed
+//!                      +--+---> stable, if all requests are withdrawn
 //! ```
 //!
 //! # Contract
-//! [`next`] is a pure function: every voter that knows the same comes to the same. Its result is to be voted about
-//! ([`super::vote`]); nothing is acted on before it is decided. What it waits for it names ([`Waiting`]).
+//! [`next`] is a pure function, so all voters with the same facts compute the same result. That result is only a
+//! proposal: nodes act on it after a vote ([`super::vote`]) has decided it. If the change cannot proceed yet,
+//! [`Waiting`] gives the reason.
 //!
-//! # Rules, and what happens without them
-//! - *Wishes stay until they are fulfilled*, and all that are known go into one change. Else two sides of a cut each finish a
-//!   change of their own.
-//! - *A change is taken back only before the switch*: later readers of the new ring would miss writes to the old one.
-//! - *All members count in [`Phase::Transfer`] and [`Phase::Switched`]*: one that has not heard would write without the new
-//!   ring, or read without the old one.
-//! - *One death at a time*, and the next when all others know of it: two "dead" members behind a cut are a quorum of the old
-//!   ring. Never so many that fewer than N − W + 1 homes of a partition are left.
-//! - *Who has no place goes when it holds nothing*, and says so of the version that took its place away: before, it may have
-//!   accepted one more write.
+//! # Rules, and what would fail without them
+//! - *A requested change stays until it is fulfilled*, and all known requests go into one ring change. Otherwise the
+//!   two sides of a network partition would each complete a change of their own.
+//! - *A change can be cancelled only before the switch.* After it, readers that still use the new ring would miss
+//!   writes to the old one.
+//! - *Every node must acknowledge [`Phase::Transfer`] and [`Phase::Switched`].* A node that missed them would write
+//!   without the new ring, or read without the old one.
+//! - *Nodes are declared dead one at a time*, and the next only when all other nodes know of the previous one, because
+//!   two "dead" nodes behind a network partition are a quorum of the old ring. At least N − W + 1 home nodes of each
+//!   partition must remain.
+//! - *A node without a ring position is removed once it holds no data.* It must report this for the configuration
+//!   version that removed its position, because it may have accepted another write before it saw that version.
 
 use crate::domain::causality::NodeId;
 use crate::domain::key::{Partition, Partitions};

@@ -1,21 +1,24 @@
-//! SWIM failure detector (§4.8.3), by the foca crate, as a state machine: direct and indirect probes, suspicion,
-//! refutation.
+//! The SWIM failure detector (§4.8.3), with direct and indirect probes, suspicion and refutation. It wraps the foca
+//! crate as a state machine.
 //!
 //! # Contract
-//! Each call returns [`Effect`]s, to be carried out in order. Packets may be lost, doubled or late. A timer's token is
-//! handed back once through [`Detector::handle_timer`], about when it was due; late is allowed.
-//! With [`Settings::default`], a silent node is held to be away after 1 to 3 seconds.
+//! Each call returns [`Effect`]s, which the driver performs in order. Packets may be lost, duplicated or delayed. The
+//! driver passes each timer's token to [`Detector::handle_timer`] once, at about the time that it is due; a late timer
+//! is harmless. With [`Settings::default`], a silent node is marked as down after 1 to 3 seconds.
 //!
 //! # Invariants
-//! - [`Effect::Up`] and [`Effect::Down`] of one node alternate, beginning with Up; never for the own node.
-//! - [`Effect::Suspected`] and [`Effect::Cleared`] of one node alternate, beginning with Suspected. Who is suspected still
-//!   counts as there; nobody is suspected any more once it is away.
-//! - A node's name here carries a number that only grows: its start number, then how often it had to contradict its own
-//!   death in that incarnation. So a node that was taken for dead comes back by itself, and a restarted one at once.
-//! - [`Detector::tick`], called each second, announces this node to members that are away. No other help is needed to heal.
+//! - For each node, [`Effect::Up`] and [`Effect::Down`] alternate, starting with `Up`. Neither is emitted for the local
+//!   node.
+//! - For each node, [`Effect::Suspected`] and [`Effect::Cleared`] alternate, starting with `Suspected`. A suspected
+//!   node still counts as up, and the suspicion ends when the node is marked as down.
+//! - A node's identity includes a number that only grows: its start number, followed by the number of times that it has
+//!   refuted its own death in that incarnation. A node that was wrongly marked as down therefore rejoins by itself, and
+//!   a restarted node rejoins immediately.
+//! - [`Detector::tick`], called once a second, announces this node to the nodes that are down. Nothing else is needed
+//!   to recover from a network partition.
 //!
-//! # What it refuses
-//! Packets that cannot be read, or are larger than [`PACKET_BYTES_MAX`]: counted, not acted on.
+//! # Invalid input
+//! Packets that cannot be decoded, or that exceed [`PACKET_BYTES_MAX`], are counted and ignored.
 
 use crate::domain::causality::NodeId;
 use foca::{

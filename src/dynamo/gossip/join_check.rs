@@ -1,16 +1,21 @@
-//! Checks a node's request to join, or to return, against the member list (§4.8.1).
+//! Admission control: checks a node's request to join or rejoin the cluster against the member list (§4.8.1).
 //!
 //! # Contract
-//! [`ClusterState::admit`] either changes the state so that the asker is a present member with what it says of itself,
-//! or returns a [`Refusal`] and changes nothing. Asking twice is as good as asking once.
+//! [`ClusterState::admit`] either records the requesting node as a current member, with the details that it reports, or
+//! returns a [`Refusal`] and changes nothing. Requests are idempotent.
 //!
-//! # What it refuses
-//! Another cluster's name or id; an id whose first 64 bits another member's id has (they name the node in every version);
-//! a stranger at the address of a present member; a new member once the cluster holds data, unless it asks for a place; a member that was told to
-//! leave; a directory that is older than what the cluster has seen of the node; values out of range.
+//! # Reasons for a refusal
+//! - The cluster name or id differs.
+//! - The first 64 bits of the node's id equal those of another node. These bits identify the node in every version of
+//!   an object.
+//! - An unknown node uses the address of a current member.
+//! - The cluster holds data, and the new node does not request a ring position.
+//! - The node was removed from the cluster.
+//! - The node's data directory is older than an incarnation that the cluster has already seen.
+//! - A value is out of range.
 //!
-//! A member that says where it is now is believed, also where another is known to be: two that were started anew may have changed places, and each
-//! of them would otherwise wait for the other.
+//! An existing member may report any address, even one that is recorded for another member. Two restarted nodes may
+//! have swapped addresses, and each would otherwise wait for the other.
 
 use crate::domain::causality::NodeId;
 use crate::domain::ring_config::desired_state::{RequestedChange, RequestedPosition};
@@ -54,7 +59,7 @@ impl ClusterState {
         let admitted = match self.members.get(&request.id) {
             None if keeps_strangers_out => return Err(Refusal::HoldsData),
             None if self.members.len() >= MEMBERS_MAX => {
-                return Err(Refusal::Malformed(format!("a cluster has at most {MEMBERS_MAX} members")));
+                return Err(Refusal::Malformed(format!("a cluster can have at most {MEMBERS_MAX} nodes")));
             }
             None => Admitted::New,
             Some(known) if !self.is_present(known) => return Err(Refusal::WasToldToLeave(known.id)),
@@ -95,12 +100,12 @@ impl ClusterState {
             (takes && *other != id).then_some(*other)
         };
         match self.members.get(&dead) {
-            None => impossible(format!("{dead} is no member that could be replaced")),
+            None => impossible(format!("node {dead} cannot be replaced because it is not a member of this cluster")),
             Some(_) if self.configuration().ring.position_of(&id).is_some() => impossible(format!(
-                "node {id} has a place in the ring already; only a fresh node takes that of a dead one"
+                "node {id} already has a position in the ring; only a new node can replace a dead one"
             )),
             Some(_) => match self.desired_state.members.iter().find_map(taken_by) {
-                Some(other) => impossible(format!("member {other} takes the place of {dead}")),
+                Some(other) => impossible(format!("node {other} is already replacing {dead}")),
                 None => Ok(()),
             },
         }

@@ -1,19 +1,20 @@
-//! The median of the members' clocks: what the cluster takes for the time (pitfall 24: one wrong clock decides every
-//! tie and lets everyone's data expire).
+//! The median of the nodes' clocks, which the cluster uses as its time. Without it, one wrong clock could win every tie
+//! and expire the data of all nodes.
 //!
 //! # Contract
-//! A clock is given as its *offset*: what it shows less what the asker's own steady clock (which nobody sets) shows at that
-//! moment. [`Clocks::median`] is where the cluster's time lies, as far as it can be told: between the two middle offsets,
-//! which are one where their number is odd. More than half of the members' clocks must be known, and there must be three
-//! members at least: of two that differ nobody can say which is wrong.
+//! Each clock is given as an *offset*: its reading minus the reading of this node's monotonic clock at the same moment.
+//! [`Clocks::median`] returns the range between the two middle offsets, which is a single point if the number of
+//! offsets is odd. More than half of the nodes' clocks must be known. The cluster must also have at least three nodes,
+//! because when two clocks disagree there is no way to tell which one is wrong.
 //!
 //! # Invariants
-//! While more than half of all members' clocks lie within some bounds, so does at least one end of the median, and with an
-//! odd number of known clocks the whole of it: a minority of wrong clocks, however wrong, moves nobody out of these bounds.
+//! If more than half of all nodes' clocks are within some bounds, then at least one end of the median is within them
+//! too. With an odd number of known clocks, the whole median is. A minority of wrong clocks, however far off, therefore
+//! cannot move any node outside those bounds.
 //!
-//! # What it refuses to do
-//! It sets no clock and forgets no member's last offset while it is a member: the steady clocks of two machines part by
-//! seconds in a month.
+//! # Non-goals
+//! This module never sets a clock. It keeps a node's last offset for as long as that node is a member, because the
+//! monotonic clocks of two machines drift apart by only seconds in a month.
 
 use crate::domain::causality::NodeId;
 use std::collections::BTreeMap;

@@ -1,5 +1,5 @@
-//! A fingerprint of the membership: who is a member, in which incarnation, and how many copies each database keeps
-//! ([`crate::dynamo::stability`]).
+//! A fingerprint of the membership: the nodes, their incarnations, and the replication factor of each database.
+//! [`crate::dynamo::stability`] uses it to detect changes.
 
 use crate::dynamo::gossip::state::{ClusterState, MemberState};
 use xxhash_rust::xxh3::Xxh3;

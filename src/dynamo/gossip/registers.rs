@@ -1,14 +1,14 @@
-//! Shared registers: a replicated map of last-writer-wins registers, for small texts that every member is to know.
+//! Shared registers: a replicated map of last-writer-wins registers, for small text values that every node needs.
 //!
-//! They lie beside the [cluster state](super::state), which older releases must be able to read whole: who does not know
-//! registers simply has none.
+//! The registers are stored and gossiped separately from the [cluster state](super::state), because a release has to
+//! understand all of that state in order to read it. A release that does not support registers simply has none.
 //!
 //! # Contract
 //! - [`Registers::merge`] is idempotent, commutative and associative: the higher (version, writer, content) wins.
-//! - A register that was cleared stays as such, so that old news cannot bring its text back.
-//! - What is taken in is bounded: [`BYTES_MAX`] for all together, [`NAME_BYTES_MAX`] for a name.
+//! - A cleared register remains as a tombstone, so that stale gossip cannot restore its text.
+//! - Sizes are bounded: [`BYTES_MAX`] for all registers together, and [`NAME_BYTES_MAX`] for a name.
 //!
-//! # Encoding, byte by byte
+//! # Encoding
 //! ```text
 //! 0    format version, now 1
 //! 1..  postcard of the map: name → (version, writer, text or none), in ascending order of the names
@@ -45,16 +45,15 @@ pub struct Registers(BTreeMap<String, Register>);
 pub enum RegistersError {
     /// Not this format version.
     #[error(
-        "shared registers have format {0:?}, this release reads {FORMAT}; nothing changed; use the release that wrote them"
+        "the shared registers have format {0:?}, but this release reads format {FORMAT}; nothing changed; use the \
+         release that wrote them"
     )]
     Format(Option<u8>),
     /// They cannot be read.
     #[error("shared registers are damaged; nothing changed")]
     Damaged,
     /// There would be too many.
-    #[error(
-        "what all nodes keep together would take more than {BYTES_MAX} bytes, deleted names included; nothing changed"
-    )]
+    #[error("the data shared by all nodes would exceed {BYTES_MAX} bytes, including deleted names; nothing changed")]
     TooLong,
 }
 

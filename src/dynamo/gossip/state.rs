@@ -1,29 +1,37 @@
-//! The replicated cluster state, a state-based CRDT: member list, policies of the databases, flushes and swaps.
+//! The replicated cluster state, a state-based CRDT that holds the member list, the database policies, flushes and
+//! swaps.
 //!
 //! # Contract
-//! - [`ClusterState::merge`] is idempotent, commutative and associative among states of one cluster. Member lines: higher
-//!   generation wins; policies: higher (version, by); flush vectors: joined by maximum; swaps of databases: all of them. Two different lines with one number can come of two nodes changing
-//!   it at once; then the greater content wins, the same everywhere.
-//! - [`ClusterState::epoch`] never sinks, and [`ClusterState::digest`] differs when anything differs.
-//! - A member that left stays in the map, so that old news cannot bring it back.
-//! - While the cluster forms, who is in the map has a place in the ring. From the first change with data on places follow from
-//!   the [`Configuration`] that members have voted for, and the map says only where a member is to be found.
+//! - [`ClusterState::merge`] is idempotent, commutative and associative for states of the same cluster. For member
+//!   entries the higher generation wins, and for policies the higher (version, by). Flush vectors merge by maximum, and
+//!   database swaps by union. If two nodes change an entry concurrently, both results can have the same number; the
+//!   greater content then wins on every node.
+//! - [`ClusterState::epoch`] never decreases, and [`ClusterState::digest`] differs whenever the states differ.
+//! - A node that has left stays in the map, so that stale gossip cannot add it again.
+//! - While the cluster is forming, every current member in the map has a ring position. From the first ring change of a
+//!   cluster that holds data, positions come from the [`Configuration`] that the nodes voted for, and the map only says
+//!   where to reach each node.
 //!
-//! # Encoding, byte by byte
+//! # Encoding
 //! ```text
-//! 0    format version: 1 while nothing was ever flushed, else 2; 3 when any member announces something of its own; 4 once
-//!      databases were swapped; 5 once the members have changed, or were to, while there was data
-//! 1..  postcard of [`ClusterState`] without its flush vectors and swaps and without what members announce, maps in ascending
-//!      order of their keys
+//! 0    format version: 1 if nothing was ever flushed, otherwise 2; 3 if any node announces details of its own; 4 once
+//!      databases were swapped; 5 once a membership change was made or requested while the cluster held data
+//! 1..  postcard of `ClusterState` without its flush vectors, swaps and announcements; maps in ascending key order
 //! ..   (format 2 and above) postcard of the flush vectors
-//! ..   (format 3 and above) postcard of a map: id → [`Announced`], of the members that announce something
-//! ..   (format 4 and above) postcard of the [`Swaps`]
-//! ..   (format 5) postcard of the [`Configuration`], then of the [`DesiredState`]
+//! ..   (format 3 and above) postcard of a map: id → `Announced`, for the nodes that announce something
+//! ..   (format 4 and above) postcard of the `Swaps`
+//! ..   (format 5) postcard of the `Configuration`, then of the `DesiredState`
 //! ```
-//! What it refuses: another version, trailing bytes, partitions that are no power of two up to 16384, a member under
-//! another's id, policies that contradict themselves, policies or flush vectors that belong to no database, empty flush
-//! lines, more than [`MEMBERS_MAX`] members, or nodes in a flush vector, an announcement of nothing or of no member, swaps that
-//! nobody could have made.
+//!
+//! # Invalid input
+//! Decoding rejects:
+//! - an unknown format version, or trailing bytes;
+//! - a partition count that is not a power of two up to 16384;
+//! - a member entry that is stored under another node's id;
+//! - an inconsistent policy, an empty flush vector, or a policy or flush vector for a database that does not exist;
+//! - more than [`MEMBERS_MAX`] nodes in the member list or in a flush vector;
+//! - an [`Announced`] entry that is empty or belongs to no member;
+//! - [`Swaps`] that no node could have produced.
 
 use crate::domain::causality::{Hlc, NodeId, NodeTag};
 use crate::domain::key::{DATABASES, Partitions};
@@ -142,7 +150,8 @@ pub struct PolicyEntry {
 pub enum NotMerged {
     /// It is another cluster's.
     #[error(
-        "a state of cluster {theirs:016x} met one of cluster {ours:016x}; two clusters do not merge; nothing changed"
+        "received the state of cluster {theirs:016x}, but this is cluster {ours:016x}; two clusters do not merge; \
+         nothing changed"
     )]
     OtherCluster {
         /// The cluster here.
@@ -151,7 +160,7 @@ pub enum NotMerged {
         theirs: u64,
     },
     /// Two clusters have grown from one: each has voted for a configuration of its own.
-    #[error("two clusters have grown from one since configuration {version}; they do not merge; nothing changed")]
+    #[error("the cluster has split into two since configuration {version}; they do not merge; nothing changed")]
     Forked {
         /// The first configuration that differs, or a later one.
         version: u64,
@@ -163,14 +172,15 @@ pub enum NotMerged {
 pub enum StateError {
     /// Not this format version.
     #[error(
-        "the cluster state has format {0:?}, this release reads {FORMAT} to {CONFIGURED_FORMAT}; nothing changed; use the release that wrote it"
+        "the cluster state has format {0:?}, but this release reads formats {FORMAT} to {CONFIGURED_FORMAT}; nothing \
+         changed; use the release that wrote it"
     )]
     Format(Option<u8>),
     /// Cannot be read.
     #[error("the cluster state is damaged; nothing changed")]
     Damaged,
     /// Can be read, but breaks an invariant.
-    #[error("the cluster state contradicts itself ({0}); nothing changed")]
+    #[error("the cluster state is inconsistent ({0}); nothing changed")]
     Contradiction(&'static str),
 }
 
@@ -418,7 +428,7 @@ impl ClusterState {
     fn take_announced(&mut self, announced: BTreeMap<NodeId, Announced>) -> Result<(), StateError> {
         for (id, announced) in announced {
             let member = self.members.get_mut(&id).filter(|_| announced != Announced::default());
-            member.ok_or(StateError::Contradiction("an announcement is impossible"))?.announced = announced;
+            member.ok_or(StateError::Contradiction("a node's announced details are invalid"))?.announced = announced;
         }
         Ok(())
     }
@@ -426,33 +436,33 @@ impl ClusterState {
     fn check(&self) -> Result<(), StateError> {
         let wrong = |what| Err(StateError::Contradiction(what));
         if Partitions::new(self.partitions).is_none() {
-            return wrong("partitions is no power of two up to 16384");
+            return wrong("the partition count is not a power of two up to 16384");
         }
         if self.members.len() > MEMBERS_MAX {
-            return wrong("too many members");
+            return wrong("too many nodes");
         }
         if self.policies.iter().any(|(index, entry)| *index >= DATABASES || entry.policy.check().is_err()) {
-            return wrong("a policy is impossible");
+            return wrong("a policy is invalid");
         }
         let possible = |(database, line): (&u8, &FlushVector)| {
             *database < DATABASES && !line.is_empty() && line.len() <= MEMBERS_MAX
         };
         if !self.flushes.iter().all(possible) {
-            return wrong("a flush line is impossible");
+            return wrong("a flush vector is invalid");
         }
         self.swaps.check().map_err(StateError::Contradiction)?;
         if let Some(configuration) = &self.configuration {
             configuration.check().map_err(StateError::Contradiction)?;
             if !configuration.in_ring().iter().all(|node| self.members.contains_key(node)) {
-                return wrong("a place in the ring is nobody's");
+                return wrong("a ring position belongs to an unknown node");
             }
         }
         for (id, member) in &self.members {
             if *id != member.id || (member.state == MemberState::Left) != member.left.is_some() {
-                return wrong("a member's line is mixed up");
+                return wrong("a node's entry is inconsistent");
             }
             if member.generation > u64::MAX / (2 * MEMBERS_MAX as u64) {
-                return wrong("a generation is impossible");
+                return wrong("a generation number is invalid");
             }
             if let Err(what) = member.check() {
                 return wrong(what);

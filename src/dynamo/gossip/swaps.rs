@@ -1,31 +1,32 @@
-//! SWAPDB as a replicated log of swaps that every node applies in timestamp order ([`crate::domain::key::databases`]).
+//! `SWAPDB` as a replicated log of swaps that every node applies in timestamp order
+//! ([`crate::domain::key::databases`]).
 //!
-//! Picture: two caretakers of two houses, who cannot reach each other, are each told to swap two signs, and both say
-//! that it is done. When they meet they neither undo the other's work nor forget their own: they lay all the orders
-//! they know of in one row, by the time on them, and do them all again from the bare walls. So will everyone else, and
-//! everyone ends with the same signs. The row must not grow for ever: orders so old that nobody can come with an older
-//! one are glued to the wall.
+//! Two nodes on opposite sides of a network partition can each acknowledge a swap, and neither swap may be lost. When
+//! the nodes reconnect, each sorts all known swaps by timestamp and replays them from a common base, so all nodes reach
+//! the same permutation. To keep the log short, a swap is folded into the base once no older swap can arrive.
 //!
 //! # Contract
-//! - A [`Swaps`] is a *base* and the swaps since, each under its *stamp*: (HLC, node). [`Swaps::places`] is the base with the
-//!   swaps applied in the order of their stamps. So every swap that was answered OK is in effect exactly once, and all nodes
-//!   that know the same swaps have the same databases behind the same indexes.
-//! - [`Swaps::join`] is idempotent, commutative and associative. A swap is stamped above every swap its node has seen, so
-//!   those made one after the other take effect in that order.
-//! - [`Swaps::compact`] keeps it small: each member *promises* now and then that every later swap of its is above what it has seen
-//!   so far (and a swap promises that by itself). What lies below every member's promise is put into the base.
+//! - A [`Swaps`] value is a *base* plus the swaps made since, each with a *timestamp* (HLC, node). [`Swaps::places`]
+//!   returns the base with the swaps applied in timestamp order. Every acknowledged swap therefore takes effect exactly
+//!   once, and nodes that know the same swaps map each index to the same database.
+//! - [`Swaps::join`] is idempotent, commutative and associative. A new swap's timestamp is above that of every swap
+//!   that its node has seen, so consecutive swaps take effect in order.
+//! - [`Swaps::compact`] keeps the log small. Each node periodically *promises* that its future swaps will have
+//!   timestamps above everything that it has seen so far; making a swap implies the same promise. Swaps below the
+//!   promises of all nodes are folded into the base.
 //!
-//! # Why that loses nothing
-//! States travel whole, and a node's only grows. So whoever knows a member's promise knows all swaps that member had made by
-//! then, and the later ones are above it. One who joined by a member that had promised has seen as much as that one; had it
-//! joined before, the promise would have brought word of it, and it would be waited for. Hence below the least promise no swap is missing,
-//! nor ever will be; two bases of one cluster that go equally far are the same, and of two the one that goes further has all
-//! that the other has.
+//! # Why compaction loses nothing
+//! Nodes exchange whole states, and a node's state only grows. A node that knows another node's promise therefore knows
+//! all swaps that the other node had made by then, and any later swaps are above the promise. A new node that joined
+//! through a node that had already promised has seen as much as that node. If it joined before the promise, the state
+//! that carries the promise also lists the new node, so compaction waits for it. No swap below the lowest promise is
+//! missing, now or later. As a result, two bases of one cluster that end at the same timestamp are equal, and a base
+//! that ends later includes an earlier one.
 //!
-//! # What it refuses to do
-//! It keeps at most [`SWAPS_MAX`] swaps for the sake of members that say nothing; after that nobody swaps until they are heard
-//! of again. It drops a swap that comes with a stamp below the base: only a member that was told to leave, or was set back to
-//! an old copy of its disk, can bring one.
+//! # Limits
+//! At most [`SWAPS_MAX`] swaps are kept for nodes that make no promise. After that, `SWAPDB` is refused until those
+//! nodes are heard from again. A swap that arrives with a timestamp below the base is dropped; it can only come from a
+//! node that was removed from the cluster or restored from an old copy of its disk.
 
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::DATABASES;
@@ -173,10 +174,10 @@ impl Swaps {
         let indexes = |(first, second): &(u8, u8)| first.max(second) < &DATABASES && first != second;
         let timestamps = self.since.keys().map(|(hlc, _)| *hlc);
         if !self.since.values().all(indexes) || timestamps.clone().any(|hlc| hlc <= self.folded) {
-            return Err("a swap of databases is impossible");
+            return Err("a database swap is invalid");
         }
         if timestamps.chain(self.promises.values().copied()).chain([self.folded]).any(|hlc| hlc > HLC_MAX) {
-            return Err("the stamp of a swap of databases is impossible");
+            return Err("the timestamp of a database swap is invalid");
         }
         Ok(())
     }

@@ -1,19 +1,19 @@
-//! The vote on the next configuration: single-decree Paxos, one decree for each version.
+//! The vote on the next ring configuration: single-decree Paxos, with one decree for each version.
 //!
-//! Picture: a club without a chairman votes by letter. Whoever has a motion first asks everybody not to vote for older ones,
-//! and to say what they have voted for so far. If anybody has, that is the motion from now on, whoever had it first: it may
-//! have been carried, and nobody but those who counted the letters would know.
+//! A proposer first asks the voters to reject older ballots and to report what they have already accepted. If a voter
+//! has accepted a proposal, the proposer adopts it in place of its own, because that proposal may already have been
+//! decided and only the node that counted those votes would know.
 //!
 //! # Contract
-//! - An [`Acceptor`] answers; its state must be on disk before the answer leaves. A [`Proposer`] counts. Answers may be lost,
-//!   late, doubled and reordered.
-//! - At most one proposal is decided for a version ([`Counted::Decided`]), whoever proposes what, as long as all proposers have
-//!   the same voters: those of the configuration before, whose digest every question names.
-//! - Once a proposer is heard by more than half of the voters, and no other interferes, one is decided.
+//! - An [`Acceptor`] responds to requests, and its state must be on disk before the response is sent. A [`Proposer`]
+//!   counts the responses, which may be lost, delayed, duplicated or reordered.
+//! - At most one proposal is decided for each version ([`Counted::Decided`]), provided that all proposers use the same
+//!   voters. The voters are those of the previous configuration, whose digest is part of every request.
+//! - A proposal is decided once a proposer reaches a majority of the voters and no other proposer interferes.
 //!
-//! # What it refuses to do
-//! It does not judge what is proposed: see [`super::change`]. It waits for nobody: whoever drives it gives up after some time
-//! and begins anew with a higher number.
+//! # Non-goals
+//! This module does not choose or check proposals; see [`super::change`]. It has no timers: the driver gives up after a
+//! timeout and retries with a higher ballot number.
 
 use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::ring_config::Configuration;

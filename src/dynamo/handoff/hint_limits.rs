@@ -1,27 +1,28 @@
-//! Limits on hints by bytes and age, and the rescan that finds the copies again whose hints were dropped (§4.6).
+//! Limits on the size and age of hints, and scheduling of the rescan that finds copies whose hints were dropped (§4.6).
 //!
-//! Picture: a neighbour is away for very long, and the shelf with their parcels is full. No parcel is thrown away, for
-//! it may be the only one; only the slips with their name are, after writing on the door: "there are parcels without
-//! slips in this house". Once they are back and the shelf is nearly empty, you go through the whole house, and write
-//! new slips.
+//! When a home node stays down for a long time, its hints reach their limit. The hinted copies cannot be dropped,
+//! because one of them may be the only copy of a write. This node drops only the hints, after durably *marking* that it
+//! holds copies without hints (orphans) for that home node. Once the home node is back and has received most of the
+//! remaining hints, this node scans its whole store and recreates the missing ones.
 //!
 //! ```text
-//!             too many bytes, or too old: the mark is made durable, then hints go
+//!             too many bytes, or too old: persist the mark, then drop hints
 //!   [ hinted ] ------------------------------------------------------------------> [ marked ]
 //!       ^                                                                              |
 //!       +------------------------------------------------------------------------------+
-//!         the home can be reached and has taken most of the rest: every orphaned copy is hinted anew, then the mark goes
+//!         the home node is reachable and most hints are delivered: hint every orphan again, then clear the mark
 //! ```
 //!
 //! # Contract
-//! - State and time in, one [`HintTask`] out; the next one only after [`HintScheduler::ended`]. Tasks of one node never overlap, so a
-//!   mark never goes while hints are being dropped.
-//! - A home over its bytes is trimmed at once; one whose home cannot be reached is looked through for old hints eight times
-//!   in [`HintLimits::ttl_ms`]. A home that can be reached loses no hint for its age: it is about to be delivered.
-//! - A task that failed is tried again after a pause; the one that has waited longest goes first.
+//! - The scheduler takes the state and the time, and returns one [`HintTask`]. It returns the next task only after
+//!   [`HintScheduler::ended`]. A node's tasks never overlap, so a mark is never cleared while hints are being dropped.
+//! - Hints that exceed a home node's byte limit are trimmed immediately. The hints of an unreachable node are checked
+//!   for age eight times per [`HintLimits::ttl_ms`]. The hints of a reachable node never expire, because they are about
+//!   to be delivered.
+//! - A failed task is retried after a pause. The task that has waited longest runs first.
 //!
-//! # What it refuses to do
-//! It never lets an object go, and no client waits for it or fails by it.
+//! # Non-goals
+//! The limits never delete an object, and they never delay or fail a client's request.
 
 use crate::domain::causality::NodeTag;
 use std::collections::BTreeMap;

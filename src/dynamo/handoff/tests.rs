@@ -1,4 +1,4 @@
-//! The rules of carrying, one by one, and a random walk against what a patient watcher would note down.
+//! Tests each rule of hint delivery, and compares random histories with a simple model.
 
 use super::{ALL_HOMES, End, Handoff, Page, Settings};
 use crate::domain::causality::NodeTag;

@@ -1,17 +1,19 @@
-//! The comparison of two homes' Merkle trees, as a state machine: from partitions down to the keys that differ.
+//! The anti-entropy exchange as a state machine: compares the Merkle trees of two home nodes, from partitions down to
+//! the keys that differ.
 //!
 //! ```text
 //! Compare partitions ─ equal ─→ Done
 //!      │ differ
-//! Compare parts of them … Compare leaves ─→ Wait ─→ Compare those leaves again ─ equal ─→ (a write was on its way)
-//!                                                        │ differ
-//!                                      List their keys ─→ Repair those that differ
-//!                                                    └──→ Recount a leaf whose keys do not differ
+//! Compare subranges … Compare leaves ─→ Wait ─→ Compare those leaves again ─ equal ─→ (a write was in flight)
+//!                                                    │ differ
+//!                                  List their keys ─→ Repair the keys that differ
+//!                                                └──→ Recount a leaf whose keys do not differ
 //! ```
 //!
 //! # Contract
-//! One effect at a time: whoever runs it does what it says and comes back with the event of the same name. Answers of the
-//! wrong length or order end the conversation; the next one starts afresh. Depth first, so that little waits in memory.
+//! The machine returns one effect at a time. The driver performs it and passes back the event of the same name. A
+//! response with the wrong length or order ends the exchange, and the next exchange starts from the top. The traversal
+//! is depth-first, which keeps little pending work in memory.
 
 use super::sum::Sum;
 use super::tree::{LEAF_BITS, Run};

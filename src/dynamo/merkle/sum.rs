@@ -1,5 +1,5 @@
-//! An order-independent hash of a set of objects: equal sets have equal sums, different ones have different sums, as
-//! far as a hash of 128 bits can tell.
+//! An order-independent hash of a set of objects. Equal sets have equal sums, and different sets have different sums
+//! unless the 128-bit hash collides.
 
 use crate::domain::object::digest::Digest;
 use crate::util::codec::{Damaged, Reader, put_u64};

@@ -1,4 +1,4 @@
-//! The conversation against two plain maps.
+//! Checks the anti-entropy exchange against a direct comparison of two maps.
 
 use super::exchange::{Effect, Entry, Event, Exchange, LEAVES_MAX, LISTED_KEYS_MAX, Listing, SUMS_MAX};
 use super::sum::{SUM_BYTES, Sum};

@@ -1,11 +1,11 @@
-//! A Merkle tree over tokens: one database's copies on one node.
+//! A Merkle tree over tokens that summarizes one node's copies of one database.
 //!
-//! Only the leaves and the sums of slots are kept: a run's sum is what its parts add up to, so there is no inner node to
-//! bring up to date, and Q may be anything.
+//! Only the leaves and the sum of each slot are stored. The sum of any other range is computed by adding its parts, so
+//! a write has no inner nodes to update, and the tree works for any partition count Q.
 //!
 //! # Invariants
-//! - A leaf is the sum of what was put in and not taken out again, in any order, from any thread.
-//! - `total` of a slot is the sum of its leaves; both change under the slot's lock.
+//! - A leaf is the sum of everything that was added and not removed, in any order and from any thread.
+//! - A slot's `total` is the sum of its leaves. Both change under the slot's lock.
 
 use super::sum::{SUM_BYTES, Sum};
 use crate::domain::key::{SLOTS, Token};
@@ -163,7 +163,7 @@ impl Tree {
         let mut tree = Tree::default();
         for _ in 0..reader.count(2 + SLOT_LEAVES * SUM_BYTES)? {
             let number = usize::from(reader.u16()?);
-            let slot = tree.slots.get_mut(number).ok_or(Damaged::Malformed("number of a slot"))?.get_mut();
+            let slot = tree.slots.get_mut(number).ok_or(Damaged::Malformed("slot number"))?.get_mut();
             *slot = Slot::default();
             for leaf in &mut slot.leaves {
                 *leaf = Sum::read(reader)?;

@@ -1,11 +1,12 @@
-//! Messages of anti-entropy: sums of ranges of tokens, then the keys of the leaves that differ ([`crate::dynamo::merkle`]).
+//! Anti-entropy messages: the sums of token ranges, then the keys of the leaves that differ
+//! ([`crate::dynamo::merkle`]).
 //!
 //! ```text
-//! request   0 (data), 4 (exchange), u8 database, u8 asker (0 looks, 1 repairs, 2 copies), then
+//! request   0 (data), 4 (exchange), u8 database, u8 requester's role (0 compares, 1 repairs, 2 copies), then
 //!             u8 0 sums   u8 bits, list of u32 indexes
 //!             u8 1 keys   after piece (a storage key; empty: from the start), list of u32 leaves
-//! sums      u8 standing, u16 databases held, list of sums (24 bytes each)
-//! keys      flag more, list of: key piece, digest (16), u32 bytes of its object
+//! sums      u8 `Standing`, u16 databases held, list of sums (24 bytes each)
+//! keys      flag more, list of: key piece, digest (16), u32 size of its object in bytes
 //! ```
 
 use super::data::read_key;
@@ -110,7 +111,7 @@ impl ExchangeRequest {
                 let leaves = read_runs(&mut reader, LEAF_BITS, LEAVES_MAX)?;
                 Asked::Keys { leaves: leaves.into_iter().map(|leaf| leaf.index).collect(), after }
             }
-            _ => return Err(Damaged::Malformed("kind of question")),
+            _ => return Err(Damaged::Malformed("kind of request")),
         };
         reader.finish()?;
         Ok(ExchangeRequest { database, asker, asked })
@@ -120,9 +121,9 @@ impl ExchangeRequest {
 fn read_runs(reader: &mut Reader<'_>, bits: u8, most: usize) -> Result<Vec<Run>, Damaged> {
     let count = reader.count(4)?;
     if count > most {
-        return Err(Damaged::Malformed("number of runs"));
+        return Err(Damaged::Malformed("number of token ranges"));
     }
-    let run = |_| Run::new(bits, reader.u32()?).ok_or(Damaged::Malformed("run of tokens"));
+    let run = |_| Run::new(bits, reader.u32()?).ok_or(Damaged::Malformed("token range"));
     (0..count).map(run).collect()
 }
 

@@ -1,16 +1,17 @@
-//! Messages of scans: pages of keys without their values, and key counts.
+//! Scan messages: pages of keys without their values, and key counts.
 //!
 //! ```text
-//! keys     0 (data), 8 (keys), u8 database, from piece (where to begin; empty: at the start), u32 keys at most, slots
-//!   answer refused: nothing. Else: u64 digest of the database's flush vector there, until piece (where the page ends, itself
-//!          not included; empty: at the end of what was asked), then until the end: key piece, u8 state
-//!            0 damaged
-//!            1 no value              digest (16)
-//!            2 lives for ever        digest (16)
-//!            3 lives until           digest (16), u64 Unix ms
-//! count    0 (data), 2 (count), u8 database, slots
-//!   answer refused: nothing. Else for each run a u64
-//! slots    list of: u16 first, u16 last; in order, without overlap
+//! keys       0 (data), 8 (keys), u8 database, from piece (the first key; empty: the start), u32 maximum keys, slots
+//!   response empty if refused. Otherwise: u64 digest of the responder's flush vector for the database, until piece
+//!            (the exclusive end of the page; empty: the end of the requested slots), then until the end:
+//!            key piece, u8 state
+//!              0 damaged
+//!              1 no value              digest (16)
+//!              2 never expires         digest (16)
+//!              3 expires               digest (16), u64 Unix ms
+//! count      0 (data), 2 (count), u8 database, slots
+//!   response empty if refused. Otherwise a u64 for each slot range
+//! slots      list of: u16 first, u16 last; in order, without overlap
 //! ```
 
 use super::data::read_key;
@@ -249,7 +250,7 @@ fn read_slots(reader: &mut Reader<'_>) -> Result<Vec<Slots>, Damaged> {
         let run = Slots { first: reader.u16()?, last: reader.u16()? };
         let after = slots.last().is_none_or(|before| before.last < run.first);
         if !after || run.first > run.last || run.last >= SLOTS {
-            return Err(Damaged::Malformed("run of slots"));
+            return Err(Damaged::Malformed("slot range"));
         }
         slots.push(run);
     }

@@ -1,5 +1,5 @@
-//! Operations and their outcomes: what commands ask of the coordinator. Also what a node that is no home of a key
-//! forwards, once, to one that is.
+//! Operations and their outcomes: the interface between commands and the coordinator. A node that is not a home node of
+//! a key forwards the same operations, at most once, to a node that is.
 
 use crate::domain::causality::Context;
 use crate::domain::collection::{EncodedReply, Held, Kind, Member, Request, Write};

@@ -1,17 +1,18 @@
-//! Messages of pub/sub between nodes: what is published, and who subscribes.
+//! Pub/sub messages between nodes: published messages, and queries about subscriptions.
 //!
-//! # Layouts, each behind the two bytes of [`super::data_plane`]
+//! # Encoding
+//! Each request follows the two bytes described in [`super::data_plane`].
 //! ```text
-//! Publish         a message: shard channel? (0 or 1), channel (piece), message (all that is left)
-//! its answer      how many received it (u64)
-//! Subscriptions   what is asked: 0 channels, 1 patterns, 2 shard channels (u8);
-//!                 whether names follow (0 or 1); 0: those matching a pattern, as a list of none or one piece,
-//!                 1: exactly these, as a list of pieces
-//! its answer      a list of: name (piece), how many subscribe to it (u32)
+//! Publish         is shard channel (0 or 1), channel (piece), message (all remaining bytes)
+//!   response      number of receivers (u64)
+//! Subscriptions   kind (u8): 0 channels, 1 patterns, 2 shard channels;
+//!                 selection (0 or 1): 0 names that match a pattern, given as a list of zero or one piece,
+//!                 1 exactly these names, given as a list of pieces
+//!   response      list of: name (piece), number of subscribers (u32)
 //! ```
 //!
-//! # What it refuses
-//! Anything left over, and a kind that there is not. Nothing half read is handed out.
+//! # Invalid input
+//! Decoding rejects trailing bytes and unknown kinds. It never returns a partly decoded message.
 
 use super::data_plane::{DATA, RequestKind};
 use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_flag, put_u32};

@@ -1,8 +1,8 @@
-//! Messages with which a node rebuilds its copies: pages of another home's records.
+//! Rebuild messages, with which a node fetches pages of another home node's records to restore its own copies.
 //!
 //! ```text
 //! request   0 (data), 3 (fill), partition u16, after piece (a storage key; empty: from the start)
-//! answer    flag filling, flag more, GC watermark u64, then until the end: key piece, object piece
+//! response  flag filling, flag more, GC watermark u64, then until the end: key piece, object piece
 //! ```
 
 use super::data::read_key;

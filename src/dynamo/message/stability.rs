@@ -1,8 +1,9 @@
-//! What members tell each other about their watermarks ([`crate::dynamo::stability`]).
+//! The reports that nodes exchange about their watermarks ([`crate::dynamo::stability`]).
 //!
-//! Sent as [`Control::Report`](super::control::Control::Report), which nobody answers. The question whether a member has
-//! fsynced what it has taken in is [`Question::Durable`](super::data_plane::RequestKind::Durable); it has no content, and its
-//! answer is empty: it comes, or it does not. It comes when the requests that ran there have ended, too.
+//! A report is sent as [`Control::Report`](super::control::Control::Report) and has no response. To ask a node to fsync
+//! everything that it has received, a peer sends [`RequestKind::Durable`](super::data_plane::RequestKind::Durable).
+//! That request and its response are both empty; only the arrival of the response matters. The node responds after the
+//! fsync, and after the requests that it was running have finished.
 
 use crate::domain::causality::Hlc;
 use serde::{Deserialize, Serialize};

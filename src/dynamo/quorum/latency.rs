@@ -1,14 +1,15 @@
-//! Latency estimates of peers: whom to ask first, and when to hedge (§6.1).
+//! Latency estimates for peers, which decide which replica to read first and when to hedge a read (§6.1).
 //!
 //! # Contract
-//! - One measurement for a frame, however many requests are in it. [`Latency::age`] is called each second.
-//! - [`Latency::typical_us`] follows the last dozen measurements. Seconds without any take something off it, so that a
-//!   peer that nobody asks because it was slow is tried again some day.
-//! - [`Latency::tail_us`] is the time within which the wanted share of the answers of the last seconds came, too high by at
-//!   most a quarter.
+//! - Each frame yields one sample, regardless of how many requests it contains. The driver calls [`Latency::age`] once
+//!   a second.
+//! - [`Latency::typical_us`] follows roughly the last dozen samples. It decays during seconds without a sample, so that
+//!   a peer that was avoided for being slow is eventually tried again.
+//! - [`Latency::tail_us`] is the requested percentile of the response times in the last few seconds. It overestimates
+//!   by at most 25%.
 //!
-//! # What it refuses to do
-//! It knows no clock, and does not say who can be reached: a slow peer is not a dead one.
+//! # Non-goals
+//! This module reads no clock and does not decide which peers are reachable: a slow peer is not a failed one.
 
 use crate::util::histogram::{self, bucket, greatest};
 

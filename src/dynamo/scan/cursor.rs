@@ -1,22 +1,24 @@
-//! SCAN's cursors: a position in token order, as a number that every client keeps exactly.
+//! `SCAN` cursors: a position in token order, encoded as a number that every client can represent exactly.
 //!
-//! JavaScript, Lua and much else keep numbers in doubles, which round whole numbers from 2^53 on: a cursor that came back rounded
-//! up would pass keys by. So cursors lie below that.
+//! JavaScript, Lua and many other clients store numbers as doubles, which round integers from 2^53 upwards. A cursor
+//! that was rounded up would skip keys, so cursors stay below 2^53.
 //!
 //! ```text
-//! bit 52..19   the *cell*: the first 34 bits of a token, its slot and 20 bits of its hash
-//! bit 18..0    a check on the cell
+//! bit 52..19   the cell: the first 34 bits of a token (its slot and 20 bits of its hash)
+//! bit 18..0    a checksum of the cell
 //! ```
 //!
 //! # Contract
-//! - A cursor goes on at the first token of its cell: everything before that has been told. The keys of a cell are told together.
-//! - Release 179e777 gives out half a token instead, up to 2^63. Such a number is known by its size or by its check, and who came with
-//!   one is given such numbers to the end. So a SCAN may go back and forth between nodes of both releases: a node of that one
-//!   takes any cursor for half a token, which lies before the place that is meant, and begins anew from near the start at most once.
-//! - A half that a client has rounded goes on a little before the place that was meant.
+//! - A scan resumes at the first token of the cursor's cell, and all keys before that token have been returned. The
+//!   keys of one cell are returned together.
+//! - Release 179e777 returns the token divided by two (a *half token*) instead, which can be up to 2^63. Such a cursor
+//!   is recognized by its size or by a failing checksum, and the rest of that scan uses half tokens too. A scan can
+//!   therefore alternate between nodes that use either form. A node of 179e777 treats every cursor as a half token,
+//!   which is before the intended position, so the scan restarts near the beginning at most once.
+//! - A half token that a client has rounded resumes slightly before the intended position.
 //!
-//! What is left to chance: of the halves below 2^53, which belong to the first 16 slots, one in 524,288 passes the check, and
-//! passes keys by. Nodes that know of the check give out none of those.
+//! A small risk remains. Half tokens below 2^53 belong to the first 16 slots, and one in 524,288 of them passes the
+//! checksum by accident and skips keys. Nodes that use the checksum never return such a cursor.
 
 /// Bits of a token below its cell.
 const CELL_SHIFT: u32 = 30;

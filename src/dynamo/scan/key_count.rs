@@ -1,7 +1,7 @@
-//! Adds up the key counts that nodes keep, range by range, and says which ranges must be scanned because their nodes
+//! Adds up the nodes' key counts range by range, and identifies the ranges that must be scanned because their replicas
 //! disagree.
 //!
-//! Contract: what is to be scanned in all holds at most [`SCANNED_MAX`] keys, going by the greatest numbers named.
+//! The ranges to scan hold at most [`SCANNED_MAX`] keys in total, according to the highest counts reported.
 
 /// How many keys one count looks at because nodes disagree.
 pub const SCANNED_MAX: u64 = 50_000;

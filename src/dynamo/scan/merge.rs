@@ -1,12 +1,13 @@
-//! Merges the pages of several nodes.
+//! Merges the pages of keys that several nodes returned for a scan.
 //!
 //! # Contract
-//! - Only what lies before the end of *every* page counts.
-//! - Copies of a key on which all agree need not be read: equal digests are equal siblings, and merging them changes
-//!   nothing. A node that does not list a key says nothing about it: absence covers nothing.
-//! - Where all copies are dead (deleted or expired), so is their merge. In every other case of doubt the key is to be read: the
-//!   copies differ, a record is damaged, or the only copies are a fallback's or come from a node that goes by another
-//!   flush line.
+//! - Only keys before the end of *every* page count.
+//! - A key whose copies all agree does not have to be read: equal digests mean equal siblings, so merging them would
+//!   change nothing. A node that does not list a key provides no information about it, because a missing copy never
+//!   supersedes another.
+//! - If all copies of a key are deleted or expired, so is their merge. In every other uncertain case the key must be
+//!   read: when the copies differ, when a record is damaged, or when the only copies come from a fallback node or from
+//!   a node with a different flush vector.
 
 use super::Position;
 use crate::domain::key::StorageKey;

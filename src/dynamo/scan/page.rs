@@ -1,8 +1,8 @@
-//! Builds a page of keys, and decides where it ends.
+//! Builds a page of keys for a scan, and decides where it ends.
 //!
-//! Contract: a page ends between two tokens as soon as it holds as many keys as were asked for, [`PAGE_BYTES`] of them, or
-//! as much as [`LOOKED_BYTES`] was looked through for it. Only where the keys of one token alone are too much for a frame
-//! does it end among them. It always holds, or has passed by, at least one key.
+//! A page ends at the next token boundary once it holds the requested number of keys or [`PAGE_BYTES`] of keys, or once
+//! [`LOOKED_BYTES`] have been examined for it. It ends within a token only if that token's keys do not fit in one
+//! frame. Every page returns or skips at least one key, so the scan always makes progress.
 
 use super::Position;
 use crate::domain::key::StorageKey;

@@ -1,12 +1,12 @@
-//! The read quorum of a scan: R of the nodes that keep each partition range are asked about it, in one question to each
-//! node.
+//! The read quorum of a scan: queries R replicas of each partition range, with one request to each node.
 //!
 //! # Contract
-//! - Who is asked, who stands in, and when it is enough or lost, is [`Get`]'s to say, for each range: as for a read.
-//! - At least one home node of each range must answer. A fallback node only holds what was written while the home nodes were
-//!   down, so a list made of fallback nodes alone would silently omit keys.
-//! - One question to each node for all ranges it is asked about at that moment.
-//! - What homes and fallbacks say is kept apart: a node that is both is asked twice.
+//! - For each range, a [`Get`] chooses the replicas and fallback nodes and decides success or failure, as it does for a
+//!   read.
+//! - At least one home node of each range must respond. A fallback node only holds what was written while the home
+//!   nodes were down, so a list from fallback nodes alone would silently omit keys.
+//! - All ranges that are needed from one node at the same time go into one request.
+//! - Results from home nodes and fallback nodes are kept separate, so a node that has both roles receives two requests.
 
 use crate::dynamo::quorum::Verdict;
 use crate::dynamo::quorum::get::{Asks, Get};

@@ -1,7 +1,7 @@
-//! The slot ranges that a scan covers, and the partition ranges of it that lie ahead.
+//! The slot ranges that a scan covers, and the partition ranges that it has yet to visit.
 //!
-//! Contract: a [`SlotRanges`]'s runs are in order, apart from each other, and never empty. On `port` a scan covers all slots; on
-//! the cluster view only those this node is listed for.
+//! The ranges of a [`SlotRanges`] are sorted, disjoint and never empty. On `port`, a scan covers all slots. In the
+//! cluster view, it covers only the slots that the slot map assigns to this node.
 
 use super::Position;
 use crate::domain::key::{Partition, Partitions, Slots};

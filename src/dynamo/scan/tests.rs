@@ -1,4 +1,4 @@
-//! Walks over histories of real objects, held against merging everything by hand.
+//! Scans replicas built from histories of real objects, and compares the result with a direct merge of all copies.
 
 use super::merge::{Found, Merged, NodePage, merge};
 use super::page::{LOOKED_BYTES, PAGE_BYTES, PAGE_KEYS, PageBuilder, TOKEN_BYTES, is_of};

@@ -1,4 +1,4 @@
-//! Watermarks against a naive model: members with full memories of who has fsynced what.
+//! Compares watermarks with a naive model that records exactly which node has fsynced which write.
 
 use super::*;
 use proptest::prelude::*;

@@ -1,3 +1,5 @@
+//! Tests which shares each node copies during a ring change, and that no acknowledged write is missed.
+
 use super::*;
 use crate::domain::causality::NodeId;
 use crate::domain::key::Partitions;

@@ -1,4 +1,5 @@
-//! The rules of a change, each with the history that breaks a promise without it, and whole histories against a naive model.
+//! Tests each ring-change rule with a history that would break a guarantee without it, and compares whole histories
+//! with a naive model.
 
 use super::*;
 use crate::domain::causality::NodeId;

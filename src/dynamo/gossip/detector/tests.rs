@@ -1,4 +1,4 @@
-//! Detectors joined by a router that can cut one off, on a clock of its own.
+//! Tests failure detectors on a simulated clock, connected by a router that can isolate one of them.
 
 use super::*;
 use proptest::prelude::*;

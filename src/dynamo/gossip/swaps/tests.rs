@@ -1,3 +1,5 @@
+//! Tests merging and compacting the log of database swaps.
+
 use super::*;
 use crate::domain::causality::lattice;
 use proptest::prelude::*;

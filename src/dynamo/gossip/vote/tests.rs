@@ -1,5 +1,5 @@
-//! The vote with its messages lost, late, doubled and reordered, and voters and proposers that crash, against the law that at most
-//! one thing is decided.
+//! Checks that at most one proposal is decided when messages are lost, delayed, duplicated and reordered, and when
+//! voters and proposers crash.
 
 use super::*;
 use crate::domain::ring_config::desired_state::DesiredState;
