@@ -101,7 +101,7 @@ fn a_pause_is_seen_by_everybody_and_what_others_rely_on_has_none() {
     assert_eq!((row.field("state").text(), row.field("remark").text().is_empty()), ("paused".to_owned(), false));
     assert!((1..=100).contains(&row.field("pause-ends-in-s").integer()));
     assert_eq!(paused(&mut client), ("handoff".to_owned(), 1.0));
-    assert!(cluster.nodes[0].log().contains("DYN.BACKGROUND RESUME handoff ends that"));
+    assert!(cluster.nodes[0].log().contains("DYN.BACKGROUND RESUME handoff to resume it"));
     let refusal = client.run("DYN.BACKGROUND PAUSE rebuild").to_string();
     assert!(refusal.starts_with("-ERR rebuild cannot be paused: copies are missing here"), "{refusal}");
     assert_eq!(client.done("DYN.BACKGROUND RATE reap 10mb").field("bytes-per-s-max").integer(), 10 << 20);

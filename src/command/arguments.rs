@@ -60,7 +60,7 @@ pub fn database(argument: &[u8]) -> Result<u8, Reply> {
 /// Reads a quorum for one request: between 1 and `copies`, the database's N. `name` is `R` or `W`.
 pub fn quorum(argument: &[u8], name: &str, copies: u8) -> Result<u8, Reply> {
     u8::try_from(integer(argument)?).ok().filter(|quorum| (1..=copies).contains(quorum)).ok_or_else(|| {
-        Reply::error(format!("ERR {name} must be between 1 and {copies}, the copies (N) this database keeps"))
+        Reply::error(format!("ERR {name} must be between 1 and {copies}, the number of replicas (N) of this database"))
     })
 }
 
@@ -186,7 +186,7 @@ mod tests {
     fn a_quorum_lies_between_one_and_n() {
         assert_eq!(quorum(b"3", "R", 3), Ok(3));
         assert_eq!(quorum(b"1", "R", 3), Ok(1));
-        let refused = Reply::error("ERR W must be between 1 and 3, the copies (N) this database keeps");
+        let refused = Reply::error("ERR W must be between 1 and 3, the number of replicas (N) of this database");
         for argument in ["0", "4", "-1", "256", "257"] {
             assert_eq!(quorum(argument.as_bytes(), "W", 3), Err(refused.clone()), "{argument}");
         }

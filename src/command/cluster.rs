@@ -185,7 +185,7 @@ fn look(
     let unreadable = |why: &dyn std::fmt::Display| {
         let why = why.to_string().replace(char::is_control, " ");
         Reply::Error(format!(
-            "ERR this node's storage cannot be read ({why}); nothing was changed; look at its disk and log"
+            "ERR could not read this node's storage ({why}); nothing was changed; check its disk and log"
         ))
     };
     Step::Wait(Box::pin(async move {
@@ -205,7 +205,7 @@ pub fn saveconfig(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
 /// The subcommands that would give slots to nodes by hand, or make a node a master, a replica or a stranger.
 pub fn refused(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     done(Reply::Error(format!(
-        "ERR CLUSTER {} has nothing to change here: slots follow from the member list, and nodes join by their seeds; \
+        "ERR CLUSTER {} is not supported: slots are assigned automatically, and nodes join through their seeds; \
          nothing was changed",
         text(&arguments[1]).to_uppercase()
     )))
@@ -217,37 +217,37 @@ pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
         "CLUSTER <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
         &[
             "COUNT-FAILURE-REPORTS <node-id>",
-            "    Tell whether a node can be reached from here (0), or not (1).",
+            "    Return 0 if this node can reach the given node, and 1 otherwise.",
             "COUNTKEYSINSLOT <slot>",
             "    Count the keys of a slot that this node holds.",
             "FORGET <node-id> [FORCE]",
-            "    Declare a node that is away dead for good; the others take over what it kept.",
+            "    Declare an unreachable node permanently dead; the other nodes take over its data.",
             "GETKEYSINSLOT <slot> <count>",
-            "    Name some keys of a slot that this node holds.",
+            "    Return some of the keys that this node holds in a slot.",
             "INFO",
-            "    Tell how the cluster is.",
+            "    Return information about the state of the cluster.",
             "KEYSLOT <key>",
-            "    Tell the slot of a key.",
+            "    Return the hash slot of a key.",
             "LINKS",
-            "    List this node's links to the others.",
+            "    List this node's links to other nodes.",
             "MEET <ip> <port> [<bus-port>]",
-            "    Make this node and another one members of one cluster; one of them must hold no data.",
+            "    Join this node and another one into one cluster; one of them must hold no data.",
             "MYID",
-            "    Tell this node's id.",
+            "    Return this node's ID.",
             "MYSHARDID",
-            "    Tell this node's id: each node is a shard of its own.",
+            "    Return this node's ID, because each node is its own shard.",
             "NODES",
-            "    List the nodes and the slots each answers for first.",
+            "    List the nodes and the slots for which each is the master.",
             "REPLICAS <node-id>",
-            "    List the nodes that are replicas of a node and nothing else: none.",
+            "    Return an empty list, because every node is a master.",
             "SAVECONFIG",
-            "    Done already: the member list is always on disk.",
+            "    Do nothing, because the cluster state is always saved on disk.",
             "SHARDS",
             "    List the nodes with their slots and health.",
             "SLOTS",
-            "    List the ranges of slots and the nodes that answer for each, the first one first.",
+            "    List the slot ranges and the nodes that serve each range, master first.",
             "ADDSLOTS, BUMPEPOCH, FAILOVER, REPLICATE, RESET, SETSLOT ...",
-            "    Refused: slots follow from the member list, and nodes join by their seeds.",
+            "    Not supported: slots are assigned automatically, and nodes join through their seeds.",
         ],
     )
 }

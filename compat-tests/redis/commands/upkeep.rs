@@ -176,7 +176,7 @@ fn manners_are_taken_and_reloading_is_refused() {
             ("ASKING", "+OK"),
             (
                 "DEBUG RELOAD",
-                "-ERR DEBUG RELOAD has no meaning here: nothing is ever loaded as a whole; nothing was changed",
+                "-ERR DEBUG RELOAD is not supported, because Dynamis never loads the whole data set; nothing was changed",
             ),
             ("REPLICAOF NO ONE", "-ERR unknown command 'REPLICAOF', with args beginning with: 'NO' 'ONE' "),
             ("FUNCTION LOAD x", "-ERR unknown subcommand 'LOAD'. Try FUNCTION HELP."),

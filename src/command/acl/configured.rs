@@ -26,10 +26,10 @@ pub fn read(config: &Config) -> Result<Vec<(String, Rules)>, String> {
     let manner = users::manner(config);
     if !config.aclfile.is_empty() {
         return file::read(Path::new(&config.aclfile), manner)
-            .map_err(|why| format!("the users of aclfile cannot be used: {why}"));
+            .map_err(|why| format!("invalid users in aclfile: {why}"));
     }
     let lines = config.users.0.iter().map(|line| format!("user {line}\n")).collect::<String>();
-    file::parse(&lines, "user", manner).map_err(|why| format!("the users of the configuration cannot be used: {why}"))
+    file::parse(&lines, "user", manner).map_err(|why| format!("invalid users in the configuration: {why}"))
 }
 
 /// Applies the edits since the last read, and adds the users that the cluster has never had. A node that is new to the

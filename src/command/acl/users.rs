@@ -55,7 +55,9 @@ pub fn rules_of(registers: &Registers, config: &Config, name: &str) -> Option<Ru
 fn read(name: &str, text: &str) -> Rules {
     let manner = Manner { all_channels: false, unknown: Unknown::Kept };
     rules::read(text, manner).unwrap_or_else(|error| {
-        tracing::error!("the rules of user {name} cannot be read, so it may do nothing here: {error}");
+        tracing::error!(
+            "could not parse the rules of user {name}, so the user has no permissions on this node: {error}"
+        );
         Rules::new()
     })
 }

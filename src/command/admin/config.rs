@@ -52,7 +52,7 @@ pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     match changed(&before, &arguments[2..]) {
         Err(refusal) => done(refusal),
         Ok(after) if moves(&before, &after) && AnnouncedAddress::of(&after) != AnnouncedAddress::of(&before) => {
-            done(failed("weight", "set what moves data (zone, weight) and what is announced one after the other"))
+            done(failed("weight", "change the zone or weight and the announced address in separate commands"))
         }
         Ok(after) if AnnouncedAddress::of(&after) != AnnouncedAddress::of(&before) => {
             let (server, pairs) = (context.server.clone(), arguments[2..].to_vec());
@@ -239,7 +239,7 @@ pub fn rewrite(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
         match spawn_blocking(move || load::store(&path, &config)).await {
             Ok(Ok(())) => Reply::Ok,
             Ok(Err(error)) => Reply::error(format!("ERR Rewriting config file: {error}")),
-            Err(_) => Reply::error("ERR Rewriting config file: the node stops; the file is as it was"),
+            Err(_) => Reply::error("ERR Rewriting config file: the node is stopping; the file is unchanged"),
         }
     }))
 }
@@ -262,9 +262,9 @@ pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
             "SET <name> <value> [<name> <value> ...]",
             "    Change settings of this node until it stops.",
             "REWRITE",
-            "    Write what is set now into the configuration file this node was started with.",
+            "    Write the current settings to the configuration file that this node was started with.",
             "RESETSTAT",
-            "    Set the counters of INFO back to zero.",
+            "    Reset the counters reported by INFO.",
         ],
     )
 }

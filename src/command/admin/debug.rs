@@ -52,7 +52,7 @@ pub fn debug(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             done(Reply::Ok)
         }
         [name, ..] if is(name, "RELOAD") || is(name, "LOADAOF") => done(Reply::error(format!(
-            "ERR DEBUG {} has no meaning here: nothing is ever loaded as a whole; nothing was changed",
+            "ERR DEBUG {} is not supported, because Dynamis never loads the whole data set; nothing was changed",
             text(name).to_uppercase()
         ))),
         [name, ..] => done(Reply::error(format!(
@@ -168,18 +168,18 @@ fn help() -> Step {
         "DEBUG <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
         &[
             "ERROR <string>",
-            "    Answer an error with that text.",
+            "    Return an error with the given text.",
             "LOG <message>",
             "    Write the message to this node's log.",
             "OBJECT <key>",
-            "    Describe the value that GET shows.",
+            "    Describe the value that GET returns.",
             "PROTOCOL <type>",
-            "    Answer with an example of a type: string, integer, double, bignum, null, array,",
+            "    Reply with an example of a type: string, integer, double, bignum, null, array,",
             "    set, map, attrib, push, verbatim, true, false.",
             "SET-ACTIVE-EXPIRE <0|1>",
-            "    0 lets expired keys lie on this node's disk until it is set to 1.",
+            "    With 0, expired keys stay on this node's disk until it is set to 1 again.",
             "SLEEP <seconds>",
-            "    Hold this connection for that long. Decimals allowed.",
+            "    Block this connection for the given number of seconds. Decimals allowed.",
         ],
     )
 }

@@ -16,11 +16,12 @@ pub fn fitted(mut config: Config) -> Config {
     config.maxclients = room(asked);
     let now = limit();
     if now != before {
-        tracing::info!("the limit of open files was {before} and is {now}");
+        tracing::info!("changed the open file limit from {before} to {now}");
     }
     if config.maxclients < asked {
         tracing::warn!(
-            "maxclients is {}, not {asked}: this process may have {now} files open, and needs some itself; raise ulimit -n",
+            "maxclients is {}, not {asked}: this process may open only {now} files and needs some for itself; \
+             raise ulimit -n",
             config.maxclients
         );
     }

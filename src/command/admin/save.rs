@@ -35,7 +35,7 @@ pub fn save(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
         match tokio::spawn(run(server)).await {
             Ok(Ok(())) => Reply::Ok,
             Ok(Err(why)) => Reply::error(format!("ERR {why}")),
-            Err(_) => Reply::error("ERR the node stops; everything is saved with that"),
+            Err(_) => Reply::error("ERR the node is stopping; it saves all data as it shuts down"),
         }
     }))
 }
@@ -68,7 +68,7 @@ fn begin_behind(server: &Arc<Server>) -> bool {
         let server = server.clone();
         tokio::spawn(async move {
             if let Err(why) = run(server).await {
-                tracing::error!("BGSAVE failed: {why}; see to this node's disk");
+                tracing::error!("BGSAVE failed: {why}; check this node's disk");
             }
         });
     }
@@ -82,8 +82,8 @@ async fn run(server: Arc<Server>) -> Result<(), String> {
     let replica = server.coordinator.replica().clone();
     let saved = spawn_blocking(move || replica.store().sync()).await;
     let saved = match saved {
-        Ok(saved) => saved.map_err(|error| format!("what was acknowledged could not be forced to the disk: {error}")),
-        Err(_) => Err("the node stops".to_owned()),
+        Ok(saved) => saved.map_err(|error| format!("could not fsync the acknowledged writes: {error}")),
+        Err(_) => Err("the node is stopping".to_owned()),
     };
     server.saves.end(saved.is_ok(), server.coordinator.now_ms() / 1000, began.elapsed().as_secs(), puts);
     saved

@@ -106,7 +106,7 @@ fn draw_repeated<'a>(call: &Call<'_>, members: &'a [Member], wanted: usize) -> R
         bytes += member.name.len() + member.value.len() + MEMBER_BYTES;
         if bytes > REPEATED_BYTES_MAX {
             return Err(Reply::error(format!(
-                "ERR value is out of range, so many members would exceed {REPEATED_BYTES_MAX} bytes; ask for fewer"
+                "ERR value is out of range, the reply would exceed {REPEATED_BYTES_MAX} bytes; request fewer members"
             )));
         }
         drawn.push(member);

@@ -102,9 +102,9 @@ pub fn database(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 fn set_answer(index: u8, set: Result<(), NotDone>) -> Reply {
     let line = match set {
         Ok(()) => return Reply::Ok,
-        Err(NotDone::NothingChanged(why)) => format!("ERR the policy of database {index} could not be set: {why}"),
+        Err(NotDone::NothingChanged(why)) => format!("ERR could not set the policy of database {index}: {why}"),
         Err(NotDone::NotEverywhere(why)) => {
-            format!("NOQUORUM the policy of database {index} is not set everywhere yet: {why}")
+            format!("NOQUORUM the policy of database {index} has not reached every node yet: {why}")
         }
     };
     Reply::Error(line.replace(char::is_control, " "))
@@ -238,9 +238,9 @@ mod tests {
     #[test]
     fn a_policy_that_the_cluster_did_not_take_is_one_line() {
         assert_eq!(set_answer(3, Ok(())), Reply::Ok);
-        let line = "ERR the policy of database 3 could not be set: no majority";
+        let line = "ERR could not set the policy of database 3: no majority";
         assert_eq!(set_answer(3, Err(NotDone::NothingChanged("no\nmajority".to_owned()))), Reply::error(line));
-        let line = "NOQUORUM the policy of database 3 is not set everywhere yet: it spreads";
+        let line = "NOQUORUM the policy of database 3 has not reached every node yet: it spreads";
         assert_eq!(set_answer(3, Err(NotDone::NotEverywhere("it spreads".to_owned()))), Reply::error(line));
     }
 }

@@ -291,7 +291,7 @@ fn shown_plan(
     let now: &MemberList = view.configuration.target();
     let after = now.with(desired_state, &view.configuration.removed, None);
     if after.taken().next().is_none() {
-        return Reply::error("ERR nobody would be left; nothing would move");
+        return Reply::error("ERR no nodes would be left; nothing would move");
     }
     let mut nodes: BTreeSet<NodeId> = view.nodes.iter().map(|node| node.id).collect();
     nodes.extend(after.nodes());

@@ -249,9 +249,10 @@ impl Way {
             }
             match acknowledged(outcomes) {
                 Ok(_) => self.clear(removal, written),
-                Err(reply) => {
-                    Step::Reply(half_done("the new key has not all values of the old one, which is as it was", reply))
-                }
+                Err(reply) => Step::Reply(half_done(
+                    "the new key received only some of the values, and the old key is unchanged",
+                    reply,
+                )),
             }
         };
         Step::Ask(others, Then::With(Box::new(then)))
@@ -260,9 +261,11 @@ impl Way {
     /// What is answered when nothing of this pass was carried.
     fn not_carried(&self, reply: Reply) -> Reply {
         match &reply {
-            _ if self.pass > 1 => half_done("the new key was written, the old one has changed since and stays", reply),
+            _ if self.pass > 1 => {
+                half_done("the new key was written, but the old key has changed since and was not deleted", reply)
+            }
             Reply::Error(line) if failure::is_in_doubt(line) => {
-                half_done("the new key may have been written, the old one is as it was", reply)
+                half_done("the new key may have been written, and the old key is unchanged", reply)
             }
             _ => reply,
         }
@@ -276,7 +279,7 @@ impl Way {
             Some(Outcome::Written(_) | Outcome::Edited(_)) => Step::Reply(self.done),
             Some(Outcome::Raced) => self.again(written),
             Some(Outcome::Failed(failure)) => Step::Reply(half_done(
-                "the new key was written, the old one may still be there",
+                "the new key was written, but the old key may still exist",
                 failure::reply(failure),
             )),
             _ => Step::Reply(failure::out_of_step()),
@@ -288,7 +291,7 @@ impl Way {
     fn again(mut self, written: Context) -> Step {
         if self.pass >= PASSES_MAX {
             let changed = Reply::error("it changed too often while this command ran");
-            return Step::Reply(half_done("the new key was written, the old one is still there", changed));
+            return Step::Reply(half_done("the new key was written, but the old key still exists", changed));
         }
         self.pass += 1;
         let read = self.from.clone().operation(OperationKind::Get);
@@ -301,7 +304,7 @@ impl Way {
                 // Somebody else has deleted it: it is where it should be.
                 None => Step::Reply(self.done),
             },
-            Err(reply) => Step::Reply(half_done("the new key was written, the old one may still be there", reply)),
+            Err(reply) => Step::Reply(half_done("the new key was written, but the old key may still exist", reply)),
         };
         Step::Ask(smallvec![read], Then::Committed(Box::new(then)))
     }

@@ -169,7 +169,7 @@ pub fn list(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
 fn task(argument: &[u8]) -> Result<Task, Reply> {
     let names = || Task::ALL.map(Task::name).join(", ");
     let refusal =
-        || format!("ERR there is no task '{}', only {}", text(argument).replace(char::is_control, " "), names());
+        || format!("ERR unknown task '{}'; the tasks are {}", text(argument).replace(char::is_control, " "), names());
     Task::named(argument).ok_or_else(|| Reply::Error(refusal()))
 }
 
@@ -196,24 +196,27 @@ pub fn pause(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let seconds = match seconds {
         Ok(seconds @ 1..=PAUSE_S_MAX) => seconds.unsigned_abs(),
         Ok(_) => {
-            return done(Reply::Error(format!("ERR a pause lasts 1 to {PAUSE_S_MAX} seconds; nothing was changed")));
+            return done(Reply::Error(format!(
+                "ERR a pause must last 1 to {PAUSE_S_MAX} seconds; nothing was changed"
+            )));
         }
         Err(refusal) => return done(refusal),
     };
     steer(context, &arguments[2], |replica, task| {
-        let refuse =
-            |why: &str| Err(Reply::Error(format!("ERR {} cannot be paused: {why}; RATE slows it", task.name())));
+        let refuse = |why: &str| {
+            Err(Reply::Error(format!("ERR {} cannot be paused: {why}; use RATE to slow it down", task.name())))
+        };
         match task.pausing() {
             Pausing::Never(why) => refuse(why),
             Pausing::WhileRoom(_) if replica.store().is_short_of_room() => {
-                refuse("it makes room, and the disk is nearly full")
+                refuse("it reclaims disk space, and the disk is nearly full")
             }
             Pausing::WhileRoom(what) | Pausing::Free(what) => {
                 replica.throttle.pause(task, Some(Duration::from_secs(seconds)));
                 tracing::warn!(
                     task = task.name(),
                     seconds,
-                    "paused by DYN.BACKGROUND: {what}; DYN.BACKGROUND RESUME {} ends that",
+                    "paused by DYN.BACKGROUND: {what}; run DYN.BACKGROUND RESUME {} to resume it",
                     task.name()
                 );
                 Ok(())
@@ -227,7 +230,7 @@ pub fn resume(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     steer(context, &arguments[2], |replica, task| {
         if replica.throttle.is_paused(task) {
             replica.throttle.pause(task, None);
-            tracing::info!(task = task.name(), "goes on again, by DYN.BACKGROUND");
+            tracing::info!(task = task.name(), "resumed by DYN.BACKGROUND");
         }
         Ok(())
     })
@@ -238,7 +241,8 @@ pub fn rate(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let bytes_per_s = std::str::from_utf8(&arguments[3]).ok().and_then(memory);
     let Some(bytes_per_s) = bytes_per_s.filter(|bytes| *bytes == 0 || *bytes >= BYTES_PER_S_MIN) else {
         return done(Reply::error(
-            "ERR the bytes a second are 1mb or more, with Redis's units; 0: only the common budget holds; nothing was changed",
+            "ERR the rate must be at least 1mb per second (in Redis's units), or 0 to apply only the shared \
+             budget; nothing was changed",
         ));
     };
     steer(context, &arguments[2], |replica, task| {
@@ -246,7 +250,7 @@ pub fn rate(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         tracing::info!(
             task = task.name(),
             bytes_per_s,
-            "limited by DYN.BACKGROUND until the next start; 0: not any more"
+            "rate limit set by DYN.BACKGROUND until the next restart; 0 removes the limit"
         );
         Ok(())
     })
@@ -258,9 +262,9 @@ pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
         "DYN.BACKGROUND [<subcommand> <task> [<arg>]]. Without a subcommand it lists the tasks. Subcommands are:",
         &[
             "PAUSE <task> [<seconds>]",
-            "    Begin nothing more of a task for so long (default: 3600), or until this node is started again.",
+            "    Pause a task for the given number of seconds (default: 3600), or until this node restarts.",
             "RATE <task> <bytes>",
-            "    Have a task move at most so many bytes a second (units as in 10mb; 0: no limit of its own).",
+            "    Limit a task to the given number of bytes per second (for example 10mb; 0 removes the limit).",
             "RESUME <task>",
             "    End a pause.",
         ],
@@ -311,6 +315,6 @@ mod tests {
     fn tasks_are_found_by_name_and_an_unknown_one_names_them_all() {
         assert!(Task::ALL.into_iter().all(|known| task(known.name().to_uppercase().as_bytes()) == Ok(known)));
         let Err(Reply::Error(refusal)) = task(b"x\r\ny") else { panic!("there is no such task") };
-        assert!(refusal.starts_with("ERR there is no task 'x  y', only handoff, exchange, "), "{refusal}");
+        assert!(refusal.starts_with("ERR unknown task 'x  y'; the tasks are handoff, exchange, "), "{refusal}");
     }
 }

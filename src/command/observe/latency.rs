@@ -111,26 +111,27 @@ pub fn doctor(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
 fn advice(event: &str, config: &Config) -> &'static str {
     match event {
         _ if event.starts_with("aof-fsync") => {
-            "The disk takes long to take writes for good: is something else writing to it? appendfsync no leaves it to the \
-             system, at the price of this node's last writes in a power cut."
+            "Fsync is slow. Check whether another process is writing to the disk. appendfsync no leaves flushing \
+             to the operating system, but this node can then lose its latest writes in a power failure."
         }
         _ if event.starts_with(REPLICA) => {
-            "Commands waited for this replica: see to that node's disk, processor and network. DYN.MEMBERS says how long each \
-             takes to answer as a rule."
+            "Commands waited for this replica. Check that node's disk, CPU and network. DYN.MEMBERS shows the \
+             typical response time of each node."
         }
         "command-storage" => {
-            "This node itself took long: its disk for reads (is cache-bytes too small?), or its processor."
+            "This node itself was slow. Check its disk reads (cache-bytes may be too small) and its CPU."
         }
         "command-fsync" => {
-            "Commands waited until the log was on this node's disk: it needs a faster one, or appendfsync everysec."
+            "Commands waited for this node to fsync its log. Use a faster disk, or appendfsync everysec."
         }
         "command-turn" => {
-            "Large values waited for memory or for each other: raise cache-bytes, or send less at a time."
+            "Large values waited for memory or for each other. Raise cache-bytes, or send less at a time."
         }
         _ if config.slowlog_log_slower_than < 0 => {
-            "SLOWLOG would say which commands these were: CONFIG SET slowlog-log-slower-than <microseconds> turns it on."
+            "SLOWLOG can show which commands were slow. Enable it with CONFIG SET slowlog-log-slower-than \
+             <microseconds>."
         }
-        _ => "DYN.SLOWLOG says which commands these were, what they waited for, and which replica was slow.",
+        _ => "DYN.SLOWLOG shows which commands were slow, what they waited for, and which replica was slow.",
     }
 }
 

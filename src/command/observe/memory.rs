@@ -84,8 +84,8 @@ impl Memory {
         let complaints = [
             (
                 self.used.saturating_mul(3) / 2 < self.peak,
-                "Peak memory: this node used much more memory before than it does now. That is no problem by itself; the \
-                 allocator may give the rest back late.",
+                "Peak memory: this node used much more memory in the past than it does now. This is usually \
+                 harmless; the allocator may take a while to release the unused memory.",
             ),
             (
                 self.machine > 0 && self.used > self.machine / 5 * 4,
@@ -94,8 +94,8 @@ impl Memory {
             ),
             (
                 clients > 0 && self.clients / clients > CLIENT_BYTES_MANY,
-                "Big client buffers: on average each client's buffers take more than 200 KiB. Clients that send or ask \
-                 for very large values, or do not read, do that: see CLIENT LIST.",
+                "Big client buffers: client buffers use more than 200 KiB each on average. This happens when \
+                 clients send or request very large values, or do not read their replies. See CLIENT LIST.",
             ),
         ];
         complaints.into_iter().filter(|(holds, _)| *holds).map(|(_, text)| text).collect()
@@ -155,7 +155,7 @@ pub fn stats(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
         match server.coordinator.replica().counted().await {
             true => stats_of(&server, meant),
             false => {
-                Reply::error("ERR the keys could not be counted: this node's disk does not answer; nothing was changed")
+                Reply::error("ERR could not count the keys: this node's disk is not responding; nothing was changed")
             }
         }
     }))
@@ -254,15 +254,15 @@ pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
         "MEMORY <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
         &[
             "DOCTOR",
-            "    Say what is wrong with this node's memory.",
+            "    Report memory problems on this node.",
             "MALLOC-STATS",
             "    Show the allocator's statistics.",
             "PURGE",
-            "    Have the allocator give back what it does not need.",
+            "    Ask the allocator to release unused memory.",
             "STATS",
-            "    Show where this node's memory is.",
+            "    Show a breakdown of this node's memory usage.",
             "USAGE <key> [SAMPLES <count>]",
-            "    Tell the bytes that one replica's copy of a key takes. Nothing is sampled.",
+            "    Return the size in bytes of one replica of a key. SAMPLES has no effect.",
         ],
     )
 }

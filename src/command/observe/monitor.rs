@@ -58,7 +58,7 @@ pub fn show<'a>(server: &Server, address: &str, executed: impl Iterator<Item = E
             tracing::warn!(
                 id = client.id,
                 address = client.address,
-                "a monitor did not read what it was sent and is cut"
+                "disconnected a MONITOR client that did not read its output fast enough"
             );
         }
     });

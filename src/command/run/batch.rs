@@ -310,7 +310,10 @@ impl<'a, P> Batch<'a, P> {
             }
             return QUEUED;
         }
-        tracing::warn!("connection {} queued more than client-query-buffer-limit after MULTI; it is closed", client.id);
+        tracing::warn!(
+            "closing connection {}: the commands that it queued after MULTI exceed client-query-buffer-limit",
+            client.id
+        );
         self.session.closing = true;
         Reply::error("ERR queued commands exceed client-query-buffer-limit")
     }

@@ -224,7 +224,7 @@ fn take<H: Host>(
         Step::Ask(operations, then) => {
             debug_assert!(
                 !begun.reads_only || operations.iter().all(|operation| operation.kind.is_read()),
-                "a command that only reads writes: {operations:?}"
+                "a read-only command tried to write: {operations:?}"
             );
             debug_assert!(
                 declared.is_empty() || covers(&declared, &operations),

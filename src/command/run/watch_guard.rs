@@ -24,7 +24,7 @@ pub const TOUCHED: &str =
 
 /// The same when the command has written other keys already.
 pub const TOUCHED_IN_PART: &str =
-    "NOQUORUM a watched key was changed while EXEC ran; other keys of this command were changed and stay so";
+    "NOQUORUM a watched key was changed while EXEC ran; other keys of this command were changed and remain changed";
 
 /// What the commands after it answer.
 pub const NOT_RUN: &str = "ERR not run: a watched key was changed while EXEC ran";

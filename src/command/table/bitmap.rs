@@ -13,21 +13,21 @@ pub(super) const COMMANDS: &[Command] = &[
     command("setbit", 4, WRITE | DENYOOM, Group::Bitmap)
         .one_key(&["RW", "access", "update"])
         .costs("O(N) in the length of the value, which is read and written whole")
-        .help("2.2.0", "Sets or clears one bit of a value and tells what it was before.")
+        .help("2.2.0", "Sets or clears one bit of a string and returns its previous value.")
         .takes_arguments(&[KEY, integer("offset"), integer("value")]),
     command("getbit", 3, READONLY | FAST, Group::Bitmap)
         .one_key(&["RO", "access"])
-        .help("2.2.0", "Shows one bit of a value.")
+        .help("2.2.0", "Returns one bit of a string.")
         .takes_arguments(&[KEY, integer("offset")]),
     command("bitcount", -2, READONLY, Group::Bitmap)
         .one_key(&["RO", "access"])
         .costs("O(N) in the length of the value")
-        .help("2.6.0", "Counts the bits of a value that are set.")
+        .help("2.6.0", "Counts the set bits in a string.")
         .takes_arguments(&[KEY, block("index", &[integer("start"), integer("end"), UNIT]).optional()]),
     command("bitpos", -3, READONLY, Group::Bitmap)
         .one_key(&["RO", "access"])
         .costs("O(N) in the length of the value")
-        .help("2.8.7", "Finds the first bit of a value that is set, or clear.")
+        .help("2.8.7", "Finds the first set or clear bit in a string.")
         .takes_arguments(&[
             KEY,
             integer("bit"),
@@ -37,13 +37,13 @@ pub(super) const COMMANDS: &[Command] = &[
         .keys_from(2, 2, 1, &["OW", "update"])
         .keys_from(3, -1, 1, &["RO", "access"])
         .costs("O(N) in the length of the values")
-        .help("2.6.0", "Joins the bits of several values (AND, OR, XOR, NOT), keeps the result under a key.")
+        .help("2.6.0", "Performs a bitwise operation (AND, OR, XOR, NOT) on strings and stores the result.")
         .takes_arguments(&[string("operation"), key("destkey"), key("key").of_second_keys().multiple()]),
     command("bitfield", -2, WRITE | DENYOOM, Group::Bitmap)
         .one_key(&["RW", "access", "update", "variable_flags"])
         .note("This command allows both access and modification of the key")
         .costs("O(N) in the length of the value, which is read and written whole")
-        .help("3.2.0", "Reads, sets and adds to integers of any width within a value.")
+        .help("3.2.0", "Reads, sets and increments integers of any width within a string.")
         .takes_arguments(&[KEY, OPERATION.optional().multiple()]),
     command("bitfield_ro", -2, READONLY | FAST, Group::Bitmap)
         .one_key(&["RO", "access"])

@@ -15,7 +15,7 @@ const RUNS: &[Argument] = &[block("start-slot_end-slot", &[integer("start-slot")
 /// A subcommand that would change who answers for what.
 const fn refused(name: &'static str, arity: i8, since: &'static str) -> Command {
     command(name, arity, CHANGES, Group::Cluster)
-        .help(since, "Refused: slots follow from the member list, and nodes join by their seeds.")
+        .help(since, "Not supported: slots are assigned automatically, and nodes join through their seeds.")
 }
 
 /// A subcommand that names the replicas of a node.
@@ -23,7 +23,7 @@ const fn replicas(name: &'static str, since: &'static str) -> Command {
     command(name, 3, ADMIN | STALE, Group::Cluster)
         .tips(CHANGING)
         .costs("O(N) in the number of nodes")
-        .help(since, "Lists the nodes that are replicas of a node and nothing else: none.")
+        .help(since, "Returns an empty list, because every node is a master.")
         .takes_arguments(NODE)
 }
 
@@ -31,42 +31,45 @@ const SUBCOMMANDS: &[Command] = &[
     command("count-failure-reports", 3, ADMIN | STALE, Group::Cluster)
         .tips(CHANGING)
         .costs("O(N) in the number of nodes")
-        .help("3.0.0", "Tells whether a node can be reached from here.")
+        .help("3.0.0", "Reports whether this node can reach another node.")
         .takes_arguments(NODE),
     command("countkeysinslot", 3, STALE, Group::Cluster)
         .help("3.0.0", "Counts the keys of a slot that this node holds.")
         .takes_arguments(&[integer("slot")]),
     command("forget", -3, CHANGES, Group::Cluster)
-        .help("3.0.0", "Declares a node that is away dead for good.")
+        .help("3.0.0", "Declares an unreachable node permanently dead.")
         .takes_arguments(&[string("node-id"), token("force", "FORCE").optional()]),
     command("getkeysinslot", 4, STALE, Group::Cluster)
         .tips(CHANGING)
         .costs("O(N) in the number of keys asked for")
-        .help("3.0.0", "Names some keys of a slot that this node holds.")
+        .help("3.0.0", "Returns some of the keys that this node holds in a slot.")
         .takes_arguments(&[integer("slot"), integer("count")]),
     command("help", 2, LOADING | STALE, Group::Cluster).help("5.0.0", "Lists the subcommands."),
-    command("info", 2, STALE, Group::Cluster).tips(CHANGING).help("3.0.0", "Tells how the cluster is."),
+    command("info", 2, STALE, Group::Cluster)
+        .tips(CHANGING)
+        .help("3.0.0", "Returns information about the state of the cluster."),
     command("keyslot", 3, STALE, Group::Cluster)
         .costs("O(N) in the number of bytes")
-        .help("3.0.0", "Tells the slot of a key.")
+        .help("3.0.0", "Returns the hash slot of a key.")
         .takes_arguments(&[string("key")]),
     command("links", 2, STALE, Group::Cluster)
         .tips(CHANGING)
         .costs("O(N) in the number of nodes")
-        .help("7.0.0", "Lists this node's links to the others."),
+        .help("7.0.0", "Lists this node's links to other nodes."),
     command("meet", -4, CHANGES, Group::Cluster)
-        .help("3.0.0", "Makes this node and another one members of one cluster.")
+        .help("3.0.0", "Joins this node and another one into one cluster.")
         .takes_arguments(&[string("ip"), integer("port"), integer("cluster_bus_port").optional()]),
-    command("myid", 2, STALE, Group::Cluster).help("3.0.0", "Tells this node's id."),
+    command("myid", 2, STALE, Group::Cluster).help("3.0.0", "Returns this node's ID."),
     command("myshardid", 2, STALE, Group::Cluster)
         .tips(CHANGING)
-        .help("7.2.0", "Tells this node's id: each node is a shard of its own."),
+        .help("7.2.0", "Returns this node's ID, because each node is its own shard."),
     command("nodes", 2, STALE, Group::Cluster)
         .tips(CHANGING)
         .costs("O(N) in the number of nodes and partitions")
-        .help("3.0.0", "Lists the nodes and the slots each answers for first."),
+        .help("3.0.0", "Lists the nodes and the slots for which each is the master."),
     replicas("replicas", "5.0.0"),
-    command("saveconfig", 2, CHANGES, Group::Cluster).help("3.0.0", "Done already: the member list is always on disk."),
+    command("saveconfig", 2, CHANGES, Group::Cluster)
+        .help("3.0.0", "Does nothing, because the cluster state is always saved on disk."),
     command("shards", 2, STALE, Group::Cluster)
         .tips(CHANGING)
         .costs("O(N) in the number of nodes and partitions")
@@ -76,7 +79,7 @@ const SUBCOMMANDS: &[Command] = &[
         .tips(CHANGING)
         .deprecated("7.0.0", "`CLUSTER SHARDS`")
         .costs("O(N) in the number of nodes and partitions")
-        .help("3.0.0", "Lists the ranges of slots and the nodes that answer for each, the first one first."),
+        .help("3.0.0", "Lists the slot ranges and the nodes that serve each range, master first."),
     refused("addslots", -3, "3.0.0").takes_arguments(SLOTS),
     refused("addslotsrange", -4, "7.0.0").takes_arguments(RUNS),
     refused("bumpepoch", 2, "3.0.0").tips(CHANGING),
@@ -90,7 +93,7 @@ const SUBCOMMANDS: &[Command] = &[
     refused("flushslots", 2, "3.0.0"),
     refused("replicate", 3, "3.0.0").takes_arguments(NODE),
     command("reset", -2, ADMIN | STALE | NOSCRIPT, Group::Cluster)
-        .help("3.0.0", "Refused: slots follow from the member list, and nodes join by their seeds.")
+        .help("3.0.0", "Not supported: slots are assigned automatically, and nodes join through their seeds.")
         .takes_arguments(&[one_of("hard_soft", &[token("hard", "HARD"), token("soft", "SOFT")]).optional()]),
     refused("set-config-epoch", 3, "3.0.0").takes_arguments(&[integer("config-epoch")]),
     refused("setslot", -4, "3.0.0").takes_arguments(&[
@@ -110,11 +113,11 @@ const SUBCOMMANDS: &[Command] = &[
 pub(super) const COMMANDS: &[Command] = &[
     command("asking", 1, FAST, Group::Cluster)
         .categories(&["connection"])
-        .help("3.0.0", "Accepted; slots do not move between nodes by hand."),
-    container("cluster", Group::Cluster, SUBCOMMANDS).help("3.0.0", "Commands about the cluster."),
+        .help("3.0.0", "Has no effect, because slots are never migrated manually."),
+    container("cluster", Group::Cluster, SUBCOMMANDS).help("3.0.0", "A container for cluster commands."),
     command("readonly", 1, LOADING | STALE | FAST, Group::Cluster)
         .categories(&["connection"])
-        .help("3.0.0", "Lets any owner of a key answer what this connection reads."),
+        .help("3.0.0", "Allows any replica of a key to serve this connection's reads."),
     command("readwrite", 1, LOADING | STALE | FAST, Group::Cluster)
         .categories(&["connection"])
         .help("3.0.0", "Takes READONLY back."),

@@ -17,13 +17,13 @@ const TYPE: Argument = one_of(
 pub(super) const COMMANDS: &[Command] = &[
     command("ping", -1, FAST, Group::Connection)
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
-        .help("1.0.0", "Answers PONG, or the message.")
+        .help("1.0.0", "Returns PONG, or the given message.")
         .takes_arguments(&[string("message").optional()]),
     command("echo", 2, LOADING | STALE | FAST, Group::Connection)
-        .help("1.0.0", "Answers the message.")
+        .help("1.0.0", "Returns the given message.")
         .takes_arguments(&[string("message")]),
     command("hello", -1, OPEN, Group::Connection)
-        .help("6.0.0", "Chooses the protocol, and may log in and name the connection with it.")
+        .help("6.0.0", "Selects the protocol version, and optionally authenticates and names the connection.")
         .takes_arguments(&[block(
             "arguments",
             &[
@@ -37,22 +37,24 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.0", "Logs in.")
         .takes_arguments(&[string("username").optional(), string("password")]),
     command("select", 2, LOADING | STALE | FAST, Group::Connection)
-        .help("1.0.0", "Chooses the database.")
+        .help("1.0.0", "Selects the database.")
         .takes_arguments(&[integer("index")]),
     command("quit", -1, OPEN | AT_ONCE, Group::Connection).help("1.0.0", "Closes the connection."),
-    command("reset", 1, OPEN | AT_ONCE, Group::Connection).help("6.2.0", "Puts the connection back to how it came."),
-    container("client", Group::Connection, CLIENT).categories(&[]).help("2.4.0", "Commands about connections."),
+    command("reset", 1, OPEN | AT_ONCE, Group::Connection).help("6.2.0", "Resets the connection to its initial state."),
+    container("client", Group::Connection, CLIENT)
+        .categories(&[])
+        .help("2.4.0", "A container for client connection commands."),
 ];
 
 const CLIENT: &[Command] = &[
     command("caching", 3, OWN, Group::Connection)
-        .help("6.0.0", "Says whether the next command's keys are tracked; nothing is tracked here.")
+        .help("6.0.0", "Controls tracking for the next command. Key tracking is not supported.")
         .takes_arguments(&[one_of("mode", &[token("yes", "YES"), token("no", "NO")])]),
-    command("getname", 2, OWN, Group::Connection).help("2.6.9", "Tells the connection's name."),
+    command("getname", 2, OWN, Group::Connection).help("2.6.9", "Returns the connection's name."),
     command("getredir", 2, OWN, Group::Connection)
-        .help("6.0.0", "Tells which connection is told of stale keys in this one's place: none."),
+        .help("6.0.0", "Returns the ID of the connection that receives invalidation messages: always -1."),
     command("help", 2, LOADING | STALE, Group::Connection).help("5.0.0", "Lists the subcommands."),
-    command("id", 2, OWN, Group::Connection).help("5.0.0", "Tells the connection's number."),
+    command("id", 2, OWN, Group::Connection).help("5.0.0", "Returns the connection's ID."),
     command("info", 2, OWN, Group::Connection)
         .tips(&["nondeterministic_output"])
         .help("6.2.0", "Describes the connection."),
@@ -81,31 +83,31 @@ const CLIENT: &[Command] = &[
     command("list", -2, ADMIN | OWN, Group::Connection)
         .tips(&["nondeterministic_output"])
         .costs("O(N) in the number of connections")
-        .help("2.4.0", "Describes all connections, or some.")
+        .help("2.4.0", "Describes all connections, or those that match a filter.")
         .takes_arguments(&[TYPE.optional(), integer("client-id").after("ID").optional().multiple()]),
     command("no-evict", 3, ADMIN | OWN, Group::Connection)
-        .help("7.0.0", "Says whether the connection is spared when clients take too much memory.")
+        .help("7.0.0", "Protects the connection from eviction when clients use too much memory.")
         .takes_arguments(&[ON_OFF]),
     command("no-touch", 3, OWN, Group::Connection)
-        .help("7.2.0", "Says whether the connection's reads leave a key's last use as it is.")
+        .help("7.2.0", "Sets whether the connection's reads count as key accesses.")
         .takes_arguments(&[ON_OFF]),
     command("pause", -3, ADMIN | OWN, Group::Connection)
-        .help("2.9.50", "Holds up this node's clients, or just their writes, for some time.")
+        .help("2.9.50", "Suspends all commands, or only the writes, of this node's clients for a given time.")
         .takes_arguments(&[
             integer("timeout"),
             one_of("mode", &[token("write", "WRITE"), token("all", "ALL")]).optional(),
         ]),
     command("reply", 3, OWN, Group::Connection)
-        .help("3.2.0", "Says which replies the connection wants.")
+        .help("3.2.0", "Controls which replies are sent to the connection.")
         .takes_arguments(&[one_of("on_off_skip", &[token("on", "ON"), token("off", "OFF"), token("skip", "SKIP")])]),
     command("setinfo", 4, OWN, Group::Connection)
-        .help("7.2.0", "Tells which library uses the connection.")
+        .help("7.2.0", "Sets the name or version of the connection's client library.")
         .takes_arguments(&[one_of("attr", &[string("libname").after("LIB-NAME"), string("libver").after("LIB-VER")])]),
     command("setname", 3, OWN, Group::Connection)
         .help("2.6.9", "Names the connection.")
         .takes_arguments(&[string("connection-name")]),
     command("tracking", -3, OWN, Group::Connection)
-        .help("6.0.0", "Would tell the connection which keys are stale; ON is refused here.")
+        .help("6.0.0", "Controls key tracking for client-side caching. ON is not supported.")
         .takes_arguments(&[
             one_of("status", &[token("on", "ON"), token("off", "OFF")]),
             integer("client-id").after("REDIRECT").optional(),
@@ -116,10 +118,10 @@ const CLIENT: &[Command] = &[
             token("noloop", "NOLOOP").optional(),
         ]),
     command("trackinginfo", 2, OWN, Group::Connection)
-        .help("6.2.0", "Tells what is tracked for the connection: nothing."),
+        .help("6.2.0", "Returns the connection's tracking status: always off."),
     command("unblock", -3, ADMIN | OWN, Group::Connection)
         .costs("O(log N) where N is the number of client connections")
-        .help("5.0.0", "Lets a connection that waits for replicas go on.")
+        .help("5.0.0", "Unblocks a connection that is waiting for replicas.")
         .takes_arguments(&[
             integer("client-id"),
             one_of("timeout_error", &[token("timeout", "TIMEOUT"), token("error", "ERROR")]).optional(),

@@ -12,11 +12,15 @@ const fn counter(name: &'static str, arguments: i8) -> Command {
 }
 
 pub(super) const COMMANDS: &[Command] = &[
-    counter("incr", 2).help("1.0.0", "Adds one to the number of a key.").takes_arguments(&[KEY]),
-    counter("decr", 2).help("1.0.0", "Takes one from the number of a key.").takes_arguments(&[KEY]),
-    counter("incrby", 3).help("1.0.0", "Adds to the number of a key.").takes_arguments(&[KEY, integer("increment")]),
-    counter("decrby", 3).help("1.0.0", "Takes from the number of a key.").takes_arguments(&[KEY, integer("decrement")]),
+    counter("incr", 2).help("1.0.0", "Increments the integer value of a key by one.").takes_arguments(&[KEY]),
+    counter("decr", 2).help("1.0.0", "Decrements the integer value of a key by one.").takes_arguments(&[KEY]),
+    counter("incrby", 3)
+        .help("1.0.0", "Increments the integer value of a key by a number.")
+        .takes_arguments(&[KEY, integer("increment")]),
+    counter("decrby", 3)
+        .help("1.0.0", "Decrements the integer value of a key by a number.")
+        .takes_arguments(&[KEY, integer("decrement")]),
     counter("incrbyfloat", 3)
-        .help("2.6.0", "Adds to the floating-point number of a key: a read, then a write.")
+        .help("2.6.0", "Increments the floating-point value of a key, as a read followed by a write.")
         .takes_arguments(&[KEY, double("increment")]),
 ];

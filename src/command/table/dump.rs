@@ -12,22 +12,22 @@ const OBJECT: &[Command] = &[
     command("encoding", 3, READONLY, Group::Generic)
         .keys_from(2, 2, 1, &["RO"])
         .tips(VARIES)
-        .help("2.2.3", "Tells how Redis would keep the value of a key.")
+        .help("2.2.3", "Returns the encoding that Redis would use for the value of a key.")
         .takes_arguments(&[KEY]),
     command("freq", 3, READONLY, Group::Generic)
         .keys_from(2, 2, 1, &["RO"])
         .tips(VARIES)
-        .help("4.0.0", "Answers that frequencies are not counted.")
+        .help("4.0.0", "Returns an error, because access frequencies are not tracked.")
         .takes_arguments(&[KEY]),
     command("idletime", 3, READONLY, Group::Generic)
         .keys_from(2, 2, 1, &["RO"])
         .tips(VARIES)
-        .help("2.2.3", "Tells how many seconds ago a key was last written; reads leave no trace.")
+        .help("2.2.3", "Returns the number of seconds since a key was last written. Reads are not tracked.")
         .takes_arguments(&[KEY]),
     command("refcount", 3, READONLY, Group::Generic)
         .keys_from(2, 2, 1, &["RO"])
         .tips(VARIES)
-        .help("2.2.3", "Tells how many references Redis would count to the value of a key.")
+        .help("2.2.3", "Returns the reference count that Redis would report for the value of a key.")
         .takes_arguments(&[KEY]),
     command("help", 2, LOADING | STALE, Group::Generic).help("6.2.0", "Lists the subcommands."),
 ];
@@ -37,13 +37,13 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RO", "access"])
         .tips(VARIES)
         .costs("O(N) in the length of the value")
-        .help("2.6.0", "Shows the value of a key in Redis's own format.")
+        .help("2.6.0", "Returns the value of a key in Redis's serialization format.")
         .takes_arguments(&[KEY]),
     command("restore", -4, WRITE | DENYOOM, Group::Generic)
         .one_key(&["OW", "update"])
         .categories(&["keyspace", "dangerous"])
         .costs("O(N) in the length of the value")
-        .help("2.6.0", "Sets a key to a value that DUMP has shown, here or in a Redis.")
+        .help("2.6.0", "Creates a key from a DUMP payload produced by Dynamis or Redis.")
         .takes_arguments(&[
             KEY,
             integer("ttl"),
@@ -53,5 +53,7 @@ pub(super) const COMMANDS: &[Command] = &[
             integer("seconds").after("IDLETIME").optional(),
             integer("frequency").after("FREQ").optional(),
         ]),
-    container("object", Group::Generic, OBJECT).categories(&[]).help("2.2.3", "Tells how Redis would keep a value."),
+    container("object", Group::Generic, OBJECT)
+        .categories(&[])
+        .help("2.2.3", "A container for object introspection commands."),
 ];

@@ -17,11 +17,14 @@ const CHANGES: u16 = ADMIN | LOADING;
 pub(super) const COMMANDS: &[Command] = &[
     command("dyn.get", -2, READONLY | FAST, Group::Dynamis)
         .one_key(&["RO", "access"])
-        .help(SINCE, "Shows all siblings of a key, and the context that names what was seen.")
+        .help(SINCE, "Returns all siblings of a key and their causal context.")
         .takes_arguments(&[KEY, FIELD, R, token("local", "LOCAL").optional()]),
     command("dyn.set", -3, WRITE | DENYOOM, Group::Dynamis)
         .one_key(&["OW", "update"])
-        .help(SINCE, "Writes a value that replaces what the context has seen; without one it becomes a new sibling.")
+        .help(
+            SINCE,
+            "Writes a value that replaces the siblings covered by the context. Without a context, adds a sibling.",
+        )
         .takes_arguments(&[
             KEY,
             FIELD,
@@ -43,20 +46,23 @@ pub(super) const COMMANDS: &[Command] = &[
         ]),
     command("dyn.del", -2, WRITE, Group::Dynamis)
         .one_key(&["RM", "delete"])
-        .help(SINCE, "Deletes what the context has seen; without one everything the coordinator holds.")
+        .help(
+            SINCE,
+            "Deletes the siblings covered by the context. Without a context, deletes all that the coordinator holds.",
+        )
         .takes_arguments(&[KEY, CONTEXT, W]),
     command("dyn.explain", -2, READONLY, Group::Dynamis)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
         .costs("O(N) in the number of replicas")
-        .help(SINCE, "Tells where a key lives and what each replica holds of it.")
+        .help(SINCE, "Returns the replicas of a key and what each of them stores.")
         .takes_arguments(&[KEY, FIELD]),
     command("dyn.quorum", -1, FAST, Group::Dynamis)
         .categories(&["connection"])
-        .help(SINCE, "Shows or sets how many replicas this connection's plain commands wait for.")
+        .help(SINCE, "Gets or sets how many replicas this connection's standard commands wait for.")
         .takes_arguments(&[R, W]),
     command("dyn.database", -2, ADMIN, Group::Dynamis)
-        .help(SINCE, "Shows or sets a database's policy, on all nodes.")
+        .help(SINCE, "Gets or sets a database's policy, on all nodes.")
         .takes_arguments(&[
             integer("index"),
             integer("n").after("N").optional(),
@@ -71,22 +77,22 @@ pub(super) const COMMANDS: &[Command] = &[
     command("dyn.ring", -1, READONLY | LOADING, Group::Dynamis)
         .tips(&["nondeterministic_output"])
         .costs("O(N) in the number of partitions")
-        .help(SINCE, "Tells which nodes are home to each partition."),
+        .help(SINCE, "Returns the home nodes of each partition."),
     command("dyn.leave", -1, CHANGES, Group::Dynamis)
-        .help(SINCE, "Has a node, or this one, hand over what it keeps, and stop.")
+        .help(SINCE, "Makes a node (by default this one) hand over its data and stop.")
         .takes_arguments(&[string("node-id").optional()]),
     command("dyn.replace", 2, CHANGES, Group::Dynamis)
-        .help(SINCE, "Has this fresh node take the place of a dead one.")
+        .help(SINCE, "Replaces a dead node with this new node.")
         .takes_arguments(&[string("dead-node-id")]),
     command("dyn.split", -1, CHANGES, Group::Dynamis).help(SINCE, "Doubles the number of partitions."),
     command("dyn.cancel", -1, CHANGES, Group::Dynamis)
-        .help(SINCE, "Takes back changes of the ring that reads do not go by yet."),
+        .help(SINCE, "Cancels the ring changes that reads do not use yet."),
     command("dyn.acceptloss", 1, ADMIN, Group::Dynamis)
         .help(SINCE, "Serves slots that could not be rebuilt with the data that is left, on all nodes."),
     command("dyn.plan", -2, READONLY, Group::Dynamis)
         .tips(&["nondeterministic_output"])
         .costs("O(N) in the number of partitions and nodes")
-        .help(SINCE, "Shows what a change of the ring would move, and moves nothing.")
+        .help(SINCE, "Shows which data a ring change would move, without making the change.")
         .takes_arguments(&[one_of(
             "change",
             &[
@@ -101,16 +107,16 @@ pub(super) const COMMANDS: &[Command] = &[
     command("dyn.members", -1, READONLY, Group::Dynamis)
         .tips(&["nondeterministic_output"])
         .costs("O(N) in the number of nodes")
-        .help(SINCE, "Lists the members of the cluster."),
+        .help(SINCE, "Lists the nodes of the cluster."),
     command("dyn.slowlog", -1, CHANGES, Group::Dynamis)
         .tips(&["nondeterministic_output"])
         .costs("O(N) in the number of entries")
-        .help(SINCE, "Shows where the time of slow commands went, and which replica was waited for.")
+        .help(SINCE, "Shows where slow commands spent their time, and which replica they waited for.")
         .takes_arguments(&[integer("count").optional()]),
     command("dyn.background", -1, READONLY | LOADING, Group::Dynamis)
         .tips(&["nondeterministic_output"])
         .with_subcommands(BACKGROUND)
-        .help(SINCE, "Lists what this node does in the background: how fast, and what is left."),
+        .help(SINCE, "Lists this node's background tasks with their rates and remaining work."),
 ];
 
 const TASK: Argument = string("task");
@@ -118,10 +124,10 @@ const TASK: Argument = string("task");
 const BACKGROUND: &[Command] = &[
     command("help", 2, LOADING, Group::Dynamis).help(SINCE, "Lists the subcommands."),
     command("pause", -3, CHANGES, Group::Dynamis)
-        .help(SINCE, "Has a task wait: for so long, and no longer than this node runs.")
+        .help(SINCE, "Pauses a task for a given time, or until this node restarts.")
         .takes_arguments(&[TASK, integer("seconds").optional()]),
     command("rate", 4, CHANGES, Group::Dynamis)
-        .help(SINCE, "Limits the bytes that a task moves in a second.")
+        .help(SINCE, "Limits the bytes per second that a task processes.")
         .takes_arguments(&[TASK, string("bytes")]),
-    command("resume", 3, CHANGES, Group::Dynamis).help(SINCE, "Ends a task's pause.").takes_arguments(&[TASK]),
+    command("resume", 3, CHANGES, Group::Dynamis).help(SINCE, "Resumes a paused task.").takes_arguments(&[TASK]),
 ];

@@ -36,7 +36,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .needs(needs::named)
         .one_key(&["RW", "update"])
         .costs(cost::EACH)
-        .help("3.2.0", "Adds members with their places on earth to a sorted set.")
+        .help("3.2.0", "Adds members with their coordinates to a geospatial index.")
         .takes_arguments(&[
             KEY,
             one_of("condition", &[token("nx", "NX"), token("xx", "XX")]).optional(),
@@ -47,31 +47,31 @@ pub(super) const COMMANDS: &[Command] = &[
         .needs(needs::named)
         .one_key(&["RO", "access"])
         .costs(cost::EACH)
-        .help("3.2.0", "Shows the places of members as longitude and latitude.")
+        .help("3.2.0", "Returns the longitude and latitude of members.")
         .takes_arguments(&[KEY, string("member").multiple()]),
     command("geohash", -2, READONLY, Group::Geo)
         .needs(needs::named)
         .one_key(&["RO", "access"])
         .costs(cost::EACH)
-        .help("3.2.0", "Shows the places of members as geohashes.")
+        .help("3.2.0", "Returns the positions of members as geohashes.")
         .takes_arguments(&[KEY, string("member").multiple()]),
     command("geodist", -4, READONLY, Group::Geo)
         .needs(needs::named)
         .one_key(&["RO", "access"])
         .costs(cost::EACH)
-        .help("3.2.0", "Tells how far two members are apart.")
+        .help("3.2.0", "Returns the distance between two members.")
         .takes_arguments(&[KEY, string("member1"), string("member2"), UNIT.optional()]),
     command("geosearch", -7, READONLY, Group::Geo)
         .needs(needs::near)
         .one_key(&["RO", "access"])
         .costs(NEAR)
-        .help("6.2.0", "Shows the members within a circle or a box.")
+        .help("6.2.0", "Returns the members within a circle or a box.")
         .takes_arguments(&[KEY, FROM, BY, ORDER, COUNT, COORDINATES, DISTANCE, HASH]),
     command("geosearchstore", -8, WRITE | DENYOOM, Group::Geo)
         .one_key(&["OW", "update"])
         .keys_from(2, 2, 1, &["RO", "access"])
         .costs(cost::ALL)
-        .help("6.2.0", "Keeps the members within a circle or a box under a key.")
+        .help("6.2.0", "Stores the members within a circle or a box in a key.")
         .takes_arguments(&[
             key("destination"),
             key("source").of_second_keys(),
@@ -88,7 +88,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .key_behind("STOREDIST", RADIUS_OPTIONS, 6, &["OW", "update"])
         .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` argument")
         .costs(NEAR)
-        .help("3.2.0", "Shows the members within a distance of a point, or keeps them under a key.")
+        .help("3.2.0", "Returns or stores the members within a distance of a point.")
         .takes_arguments(&[
             KEY,
             double("longitude"),
@@ -108,7 +108,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RO", "access"])
         .deprecated("6.2.0", "`GEOSEARCH` with the `BYRADIUS` argument")
         .costs(NEAR)
-        .help("3.2.10", "Shows the members within a distance of a point.")
+        .help("3.2.10", "Returns the members within a distance of a point.")
         .takes_arguments(&[
             KEY,
             double("longitude"),
@@ -128,7 +128,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .key_behind("STOREDIST", RADIUS_OPTIONS, 5, &["OW", "update"])
         .deprecated("6.2.0", "`GEOSEARCH` and `GEOSEARCHSTORE` with the `BYRADIUS` and `FROMMEMBER` arguments")
         .costs(NEAR)
-        .help("3.2.0", "Shows the members within a distance of another, or keeps them under a key.")
+        .help("3.2.0", "Returns or stores the members within a distance of another member.")
         .takes_arguments(&[
             KEY,
             string("member"),
@@ -147,6 +147,6 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RO", "access"])
         .deprecated("6.2.0", "`GEOSEARCH` with the `BYRADIUS` and `FROMMEMBER` arguments")
         .costs(NEAR)
-        .help("3.2.10", "Shows the members within a distance of another.")
+        .help("3.2.10", "Returns the members within a distance of another member.")
         .takes_arguments(&[KEY, string("member"), double("radius"), UNIT, COORDINATES, DISTANCE, HASH, COUNT, ORDER]),
 ];

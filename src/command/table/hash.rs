@@ -13,7 +13,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .needs(needs::named_with_values)
         .one_key(&["RW", "update"])
         .costs(cost::EACH)
-        .help("2.0.0", "Sets fields of a hash and tells how many are new.")
+        .help("2.0.0", "Sets fields of a hash and returns the number of new fields.")
         .takes_arguments(&[KEY, block("field_value", &[string("field"), string("value")]).multiple()]),
     command("hmset", -4, WRITE | DENYOOM | FAST, Group::Hash)
         .needs(needs::named_with_values)
@@ -26,40 +26,40 @@ pub(super) const COMMANDS: &[Command] = &[
         .needs(needs::named_with_values)
         .one_key(&["RW", "insert"])
         .costs(cost::EACH)
-        .help("2.0.0", "Sets a field of a hash unless it is there.")
+        .help("2.0.0", "Sets a field of a hash only if the field does not exist.")
         .takes_arguments(&[KEY, string("field"), string("value")]),
     command("hget", 3, READONLY | FAST, Group::Hash)
         .needs(needs::named)
         .one_key(&["RO", "access"])
         .costs(cost::EACH)
-        .help("2.0.0", "Shows the value of a field.")
+        .help("2.0.0", "Returns the value of a field.")
         .takes_arguments(&[KEY, string("field")]),
     command("hmget", -3, READONLY | FAST, Group::Hash)
         .needs(needs::named)
         .one_key(&["RO", "access"])
         .costs(cost::EACH)
-        .help("2.0.0", "Shows the values of several fields.")
+        .help("2.0.0", "Returns the values of several fields.")
         .takes_arguments(&[KEY, string("field").multiple()]),
     command("hgetall", 2, READONLY, Group::Hash)
         .needs(needs::each)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output_order"])
         .costs(cost::ALL)
-        .help("2.0.0", "Shows all fields of a hash with their values.")
+        .help("2.0.0", "Returns all fields and values of a hash.")
         .takes_arguments(&[KEY]),
     command("hkeys", 2, READONLY, Group::Hash)
         .needs(needs::each)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output_order"])
         .costs(cost::ALL)
-        .help("2.0.0", "Shows all fields of a hash.")
+        .help("2.0.0", "Returns all fields of a hash.")
         .takes_arguments(&[KEY]),
     command("hvals", 2, READONLY, Group::Hash)
         .needs(needs::each)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output_order"])
         .costs(cost::ALL)
-        .help("2.0.0", "Shows all values of a hash.")
+        .help("2.0.0", "Returns all values of a hash.")
         .takes_arguments(&[KEY]),
     command("hlen", 2, READONLY | FAST, Group::Hash)
         .needs(needs::number)
@@ -71,38 +71,38 @@ pub(super) const COMMANDS: &[Command] = &[
         .needs(needs::named)
         .one_key(&["RO"])
         .costs(cost::EACH)
-        .help("2.0.0", "Tells whether a hash has a field.")
+        .help("2.0.0", "Checks whether a field exists in a hash.")
         .takes_arguments(&[KEY, string("field")]),
     command("hstrlen", 3, READONLY | FAST, Group::Hash)
         .needs(needs::named)
         .one_key(&["RO"])
         .costs(cost::EACH)
-        .help("3.2.0", "Tells how many bytes the value of a field has.")
+        .help("3.2.0", "Returns the length in bytes of a field's value.")
         .takes_arguments(&[KEY, string("field")]),
     command("hdel", -3, WRITE | FAST, Group::Hash)
         .needs(needs::named)
         .one_key(&["RW", "delete"])
         .costs(cost::EACH)
-        .help("2.0.0", "Removes fields from a hash and tells how many there were.")
+        .help("2.0.0", "Removes fields from a hash and returns the number removed.")
         .takes_arguments(&[KEY, string("field").multiple()]),
     command("hincrby", 4, WRITE | DENYOOM | FAST, Group::Hash)
         .needs(needs::named_with_values)
         .one_key(&["RW", "access", "update"])
         .costs(cost::EACH)
-        .help("2.0.0", "Adds to the number of a field; increments of several nodes at once all count.")
+        .help("2.0.0", "Increments the integer value of a field. Concurrent increments on different nodes all count.")
         .takes_arguments(&[KEY, string("field"), integer("increment")]),
     command("hincrbyfloat", 4, WRITE | DENYOOM | FAST, Group::Hash)
         .needs(needs::named_with_values)
         .one_key(&["RW", "access", "update"])
         .costs(cost::EACH)
-        .help("2.6.0", "Adds to the floating-point number of a field: a read, then a write.")
+        .help("2.6.0", "Increments the floating-point value of a field, as a read followed by a write.")
         .takes_arguments(&[KEY, string("field"), double("increment")]),
     command("hrandfield", -2, READONLY, Group::Hash)
         .needs(needs::sampled)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
         .costs(cost::EACH)
-        .help("6.2.0", "Draws fields of a hash by chance.")
+        .help("6.2.0", "Returns random fields of a hash.")
         .takes_arguments(&[
             KEY,
             block("options", &[integer("count"), token("withvalues", "WITHVALUES").optional()]).optional(),
@@ -113,7 +113,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
         .costs(cost::EACH)
-        .help("2.8.0", "Lists the fields of a hash, with their values, whose names match.")
+        .help("2.8.0", "Iterates over the fields and values of a hash.")
         .takes_arguments(&[
             KEY,
             integer("cursor"),

@@ -13,17 +13,17 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RW", "insert"])
         .needs(needs::existence)
         .costs("O(N) in the number of elements")
-        .help("2.8.9", "Counts elements towards an estimate of how many different ones there were.")
+        .help("2.8.9", "Adds elements to a HyperLogLog.")
         .takes_arguments(&[KEY, string("element").optional().multiple()]),
     command("pfcount", -2, READONLY, Group::Hyperloglog)
         .keys(-1, 1, &["RO", "access"])
         .costs("O(N) in the number of keys, with a large constant")
-        .help("2.8.9", "Estimates how many different elements were counted under some keys.")
+        .help("2.8.9", "Estimates the number of distinct elements in one or more HyperLogLogs.")
         .takes_arguments(&[key("key").multiple()]),
     command("pfmerge", -2, WRITE | DENYOOM, Group::Hyperloglog)
         .one_key(&["RW", "access", "insert"])
         .keys_from(2, -1, 1, &["RO", "access"])
         .costs("O(N) in the number of keys, with a large constant")
-        .help("2.8.9", "Joins estimates under one key.")
+        .help("2.8.9", "Merges HyperLogLogs into one key.")
         .takes_arguments(&[key("destkey"), key("sourcekey").of_second_keys().multiple()]),
 ];

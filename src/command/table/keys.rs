@@ -16,71 +16,74 @@ pub(super) const COMMANDS: &[Command] = &[
         .keys(-1, 1, &["RM", "delete"])
         .tips(SUM)
         .costs("O(N) in the number of keys")
-        .help("1.0.0", "Deletes keys and tells how many there were.")
+        .help("1.0.0", "Deletes keys and returns the number deleted.")
         .takes_arguments(&[KEYS]),
     command("unlink", -2, WRITE | FAST, Group::Generic)
         .keys(-1, 1, &["RM", "delete"])
         .tips(SUM)
         .costs("O(N) in the number of keys")
-        .help("4.0.0", "Deletes keys and tells how many there were; memory is always given back in the background.")
+        .help("4.0.0", "Deletes keys and returns the number deleted. Memory is always reclaimed in the background.")
         .takes_arguments(&[KEYS]),
     command("exists", -2, READONLY | FAST, Group::Generic)
         .keys(-1, 1, &["RO"])
         .tips(SUM)
         .costs("O(N) in the number of keys")
-        .help("1.0.0", "Tells how many of the keys have a value; a key named twice counts twice.")
+        .help("1.0.0", "Returns how many of the keys exist. A key given twice counts twice.")
         .takes_arguments(&[KEYS]),
     command("touch", -2, READONLY | FAST, Group::Generic)
         .keys(-1, 1, &["RO"])
         .tips(SUM)
         .costs("O(N) in the number of keys")
-        .help("3.2.1", "Reads keys without showing them and tells how many have a value.")
+        .help("3.2.1", "Reads keys and returns how many of them exist.")
         .takes_arguments(&[KEYS]),
     command("type", 2, READONLY | FAST, Group::Generic)
         .one_key(&["RO"])
-        .help("1.0.0", "Tells the type of a key's value.")
+        .help("1.0.0", "Returns the type of a key's value.")
         .takes_arguments(&[KEY]),
     command("ttl", 2, READONLY | FAST, Group::Generic)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
-        .help("1.0.0", "Tells how many seconds a key still lives.")
+        .help("1.0.0", "Returns a key's remaining time to live in seconds.")
         .takes_arguments(&[KEY]),
     command("pttl", 2, READONLY | FAST, Group::Generic)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
-        .help("2.6.0", "Tells how many milliseconds a key still lives.")
+        .help("2.6.0", "Returns a key's remaining time to live in milliseconds.")
         .takes_arguments(&[KEY]),
     command("expiretime", 2, READONLY | FAST, Group::Generic)
         .one_key(&["RO", "access"])
-        .help("7.0.0", "Tells the Unix second at which a key expires.")
+        .help("7.0.0", "Returns a key's expiry as a Unix time in seconds.")
         .takes_arguments(&[KEY]),
     command("pexpiretime", 2, READONLY | FAST, Group::Generic)
         .one_key(&["RO", "access"])
-        .help("7.0.0", "Tells the Unix millisecond at which a key expires.")
+        .help("7.0.0", "Returns a key's expiry as a Unix time in milliseconds.")
         .takes_arguments(&[KEY]),
     command("expire", -3, WRITE | FAST, Group::Generic)
         .one_key(&["RW", "update"])
-        .help("1.0.0", "Lets a key live for so many seconds from now.")
+        .help("1.0.0", "Sets a key's time to live in seconds.")
         .takes_arguments(&[KEY, integer("seconds"), CONDITION]),
     command("pexpire", -3, WRITE | FAST, Group::Generic)
         .one_key(&["RW", "update"])
-        .help("2.6.0", "Lets a key live for so many milliseconds from now.")
+        .help("2.6.0", "Sets a key's time to live in milliseconds.")
         .takes_arguments(&[KEY, integer("milliseconds"), CONDITION]),
     command("expireat", -3, WRITE | FAST, Group::Generic)
         .one_key(&["RW", "update"])
-        .help("1.2.0", "Lets a key live until a Unix second.")
+        .help("1.2.0", "Sets a key's expiry to a Unix time in seconds.")
         .takes_arguments(&[KEY, unix_time("unix-time-seconds"), CONDITION]),
     command("pexpireat", -3, WRITE | FAST, Group::Generic)
         .one_key(&["RW", "update"])
-        .help("2.6.0", "Lets a key live until a Unix millisecond.")
+        .help("2.6.0", "Sets a key's expiry to a Unix time in milliseconds.")
         .takes_arguments(&[KEY, unix_time("unix-time-milliseconds"), CONDITION]),
     command("persist", 2, WRITE | FAST, Group::Generic)
         .one_key(&["RW", "update"])
-        .help("2.2.0", "Lets a key live for ever again.")
+        .help("2.2.0", "Removes a key's expiry.")
         .takes_arguments(&[KEY]),
     command("wait", 3, NOSCRIPT, Group::Generic)
         .categories(&["connection"])
         .tips(&["request_policy:all_shards", "response_policy:agg_min"])
-        .help("3.0.0", "Waits until so many other replicas have acknowledged all writes of this connection.")
+        .help(
+            "3.0.0",
+            "Waits until the given number of other replicas have acknowledged all writes of this connection.",
+        )
         .takes_arguments(&[integer("numreplicas"), integer("timeout")]),
 ];

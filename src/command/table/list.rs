@@ -14,28 +14,28 @@ pub(super) const COMMANDS: &[Command] = &[
         .tells_length()
         .one_key(&["RW", "insert"])
         .costs(cost::EACH)
-        .help("1.0.0", "Adds elements before the first of a list and tells its length.")
+        .help("1.0.0", "Prepends elements to a list and returns its length.")
         .takes_arguments(&[KEY, string("element").multiple()]),
     command("rpush", -3, WRITE | DENYOOM | FAST, Group::List)
         .needs(needs::existence)
         .tells_length()
         .one_key(&["RW", "insert"])
         .costs(cost::EACH)
-        .help("1.0.0", "Adds elements behind the last of a list and tells its length.")
+        .help("1.0.0", "Appends elements to a list and returns its length.")
         .takes_arguments(&[KEY, string("element").multiple()]),
     command("lpushx", -3, WRITE | DENYOOM | FAST, Group::List)
         .needs(needs::existence)
         .tells_length()
         .one_key(&["RW", "insert"])
         .costs(cost::EACH)
-        .help("2.2.0", "Adds elements before the first of a list if there is one.")
+        .help("2.2.0", "Prepends elements to a list only if the list exists.")
         .takes_arguments(&[KEY, string("element").multiple()]),
     command("rpushx", -3, WRITE | DENYOOM | FAST, Group::List)
         .needs(needs::existence)
         .tells_length()
         .one_key(&["RW", "insert"])
         .costs(cost::EACH)
-        .help("2.2.0", "Adds elements behind the last of a list if there is one.")
+        .help("2.2.0", "Appends elements to a list only if the list exists.")
         .takes_arguments(&[KEY, string("element").multiple()]),
     command("lpop", -2, WRITE | FAST, Group::List)
         .needs(needs::popped_head)
@@ -43,7 +43,8 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs(cost::EACH)
         .help(
             "1.0.0",
-            "Removes the first elements of a list and tells them; nodes cut off from each other may tell the same one.",
+            "Removes and returns the first elements of a list. During a network partition, two nodes may return \
+             the same element.",
         )
         .takes_arguments(&[KEY, integer("count").optional()]),
     command("rpop", -2, WRITE | FAST, Group::List)
@@ -52,7 +53,8 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs(cost::EACH)
         .help(
             "1.0.0",
-            "Removes the last elements of a list and tells them; nodes cut off from each other may tell the same one.",
+            "Removes and returns the last elements of a list. During a network partition, two nodes may return \
+             the same element.",
         )
         .takes_arguments(&[KEY, integer("count").optional()]),
     command("llen", 2, READONLY | FAST, Group::List)
@@ -65,31 +67,31 @@ pub(super) const COMMANDS: &[Command] = &[
         .needs(needs::range)
         .one_key(&["RO", "access"])
         .costs(cost::RANGE)
-        .help("1.0.0", "Shows the elements between two indexes.")
+        .help("1.0.0", "Returns the elements between two indexes.")
         .takes_arguments(&[KEY, integer("start"), integer("stop")]),
     command("lindex", 3, READONLY, Group::List)
         .needs(needs::at_index)
         .one_key(&["RO", "access"])
         .costs(cost::RANK)
-        .help("1.0.0", "Shows the element at an index.")
+        .help("1.0.0", "Returns the element at an index.")
         .takes_arguments(&[KEY, integer("index")]),
     command("lset", 4, WRITE | DENYOOM, Group::List)
         .needs(needs::at_index)
         .one_key(&["RW", "update"])
         .costs(cost::RANK)
-        .help("1.0.0", "Puts an element in the place of another.")
+        .help("1.0.0", "Replaces the element at an index.")
         .takes_arguments(&[KEY, integer("index"), string("element")]),
     command("ltrim", 4, WRITE, Group::List)
         .needs(needs::trimmed)
         .one_key(&["RW", "delete"])
         .costs("O(log N) for each element that is removed")
-        .help("1.0.0", "Removes all elements but those between two indexes.")
+        .help("1.0.0", "Trims a list to the elements between two indexes.")
         .takes_arguments(&[KEY, integer("start"), integer("stop")]),
     command("lpos", -3, READONLY, Group::List)
         .needs(needs::elements)
         .one_key(&["RO", "access"])
         .costs(cost::ALL)
-        .help("6.0.6", "Finds elements that are equal to one.")
+        .help("6.0.6", "Returns the indexes of matching elements in a list.")
         .takes_arguments(&[
             KEY,
             string("element"),
@@ -102,7 +104,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .tells_length()
         .one_key(&["RW", "insert"])
         .costs(cost::ALL)
-        .help("2.2.0", "Adds an element before or behind another.")
+        .help("2.2.0", "Inserts an element before or after another element.")
         .takes_arguments(&[
             KEY,
             one_of("where", &[token("before", "BEFORE"), token("after", "AFTER")]),
@@ -113,14 +115,14 @@ pub(super) const COMMANDS: &[Command] = &[
         .needs(needs::equal)
         .one_key(&["RW", "delete"])
         .costs(cost::ALL)
-        .help("1.0.0", "Removes elements that are equal to one and tells how many there were.")
+        .help("1.0.0", "Removes matching elements from a list and returns the number removed.")
         .takes_arguments(&[KEY, integer("count"), string("element")]),
     command("lmove", 5, WRITE | DENYOOM, Group::List)
         .needs(needs::moved)
         .one_key(&["RW", "access", "delete"])
         .keys_from(2, 2, 1, &["RW", "insert"])
         .costs(cost::RANK)
-        .help("6.2.0", "Moves an element from an end of one list to an end of another: two writes.")
+        .help("6.2.0", "Moves an element from one end of a list to one end of another list, in two writes.")
         .takes_arguments(&[
             key("source"),
             key("destination").of_second_keys(),
@@ -133,13 +135,13 @@ pub(super) const COMMANDS: &[Command] = &[
         .keys_from(2, 2, 1, &["RW", "insert"])
         .deprecated("6.2.0", "`LMOVE` with the `RIGHT` and `LEFT` arguments")
         .costs(cost::RANK)
-        .help("1.2.0", "Moves the last element of a list before the first of another: two writes.")
+        .help("1.2.0", "Moves the last element of a list to the head of another list, in two writes.")
         .takes_arguments(&[key("source"), key("destination").of_second_keys()]),
     command("lmpop", -4, WRITE, Group::List)
         .needs(needs::popped_of_any)
         .counted_keys(1, &["RW", "access", "delete"])
         .costs(cost::EACH)
-        .help("7.0.0", "Removes elements from the first of several lists that has any, and tells them.")
+        .help("7.0.0", "Removes and returns elements from the first non-empty list.")
         .takes_arguments(&[
             integer("numkeys"),
             key("key").multiple(),

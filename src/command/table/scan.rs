@@ -16,7 +16,7 @@ pub(super) const COMMANDS: &[Command] = &[
     command("scan", -2, READONLY, Group::Generic)
         .tips(&["nondeterministic_output", "request_policy:special"])
         .costs("O(1) for each call, O(N) in the number of keys for all calls until the cursor is 0 again")
-        .help("2.8.0", "Lists the keys of the database, some at a time.")
+        .help("2.8.0", "Iterates over the keys of the database.")
         .takes_arguments(OPTIONS),
     command("keys", 2, READONLY, Group::Generic)
         .categories(&["keyspace", "dangerous"])
@@ -26,8 +26,8 @@ pub(super) const COMMANDS: &[Command] = &[
         .takes_arguments(&[pattern("pattern")]),
     command("randomkey", 1, READONLY, Group::Generic)
         .tips(&["request_policy:all_shards", "nondeterministic_output"])
-        .costs("O(1), O(N) in the number of deleted keys not forgotten yet")
-        .help("1.0.0", "Names any key of the database."),
+        .costs("O(1), O(N) in the number of tombstones not yet garbage-collected")
+        .help("1.0.0", "Returns a random key of the database."),
     command("dbsize", 1, READONLY | FAST, Group::Server)
         .categories(&["keyspace"])
         .tips(&["request_policy:all_shards", "response_policy:agg_sum"])

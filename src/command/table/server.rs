@@ -15,11 +15,11 @@ pub(super) const COMMANDS: &[Command] = &[
     command("info", -1, DEFAULT, Group::Server)
         .categories(&["dangerous"])
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
-        .help("1.0.0", "Describes the server and what it does, by sections.")
+        .help("1.0.0", "Returns information and statistics about the server, by section.")
         .takes_arguments(&[string("section").optional().multiple()]),
     command("time", 1, LOADING | STALE | FAST, Group::Server)
         .tips(&["nondeterministic_output"])
-        .help("2.6.0", "Tells this node's Unix time, in seconds and microseconds."),
+        .help("2.6.0", "Returns this node's Unix time, in seconds and microseconds."),
     command("flushdb", -1, WRITE, Group::Server)
         .categories(&["keyspace", "dangerous"])
         .tips(EVERYWHERE)
@@ -32,7 +32,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs("O(N) in the number of keys, in the background")
         .help("1.0.0", "Removes all keys of all databases, on all nodes.")
         .takes_arguments(&[FLUSH_TYPE]),
-    container("config", Group::Server, CONFIG).help("2.0.0", "Commands about the configuration."),
+    container("config", Group::Server, CONFIG).help("2.0.0", "A container for configuration commands."),
     command("command", -1, DEFAULT, Group::Server)
         .categories(&["connection"])
         .tips(UNORDERED)
@@ -47,10 +47,10 @@ const CONFIG: &[Command] = &[
         .help("2.0.0", "Shows the settings whose names match.")
         .takes_arguments(&[block("parameter", &[string("parameter")]).multiple()]),
     command("help", 2, DEFAULT, Group::Server).help("5.0.0", "Lists the subcommands."),
-    command("resetstat", 2, OPERATOR, Group::Server).help("2.0.0", "Sets the counters of INFO back to zero."),
+    command("resetstat", 2, OPERATOR, Group::Server).help("2.0.0", "Resets the counters reported by INFO."),
     command("rewrite", 2, OPERATOR, Group::Server)
         .costs("O(N) in the length of the file")
-        .help("2.8.0", "Writes what is set now into the configuration file."),
+        .help("2.8.0", "Writes the current settings to the configuration file."),
     command("set", -4, OPERATOR, Group::Server)
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
         .costs("O(N) in the number of settings")
@@ -68,13 +68,13 @@ const COMMAND: &[Command] = &[
         .takes_arguments(&[string("command-name").optional().multiple()]),
     command("getkeys", -4, DEFAULT, Group::Server)
         .categories(&["connection"])
-        .costs("O(N) in the number of words")
-        .help("2.8.13", "Tells which words of a command are keys.")
+        .costs("O(N) in the number of arguments")
+        .help("2.8.13", "Returns the keys among a command's arguments.")
         .takes_arguments(&[string("command"), string("arg").optional().multiple()]),
     command("getkeysandflags", -4, DEFAULT, Group::Server)
         .categories(&["connection"])
-        .costs("O(N) in the number of words")
-        .help("7.0.0", "Tells which words of a command are keys, and what is done with them.")
+        .costs("O(N) in the number of arguments")
+        .help("7.0.0", "Returns the keys among a command's arguments, with their access flags.")
         .takes_arguments(&[string("command"), string("arg").optional().multiple()]),
     command("help", 2, DEFAULT, Group::Server).categories(&["connection"]).help("5.0.0", "Lists the subcommands."),
     command("info", -2, DEFAULT, Group::Server)

@@ -13,20 +13,20 @@ pub(super) const COMMANDS: &[Command] = &[
         .needs(needs::named)
         .one_key(&["RW", "insert"])
         .costs(cost::EACH)
-        .help("1.0.0", "Adds members to a set and tells how many are new.")
+        .help("1.0.0", "Adds members to a set and returns the number of new members.")
         .takes_arguments(&[KEY, string("member").multiple()]),
     command("srem", -3, WRITE | FAST, Group::Set)
         .needs(needs::named)
         .one_key(&["RW", "delete"])
         .costs(cost::EACH)
-        .help("1.0.0", "Removes members from a set and tells how many there were.")
+        .help("1.0.0", "Removes members from a set and returns the number removed.")
         .takes_arguments(&[KEY, string("member").multiple()]),
     command("smembers", 2, READONLY, Group::Set)
         .needs(needs::each)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output_order"])
         .costs(cost::ALL)
-        .help("1.0.0", "Shows all members of a set.")
+        .help("1.0.0", "Returns all members of a set.")
         .takes_arguments(&[KEY]),
     command("scard", 2, READONLY | FAST, Group::Set)
         .needs(needs::number)
@@ -38,20 +38,20 @@ pub(super) const COMMANDS: &[Command] = &[
         .needs(needs::named)
         .one_key(&["RO"])
         .costs(cost::EACH)
-        .help("1.0.0", "Tells whether a set has a member.")
+        .help("1.0.0", "Checks whether a member belongs to a set.")
         .takes_arguments(&[KEY, string("member")]),
     command("smismember", -3, READONLY | FAST, Group::Set)
         .needs(needs::named)
         .one_key(&["RO", "access"])
         .costs(cost::EACH)
-        .help("6.2.0", "Tells which of several members a set has.")
+        .help("6.2.0", "Checks whether each of several members belongs to a set.")
         .takes_arguments(&[KEY, string("member").multiple()]),
     command("smove", 4, WRITE | FAST, Group::Set)
         .needs(needs::named)
         .one_key(&["RW", "access", "delete"])
         .keys_from(2, 2, 1, &["RW", "insert"])
         .costs(cost::EACH)
-        .help("1.0.0", "Moves a member from one set to another: two writes.")
+        .help("1.0.0", "Moves a member from one set to another, in two writes.")
         .takes_arguments(&[key("source"), key("destination").of_second_keys(), string("member")]),
     command("spop", -2, WRITE | FAST, Group::Set)
         .needs(needs::drawn)
@@ -60,7 +60,8 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs(cost::EACH)
         .help(
             "1.0.0",
-            "Removes members drawn by chance and tells them; nodes cut off from each other may tell the same one.",
+            "Removes and returns random members of a set. During a network partition, two nodes may return the \
+             same member.",
         )
         .takes_arguments(&[KEY, integer("count").optional()]),
     command("srandmember", -2, READONLY, Group::Set)
@@ -68,48 +69,48 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
         .costs(cost::EACH)
-        .help("1.0.0", "Draws members of a set by chance.")
+        .help("1.0.0", "Returns random members of a set.")
         .takes_arguments(&[KEY, integer("count").optional()]),
     command("sinter", -2, READONLY, Group::Set)
         .keys(-1, 1, &["RO", "access"])
         .tips(&["nondeterministic_output_order"])
         .costs(cost::INTERSECTION)
-        .help("1.0.0", "Shows the members that all of several sets have.")
+        .help("1.0.0", "Returns the intersection of sets.")
         .takes_arguments(&[key("key").multiple()]),
     command("sunion", -2, READONLY, Group::Set)
         .keys(-1, 1, &["RO", "access"])
         .tips(&["nondeterministic_output_order"])
         .costs(cost::ALL_KEYS)
-        .help("1.0.0", "Shows the members that any of several sets has.")
+        .help("1.0.0", "Returns the union of sets.")
         .takes_arguments(&[key("key").multiple()]),
     command("sdiff", -2, READONLY, Group::Set)
         .keys(-1, 1, &["RO", "access"])
         .tips(&["nondeterministic_output_order"])
         .costs(cost::DIFFERENCE)
-        .help("1.0.0", "Shows the members of a set that others do not have.")
+        .help("1.0.0", "Returns the difference between the first set and the others.")
         .takes_arguments(&[key("key").multiple()]),
     command("sinterstore", -3, WRITE | DENYOOM, Group::Set)
         .one_key(&["RW", "update"])
         .keys_from(2, -1, 1, &["RO", "access"])
         .costs(cost::INTERSECTION)
-        .help("1.0.0", "Keeps the members that all of several sets have under a key.")
+        .help("1.0.0", "Stores the intersection of sets in a key.")
         .takes_arguments(&[key("destination"), key("key").of_second_keys().multiple()]),
     command("sunionstore", -3, WRITE | DENYOOM, Group::Set)
         .one_key(&["OW", "update"])
         .keys_from(2, -1, 1, &["RO", "access"])
         .costs(cost::ALL_KEYS)
-        .help("1.0.0", "Keeps the members that any of several sets has under a key.")
+        .help("1.0.0", "Stores the union of sets in a key.")
         .takes_arguments(&[key("destination"), key("key").of_second_keys().multiple()]),
     command("sdiffstore", -3, WRITE | DENYOOM, Group::Set)
         .one_key(&["OW", "update"])
         .keys_from(2, -1, 1, &["RO", "access"])
         .costs(cost::DIFFERENCE)
-        .help("1.0.0", "Keeps the members of a set that others do not have under a key.")
+        .help("1.0.0", "Stores the difference between the first set and the others in a key.")
         .takes_arguments(&[key("destination"), key("key").of_second_keys().multiple()]),
     command("sintercard", -3, READONLY, Group::Set)
         .counted_keys(1, &["RO", "access"])
         .costs(cost::INTERSECTION)
-        .help("7.0.0", "Counts the members that all of several sets have.")
+        .help("7.0.0", "Counts the members in the intersection of sets.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), integer("limit").after("LIMIT").optional()]),
     command("sscan", -3, READONLY, Group::Set)
         .needs(needs::page)
@@ -117,7 +118,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
         .costs(cost::EACH)
-        .help("2.8.0", "Lists the members of a set that match.")
+        .help("2.8.0", "Iterates over the members of a set.")
         .takes_arguments(&[
             KEY,
             integer("cursor"),

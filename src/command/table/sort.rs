@@ -27,7 +27,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .hidden_key_behind("STORE", OPTIONS, &["OW", "update"], DESTINATION)
         .categories(&["set", "sortedset", "list", "dangerous"])
         .costs("O(N log N) in the number of elements")
-        .help("1.0.0", "Sorts the elements of a list, set or sorted set, shows them or keeps them under a key.")
+        .help("1.0.0", "Sorts the elements of a list, set or sorted set, and returns or stores the result.")
         .takes_arguments(&[
             KEY,
             pattern("pattern").of_second_keys().after("BY").optional(),
@@ -42,7 +42,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .hidden_keys(&["RO", "access"], PATTERNS)
         .categories(&["set", "sortedset", "list", "dangerous"])
         .costs("O(N log N) in the number of elements")
-        .help("7.0.0", "Sorts the elements of a list, set or sorted set and shows them.")
+        .help("7.0.0", "Sorts the elements of a list, set or sorted set, and returns the result.")
         .takes_arguments(&[
             KEY,
             pattern("pattern").of_second_keys().after("BY").optional(),

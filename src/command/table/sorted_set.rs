@@ -17,7 +17,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .needs(needs::named_with_scores)
         .one_key(&["RW", "update"])
         .costs(cost::EACH)
-        .help("1.2.0", "Sets scores of members and tells how many are new.")
+        .help("1.2.0", "Sets the scores of members and returns the number of new members.")
         .takes_arguments(&[
             KEY,
             one_of("condition", &[token("nx", "NX"), token("xx", "XX")]).optional(),
@@ -30,13 +30,13 @@ pub(super) const COMMANDS: &[Command] = &[
         .needs(needs::named_with_scores)
         .one_key(&["RW", "access", "update"])
         .costs(cost::EACH)
-        .help("1.2.0", "Adds to the score of a member; whole increments of several nodes at once all count.")
+        .help("1.2.0", "Increments the score of a member. Concurrent integer increments on different nodes all count.")
         .takes_arguments(&[KEY, integer("increment"), string("member")]),
     command("zrem", -3, WRITE | FAST, Group::SortedSet)
         .needs(needs::named)
         .one_key(&["RW", "delete"])
         .costs(cost::EACH)
-        .help("1.2.0", "Removes members from a sorted set and tells how many there were.")
+        .help("1.2.0", "Removes members from a sorted set and returns the number removed.")
         .takes_arguments(&[KEY, string("member").multiple()]),
     command("zcard", 2, READONLY | FAST, Group::SortedSet)
         .needs(needs::number)
@@ -48,33 +48,37 @@ pub(super) const COMMANDS: &[Command] = &[
         .needs(needs::named)
         .one_key(&["RO", "access"])
         .costs(cost::EACH)
-        .help("1.2.0", "Shows the score of a member.")
+        .help("1.2.0", "Returns the score of a member.")
         .takes_arguments(&[KEY, string("member")]),
     command("zmscore", -3, READONLY | FAST, Group::SortedSet)
         .needs(needs::named)
         .one_key(&["RO", "access"])
         .costs(cost::EACH)
-        .help("6.2.0", "Shows the scores of several members.")
+        .help("6.2.0", "Returns the scores of several members.")
         .takes_arguments(&[KEY, string("member").multiple()]),
     command("zrank", 3, READONLY | FAST, Group::SortedSet)
         .needs(needs::rank)
         .tells_length()
         .one_key(&["RO", "access"])
         .costs(cost::RANK)
-        .help("2.0.0", "Tells how many members stand before one.")
+        .help("2.0.0", "Returns the rank of a member, by ascending score.")
         .takes_arguments(&[KEY, string("member")]),
     command("zrevrank", 3, READONLY | FAST, Group::SortedSet)
         .needs(needs::reverse_rank)
         .tells_length()
         .one_key(&["RO", "access"])
         .costs(cost::RANK)
-        .help("2.0.0", "Tells how many members stand behind one.")
+        .help("2.0.0", "Returns the rank of a member, by descending score.")
         .takes_arguments(&[KEY, string("member")]),
     command("zpopmin", -2, WRITE | FAST, Group::SortedSet)
         .needs(needs::least)
         .one_key(&["RW", "access", "delete"])
         .costs(cost::EACH)
-        .help("5.0.0", "Removes the members with the least scores and tells them; nodes cut off from each other may tell the same one.")
+        .help(
+            "5.0.0",
+            "Removes and returns the lowest-scoring members. During a network partition, two nodes may return the \
+             same member.",
+        )
         .takes_arguments(&[KEY, integer("count").optional()]),
     command("zpopmax", -2, WRITE | FAST, Group::SortedSet)
         .needs(needs::greatest)
@@ -82,14 +86,15 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs(cost::EACH)
         .help(
             "5.0.0",
-            "Removes the members with the greatest scores and tells them; nodes cut off from each other may tell the same one.",
+            "Removes and returns the highest-scoring members. During a network partition, two nodes may return \
+             the same member.",
         )
         .takes_arguments(&[KEY, integer("count").optional()]),
     command("zmpop", -4, WRITE, Group::SortedSet)
         .needs(needs::popped_of_any)
         .counted_keys(1, &["RW", "access", "delete"])
         .costs(cost::EACH)
-        .help("7.0.0", "Removes members from the first of several sorted sets that has any, and tells them.")
+        .help("7.0.0", "Removes and returns members from the first non-empty sorted set.")
         .takes_arguments(&[
             integer("numkeys"),
             key("key").multiple(),
@@ -101,7 +106,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
         .costs(cost::EACH)
-        .help("6.2.0", "Draws members of a sorted set by chance.")
+        .help("6.2.0", "Returns random members of a sorted set.")
         .takes_arguments(&[KEY, block("options", &[integer("count"), WITH_SCORES]).optional()]),
     command("zscan", -3, READONLY, Group::SortedSet)
         .needs(needs::page)
@@ -109,7 +114,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
         .costs(cost::EACH)
-        .help("2.8.0", "Lists the members of a sorted set, with their scores, that match.")
+        .help("2.8.0", "Iterates over the members and scores of a sorted set.")
         .takes_arguments(&[
             KEY,
             integer("cursor"),
@@ -119,23 +124,23 @@ pub(super) const COMMANDS: &[Command] = &[
     command("zunion", -3, READONLY, Group::SortedSet)
         .counted_keys(1, &["RO", "access"])
         .costs(cost::ALL_KEYS)
-        .help("6.2.0", "Shows the members that any of several sorted sets has.")
+        .help("6.2.0", "Returns the union of sorted sets.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), WEIGHTS, AGGREGATE, WITH_SCORES]),
     command("zinter", -3, READONLY, Group::SortedSet)
         .counted_keys(1, &["RO", "access"])
         .costs(cost::INTERSECTION)
-        .help("6.2.0", "Shows the members that all of several sorted sets have.")
+        .help("6.2.0", "Returns the intersection of sorted sets.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), WEIGHTS, AGGREGATE, WITH_SCORES]),
     command("zdiff", -3, READONLY, Group::SortedSet)
         .counted_keys(1, &["RO", "access"])
         .costs(cost::DIFFERENCE)
-        .help("6.2.0", "Shows the members of a sorted set that others do not have.")
+        .help("6.2.0", "Returns the difference between the first sorted set and the others.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), WITH_SCORES]),
     command("zunionstore", -4, WRITE | DENYOOM, Group::SortedSet)
         .one_key(&["OW", "update"])
         .counted_keys(2, &["RO", "access"])
         .costs(cost::ALL_KEYS)
-        .help("2.0.0", "Keeps the members that any of several sorted sets has under a key.")
+        .help("2.0.0", "Stores the union of sorted sets in a key.")
         .takes_arguments(&[
             key("destination"),
             integer("numkeys"),
@@ -147,7 +152,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["OW", "update"])
         .counted_keys(2, &["RO", "access"])
         .costs(cost::INTERSECTION)
-        .help("2.0.0", "Keeps the members that all of several sorted sets have under a key.")
+        .help("2.0.0", "Stores the intersection of sorted sets in a key.")
         .takes_arguments(&[
             key("destination"),
             integer("numkeys"),
@@ -159,11 +164,11 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["OW", "update"])
         .counted_keys(2, &["RO", "access"])
         .costs(cost::DIFFERENCE)
-        .help("6.2.0", "Keeps the members of a sorted set that others do not have under a key.")
+        .help("6.2.0", "Stores the difference between the first sorted set and the others in a key.")
         .takes_arguments(&[key("destination"), integer("numkeys"), key("key").of_second_keys().multiple()]),
     command("zintercard", -3, READONLY, Group::SortedSet)
         .counted_keys(1, &["RO", "access"])
         .costs(cost::INTERSECTION)
-        .help("7.0.0", "Counts the members that all of several sorted sets have.")
+        .help("7.0.0", "Counts the members in the intersection of sorted sets.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), integer("limit").after("LIMIT").optional()]),
 ];

@@ -17,13 +17,13 @@ pub(super) const COMMANDS: &[Command] = &[
         .needs(needs::span)
         .one_key(&["RO", "access"])
         .costs(cost::RANGE)
-        .help("1.2.0", "Shows the members between two ranks, scores or names.")
+        .help("1.2.0", "Returns the members in a rank, score or lexicographical range.")
         .takes_arguments(&[KEY, string("start"), string("stop"), SORT_BY, REVERSE, LIMIT, WITH_SCORES]),
     command("zrangestore", -5, WRITE | DENYOOM, Group::SortedSet)
         .one_key(&["OW", "update"])
         .keys_from(2, 2, 1, &["RO", "access"])
         .costs(cost::RANGE)
-        .help("6.2.0", "Keeps the members between two ranks, scores or names under a key.")
+        .help("6.2.0", "Stores the members in a rank, score or lexicographical range in a key.")
         .takes_arguments(&[
             key("dst"),
             key("src").of_second_keys(),
@@ -38,66 +38,69 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RO", "access"])
         .deprecated("6.2.0", "`ZRANGE` with the `REV` argument")
         .costs(cost::RANGE)
-        .help("1.2.0", "Shows the members between two ranks, counted from the greatest score.")
+        .help("1.2.0", "Returns the members in a rank range, by descending score.")
         .takes_arguments(&[KEY, integer("start"), integer("stop"), WITH_SCORES]),
     command("zrangebyscore", -4, READONLY, Group::SortedSet)
         .needs(needs::span)
         .one_key(&["RO", "access"])
         .deprecated("6.2.0", "`ZRANGE` with the `BYSCORE` argument")
         .costs(cost::RANGE)
-        .help("1.0.5", "Shows the members between two scores.")
+        .help("1.0.5", "Returns the members in a score range.")
         .takes_arguments(&[KEY, double("min"), double("max"), WITH_SCORES, LIMIT]),
     command("zrevrangebyscore", -4, READONLY, Group::SortedSet)
         .needs(needs::span)
         .one_key(&["RO", "access"])
         .deprecated("6.2.0", "`ZRANGE` with the `REV` and `BYSCORE` arguments")
         .costs(cost::RANGE)
-        .help("2.2.0", "Shows the members between two scores, the greatest first.")
+        .help("2.2.0", "Returns the members in a score range, by descending score.")
         .takes_arguments(&[KEY, double("max"), double("min"), WITH_SCORES, LIMIT]),
     command("zrangebylex", -4, READONLY, Group::SortedSet)
         .needs(needs::span)
         .one_key(&["RO", "access"])
         .deprecated("6.2.0", "`ZRANGE` with the `BYLEX` argument")
         .costs(cost::RANGE)
-        .help("2.8.9", "Shows the members between two names, where all have one score.")
+        .help("2.8.9", "Returns the members in a lexicographical range. All scores must be equal.")
         .takes_arguments(&[KEY, string("min"), string("max"), LIMIT]),
     command("zrevrangebylex", -4, READONLY, Group::SortedSet)
         .needs(needs::span)
         .one_key(&["RO", "access"])
         .deprecated("6.2.0", "`ZRANGE` with the `REV` and `BYLEX` arguments")
         .costs(cost::RANGE)
-        .help("2.8.9", "Shows the members between two names, the last first, where all have one score.")
+        .help("2.8.9", "Returns the members in a lexicographical range, in reverse order. All scores must be equal.")
         .takes_arguments(&[KEY, string("max"), string("min"), LIMIT]),
     command("zcount", 4, READONLY | FAST, Group::SortedSet)
         .needs(needs::between_ends)
         .tells_length()
         .one_key(&["RO", "access"])
         .costs(cost::RANK)
-        .help("2.0.0", "Counts the members between two scores.")
+        .help("2.0.0", "Counts the members in a score range.")
         .takes_arguments(&[KEY, double("min"), double("max")]),
     command("zlexcount", 4, READONLY | FAST, Group::SortedSet)
         .needs(needs::between_ends)
         .tells_length()
         .one_key(&["RO", "access"])
         .costs(cost::RANK)
-        .help("2.8.9", "Counts the members between two names, where all have one score.")
+        .help("2.8.9", "Counts the members in a lexicographical range. All scores must be equal.")
         .takes_arguments(&[KEY, string("min"), string("max")]),
     command("zremrangebyrank", 4, WRITE, Group::SortedSet)
         .needs(needs::span)
         .one_key(&["RW", "delete"])
         .costs(cost::RANGE)
-        .help("2.0.0", "Removes the members between two ranks and tells how many there were.")
+        .help("2.0.0", "Removes the members in a rank range and returns the number removed.")
         .takes_arguments(&[KEY, integer("start"), integer("stop")]),
     command("zremrangebyscore", 4, WRITE, Group::SortedSet)
         .needs(needs::span)
         .one_key(&["RW", "delete"])
         .costs(cost::RANGE)
-        .help("1.2.0", "Removes the members between two scores and tells how many there were.")
+        .help("1.2.0", "Removes the members in a score range and returns the number removed.")
         .takes_arguments(&[KEY, double("min"), double("max")]),
     command("zremrangebylex", 4, WRITE, Group::SortedSet)
         .needs(needs::span)
         .one_key(&["RW", "delete"])
         .costs(cost::RANGE)
-        .help("2.8.9", "Removes the members between two names and tells how many there were, where all have one score.")
+        .help(
+            "2.8.9",
+            "Removes the members in a lexicographical range and returns the number removed. All scores must be equal.",
+        )
         .takes_arguments(&[KEY, string("min"), string("max")]),
 ];

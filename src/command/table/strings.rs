@@ -18,12 +18,12 @@ const EXPIRATION: [Argument; 5] = [
 pub(super) const COMMANDS: &[Command] = &[
     command("get", 2, READONLY | FAST, Group::String)
         .one_key(&["RO", "access"])
-        .help("1.0.0", "Shows the value of a key: of several siblings the latest.")
+        .help("1.0.0", "Returns the value of a key, or the newest value if the key has siblings.")
         .takes_arguments(&[KEY]),
     command("set", -3, WRITE | DENYOOM, Group::String)
         .one_key(&["RW", "access", "update", "variable_flags"])
         .note("RW and ACCESS due to the optional `GET` argument")
-        .help("1.0.0", "Sets a key to a value, replacing everything its coordinator holds of it.")
+        .help("1.0.0", "Sets the value of a key, replacing all siblings that the coordinator holds.")
         .takes_arguments(&[
             KEY,
             VALUE,
@@ -33,29 +33,29 @@ pub(super) const COMMANDS: &[Command] = &[
         ]),
     command("setnx", 3, WRITE | DENYOOM | FAST, Group::String)
         .one_key(&["OW", "insert"])
-        .help("1.0.0", "Sets a key that has no value yet.")
+        .help("1.0.0", "Sets a key only if it does not exist.")
         .takes_arguments(&[KEY, VALUE]),
     command("setex", 4, WRITE | DENYOOM, Group::String)
         .one_key(&["OW", "update"])
-        .help("2.0.0", "Sets a key and the seconds it lives.")
+        .help("2.0.0", "Sets a key and its time to live in seconds.")
         .takes_arguments(&[KEY, integer("seconds"), VALUE]),
     command("psetex", 4, WRITE | DENYOOM, Group::String)
         .one_key(&["OW", "update"])
-        .help("2.6.0", "Sets a key and the milliseconds it lives.")
+        .help("2.6.0", "Sets a key and its time to live in milliseconds.")
         .takes_arguments(&[KEY, integer("milliseconds"), VALUE]),
     command("getset", 3, WRITE | DENYOOM | FAST, Group::String)
         .one_key(&["RW", "access", "update"])
-        .help("1.0.0", "Sets a key and shows what it was before.")
+        .help("1.0.0", "Sets a key and returns its previous value.")
         .deprecated("6.2.0", "`SET` with the `!GET` argument")
         .takes_arguments(&[KEY, VALUE]),
     command("getdel", 2, WRITE | FAST, Group::String)
         .one_key(&["RW", "access", "delete"])
-        .help("6.2.0", "Shows the value of a key and deletes it.")
+        .help("6.2.0", "Returns the value of a key and deletes the key.")
         .takes_arguments(&[KEY]),
     command("getex", -2, WRITE | FAST, Group::String)
         .one_key(&["RW", "access", "update"])
         .note("RW and UPDATE because it changes the TTL")
-        .help("6.2.0", "Shows the value of a key and sets or drops its expiry.")
+        .help("6.2.0", "Returns the value of a key and sets or removes its expiry.")
         .takes_arguments(&[
             KEY,
             one_of(
@@ -68,22 +68,22 @@ pub(super) const COMMANDS: &[Command] = &[
         .keys(-1, 1, &["RO", "access"])
         .tips(&["request_policy:multi_shard"])
         .costs("O(N) in the number of keys")
-        .help("1.0.0", "Shows the values of several keys.")
+        .help("1.0.0", "Returns the values of several keys.")
         .takes_arguments(&[key("key").multiple()]),
     command("mset", -3, WRITE | DENYOOM, Group::String)
         .keys(-1, 2, &["OW", "update"])
         .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
         .costs("O(N) in the number of keys")
-        .help("1.0.1", "Sets several keys, each on its own: not one step for other clients.")
+        .help("1.0.1", "Sets several keys. Not atomic: each key is written separately.")
         .takes_arguments(&[block("key_value", &[KEY, VALUE]).multiple()]),
     command("msetnx", -3, WRITE | DENYOOM, Group::String)
         .keys(-1, 2, &["OW", "insert"])
         .tips(&["request_policy:multi_shard", "response_policy:agg_min"])
         .costs("O(N) in the number of keys")
-        .help("1.0.1", "Sets several keys if none has a value yet, each on its own: not one step for other clients.")
+        .help("1.0.1", "Sets several keys only if none of them exists. Not atomic: each key is written separately.")
         .takes_arguments(&[block("key_value", &[KEY, VALUE]).multiple()]),
     command("strlen", 2, READONLY | FAST, Group::String)
         .one_key(&["RO"])
-        .help("2.2.0", "Tells how many bytes the value of a key has.")
+        .help("2.2.0", "Returns the length in bytes of a key's value.")
         .takes_arguments(&[KEY]),
 ];

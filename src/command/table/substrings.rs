@@ -11,12 +11,12 @@ pub(super) const COMMANDS: &[Command] = &[
     command("append", 3, WRITE | DENYOOM | FAST, Group::String)
         .one_key(&["RW", "insert"])
         .costs("O(N) in the length of the value, which is read and written whole")
-        .help("2.0.0", "Adds bytes to the end of a key's value and tells its new length.")
+        .help("2.0.0", "Appends to a key's value and returns its new length.")
         .takes_arguments(&[KEY, string("value")]),
     command("getrange", 4, READONLY, Group::String)
         .one_key(&["RO", "access"])
         .costs("O(N) in the length of the value")
-        .help("2.4.0", "Shows the bytes of a value between two indexes, both included.")
+        .help("2.4.0", "Returns the substring between two indexes, inclusive.")
         .takes_arguments(&[KEY, integer("start"), integer("end")]),
     command("substr", 4, READONLY, Group::String)
         .one_key(&["RO", "access"])
@@ -27,12 +27,12 @@ pub(super) const COMMANDS: &[Command] = &[
     command("setrange", 4, WRITE | DENYOOM, Group::String)
         .one_key(&["RW", "update"])
         .costs("O(N) in the length of the value, which is read and written whole")
-        .help("2.2.0", "Writes over part of a value and tells its new length; a gap is filled with zeros.")
+        .help("2.2.0", "Overwrites part of a value and returns its new length. A gap is padded with zero bytes.")
         .takes_arguments(&[KEY, integer("offset"), string("value")]),
     command("lcs", -3, READONLY, Group::String)
         .keys(2, 1, &["RO", "access"])
         .costs("O(N*M) in the lengths of the values")
-        .help("7.0.0", "Finds the longest sequence of bytes that two values have in common.")
+        .help("7.0.0", "Finds the longest common subsequence of two strings.")
         .takes_arguments(&[
             key("key1"),
             key("key2"),

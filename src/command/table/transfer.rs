@@ -14,19 +14,19 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RW", "access", "delete"])
         .keys_from(2, 2, 1, &["OW", "update"])
         .costs(COST)
-        .help("1.0.0", "Brings what a key holds to another key, and deletes it: not one step for other clients.")
+        .help("1.0.0", "Renames a key. Not atomic: the new key is written, and then the old key is deleted.")
         .takes_arguments(&[KEY, NEW_KEY]),
     command("renamenx", 3, WRITE | FAST, Group::Generic)
         .one_key(&["RW", "access", "delete"])
         .keys_from(2, 2, 1, &["OW", "insert"])
         .costs(COST)
-        .help("1.0.0", "As RENAME, if the other key has no value yet.")
+        .help("1.0.0", "Renames a key like RENAME, but only if the new key does not exist.")
         .takes_arguments(&[KEY, NEW_KEY]),
     command("copy", -3, WRITE | DENYOOM, Group::Generic)
         .one_key(&["RO", "access"])
         .keys_from(2, 2, 1, &["OW", "update"])
         .costs(COST)
-        .help("6.2.0", "Copies what a key holds to another key.")
+        .help("6.2.0", "Copies the value of a key to another key.")
         .takes_arguments(&[
             key("source"),
             key("destination").of_second_keys(),
@@ -36,11 +36,11 @@ pub(super) const COMMANDS: &[Command] = &[
     command("move", 3, WRITE | FAST, Group::Generic)
         .one_key(&["RW", "access", "update"])
         .costs(COST)
-        .help("1.0.0", "Brings what a key holds to another database: not one step for other clients.")
+        .help("1.0.0", "Moves a key to another database. Not atomic.")
         .takes_arguments(&[KEY, integer("db")]),
     command("swapdb", 3, WRITE | FAST, Group::Server)
         .categories(&["keyspace", "dangerous"])
-        .costs("O(N) in the number of nodes, whatever the databases hold")
+        .costs("O(N) in the number of nodes, regardless of the size of the databases")
         .help("4.0.0", "Swaps two databases, on all nodes.")
         .takes_arguments(&[integer("index1"), integer("index2")]),
 ];

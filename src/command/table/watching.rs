@@ -14,15 +14,15 @@ const VARIES: &[&str] = &["nondeterministic_output", "request_policy:all_nodes",
 pub(super) const COMMANDS: &[Command] = &[
     command("monitor", 1, OPERATOR, Group::Server)
         .help("1.0.0", "Shows every command that this node runs for a client."),
-    container("slowlog", Group::Server, SLOWLOG).help("2.2.12", "Commands about what took long."),
-    container("latency", Group::Server, LATENCY).help("2.8.13", "Commands about how long things take."),
+    container("slowlog", Group::Server, SLOWLOG).help("2.2.12", "A container for slow log commands."),
+    container("latency", Group::Server, LATENCY).help("2.8.13", "A container for latency diagnostics commands."),
 ];
 
 const SLOWLOG: &[Command] = &[
     command("get", -2, SLOW, Group::Server)
         .tips(&["request_policy:all_nodes", "nondeterministic_output"])
         .costs("O(N) in the number of entries")
-        .help("2.2.12", "Shows the latest commands of this node that took long.")
+        .help("2.2.12", "Returns this node's most recent slow commands.")
         .takes_arguments(&[integer("count").optional()]),
     command("help", 2, HELP, Group::Server).help("6.2.0", "Lists the subcommands."),
     command("len", 2, SLOW, Group::Server)
@@ -37,26 +37,26 @@ const SLOWLOG: &[Command] = &[
 const LATENCY: &[Command] = &[
     command("doctor", 2, OPERATOR, Group::Server)
         .tips(VARIES)
-        .help("2.8.13", "Tells people what took long, and what to do."),
+        .help("2.8.13", "Returns a human-readable latency report with advice."),
     command("graph", 3, OPERATOR, Group::Server)
         .tips(VARIES)
-        .help("2.8.13", "Draws how long an event took of late.")
+        .help("2.8.13", "Draws a graph of an event's recent latency.")
         .takes_arguments(&[string("event")]),
     command("help", 2, HELP, Group::Server).help("2.8.13", "Lists the subcommands."),
     command("histogram", -2, OPERATOR, Group::Server)
         .tips(VARIES)
         .costs("O(N) in the number of commands")
-        .help("7.0.0", "Shows how many runs of each command took how long.")
+        .help("7.0.0", "Returns the latency distribution of each command.")
         .takes_arguments(&[string("command").optional().multiple()]),
     command("history", 3, OPERATOR, Group::Server)
         .tips(VARIES)
-        .help("2.8.13", "Shows when an event took long, and how long.")
+        .help("2.8.13", "Returns the time and duration of an event's latency spikes.")
         .takes_arguments(&[string("event")]),
     command("latest", 2, OPERATOR, Group::Server)
         .tips(VARIES)
-        .help("2.8.13", "Shows of each event the latest and the worst."),
+        .help("2.8.13", "Returns the latest and the worst latency of each event."),
     command("reset", -2, OPERATOR, Group::Server)
         .tips(RESET)
-        .help("2.8.13", "Forgets what took long, of all events or some.")
+        .help("2.8.13", "Resets the latency data of the given events, or of all.")
         .takes_arguments(&[string("event").optional().multiple()]),
 ];

@@ -11,8 +11,8 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 
 /// What `TRACKING ON` answers.
-const REFUSED: &str = "ERR CLIENT TRACKING is not to be had: nodes cannot tell in time which keys others have changed; \
-                       nothing was changed; cache with an expiry instead";
+const REFUSED: &str = "ERR CLIENT TRACKING is not supported: a node cannot learn in time which keys other nodes have changed; \
+     nothing was changed; cache with an expiry instead";
 
 /// `CLIENT TRACKING ON|OFF [REDIRECT client-id] [PREFIX prefix …] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`
 pub fn tracking(context: &mut CommandContext, arguments: &[Bytes]) -> Step {

@@ -56,7 +56,7 @@ fn hand_out(server: &Server, published: &Published) -> u64 {
             tracing::warn!(
                 id = client.id,
                 address = client.address,
-                "a subscriber did not read what it was sent and is cut"
+                "disconnected a subscriber that did not read its messages fast enough"
             );
         }
     });

@@ -49,7 +49,7 @@ const TYPE_VALKEY_EXPIRING_HASH: u8 = 22;
 const TYPE_EXPIRING_HASH: u8 = 24;
 const TYPE_EXPIRING_LISTPACK: u8 = 25;
 
-const EXPIRING_HASH: &str = "hash with fields that expire";
+const EXPIRING_HASH: &str = "hash with field expiry";
 
 /// Version and checksum.
 pub const FOOTER_BYTES: usize = 10;
@@ -67,12 +67,12 @@ pub enum Unopened {
     Footer,
     /// Whole, but of a version that nobody knew when this was written.
     #[error(
-        "DUMP payload version or checksum are wrong: its RDB version is {0}, and those up to {REDIS_VERSION_MAX} (Redis 8) and \
-         {VALKEY_VERSION} (Valkey 9) are taken"
+        "DUMP payload version or checksum are wrong: its RDB version is {0}, but only versions up to \
+         {REDIS_VERSION_MAX} (Redis 8) and version {VALKEY_VERSION} (Valkey 9) are supported"
     )]
     Version(u16),
     /// Whole, and of a type that is not kept here.
-    #[error("Bad data format: the payload holds a {0}, which is not kept here")]
+    #[error("Bad data format: the payload holds a {0}, which Dynamis does not support")]
     Type(&'static str),
     /// Whole, but no value, or none that may be this long.
     #[error("Bad data format")]
@@ -195,12 +195,12 @@ fn open_expiring_hash(number: u8, bytes: &mut Bytes, limits: &mut Limits<'_>) ->
 /// What a payload holds whose first byte is this; `None`: something that is kept here, or nothing known.
 fn other_type(number: u8) -> Option<&'static str> {
     Some(match number {
-        9 => "hash of Redis 2.4",
+        9 => "hash in the format of Redis 2.4",
         22..=25 => EXPIRING_HASH,
         6 | 7 => "module's value",
         15 | 19 | 21 | 26 | 27 => "stream",
         28 => "Redis array",
-        243 => "key with a module's metadata",
+        243 => "key with module metadata",
         _ => return None,
     })
 }

@@ -118,7 +118,7 @@ fn a_key_that_never_rests_is_given_up_and_stays() {
     }
     let (_, _, step) = after_put(step, written(7));
     let (_, _, step) = after_put(step, Outcome::Raced);
-    assert!(line(step).starts_with("NOQUORUM the new key was written, the old one is still there: "));
+    assert!(line(step).starts_with("NOQUORUM the new key was written, but the old key still exists: "));
 }
 
 #[test]
@@ -127,23 +127,29 @@ fn a_failure_says_how_far_it_came() {
     let (_, _, step) = after_put(begin(one("v")), Outcome::Failed(REFUSED));
     assert!(line(step).starts_with("NOREPLICAS "));
     let (_, _, step) = after_put(begin(one("v")), Outcome::Failed(UNSURE));
-    assert!(line(step).starts_with("NOQUORUM the new key may have been written, the old one is as it was: "));
+    assert!(line(step).starts_with("NOQUORUM the new key may have been written, and the old key is unchanged: "));
 
     let two = object(&[(1, Some("a"), None), (2, Some("b"), None)]);
     let (_, _, step) = after_put(begin(two), written(7));
     let stopped = line(feed(step, [Outcome::Failed(REFUSED)]));
-    assert!(stopped.starts_with("NOQUORUM the new key has not all values of the old one, which is as it was: NOREPL"));
+    assert!(
+        stopped
+            .starts_with("NOQUORUM the new key received only some of the values, and the old key is unchanged: NOREPL")
+    );
 
     for failure in [REFUSED, UNSURE] {
         let (_, _, step) = after_put(begin(one("v")), written(7));
         let (_, _, step) = after_put(step, Outcome::Failed(failure));
-        assert!(line(step).starts_with("NOQUORUM the new key was written, the old one may still be there: "));
+        assert!(line(step).starts_with("NOQUORUM the new key was written, but the old key may still exist: "));
     }
 
     let (_, _, step) = after_put(begin(one("v")), written(7));
     let (_, _, step) = after_put(step, Outcome::Raced);
     let (_, _, step) = after_put(feed(step, [Outcome::Got(one("v2"))]), Outcome::Failed(REFUSED));
-    assert!(line(step).starts_with("NOQUORUM the new key was written, the old one has changed since and stays: "));
+    assert!(
+        line(step)
+            .starts_with("NOQUORUM the new key was written, but the old key has changed since and was not deleted: ")
+    );
 }
 
 #[test]

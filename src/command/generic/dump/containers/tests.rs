@@ -134,7 +134,7 @@ fn listpack_entries_open_with_either_trailer() {
 #[test]
 fn hashes_with_field_expiry_open_only_if_no_field_expires() {
     let open = |parts: &[&[u8]], version| payload::open(&sealed(&parts.concat(), version), LIMIT);
-    let (hash, expiring) = (Ok(collection(Kind::Hash, &["f=v"])), Err(Unopened::Type("hash with fields that expire")));
+    let (hash, expiring) = (Ok(collection(Kind::Hash, &["f=v"])), Err(Unopened::Type("hash with field expiry")));
     let (earliest, field) = (&[7; 8][..], &b"\x01f\x01v"[..]);
     for (deadline, expected) in [(0, &hash), (9, &expiring)] {
         assert_eq!(&open(&[b"\x18", earliest, &[1, deadline], field], 12), expected);
