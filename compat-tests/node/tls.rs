@@ -92,7 +92,7 @@ fn clients_show_a_certificate_of_a_known_authority() {
     assert!(openssl(port, "").contains("ECDHE-ECDSA-AES128-GCM-SHA256"));
     assert!(!openssl(port, "-tls1_3").contains("+PONG"));
     let refused = admin.run("CONFIG SET tls-ciphers AES128-SHA").to_string();
-    assert!(refused.contains("Unable to update TLS configuration") && refused.contains("leaves none of"), "{refused}");
+    assert!(refused.contains("Unable to update TLS configuration") && refused.contains("selects none of"), "{refused}");
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn certificates_are_read_again_without_a_restart() {
     std::fs::copy(&next.key, path("tls-key-file")).expect("a file can be replaced");
     wait::until("the new certificate is shown", 20, || openssl(port, "").contains("CN = next"));
     std::fs::write(path("tls-cert-file"), "nonsense").expect("a file can be replaced");
-    log_says(node, "what was read before stays in use");
+    log_says(node, "the previous ones stay in use");
     assert!(openssl(port, "").contains("CN = next"));
 
     let (third, mut admin) = (authority.sign("third"), cluster.connect(0));
@@ -130,7 +130,7 @@ fn a_node_says_at_its_start_what_is_wrong_with_its_files() {
     let encrypted = authority.encrypted(&own, "sesame");
     let (ca, port) = (authority.file(), free_port().to_string());
     for (settings, sentence) in [
-        (vec![], "tls-cert-file is not set, which tls-port needs"),
+        (vec![], "tls-cert-file is not set, but tls-port requires it"),
         (vec![("tls-cert-file", certificate)], "tls-key-file is not set"),
         (vec![("tls-cert-file", "/nowhere"), ("tls-key-file", key)], "tls-cert-file (/nowhere) cannot be read"),
         (vec![("tls-cert-file", key), ("tls-key-file", key)], "it holds no certificate in PEM"),

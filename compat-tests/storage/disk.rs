@@ -142,7 +142,7 @@ fn a_disk_full_to_the_last_byte_is_recovered_from() {
     assert!(info(&cluster, BAD, "disk_recoveries") >= 1);
     assert_eq!(cluster.nodes[BAD].pid(), pid);
     let log = std::fs::read_to_string(&cluster.nodes[BAD].log).expect("a log");
-    assert!(!log.contains("forgot writes") && !log.contains("panicked"), "{log}");
+    assert!(!log.contains("engine lost writes") && !log.contains("panicked"), "{log}");
 }
 
 /// A node alone, on a disk that is not bad yet.

@@ -80,7 +80,7 @@ const REST: Duration = Duration::from_secs(1);
 /// Does work that others wait for, as long as the node lives: where it ends by a panic it is begun anew.
 pub async fn restart_on_panic<F: Future<Output = ()>>(what: &str, work: impl Fn() -> F) {
     while catch_panic(work()).await.is_err() {
-        tracing::error!("{what}: this ended by a fault of this program, and is begun anew; please report it");
+        tracing::error!("{what}: this task panicked and will be restarted; please report this bug");
         tokio::time::sleep(REST).await;
     }
 }

@@ -162,10 +162,13 @@ impl Tls {
             match spawn_blocking(move || tls.load(&wanted)).await {
                 Ok(Ok(())) => {
                     warned = Warned::default();
-                    tracing::info!("the files of TLS have changed, and were read anew");
+                    tracing::info!("the TLS files changed and were reloaded");
                 }
                 Ok(Err(error)) => {
-                    tracing::error!("the files of TLS have changed, and what was read before stays in use: {error}")
+                    tracing::error!(
+                        "the TLS files changed but could not be reloaded; the previous ones stay in use: \
+                        {error}"
+                    )
                 }
                 // The node stops.
                 Err(_) => return,
@@ -183,9 +186,9 @@ impl Tls {
             return;
         }
         *warned = Warned { at_ms: now_ms, has_expired };
-        let remedy = "put a new one into the file that tls-cert-file names; it is read without a restart";
+        let remedy = "write a new certificate to tls-cert-file; it is reloaded without a restart";
         match has_expired {
-            true => tracing::error!("this node's certificate has expired: clients and nodes refuse it; {remedy}"),
+            true => tracing::error!("this node's certificate has expired: clients and nodes reject it; {remedy}"),
             false => {
                 tracing::warn!("this node's certificate expires in {} days; {remedy}", left_s / DAY.as_secs() as i64)
             }

@@ -306,13 +306,13 @@ fn refuse_orphans(dir: &Path) -> Result<(), OpenError> {
     if !engine.try_exists().at(&engine)? {
         return Ok(());
     }
-    let why = format!("it is missing, although {ENGINE} is there and belongs to some node");
+    let why = format!("it is missing, although {ENGINE} exists and holds a node's data");
     Err(OpenError::Unreadable { path: dir.join(IDENTITY), why })
 }
 
 fn open_lease(dir: &Path) -> Result<(DoubleBufferedFile<8>, Hlc), OpenError> {
     let Some((lease, body)) = DoubleBufferedFile::open(dir, LEASE)? else {
-        let why = "it is missing, and without it a time stamp might be given twice".into();
+        let why = "it is missing, and without it this node might issue the same timestamp twice".into();
         return Err(OpenError::Unreadable { path: dir.join(LEASE), why });
     };
     Ok((lease, Hlc(u64::from_be_bytes(body))))

@@ -27,20 +27,24 @@ pub enum StorageError {
     },
     /// The engine takes no more writes until it was opened again.
     #[error(
-        "the storage engine takes no writes since a disk error; nothing was changed, reads go on; check the disk and its free space: it is opened again when that answers and has room"
+        "the storage engine refuses writes after a disk error; nothing was changed, and reads continue; check the \
+         disk and its free space: the engine reopens once the disk responds and has space"
     )]
     Poisoned,
     /// The engine is being opened again after a disk error.
-    #[error("the storage engine is closed, to be opened again after a disk error; nothing was changed")]
+    #[error("the storage engine is being reopened after a disk error; nothing was changed")]
     Closed,
     /// The engine could not be opened again after a disk error.
-    #[error("the storage engine could not be opened again after a disk error: {why}; nothing was changed")]
+    #[error("the storage engine could not be reopened after a disk error: {why}; nothing was changed")]
     Reopen {
         /// The engine's words.
         why: String,
     },
     /// A group was lost while this batch was being made, so what the batch was built on may be gone.
-    #[error("an earlier write to the storage engine failed while this one was prepared; it may or may not be stored")]
+    #[error(
+        "an earlier write to the storage engine failed while this one was being prepared; this write may or may \
+        not be stored"
+    )]
     Overtaken,
     /// Less space is free than the floor allows.
     #[error("the disk is full: less than {free_bytes_min} bytes are free; nothing was changed; free some space")]
@@ -50,7 +54,8 @@ pub enum StorageError {
     },
     /// Commits wait for the disk, and have waited too long.
     #[error(
-        "the disk cannot keep up: writes have waited for {waited_ms} ms; nothing was changed; try again later, or write less"
+        "the disk cannot keep up: writes have waited for {waited_ms} ms; nothing was changed; retry later, or reduce \
+         the write rate"
     )]
     Stalled {
         /// For how long.
@@ -97,7 +102,8 @@ pub enum OpenError {
         wanted: String,
     },
     /// A file was written by a later version of this program.
-    #[error("{} has format {found}, newer than this program knows; start the version that wrote it, or a later one", path.display())]
+    #[error("{} has format {found}, which is newer than this release supports; start the release that wrote it, or a \
+        later one", path.display())]
     NewerFormat {
         /// The file.
         path: PathBuf,
@@ -172,11 +178,11 @@ impl From<FileError> for OpenError {
         match error {
             FileError::Newer { path, found } => OpenError::NewerFormat { path, found },
             FileError::Damaged { path } => {
-                OpenError::Unreadable { path, why: "it is damaged: its checksum or shape is wrong".into() }
+                OpenError::Unreadable { path, why: "it is damaged: its checksum or layout is wrong".into() }
             }
             FileError::Failed { path, why, remedy } => OpenError::Io { path, why, remedy },
             FileError::Name { name } => {
-                OpenError::Unreadable { path: name.into(), why: "it is no name for a sealed file".into() }
+                OpenError::Unreadable { path: name.into(), why: "it is not a valid name for a checksummed file".into() }
             }
         }
     }

@@ -317,7 +317,7 @@ impl Engine for DiskEngine {
         let is_written = self.state.blobs.prepare(record, sync);
         let written = is_written.and_then(|done| if done { Ok(()) } else { self.state.values.write(record, sync) });
         if let Err(error) = written {
-            tracing::warn!(%error, "a large value could not be written ahead of its commit, which will try again");
+            tracing::warn!(%error, "could not write a large value ahead of its commit; the commit will retry");
         }
     }
 
@@ -363,9 +363,7 @@ impl Engine for DiskEngine {
         if self.state.doubt.force(|| self.state.blobs.sync().and_then(|()| wal::sync(&log.unsynced()))).is_err() {
             wal_rewrite::rewrite(&mut log, &self.state).map_err(|error| self.state.fail(&error))?;
             self.state.doubt.settle().map_err(|error| self.state.fail(&error))?;
-            tracing::warn!(
-                "forcing the log to the disk had failed; nothing was lost, for it was written anew from memory; check this disk"
-            );
+            tracing::warn!("rewrote the log from memory after a failed fsync; nothing was lost; check this disk");
         }
         Ok(())
     }

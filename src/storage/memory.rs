@@ -83,7 +83,7 @@ impl State {
     }
 
     fn check_disk(&self) -> Result<(), StorageError> {
-        if self.refusing { Err(StorageError::Write { why: "told to refuse".into() }) } else { Ok(()) }
+        if self.refusing { Err(StorageError::Write { why: "injected failure".into() }) } else { Ok(()) }
     }
 
     fn sync(&mut self) -> Result<(), StorageError> {

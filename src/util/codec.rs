@@ -26,7 +26,7 @@ use bytes::Bytes;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Damaged {
     /// The bytes end before the layout does.
-    #[error("the bytes end too early: {wanted} more were expected and {left} are left; they are not used")]
+    #[error("the data is truncated: expected {wanted} more bytes but found {left}; it was not used")]
     Truncated {
         /// How many bytes the next item needs (items counted by a list: at least).
         wanted: usize,
@@ -34,12 +34,10 @@ pub enum Damaged {
         left: usize,
     },
     /// The bytes are all there, but mean nothing; the text says which item.
-    #[error("the bytes hold an impossible {0}; they are not used")]
+    #[error("the data is malformed ({0}); it was not used")]
     Malformed(&'static str),
     /// The seal is broken: the bytes changed after they were sealed.
-    #[error(
-        "sealed with checksum {sealed:08x} but found {found:08x}: the bytes changed since they were written; they are not used"
-    )]
+    #[error("checksum mismatch: expected {sealed:08x} but found {found:08x}; the data is corrupted and was not used")]
     Checksum {
         /// The CRC32 that was sealed in.
         sealed: u32,
@@ -94,7 +92,7 @@ impl<'a> Reader<'a> {
     #[inline]
     pub fn flag(&mut self) -> Result<bool, Damaged> {
         match self.rest.first() {
-            Some(byte) if *byte > 1 => Err(Damaged::Malformed("yes-or-no byte")),
+            Some(byte) if *byte > 1 => Err(Damaged::Malformed("boolean")),
             _ => Ok(self.u8()? == 1),
         }
     }
@@ -168,7 +166,7 @@ impl<'a> Reader<'a> {
     /// Ends the reading: nothing may be left over.
     #[inline]
     pub fn finish(self) -> Result<(), Damaged> {
-        if self.rest.is_empty() { Ok(()) } else { Err(Damaged::Malformed("tail of bytes after their end")) }
+        if self.rest.is_empty() { Ok(()) } else { Err(Damaged::Malformed("trailing bytes")) }
     }
 
     #[inline]

@@ -147,7 +147,7 @@ fn a_directory_of_a_newer_format() {
     // The format's place in every sealed file, see `storage::checksummed_file`.
     newer[8..10].copy_from_slice(&[0x7f, 0xff]);
     std::fs::write(&identity, newer).unwrap();
-    says(&refusal(&cluster.nodes[0].dir, &[]), &["identity", "format 32767", "newer than this program knows"]);
+    says(&refusal(&cluster.nodes[0].dir, &[]), &["identity", "format 32767", "newer than this release"]);
     std::fs::write(&identity, written).unwrap();
     cluster.nodes[0].restart();
 }

@@ -20,7 +20,7 @@ pub fn raise_to(wanted: u64) -> u64 {
         let nearest = maximum.map_or(wanted, |maximum| maximum.min(wanted));
         if let Err(why) = setrlimit(Resource::Nofile, Rlimit { current: Some(nearest), maximum }) {
             tracing::warn!(
-                "the limit of open files stays {}: {why}; where that is too few for the clients, raise ulimit -n",
+                "could not raise the limit on open files above {}: {why}; if your clients need more, raise ulimit -n",
                 limit()
             );
         }

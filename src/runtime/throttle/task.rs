@@ -72,25 +72,27 @@ impl Task {
     pub fn pausing(self) -> Pausing {
         match self {
             Task::Handoff => Pausing::Free(
-                "copies for homes that are back stay here; meanwhile deleted keys are remembered, and no member can leave",
+                "hinted copies are not delivered to nodes that have recovered; meanwhile tombstones are kept, and no \
+                 node can leave",
             ),
             Task::Exchange => {
-                Pausing::Free("stale copies stay until they are read; meanwhile deleted keys may be remembered")
+                Pausing::Free("stale replicas are repaired only when they are read; meanwhile tombstones may be kept")
             }
             Task::Transfer => {
-                Pausing::Free("a change of the ring waits; copies that other nodes ask for are still given")
+                Pausing::Free("ring changes wait; this node still sends the data that other nodes request")
             }
-            Task::Reap => {
-                Pausing::WhileRoom("deleted and expired keys keep their place on disk; ends when the disk gets full")
-            }
-            Task::Compaction => Pausing::WhileRoom(
-                "where reads have to look through many sorted tables these are merged all the same; ends when \
-                 the disk gets full",
+            Task::Reap => Pausing::WhileRoom(
+                "deleted and expired keys keep using disk space; the pause ends if the disk fills \
+                    up",
             ),
-            Task::Scrub => Pausing::Free("damage in data that nobody reads stays undetected"),
-            Task::Rebuild => Pausing::Never("copies are missing here until it has ended"),
-            Task::Flush => Pausing::Never("it makes room, and FLUSHALL SYNC waits for it"),
-            Task::Count => Pausing::Never("DBSIZE, exchange and reaping wait for it"),
+            Task::Compaction => Pausing::WhileRoom(
+                "SSTables are still compacted where reads have to search too many of them; the pause ends if the \
+                 disk fills up",
+            ),
+            Task::Scrub => Pausing::Free("damage to data that is never read stays undetected"),
+            Task::Rebuild => Pausing::Never("copies are missing here until it finishes"),
+            Task::Flush => Pausing::Never("it frees disk space, and FLUSHALL SYNC waits for it"),
+            Task::Count => Pausing::Never("DBSIZE, anti-entropy and garbage collection wait for it"),
         }
     }
 }

@@ -64,8 +64,8 @@ fn versions(text: &str) -> Result<&'static [&'static SupportedProtocolVersion], 
         match &*word.to_ascii_lowercase() {
             "tlsv1.2" => old = true,
             "tlsv1.3" => new = true,
-            "tlsv1" | "tlsv1.1" => return Err(refused("TLSv1 and TLSv1.1 are not safe, and not spoken here")),
-            _ => return Err(refused("it may name TLSv1.2 and TLSv1.3, separated by spaces")),
+            "tlsv1" | "tlsv1.1" => return Err(refused("TLSv1 and TLSv1.1 are insecure and not supported")),
+            _ => return Err(refused("the valid values are TLSv1.2 and TLSv1.3, separated by spaces")),
         }
     }
     Ok(match (old, new) {
@@ -81,7 +81,7 @@ fn chosen(setting: &'static str, text: &str, known: &[Cipher]) -> Result<Vec<Sup
     let suites: Vec<_> = evaluate(text, known).into_iter().filter_map(supported).collect();
     if suites.is_empty() {
         let names: Vec<&str> = known.iter().map(|(_, name, _)| *name).collect();
-        let why = format!("it leaves none of {}", names.join(", "));
+        let why = format!("it selects none of the supported ciphers: {}", names.join(", "));
         return Err(TlsError::List { setting, text: text.to_owned(), why });
     }
     Ok(suites)
@@ -200,7 +200,7 @@ mod tests {
         assert_eq!(versions("").unwrap().len(), 2);
         assert_eq!(versions("TLSv1.2 TLSv1.3").unwrap().len(), 2);
         assert_eq!(versions("tlsv1.2").unwrap(), [&TLS12]);
-        assert!(versions("TLSv1.1 TLSv1.2").unwrap_err().to_string().contains("not safe"));
+        assert!(versions("TLSv1.1 TLSv1.2").unwrap_err().to_string().contains("insecure"));
         assert!(versions("SSLv3").is_err());
     }
 }

@@ -24,7 +24,7 @@ const FILES_MAX: usize = 10_000;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TlsError {
     /// A setting is missing.
-    #[error("{missing} is not set, which {wanted_by} needs")]
+    #[error("{missing} is not set, but {wanted_by} requires it")]
     Missing {
         /// What has to be set.
         missing: &'static str,
@@ -74,7 +74,7 @@ pub enum TlsError {
         why: String,
     },
     /// Anything else.
-    #[error("TLS cannot be spoken with these settings: {0}")]
+    #[error("TLS cannot be used with these settings: {0}")]
     Refused(String),
 }
 
@@ -167,7 +167,7 @@ pub(super) fn ca_certificates(config: &Config) -> Result<CaCertificates, TlsErro
         trusted.extend(found.flatten().filter(|certificate| roots.add(certificate.clone()).is_ok()));
     }
     match roots.is_empty() {
-        true => Err(unusable("tls-ca-cert-dir", dir, "no file in it holds the certificate of an authority".to_owned())),
+        true => Err(unusable("tls-ca-cert-dir", dir, "it contains no CA certificate".to_owned())),
         false => Ok(CaCertificates { roots: Arc::new(roots), certificates: trusted }),
     }
 }

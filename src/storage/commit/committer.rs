@@ -154,7 +154,7 @@ impl Committer {
     /// now, and whatever comes is refused.
     fn give_up(&self) {
         tracing::error!(
-            "a commit panicked; nothing is written any more until the node is started again: restart it, and report this"
+            "a commit panicked; this node cannot write until it is restarted; restart it and report this bug"
         );
         self.shared.broken.store(true, Ordering::Release);
         self.io_worker.refuse_blobs();

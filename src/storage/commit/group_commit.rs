@@ -152,7 +152,8 @@ impl GroupCommit {
             && !self.writes.is_empty()
             && shared.counters.failures.fetch_add(1, Ordering::Release) == 0
         {
-            tracing::error!(%error, "a commit failed, the first in this incarnation; its writers were told, as later ones will be; see to this node's disk");
+            tracing::error!(%error, "a commit failed for the first time since this node started; its writes returned \
+                an error, as will those of any later failed commit; check this node's disk");
         }
         self.writes.clear();
         let fsync_us = std::mem::take(&mut self.waited).as_micros() as u64;
@@ -291,7 +292,7 @@ impl GroupCommit {
         self.recovery.synced(commit_id);
         let took = begun.elapsed();
         if took < SLOW_SYNC && std::mem::take(&mut self.is_slow) {
-            tracing::info!("the disk is quick again");
+            tracing::info!("the disk is no longer slow");
         }
         self.tell_of_slow_sync(took);
         shared.counters.synced(commit_id.number, took);
@@ -304,7 +305,8 @@ impl GroupCommit {
         if took >= SLOW_SYNC && !std::mem::replace(&mut self.is_slow, true) {
             tracing::warn!(
                 took_ms = took.as_millis() as u64,
-                "the disk is slow: forcing the log to it takes more than a second, and writes wait for that; see what else uses this disk"
+                "the disk is slow: an fsync of the log takes more than a second, which delays writes; check what \
+                 else uses this disk"
             );
         }
     }
@@ -374,7 +376,7 @@ impl GroupCommit {
         self.recovery.broke(shared, &[self.last.write()], error);
         shared.counters.sync_failures.fetch_add(1, Ordering::Relaxed);
         if !std::mem::replace(&mut self.sync_failed, true) {
-            tracing::error!(%error, "the log could not be forced to the disk; it is tried again every second; see to this node's disk");
+            tracing::error!(%error, "could not fsync the log; will retry every second; check this node's disk");
         }
     }
 
@@ -395,10 +397,12 @@ impl GroupCommit {
     /// The last sync and the last commit id, before the end; `clean` notes that it was a clean stop.
     pub(super) fn finish(&mut self, shared: &Shared, clean: bool) {
         if let Err(error) = self.sync(shared) {
-            tracing::error!(%error, "the last sync failed; this does not count as a clean stop; see to this node's disk");
+            tracing::error!(%error, "the final fsync failed, so this does not count as a clean stop; check this \
+                node's disk");
             // The last chance of what only memory holds.
             if let Err(error) = shared.engine.secure() {
-                tracing::error!(%error, "what was committed before the disk failed may not be on it; other nodes have it; see to this node's disk");
+                tracing::error!(%error, "writes committed before the disk failed may be missing from it; only their \
+                    replicas on other nodes are safe; check this node's disk");
             }
             return;
         }
@@ -410,7 +414,8 @@ impl GroupCommit {
         let clean = clean && shared.counters.losses.load(Ordering::Acquire) == 0;
         let noted = if clean { synced.and_then(|()| data_dir.write_clean(self.last.number)) } else { synced };
         if let Err(error) = noted {
-            tracing::warn!(%error, "the stop could not be noted; the next start counts as one after a crash; see to this node's disk");
+            tracing::warn!(%error, "could not record the clean stop; the next start will treat it as a crash; check \
+                this node's disk");
         }
     }
 
@@ -420,7 +425,8 @@ impl GroupCommit {
         if let Some(commit_id) = self.unsaved.take()
             && let Err(error) = data_dir.write_commit_id(commit_id)
         {
-            tracing::warn!(%error, "the commit id could not be written; the next sync writes it again; see to this node's disk");
+            tracing::warn!(%error, "could not write the commit id; will retry at the next fsync; check this node's \
+                disk");
         }
     }
 

@@ -59,7 +59,8 @@ fn run(shared: &Shared, ended: &AtomicBool, told: &SyncSender<Progress>) {
         Ok(Some(hints)) => shared.counters.hints_found(hints),
         Ok(None) => {}
         Err(error) => {
-            tracing::error!(%error, "hints could not be counted, and deleted keys keep their place until the next start; see to this node's disk, then restart the node")
+            tracing::error!(%error, "could not count the hints, so tombstones will not be garbage-collected until \
+                the next start; check this node's disk, then restart the node")
         }
     }
     // Who started this may have stopped waiting.

@@ -46,7 +46,7 @@ impl Drop for Running<'_> {
         self.0.inline.is_there.store(false, Ordering::Release);
         if std::thread::panicking() {
             tracing::error!(
-                "a commit panicked; nothing is written any more until the node is started again: restart it, and report this"
+                "a commit panicked; this node cannot write until it is restarted; restart it and report this bug"
             );
             self.0.shared.broken.store(true, Ordering::Relaxed);
         }

@@ -53,10 +53,11 @@ impl IoTask {
             if let (Some(commit_id), Ok(())) = (self.sync, &synced)
                 && let Err(error) = data_dir.write_commit_id(commit_id)
             {
-                tracing::warn!(%error, "the commit id could not be written; the next sync writes it again; see to this node's disk");
+                tracing::warn!(%error, "could not write the commit id; will retry at the next fsync; check this \
+                    node's disk");
             }
             if let Err(error) = data_dir.sync_commit_id() {
-                tracing::warn!(%error, "the commit id could not be forced to the disk; it is tried again; see to this node's disk");
+                tracing::warn!(%error, "could not fsync the commit id; will retry; check this node's disk");
             }
         }
         IoDone { io_task: self, synced }
@@ -66,7 +67,7 @@ impl IoTask {
 /// What is due each second beside a sync: the room of replaced values, and a look at the free space.
 pub(super) fn upkeep(shared: &Shared) {
     if let Err(error) = shared.engine.tidy() {
-        tracing::warn!(%error, "the room of replaced values could not be given back yet; it is tried again; see to this node's disk");
+        tracing::warn!(%error, "could not reclaim the space of replaced values; will retry; check this node's disk");
     }
     shared.look_at_disk();
 }

@@ -36,7 +36,10 @@ impl Outcomes {
             for (done, outcome) in telling.drain(..) {
                 // One caller's mistake must not end the thread that everyone depends on.
                 if catch_unwind(AssertUnwindSafe(|| done.tell(outcome))).is_err() {
-                    tracing::error!("a fault of this program after a commit, which itself stands; please report it");
+                    tracing::error!(
+                        "a completion callback panicked after a commit; the commit is not affected; \
+                        please report this bug"
+                    );
                 }
             }
             drop(telling);

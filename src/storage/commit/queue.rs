@@ -54,7 +54,7 @@ impl Completion {
 impl Drop for Completion {
     fn drop(&mut self) {
         if let Some(done) = self.0.take() {
-            let why = "the thread that had it in hand ended by a fault of this program".to_owned();
+            let why = "the thread that was committing it panicked".to_owned();
             // Perhaps that thread is just ending: a second panic must not leave here.
             let _ = catch_unwind(AssertUnwindSafe(|| done(Err(StorageError::Write { why }))));
         }

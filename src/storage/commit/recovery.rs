@@ -78,7 +78,8 @@ impl Recovery {
         if !shared.engine.can_reopen() || shared.broken.swap(true, Ordering::AcqRel) {
             return;
         }
-        tracing::error!(%error, "the storage engine failed; writes are refused until it could be opened again, reads go on; see to this node's disk");
+        tracing::error!(%error, "the storage engine failed; writes are refused until it is reopened, but reads \
+            continue; check this node's disk");
         self.failed = writes.to_vec();
         self.pause = PAUSES.0;
         self.due = Some(Instant::now() + self.pause);
@@ -118,7 +119,8 @@ impl Recovery {
     pub(super) fn failed_again(&mut self, error: &StorageError) {
         self.pause = (self.pause * 2).min(PAUSES.1);
         self.due = Some(Instant::now() + self.pause);
-        tracing::warn!(%error, pause_ms = self.pause.as_millis() as u64, "the storage engine fails still; it is tried again; see to this node's disk");
+        tracing::warn!(%error, pause_ms = self.pause.as_millis() as u64, "the storage engine is still failing; will \
+            retry; check this node's disk");
     }
 
     /// It takes writes again.
@@ -127,7 +129,7 @@ impl Recovery {
         self.failed.clear();
         shared.broken.store(false, Ordering::Release);
         shared.counters.recovered();
-        tracing::warn!("the storage engine was opened again and takes writes");
+        tracing::warn!("the storage engine was reopened and accepts writes again");
     }
 
     /// Whether all is there; gives the last batch found. Nobody reads from the engine yet.
@@ -137,7 +139,7 @@ impl Recovery {
         let lost =
             is_truncated(commit_id, Some(self.synced)) || engine.lacks_commits() || !self.holds_last_write(engine)?;
         if lost {
-            tracing::error!("the storage engine forgot writes when it was opened again; check this disk");
+            tracing::error!("the storage engine lost writes when it was reopened; check this disk");
             if let Some(data_dir) = &shared.data_dir {
                 data_dir.note_loss().map_err(|error| StorageError::Reopen { why: error.to_string() })?;
             }

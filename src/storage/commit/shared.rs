@@ -139,9 +139,9 @@ impl Shared {
         let full = free < floor;
         if self.disk_full.swap(full, Ordering::Relaxed) != full {
             let news = if full {
-                "writes are refused until there is more: make room, or lower free-space-min-bytes"
+                "writes are refused until more is available: free some space, or lower free-space-min-bytes"
             } else {
-                "writes are taken again"
+                "writes are accepted again"
             };
             tracing::warn!(free_bytes = free, floor_bytes = floor, "free disk space crossed the floor; {news}");
         }

@@ -52,7 +52,8 @@ impl WriteStall {
         let is_over = engine.is_full();
         if is_over {
             tracing::warn!(
-                "the disk cannot keep up with writes: they are refused until it has caught up; a faster disk, more nodes or fewer writes help"
+                "the disk cannot keep up with writes: they are refused until it has caught up; use a faster disk, \
+                 add nodes or reduce the write rate"
             );
         }
         self.is_over.store(is_over, Ordering::Relaxed);

@@ -46,13 +46,13 @@ pub enum FileError {
         remedy: &'static str,
     },
     /// The seal is broken.
-    #[error("{} is damaged: its checksum or shape is wrong", path.display())]
+    #[error("{} is damaged: its checksum or layout is wrong", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
     },
     /// A later version of this program wrote it.
-    #[error("{} has format {found}, newer than this program knows", path.display())]
+    #[error("{} has format {found}, which is newer than this release supports", path.display())]
     Newer {
         /// The file.
         path: PathBuf,
@@ -60,7 +60,7 @@ pub enum FileError {
         found: u16,
     },
     /// Names are 1 to 40 of `a-z`, `0-9` and `-`, and not one of the home's own.
-    #[error("{name:?} is no name for a sealed file")]
+    #[error("{name:?} is not a valid name for a checksummed file")]
     Name {
         /// The name.
         name: String,

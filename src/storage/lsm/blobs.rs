@@ -292,7 +292,7 @@ impl Blobs {
         let object = object.with(|value| match value {
             Held::BlobRef(apart) => match self.read(&apart)? {
                 Some(value) => Ok(Held::Here(value)),
-                None => Err(io::Error::other("a large value is gone that is to be written anew")),
+                None => Err(io::Error::other("a large value that must be rewritten is missing")),
             },
             here => Ok(here),
         })?;
@@ -485,7 +485,7 @@ impl Blobs {
                 let less = |all: u64| Some(all.saturating_sub(bytes));
                 let _ = self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
             }
-            Err(error) => tracing::debug!(%error, ?gone, "the room of a value could not be given back yet"),
+            Err(error) => tracing::debug!(%error, ?gone, "could not reclaim the space of a value yet"),
         }
     }
 }

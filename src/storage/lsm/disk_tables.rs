@@ -215,7 +215,7 @@ impl DiskTables {
         if runs > RUNS_MAX / 2 {
             self.set_suspect(true);
         }
-        if runs > RUNS_MAX { Err(write_error("fjall does not compact any more")) } else { Ok(()) }
+        if runs > RUNS_MAX { Err(write_error("fjall has stopped compacting")) } else { Ok(()) }
     }
 
     /// What the tables take up on disk.

@@ -97,7 +97,7 @@ fn verify_table_lists(folder: &Path) -> Result<(), OpenError> {
         let Some(current) = if_present(fs::read(&path)).at(&path)? else { continue };
         let parts =
             current.split_first_chunk::<8>().and_then(|(number, rest)| Some((number, rest.first_chunk::<16>()?)));
-        let Some((number, checksum)) = parts else { return Err(OpenError::corrupt(&path, "it is cut short")) };
+        let Some((number, checksum)) = parts else { return Err(OpenError::corrupt(&path, "it is truncated")) };
         let list = keyspace.join(format!("v{}", u64::from_le_bytes(*number)));
         let found = if_present(fs::read(&list)).at(&list)?.map(|bytes| xxhash_rust::xxh3::xxh3_128(&bytes));
         if found != Some(u128::from_le_bytes(*checksum)) {

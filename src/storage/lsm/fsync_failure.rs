@@ -65,7 +65,7 @@ impl FsyncFailure {
     }
 
     fn check(&self) -> io::Result<()> {
-        if self.is_raised() { Err(io::Error::other("the log could not be forced to disk before")) } else { Ok(()) }
+        if self.is_raised() { Err(io::Error::other("an earlier fsync of the log failed")) } else { Ok(()) }
     }
 
     /// The log is in doubt from now on.
@@ -75,7 +75,8 @@ impl FsyncFailure {
         }
         let last = self.committed.load(Ordering::Relaxed);
         if let Err(error) = checksummed_file::jot(&self.folder, NAME, &last.to_be_bytes()) {
-            tracing::warn!(%error, "a failed sync could not be noted; if this process is killed before its disk answers, the next one will not know; see to this node's disk");
+            tracing::warn!(%error, "could not record a failed fsync; if this process is killed before the disk \
+                recovers, the next start will not know of the failure; check this node's disk");
         }
     }
 

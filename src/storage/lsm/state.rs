@@ -311,7 +311,8 @@ impl EngineState {
         let segments = (self.needed_from(), self.newest_segment());
         let tidied = self.blobs.tidy(segments, &|key, blob| self.named(key, blob));
         tidied.unwrap_or_else(|error| {
-            tracing::warn!(%error, "the room of deleted values could not be given back yet; it is tried again; see to this node's disk");
+            tracing::warn!(%error, "could not reclaim the space of deleted values; will retry; check this node's \
+                disk");
             false
         })
     }

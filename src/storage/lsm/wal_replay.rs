@@ -80,7 +80,8 @@ pub(super) fn replay(
                 segment = number,
                 first,
                 wanted = found.next_sequence,
-                "the log has a gap; what follows it is dropped here, and taken from other homes; check this disk"
+                "the log has a gap; this node drops the records after it and restores the data from other replicas; \
+                 check this disk"
             );
             remove(number)?;
             break;

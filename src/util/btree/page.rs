@@ -127,7 +127,7 @@ pub(super) fn decode<T: Entry>(page: &Bytes) -> Result<Node<T>, Damaged> {
             }
             Node::Leaf(Leaf::of(numbers.into(), entries.into()))
         }
-        _ => return Err(Damaged::Malformed("format of a page")),
+        _ => return Err(Damaged::Malformed("page format")),
     };
     reader.finish()?;
     Ok(node)

@@ -32,6 +32,7 @@ pub(in crate::storage::commit) fn read(engine: &dyn Engine, indexes: &Indexes) {
         _ => ControlFlow::Break(()),
     };
     if let Err(error) = engine.scan(Keyspace::Meta, PREFIX, None, &mut note) {
-        tracing::warn!(%error, "which collections are large could not be read; the first command on each is slow; see to this node's disk");
+        tracing::warn!(%error, "could not read the catalog of large collections; the first command on each will be \
+            slow; check this node's disk");
     }
 }

@@ -89,7 +89,7 @@ enum Failed {
     Table(#[from] lsm_tree::Error),
     #[error("{0}")]
     Exchange(#[from] crate::storage::error::StorageError),
-    #[error("the disk has no room for what it would write")]
+    #[error("the disk does not have enough space for its output")]
     NoSpace,
     #[error("it panicked")]
     Panicked,
@@ -186,7 +186,8 @@ impl Worker {
                 self.failed.insert(from.clone(), (Instant::now() + pause, pause));
                 self.tree.stuck.lock().insert(from.clone());
                 self.tree.counters.failures.fetch_add(1, Ordering::Relaxed);
-                tracing::warn!(%error, pause_ms = pause.as_millis() as u64, "a compaction failed and is tried again; reads and writes go on; see to this node's disk if it fails again and again");
+                tracing::warn!(%error, pause_ms = pause.as_millis() as u64, "a compaction failed; will retry; reads \
+                    and writes continue; check this node's disk if it keeps failing");
             }
         }
         self.tree.remove_obsolete();

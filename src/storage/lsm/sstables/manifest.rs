@@ -105,7 +105,7 @@ fn read_partition(reader: &mut Reader<'_>, tables: &HashMap<u64, Arc<SsTable>>) 
         let size = RunSize { bytes: reader.u64()?, entries: reader.u64()?, removed: reader.u64()? };
         let tables = (0..reader.count(8)?).map(|_| {
             let id = reader.u64()?;
-            tables.get(&id).cloned().ok_or(Damaged::Malformed("table of a run"))
+            tables.get(&id).cloned().ok_or(Damaged::Malformed("table id in a run"))
         });
         Ok(Run { tables: tables.collect::<Result<_, Damaged>>()?, size })
     });

@@ -213,7 +213,7 @@ impl SsTables {
         drop(obsolete);
         for table in unread {
             if let Err(error) = self.folder.remove(&table) {
-                tracing::warn!(%error, "an obsolete table could not be removed; the next start does it");
+                tracing::warn!(%error, "could not remove an obsolete table; the next start will remove it");
             }
         }
         left

@@ -54,10 +54,7 @@ fn run(state: &EngineState) {
         let Some(full) = state.next_full() else { return };
         let written = catch_unwind(AssertUnwindSafe(|| state.write_out(&full)));
         if let Err(why) = written.unwrap_or_else(|_| Err("fjall panicked".to_owned())) {
-            tracing::error!(
-                why,
-                "a table could not be written out; its content stays in the log; see to this node's disk"
-            );
+            tracing::error!(why, "could not flush a memtable; its contents remain in the log; check this node's disk");
             state.fail(&why);
             return;
         }
@@ -95,7 +92,8 @@ impl EngineState {
             let goes_on = match checkpoint.save(full.last) {
                 Some(Ok(())) => return true,
                 Some(Err(error)) => {
-                    tracing::warn!(%error, "a checkpoint could not be saved; it is tried again, and memory is not written out before; see to this node's disk");
+                    tracing::warn!(%error, "could not save a checkpoint; will retry, and memtables are not flushed \
+                        until it succeeds; check this node's disk");
                     self.rest(&mut pause)
                 }
                 None => {
@@ -129,7 +127,8 @@ impl EngineState {
             else {
                 return true;
             };
-            tracing::warn!(%error, pause_ms = pause.as_millis() as u64, "a memtable could not be written out; it is tried again, and writes wait when memory is full; see to this node's disk");
+            tracing::warn!(%error, pause_ms = pause.as_millis() as u64, "could not flush a memtable; will retry, and \
+                writes will wait once memory is full; check this node's disk");
             if !self.rest(&mut pause) {
                 return false;
             }
