@@ -1,10 +1,11 @@
-//! How a command asks for memory before it builds something that may be much larger than its request.
+//! Memory reservations: a command reserves memory before it builds something that may be much larger than its request.
 //!
 //! # Contract
-//! - What a command reads, and the reply that it returns, are counted for it. It has to [claim](Allowance::claim) only what it builds in
-//!   between: a value of a length that the client chose, an unpacked payload, a product of two counts.
-//! - A claim never waits. It comes before the command changes anything, so a [`Refused`] command has changed nothing.
-//! - The memory counts until the [`Claim`] is dropped.
+//! - The data that a command reads and the reply that it returns are counted automatically. It has to
+//!   [claim](Allowance::claim) only what it builds in between, such as a value whose length the client chose, a
+//!   decompressed payload, or a result whose size is the product of two counts.
+//! - A claim never waits. A command claims before it changes anything, so a [`Refused`] command has changed nothing.
+//! - The memory stays reserved until the [`Claim`] is dropped.
 
 use bytes::Bytes;
 use std::fmt;

@@ -1,14 +1,15 @@
 //! Causality: dots, version vectors and hybrid logical clocks (§4.4).
 //!
-//! Every write event gets a name that is never used again, a *dot*: who wrote, and that writer's clock. What a reader
-//! has seen is a *context*: for each writer, the highest clock. A context covers a dot when it names the dot's writer
-//! with a clock at least as high. That is all there is to it; the rest of Dynamo is bookkeeping around these two.
+//! Every write has a unique identifier, its *dot*, which consists of the writer and the writer's clock. A *context*
+//! records what a reader has seen: the highest clock value for each writer. A context *covers* a dot if its entry for
+//! the dot's writer is at least as high as the dot's clock. All of Dynamo's versioning is built on these two ideas.
 //!
 //! # Contract
-//! - [`Hlc`] is 48 bits of Unix milliseconds, then 16 bits of counter. [`clock::HybridClock`] stamps strictly rising
-//!   values on one node, across restarts too.
-//! - [`Actor`] names a (node, epoch) under which one node writes one key; see docs/design.md, "An actor never outlives what it wrote".
-//! - [`Context`] is a version vector; its text form is opaque to clients, versioned and checked ([`token`]).
+//! - An [`Hlc`] is 48 bits of Unix milliseconds followed by a 16-bit counter. [`clock::HybridClock`] issues strictly
+//!   increasing values on one node, even across restarts.
+//! - An [`Actor`] is the (node, epoch) under which one node writes one key; see "An actor never outlives what it wrote"
+//!   in docs/design.md.
+//! - A [`Context`] is a version vector. Its text form is opaque to clients, versioned and checksummed ([`token`]).
 
 pub mod clock;
 pub mod context;

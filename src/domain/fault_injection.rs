@@ -1,4 +1,5 @@
-//! Mutation testing: rules that the simulation breaks on purpose, one at a time, to see that it would notice. In a server none is ever broken.
+//! Mutation testing: the simulation deliberately breaks one rule at a time, to verify that its checks detect the
+//! violation. A server never breaks any of these rules.
 
 use std::cell::Cell;
 

@@ -1,20 +1,20 @@
-//! Keys: hash slots, tokens and partitions.
+//! Keys, and how they map to hash slots, tokens and partitions.
 //!
-//! Picture: a street with 16384 houses: Redis Cluster already numbered them, and every client library knows how to find
-//! the house of a key. We keep that numbering (a *slot*), order the keys inside a house by a hash, and call the
-//! resulting 64-bit position the key's *token*. A *partition* is a run of neighbouring houses: the unit that is placed,
-//! moved and compared between nodes (§6.2, strategy 3).
+//! Dynamis uses the 16384 hash *slots* of Redis Cluster, which every cluster client can already compute. Within a slot,
+//! keys are ordered by a hash, and the resulting 64-bit position is the key's *token*. A *partition* is a range of
+//! adjacent slots, and is the unit that is placed on nodes, moved and compared (§6.2, strategy 3).
 //!
 //! # Contract
-//! Everything here is a pure function of the key's bytes and, for partitions, of Q. Nothing here may ever change once
-//! data exists: tokens are the order in which keys lie on disk.
+//! Everything here is a pure function of the key's bytes and, for partitions, of the partition count Q. None of it may
+//! change once data exists, because keys are stored on disk in token order.
 //!
-//! # Storage key, byte by byte
+//! # Storage key
 //! ```text
 //! 0..8    token, big-endian
-//! 8       stored database ([`databases`])
+//! 8       stored database (see `databases`)
 //! 9..11   length of the key, big-endian u16
-//! 11..    the key; behind it, in the names of delta blocks: hash of the record they lie behind, big-endian u64, and their number, u32
+//! 11..    the key; the key of a delta block continues with the hash of the record that the block follows
+//!         (big-endian u64) and the block's number (u32)
 //! ```
 
 pub mod databases;

@@ -1,15 +1,15 @@
-//! The slot map of the cluster view: which node cluster clients are sent to for each hash slot.
+//! The slot map of the cluster view: the node to which cluster clients are directed for each hash slot.
 //!
 //! # Contract
-//! A pure function of the ring, of how many homes a key has, and of who is *in service* (can be reached, is not suspected,
-//! and does not stop): nodes that agree on these draw the same map.
+//! The map is a pure function of the ring, the number of home nodes per key, and the set of nodes that are *in service*
+//! (reachable, not suspected and not shutting down). Nodes that agree on these inputs compute the same map.
 //!
 //! # Invariants
-//! - Every slot lies in exactly one [`Range`]; ranges are in order, and neighbours have different owners.
-//! - Every owner is in service, and a home. Where no home is in service the first fallback that is owns the slot alone; where
-//!   nobody is, the first home.
+//! - Every slot is in exactly one [`Range`]. Ranges are sorted, and adjacent ranges have different owners.
+//! - Every owner is a home node that is in service. If no home node is in service, the first fallback node that is in
+//!   service is the slot's only owner. If no node is in service, the first home node owns the slot.
 //!
-//! It refuses to know addresses, and to decide who can be reached.
+//! This module knows no addresses and does not decide which nodes are reachable.
 
 use crate::domain::key::{Partition, SLOTS};
 use crate::domain::ring::Ring;

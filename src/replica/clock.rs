@@ -1,4 +1,4 @@
-//! The node's hybrid logical clock, with its lease on disk and the wall clock behind it.
+//! This node's hybrid logical clock, together with its lease on disk and the wall clock that drives it.
 
 pub mod cluster_time;
 

@@ -1,8 +1,11 @@
-//! Reads of a long collection by its [index](crate::domain::object::indexed): they see the members they need, and no others.
+//! Reads a large collection through its [index](crate::domain::object::indexed), touching only the members that the
+//! command needs.
 //!
 //! # Contract
-//! - They tell what a read of the whole would. Where something has expired or was flushed they tell nothing, and it is left to that.
-//! - Homes need not send each other their copies, so that R are read: they say whether they know more ([`Replica::compare`]).
+//! - The result equals that of reading the whole collection. If anything has expired or was flushed, these functions
+//!   return no result and the caller reads the whole collection instead.
+//! - A quorum read does not require the R home nodes to send their copies. Each only reports whether it has seen more
+//!   than the requester ([`Replica::compare`]).
 
 use super::Replica;
 use crate::domain::collection::{AccessPattern, EncodedReply, Evaluation, Evaluator, Request};

@@ -1,4 +1,5 @@
-//! The repair lock: who compares with this node now. One at a time, so that two others do not both bring what it lacks.
+//! The repair lock, which records the peer that is running an anti-entropy repair with this node. Only one peer holds
+//! it at a time, so that two peers do not both send the data that this node lacks.
 
 use crate::domain::causality::NodeId;
 use crate::runtime::env::Instant;

@@ -1,4 +1,5 @@
-//! Serves a coordinator's frame: all its reads and writes in order, one storage batch, one answer.
+//! Serves one frame from a coordinator: runs its reads and writes in order, commits them as one storage batch, and
+//! returns one response.
 
 pub mod keys;
 pub mod page;
@@ -103,7 +104,7 @@ impl Replica {
                 if let Response::Applied { durable } = answer {
                     match &result {
                         Ok(committed) => *durable = committed.durable,
-                        Err(error) => *answer = Response::Refused(refusal("storing copies failed", error)),
+                        Err(error) => *answer = Response::Refused(refusal("could not store copies", error)),
                     }
                 }
             }

@@ -1,10 +1,10 @@
-//! Copies that this node no longer owns (strays): of partitions that it was a home of before the ring changed.
+//! Strays: copies in partitions for which this node stopped being a home node in a ring change.
 //!
 //! # Contract
-//! - [`Replica::delete_strays`] is called when every home has what lies here. It deletes records that no hint is noted for: what is
-//!   kept for a home that is away goes when that one has it.
-//! - As long as there may be any under a version of the ring this node counts as one that keeps copies for others
-//!   ([`crate::dynamo::stability`]).
+//! - [`Replica::delete_strays`] is called once every home node has this node's data. It deletes only records without a
+//!   hint; a copy that is held for an unreachable home node is deleted after it has been delivered.
+//! - As long as strays may exist under a version of the ring, [`crate::dynamo::stability`] treats this node as holding
+//!   copies for other nodes.
 
 use super::Replica;
 use crate::domain::key::StorageKey;

@@ -1,4 +1,5 @@
-//! Summaries of the copies, kept beside each write: key counts and Merkle trees, and how they are made anew while clients write.
+//! Summaries of this node's copies, namely key counts and Merkle trees. Every write updates them, and they can be
+//! recomputed while clients keep writing.
 
 pub mod backfill;
 pub mod slot_counter;

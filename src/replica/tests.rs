@@ -1,4 +1,4 @@
-//! The replica's contract, on the memory engine without threads.
+//! Tests the replica's contract on the in-memory storage engine, without threads.
 
 mod backfill;
 mod counterexamples;

@@ -1,7 +1,7 @@
-//! The background writer: writes back long collections that have become quiet, so that their members can leave memory, and the next start has few deltas to
-//! do again.
+//! Background write-back of large collections that have become idle. Their members can then be evicted from memory, and
+//! the next start has few deltas to replay.
 //!
-//! No answer depends on it: a collection that goes on changing is written back with its changes.
+//! No reply depends on this task: a collection that keeps changing is written back as part of its own writes.
 
 use super::Replica;
 use crate::runtime::env::spawn_blocking;

@@ -1,10 +1,11 @@
-//! The hybrid logical clock (HLC): close to wall time, strictly increasing.
+//! The hybrid logical clock (HLC), which stays close to wall time and is strictly increasing.
 //!
 //! # Invariants
-//! - Stamps of one [`HybridClock`] rise strictly; a stamp is above every HLC it is told to be above, and moves the clock.
-//! - Merely *hearing* an HLC pulls the clock at most `drift_ms_max` past the wall clock.
-//! - Nothing is stamped at or above the *lease*: the value persisted ahead of use. After a restart the clock starts at
-//!   the lease, so no stamp is ever given twice. Renewing the lease is the driver's job.
+//! - The timestamps of one [`HybridClock`] increase strictly. A caller can require a timestamp above a given HLC, which
+//!   also advances the clock.
+//! - Merely *observing* an HLC advances the clock to at most `drift_ms_max` past the wall clock.
+//! - No timestamp is issued at or above the *lease*, an upper bound that is persisted in advance. After a restart the
+//!   clock starts at the lease, so no timestamp is ever issued twice. The driver renews the lease.
 
 use serde::{Deserialize, Serialize};
 
@@ -38,7 +39,7 @@ pub struct HybridClock {
 
 /// A stamp would reach the lease: the driver has not persisted far enough ahead. Nothing was stamped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the clock's lease is used up")]
+#[error("the clock lease is exhausted")]
 pub struct LeaseSpent;
 
 impl HybridClock {

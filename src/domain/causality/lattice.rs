@@ -1,6 +1,6 @@
-//! Tests for join-semilattices: joins must be idempotent, commutative and associative.
+//! Test helpers for join-semilattices, whose joins must be idempotent, commutative and associative.
 //!
-//! A state's own `join` raises the first by the second and tells whether that changed it.
+//! The `join` under test merges its second argument into the first, and returns whether the first changed.
 
 use std::fmt::Debug;
 

@@ -1,13 +1,14 @@
-//! A causal context as an opaque, checksummed token that clients carry.
+//! A causal context encoded as an opaque, checksummed token for clients.
 //!
-//! A client holds it between a read and the write that answers it, and gives it back unopened. So it is printable, says
-//! its version, and is checked: a damaged one is an error, never a guess.
+//! A client receives the token from a read and passes it back unchanged with the following write. The token is
+//! therefore printable, versioned and checksummed. A damaged token causes an error and is never interpreted.
 //!
-//! # Byte by byte, then base64url without padding
+//! # Encoding
+//! These bytes are encoded as base64url without padding.
 //! ```text
 //! 0       version, 1
 //! 1..     entries of 24 bytes, sorted by actor: node tag (8), epoch (8), HLC (8), all big-endian
-//! last 4  CRC32 of all before, big-endian
+//! last 4  CRC32 of all preceding bytes, big-endian
 //! ```
 
 use super::{Actor, Context, Hlc, NodeTag};
@@ -25,13 +26,13 @@ pub const ENTRIES_MAX: usize = 4096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// Not base64url, too short, or of a wrong length.
-    #[error("it is not a context this server has given")]
+    #[error("it is not a context that this server issued")]
     Malformed,
     /// The checksum does not fit: it was changed on the way.
-    #[error("it is damaged: its checksum does not fit")]
+    #[error("it is damaged: its checksum does not match")]
     Damaged,
     /// From another version of the server.
-    #[error("it has version {0}, this server reads version {VERSION}")]
+    #[error("it has version {0}, but this server reads version {VERSION}")]
     Version(u8),
 }
 

@@ -1,12 +1,14 @@
-//! The permutation of databases: which stored database each index of SELECT means, since SWAPDB can exchange them.
+//! The database permutation: maps each index of `SELECT` to a stored database, so that `SWAPDB` can exchange two of
+//! them.
 //!
 //! # Contract
-//! - An *index* is what a client names (SELECT, `COPY … DB`, INFO's `db3`); a *stored* database is what lies in a
-//!   [`StorageKey`](super::StorageKey), has a policy and a flush line. [`Databases`] is a permutation: each index means one
-//!   stored database, and no two the same.
-//! - It is one word, so that it can be looked at, copied and shown to everyone without a lock: four bits for each index.
+//! - An *index* is the number that a client uses (in `SELECT`, `COPY … DB`, or `db3` in `INFO`). A *stored* database is
+//!   the number in a [`StorageKey`](super::StorageKey), and has a policy and a flush vector. [`Databases`] is a
+//!   permutation: every index maps to a different stored database.
+//! - The permutation fits in one machine word, with four bits for each index, so it can be read, copied and published
+//!   without a lock.
 //!
-//! How all nodes come to the same one is [`crate::dynamo::gossip::swaps`]'s.
+//! [`crate::dynamo::gossip::swaps`] explains how all nodes converge on the same permutation.
 
 use super::DATABASES;
 use serde::{Deserialize, Serialize};
@@ -22,7 +24,7 @@ pub struct Databases(u64);
 
 /// A word that would give two indexes one meaning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("two indexes mean one database")]
+#[error("two indexes refer to the same database")]
 pub struct NoPermutation;
 
 impl Databases {

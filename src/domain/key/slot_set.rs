@@ -1,8 +1,9 @@
 //! A set of slots for each stored database. It describes which copies a node has lost.
 //!
 //! # Text form
-//! Runs of slots separated by spaces, each as `first-last:mask`. The mask is hexadecimal and has one bit for each stored
-//! database: `0-99:ffff 4096-4159:2`. The text is stored on disk and in shared registers, so it must stay readable.
+//! Slot ranges are separated by spaces, and each is written as `first-last:mask`. The mask is hexadecimal and has one
+//! bit for each stored database: `0-99:ffff 4096-4159:2`. The text is stored on disk and in shared registers, so later
+//! releases must be able to parse it.
 
 use super::{DATABASES, SLOTS, Slots, StorageKey};
 use std::fmt;

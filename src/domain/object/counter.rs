@@ -1,18 +1,21 @@
-//! Counters as CRDTs: numbers that several nodes add to at the same time, and nothing added is lost.
+//! Counters as CRDTs: several nodes can increment a number concurrently without losing an increment.
 //!
 //! # Contract
-//! - [`Object::increment`] adds to the sibling that GET shows, as an entry of its actor inside it; it makes no dot, so it
-//!   never makes a sibling of it. Where there is nothing to add to it starts a *counter sibling* (base 0), whose dot is
-//!   the stamp.
-//! - What is shown ([`Object::shown_value`], [`Object::shown_values`]) is a sibling's base and everything that was added to
-//!   it; the live counter siblings of one object are shown as one number, their sum. Whoever shows a value shows this one:
-//!   [`Sibling::value`](super::Sibling) alone is only the base.
-//! - Whatever replaces a sibling takes what was added to it along, concurrent additions included.
-//! - Several actors may together go beyond 64 bits. The true sum is shown, and additions that lead back are taken.
+//! - [`Object::increment`] adds to the sibling that `GET` returns, in a per-actor entry inside that sibling. This
+//!   creates no dot, and therefore no new sibling. If there is nothing to add to, it creates a *counter sibling* with
+//!   base 0, whose dot is the increment's timestamp.
+//! - The visible value ([`Object::shown_value`], [`Object::shown_values`]) is a sibling's base plus all of its
+//!   increments. The live counter siblings of one object appear as a single number, their sum. Always use these
+//!   functions to return a value, because [`Sibling::value`](super::Sibling) is only the base.
+//! - A write that replaces a sibling also discards its increments, including concurrent ones.
+//! - The entries of several actors may add up to more than 64 bits. Reads return the true sum, and increments that move
+//!   it back towards the 64-bit range are accepted.
 //!
 //! # Invariants
-//! - An entry belongs to an actor; only the node whose record names that actor changes it, and its stamp rises.
-//! - An entry stays as long as its sibling: there is no moment at which two homes could both fold one into the base.
+//! - An entry belongs to one actor. Only the node whose record names that actor changes the entry, and every change
+//!   raises its timestamp.
+//! - An entry lasts as long as its sibling, because there is no moment at which two home nodes could both safely fold
+//!   it into the base.
 
 use super::value::Value;
 use super::{Object, Sibling};

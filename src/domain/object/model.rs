@@ -1,9 +1,9 @@
-//! The laws of objects, held against a naive model that keeps full causal histories.
+//! Property tests that compare objects with a naive model that keeps full causal histories.
 //!
-//! The model is slow and obvious: a replica is the *set of all writes it has heard of*, each with the set of writes its
-//! writer had seen. What it shows is every write that no other write in the set had seen. An [`Object`] must show the
-//! same, with a few bytes. And it remembers each single addition to a number with the write it was made to; what an object
-//! shows as a number must be their sum.
+//! The model is slow but obviously correct. A replica is the *set of all writes that it has received*, each with the
+//! set of writes that its writer had seen. The visible values are the writes that no other write in the set had seen.
+//! An [`Object`] must show the same values while storing only a few bytes of history. The model also records every
+//! increment together with the write that it was applied to, and the number that an object shows must be their sum.
 
 use super::counter::Increment;
 use super::{Object, Sibling};

@@ -1,4 +1,4 @@
-//! Writes to an object where it is coordinated.
+//! Applies a write to an object on the node that coordinates it.
 
 use super::value::Value;
 use super::{Object, Sibling};

@@ -1,4 +1,4 @@
-//! The id of a retried request, as an actor.
+//! Derives an actor from the id of a request, so that retries of that request can be recognized.
 
 use crate::domain::causality::{Actor, Hlc, NodeTag};
 use crate::domain::key::StorageKey;

@@ -1,4 +1,5 @@
-//! Gives a write that was just made a later stamp, because its first one lies below what is causally stable elsewhere.
+//! Gives a new write a later timestamp when its original one is below what another node already considers causally
+//! stable.
 
 use super::value::Value;
 use super::{Object, Sibling};

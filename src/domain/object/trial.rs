@@ -1,4 +1,4 @@
-//! For tests: a home of one key, which reads others and writes members.
+//! A test helper: a home node of one key that can read other replicas and write members.
 
 use super::Object;
 use super::edit::{Edited, Editor, NotEdited};

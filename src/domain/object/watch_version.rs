@@ -1,14 +1,15 @@
-//! The version of a key that WATCH remembers, to notice later whether somebody changed it.
+//! The version of a key that `WATCH` records, in order to detect later changes.
 //!
 //! # Contract
-//! [`WatchVersion::is_touched`] is true when, after the mark was taken, some write of the key took effect that the object at hand
-//! shows: another value, a delete, an expiry set or taken away, an increment; or when a value that was live has expired.
-//! A write that failed or was under way when the mark was taken and shows only now counts, too, if it left a value or was
-//! stamped above what any home had settled by then.
+//! [`WatchVersion::is_touched`] returns true if the given object shows a write that took effect after the version was
+//! recorded: a new value, a delete, an expiry that was set or removed, or an increment. It also returns true if a value
+//! that was live has expired. A write that had failed or was in flight when the version was recorded, and has become
+//! visible only now, also counts if it left a value or if its timestamp is above what any home node considered causally
+//! stable at the time.
 //!
-//! What was settled may be forgotten: entries of old writes go from contexts, tombstones and expired siblings from objects,
-//! at different times on different nodes. None of that is a touch. A value written to an absent key, deleted again and
-//! settled, all after the mark, has left no trace and is not noticed: the key is as absent as it was.
+//! Garbage collection does not count as a change. It removes old context entries, tombstones and expired siblings, at
+//! different times on different nodes. If an absent key is written, deleted and garbage-collected, all after the
+//! version was recorded, no trace remains and the change is not detected; the key is absent, as it was before.
 
 use super::Object;
 use super::digest::{Digest, of_members};

@@ -1,13 +1,13 @@
-//! Load balancing by shortest augmenting paths: chains of moves from overloaded to underloaded nodes.
+//! Load balancing with shortest augmenting paths: chains of moves from overloaded to underloaded nodes.
 //!
-//! Picture: someone has a book too many and someone else one too few, but they do not share a shelf. So the first gives
-//! a book to a neighbour, who gives one to the next, until it reaches the one in need. The shortest such chain is found
-//! by breadth-first search; chains are augmenting paths of a flow problem (rows → zones of a row → nodes), so when no
-//! chain exists, no assignment that these moves can reach is more even.
+//! An overloaded node cannot always give a position directly to an underloaded one. It then gives one to an
+//! intermediate node, which passes one on, until a position reaches the underloaded node. Breadth-first search finds
+//! the shortest such chain. The chains are the augmenting paths of a flow problem (rows → zones of a row → nodes), so
+//! when no chain exists, these moves cannot reach a more even assignment.
 //!
-//! # Limits
-//! Every chain makes the sum of squared excesses smaller, or its start is given up; the number of chains is bounded
-//! besides.
+//! # Termination
+//! Every chain reduces the sum of squared excess loads; otherwise the search abandons its starting node. The number of
+//! chains also has an upper limit.
 
 use super::assignment::{Assignment, BalanceStage};
 use super::shares::UNIT;

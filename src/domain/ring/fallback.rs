@@ -1,9 +1,9 @@
-//! Fallbacks: the order of all other members behind the balanced ranks, by weighted rendezvous hashing.
+//! The order of fallback nodes: the rest of a preference list after the balanced ranks, by weighted rendezvous hashing.
 //!
-//! After the balanced ranks come all other members, in an order drawn by lot for each partition, with more lots for
-//! heavier nodes (weighted rendezvous hashing). So the partitions of one failed node do not all fall on the same
-//! neighbour, and a join or leave never reorders the others. Zones not yet in the list come first: a database with
-//! more homes than balanced ranks is spread too.
+//! Each partition orders the remaining nodes pseudo-randomly, favouring nodes with a higher weight. The partitions of a
+//! failed node therefore do not all move to the same neighbour, and a join or leave never reorders the other nodes.
+//! Zones that are not yet in the list come first, so a database with more home nodes than balanced ranks is also spread
+//! across zones.
 
 use super::assignment::{Assignment, draw};
 

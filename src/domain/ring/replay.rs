@@ -1,7 +1,7 @@
-//! Replays the history of joins and leaves: what each of them changes in the assignment.
+//! Replays the history of joins and leaves, and applies each of them to the assignment.
 //!
-//! A step settles one prefix of all rows after the other, the anchor first; see the module above for the picture. In
-//! each, wrong positions are filled, a joiner takes its share, and what is left uneven is evened out.
+//! A step balances one prefix of all rows at a time, starting with the anchor; [`crate::domain::ring`] describes the
+//! stages. Each stage refills invalid positions, gives a joining node its share, and corrects any remaining imbalance.
 
 use super::RingMember;
 use super::assignment::{Assignment, BalanceStage, VACANT, draw};

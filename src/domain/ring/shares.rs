@@ -1,14 +1,13 @@
-//! The fair share of each node: weighted max-min fairness under zones, by water-filling.
+//! The fair share of each node: weighted max-min fairness with zone constraints, computed by water-filling.
 //!
-//! Picture: pour water into a row of glasses, wide ones for heavy nodes: it rises evenly in all until a glass is full,
-//! then goes on rising in the others. A node cannot hold a partition twice, so its glass is full at Q; while the homes
-//! must lie in distinct zones, a whole zone's glass is full at Q. Past that point (more homes than zones) every zone
-//! already holds each partition once, and its nodes get more only when the water of the others has risen to their
-//! level.
+//! All nodes' loads rise together, in proportion to their weights. When one reaches its cap, it stops and the others
+//! keep rising. A node cannot hold a partition twice, so its cap is Q. While the home nodes must be in distinct zones,
+//! each whole zone is also capped at Q. With more home nodes than zones, every zone already holds each partition once,
+//! and its nodes receive more only after the other nodes have risen to their level.
 //!
 //! # Contract
-//! [`shares`] is exact integer arithmetic, rounded down to 1/[`UNIT`] of a partition: the same on every machine.
-//! Adding a node lowers the share of every other, or leaves it.
+//! [`shares`] uses exact integer arithmetic and rounds down to 1/[`UNIT`] of a partition, so every machine computes the
+//! same result. Adding a node never increases the share of another.
 
 use std::collections::BTreeMap;
 

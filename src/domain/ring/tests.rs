@@ -1,4 +1,4 @@
-//! The laws of the ring, against a naive idea of fairness.
+//! Checks the properties of the ring against a naive model of fairness.
 
 use super::{Ring, RingMember};
 use crate::domain::causality::NodeId;

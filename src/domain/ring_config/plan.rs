@@ -1,6 +1,8 @@
-//! What a change of the ring would move: from whom to whom, and who keeps how much afterwards.
+//! The plan of a ring change: how much data would move between which nodes, and how much each node would hold
+//! afterwards.
 //!
-//! A new home copies from the home whose place it takes; where none goes, since more copies are to be kept, from the first one.
+//! A new home node copies from the home node that it replaces. If it replaces none, because the replication factor
+//! increases, it copies from the first home node.
 
 use crate::domain::key::Partition;
 use crate::domain::ring::Ring;

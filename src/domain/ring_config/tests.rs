@@ -1,4 +1,4 @@
-//! What becomes of a member list when wishes are fulfilled, and what that moves.
+//! Tests how requested changes alter a member list, and which data they move.
 
 use super::*;
 use crate::domain::key::Partition;

@@ -1,15 +1,17 @@
-//! Cluster time: this node's own clock, held near the median of the members' clocks.
+//! Cluster time: this node's clock, clamped to stay near the median of all nodes' clocks.
 //!
 //! # Contract
-//! - [`ClusterTime::now_ms`] is the wall clock, but never further than half of `max-clock-drift-ms` from the cluster's time
-//!   as [`Clocks`] knows it, so the times of two nodes differ by no more than the whole (and by what reading a clock over the
-//!   network is wrong). While that is not known (fewer than three members; not heard from enough), it is the wall clock.
-//! - Between two readings of the others' clocks time goes by the steady clock, so a wall clock that is set to another time
-//!   while the node runs changes it by no more than that half, and at once.
-//! - A member whose clock is further off than the bound is named in the log when that begins and when it ends.
+//! - [`ClusterTime::now_ms`] returns the wall clock, clamped to within half of `max-clock-drift-ms` of the median that
+//!   [`Clocks`] computes. The times of two nodes therefore differ by at most `max-clock-drift-ms`, plus the error of
+//!   reading a clock over the network. While the median is unknown (there are fewer than three nodes, or too few have
+//!   responded), it returns the plain wall clock.
+//! - Between readings of the other nodes' clocks, the median advances with the monotonic clock. If the wall clock is
+//!   set while the node runs, the cluster time follows immediately, but only within that half of the bound.
+//! - The log names a node when its clock moves outside the bound, and again when it returns.
 //!
-//! # What it refuses to do
-//! It does not set the system's clock, and a reading that took long is not counted: it says little about what the time is.
+//! # Non-goals
+//! This module never sets the system clock. It discards a reading with a long round trip, because that says little
+//! about the current time.
 
 use crate::domain::causality::NodeId;
 use crate::dynamo::gossip::median_clock::{Clocks, MedianRange};
@@ -148,10 +150,11 @@ impl ClusterTime {
                 tracing::warn!(
                     %member,
                     ahead_ms,
-                    "this member's clock is wrong by more than max-clock-drift-ms (negative: behind); it is not followed; check its NTP"
+                    "this member's clock is wrong by more than max-clock-drift-ms (negative means behind) and is \
+                     being ignored; check NTP on that node"
                 );
             } else if ahead_ms.abs() <= most && state.named.remove(&member) {
-                tracing::info!(%member, ahead_ms, "this member's clock is right again");
+                tracing::info!(%member, ahead_ms, "this member's clock is correct again");
             }
         }
         let own_ahead_ms = median.distance(own);
@@ -161,9 +164,10 @@ impl ClusterTime {
             match state.named_own {
                 true => tracing::warn!(
                     ahead_ms = own_ahead_ms,
-                    "this node's own clock is wrong by more than max-clock-drift-ms (negative: behind); it goes by the other members' until that is right again; check its NTP"
+                    "this node's own clock is wrong by more than max-clock-drift-ms (negative means behind); using \
+                     the other nodes' time until it is corrected; check NTP on this node"
                 ),
-                false => tracing::info!(ahead_ms = own_ahead_ms, "this node's own clock is right again"),
+                false => tracing::info!(ahead_ms = own_ahead_ms, "this node's own clock is correct again"),
             }
         }
     }

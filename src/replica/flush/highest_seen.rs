@@ -1,12 +1,13 @@
-//! The highest stamp seen of every node in each database: how far each has written, as this node's copies show.
+//! High-water marks: for each database and node, the highest timestamp of that node's writes in this node's copies.
 //!
-//! The list must be whole before anybody asks for it, also after a crash: a [checkpoint](crate::storage::checkpoint) is saved before a
-//! part of the log goes, and the rest is read from what the log still has.
+//! The marks must be complete before they are first used, even after a crash. A
+//! [checkpoint](crate::storage::checkpoint) is therefore saved before any part of the log is deleted, and recovery
+//! reads the rest from the remaining log.
 //!
 //! # Invariants
-//! - What [`HighestSeen::note`] was told is covered from then on; nothing is ever lowered.
-//! - A dot that was only heard of, and never lay in a copy here, is not covered: a flush must not strike out what nobody
-//!   but its away writer has.
+//! - Every dot passed to [`HighestSeen::note`] is covered from then on. A mark never decreases.
+//! - A dot that this node has only heard of, and never stored in a copy, is not covered. A flush must not delete a
+//!   write that exists only on its unreachable writer.
 
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::DATABASES;
@@ -100,7 +101,7 @@ impl HighestSeen {
     pub(super) fn restore(&self, saved: &[u8], flushed: u64) -> Result<(), Damaged> {
         let mut reader = Reader::new(saved);
         if reader.u8()? != VERSION || reader.u64()? < flushed {
-            return Err(Damaged::Malformed("part of the log that a checkpoint covers"));
+            return Err(Damaged::Malformed("version or log position of a checkpoint"));
         }
         let all = HighestSeen::read(&mut reader)?;
         reader.finish()?;

@@ -1,16 +1,16 @@
-//! Epochs of requests in flight: tells when everything has ended that may still bring an earlier stamp, or an older
-//! copy, to some replica.
+//! Epoch-based tracking of requests in flight. It detects when every request has finished that could still deliver an
+//! earlier timestamp, or an older copy, to any replica.
 //!
-//! Picture: a cloakroom that changes the colour of its tickets now and then. To know that everybody who came before a
-//! certain hour has left, nobody is counted: one waits until the last ticket of the old colours has come back.
+//! Each request holds a guard for the epoch in which it started. To wait for all requests that started before some
+//! moment, a task advances the epoch and waits until the last guard of the earlier epochs is dropped.
 //!
 //! # Contract
-//! - Whoever coordinates, or carries copies between nodes, holds an [`EpochGuard`] from before it stamps or reads until nothing
-//!   it sent can be answered any more.
-//! - [`InFlightEpochs::advance`] gives the [`EarlierEpochs`]: they tell whether every guard handed out before was dropped, however
-//!   often and by whomever the epoch is advanced afterwards.
-//! - Whoever holds a guard drops it in the end: all that is waited for with one has a deadline.
-//! - Members that missed a write are noted before its guard is dropped ([`InFlightEpochs::miss`]).
+//! - A task that coordinates a request, or transfers copies between nodes, holds an [`EpochGuard`] from before it takes
+//!   a timestamp or reads until nothing that it sent can receive a response any more.
+//! - [`InFlightEpochs::advance`] returns [`EarlierEpochs`], which reports whether all previously issued guards have
+//!   been dropped. Later advances of the epoch, by any task, do not affect it.
+//! - Every guard is eventually dropped, because every wait under a guard has a deadline.
+//! - Nodes that missed a write are recorded before that write's guard is dropped ([`InFlightEpochs::miss`]).
 
 use crate::domain::causality::NodeTag;
 use crate::util::striped::Striped;

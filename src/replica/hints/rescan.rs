@@ -1,14 +1,15 @@
-//! Drops hints without losing a copy, and rescans the store for the copies that have none (orphans; §4.6).
+//! Drops hints without losing their copies, and later rescans the store for the copies that have no hint (orphans;
+//! §4.6).
 //!
-//! The hands of [`crate::dynamo::handoff::hint_limits`]: it says when, here is how. Everything here reads the disk, page by page, and is
-//! for threads that may block.
+//! [`crate::dynamo::handoff::hint_limits`] decides when these tasks run, and this module performs them. Everything here
+//! reads the disk page by page, so call it only from threads that may block.
 //!
 //! # Contract
-//! - [`Replica::trim`] makes the home's mark durable before the first hint goes. An object never goes here.
-//! - While a home is marked, nothing that it may still want is let go of, whoever else has taken it
-//!   ([`Replica::ack_hint`]).
-//! - [`Replica::rescan`], called page by page from [`Replica::accept_hints`] to the end, has noted a hint for every copy
-//!   that was here when it began and wants one. Only then [`Replica::clear_orphans`] may be called.
+//! - [`Replica::trim`] persists the home node's mark before it drops the first hint. It never deletes an object.
+//! - While a home node is marked, no copy that it may still need is deleted, even if other nodes have acknowledged that
+//!   copy ([`Replica::ack_hint`]).
+//! - After [`Replica::accept_hints`], the driver calls [`Replica::rescan`] page by page to the end. Every copy that
+//!   existed at the start and needs a hint then has one. Only then may the driver call [`Replica::clear_orphans`].
 
 use super::usage::{HintMeta, ORPHANS_PREFIX};
 use crate::domain::causality::NodeTag;
@@ -130,7 +131,8 @@ impl Replica {
         self.seek_unhinted(home)?;
         tracing::warn!(
             home = format!("{:016x}", home.0),
-            "hints for this home are dropped for their number or age; the copies stay, and are sought when it is back; see to that node"
+            "dropping hints for this home node because they exceed the size or age limit; the copies are kept and \
+             will be found by a rescan when it returns; check that node"
         );
         Ok(())
     }

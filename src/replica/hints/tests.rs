@@ -1,4 +1,4 @@
-//! What is kept, found, and let go of, and what is not.
+//! Tests when hints and their copies are stored, found and deleted.
 
 use super::HintedCopy;
 use crate::domain::causality::{Hlc, NodeTag};

@@ -1,14 +1,16 @@
-//! Hint accounting: bytes held for each home, and the homes with copies that have no hint (orphans).
+//! Hint accounting: the bytes held for each home node, and the home nodes that have copies without a hint (orphans).
 //!
 //! # Contract
-//! - [`HintUsage::reserve`] costs a read lock and an addition: it is part of every write that notes a hint.
-//! - Bytes are about right: a copy that is written again counts again until the home's hints are counted ([`HintUsage::counted`]).
-//! - A home is marked, durably, before the first hint for it is dropped or not noted; see [`crate::dynamo::handoff::hint_limits`].
+//! - [`HintUsage::reserve`] runs in every write that adds a hint, so it costs only a read lock and an addition.
+//! - Byte counts are approximate. A rewritten copy is counted again until the home node's hints are recounted
+//!   ([`HintUsage::counted`]).
+//! - A home node is durably marked before its first hint is dropped or skipped; see
+//!   [`crate::dynamo::handoff::hint_limits`].
 //!
 //! ```text
-//! hint's value   u64 Unix ms when it was last noted, u32 bytes of the object then (both little-endian);
-//!                nothing (older versions): noted just now, of no size
-//! mark           in Meta, "strays:" ‖ home tag (8 bytes, big-endian) → nothing
+//! hint value   u64 Unix ms of the latest hint, u32 size of the object at that time (both little-endian);
+//!              empty (older versions): treated as a new hint of size 0
+//! mark         in Meta, "strays:" ‖ home node's tag (8 bytes, big-endian) → empty
 //! ```
 
 use crate::domain::causality::NodeTag;

@@ -1,9 +1,9 @@
-//! Lists the keys that lie here, page by page, for a scan over all nodes ([`crate::dynamo::scan`]).
+//! Lists this node's keys, page by page, for a cluster-wide scan ([`crate::dynamo::scan`]).
 //!
 //! # Contract
-//! - What is committed is told, so everything this node has acknowledged is. Deleted keys are told as long as anything
-//!   of them is recorded here: another node may not know that they are gone.
-//! - A node lists nothing if one of the requested slots is incomplete.
+//! - All committed keys are listed, which includes every write that this node has acknowledged. A deleted key is listed
+//!   as long as it has a record here, because another node may not know of the deletion.
+//! - The node lists nothing if one of the requested slots is incomplete.
 
 use crate::domain::object::record::Record;
 use crate::dynamo::message::keys::{KeysPage, KeysRequest, Listed, State};

@@ -1,4 +1,4 @@
-//! Reads this node's copies in key order, page by page, for a home that rebuilds its own.
+//! Reads this node's copies in key order, page by page, for another home node that is rebuilding.
 
 use crate::domain::key::StorageKey;
 use crate::domain::object::record::{Record, is_whole, object_bytes};

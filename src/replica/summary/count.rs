@@ -1,7 +1,8 @@
-//! How many keys there are, by slot and database, kept beside the writes so that DBSIZE need not count.
+//! Key counts by slot and database. Every write updates them, so that `DBSIZE` does not have to scan.
 //!
-//! A key counts while any sibling has a value. One that has expired still counts until it is overwritten or forgotten, so
-//! where some have since the last look, [`crate::replica::Replica::count`] looks at the keys of those slots, and of no others.
+//! A key counts while any of its siblings has a value. An expired key still counts until it is overwritten or
+//! garbage-collected. [`crate::replica::Replica::count`] therefore scans the slots in which keys have expired since
+//! they were last scanned, and no others.
 
 use super::slot_counter::{Found, SlotCounter};
 use crate::domain::key::{DATABASES, SLOTS, Slots, StorageKey};

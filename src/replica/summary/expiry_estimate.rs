@@ -1,7 +1,7 @@
-//! Estimates the average time to live of the keys that expire, by sampling.
+//! Estimates the average time to live of the keys that have an expiry, by sampling.
 //!
-//! Contract: up to [`SAMPLED`] keys that expire are all looked at; of more, so many that any may be. What has expired does not
-//! count.
+//! If there are at most [`SAMPLED`] such keys, all of them are examined. Otherwise that many are sampled, and any key
+//! may be chosen. Keys that have already expired do not count.
 
 use super::slot_counter::SlotCounter;
 use crate::domain::key::{SLOTS, Slots, Token};

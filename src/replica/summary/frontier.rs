@@ -1,15 +1,17 @@
-//! The rule by which an online backfill counts every key once: which changes add up while a scan passes through the keys.
+//! The frontier of an online backfill: decides which concurrent changes to apply, so that every key is counted exactly
+//! once.
 //!
-//! Sums over all records are begun anew while clients write. The scan goes in key order, page by page, so every key is in one of
-//! three places: behind the scan, where sums are right and each change is added to them; before it, where nothing is added, for
-//! the scan will find the record as it is then; or in the page that is being read.
+//! A backfill recomputes sums over all records while clients write. It scans in key order, page by page, so every key
+//! is in one of three regions. In the region already scanned, the sums are correct and each change is applied to them.
+//! In the region not yet scanned, changes are ignored, because the scan will read the record as it is by then. The
+//! third region is the page that is being read.
 //!
 //! # Contract
-//! - Event in, answer out: no clock, no store, no lock. `T` is what one record adds to the sums.
-//! - Of a key that changes while its page is read, the last change says what it adds, not the scan, which may have seen it before
-//!   or after. Whoever reads a page must find every other key as it was when the page was opened: what was changed, and is not
-//!   committed, included.
-//! - A page remembers [`CHANGED_MAX`] changed keys; with more of them it ends sooner.
+//! - This is a pure state machine, with no clock, store or lock. `T` is one record's contribution to the sums.
+//! - If a key changes while its page is being read, its last change determines its contribution, because the scan may
+//!   have seen the key before or after that change. The reader of a page must see every other key as it was when the
+//!   page was opened, including uncommitted changes.
+//! - A page tracks at most [`CHANGED_MAX`] changed keys. If more keys change, the page ends earlier.
 
 use bytes::Bytes;
 use std::collections::BTreeMap;

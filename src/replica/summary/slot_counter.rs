@@ -1,12 +1,16 @@
-//! Key counters behind DBSIZE: one for each slot and database, with what has expired of it.
+//! The key counters behind `DBSIZE`: one for each slot and database, which also tracks how many of its keys have
+//! expired.
 //!
 //! # Contract
-//! - [`SlotCounter::change`] costs nothing for a key that stays and never expires, and no lock for any.
-//! - [`SlotCounter::live`] is right for a moment before the *soonest* expiry, once those that lapsed before are known; it never
-//!   guesses: when it cannot tell, it says so, and somebody looks ([`SlotCounter::begin`], [`SlotCounter::looked`]).
-//! - What a look found is written down only if nothing that expires came, went or changed there meanwhile.
+//! - [`SlotCounter::change`] never takes a lock. It costs nothing when an existing key without an expiry is
+//!   overwritten.
+//! - [`SlotCounter::live`] is exact for any time before the slot's *soonest* expiry, once the keys that expired earlier
+//!   are known. It never guesses: if it cannot give an exact count, it says so, and the caller scans the slot
+//!   ([`SlotCounter::begin`], [`SlotCounter::looked`]).
+//! - The result of a scan is saved only if no key with an expiry was added, removed or changed in that slot during the
+//!   scan.
 //!
-//! A database's counters are made when it is first written: 512 KiB for each.
+//! A database's counters are allocated on its first write and take 512 KiB.
 
 use crate::domain::key::{DATABASES, SLOTS, StorageKey};
 use crate::domain::object::Object;

@@ -1,4 +1,5 @@
-//! Counting anew while clients write: what comes out is what the records add up to, and nobody is told less meanwhile.
+//! Tests the backfill under concurrent writes: the final summaries match the records, and no count is too low in the
+//! meantime.
 
 use super::flush::{minted, take_in};
 use super::{ME, replica_over, value};

@@ -1,4 +1,4 @@
-//! Counting without looking: right at every moment, and looking only where something lapsed.
+//! Tests that key counts are always correct, and that counting scans only the slots in which a key has expired.
 
 use super::{replica_over, value};
 use crate::domain::causality::Hlc;

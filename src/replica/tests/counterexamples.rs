@@ -1,5 +1,6 @@
-//! How half-right rules lose or revive data, history by history. Each test is one rule of docs/design.md, "The object" and "Settling",
-//! and the history that punishes whoever leaves it out; the rows stand in the order of the list they were collected in.
+//! Counterexamples that show how an almost correct rule would lose or resurrect data. Each test covers one rule from
+//! "The object" or "Causal stability" in docs/design.md, with a history that fails without that rule. The tests follow
+//! the order of the list in which they were collected.
 
 use super::stability::{merge, reap, sibling, with_gc_watermark, written};
 use super::{key, put, replica, replica_behind, replica_over, value, values};

@@ -1,4 +1,4 @@
-//! What is added here stays, whatever this node forgets.
+//! Tests that increments on this node are never lost, even if the node loses its own state.
 
 use super::*;
 use crate::domain::causality::{Actor, Dot};

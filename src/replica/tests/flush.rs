@@ -1,4 +1,5 @@
-//! What was flushed is seen by nobody, counted by nobody, and purged, however it comes or came here.
+//! Tests that flushed data is never read or counted and is eventually purged, however and whenever it reached this
+//! node.
 
 use super::{ME, key, put, replica, replica_over, value, values};
 use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};

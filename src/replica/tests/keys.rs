@@ -1,4 +1,4 @@
-//! Listing keys: what is told of each, where a page ends, and who tells nothing.
+//! Tests key listing: the state reported for each key, where a page ends, and when a node refuses to list.
 
 use super::{replica_over, value};
 use crate::domain::causality::Hlc;

@@ -1,4 +1,4 @@
-//! The trees beside the records: the same after any history, a restart, and damage.
+//! Tests that the Merkle trees match the records after any history, after a restart, and after damage.
 
 use super::super::write::NotStored;
 use super::{key, put, replica, replica_over, value};

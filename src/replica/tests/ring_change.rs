@@ -1,4 +1,4 @@
-//! What a replica does while the ring changes, rule by rule.
+//! Tests each rule that a replica follows during a ring change.
 
 use super::{key, put, put_for, replica, serve_by, value, values};
 use crate::domain::causality::{Hlc, NodeTag};

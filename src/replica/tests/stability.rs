@@ -1,4 +1,5 @@
-//! Copies of a past that may be forgotten, and forgetting it (docs/design.md, "Causal stability").
+//! Tests garbage collection, and the handling of incoming copies that are older than the GC watermark (docs/design.md,
+//! "Causal stability").
 
 use super::{key, put, replica, replica_over, value, values};
 use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};

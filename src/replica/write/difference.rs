@@ -1,8 +1,9 @@
-//! Merges a [difference](crate::domain::object::indexed::difference) into a long collection.
+//! Merges a [difference](crate::domain::object::indexed::difference) from another replica into a large collection.
 //!
 //! # Contract
-//! The outcome is that of [`Replica::merge`] of the whole that it was taken from. It is stored as one more delta; one that brings [much](SHARE) as a new record,
-//! which is made without the key's lock.
+//! The result equals that of [`Replica::merge`] with the whole collection that the difference was computed from. A
+//! small difference is stored as one more delta. A [large](SHARE) one is stored as a new record, which is built without
+//! holding the key's lock.
 
 use super::keyed;
 use crate::domain::causality::{Context, Hlc, NodeTag};

@@ -1,12 +1,13 @@
-//! Increments: adds to a counter under the key's lock, to what this node holds together with what was read at R.
+//! Increments: adds to a counter under the key's lock, based on this node's copy merged with the result of the quorum
+//! read.
 //!
 //! # Contract
-//! - The sum stands under the actor of this node's record, as every write does (see the module above): an entry that this
-//!   node may have forgotten is never continued, but begun anew under a new name. So what other replicas hold of the old
-//!   entry keeps counting.
-//! - Nothing is added to a sibling that may be forgotten elsewhere: a complete home holds only what lives, and everybody
-//!   else adds to a sibling at or below the GC watermark only when a home has just shown it. Whatever is added to a forgotten
-//!   sibling would be acknowledged and then dropped with it.
+//! - Like every write, the sum is recorded under the actor in this node's record (see [`crate::replica`]). If this node
+//!   may have lost its counter entry, it starts a new entry under a new actor rather than continue the old one. The
+//!   amounts that other replicas hold for the old entry therefore still count.
+//! - An increment never adds to a sibling that another node may have garbage-collected, because it would be
+//!   acknowledged and then dropped with that sibling. A complete home node holds only live siblings. Any other node
+//!   adds to a sibling at or below the GC watermark only if a home node has just returned that sibling.
 
 use super::{NotStored, Stored};
 use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};

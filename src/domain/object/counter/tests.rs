@@ -1,3 +1,5 @@
+//! Tests increments, and how counters merge.
+
 use super::*;
 use crate::domain::causality::Context;
 

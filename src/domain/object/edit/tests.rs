@@ -1,4 +1,4 @@
-//! Members held against a naive model, and lists against a plain vector.
+//! Compares edits of members with a naive model, and edits of lists with a plain vector.
 
 use super::*;
 use crate::domain::object::trial::{Home, put, remove};

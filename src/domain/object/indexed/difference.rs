@@ -1,11 +1,14 @@
-//! Set reconciliation of two replicas of a long collection: only members that may differ travel.
+//! Set reconciliation between two replicas of a large collection, which transfers only the members that may differ.
 //!
-//! Who asks sends an [`Outline`]: its context, and a sum of digests for each *bucket* of members. The other one answers with a [`Difference`]: its members
-//! that this context does not cover, those of buckets whose sums differ, and its tombstones.
+//! The requester sends an [`Outline`]: its context, and a sum of digests for each *bucket* of members. The responder
+//! returns a [`Difference`]: its members that this context does not cover, its members in the buckets whose sums
+//! differ, and its tombstones.
 //!
 //! # Contract
-//! [Merging](Indexed::merge_difference) a difference comes to the same as merging the whole object that it was taken from, also where the asker has
-//! changed since its outline. For a sibling that is left out both held or neither, and the asker had seen it: the other one has no news of it.
+//! [Merging](Indexed::merge_difference) a difference gives the same result as merging the whole object that it was
+//! computed from, even if the requester's copy has changed since the outline. A sibling is omitted only if the
+//! requester had seen it and either both replicas held it or neither did, so the responder has no new information about
+//! it.
 
 use super::Indexed;
 use crate::domain::causality::{Context, Dot};

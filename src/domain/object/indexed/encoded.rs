@@ -1,10 +1,11 @@
 //! Reads a large collection from its encoding, one member at a time.
 //!
-//! A decoded member takes several times its encoded size, and an indexed one takes more again. A node that receives a whole collection therefore keeps
-//! only the bytes that arrived, and [writes pages](Encoded::write_pages) or [computes a difference](Encoded::difference) directly from them.
+//! A decoded member takes several times its encoded size, and an indexed one takes even more. A node that receives a
+//! whole collection therefore keeps only the bytes that arrived, and [writes pages](Encoded::write_pages) or
+//! [computes a difference](Encoded::difference) directly from them.
 //!
 //! # Contract
-//! Both give the same result as [`Indexed::of_object`] on the decoded object.
+//! Both operations give the same result as they would after [`Indexed::of_object`] on the decoded object.
 
 use super::difference::{Difference, Outline, add_to_bucket, is_disputed};
 use super::entry::{self, IndexEntry};

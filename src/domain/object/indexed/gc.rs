@@ -1,7 +1,8 @@
-//! Garbage collection by the index: a settled tombstone is forgotten without a look at any member.
+//! Garbage collection through the index: removes a causally stable tombstone without reading any member.
 //!
 //! # Contract
-//! It comes to what [`Object::collect_garbage`] does, but that a short context keeps the entries which name no sibling.
+//! The result equals that of [`Object::collect_garbage`], except that a short context keeps the entries that no sibling
+//! refers to.
 
 use super::Indexed;
 use crate::domain::causality::{Context, Dot, Hlc};

@@ -1,8 +1,10 @@
-//! The fast path of an index: puts, pushes and removals are made in place, and all of one batch become one delta.
+//! The fast path of an index: applies puts, pushes and removals in place, and combines all changes of a batch into one
+//! delta.
 //!
 //! # Contract
-//! The collection comes to what [`Object::edit`] would make of it. What is written and removed again within a batch, as the tombstone of each
-//! pop but the last, is neither stored nor sent: the context covers it.
+//! The resulting collection equals the one that [`Object::edit`] would produce. A sibling that is written and removed
+//! within one batch, such as the tombstone of every pop except the last, is neither stored nor sent, because the
+//! context covers it.
 
 use super::Indexed;
 use super::entry::IndexEntry;

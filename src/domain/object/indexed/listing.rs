@@ -1,6 +1,7 @@
-//! Many members of a long collection as they were at one moment, for who tells them one after the other.
+//! A snapshot of many members of a large collection, for commands that return them one after another.
 //!
-//! Nothing is copied for it: it reads the index's pages one after the other, and keeps those that are changed meanwhile.
+//! Taking the snapshot copies nothing. It reads the index's pages in sequence, and retains the old version of any page
+//! that changes in the meantime.
 
 use super::Indexed;
 use super::selection::{SHOWN_MAX, between};

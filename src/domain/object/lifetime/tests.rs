@@ -1,4 +1,5 @@
-//! The rules that collections keep to, each with the history that breaks without it. A, B and C are homes; times are milliseconds.
+//! Tests each rule of collections with a history that would fail without it. A, B and C are home nodes, and times are
+//! in milliseconds.
 
 use super::*;
 use crate::domain::causality::NodeTag;

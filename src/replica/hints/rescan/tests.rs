@@ -1,4 +1,4 @@
-//! Hints that are dropped, copies that stay, and how they are found again.
+//! Tests that dropping hints keeps their copies, and that a rescan finds those copies again.
 
 use super::HintFor;
 use crate::domain::causality::{Hlc, NodeTag};

@@ -1,4 +1,4 @@
-//! Slow collections merged without the key's lock, beside the same under it.
+//! Compares merges of large collections without the key's lock with the same merges under the lock.
 
 use super::*;
 use crate::domain::causality::Actor;

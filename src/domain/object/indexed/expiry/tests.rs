@@ -1,4 +1,4 @@
-//! Lazy expiries beside what Redis would hold. Times are milliseconds.
+//! Compares lazy expiry with what Redis would hold. Times are in milliseconds.
 
 use super::*;
 use crate::domain::causality::{Actor, Hlc, NodeTag};

@@ -1,4 +1,4 @@
-//! An index in pages held against one that never leaves memory.
+//! Compares an index that is stored in pages with one that stays in memory.
 
 use super::*;
 use crate::domain::object::delta::read_block;
