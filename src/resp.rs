@@ -1,12 +1,17 @@
-//! RESP, the Redis protocol: bytes become requests, replies become bytes.
+//! RESP, the Redis protocol: parses bytes into requests and encodes replies as bytes.
 //!
-//! Contract: [`request_parser::RequestParser`] yields whole [`request::Request`]s in the order they arrived, whatever the packets' borders
-//! were; [`reply::Reply::encode`] writes one whole reply, which redis-protocol's decoder reads back.
+//! # Contract
+//! - [`request_parser::RequestParser`] yields complete [`request::Request`]s in arrival order, however the stream was
+//!   split into packets.
+//! - [`reply::Reply::encode`] writes one complete reply that the `redis-protocol` crate can decode.
 //!
-//! Invariants: work is linear in the bytes received; memory grows with bytes received, never with bytes announced;
-//! a request is an array of bulk strings or one inline line, so nothing a client sends is ever nested.
+//! # Invariants
+//! - Parsing time is linear in the bytes received. Memory grows with the bytes received, not with the lengths that a
+//!   client declares.
+//! - A request is an array of bulk strings or one inline line, so client input is never nested.
 //!
-//! It refuses to do I/O, to know any command, and to decide what happens to a connection that broke the protocol.
+//! This module does no I/O and knows no commands. The caller decides what to do with a connection that violates the
+//! protocol.
 
 pub mod listed;
 pub mod reply;

@@ -1,12 +1,13 @@
-//! The session: state of one client connection.
+//! The session: the state of one client connection.
 //!
 //! # Contract
-//! - A [`Session`] belongs to one connection task; nothing else reads or changes it, so it has no locks.
-//! - What other connections see or ask for goes through [`client::Client`].
-//! - [`Scope`] is what a plain command needs of the session to name its operations. It is copied when a command starts,
-//!   so a command that starts again later still speaks of the same database and quorums, whatever was swapped meanwhile.
+//! - A [`Session`] belongs to one connection task. No other task accesses it, so it needs no locks.
+//! - Other connections inspect or signal the client through [`client::Client`].
+//! - [`Scope`] is the part of the session that an ordinary command needs to build its operations. It is copied when the
+//!   command starts, so a command that is restarted later uses the same database and quorums, even if databases were
+//!   swapped in the meantime.
 //!
-//! It refuses to know any command, and to do I/O.
+//! This module knows no commands and does no I/O.
 
 pub mod user;
 pub mod push_queue;

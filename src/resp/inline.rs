@@ -1,10 +1,10 @@
-//! Inline requests: a line typed by hand, split into words.
+//! Inline requests: splits a line typed by hand into arguments.
 //!
-//! Like a shell reading a command line, and with the same need for quotes: a word with a blank in it is put between
-//! `"` or `'`. Between `"` the escapes `\n \r \t \b \a`, `\xHH` and `\` before any other byte are known, between `'`
-//! only `\'`. Quotes may open inside a word; a closing quote must end it.
+//! Quoting works much as in a shell: an argument that contains a space goes between `"` or `'`. Double quotes support
+//! the escapes `\n \r \t \b \a`, `\xHH` and `\` before any other byte. Single quotes support only `\'`. A quote may
+//! open in the middle of an argument, but the closing quote must end the argument. Nothing else is expanded.
 //!
-//! Words without quotes are slices of the line; only quoted ones are copied. It refuses to expand anything else.
+//! Unquoted arguments are slices of the line; only quoted ones are copied.
 
 use bytes::Bytes;
 use smallvec::SmallVec;

@@ -1,4 +1,4 @@
-//! What a command answers. A handler returns a [`Reply`]; only the connection writes.
+//! The reply to a command. A handler returns a [`Reply`]; only the connection writes to the socket.
 
 use super::listed::Listed;
 use crate::domain::allowance::Refused;

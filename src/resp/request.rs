@@ -1,4 +1,4 @@
-//! One request: the words of a command as the client sent them.
+//! A request: a command's name and arguments, as the client sent them.
 
 use bytes::Bytes;
 use smallvec::SmallVec;

@@ -1,23 +1,29 @@
-//! An incremental RESP parser: takes whole requests off the front of a read buffer.
+//! An incremental RESP parser: removes complete requests from the front of a read buffer.
 //!
-//! Contract: [`RequestParser::next`] yields the requests of a byte stream, the same ones however the stream was cut. A request
-//! is an array of bulk strings, or one inline line; empty arrays and blank lines are skipped. Words are slices of
-//! the read buffer: nothing is copied but quoted inline words. As with Redis, the two bytes after a length or a bulk
-//! string are taken for its line end unread.
+//! # Contract
+//! - [`RequestParser::next`] yields the same requests however the byte stream was split.
+//! - A request is an array of bulk strings or one inline line. Empty arrays and blank lines are skipped.
+//! - Arguments are slices of the read buffer; only quoted inline arguments are copied.
+//! - As in Redis, the two bytes after a length or a bulk string are assumed to be a line ending and are not checked.
 //!
-//! Invariants: every count and length is checked the moment it is announced, before anything waits for it. Memory
-//! grows with the bytes that came: announcing a size reserves at most [`LARGEST_ROOM`], or [`ROOM_SHARE`] times what came. After an error the parser yields
-//! that error for ever, for what follows in the stream has no meaning any more.
+//! # Invariants
+//! - Every count and length is validated as soon as it is parsed, before the parser waits for the data.
+//! - Memory grows with the bytes received. A declared size reserves at most [`LARGEST_ROOM`], or [`ROOM_SHARE`] times
+//!   the bytes received so far.
+//! - After an error, every later call returns the same error, because the rest of the stream cannot be interpreted.
 //!
-//! **Large values.** The buffer only ever grows through [`RequestParser::make_room`], by much at once: the start of an unfinished
-//! request is moved a few times only, and a shared buffer (its earlier requests still alive) is left behind once, not at
-//! every read. A request above [`KEPT_ROOM`] takes its allocation with it, lest an idle connection sit on the largest value
-//! it ever sent.
+//! # Large values
+//! The buffer grows only in [`RequestParser::make_room`], and in large steps. The start of an incomplete request is
+//! therefore moved only a few times, and a buffer that earlier requests still share is replaced once instead of at
+//! every read. A request larger than [`KEPT_ROOM`] takes the allocation with it, so that an idle connection does not
+//! keep a buffer as large as the largest value it ever sent.
 //!
-//! **What is skipped.** Whoever has no room for a request that is on its way has it skipped ([`RequestParser::skip_unfinished`]): the
-//! requests behind it come as if it had been an empty one.
+//! # Skipping a request
+//! A caller that has no memory for a partly received request can discard it with [`RequestParser::skip_unfinished`].
+//! The requests after it are parsed as if it had been empty.
 //!
-//! It refuses to read sockets, to answer, and to know commands (HTTP's `POST` and `Host:` are the connection's to spot).
+//! The parser does not read sockets, send replies or know any commands. The connection detects HTTP's `POST` and
+//! `Host:`.
 
 use crate::resp::inline;
 use crate::resp::request::Request;

@@ -1,14 +1,14 @@
-//! The environment a node runs in: clock, randomness, blocking threads, sockets and the limit of open files; simulated
-//! in simulations.
+//! The node's environment: the clock, randomness, blocking threads, sockets and the limit on open files. Simulation
+//! tests replace them with deterministic versions.
 //!
 //! # Contract
-//! - Sockets of nodes and clients, the wall clock, measured time, randomness and blocking work come from here and from
-//!   nowhere else. (tokio's timers are the exception: they follow the runtime they are used on.)
-//! - Without the feature `simulation` every name here *is* the usual thing; nothing is in between.
-//! - With it, a whole node runs on one thread inside turmoil, and one seed gives one history. See `simulation`.
+//! - All node and client sockets, wall-clock time, elapsed time, randomness and blocking work come from this module.
+//!   The exception is tokio's timers, which follow the runtime that they are used on.
+//! - Without the `simulation` feature, every name here is the real implementation, with no layer in between.
+//! - With that feature, a whole node runs on one thread inside turmoil, and the same seed always produces the same
+//!   history. See the `simulation` submodule.
 //!
-//! # What it refuses to do
-//! It decides nothing and keeps nothing.
+//! This module makes no decisions and keeps no state.
 
 pub mod net;
 pub mod open_files;

@@ -1,13 +1,17 @@
-//! The memory budget for large values: whoever is about to hold much reserves it here first.
+//! The memory budget for large values: a request or frame reserves memory here before it holds a large amount.
 //!
-//! What one request or one frame needs is asked for by a [`Holder`]; each piece of memory in use has a [`Share`] that counts for
-//! as long as somebody uses it. The rules are those of [`admission`](crate::runtime::memory_budget::policy).
+//! A [`Holder`] reserves memory for one request or one frame. Each allocation has a [`Share`], which counts against the
+//! budget for as long as the allocation is in use. [`policy`](crate::runtime::memory_budget::policy) defines the
+//! admission rules.
 //!
 //! # Contract
-//! - Only what has [`LARGE_BYTES`] or more is counted, and small values when one batch has many: nobody else asks, or waits.
-//! - A wait ends after [`WAIT_MAX`] at the latest, with [`NoSpace`]; nothing has been taken then.
-//! - A value that is covered by its share ([`Share::cover`]) counts until the last copy of it is let go, wherever that is.
-//! - Nothing that outlives a request may keep a share or a reservation. Its holder may have the overdraft, and then all others wait until it lets go.
+//! - Only values of [`LARGE_BYTES`] or more are counted, and small values when one batch has many of them. Other work
+//!   neither reserves memory nor waits.
+//! - A wait times out after [`WAIT_MAX`] with [`NoSpace`], and reserves nothing in that case.
+//! - A value that is attached to its share ([`Share::cover`]) counts until the last reference to it is dropped,
+//!   wherever that happens.
+//! - Nothing that outlives a request may keep a share or a reservation. Its holder may have the overdraft, in which
+//!   case all other holders wait until it releases the memory.
 
 pub mod policy;
 pub mod allowed;

@@ -1,12 +1,14 @@
-//! The throttle of repair: admission control for handoff, anti-entropy and garbage collection, steered by the latency
-//! of requests (§6.5).
+//! The repair throttle: admission control for hinted handoff, anti-entropy and garbage collection, driven by the
+//! latency of requests (§6.5 of the Dynamo paper).
 //!
 //! # Contract
-//! - [`RepairThrottle::take`] returns when its bytes may be moved; who asked first is served first. Dropping it takes nothing.
-//! - Handoff, exchange, rebuilding and reaping all draw from one [`RepairThrottle`] of the node; requests never wait here.
-//! - Each [`Task`] can be paused and limited by an operator beside that: see [`steering`].
-//! - [`RepairThrottle::observe`] costs one addition. Steering happens in [`RepairThrottle::run`], once a second; without it the
-//!   most is allowed.
+//! - [`RepairThrottle::take`] returns once the caller may transfer its bytes. Callers are served in arrival order.
+//!   Dropping the future consumes nothing.
+//! - Handoff, anti-entropy, rebuilding and garbage collection share one [`RepairThrottle`] per node. Client requests
+//!   never wait for it.
+//! - An operator can also pause or rate-limit each [`Task`]; see [`steering`].
+//! - [`RepairThrottle::observe`] costs one addition. [`RepairThrottle::run`] adjusts the rate once a second; if it is
+//!   not running, the maximum rate applies.
 
 pub mod aimd;
 pub mod steering;

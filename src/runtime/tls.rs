@@ -1,11 +1,11 @@
-//! TLS for clients and between nodes: credentials read from files, and streams that are plain or encrypted.
+//! TLS for clients and between nodes: loads credentials from files and provides plain or encrypted streams.
 //!
 //! # Contract
-//! - [`Tls::load`] reads everything that the settings name. What cannot be used is one sentence that names setting and file;
-//!   then what was loaded before stays in use.
-//! - New connections use what was loaded last; those that there are go on with what they began with.
-//! - Between nodes both ends prove themselves by a certificate of the same authority ([`verify`]).
-//! - A [`Stream`] without TLS costs one look at which kind it is for each call of the system.
+//! - [`Tls::load`] reads every file that the settings name. If one is unusable, it returns a one-sentence error that
+//!   names the setting and the file, and the previous credentials stay in use.
+//! - New connections use the most recently loaded credentials. Existing connections keep the ones they started with.
+//! - Nodes authenticate each other with certificates signed by the same certificate authority ([`verify`]).
+//! - A [`Stream`] without TLS adds only one branch per system call.
 
 pub mod ciphers;
 pub mod credentials;

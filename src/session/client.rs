@@ -1,6 +1,7 @@
-//! What other connections see of a client, and how they wake, unblock, push to and kill it.
+//! The shared part of a client's state, through which other connections inspect, wake, unblock, push to and kill it.
 //!
-//! Contract: [`Client::kill`] and [`Client::send`] are seen by the connection's task even if they came before the task looked.
+//! The connection's task always notices [`Client::kill`] and [`Client::send`], even if they are called before it starts
+//! waiting.
 
 use super::push_queue::{PushQueue, Pushed};
 use super::subscriptions::KINDS;

@@ -1,11 +1,13 @@
-//! The table of connected clients: ids, subscriptions, monitors.
+//! The table of connected clients, with their ids, subscriptions and monitors.
 //!
 //! # Contract
-//! - [`Clients::enter`] refuses above the limit it is given; an [`Entry`] leaves the register when dropped.
-//! - Ids rise and are never used twice while the process runs.
-//! - Who is subscribed to what stands in [`Clients::subscriptions`]; an [`Entry`] that is dropped leaves that, too. A
-//!   subscription is entered or struck under its lock for writing, and messages are left under it for reading, so that
-//!   [`PushQueue::pushed`](super::push_queue::PushQueue::pushed) tells, under the lock, which messages came before the change.
+//! - [`Clients::enter`] refuses a client that would exceed the given limit. Dropping an [`Entry`] removes the client
+//!   from the table.
+//! - Ids increase and are never reused while the process runs.
+//! - [`Clients::subscriptions`] holds all subscriptions; dropping an [`Entry`] removes the client's subscriptions too.
+//! - Subscriptions are added and removed under the table's write lock, and messages are queued under its read lock.
+//!   Under that lock, [`PushQueue::pushed`](super::push_queue::PushQueue::pushed) therefore shows which messages
+//!   arrived before the change.
 
 use super::client::Client;
 use super::subscriptions::{Counts, Register};

@@ -1,9 +1,9 @@
-//! CLIENT PAUSE: holds up clients' commands for a while.
+//! `CLIENT PAUSE`: delays clients' commands for a given time.
 //!
 //! # Contract
-//! - A second pause makes the first stricter or longer, never milder or shorter (Redis's rule), as long as that one lasts.
-//! - [`Pause::is_on`] costs one relaxed load while nothing is paused.
-//! - It holds this node's clients only; other nodes' writes of the same keys come in as always.
+//! - As in Redis, a second pause can make an active pause stricter or longer, but never weaker or shorter.
+//! - [`Pause::is_on`] costs one relaxed load when no pause is active.
+//! - A pause affects only this node's clients. Writes to the same keys still arrive from other nodes.
 
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU8, Ordering};

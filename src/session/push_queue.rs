@@ -1,12 +1,13 @@
-//! The push queue of a client: messages of channels and of MONITOR, bounded by `client-output-buffer-limit`.
+//! A client's push queue: pending pub/sub and `MONITOR` messages, bounded by `client-output-buffer-limit`.
 //!
 //! # Contract
-//! - Items leave in the order they came. [`PushQueue::pushed`] numbers them: an item is the so-manieth that ever came.
-//! - What lies here and what is being written ([`PushQueue::take`] until [`PushQueue::written`]) together stay within the
-//!   [`OutputLimit`] by one item at most; beyond it [`PushQueue::push`] says [`Pushed::TooMuch`], once, and from then on
-//!   nothing is kept.
+//! - Items leave in arrival order. [`PushQueue::pushed`] counts all the items ever queued, which gives each a sequence
+//!   number.
+//! - Queued items and items being written (from [`PushQueue::take`] until [`PushQueue::written`]) together exceed the
+//!   [`OutputLimit`] by at most one item. Beyond that, [`PushQueue::push`] returns [`Pushed::TooMuch`] once, and the
+//!   queue keeps nothing from then on.
 //!
-//! It refuses to wait, to write, and to know what an item means.
+//! The queue never waits, does not write to the socket and does not interpret its items.
 
 use crate::config::OutputLimit;
 use crate::runtime::env::Instant;

@@ -1,12 +1,15 @@
-//! The subscription table: which client subscribes to which channels and patterns, both ways.
+//! The subscription table: maps clients to their channels and patterns, and channels and patterns to their subscribers.
 //!
 //! # Contract
-//! - A client is in a list exactly when the list's name is in its own list; lists that are empty are gone.
-//! - [`Register::receivers`] names each subscriber of the channel once, then each subscriber of each pattern that matches
-//!   it, in an order that depends on nothing but what is in the register.
-//! - Shard channels are a world of their own: no pattern matches them, and a channel of the same name is another.
+//! - The two directions always agree: a channel or pattern lists a client exactly when the client lists it. Empty lists
+//!   are removed.
+//! - [`Register::receivers`] yields each subscriber of the channel once, then each subscriber of each matching pattern.
+//!   The order depends only on the contents of the table.
+//! - Shard channels are a separate namespace: patterns do not match them, and an ordinary channel of the same name is
+//!   unrelated.
 //!
-//! A plain struct: no locks, no sockets, no messages. `H` is how to reach a subscriber.
+//! The table is a plain struct without locks, sockets or messages. `H` is the handle through which a subscriber is
+//! reached.
 
 use crate::util::glob;
 use bytes::Bytes;

@@ -1,12 +1,14 @@
-//! Transactions: commands queued between MULTI and EXEC, and watched keys.
+//! Transactions: the commands queued between `MULTI` and `EXEC`, and the watched keys.
 //!
 //! # Contract
-//! - A [`Transaction`] exists from MULTI to EXEC, DISCARD, RESET or the end of the connection; nothing queued has any effect
-//!   before EXEC.
-//! - A command that was refused while queueing spoils it: nothing is queued any more, and EXEC can only fail.
-//! - The queue is bounded in bytes by whoever fills it ([`Transaction::bytes`]).
+//! - A [`Transaction`] lasts from `MULTI` until `EXEC`, `DISCARD`, `RESET` or the end of the connection. Queued
+//!   commands have no effect before `EXEC`.
+//! - If a command is rejected while queueing, the transaction is aborted: no more commands are queued, and `EXEC`
+//!   fails.
+//! - The caller limits the size of the queue, using [`Transaction::bytes`].
 //!
-//! It refuses to run anything, and to decide whether a key was touched: that is [`crate::domain::object::watch_version`]'s.
+//! This module does not run commands. [`crate::domain::object::watch_version`] decides whether a watched key has
+//! changed.
 
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;

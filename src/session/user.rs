@@ -1,11 +1,11 @@
-//! Users of the access control list: their passwords, and what they may do, as connections go by it.
+//! Users of the access control list (ACL): their passwords and permissions, in the form that connections check.
 //!
 //! # Contract
-//! - A connection holds its [`User`] for as long as it is logged in; changed rules hold from its next command on.
-//! - [`User::is_unlimited`] costs one look at a byte: who may do everything is asked nothing more.
-//! - Commands are numbers here; what they are called and which words are keys is [`crate::command`]'s business.
+//! - A connection holds its [`User`] for as long as it is logged in. Changed rules apply from its next command.
+//! - [`User::is_unlimited`] reads one byte, and a user with full permissions needs no further checks.
+//! - Commands are identified by number here. [`crate::command`] knows their names and which arguments are keys.
 //!
-//! It refuses to read rules (`+@all ~*`): see [`crate::command::acl`].
+//! [`crate::command::acl`] parses rules such as `+@all ~*`.
 
 use crate::util::glob;
 use arc_swap::{ArcSwap, Guard};

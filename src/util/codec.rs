@@ -1,19 +1,21 @@
-//! Binary encoding: how every stored value and every frame is laid out by hand.
+//! Binary encoding: the primitives from which stored values and network frames are built.
 //!
 //! # Layout
 //! - Integers are little-endian and of fixed width: `u8`, `u16`, `u32`, `u64`, `i64`.
-//! - A *piece* is a `u32` length and that many bytes.
-//! - A *list* is a `u32` count and that many items.
-//! - A *sealed* body ends in the CRC32 (IEEE, `u32`) of all bytes before it.
+//! - A *piece* is a `u32` length followed by that many bytes.
+//! - A *list* is a `u32` count followed by that many items.
+//! - A *sealed* body ends in the CRC32 (IEEE, `u32`) of all preceding bytes.
 //!
 //! # Contract
-//! - A [`Reader`] never reads past its end and never panics, whatever the bytes: it answers [`Damaged`]. A failed read
-//!   takes nothing, and a length or count that the rest cannot hold is refused *before* anything is allocated for it.
-//! - A reader over [`Bytes`] hands out slices of that very buffer ([`Reader::shared`]): no copy, one reference count.
-//! - [`Reader::finish`] refuses bytes left over: a layout has one reading, not many.
+//! - A [`Reader`] never reads past the end and never panics; on invalid input it returns [`Damaged`]. A failed read
+//!   consumes nothing. A length or count that exceeds the remaining input is rejected *before* any memory is allocated
+//!   for it.
+//! - A reader over [`Bytes`] returns slices of that buffer ([`Reader::shared`]), which costs a reference count instead
+//!   of a copy.
+//! - [`Reader::finish`] rejects trailing bytes, so that an encoding has only one interpretation.
 //!
-//! # What it refuses to do
-//! It knows no type of Dynamo, no version number, no file and no socket; it does not compress and does not guess.
+//! This module knows nothing about Dynamo's types, format versions, files or sockets. It does not compress data or
+//! guess at invalid input.
 
 pub mod body;
 pub mod small_bytes;

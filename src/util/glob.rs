@@ -1,11 +1,11 @@
-//! Redis's glob patterns: `*`, `?`, `[a-z]`, `[^x]`, and `\` before a character that stands for itself.
+//! Redis's glob patterns: `*`, `?`, `[a-z]`, `[^x]`, and `\` to escape a character.
 //!
 //! # Contract
-//! - [`matches`] takes any bytes, needs no memory, and takes time at most pattern × text: on a mismatch only the last star is
-//!   tried again.
-//! - It is Redis 7.0's `stringmatchlen` with its oddities: the empty text matches no pattern but the empty one (KEYS and SCAN
-//!   look for a lone `*` themselves), a class that is never closed reaches to the end, and in a range bytes from 128 on
-//!   come before 0, as C's signed characters do.
+//! - [`matches`] accepts any bytes and does not allocate. It takes O(pattern × text) time, because a mismatch
+//!   backtracks only to the last star.
+//! - It behaves like `stringmatchlen` in Redis 7.0, including its quirks. Empty text matches only the empty pattern
+//!   (`KEYS` and `SCAN` handle a lone `*` themselves). An unclosed class extends to the end of the pattern. In a range,
+//!   bytes of 128 and above sort before 0, like signed characters in C.
 
 /// Whether the whole text matches. `fold`: letters match without regard to case.
 pub fn matches(pattern: &[u8], text: &[u8], fold: bool) -> bool {

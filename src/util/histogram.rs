@@ -1,9 +1,10 @@
-//! Log-linear histogram buckets: each doubling is cut into equally wide ones, as in an HDR histogram.
+//! Log-linear histogram buckets, as in an HDR histogram: the range between two powers of two is divided into buckets of
+//! equal width.
 //!
 //! # Contract
-//! - With `bits` there are 2^`bits` buckets in each doubling. Values below 2^`bits` have a bucket each; larger ones share it with values that
-//!   differ from them by less than a 2^`bits`th.
-//! - Buckets are numbered upwards from 0. Whoever counts keeps the counts, as plain numbers, atomic ones, or weights that fade.
+//! - Each such range has 2^`bits` buckets. Values below 2^`bits` have their own bucket. Larger values that share a
+//!   bucket differ by less than one part in 2^`bits`.
+//! - Buckets are numbered upwards from 0. The caller stores the counts, as plain integers, atomics or decaying weights.
 
 /// The bucket of a value.
 pub const fn bucket(value: u64, bits: u32) -> usize {

@@ -1,4 +1,4 @@
-//! Software prefetch: asks the processor for memory that is about to be used, so that several cache misses are waited for at once.
+//! Software prefetch: asks the processor to load memory that will be used soon, so that several cache misses overlap.
 
 /// The size of a cache line.
 const LINE_BYTES: usize = 64;

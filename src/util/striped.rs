@@ -1,10 +1,11 @@
-//! Striped counters: a value for each group of threads, each in a cache line of its own, to avoid contention and false
-//! sharing.
+//! Striped counters: one value per group of threads, each in its own cache line, to avoid contention and false sharing.
 //!
 //! # Contract
-//! - [`Striped::local`] is this thread's stripe. More threads than [`STRIPES`] share them; that is slower, not wrong.
-//! - No two stripes share a cache line: for one number that is a fifth of what a single GET costs.
-//! - [`StripedCounter::sum`] is no moment's number while others add, but never misses what was added before it began.
+//! - [`Striped::local`] returns the calling thread's stripe. With more than [`STRIPES`] threads, some share a stripe,
+//!   which is slower but still correct.
+//! - No two stripes share a cache line. Sharing one for a single counter would cost a fifth as much as a whole `GET`.
+//! - [`StripedCounter::sum`] is not an atomic snapshot while other threads are adding, but it includes everything added
+//!   before the call.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 

@@ -1,4 +1,4 @@
-//! Replies against their bytes, and against redis-protocol's decoders.
+//! Tests of the reply encoder: compares its output with the expected bytes and decodes it with `redis-protocol`.
 
 use super::*;
 use bytes::Bytes;

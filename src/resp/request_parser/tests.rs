@@ -1,4 +1,5 @@
-//! The request parser against Redis's rules, against redis-protocol, and against any cutting of the stream.
+//! Tests of the request parser: it must follow Redis's rules and agree with `redis-protocol`, however the stream is
+//! split.
 
 use super::*;
 use proptest::prelude::*;

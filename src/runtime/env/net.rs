@@ -1,4 +1,4 @@
-//! The sockets in use, and what is set on them.
+//! The socket types that a node uses, and their options.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};

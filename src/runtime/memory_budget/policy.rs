@@ -1,20 +1,22 @@
-//! Admission control for the memory of large values: how much of it each request and each frame may hold.
+//! Admission control for large values: decides how much memory each request and each frame may hold.
 //!
-//! Picture: a yard takes lorries as long as there is room. One lorry at a time is let in although the yard is full, and
-//! gets whatever room it needs until it leaves; so the yard empties in the end, however full it is and whatever lorries
-//! need once they are inside.
+//! Holders are admitted while memory is available. Once it runs out, one holder at a time may exceed the limit by as
+//! much as it needs to finish. Memory is therefore always released eventually, however full the budget is and however
+//! much more the admitted holders request.
 //!
 //! # Contract
-//! - A *holder* (a client's request, a frame of another node) has one lane, and may ask more than once. What it was granted counts until it
-//!   releases it.
-//! - What fits within the limit of its [`Lane`] is granted, behind those of that who wait already. Of those for whom there is no room,
-//!   one of each lane has the *overdraft*: it is granted all it asks for, and has it until it holds nothing.
-//! - So whoever has the overdraft never waits for memory, and whoever waits does so for others that can finish. That holds across
-//!   nodes as long as nobody waits for a node whose own wait is in the same lane, or a lower one.
-//! - Beyond the limit lies at most what holders of the overdrafts hold, and what was [charged](Admission::charge) unasked.
+//! - A *holder* (a client's request, or a frame from another node) belongs to one [`Lane`] and may request memory more
+//!   than once. Granted memory counts until the holder releases it.
+//! - A request that fits within its lane's limit is granted, after those already waiting in that lane. Among the
+//!   holders that do not fit, one per lane gets the *overdraft*: all its requests are granted, and it keeps the
+//!   overdraft until it holds no memory.
+//! - The holder with the overdraft therefore never waits for memory, and every other holder waits only for holders that
+//!   can finish. This also prevents deadlock across nodes, as long as work in one lane waits only for work in later
+//!   lanes.
+//! - Usage exceeds the limit by at most the memory of the overdraft holders, plus memory that was
+//!   [charged](Admission::charge) without a request.
 //!
-//! # What it refuses to do
-//! It does not wait, and does not know what the bytes are.
+//! This module only keeps the accounts: it never blocks, and it does not know what the memory is for.
 
 #[cfg(test)]
 mod tests;

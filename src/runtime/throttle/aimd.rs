@@ -1,21 +1,22 @@
-//! An adaptive rate limit (token bucket, additive increase, multiplicative decrease): how many bytes a second repair
-//! may move now (§6.5).
+//! An adaptive rate limit: a token bucket with additive increase and multiplicative decrease (AIMD) that sets how many
+//! bytes per second repair may transfer (§6.5 of the Dynamo paper).
 //!
-//! Picture: in a shop somebody also has to sweep. While customers are served as fast as they should be, the sweeper
-//! goes on and a little faster each minute; as soon as they wait too long the sweeper does half as much, and half of
-//! that again, but never stops altogether: a shop that is never swept closes in the end.
+//! While requests meet their latency target, repair speeds up gradually. When they miss it, repair halves its rate,
+//! repeatedly if necessary. It never stops completely, because the replicas must converge eventually.
 //!
 //! # Contract
-//! - Event and time in, answers out. Once a second the driver tells how long the requests of that second took
-//!   ([`RateLimit::second`]); whoever wants to move bytes asks first ([`RateLimit::take`]).
-//! - The allowance lies between [`Settings::bytes_per_s_max`] and a [`FLOOR_PART`]th of it. It is halved each second in
-//!   which the 99th percentile lies above the target, both of that second and of the last [`WINDOW_SECONDS`]; it rises by a
-//!   [`STEP_PART`]th of the most each second in which that of the window does not.
-//! - Bytes are taken whole: a request may overdraw, and the next ones wait until time has paid. So over any time no more
-//!   is taken than was allowed, a quarter of a second's allowance, and one request.
+//! - This is a pure state machine: the caller supplies events and the time. Once a second, the driver reports the
+//!   latencies of that second's requests ([`RateLimit::second`]). A task calls [`RateLimit::take`] before it transfers
+//!   data.
+//! - The rate stays between [`Settings::bytes_per_s_max`] and that maximum divided by [`FLOOR_PART`].
+//! - The rate is halved in each second in which the 99th percentile exceeds the target, both for that second and for
+//!   the last [`WINDOW_SECONDS`]. It rises by the maximum divided by [`STEP_PART`] in each second in which the window's
+//!   99th percentile meets the target.
+//! - A request for bytes is granted in full. It may overdraw the bucket, and later requests then wait until the debt is
+//!   repaid. Over any interval, the total granted is at most that interval's allowance, plus a quarter of a second's
+//!   allowance, plus one request.
 //!
-//! # What it refuses to do
-//! It does not know what the bytes are for, nor whose turn it is: who asks first is served first.
+//! The limiter does not know what the bytes are for and has no priorities: callers are served in arrival order.
 
 #[cfg(test)]
 mod tests;

@@ -1,10 +1,10 @@
-//! How an operator steers one kind of background work: a pause that ends by itself, and a limit of its own.
+//! Operator controls for one kind of background work: a pause that expires automatically, and a separate rate limit.
 //!
 //! # Contract
-//! - A pause holds up what begins, never what is under way ([`Steering::allowed`]): who waits there holds nothing that others
-//!   need.
-//! - The limit comes before the budget that all share, so that a slow task holds up no other.
-//! - Nothing is kept beyond the process's end.
+//! - A pause delays new work but never interrupts work in progress ([`Steering::allowed`]), so a paused task holds
+//!   nothing that others need.
+//! - The task's own limit applies before the shared budget, so that a slow task does not delay the others.
+//! - Pauses and limits do not survive a restart.
 
 use crate::runtime::throttle::aimd::{RateLimit, Settings};
 use std::sync::atomic::{AtomicU64, Ordering};

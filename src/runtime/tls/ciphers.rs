@@ -1,7 +1,8 @@
-//! Protocols and ciphers by OpenSSL's names, as Redis's settings have them.
+//! Selects TLS protocols and ciphers by their OpenSSL names, as Redis's settings do.
 //!
-//! Contract: an empty list means all that are safe. Names of what is not spoken here (anything older than TLS 1.2, and ciphers
-//! without forward secrecy) leave nothing behind; a list that leaves nothing at all is an error.
+//! An empty list selects all the secure ones. Unsupported names (anything older than TLS 1.2, and ciphers without
+//! forward secrecy) select nothing in a cipher list, and a list that selects nothing at all is an error. Naming an
+//! older protocol in `tls-protocols` is also an error.
 
 use super::credentials::TlsError;
 use crate::config::Config;

@@ -1,4 +1,4 @@
-//! When a certificate ends, read off its DER encoding (RFC 5280, section 4.1): as much of it as that takes.
+//! Reads a certificate's expiry time from its DER encoding (RFC 5280, section 4.1), parsing no more than necessary.
 
 use super::der::{element, fields};
 

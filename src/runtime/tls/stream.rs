@@ -1,6 +1,6 @@
-//! A TCP connection that is plain or speaks TLS.
+//! A TCP connection, either plain or encrypted with TLS.
 //!
-//! Contract: what was written has left when [`flush`](tokio::io::AsyncWriteExt::flush) returns; TLS may keep it until then.
+//! TLS may buffer written data. The data has been sent once [`flush`](tokio::io::AsyncWriteExt::flush) returns.
 
 use crate::runtime::env::net::TcpStream;
 use std::io::{self, IoSlice};

@@ -1,8 +1,12 @@
-//! Nodes as bytes.
+//! The page format: how B+ tree nodes are serialized, in the terms of [`codec`](crate::util::codec).
 //!
 //! ```text
-//! a leaf     u8 the format of its entries; list, each: u64 its number, then the entry
-//! a branch   u8 8; u8 its height; list of children, each: u64 and a piece, the least key that may lie under it; u64 how many entries do; u64 its page
+//! leaf     u8    the format of its entries
+//!          list  entries, each: its number (u64), then the entry
+//! branch   u8    8
+//!          u8    its height
+//!          list  children, each: the lowest key allowed under it (u64 and a piece),
+//!                the number of entries under it (u64), its page number (u64)
 //! ```
 //! Both end in a CRC32 (`codec::seal`).
 

@@ -1,4 +1,4 @@
-//! Where the pages of a map are, and the account of what it has in memory.
+//! The pager: gives a map access to its pages and accounts for the memory that it uses.
 
 use bytes::Bytes;
 use std::fmt::Debug;

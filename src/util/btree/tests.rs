@@ -1,4 +1,4 @@
-//! The tree held against a sorted map, while it is written back, evicted and read anew.
+//! Tests of the B+ tree against a sorted map, while its nodes are written back, evicted and reloaded.
 
 use super::node::{CHILDREN_MAX, LEAF_BYTES_MAX, LEAF_ENTRIES_MAX, Node};
 use super::*;

@@ -1,7 +1,7 @@
-//! A message body to be sent: short parts copied into one buffer, long values shared by reference (scatter/gather).
+//! An outgoing message body for scatter/gather I/O: short parts are copied into one buffer, and large values are shared
+//! by reference.
 //!
-//! # Contract
-//! The bytes are those that were put in, in that order, whatever is kept apart.
+//! The body always yields the appended bytes in order, whether they were copied or shared.
 
 use super::put_count;
 use bytes::Bytes;

@@ -1,4 +1,4 @@
-//! Whole numbers as text, in the one way Redis writes and accepts them.
+//! Integers as text, in the only form that Redis writes and accepts.
 
 /// Reads a signed 64-bit integer written the one way Redis accepts: no `+`, no spaces, no leading zeros, no `-0`.
 pub fn parse_integer(word: &[u8]) -> Option<i64> {

@@ -1,9 +1,10 @@
-//! The difference between two byte strings: what to take of the old one, and what is new (delta encoding, as rsync does it).
+//! Delta encoding in the style of rsync: describes a byte string as ranges copied from an older one, plus new bytes.
 //!
 //! # Contract
-//! - [`apply`] of [`between`] gives the new bytes, whatever both are. It is short where the new bytes are mostly made of longer parts of
-//!   the old ones, in any order and however often.
-//! - [`apply`] believes nothing: pieces that lie outside of the old bytes, or add up to more than allowed, give nothing.
+//! - For any two strings, passing the result of [`between`] to [`apply`] reproduces the new one. The patch is small if
+//!   the new string consists mostly of long ranges of the old one, in any order and with any repetition.
+//! - [`apply`] does not trust the patch. It rejects ranges outside the old string, and patches whose output would
+//!   exceed the limit.
 
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;

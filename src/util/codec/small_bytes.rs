@@ -1,5 +1,5 @@
-//! Short shared byte strings: the bytes and their reference count in one allocation, of a size class that allocators
-//! hand out whole.
+//! Short shared byte strings. The bytes and their reference count share one allocation, whose size matches one of the
+//! allocator's size classes.
 
 use bytes::Bytes;
 use std::cell::RefCell;

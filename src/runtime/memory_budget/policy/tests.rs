@@ -1,4 +1,4 @@
-//! Admission against a model that goes through everybody at each step.
+//! Tests of admission control against a simple model that examines every holder at each step.
 
 use super::*;
 use proptest::prelude::*;

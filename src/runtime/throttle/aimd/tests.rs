@@ -1,4 +1,4 @@
-//! The rate limit against naive sums.
+//! Tests of the rate limit against simple sums.
 
 use super::*;
 use proptest::prelude::*;
