@@ -37,6 +37,7 @@ mod cluster {
     mod siblings;
     mod slow;
     mod tombstone_gc;
+    mod tutorial;
     mod wildcard_bind;
 }
 
