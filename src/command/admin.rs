@@ -1,4 +1,4 @@
-//! The commands that run a node: settings, flushing, saving, stopping, and what Redis's tools and tests ask for.
+//! Administrative commands: settings, flushing, saving, shutdown, and the commands that Redis's tools and tests expect.
 
 pub mod config;
 pub mod maxclients;

@@ -1,8 +1,9 @@
-//! Parses arguments: integers, times, expiries, quorums.
+//! Parses arguments: integers, times, expiries and quorums.
 //!
 //! # Contract
-//! Everything here is pure and gives Redis 7's answers, down to the error text: which words count as integers, in which
-//! order options may stand, which may be repeated (the last one counts), and where an expiry overflows.
+//! All functions are pure and behave like Redis 7, including the error texts. This covers which arguments are valid
+//! integers, the allowed order of options, which options may be repeated (the last one wins), and when an expiry
+//! overflows.
 
 pub mod double;
 pub mod scan;

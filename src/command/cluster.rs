@@ -1,10 +1,13 @@
-//! CLUSTER: the cluster as Redis Cluster's clients and tools want to see it.
+//! `CLUSTER`: presents the cluster in the form that Redis Cluster clients and tools expect.
 //!
-//! Contract: what SLOTS, SHARDS and NODES tell hangs on the cluster map ([`cluster_map`]), the same on both faces. Every
-//! member is a master of the slots it answers for first; tools that compare the nodes' answers find them equal.
-//! `cluster_state` is `ok` as long as this node runs: it coordinates whatever it is asked (availability before agreement).
+//! # Contract
+//! - `SLOTS`, `SHARDS` and `NODES` are rendered from the cluster map ([`cluster_map`]), which is the same in the
+//!   standalone view and the cluster view. Every node is the master of the slots for which it is the first choice.
+//!   Tools that compare the replies of different nodes find them equal.
+//! - `cluster_state` is `ok` for as long as this node runs, because it coordinates any request that it receives
+//!   (availability takes priority over agreement).
 //!
-//! Who answers for what follows from the members alone; how those change, says [`super::dynamis::ring`].
+//! Slot assignment depends only on the cluster's membership. [`super::dynamis::ring`] has the commands that change it.
 
 pub mod returned_slots;
 pub mod tls_ports;

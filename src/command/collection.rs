@@ -1,8 +1,9 @@
-//! The commands of hashes, sets, sorted sets and lists as pure functions: what the keys hold in, a reply and the changes out.
+//! Hash, set, sorted set and list commands, implemented as pure functions called *evaluators*. An evaluator takes the
+//! contents of the keys, and returns a reply and the changes to apply.
 //!
 //! # Contract
-//! - An evaluator sees every key its command names, read at R, and says what shall change. It waits for nothing and writes nothing.
-//! - Arity, replies, errors and their order are Redis 7.0's.
+//! - An evaluator receives every key that its command names, read with quorum R. It never waits and never writes.
+//! - Arity, replies, errors and the order of error checks match Redis 7.0.
 
 pub mod names;
 pub mod scored;

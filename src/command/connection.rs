@@ -1,7 +1,7 @@
-//! PING, ECHO, HELLO, AUTH, SELECT, QUIT, RESET.
+//! Connection commands: `PING`, `ECHO`, `HELLO`, `AUTH`, `SELECT`, `QUIT` and `RESET`.
 //!
-//! Contract: error texts are Redis's. A wrong password costs as much time as a right one. A refused HELLO changes nothing
-//! but, as in Redis, the login that came before the refusal in the same command.
+//! Contract: error texts match Redis. Checking a wrong password takes as long as checking the right one. A rejected
+//! `HELLO` changes nothing, except that, as in Redis, an authentication earlier in the same command stays in effect.
 
 pub mod pubsub;
 pub mod client;

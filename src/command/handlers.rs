@@ -1,6 +1,7 @@
-//! Binds each command of the [table](super::table) to the function that runs it.
+//! Maps each command in the [table](super::table) to the function that runs it.
 //!
-//! Contract: every command that can be run stands here once, by its whole name (`client|id`), and nothing else does.
+//! Contract: every runnable command appears here exactly once, under its full name (`client|id`). There are no other
+//! entries.
 
 use super::admin::{command_info, config, debug, flush, function, lolwut, module, save, server, shutdown, swapdb};
 use super::generic::{dump, expiry, keys, object, rename, scan};

@@ -1,4 +1,4 @@
-//! What a node says of itself: INFO, metrics, the slow log, latencies, MONITOR; and what is counted for them.
+//! Observability: `INFO`, metrics, the slow log, latency monitoring and `MONITOR`, and the counters behind them.
 
 pub mod stats;
 pub mod rate;

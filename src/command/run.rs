@@ -1,6 +1,7 @@
-//! Running commands: the requests of one read buffer, from admission to their replies.
+//! Runs the requests of one read buffer, from admission to their replies.
 //!
-//! [`batch`] runs them; [`scheduler`] says which may run together; [`watch_guard`] holds the first write of a watched key on what `EXEC` saw.
+//! [`batch`] runs the requests, and [`scheduler`] decides which of them may run together. [`watch_guard`] makes the
+//! first write to a watched key conditional on the version that `EXEC` read.
 
 pub mod timings;
 pub mod scheduler;

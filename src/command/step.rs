@@ -1,4 +1,5 @@
-//! A command as a state machine: it answers, or it says what it must read or write first, and how it goes on.
+//! A command as a state machine. Each step either replies, or names the reads and writes that must run next and the
+//! continuation that receives their outcomes.
 
 use crate::domain::allowance::{Claim, Refused};
 use crate::dynamo::message::operation::{Operation, Outcome};

@@ -1,11 +1,11 @@
-//! The command table: what each command is called, what it takes and what it touches. Facts only: who runs it stands in `handlers`.
+//! The command table: the name, arguments and keys of each command. It holds only metadata and refers to no handler;
+//! [`super::handlers`] maps commands to the functions that run them.
 //!
 //! # Contract
-//! - Names are lower-case; [`find`] compares without regard to case and without allocating.
-//! - Arity is Redis's: the number of words with the name (and the subcommand's), negative for "at least".
-//! - A container (`CLIENT`) finds its subcommand by the second word.
-//!
-//! It runs nothing, and names no handler.
+//! - Names are lowercase. [`find`] is case-insensitive and does not allocate.
+//! - As in Redis, the arity counts all arguments, including the command and subcommand names. A negative arity is a
+//!   minimum.
+//! - For a container command such as `CLIENT`, the second argument selects the subcommand.
 
 pub mod argument;
 pub mod build;

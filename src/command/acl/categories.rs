@@ -1,4 +1,4 @@
-//! The categories of commands (`@read`), and which commands are in each.
+//! ACL command categories, such as `@read`, and the commands that belong to each.
 
 use crate::command::table::table;
 use std::sync::LazyLock;

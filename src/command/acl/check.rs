@@ -1,7 +1,7 @@
-//! Whether a user may run a command with its keys and channels.
+//! Permission checks: decides whether a user may run a command with the given keys and channels.
 //!
-//! Contract: one selector must allow all of it. When none does, the error is Redis's: about the command if no selector allows that,
-//! else about the last word that stopped one.
+//! Contract: a single selector must allow the whole request. If none does, the error matches Redis's: it names the
+//! command if no selector allows the command, and otherwise the last argument that a selector rejected.
 
 use crate::command::admin::command_info::access;
 use crate::command::collection::evaluators::further_keys;

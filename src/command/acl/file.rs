@@ -1,7 +1,7 @@
-//! Files of users: a line for each, as ACL LIST shows it.
+//! ACL files: one line per user, in the format of `ACL LIST`.
 //!
-//! Contract: a file is taken as a whole or not at all, and the error names every line that cannot be used, without its passwords.
-//! It is written whole, or stays what it was.
+//! Contract: a file is loaded completely or not at all, and the error names every invalid line without revealing its
+//! passwords. Saving is atomic: the file is either replaced completely or left unchanged.
 
 use super::rules::{self, Manner};
 use crate::session::user::Rules;

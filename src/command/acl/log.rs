@@ -1,6 +1,7 @@
-//! ACL LOG: what was refused lately, newest first, and how often.
+//! `ACL LOG`: the recently denied requests, newest first, with a count for each.
 //!
-//! Contract: the same refusal within a minute of the last is one entry with a higher count. A plain struct.
+//! Contract: a denial that repeats within a minute of the previous one increments the count of the existing entry. The
+//! log is a plain data structure.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! Notes for ACL LOG what is refused to a client.
+//! Records a client's denied requests in `ACL LOG`.
 
 use super::log::Refused;
 use crate::command::Server;

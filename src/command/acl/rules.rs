@@ -1,10 +1,10 @@
-//! The language of access control rules (`on >secret ~app:* +@read (+set ~x)`), read and written.
+//! Parses and formats ACL rules, such as `on >secret ~app:* +@read (+set ~x)`.
 //!
 //! # Contract
-//! - Words and errors are Redis 7.0's. A rule that is refused changes nothing; an error never shows a password.
-//! - [`read`] turns the output of [`describe`] into the same rules. Command rules are kept as they were given, as in Redis 7.2,
-//!   so they also mean the same to a release with more commands.
-//! - Rules are text in UTF-8; a password may hold any bytes.
+//! - The syntax and errors match Redis 7.0. A rejected rule changes nothing, and an error never reveals a password.
+//! - [`read`] parses the output of [`describe`] back into the same rules. Command rules are stored as they were given,
+//!   as in Redis 7.2, so they keep their meaning in a release that has more commands.
+//! - Rules are UTF-8 text, but a password may contain any bytes.
 
 use super::{categories, unsupported};
 use crate::command::table::{Entry, table};

@@ -1,10 +1,11 @@
-//! The users of the whole cluster, as this node's connections go by them.
+//! This node's view of the cluster-wide ACL users, against which its connections are checked.
 //!
 //! # Contract
-//! - What the [shared registers](crate::dynamo::gossip::registers) say holds, on every node; a register `user:NAME` holds NAME's rules. As
-//!   long as none says anything of the user `default`, its password is `requirepass`.
-//! - A user keeps its [`User`] while it is there, so that changed rules hold at once for whoever is logged in. Who is logged in as a
-//!   user that goes, or listens to a channel that its user may no longer use, is disconnected, as in Redis.
+//! - The [shared registers](crate::dynamo::gossip::registers) are authoritative on every node. The register `user:NAME`
+//!   holds the rules of user NAME. Until a register defines the user `default`, its password is `requirepass`.
+//! - A user keeps the same [`User`] for as long as it exists, so rule changes apply immediately to authenticated
+//!   clients. As in Redis, a client is disconnected if its user is deleted, or if it subscribes to a channel that its
+//!   user may no longer access.
 
 use super::log::{AclLog, Refused};
 use super::rules::{self, Manner, Unknown};

@@ -1,7 +1,7 @@
-//! COMMAND: the table, shown.
+//! `COMMAND`: describes the command table to clients.
 //!
-//! Contract: everything here is read off [`crate::command::table`]; nothing is said of a command that the dispatcher does not use.
-//! Shapes are Redis 7's: ten elements for each command, maps for its documentation.
+//! Contract: all information comes from [`crate::command::table`], the same table that the dispatcher uses. Replies
+//! have Redis 7's format: ten elements for each command, and maps for its documentation.
 
 use crate::command::arguments::target::told;
 use crate::command::arguments::{is, syntax_error};

@@ -1,11 +1,16 @@
-//! CONFIG: reads and changes settings at run time.
+//! `CONFIG`: reads and changes settings at run time.
 //!
-//! Contract: SET takes all pairs or none: they are tried on a copy, which is swapped in when the last one was taken and
-//! nothing contradicts anything. Some settings also change the cluster or reload TLS files; if a later step fails after such a
-//! change, the reply is `NOQUORUM` and says what was changed. GET shows each setting once, however many patterns match it. Of Redis's names that are no
-//! settings here some have one true value and refuse others ([`crate::config::fixed`]), and some may be set to anything
-//! without effect ([`crate::config::inert`]). Another zone or weight changes the ring. What says where this node is to be found (`cluster-announce-…`) is announced to
-//! all members before it holds. REWRITE enters what runs into the file the node was started with.
+//! # Contract
+//! - `SET` applies all pairs or none. It applies them to a copy of the settings, and installs the copy once every pair
+//!   is accepted and no settings conflict.
+//! - Some settings also change the cluster or reload TLS files. If a later step fails after such a change, the reply is
+//!   `NOQUORUM` and says what was changed.
+//! - Changing the zone or weight changes the ring. A new address (`cluster-announce-…`) is announced to all nodes
+//!   before it takes effect.
+//! - `GET` returns each setting once, however many patterns match it.
+//! - Some Redis settings have no counterpart in Dynamis. They either have one fixed value and reject all others
+//!   ([`crate::config::fixed`]), or accept any value and have no effect ([`crate::config::inert`]).
+//! - `REWRITE` writes the current settings to the file that the node was started with.
 
 use super::maxclients;
 use crate::command::acl::users::PREFIX;

@@ -1,12 +1,14 @@
-//! DEBUG: what tests of servers and of clients ask for.
+//! `DEBUG`: the subcommands that server and client test suites use.
 //!
 //! # Contract
-//! - As in Redis 7 it is refused unless `enable-debug-command` is `yes`, or `local` and the client is on this machine. The
-//!   default is `no`: who can reach the port should not be able to make this node hold connections or keep its past.
-//! - SLEEP holds the connection that asks and no other. SET-ACTIVE-EXPIRE 0 lets this node's reaper rest until it is set to 1:
-//!   expired keys stay invisible, and keep their place on the disk.
-//! - What would reload or rewrite the whole data (RELOAD, LOADAOF) is refused: here nothing is ever loaded as a whole.
-//!   The other subcommands of Redis look into structures that do not exist here, and are unknown.
+//! - As in Redis 7, the command is refused unless `enable-debug-command` is `yes`, or is `local` and the client is on
+//!   this machine. The default is `no`, because access to the port should not be enough to block connections or stop
+//!   garbage collection.
+//! - `SLEEP` blocks only the calling connection. `SET-ACTIVE-EXPIRE 0` pauses this node's garbage collection until it
+//!   is set to 1. Expired keys stay invisible meanwhile, but still use disk space.
+//! - Subcommands that reload or rewrite the whole data set (`RELOAD`, `LOADAOF`) are refused, because Dynamis never
+//!   loads it as a whole. Redis's other subcommands inspect structures that Dynamis does not have, and are reported as
+//!   unknown.
 
 use crate::command::arguments::target::Target;
 use crate::command::arguments::{is, parse_integer};

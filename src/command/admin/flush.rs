@@ -1,13 +1,15 @@
-//! FLUSHDB and FLUSHALL: deletes everything written until now, on every node.
+//! `FLUSHDB` and `FLUSHALL`: delete everything written so far, on every node.
 //!
 //! # Contract
-//! - `OK` means that every node that can be reached has saved it: none of them shows, counts or takes in anything that was
-//!   acknowledged before. What only an unreachable node has taken meanwhile stays.
-//! - A flush strikes out a whole database. A cluster client sends it to every master, and each strikes out the same: what
-//!   was acknowledged before the client began is gone after the first, and what is written meanwhile may go with a later one.
-//! - Bytes go in the background, each node's own. With `SYNC` the reply waits until this node's are gone; without a word,
-//!   or with `ASYNC`, it does not.
-//! - An error that begins with NOQUORUM means that it is done here and will be everywhere; any other, that nothing changed.
+//! - `OK` means that every reachable node has saved the flush. None of them returns, counts or accepts data that was
+//!   acknowledged before it. Writes that only an unreachable node accepted in the meantime survive.
+//! - A flush always covers a whole database. A cluster client sends it to every master, and each of them flushes the
+//!   whole database. Data acknowledged before the client began is gone after the first flush, and data written in the
+//!   meantime may be removed by a later one.
+//! - Each node reclaims its own disk space in the background. With `SYNC`, the reply waits until this node has
+//!   finished. With `ASYNC` or no option, it does not wait.
+//! - An error that begins with `NOQUORUM` means that the flush applies on this node and will reach the others. Any
+//!   other error means that nothing changed.
 
 use crate::command::arguments::{is, syntax_error};
 use crate::command::step::Step;

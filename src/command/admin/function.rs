@@ -1,6 +1,6 @@
-//! FUNCTION FLUSH: there are no functions, so all of them are gone.
+//! `FUNCTION FLUSH`: always succeeds, because Dynamis has no functions.
 //!
-//! Test harnesses and clients clean up with it. Nothing else of scripting is here.
+//! Test harnesses and clients call it to clean up. No other scripting command is implemented.
 
 use crate::command::arguments::is;
 use crate::command::step::Step;

@@ -1,4 +1,4 @@
-//! LOLWUT: the ring, drawn.
+//! `LOLWUT`: draws the ring.
 
 use crate::command::arguments::{integer, is};
 use crate::command::step::Step;

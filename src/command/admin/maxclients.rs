@@ -1,7 +1,8 @@
-//! `maxclients`, held against how many files this process may have open.
+//! Checks `maxclients` against the open file limit of this process.
 //!
-//! Contract: as Redis does. The limit of open files is raised as far as it takes and the system allows. A start with more clients
-//! than there is room for goes on with as many as there is, and says so; `CONFIG SET` refuses, and names that number.
+//! Contract: as in Redis, the node raises the limit as far as needed, if the system allows it. If the limit is still
+//! too low at startup, the node lowers `maxclients` to fit and logs this. `CONFIG SET` instead refuses the change and
+//! reports the highest possible value.
 
 use crate::config::Config;
 use crate::runtime::env::open_files::{limit, raise_to};

@@ -1,4 +1,4 @@
-//! MODULE LIST: there are no modules. Tools with a window ask for them before they do anything else.
+//! `MODULE LIST`: returns an empty list. GUI tools send this command before any other.
 
 use crate::command::step::Step;
 use crate::command::{CommandContext, done, help_lines};

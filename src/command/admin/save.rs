@@ -1,10 +1,11 @@
-//! SAVE, BGSAVE, BGREWRITEAOF and LASTSAVE: an fsync of everything acknowledged so far.
+//! `SAVE`, `BGSAVE`, `BGREWRITEAOF` and `LASTSAVE`: fsync everything acknowledged so far.
 //!
 //! # Contract
-//! - SAVE answers when everything this node had taken before is written and fsynced, whatever `appendfsync` says. It is
-//!   about this node's copies alone; the other homes have their own vaults.
-//! - BGSAVE and BGREWRITEAOF answer at once; one save runs at a time. LASTSAVE is the second at which the last save that
-//!   succeeded ended, and the start of the process before that.
+//! - `SAVE` replies once all writes that this node had accepted are written and fsynced, regardless of `appendfsync`.
+//!   It covers only this node's copies, not those on other replicas.
+//! - `BGSAVE` and `BGREWRITEAOF` reply immediately. Only one save runs at a time.
+//! - `LASTSAVE` returns the second at which the last successful save ended, or the start time of the process if there
+//!   was none.
 
 pub mod saves;
 

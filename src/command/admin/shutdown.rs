@@ -1,9 +1,10 @@
-//! SHUTDOWN: the node stops, as it does on SIGTERM.
+//! `SHUTDOWN`: stops the node in the same way as SIGTERM.
 //!
 //! # Contract
-//! - Nothing is answered when it works: the connection closes. What was acknowledged is kept with NOSAVE as well: it is in
-//!   the log already. NOW and FORCE change nothing: a stop waits for no replica, and a disk that fails is no reason to go on.
-//! - Once begun it cannot be aborted.
+//! - On success there is no reply; the connection closes.
+//! - Acknowledged writes survive even with `NOSAVE`, because they are already in the log. `NOW` and `FORCE` have no
+//!   effect, because a shutdown never waits for replicas and a disk failure does not cancel it.
+//! - A shutdown cannot be aborted once it has begun.
 
 pub mod signal;
 

@@ -1,14 +1,15 @@
-//! SWAPDB: swaps two databases, on every node.
+//! `SWAPDB`: swaps two databases, on every node.
 //!
 //! # Contract
-//! - `OK` means that every node that can be reached has saved it and goes by it. Values, expiries, siblings, the policy and
-//!   what was flushed stay together: it is the index that means another database from then on.
-//! - Nothing is moved, so it costs the same whatever the databases hold. Connections that have selected either index
-//!   find the other database under it, from their next command on.
-//! - Two at once, at nodes that cannot reach each other even, are both in effect, in one order, the same on all nodes
-//!   ([`crate::dynamo::gossip::swaps`]). A node that is cut off goes by what it knows: what clients write there meanwhile goes to the
-//!   database that their index meant before.
-//! - An error that begins with NOQUORUM means that it is done here and will be everywhere; any other, that nothing changed.
+//! - `OK` means that every reachable node has saved and applied the swap. A database keeps its values, expiries,
+//!   siblings, policy and flush history; only the mapping from index to database changes.
+//! - No data moves, so the cost does not depend on the size of the databases. A connection that has selected either
+//!   index sees the other database from its next command on.
+//! - Concurrent swaps all take effect, in the same order on every node, even if they ran on nodes that could not reach
+//!   each other ([`crate::dynamo::gossip::swaps`]). A partitioned node uses the mapping that it knows, so its clients'
+//!   writes go to the database that their index referred to before the swap.
+//! - An error that begins with `NOQUORUM` means that the swap applies on this node and will reach the others. Any other
+//!   error means that nothing changed.
 
 use crate::command::arguments::parse_integer;
 use crate::command::step::Step;

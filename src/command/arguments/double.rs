@@ -1,4 +1,4 @@
-//! Floating-point numbers (C's `double`) among a request's words, as Redis reads them with `strtod`.
+//! Parses floating-point arguments (C's `double`) as Redis does with `strtod`.
 
 use crate::command::string::long_double::digits;
 use crate::resp::reply::Reply;

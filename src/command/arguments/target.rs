@@ -1,10 +1,10 @@
-//! The key that a command is about, and the usual steps a command makes with it.
+//! The key that a command operates on, with helpers for the usual read and write steps.
 //!
 //! # Contract
-//! - A failed read is answered with [`failure::reply_to_read`], a failed write with [`failure::reply`]; a command never
-//!   goes on after one.
-//! - The runner gives one outcome for each operation and keeps [`Outcome::Raced`] to itself. Should either not hold, the
-//!   client gets an error that claims nothing about its key; nothing panics.
+//! - A failed read is reported with [`failure::reply_to_read`], and a failed write with [`failure::reply`]. A command
+//!   never continues after a failure.
+//! - The runner supplies one outcome for each operation and handles [`Outcome::Raced`] itself. If it violates either
+//!   rule, nothing panics: the client receives an error that makes no claim about the state of the key.
 
 use crate::command::CommandContext;
 use crate::command::failure;

@@ -1,12 +1,12 @@
-//! The cluster map that cluster clients are told (CLUSTER SLOTS, SHARDS, NODES), rendered once and cached.
+//! The cluster map that `CLUSTER SLOTS`, `SHARDS` and `NODES` return, rendered once and cached.
 //!
 //! # Contract
-//! - [`ClusterMapCache::current`] never blocks, and gives a map that agrees with what is known of the members at that moment.
-//! - A map is rendered anew only when the members, their homes or who is in service changed; each of its texts is written
-//!   at most once, when it is first asked for.
-//! - Nodes that see the same members in service give the same slots and shards, and nodes but for the word `myself`; and but
-//!   for this node's own address where it listens on every one and was told none to announce: then whoever asks is told the one
-//!   at which they came ([`ClusterMap::texts`]).
+//! - [`ClusterMapCache::current`] never blocks, and returns a map that matches the current membership.
+//! - The map is rebuilt only when the membership, the assignment of home nodes or the set of nodes in service changes.
+//!   Each reply is rendered at most once, on first use.
+//! - Nodes that see the same nodes in service return the same `SLOTS` and `SHARDS`, and the same `NODES` except for the
+//!   `myself` flag. There is one exception: a node that listens on all interfaces and has no announced address reports
+//!   its own address as the one that the client connected to ([`ClusterMap::texts`]).
 
 use super::returned_slots::{Mine, ReturnedSlots};
 use super::tls_ports;

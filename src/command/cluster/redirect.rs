@@ -1,12 +1,13 @@
-//! Redirects of the cluster view: MOVED, CROSSSLOT and the commands that cluster clients may not run.
+//! Redirects in the cluster view: `MOVED`, `CROSSSLOT`, and the commands that cluster clients may not run.
 //!
 //! # Contract
-//! - [`refusal`] is Redis Cluster's: keys of two slots are `CROSSSLOT`; a key whose slot this node does not answer for, or has
-//!   handed back while the client was connected ([`super::returned_slots`]), is `MOVED` to its master. What it lets through may be run here,
-//!   but for commands that would leave database 0 ([`leaves_the_database`]).
-//! - [`in_cluster_words`] changes only the first word, and only where nothing was changed: `CLUSTERDOWN`, which cluster
-//!   libraries repeat. What is in doubt stays `NOQUORUM`, and errors inside other replies (of EXEC) stay as they are: their
-//!   neighbours may have been applied.
+//! - [`refusal`] follows Redis Cluster. Keys in different slots cause `CROSSSLOT`. A key causes `MOVED` to its master
+//!   if this node does not serve its slot, or has returned the slot while the client was connected
+//!   ([`super::returned_slots`]). All other requests may run on this node, except commands that would leave database 0
+//!   ([`leaves_the_database`]).
+//! - [`in_cluster_words`] changes only the error prefix, and only if nothing was changed. The new prefix is
+//!   `CLUSTERDOWN`, which cluster client libraries retry. An uncertain outcome stays `NOQUORUM`. Errors nested in the
+//!   reply to `EXEC` are also left alone, because other commands of the transaction may have been applied.
 
 use super::cluster_map::ClusterMap;
 use crate::command::arguments::{integer, is};

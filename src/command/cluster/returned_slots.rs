@@ -1,11 +1,11 @@
-//! Returned slots: hash slots that this node led for a while, and gave back when their master returned.
+//! Returned slots: hash slots for which this node was the temporary master until their usual master came back.
 //!
 //! # Contract
-//! - [`ReturnedSlots::after`] compares two listings: what this node was master of, and another node is now, is handed back under
-//!   the next number. What it leads again is not handed back any more.
-//! - A connection keeps the number at which it was opened; [`ReturnedSlots::is_since`] costs one comparison where nothing was handed
-//!   back since.
-//! - It remembers for each slot the last number only, and when those of the last ten minutes were given.
+//! - [`ReturnedSlots::after`] compares two slot listings. Slots that moved from this node to another are marked as
+//!   returned, with the next sequence number. The mark is cleared if this node becomes their master again.
+//! - A connection remembers the sequence number at which it was opened. [`ReturnedSlots::is_since`] costs one
+//!   comparison if no slot has been returned since then.
+//! - Only the latest number of each slot is kept, along with the times of the numbers assigned in the last ten minutes.
 
 use crate::domain::key::{SLOTS, Slots};
 use crate::domain::slot_map::SlotOwners;

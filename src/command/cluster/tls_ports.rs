@@ -1,4 +1,4 @@
-//! The ports at which clients that come by TLS find each member: told by each, and kept in the [shared
+//! The TLS client port of each node. Every node publishes its own port in the [shared
 //! registers](crate::dynamo::gossip::registers).
 
 use crate::config::Config;

@@ -1,8 +1,8 @@
-//! Random sequences of all commands on collections, run by the evaluators on a map in memory and by a real Redis 7, which must answer
-//! alike.
+//! Differential test against Redis 7. It runs random sequences of all collection commands through the evaluators on an
+//! in-memory map, and on a real Redis server, and requires the same replies.
 //!
-//! It runs only with `COMPAT_ORACLE=host:port` set; that server's databases 8 and 9 are emptied. `COLLECTIONS_SEQUENCES` says how many sequences there
-//! are, `COLLECTIONS_SEED` with which one to begin.
+//! The test runs only if `COMPAT_ORACLE=host:port` is set, and it empties databases 8 and 9 of that server.
+//! `COLLECTIONS_SEQUENCES` sets the number of sequences, and `COLLECTIONS_SEED` selects the first one.
 
 pub(super) mod model;
 pub(super) mod requests;

@@ -1,4 +1,5 @@
-//! Random commands on one collection, judged by what an index shows them and by the whole: replies and changes must be alike.
+//! Differential test of partial reads. Random commands are evaluated both on the members read from a collection's B+
+//! tree and on the whole collection, and must produce the same replies and changes.
 
 use super::beside_redis::model::Model;
 use super::beside_redis::requests::{Order, Request as Drawn};

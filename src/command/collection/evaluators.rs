@@ -1,4 +1,4 @@
-//! Binds each command on collections to its evaluator.
+//! Maps each collection command to its evaluator.
 
 use super::{Evaluate, FurtherKeys, geo, hash, hyperloglog, list, random, set, sort, sorted_set};
 use crate::command::table::{Entry, table};

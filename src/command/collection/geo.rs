@@ -1,4 +1,4 @@
-//! The geo commands that name members: sorted sets whose scores are places on earth.
+//! The geo commands that address members by name. A geospatial index is a sorted set whose scores encode coordinates.
 
 pub mod cell;
 pub mod search;

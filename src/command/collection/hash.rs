@@ -1,4 +1,4 @@
-//! The hash commands: fields with values.
+//! The hash commands. A hash maps fields to values.
 
 use super::held::{bulks, change, members, number, remove, scan};
 use super::names::{Lookup, Names};

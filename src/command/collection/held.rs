@@ -1,5 +1,5 @@
-//! What the evaluators of all kinds do alike: take members of their kind from what a key holds, remove some, put a result in a key's
-//! place, scan.
+//! Helpers shared by the evaluators of all collection types: get a key's members after checking its type, remove
+//! members, store a result in a key, and scan.
 
 use super::names::{Lookup, Names};
 use super::scored::Scored;

@@ -1,8 +1,9 @@
-//! The HyperLogLog commands: estimates of how many different elements there were, kept in strings.
+//! The HyperLogLog commands, which estimate the number of distinct elements using a sketch stored in a string.
 //!
 //! # Contract
-//! - The bytes are Redis's own ([`sketch`]), so that GET, DUMP and RESTORE exchange them with a Redis.
-//! - PFCOUNT writes nothing: Redis keeps the last estimate in the value, but a read that writes could hide what others add meanwhile.
+//! - The sketch has Redis's byte format ([`sketch`]), so `GET`, `DUMP` and `RESTORE` can exchange it with Redis.
+//! - `PFCOUNT` never writes. Redis caches the last estimate in the value, but in Dynamis that write could hide
+//!   concurrent additions.
 
 pub mod sketch;
 

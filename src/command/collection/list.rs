@@ -1,4 +1,4 @@
-//! The list commands that go by the ends and by index.
+//! The list commands that access elements at the ends or by index.
 
 pub mod search;
 pub mod transfer;

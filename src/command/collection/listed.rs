@@ -1,4 +1,4 @@
-//! What commands tell of the members of a long collection that are [read one after the other](Listing).
+//! Builds replies from the members of a large collection as they are [read sequentially](Listing).
 
 use super::held::wrong_type;
 use super::sorted_set::range::tells_scores;

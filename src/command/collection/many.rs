@@ -1,4 +1,4 @@
-//! The words of LMPOP and ZMPOP, which take from the first of several keys that has anything.
+//! Parses the arguments of `LMPOP` and `ZMPOP`, which pop from the first non-empty key.
 
 use crate::command::arguments::{integer_from, is, syntax_error};
 use crate::resp::reply::Reply;

@@ -1,4 +1,4 @@
-//! Ordered maps by name: members of large collections are found without a walk for each.
+//! Ordered maps keyed by member name, so that a lookup in a large collection does not need a linear scan.
 
 use crate::domain::collection::Member;
 use bytes::Bytes;

@@ -1,8 +1,9 @@
-//! The commands that draw members by chance: SPOP, SRANDMEMBER, HRANDFIELD, ZRANDMEMBER.
+//! The commands that select random members: `SPOP`, `SRANDMEMBER`, `HRANDFIELD` and `ZRANDMEMBER`.
 //!
 //! # Contract
-//! - Members drawn without repetition are all different; asked for more than there are, all are told.
-//! - A reply with repetition ends in an error where it would exceed [`REPEATED_BYTES_MAX`]; Redis sends until the client has gone.
+//! - Without repetition, the selected members are distinct. A count larger than the collection returns all members.
+//! - With repetition, the command fails if the reply would exceed [`REPEATED_BYTES_MAX`]. Redis instead keeps sending
+//!   until the client disconnects.
 
 use super::held::{bulks, change, members, pairs};
 use super::{Call, Effect};

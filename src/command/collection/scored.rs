@@ -1,4 +1,4 @@
-//! A member of a sorted set with its score, and their order.
+//! A sorted set member with its score, and the sort order of such members.
 
 use crate::domain::collection::{Member, score, score_bytes};
 use bytes::Bytes;

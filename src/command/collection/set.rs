@@ -1,4 +1,4 @@
-//! The set commands that look at members by name.
+//! The set commands that access members by name.
 
 pub mod algebra;
 

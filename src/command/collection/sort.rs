@@ -1,8 +1,8 @@
-//! SORT and SORT_RO.
+//! `SORT` and `SORT_RO`.
 //!
-//! # Contract
-//! - The keys are the one to sort, STORE's if there is one, then those that [`further_keys`] names: first those of the pattern behind BY,
-//!   one for each element, then those of the patterns behind GET, for each element that is told.
+//! Contract: the evaluator receives its keys in this order: the key to sort, the `STORE` destination if there is one,
+//! and the keys that [`further_keys`] returns. Those begin with one key per element for the `BY` pattern, followed by
+//! the keys of the `GET` patterns for each element in the result.
 
 use super::held::{store_at, wrong_type};
 use super::scored::Scored;

@@ -1,4 +1,4 @@
-//! The sorted-set commands that look at members by name, and members in the order of their scores.
+//! The sorted set commands that access members by name, and helpers that order members by score.
 
 pub mod add;
 pub mod algebra;

@@ -1,4 +1,4 @@
-//! Tools for the tests of evaluators: run a line, and see its reply and what it changes as text.
+//! Test helpers for evaluators: run a command line, and render its reply and changes as text.
 
 use super::beside_redis::wire::Value;
 use super::{Call, Effect, evaluators};

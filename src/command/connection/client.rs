@@ -1,6 +1,6 @@
-//! CLIENT: lists, names and kills connections.
+//! `CLIENT`: lists, names and kills connections.
 //!
-//! Contract: KILL takes all of Redis's filters together.
+//! Contract: `KILL` accepts any combination of Redis's filters.
 
 pub mod line;
 pub mod pause;

@@ -1,13 +1,16 @@
-//! Pub/sub: SUBSCRIBE, PSUBSCRIBE, SSUBSCRIBE, PUBLISH, PUBSUB.
+//! Pub/sub: `SUBSCRIBE`, `PSUBSCRIBE`, `SSUBSCRIBE`, `PUBLISH` and `PUBSUB`.
 //!
 //! # Contract
-//! - PUBLISH reaches the subscribers of every node that can be reached, at most once, and the messages of one connection in
-//!   order. It answers how many clients of the whole cluster received the message (those of nodes that did not answer
-//!   within `request-timeout-ms` are not counted).
-//! - PUBLISH begins when the commands before it in the pipeline are done: who reads the key that was set before sees it.
-//! - A subscriber that lets too much lie (`client-output-buffer-limit`) is disconnected ([`crate::session::push_queue`]).
-//! - The replies of SUBSCRIBE and its kin stand between the messages exactly where the subscription changed.
-//! - Shard channels are channels in a world of their own; any node takes them.
+//! - `PUBLISH` delivers a message at most once to the subscribers on every reachable node. Messages from one connection
+//!   arrive in order. The reply counts the receivers in the whole cluster, except those on nodes that did not respond
+//!   within `request-timeout-ms`.
+//! - `PUBLISH` starts only after the earlier commands of its pipeline have finished, so a subscriber that then reads a
+//!   key sees the earlier write.
+//! - A subscriber whose unread messages exceed `client-output-buffer-limit` is disconnected
+//!   ([`crate::session::push_queue`]).
+//! - The replies to `SUBSCRIBE` and related commands appear in the message stream exactly where the subscription
+//!   changed.
+//! - Shard channels have a separate namespace, and any node accepts them.
 
 pub mod introspection;
 pub mod local_subscribers;

@@ -1,6 +1,6 @@
-//! WAIT: how many other replicas have acknowledged what this connection wrote.
+//! `WAIT`: counts the other replicas that have acknowledged this connection's writes.
 //!
-//! Contract: inside EXEC it does not wait, and answers with what is known. CLIENT UNBLOCK ends it as if its time were over,
+//! Contract: inside `EXEC` it returns the current count without blocking. `CLIENT UNBLOCK` ends it either as a timeout
 //! or with an error.
 
 use crate::command::arguments::{integer, parse_integer};

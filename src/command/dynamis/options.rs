@@ -1,4 +1,4 @@
-//! The options of DYN.GET, DYN.SET and DYN.DEL, and what a write answers.
+//! The options of `DYN.GET`, `DYN.SET` and `DYN.DEL`, and the replies to the two write commands.
 
 use crate::command::arguments::target::{told, written_one};
 use crate::command::arguments::{Lifetime, is, quorum, syntax_error};

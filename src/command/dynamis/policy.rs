@@ -1,7 +1,6 @@
-//! Quorum settings: of a connection (`DYN.QUORUM`), of a database (`DYN.DATABASE`).
+//! Quorum settings for a connection (`DYN.QUORUM`) and for a database (`DYN.DATABASE`).
 //!
-//! # Contract
-//! A setting that contradicts another is refused as a whole, with the two numbers that do not fit, and changes nothing.
+//! Contract: if two settings conflict, the whole command is rejected and changes nothing. The error names both numbers.
 
 use crate::command::CommandContext;
 use crate::command::arguments::{integer, is, parse_integer, quorum, syntax_error};

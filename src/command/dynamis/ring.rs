@@ -1,10 +1,10 @@
-//! Commands that change the ring, show what a change would move, and how far it is: DYN.LEAVE, DYN.REPLACE, DYN.SPLIT,
-//! DYN.CANCEL, DYN.PLAN, CLUSTER FORGET.
+//! Commands that change the ring, preview a change or report its progress: `DYN.LEAVE`, `DYN.REPLACE`, `DYN.SPLIT`,
+//! `DYN.CANCEL`, `DYN.PLAN` and `CLUSTER FORGET`.
 //!
 //! # Contract
-//! - OK means that what was asked for is saved on this node and on its way to the others: it is fulfilled by and by, and
-//!   `DYN.RING` shows how far it is. What is refused has changed nothing.
-//! - `DYN.PLAN` computes, and changes nothing.
+//! - `OK` means that the requested change is saved on this node and is propagating to the others. The change completes
+//!   asynchronously, and `DYN.RING` shows its progress. A rejected request changes nothing.
+//! - `DYN.PLAN` is a dry run and changes nothing.
 
 use crate::command::CommandContext;
 use crate::command::arguments::{integer, is, syntax_error};

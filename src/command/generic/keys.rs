@@ -1,10 +1,11 @@
-//! Keys: DEL, UNLINK, EXISTS, TOUCH, TYPE.
+//! Key commands: `DEL`, `UNLINK`, `EXISTS`, `TOUCH` and `TYPE`.
 //!
 //! # Contract
-//! - DEL and UNLINK read at R first and write a tombstone only for keys that hold a live value; each key counts once.
-//! - They are shown one member of a long collection, and cost the same however many it has.
-//! - EXISTS and TOUCH count every mention of a key that holds a live value.
-//! - One key that cannot be read fails the command, and then nothing was deleted.
+//! - `DEL` and `UNLINK` first read with quorum R, and write a tombstone only for keys that hold a live value. Each key
+//!   counts once.
+//! - They read only one member of a large collection, so their cost does not depend on its size.
+//! - `EXISTS` and `TOUCH` count a key with a live value once for each time it is named.
+//! - If any key cannot be read, the command fails and deletes nothing.
 
 use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, acknowledged, as_read, count_changed, looked, or_reply, put, told};

@@ -1,8 +1,10 @@
-//! OBJECT: how Redis would keep a value, for tools that ask.
+//! `OBJECT`: reports how Redis would store a value, for compatibility with tools.
 //!
-//! Contract: ENCODING and REFCOUNT are what Redis answers for a key that was just SET to the value; what made the value
-//! (Redis says `raw` after an APPEND) is not remembered here. IDLETIME is the time since the key was last written: reads
-//! leave no trace. A missing key is nil, before anything else.
+//! # Contract
+//! - `ENCODING` and `REFCOUNT` return what Redis would return just after a `SET` of the same value. Dynamis does not
+//!   remember which command produced a value, whereas Redis reports `raw` after `APPEND`, for example.
+//! - `IDLETIME` is the time since the key was last written, because reads are not tracked.
+//! - A missing key returns nil before any other check.
 
 use crate::command::arguments::parse_integer;
 use crate::command::arguments::target::{Target, or_reply, told};

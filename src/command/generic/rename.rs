@@ -1,17 +1,19 @@
-//! RENAME, RENAMENX, COPY, MOVE: writes one key's value to another key.
+//! `RENAME`, `RENAMENX`, `COPY` and `MOVE`: write one key's value to another key.
 //!
 //! # Contract
-//! - Both keys are read at R in the first step. The new key is written at W, if it still is as it was read; only once that
-//!   is acknowledged, the old one is deleted at W, if *it* still is as it was read. If it is not, it is read and carried
-//!   over again, at most [`PASSES_MAX`] times.
-//! - **All live siblings are carried**, in the order of their dots, each with its expiry, counters as the number they show: nothing that
-//!   somebody has written and nobody has merged is lost, and GET shows under the new key what it showed under the old. They are new writes: a
-//!   context read from the old key says nothing of them. What the new key held is replaced, as by SET, or the command is
-//!   refused where Redis refuses it.
-//! - A collection is carried whole, and every living sibling of each member with it: in one write, unless it is very long.
-//! - Not one step for others: for a moment both keys are there, but never neither. A write to the old key through another
-//!   coordinator, which this one has not seen, stays under the old key; an increment or expiry there goes with it.
-//! - A failure says how far it came. Until the new key is acknowledged the old one is untouched.
+//! - The first step reads both keys with quorum R. The new key is then written with quorum W, provided that it has not
+//!   changed since the read. Only after that write is acknowledged is the old key deleted, also with quorum W and only
+//!   if it has not changed. If it has, it is read and copied again, at most [`PASSES_MAX`] times.
+//! - **All live siblings are copied**, ordered by dot and each with its expiry. Counters are copied as their current
+//!   value. No unmerged write is lost, and `GET` returns the same value for the new key as it did for the old one. The
+//!   copies are new writes, so a context read from the old key does not cover them.
+//! - The previous value of the new key is replaced as by `SET`, except where Redis would reject the command.
+//! - A collection is copied whole, with every live sibling of each member. This takes one write unless it is very
+//!   large.
+//! - The commands are not atomic. Other clients may briefly see both keys, but never neither. A write to the old key
+//!   through another coordinator, which this coordinator has not seen, stays under the old key. An unseen increment or
+//!   expiry is deleted with the old value.
+//! - An error says how far the command got. The old key is not modified until the new key is acknowledged.
 
 use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, acknowledged, got, got_one, or_reply, put, put_held};

@@ -1,14 +1,18 @@
-//! SCAN, KEYS, RANDOMKEY, DBSIZE.
+//! Keyspace iteration: `SCAN`, `KEYS`, `RANDOMKEY` and `DBSIZE`.
 //!
 //! # Contract
-//! - They cover what [`cover`] says, the whole cluster on `port`, through whichever node; and read at R as GET does (the
-//!   session's, or the database's).
-//! - A cursor is a number that says from which token to go on ([`crate::dynamo::scan::cursor`]), the same on every node: one SCAN can go on at
-//!   another node. It stays below 2^53, where languages whose numbers are doubles keep it exactly.
-//! - On the cluster view SCAN covers more while a node's return is recent ([`crate::command::cluster::returned_slots`]); the others are exact.
-//! - SCAN is bounded: it ends after COUNT live keys or so, after ten times as many keys of any kind, or after [`STEPS_MAX`]
-//!   steps; it may have found nothing by then. What it had found when a step failed it answers; the next call says why.
-//! - KEYS answers everything at once, as Redis does, and holds it in memory until then; beyond what a request may use it fails with `OOM`.
+//! - [`cover`] determines which slots the commands cover. On `port` this is the whole cluster, whichever node receives
+//!   the command. Like `GET`, they read with the quorum R of the session or the database.
+//! - A cursor is a number that encodes the token at which to continue ([`crate::dynamo::scan::cursor`]). It means the
+//!   same on every node, so a scan can continue on another node. Cursors stay below 2^53, so that languages whose
+//!   numbers are doubles represent them exactly.
+//! - In the cluster view, `SCAN` covers additional slots shortly after a node has come back
+//!   ([`crate::command::cluster::returned_slots`]). The other commands are exact.
+//! - One `SCAN` call does bounded work. It stops after about `COUNT` live keys, ten times as many keys of any kind, or
+//!   [`STEPS_MAX`] steps, and may return no keys. If a step fails, the call returns the keys found so far, and the next
+//!   call reports the error.
+//! - As in Redis, `KEYS` collects all matches in memory and returns them at once. It fails with `OOM` if they exceed
+//!   the memory limit of a request.
 
 use super::keys::type_name;
 use crate::command::arguments::is;

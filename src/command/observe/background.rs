@@ -1,10 +1,11 @@
-//! DYN.BACKGROUND: what goes on beside requests, how fast, and what is left; and pausing and slowing it.
+//! `DYN.BACKGROUND`: lists background tasks with their rates and remaining work, and pauses or rate-limits them.
 //!
 //! # Contract
-//! - A row for each [`Task`], from samples of each second ([`pace`]). No other node is asked.
-//! - A pause ends by itself, at a restart at the latest. What others rely on cannot be paused, and what makes room on the disk only
-//!   while there is some ([`crate::repair::pauses`]).
-//! - Who steers a task is answered with its row, which says what follows.
+//! - The reply has one row for each [`Task`], computed from samples taken every second ([`pace`]). No other node is
+//!   contacted.
+//! - A pause ends automatically, at the latest when the node restarts. Tasks that others depend on cannot be paused,
+//!   and tasks that reclaim disk space can be paused only while enough space is free ([`crate::repair::pauses`]).
+//! - A subcommand that controls a task returns the task's row, which describes the consequences.
 
 pub mod pace;
 

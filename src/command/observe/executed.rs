@@ -1,4 +1,4 @@
-//! A command that ran, as MONITOR and the slow log see it.
+//! The record of an executed command that `MONITOR` and the slow log receive.
 
 use crate::command::table::Entry;
 use crate::coordinator::request::waits::Waits;

@@ -1,13 +1,14 @@
-//! LATENCY: slow events, and a histogram for each command.
+//! `LATENCY`: latency spikes by event, and a latency histogram for each command.
 //!
 //! # Contract
-//! - An event is noted when it took at least `latency-monitor-threshold` milliseconds (0: never): `command` and
-//!   `fast-command`, the longest of a batch ([`crate::command::run::timings`] says what its time is), and the forced writing of the log,
-//!   `aof-fsync-always` or `aof-fsync-everysec` as `appendfsync` says, looked at each second. Redis's other events (fork,
-//!   expire-cycle, active-defrag …) do not happen here.
-//! - Beside `command` stands what the longest waited for, if that took as long by itself: `command-storage`, `command-fsync`,
-//!   `command-turn`, and `replica-` with the address of the replica that was waited for.
-//! - The histograms count every command that ran, while `latency-tracking` is on.
+//! - An event is recorded if it takes at least `latency-monitor-threshold` milliseconds (0 disables this).
+//! - `command` and `fast-command` record the slowest command of a batch, as measured by
+//!   [`crate::command::run::timings`]. `aof-fsync-always` or `aof-fsync-everysec`, depending on `appendfsync`, records
+//!   the fsync of the log and is sampled every second. Redis's other events (fork, expire-cycle, active-defrag and so
+//!   on) do not occur.
+//! - If one wait of the slowest command reaches the threshold by itself, it is also recorded: as `command-storage`,
+//!   `command-fsync`, `command-turn`, or `replica-` followed by the address of the slow replica.
+//! - While `latency-tracking` is on, the histograms count every command that ran.
 
 pub mod events;
 pub mod graph;

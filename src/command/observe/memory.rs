@@ -1,10 +1,11 @@
-//! MEMORY: memory use of keys and of the process.
+//! `MEMORY`: the memory usage of keys and of the process.
 //!
 //! # Contract
-//! - USAGE reads at R and tells the bytes that one replica's copy takes: the key as it is stored, and the object with all
-//!   siblings and what they have seen; of a long collection an estimate from some members. Values lie on disk; memory holds what was used lately.
-//! - STATS has Redis's names. Bytes of the process are the system's count of what lies in RAM, which is also what the
-//!   allocator holds: there is no second book.
+//! - `USAGE` reads with quorum R and returns the size of one replica's copy: the stored key, and the object with all
+//!   its siblings and causal context. For a large collection, the size is estimated from some of its members. Values
+//!   are stored on disk, and only recently used ones are also in memory.
+//! - `STATS` uses Redis's field names. The process size is the resident memory that the operating system reports. The
+//!   same figure is reported for the allocator, because there is no separate accounting.
 
 use super::process;
 use crate::command::arguments::target::{Target, got, told};

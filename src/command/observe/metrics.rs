@@ -1,10 +1,11 @@
-//! Metrics: what is known of this node, in Prometheus's text format, or in that of OpenMetrics.
+//! Exports this node's metrics in the Prometheus or OpenMetrics text format.
 //!
 //! # Contract
-//! - A figure that INFO has is INFO's own ([`info::metrics`]), read at the same moment by the same code, so that both always agree. What
-//!   INFO does not know just now is left out.
-//! - Names, types and units are as Prometheus's conventions want them: seconds, bytes, and `_total` behind what only rises.
-//! - Labels are groups of commands, phases, tasks, databases and members. Their number does not grow with the data.
+//! - A metric that is also an `INFO` field ([`info::metrics`]) is read by the same code at the same moment, so the two always
+//!   agree. A value that `INFO` cannot currently report is omitted.
+//! - Names, types and units follow Prometheus's conventions: seconds, bytes, and the suffix `_total` for counters.
+//! - Labels identify command groups, phases, tasks, databases and nodes, so their cardinality does not grow with the
+//!   data.
 
 use super::background::{self, Row};
 use super::info;
@@ -45,7 +46,7 @@ const BOUNDS: RangeInclusive<u32> = 5..=24;
 /// All metrics of this node.
 pub fn render(server: &Arc<Server>, format: Format) -> String {
     let mut page = Page { text: String::new(), format };
-    page.family("dynamis_build_info", Kind::Gauge, "Always 1; its labels say which release runs.");
+    page.family("dynamis_build_info", Kind::Gauge, "Always 1; the labels identify the running release.");
     let labels = format!("version=\"{DYNAMIS_VERSION}\",redis_version=\"{REDIS_VERSION}\"");
     page.sample("dynamis_build_info", &labels, 1);
     of_info(&info::numbers(server), &mut page);
@@ -96,24 +97,34 @@ fn of_groups(server: &Server, page: &mut Page) {
         stats.times.get().iter().for_each(|times| group.times.add(times));
     }
     let counters: [Figure<Group>; 3] = [
-        ("dynamis_commands_total", "Commands run, by the group of the documentation.", |group| group.calls),
-        ("dynamis_commands_failed_total", "Commands that ran and answered an error.", |group| group.failed),
-        ("dynamis_commands_rejected_total", "Commands not run: a wrong number of words, or no login.", |group| {
-            group.rejected
-        }),
+        ("dynamis_commands_total", "Commands run, by command group.", |group| group.calls),
+        ("dynamis_commands_failed_total", "Commands that ran and returned an error.", |group| group.failed),
+        (
+            "dynamis_commands_rejected_total",
+            "Commands rejected before running, for example for wrong arity or missing authentication.",
+            |group| group.rejected,
+        ),
     ];
     for (name, help, count) in counters {
         page.family(name, Kind::Counter, help);
         groups.iter().for_each(|(group, of)| page.sample(name, &format!("group=\"{group}\""), count(of)));
     }
     let name = "dynamis_command_duration_seconds";
-    page.family(name, Kind::Histogram, "How long commands took, other nodes included, while latency-tracking is on.");
+    page.family(
+        name,
+        Kind::Histogram,
+        "Command latency, including waits for other nodes. Recorded while latency-tracking is on.",
+    );
     groups.iter().for_each(|(group, of)| page.histogram(name, &format!("group=\"{group}\""), &of.times));
 }
 
 fn of_phases(server: &Server, page: &mut Page) {
     let name = "dynamis_request_phase_duration_seconds";
-    page.family(name, Kind::Histogram, "Where the time of requests went, while latency-tracking is on.");
+    page.family(
+        name,
+        Kind::Histogram,
+        "Time that requests spent in each phase. Recorded while latency-tracking is on.",
+    );
     for phase in Phase::ALL {
         let mut times = Merged::default();
         times.add(server.stats.phases.times(phase));
@@ -125,12 +136,12 @@ fn of_tasks(server: &Server, page: &mut Page) {
     let rows = background::rows(server);
     let figures: [(Figure<Row>, Kind); 2] = [
         (
-            ("dynamis_background_paused", "1 while DYN.BACKGROUND PAUSE holds the task up.", |row| {
+            ("dynamis_background_paused", "1 while the task is paused by DYN.BACKGROUND PAUSE.", |row| {
                 u64::from(row.stats.pause_left.is_some())
             }),
             Kind::Gauge,
         ),
-        (("dynamis_background_task_bytes_total", "What the task has moved.", |row| row.bytes), Kind::Counter),
+        (("dynamis_background_task_bytes_total", "Bytes processed by the task.", |row| row.bytes), Kind::Counter),
     ];
     for ((name, help, number), kind) in figures {
         page.family(name, kind, help);
@@ -144,24 +155,24 @@ fn of_members(server: &Server, page: &mut Page) {
     let others = || view.nodes.iter().filter_map(|node| Some((node, node.link.as_ref()?)));
     page.gauges(
         "dynamis_member_reachable",
-        "Whether this node reaches the member of that id (DYN.MEMBERS).",
+        "Whether this node can reach the node with this ID (see DYN.MEMBERS).",
         view.nodes.iter().map(|node| (label(node), u64::from(node.is_reachable()))),
     );
     page.gauges(
         "dynamis_member_answer_seconds",
-        "How long the member takes to answer this node as a rule.",
+        "Typical response time of the peer, as measured by this node.",
         others()
             .filter(|(node, _)| node.health.typical_us() > 0)
             .map(|(node, _)| (label(node), f64::from(node.health.typical_us()) / 1e6)),
     );
     page.gauges(
         "dynamis_member_unsent_bytes",
-        "What waits to be sent to the member.",
+        "Bytes queued for sending to the peer.",
         others().map(|(node, link)| (label(node), link.queued_bytes())),
     );
     page.gauges(
         "dynamis_member_hinted_bytes",
-        "Copies that this node keeps for the member until it is back.",
+        "Hinted copies that this node keeps for the peer until it returns.",
         others().map(|(node, _)| (label(node), replica.hinted_bytes(node.tag))),
     );
 }
@@ -171,7 +182,7 @@ fn of_databases(server: &Server, page: &mut Page) {
     let counts: Vec<_> = (0..DATABASES).map(|database| replica.keyspace(meant.stored(database))).collect();
     let figures: [Figure<(u64, u64)>; 2] = [
         ("dynamis_keys", "Keys of which this node keeps a copy.", |counts| counts.0),
-        ("dynamis_keys_expiring", "Those that expire.", |counts| counts.1),
+        ("dynamis_keys_expiring", "Keys that have an expiry.", |counts| counts.1),
     ];
     for (name, help, count) in figures {
         page.family(name, Kind::Gauge, help);

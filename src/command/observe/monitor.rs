@@ -1,11 +1,12 @@
-//! MONITOR: a connection watches every command of this node.
+//! `MONITOR`: streams every command that this node runs to a connection.
 //!
 //! # Contract
-//! - A line for each command that ran, in Redis's form: time, database and address of the client, the words in quotes. What
-//!   is for operators (CONFIG, CLIENT LIST, MONITOR itself) is not shown, and passwords neither.
-//! - The lines of a batch come when it is done, with one time. Without a monitor that costs one look at a byte a batch.
-//! - A monitor that does not read is cut like a subscriber ([`crate::session::push_queue`]).
-//! - It may do everything but touch keys; RESET ends it.
+//! - Each executed command produces one line in Redis's format: the time, the client's database and address, and the
+//!   quoted arguments. Administrative commands (`CONFIG`, `CLIENT LIST`, `MONITOR` itself) and passwords are not shown.
+//! - The lines of a batch are sent when the batch finishes, all with the same time. Without a monitor, the overhead is
+//!   reading one byte per batch.
+//! - A monitor that does not read its output is disconnected like a slow subscriber ([`crate::session::push_queue`]).
+//! - A monitor may run any command that does not access keys. `RESET` ends monitoring.
 
 use super::executed::Executed;
 use super::redact::{quote, shown};

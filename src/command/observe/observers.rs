@@ -1,7 +1,7 @@
-//! What observers get of a batch when it is done: MONITOR, the slow log.
+//! Reports a finished batch to `MONITOR` and the slow log.
 //!
-//! Contract: nothing is looked at command by command unless someone watches or the whole batch took as long as one slow
-//! command must.
+//! Contract: individual commands are examined only if a monitor is connected or the whole batch reached the threshold
+//! for a slow command.
 
 use super::executed::Executed;
 use super::latency::{COMMAND_EVENTS, PART, REPLICA};

@@ -1,7 +1,7 @@
-//! Where the time of requests goes: a histogram for each phase.
+//! A latency histogram for each phase of a request, which shows where requests spend their time.
 //!
-//! Contract: an addition for each phase that a round of a batch had, while `latency-tracking` is on. What a phase did not have counts
-//! nowhere, so a phase's count says how often there was any.
+//! Contract: while `latency-tracking` is on, each round of a batch adds one sample for each phase that it went through.
+//! Skipped phases are not recorded, so a phase's count shows how often the phase occurred.
 
 use super::latency::histogram::Histogram;
 use crate::coordinator::request::waits::Waits;

@@ -1,6 +1,6 @@
-//! What the system knows of this process: memory and processor time.
+//! The memory usage and CPU time of this process, as reported by the operating system.
 //!
-//! Contract: numbers come from /proc; where there is none they are 0, and never an error.
+//! Contract: the figures come from /proc. If it is unavailable they are 0; reading them never fails.
 
 use crate::runtime::memory_budget::allowed;
 use std::fs::read_to_string;

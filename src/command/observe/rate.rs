@@ -1,7 +1,7 @@
-//! Rates: commands and bytes per second, over the last two seconds.
+//! Commands and bytes per second, averaged over the last two seconds.
 //!
-//! Contract: somebody calls [`Rates::sample`] every [`SAMPLE_EVERY`]; what is asked in between is the mean of the last
-//! samples, as in Redis's `instantaneous_…` fields. It costs nothing on the way of a command.
+//! Contract: the caller runs [`Rates::sample`] every [`SAMPLE_EVERY`]. A query returns the mean of the latest samples,
+//! like Redis's `instantaneous_…` fields. This adds no work to the request path.
 
 use super::stats::Stats;
 use crate::runtime::env::Instant;

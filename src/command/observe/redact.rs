@@ -1,7 +1,8 @@
-//! Redacts a command's words before operators see them: secrets hidden, long ones cut, odd bytes escaped.
+//! Redacts a command's arguments before operators see them: hides secrets, truncates long arguments and escapes
+//! unprintable bytes.
 //!
-//! Contract: passwords are never shown: AUTH's words, those after HELLO's AUTH, and the values CONFIG SET gives to secret
-//! settings are `(redacted)`, as in Redis; and what is said of users.
+//! Contract: passwords are never shown. As in Redis, `(redacted)` replaces the arguments of `AUTH`, those after `AUTH`
+//! in `HELLO`, and the values of secret settings in `CONFIG SET`. It also replaces the definitions of ACL users.
 
 use crate::command::arguments::is;
 use crate::command::table::Entry;

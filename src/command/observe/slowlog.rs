@@ -1,14 +1,14 @@
-//! SLOWLOG: the commands of this node that took long.
+//! `SLOWLOG`: the slow commands that this node ran.
 //!
 //! # Contract
-//! - An entry has Redis's six parts: id, Unix seconds, microseconds, the words (at most 32, of at most 128 bytes; secrets
-//!   hidden), the client's address and name.
-//! - The time is what the client waited for: from the beginning of the command to its answer, other nodes included, as
-//!   [`crate::command::run::timings`] measures it; the commands of one round share it. A command that waits because its client asked it to
-//!   (WAIT) is not slow.
-//! - What it waited for, and for which replica, is kept beside that. Client libraries know an entry by its six parts, and some read
-//!   no other number of them: so it is shown by DYN.SLOWLOG alone.
-//! - One batch makes at most a few entries ([`super::observers`]).
+//! - An entry has Redis's six fields: the ID, the Unix time in seconds, the duration in microseconds, the arguments (at
+//!   most 32, of at most 128 bytes each, with secrets redacted), the client's address and the client's name.
+//! - The duration is the time that the client waited, from the start of the command to its reply, including waits for
+//!   other nodes ([`crate::command::run::timings`]). Commands in the same round share one duration. A command that
+//!   blocks at the client's request (`WAIT`) is not logged.
+//! - An entry also records what the command waited for, and for which replica. Only `DYN.SLOWLOG` shows this, because
+//!   some client libraries can parse only entries with exactly six fields.
+//! - One batch adds at most a few entries ([`super::observers`]).
 
 pub mod log;
 

@@ -1,8 +1,7 @@
-//! Statistics: counters of commands, errors, connections, bytes.
+//! Statistics: counters of commands, errors, connections and bytes.
 //!
-//! Contract: counting is a few additions for a whole batch, in this thread's stripe, never a lock on the way of a command that
-//! succeeds.
-//! The number of error prefixes kept is bounded ([`ERROR_PREFIXES_MAX`]).
+//! Contract: counting a whole batch takes a few additions in the current thread's stripe, and a successful command
+//! never takes a lock. The number of tracked error prefixes is bounded ([`ERROR_PREFIXES_MAX`]).
 
 use super::latency::histogram::Histogram;
 use super::phases::Phases;

@@ -1,17 +1,21 @@
-//! Runs the commands of one read buffer, from requests to answers.
+//! Runs a *batch*, the requests of one read buffer, and produces their replies.
 //!
-//! Contract: [`run`] begins every request as the table says (unknown names, wrong numbers of words and missing logins are
-//! refused in Redis's words), in the order and rounds of [`super::scheduler`], and gives one [`ClientReply`] for each request that
-//! is to be answered, in order, with the protocol it is to be written in. Requests after QUIT are not begun. While the node
-//! looks for its cluster, what Redis refuses while it loads is refused.
+//! # Contract
+//! - [`run`] starts each request as the command table specifies, in the order and rounds that [`super::scheduler`]
+//!   chooses. Unknown commands, wrong arity and missing authentication cause Redis's errors.
+//! - It returns one [`ClientReply`] for each request that needs a reply, in request order, together with the protocol
+//!   in which to encode it. Requests after `QUIT` are not started.
+//! - While the node is looking for its cluster, it refuses the commands that Redis refuses while loading.
+//! - `DEL a b` runs as `DEL a` and `DEL b`, and the counts are added. A race on one key then retries only that key.
 //!
-//! `DEL a b` is begun as `DEL a` and `DEL b`: a race on one key then repeats only that key, and the counts add up.
+//! # Transactions
+//! Between `MULTI` and `EXEC`, requests are queued in the session. An `EXEC` that may proceed inserts them into the
+//! batch directly after itself, as its *children*. They start like any other request, and share rounds with each other
+//! and with later requests. Their replies form the array that `EXEC` returns.
 //!
-//! Between MULTI and EXEC requests go into the session's transaction. An EXEC that may go on puts them into the batch,
-//! right behind itself, as its *children*: they begin like any other request, share rounds with each other and with what
-//! comes after them, and their replies become one array, the EXEC's. A CLIENT PAUSE holds up the requests of the batch, but
-//! no child: an EXEC waits as a whole, or not at all. To all children an index means what it meant when the EXEC looked at its
-//! watched keys, whoever swaps databases meanwhile, until they do so themselves.
+//! `CLIENT PAUSE` blocks the requests of a batch but never a child, so an `EXEC` waits either as a whole or not at all.
+//! All children use the database mapping that applied when `EXEC` checked its watched keys. A concurrent `SWAPDB` does
+//! not affect them, but a `SWAPDB` among the children does.
 
 mod admit;
 mod permission;

@@ -1,36 +1,49 @@
-//! The scheduler of a pipeline: which commands of one read buffer run together, and which wait for another's keys.
+//! The pipeline scheduler: decides which commands of one read buffer run together, and which must wait for an earlier
+//! command on the same key.
 //!
-//! # Contract
-//! - Requests begin in order. What a request answers at once (SELECT, PING, an error) is answered at once.
-//! - Each *round* is one call of [`Host::run`] with the operations of every command that may run. A buffer of plain
-//!   reads and writes costs one round and no allocation per command.
-//! - Two commands that touch one key run in the order of the requests: in one round, in order, when the earlier one is
-//!   surely done after it; otherwise the later one begins when the earlier one is answered. A command is *surely done* when it
-//!   only reads ([`Begun::reads_only`]), or when it answers after this step ([`Then::answers`]) and all it asks for are writes
-//!   that cannot race.
-//! - **A command declares its keys by its first step that asks for any**: every later step touches only those. It holds them all
-//!   until it is answered, whichever of them a step is about. A step that asks for another key panics in debug builds, in which
-//!   `compat-tests/redis/batches.rs` sends every command there is.
-//! - What a command finds or does beyond keys it names and the connection (INFO, CONFIG SET …) nobody could hold: it begins when
-//!   everything before it is answered ([`Host::looks_around`]), unless it is a [`Step::Wait`] anyway.
-//! - **What writes a key begins only when every read of that key before it is answered**, so in a later round. The read might
-//!   see it otherwise: a read is done when R replicas have answered, and one that is asked late, because another was slow or
-//!   failed, or that got the write by an exchange, a hint or a repair, holds what was written behind the read by then. No
-//!   order of frames prevents that; not having written yet does. The reverse goes in one round: a write is in the
-//!   coordinator's own copy, and in its frames, before a read behind it looks. So do any number of writes of one key, or of
-//!   reads.
-//! - Commands that only add to a number ([`OperationKind::Increment`]) run in one round, and those on one key as one operation: each
-//!   gets the number after its own amount, and a pipeline of them costs what one costs.
-//! - So do commands that are judged where their only key is kept ([`OperationKind::Edit`]): each sees what those before it left.
-//! - A command of which an operation raced begins again, at most [`ATTEMPTS_MAX`] times; one that has changed something by
-//!   then ([`Then::Committed`]) is told and goes on itself.
-//! - A command of which a read was left out, since there was no room for its answer yet ([`Outcome::Deferred`]), begins again, too.
-//!   So does one whose claim for memory was [deferred](Step::is_deferred).
-//! - [`Step::Wait`] begins when everything before it is answered; nothing after it begins meanwhile.
-//! - [`Step::Start`] begins then, too; what is after it goes on at once, and its reply is waited for at the end.
-//! - At a command that the host holds up ([`Host::is_held`]) the rounds end, once everything before it is answered.
-//! - With the answer to a command that is answered at once, or waited for, the host may put more commands right behind it
-//!   (EXEC).
+//! # Rounds
+//! - Requests start in order. A request that needs no operations (`SELECT`, `PING`, an error) gets its reply
+//!   immediately.
+//! - A *round* is one call of [`Host::run`] with the operations of every command that is ready. A buffer of plain reads
+//!   and writes takes one round and no allocation per command.
+//!
+//! # Ordering by key
+//! - Two commands on the same key run in request order. They share a round if the earlier one is certain to finish in
+//!   that round; otherwise the later one starts after the earlier one has its reply. A command is certain to finish if
+//!   it only reads ([`Begun::reads_only`]), or if it replies after this step ([`Then::answers`]) and requests only
+//!   writes that cannot race.
+//! - **A command declares its keys in the first step that requests operations.** Later steps may access only those
+//!   keys. The command holds all of them until it replies, whichever keys the current step uses. A step that requests
+//!   another key panics in debug builds, and `compat-tests/redis/batches.rs` sends every command to such a build.
+//! - A command that depends on more than its keys and its connection (`INFO`, `CONFIG SET` and so on) cannot be ordered
+//!   by key. It starts after all earlier commands have their replies ([`Host::looks_around`]), unless it is a
+//!   [`Step::Wait`], which does so anyway.
+//! - **A write starts only after every earlier read of its key has its reply**, and so in a later round. Otherwise the
+//!   read could see the write. A read completes when R replicas have responded, and one of them may already have the
+//!   later write: it may be queried late because another replica was slow or failed, or it may receive the write
+//!   through anti-entropy, hinted handoff or repair. Ordering the frames cannot prevent this; only delaying the write
+//!   can.
+//! - A read after a write can share its round, because the write is in the coordinator's own copy and in its outgoing
+//!   frames before the read starts. Any number of writes of one key can also share a round, as can any number of reads.
+//! - Increments ([`OperationKind::Increment`]) share a round, and those on the same key become one operation. Each
+//!   returns the value after its own increment, and a pipeline of them costs as much as one.
+//! - Commands that are evaluated on a node that stores their only key ([`OperationKind::Edit`]) are combined in the
+//!   same way. Each sees the result of the earlier ones.
+//!
+//! # Retries
+//! - If an operation loses a race, its command restarts, at most [`ATTEMPTS_MAX`] times. A command that has already
+//!   changed something ([`Then::Committed`]) instead receives the outcome and handles it itself.
+//! - A command also restarts if one of its reads was deferred because there was no memory for the response yet
+//!   ([`Outcome::Deferred`]), or if its own claim for memory was [deferred](Step::is_deferred).
+//!
+//! # Waiting
+//! - [`Step::Wait`] starts after all earlier commands have their replies, and no later command starts until it
+//!   finishes.
+//! - [`Step::Start`] starts at the same point, but later commands continue immediately. Its reply is awaited at the
+//!   end.
+//! - If the host blocks a command ([`Host::is_held`]), the rounds end there, once all earlier commands have their
+//!   replies.
+//! - When a command replies immediately or after a wait, the host may insert more commands directly after it (`EXEC`).
 
 use crate::command::step::{Operations, Outcomes, Step, Then, Waiting};
 use crate::domain::causality::Context;

@@ -1,9 +1,11 @@
-//! Times how long each command of a batch took, with a few clock readings for all of them.
+//! Measures the duration of each command in a batch, using only a few clock readings for the whole batch.
 //!
 //! # Contract
-//! - The clock is read when the batch ends, and before and after each round and each wait: never for a single command.
-//! - A command's time goes from the last reading before it began to the first after it was answered. So it is never too
-//!   short; commands that share a round share its time, and one that is answered at once has that of what was begun with it.
+//! - The clock is read at the end of the batch, and before and after each round and each wait. It is never read for an
+//!   individual command.
+//! - A command's duration runs from the last reading before it started to the first reading after its reply, so it is
+//!   never underestimated. Commands in the same round share its duration. A command that replies immediately gets the
+//!   duration of the commands that started with it.
 
 use crate::coordinator::request::waits::Waits;
 use smallvec::SmallVec;

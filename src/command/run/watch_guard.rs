@@ -1,11 +1,13 @@
-//! The WATCH guard: the first write of a watched key inside EXEC holds only on what EXEC saw (compare-and-set).
+//! The `WATCH` guard: inside `EXEC`, the first write to a watched key is a compare-and-set against the version that
+//! `EXEC` read.
 //!
 //! # Contract
-//! - The first command of an EXEC that writes a watched key runs alone, and its writes of watched keys become
-//!   [`Basis::Seen`] of what EXEC saw. What it reads of them before it writes must be untouched, too.
-//! - When somebody was quicker, it changes nothing of that key ([`TOUCHED`], or [`TOUCHED_IN_PART`] when other keys of the
-//!   same command were written), and nothing after it in the EXEC runs ([`NOT_RUN`]).
-//! - This holds at one coordinator, as everything that looks before it writes.
+//! - The first command of an `EXEC` that writes a watched key runs alone. Its writes to watched keys use
+//!   [`Basis::Seen`] with the versions that `EXEC` read. Any watched keys that it reads before writing must also be
+//!   unmodified.
+//! - If another client wrote the key first, the command leaves that key unchanged and returns [`TOUCHED`], or
+//!   [`TOUCHED_IN_PART`] if it has written other keys. The remaining commands of the `EXEC` do not run ([`NOT_RUN`]).
+//! - Like every conditional write, the guard only detects conflicts at the same coordinator.
 
 use crate::command::arguments::target::got;
 use crate::command::failure;

@@ -1,11 +1,12 @@
-//! Bitmaps: SETBIT, GETBIT, BITCOUNT, BITPOS, BITOP.
+//! Bitmap commands: `SETBIT`, `GETBIT`, `BITCOUNT`, `BITPOS` and `BITOP`.
 //!
 //! # Contract
-//! - What changes a value reads at R, then writes the whole value with [`Basis::Seen`], keeping its expiry; BITOP's result
-//!   has none. See [`super::substrings`] for what that means across coordinators.
-//! - What is set to what it was is written all the same: the reply is then acknowledged W times like any other.
-//! - Offsets, ranges, errors, and which error comes first are Redis 7.0's: BITCOUNT and BITPOS do not read their range when
-//!   the key is missing.
+//! - A command that modifies a value reads it with quorum R, and then writes the whole value with [`Basis::Seen`]. The
+//!   expiry is preserved, except that the result of `BITOP` has none. [`super::substrings`] describes what happens with
+//!   concurrent coordinators.
+//! - The value is written even if the bit does not change, so the reply always implies W acknowledgements.
+//! - Offsets, ranges, errors and the order of error checks match Redis 7.0. For example, `BITCOUNT` and `BITPOS` do not
+//!   parse their range if the key does not exist.
 
 pub mod bitfield;
 pub mod bitmap;

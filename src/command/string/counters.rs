@@ -1,14 +1,14 @@
-//! Counters: INCR, DECR, INCRBY, DECRBY, INCRBYFLOAT.
+//! Counter commands: `INCR`, `DECR`, `INCRBY`, `DECRBY` and `INCRBYFLOAT`.
 //!
-//! Whoever says "one more" need not know how many there were. So these commands never look first and write then: the
-//! coordinator reads and adds in one go, and clients at many nodes who add to one number at the same time all count
-//! ([`crate::domain::object::counter`]). Only INCRBYFLOAT looks first: a floating-point sum depends on the order, so it is written as
-//! it was read.
+//! An increment does not depend on the previous value, so these commands need no separate read before the write. The
+//! coordinator reads and adds in one step, and concurrent increments on different nodes all count
+//! ([`crate::domain::object::counter`]). `INCRBYFLOAT` is the exception. A floating-point sum depends on the order of
+//! its terms, so the command reads the value and then writes the sum.
 //!
 //! # Contract
-//! - Replies and errors are those of Redis 7. A wrong form asks nothing.
-//! - The number answered is the one after the addition as its coordinator sees it; two nodes may answer the same one.
-//! - Nothing here is ever repeated once it may have counted; a client that repeats a command counts twice.
+//! - Replies and errors match Redis 7. A malformed command issues no operations.
+//! - The reply is the value after the increment as its coordinator sees it, so two nodes may return the same number.
+//! - An increment that may have been applied is never retried. If the client retries it, it counts twice.
 
 use crate::command::CommandContext;
 use crate::command::arguments::integer;

@@ -1,9 +1,10 @@
-//! LCS: the longest common subsequence of two strings.
+//! `LCS`: the longest common subsequence of two strings.
 //!
 //! # Contract
-//! - Options, errors and shapes are Redis 7's; the refusal of charts that would exceed `proto-max-bulk-len` counts four
-//!   bytes a cell, as Redis does, although this chart takes one bit.
-//! - A chart of more than [`CELLS_AT_ONCE`] cells is drawn on a thread of its own: nobody else's request waits for it.
+//! - Options, errors and reply formats match Redis 7. The command is refused if its dynamic-programming table would
+//!   exceed `proto-max-bulk-len`. As in Redis, that check assumes four bytes per cell, although Dynamis uses one bit.
+//! - A table with more than [`CELLS_AT_ONCE`] cells is computed on a separate thread, so that it does not delay other
+//!   requests.
 
 pub mod chart;
 

@@ -1,5 +1,5 @@
-//! Redis's floating-point numbers: C's `long double` on x86 (80 bits), read as `strtold` reads and written as `%.17Lf`
-//! without the zeros at the end.
+//! Redis's floating-point numbers: C's 80-bit `long double` on x86. They are parsed like `strtold`, and formatted like
+//! `%.17Lf` without trailing zeros.
 
 use rustc_apfloat::ieee::{Double, X87DoubleExtended};
 use rustc_apfloat::{Float, FloatConvert, Round};

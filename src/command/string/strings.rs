@@ -1,11 +1,12 @@
-//! Strings: GET, SET, MGET, MSET, GETSET and their like.
+//! String commands: `GET`, `SET`, `MGET`, `MSET`, `GETSET` and related commands.
 //!
 //! # Contract
-//! - Options, their order, errors and nil replies are those of Redis 7. A wrong form asks nothing.
-//! - A write without conditions has [`Basis::Local`]: it replaces everything its coordinator holds. One with conditions
-//!   has [`Basis::Seen`].
-//! - What looks at the key is decided by the key's first home ([`OperationKind::is_exclusive`]). Where nodes do not see each other, two may each
-//!   grant an `NX` (docs/consistency.md): nothing here is a lock.
+//! - Options, their order, errors and nil replies match Redis 7. A malformed command issues no operations.
+//! - An unconditional write uses [`Basis::Local`], which replaces every sibling that its coordinator holds. A
+//!   conditional write uses [`Basis::Seen`].
+//! - A write that depends on the current value is decided by the key's first home node, the first of its N replicas
+//!   ([`OperationKind::is_exclusive`]). During a network partition, two nodes may each grant an `NX` (see
+//!   docs/consistency.md), so these commands cannot be used as locks.
 
 use crate::command::arguments::target::{
     Target, acknowledged, as_read, got, got_one, or_reply, put, string, told, written_one,

@@ -1,10 +1,11 @@
-//! Parts of strings: GETRANGE, SETRANGE, APPEND, STRLEN.
+//! Substring commands: `GETRANGE`, `SETRANGE`, `APPEND` and `STRLEN`.
 //!
 //! # Contract
-//! - APPEND and SETRANGE read at R, then write the whole new value with [`Basis::Seen`]: what arrived meanwhile at their
-//!   coordinator makes them start again. Through two coordinators at once, both results are kept as siblings.
-//! - Both keep the expiry of the value they change.
-//! - Indexes, replies and errors are Redis 7's; a value never grows beyond `proto-max-bulk-len`.
+//! - `APPEND` and `SETRANGE` read with quorum R, and then write the whole new value with [`Basis::Seen`]. They retry if
+//!   another write reaches their coordinator in between. If two coordinators run them concurrently, both results are
+//!   kept as siblings.
+//! - Both commands preserve the expiry of the value.
+//! - Indexes, replies and errors match Redis 7. A value never grows beyond `proto-max-bulk-len`.
 
 use crate::command::CommandContext;
 use crate::command::arguments::integer;

@@ -1,4 +1,4 @@
-//! The rows of ACL.
+//! Command table rows for `ACL`.
 
 use super::argument::{integer, one_of, string, token};
 use super::build::{command, container};

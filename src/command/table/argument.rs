@@ -1,4 +1,4 @@
-//! What a command takes, as `COMMAND DOCS` describes it and redis-cli shows it in hints.
+//! The arguments of a command, as `COMMAND DOCS` describes them and redis-cli shows them in hints.
 
 /// The kind of an argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

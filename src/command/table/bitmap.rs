@@ -1,4 +1,4 @@
-//! The rows of the commands that see a string as bits.
+//! Command table rows for the bitmap commands.
 
 use super::argument::{Argument, block, integer, key, one_of, string, token};
 use super::build::command;

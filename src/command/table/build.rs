@@ -1,4 +1,4 @@
-//! How the rows of the table are written down: a command, then what is special about it.
+//! Builder functions for the rows of the command table: start with a command, then add its specific properties.
 
 use super::argument::Argument;
 use super::place::{Find, Options};

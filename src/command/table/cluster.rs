@@ -1,4 +1,4 @@
-//! The rows of the cluster's view.
+//! Command table rows for the Redis Cluster commands.
 
 use super::argument::{Argument, block, integer, one_of, string, token};
 use super::build::{command, container};

@@ -1,4 +1,4 @@
-//! The rows of the commands about the connection itself.
+//! Command table rows for the connection commands.
 
 use super::argument::{Argument, block, integer, one_of, string, token};
 use super::build::{command, container};

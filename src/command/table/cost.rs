@@ -1,4 +1,5 @@
-//! What commands on collections cost, as COMMAND DOCS says it: N members has the collection, M are named or asked for.
+//! The time complexities that `COMMAND DOCS` reports for collection commands. N is the number of members in the
+//! collection, and M is the number that the command names or requests.
 
 /// Members are found one by one, or at an end.
 pub const EACH: &str = "O(log N) for each member that is named or asked for";

@@ -1,4 +1,4 @@
-//! The counters' rows.
+//! Command table rows for the counter commands.
 
 use super::argument::{Argument, double, integer, key};
 use super::build::command;

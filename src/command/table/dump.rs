@@ -1,4 +1,4 @@
-//! The rows of DUMP, RESTORE and OBJECT.
+//! Command table rows for `DUMP`, `RESTORE` and `OBJECT`.
 
 use super::argument::{Argument, integer, key, string, token};
 use super::build::{command, container};

@@ -1,4 +1,4 @@
-//! The rows of the commands that show what Redis has no words for: siblings, contexts, quorums, homes.
+//! Command table rows for the `DYN.*` commands, which expose siblings, contexts, quorums and replica placement.
 
 use super::argument::{Argument, integer, key, one_of, string, token, unix_time};
 use super::build::command;

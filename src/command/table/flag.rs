@@ -1,4 +1,4 @@
-//! Facts about a command that others may decide on, one bit each.
+//! Command flags: one bit for each property of a command that other modules act on.
 
 /// Changes data.
 pub const WRITE: u16 = 1;

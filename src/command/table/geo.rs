@@ -1,4 +1,4 @@
-//! The rows of the geo commands.
+//! Command table rows for the geo commands.
 
 use super::argument::{Argument, block, double, integer, key, one_of, string, token};
 use super::build::command;

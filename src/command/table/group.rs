@@ -1,4 +1,4 @@
-//! The groups of the documentation.
+//! The groups into which the documentation divides commands.
 
 /// The group of a command in the documentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! The rows of the hash commands.
+//! Command table rows for the hash commands.
 
 use super::argument::{Argument, block, double, integer, key, pattern, string, token};
 use super::build::command;

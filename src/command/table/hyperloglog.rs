@@ -1,4 +1,4 @@
-//! The rows of the HyperLogLog commands.
+//! Command table rows for the HyperLogLog commands.
 
 use super::argument::{Argument, key, string};
 use super::build::command;

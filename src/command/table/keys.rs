@@ -1,4 +1,4 @@
-//! The rows of the commands for keys of any type, and of expiry.
+//! Command table rows for the commands that work on keys of any type, including the expiry commands.
 
 use super::argument::{Argument, integer, key, one_of, token, unix_time};
 use super::build::command;

@@ -1,4 +1,4 @@
-//! The rows of the list commands.
+//! Command table rows for the list commands.
 
 use super::argument::{Argument, integer, key, one_of, string, token};
 use super::build::command;

@@ -1,4 +1,4 @@
-//! Where a command's keys are among its words.
+//! Key specifications: the positions of the keys among a command's arguments.
 
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;

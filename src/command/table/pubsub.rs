@@ -1,4 +1,4 @@
-//! The rows of the commands about channels.
+//! Command table rows for the pub/sub commands.
 
 use super::argument::{Argument, block, pattern, string};
 use super::build::{command, container};

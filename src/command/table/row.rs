@@ -1,4 +1,4 @@
-//! A row of the table: what is known of one command.
+//! A row of the command table: the metadata of one command.
 
 use super::argument::Argument;
 use super::flag;

@@ -1,4 +1,4 @@
-//! The rows of the commands that go through all keys.
+//! Command table rows for the commands that iterate over all keys.
 
 use super::argument::{Argument, integer, pattern, string};
 use super::build::command;

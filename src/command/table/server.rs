@@ -1,4 +1,4 @@
-//! The rows of the commands about the server.
+//! Command table rows for the server commands.
 
 use super::argument::{Argument, block, one_of, pattern, string, token};
 use super::build::{command, container};

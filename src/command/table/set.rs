@@ -1,4 +1,4 @@
-//! The rows of the set commands.
+//! Command table rows for the set commands.
 
 use super::argument::{Argument, integer, key, pattern, string};
 use super::build::command;

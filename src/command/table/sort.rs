@@ -1,4 +1,4 @@
-//! The rows of SORT.
+//! Command table rows for `SORT` and `SORT_RO`.
 
 use super::argument::{Argument, block, integer, key, one_of, pattern, token};
 use super::build::command;

@@ -1,4 +1,4 @@
-//! The rows of the sorted-set commands that name members.
+//! Command table rows for the sorted set commands that access members by name.
 
 use super::argument::{Argument, block, double, integer, key, one_of, pattern, string, token};
 use super::build::command;

@@ -1,4 +1,4 @@
-//! The rows of the commands for ranges of sorted sets.
+//! Command table rows for the sorted set range commands.
 
 use super::argument::{Argument, block, double, integer, key, one_of, string, token};
 use super::build::command;

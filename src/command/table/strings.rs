@@ -1,4 +1,4 @@
-//! The string commands' rows.
+//! Command table rows for the string commands.
 
 use super::argument::{Argument, block, integer, key, one_of, string, token, unix_time};
 use super::build::command;

@@ -1,4 +1,4 @@
-//! The rows of the commands on parts of strings.
+//! Command table rows for the substring commands.
 
 use super::argument::{Argument, integer, key, string, token};
 use super::build::command;

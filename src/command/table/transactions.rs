@@ -1,4 +1,4 @@
-//! The rows of the commands about transactions.
+//! Command table rows for the transaction commands.
 
 use super::argument::key;
 use super::build::command;

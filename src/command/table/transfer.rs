@@ -1,4 +1,4 @@
-//! The rows of the commands that bring what one key, or one database, holds to another.
+//! Command table rows for the commands that rename, copy or move keys, or swap databases.
 
 use super::argument::{Argument, integer, key, token};
 use super::build::command;

@@ -1,4 +1,4 @@
-//! The rows of what operators and tests do with a node: saving, stopping, looking into its memory.
+//! Command table rows for the maintenance and test commands: saving, shutdown and memory diagnostics.
 
 use super::argument::{integer, key, one_of, token};
 use super::build::{command, container};

@@ -1,4 +1,4 @@
-//! The rows of the commands for those who watch the server: MONITOR, SLOWLOG, LATENCY.
+//! Command table rows for the monitoring commands: `MONITOR`, `SLOWLOG` and `LATENCY`.
 
 use super::argument::{integer, string};
 use super::build::{command, container};

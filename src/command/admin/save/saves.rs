@@ -1,4 +1,4 @@
-//! What is known of the saves of this process.
+//! The status of this process's current and previous saves.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 

@@ -1,4 +1,4 @@
-//! The signal that the node is to stop: set by SHUTDOWN, awaited by whoever stops it.
+//! The shutdown signal. `SHUTDOWN` sets it, and the task that stops the node waits for it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;

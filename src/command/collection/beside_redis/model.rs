@@ -1,4 +1,4 @@
-//! Keys in memory, changed as evaluators say.
+//! An in-memory keyspace that applies the changes returned by evaluators.
 
 use super::wire::Value;
 use crate::command::collection::held::wrong_type;

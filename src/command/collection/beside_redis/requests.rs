@@ -1,4 +1,5 @@
-//! Random requests: a form for each way to use a command, its blanks filled in by chance, and now and then something wrong.
+//! Generates random requests. Each way to use a command has a template whose blanks are filled at random, occasionally
+//! with invalid input.
 
 use bytes::Bytes;
 use rand::RngExt;

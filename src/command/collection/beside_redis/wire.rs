@@ -1,4 +1,4 @@
-//! A client of the real Redis, and replies in a form that can be compared.
+//! A client for the real Redis server, and a normalized form in which replies can be compared.
 
 use crate::resp::encode::Protocol;
 use bytes::Bytes;

@@ -1,8 +1,8 @@
-//! Geohashes: places on earth as whole numbers, whose first bits are those of the places nearby.
+//! Geohashes: coordinates encoded as integers, so that nearby places share their leading bits.
 //!
 //! # Contract
-//! - The numbers, and what they are read back as, are Redis's to the last bit: a sorted set moves from and to a Redis with its scores.
-//! - [`cover`] finds every cell that Redis looks through for a circle or a box, in the same order.
+//! - Encoding and decoding match Redis bit for bit, so a sorted set can move to or from Redis with its scores.
+//! - [`cover`] returns the same cells that Redis searches for a circle or a box, in the same order.
 
 use std::f64::consts::PI;
 

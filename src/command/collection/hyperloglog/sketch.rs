@@ -1,8 +1,8 @@
-//! HyperLogLog sketches: 16,384 registers, each with the longest run of zeros among the hashes that fell to it.
+//! HyperLogLog sketches: 16,384 registers, each holding the longest run of zeros among the hashes assigned to it.
 //!
-//! # Contract
-//! - [`Sketch::bytes`] gives what Redis 7 would hold after the same additions, but for an estimate it may have kept there: `HYLL`, the
-//!   encoding, eight bytes for that estimate, then the registers, as runs while those take less than 3,000 bytes, else six bits each.
+//! Contract: [`Sketch::bytes`] returns what Redis 7 would store after the same additions, except for Redis's cached
+//! estimate. The layout is `HYLL`, the encoding, eight bytes for the cached estimate, and the registers. The registers
+//! are run-length encoded while that takes less than 3,000 bytes, and otherwise take six bits each.
 
 use crate::resp::reply::Reply;
 use bytes::Bytes;

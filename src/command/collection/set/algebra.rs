@@ -1,4 +1,4 @@
-//! Intersections, unions and differences of sets, and what is stored of them.
+//! Intersection, union and difference of sets, including the variants that store the result.
 
 use super::member;
 use crate::command::arguments::{integer_from, is, syntax_error};

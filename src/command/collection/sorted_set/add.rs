@@ -1,9 +1,9 @@
-//! ZADD and ZINCRBY.
+//! `ZADD` and `ZINCRBY`.
 //!
 //! # Contract
-//! - Whole numbers are added with [`Change::Add`], so that increments of several nodes at once all count; other sums depend on their order
-//!   and are written as they were read.
-//! - A member named twice is written once, with what it has in the end.
+//! - Integer increments use [`Change::Add`], so concurrent increments on different nodes all count. A floating-point
+//!   sum depends on the order of its terms, so other increments write the score computed from the value that was read.
+//! - A member that is named twice is written once, with its final score.
 
 use super::SORTED_SET;
 use crate::command::arguments::double::double;

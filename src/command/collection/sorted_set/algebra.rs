@@ -1,4 +1,4 @@
-//! Unions, intersections and differences of sorted sets and sets, with weights, and what is stored of them.
+//! Weighted union, intersection and difference of sorted sets and sets, including the variants that store the result.
 
 use super::SORTED_SET;
 use crate::command::arguments::double::double_or;

@@ -1,4 +1,4 @@
-//! Ranges of scores and of names: `(1.5 +inf`, `[a (b`, `- +`.
+//! Score ranges and lexicographical ranges, such as `(1.5 +inf`, `[a (b` and `- +`.
 
 use crate::command::arguments::double::range_end;
 use crate::command::collection::scored::Scored;

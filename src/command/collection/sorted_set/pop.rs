@@ -1,4 +1,4 @@
-//! ZPOPMIN, ZPOPMAX and ZMPOP: the members with the least or the greatest scores, taken away and told.
+//! `ZPOPMIN`, `ZPOPMAX` and `ZMPOP`: remove and return the members with the lowest or highest scores.
 
 use super::{SORTED_SET, ranked, scored};
 use crate::command::arguments::{count, is, syntax_error};

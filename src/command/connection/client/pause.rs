@@ -1,7 +1,8 @@
-//! CLIENT PAUSE, UNPAUSE, UNBLOCK.
+//! `CLIENT PAUSE`, `UNPAUSE` and `UNBLOCK`.
 //!
-//! Contract: a pause holds up this node's clients, at the next command each of them sends; what runs goes on, and other
-//! nodes serve their clients. UNBLOCK reaches who waits for replicas (WAIT); who is held up by a pause waits for its end.
+//! Contract: a pause blocks each of this node's clients at its next command. Running commands continue, and other nodes
+//! keep serving their clients. `UNBLOCK` releases a client that is blocked in `WAIT`, but a paused client must wait
+//! until the pause ends.
 
 use crate::command::arguments::{integer, is, parse_integer};
 use crate::command::step::Step;

@@ -1,8 +1,8 @@
-//! CLIENT TRACKING and its kin: telling clients when what they have read is stale.
+//! `CLIENT TRACKING` and related commands, which Redis uses to invalidate client-side caches.
 //!
-//! Contract: that is not done here, and said so: `TRACKING ON` is an error, everything else answers as Redis does for a
-//! connection that is not tracked. A node learns of other coordinators' writes late or, for keys it is no home of, not at
-//! all, so a client that trusted its messages would keep stale values for good.
+//! Contract: tracking is not supported. `TRACKING ON` returns an error, and the other subcommands reply as Redis does
+//! for an untracked connection. A node learns late about writes through other coordinators, and never if it is not a
+//! replica of the key. A client that relied on its invalidation messages could therefore keep stale values forever.
 
 use crate::command::arguments::{integer, is, syntax_error};
 use crate::command::step::Step;

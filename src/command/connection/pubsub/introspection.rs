@@ -1,5 +1,5 @@
-//! PUBSUB CHANNELS, NUMSUB, NUMPAT: over all nodes that can be reached; on the cluster view on this node alone, as its
-//! clients ask every node and add up.
+//! `PUBSUB CHANNELS`, `NUMSUB` and `NUMPAT`. They cover all reachable nodes. In the cluster view they cover only this
+//! node, because cluster clients query every node and add up the results.
 
 use crate::command::step::Step;
 use crate::command::{CommandContext, done, help_lines, text};

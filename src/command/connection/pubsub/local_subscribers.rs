@@ -1,7 +1,7 @@
-//! This node's subscribers: delivers to them what is published here or at another node.
+//! Delivers messages to this node's subscribers, whether they were published on this node or on another.
 //!
-//! Contract: a message is made once for each form it is sent in, however many subscribers there are; leaving it for them
-//! waits for nobody.
+//! Contract: a message is encoded once for each format in which it is sent, regardless of the number of subscribers.
+//! Queueing it never waits for a subscriber.
 
 use crate::command::Server;
 use crate::coordinator::pubsub::Subscribers;

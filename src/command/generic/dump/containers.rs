@@ -1,18 +1,22 @@
-//! The packed forms in which Redis writes small hashes, sets, sorted sets and lists into a payload.
+//! Decodes the compact encodings that Redis uses for small hashes, sets, sorted sets and lists in a `DUMP` payload.
 //!
 //! ```text
-//! 11 set: intset · 10 list, 12 sorted set, 13 hash: ziplist · 14 list: so many ziplists
-//! 16 hash, 17 sorted set, 20 set: listpack · 18 list: so many nodes, each after a length: 1, one string as it is; 2, a listpack
+//! type        11 set: intset · 10 list, 12 sorted set, 13 hash: ziplist · 16 hash, 17 sorted set, 20 set: listpack
+//!             14 list: a count, then that many ziplists
+//!             18 list: a count, then that many nodes, each preceded by a length (1: a plain string, 2: a listpack)
 //!
-//! intset      u32 width of each (2, 4, 8), u32 how many, then the numbers
-//! ziplist     u32 bytes, u32 last entry, u16 how many, entries, 0xff
-//!   entry     length of the one before (u8, or 0xfe and u32), then 00LLLLLL · 01LLLLLL u8 · 0x80 u32 big-endian: a string;
-//!             0xc0 i16 · 0xd0 i32 · 0xe0 i64 · 0xf0 i24 · 0xfe i8 · 0xf1 to 0xfd: a number, one more than the last four bits say
-//! listpack    u32 bytes, u16 how many, entries, 0xff
-//!   entry     0NNNNNNN a number · 10LLLLLL a string · 110NNNNN u8 a number of 13 bits · 1110LLLL u8 · 0xf0 u32: a string;
-//!             0xf1 i16 · 0xf2 i24 · 0xf3 i32 · 0xf4 i64; then the entry's length, in as many bytes as that takes, 7 bits each
+//! intset      u32 integer width (2, 4, 8), u32 count, the integers
+//! ziplist     u32 size in bytes, u32 offset of the last entry, u16 count, entries, 0xff
+//!   entry     length of the previous entry (u8, or 0xfe and u32), then one of
+//!             string:  00LLLLLL · 01LLLLLL u8 · 0x80 u32 big-endian
+//!             integer: 0xc0 i16 · 0xd0 i32 · 0xe0 i64 · 0xf0 i24 · 0xfe i8 · 0xf1 to 0xfd (the low four bits minus 1)
+//! listpack    u32 size in bytes, u16 count, entries, 0xff
+//!   entry     string:  10LLLLLL · 1110LLLL u8 · 0xf0 u32
+//!             integer: 0NNNNNNN · 110NNNNN u8 (13 bits) · 0xf1 i16 · 0xf2 i24 · 0xf3 i32 · 0xf4 i64
+//!             followed by the entry's length, at 7 bits per byte
 //! ```
-//! All that is not said otherwise is little-endian. A container lies in a string of the payload. Whatever does not fit is none.
+//! Integers are little-endian unless stated otherwise. Each container is stored in one string of the payload. A
+//! malformed container decodes to `None`.
 
 use super::reader::{Limits, open_string, take, take_bytes, take_length};
 use crate::domain::collection::{Collection, Kind, Member, score_bytes};

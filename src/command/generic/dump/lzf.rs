@@ -1,11 +1,11 @@
-//! LZF, Marc Lehmann's small compression, as far as Redis's payloads need it: unpacking.
+//! Decompresses LZF, Marc Lehmann's compression format, which Redis uses in `DUMP` payloads.
 //!
 //! ```text
-//! 000LLLLL                        L + 1 bytes follow as they are
-//! LLLooooo oooooooo               L + 2 bytes (L below 7) again from o + 1 bytes back
-//! 111ooooo LLLLLLLL oooooooo      L + 9 bytes again from o + 1 bytes back
+//! 000LLLLL                        L + 1 literal bytes follow
+//! LLLooooo oooooooo               copy L + 2 bytes (L below 7) from o + 1 bytes back
+//! 111ooooo LLLLLLLL oooooooo      copy L + 9 bytes from o + 1 bytes back
 //! ```
-//! Packing is left out: Redis opens what is not packed, too.
+//! Compression is not implemented, because Redis also accepts uncompressed payloads.
 
 /// The most that one packed byte can become.
 pub(super) const EXPANSION_MAX: usize = 264;

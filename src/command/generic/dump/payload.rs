@@ -1,26 +1,33 @@
-//! The payload of DUMP and RESTORE, byte by byte (Redis's RDB format, version 10, of one value).
+//! The payload format of `DUMP` and `RESTORE`: a single value in Redis's RDB format, version 10.
 //!
 //! ```text
-//! u8          0 a string · 1 a list · 2 a set · 4 a hash · 5 a sorted set; the numbers of packed forms: `containers`
-//! then for a list or a set its length, and so many strings; for a hash so many pairs of them; for a sorted set so many strings, each
-//! with its score (f64, little-endian). A length is one as below, a string one of
-//!   00LLLLLL                           a length of 6 bits, then the bytes
-//!   01LLLLLL u8                        a length of 14 bits, high ones first, then the bytes
-//!   0x80 u32 big-endian                a length, then the bytes
-//!   0x81 u64 big-endian                a length, then the bytes
-//!   0xc0 i8 · 0xc1 i16 · 0xc2 i32      a number, little-endian: its decimal digits
-//!   0xc3 length length bytes           LZF: packed length, unpacked length (both as above), packed bytes
-//! u16 little-endian                    RDB version
-//! u64 little-endian                    CRC-64/REDIS (Jones) of everything before it
+//! u8 type                   0 string · 1 list · 2 set · 4 hash · 5 sorted set (compact encodings: see `containers`)
+//! value
+//!   string                  one string
+//!   list, set               a length, then that many strings
+//!   hash                    a length, then that many pairs of strings
+//!   sorted set              a length, then that many strings, each with its score (f64, little-endian)
+//! u16 little-endian         RDB version
+//! u64 little-endian         CRC-64/REDIS (Jones) of all preceding bytes
+//!
+//! A length is one of
+//!   00LLLLLL                           6 bits
+//!   01LLLLLL u8                        14 bits, high bits first
+//!   0x80 u32 big-endian
+//!   0x81 u64 big-endian
+//! A string is one of
+//!   length bytes                       the bytes as they are
+//!   0xc0 i8 · 0xc1 i16 · 0xc2 i32      a little-endian integer that stands for its decimal digits
+//!   0xc3 length length bytes           LZF: compressed length, uncompressed length, compressed bytes
 //! ```
-//! Hashes whose fields may expire are opened if no field does:
+//! The hash types that support field expiry are accepted if no field has an expiry:
 //! ```text
-//! 24 (Redis)    u64 the earliest deadline, a length, then for each field its deadline as a length (0: none), its name and its value
-//! 25 (Redis)    u64 the earliest deadline, then a listpack of name, value and deadline (0: none) by turns
-//! 22 (Valkey)   a length, then for each field its name, its value and its deadline as an i64 (-1: none)
+//! 24 (Redis)    u64 earliest expiry, a length, then for each field its expiry as a length (0: none), name and value
+//! 25 (Redis)    u64 earliest expiry, then a listpack with each field's name, value and expiry (0: none)
+//! 22 (Valkey)   a length, then for each field its name, value and expiry as an i64 (-1: none)
 //! ```
-//! What follows a whole value before the version is passed over, as Redis does. Strings have been written like this in every
-//! version; what later ones add is other types, and what modules note of a key.
+//! As in Redis, extra bytes between the value and the version are ignored. The string encoding is the same in every RDB
+//! version; later versions only add other types and per-key module metadata.
 
 use super::containers;
 use super::reader::{INT8, INT16, INT32, Limits, open_string, take, take_bytes, take_length};

@@ -1,4 +1,4 @@
-//! INFO's sections of what was counted: stats, commandstats, errorstats, latencystats.
+//! The `INFO` sections with counters: stats, commandstats, errorstats and latencystats.
 
 use super::metric::{counter, gauge};
 use super::section::{line, section};

@@ -1,4 +1,4 @@
-//! INFO's section of what only Dynamis has: members, copies, repair, causal stability, the disk.
+//! The Dynamis-specific `INFO` section: membership, replication, repair, causal stability and the disk.
 
 use super::metric::{counter, gauge};
 use super::section::{line, section};

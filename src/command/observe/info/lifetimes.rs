@@ -1,7 +1,8 @@
-//! `avg_ttl`: how long the keys of each database that expire have left.
+//! `avg_ttl`: the average remaining time to live of the expiring keys in each database.
 //!
-//! Contract: [`Lifetimes::look`] looks at a few keys ([`crate::replica::summary::expiry_estimate`]), and not again within [`KEPT`]; a disk that does
-//! not answer holds nobody up. In between the moments that were found go on being right.
+//! Contract: [`Lifetimes::look`] samples a few keys ([`crate::replica::summary::expiry_estimate`]), at most once per
+//! [`KEPT`]. A stalled disk does not block the caller. The samples are absolute expiry times, so they stay valid until
+//! the next refresh.
 
 use crate::domain::key::DATABASES;
 use crate::replica::Replica;

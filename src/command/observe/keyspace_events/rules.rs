@@ -1,7 +1,7 @@
-//! The events of a command, in Redis's words and order: a function of its words, its reply and its [trace](super::trace).
+//! Derives a command's keyspace events from its arguments, its reply and its [trace](super::trace).
 //!
-//! Contract: as Redis 7.0 publishes them. A command that failed, or may
-//! have, publishes nothing.
+//! Contract: the events have the same names and order as in Redis 7.0. A command that failed, or may have failed,
+//! publishes nothing.
 
 use super::trace::{Trace, Traced, Written};
 use crate::command::arguments::is;

@@ -1,8 +1,10 @@
-//! The trace of a command: what its keys held before, and what it wrote. Its step is run as it is, and its operations are listened to.
+//! Traces a command for keyspace events: records what its keys held before, and what it wrote. The command's steps run
+//! unchanged while the trace observes their operations.
 //!
 //! # Contract
-//! - The command answers what it would answer otherwise, and writes the same.
-//! - One that is judged where its key lies is counted around: how many members there were, and are, in the same step.
+//! - Tracing changes neither the command's reply nor its writes.
+//! - If a command is evaluated on a node that stores its key, the members are counted before and after the command, in
+//!   the same step.
 
 use crate::command::arguments::is;
 use crate::command::run::collection;

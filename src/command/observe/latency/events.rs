@@ -1,8 +1,8 @@
-//! What took long, by event: Redis's latency monitor.
+//! The latency monitor: stores latency spikes by event, as Redis does.
 //!
-//! Contract: of each event the last [`SAMPLES_MAX`] samples are kept, one for each second, the longest of it; and the longest
-//! ever, until it is forgotten. Of more than [`EVENTS_MAX`] events the one goes that was not there for longest. A plain struct: seconds
-//! come from outside.
+//! Contract: each event keeps its last [`SAMPLES_MAX`] samples, one per second with that second's maximum, and its
+//! all-time maximum until it is reset. Beyond [`EVENTS_MAX`] events, the least recently seen one is dropped. This is a
+//! plain data structure; the caller supplies the time.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};

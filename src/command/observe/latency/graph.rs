@@ -1,7 +1,7 @@
-//! LATENCY GRAPH: the samples of an event as a small drawing.
+//! `LATENCY GRAPH`: draws the samples of an event as ASCII art.
 //!
-//! Contract: Redis's drawing: a title, a line, then up to 80 samples side by side in four rows of `_`, `o`, `#` over `|`, and
-//! under each how long ago it was, read downwards.
+//! Contract: the format matches Redis. A title and a rule are followed by up to 80 samples side by side, drawn in four
+//! rows with `_`, `o` and `#` above `|`. The age of each sample is written vertically below it.
 
 use super::events::Sample;
 use std::fmt::Write;

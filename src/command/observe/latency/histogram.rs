@@ -1,7 +1,8 @@
-//! How long a command takes: a count for each range of times.
+//! A histogram of command latency.
 //!
-//! Contract: counting is one addition in this thread's stripe, whatever the number of runs. Times below 16 µs are counted exactly, longer
-//! ones within a sixteenth; what takes longer than 18 hours counts as that.
+//! Contract: recording a value is always one addition in the current thread's stripe, however many runs it stands for.
+//! Times below 16 µs are exact, and longer times are accurate to within one sixteenth. Times above 18 hours are counted
+//! as 18 hours.
 
 use crate::util::histogram::{bucket, greatest, least, percentile};
 use crate::util::striped::Striped;

@@ -1,6 +1,7 @@
-//! The slow log itself: a bounded list, newest first.
+//! The storage of the slow log: a bounded list, newest first.
 //!
-//! Contract: ids rise by one with each entry and are never used twice, whatever is forgotten. A plain struct.
+//! Contract: IDs increase by one with each entry and are never reused, even after entries are removed. This is a plain
+//! data structure.
 
 use crate::coordinator::request::waits::Waits;
 use bytes::Bytes;

@@ -1,7 +1,7 @@
-//! Admission of a request to its handler, and the errors for what is refused.
+//! Admission checks that a request must pass before its handler runs, and the errors for rejected requests.
 //!
-//! Contract: what is refused, and in which order reasons are looked for, is as in Redis: a name that nobody has, a wrong
-//! number of words, a login that is missing, a command that may not stand in a transaction, a permission that is missing.
+//! Contract: the checks and their order match Redis: unknown command, wrong number of arguments, missing
+//! authentication, command not allowed in a transaction, and missing permission.
 
 use super::permission;
 use crate::command::acl::check::Denied;

@@ -1,7 +1,8 @@
 //! Adds a batch to the statistics.
 //!
-//! Contract: what was queued counts when it runs; a refused request counts as rejected, one that failed as failed. Each counts
-//! once: in the middle of a batch, when something asks for the statistics, or at its end.
+//! Contract: a queued command is counted when it runs. A refused request counts as rejected, and one that ran and
+//! returned an error counts as failed. Each request is counted once: at the end of its batch, or earlier if a command
+//! in the batch reads the statistics.
 
 use super::pending_reply::PendingReply;
 use crate::command::observe::stats::{CommandStats, Stats};

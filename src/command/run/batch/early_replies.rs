@@ -1,8 +1,8 @@
-//! Sends the replies of a batch that are ready when large values take all the room there is for them, and goes on with
-//! the others.
+//! Sends the finished replies of a batch early when large values have used up their memory budget, so that the
+//! remaining requests can continue.
 //!
-//! Contract: answers leave in the order of the requests, whenever they do. An EXEC's answer is one, and so is an MGET's: it needs room
-//! for all of its values at once, and fails when there may never be as much.
+//! Contract: replies are always sent in request order. The reply to `EXEC` or `MGET` cannot be split. It needs memory
+//! for all its values at once, and fails if that much may never become available.
 
 use super::pending_reply::PendingReply;
 use super::presence::Presence;

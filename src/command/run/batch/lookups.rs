@@ -1,7 +1,8 @@
-//! Counts keyspace hits and misses: INFO's `keyspace_hits` and `keyspace_misses`.
+//! Counts `keyspace_hits` and `keyspace_misses` for `INFO`.
 //!
-//! Contract: as Redis 7 counts. Each key that is read for its own sake counts, found when a reader sees a value; what a command
-//! reads only because it is about to change it does not (INCR, APPEND, EXPIRE, DEL …).
+//! Contract: counting matches Redis 7. Each key that a command reads for the client counts, as a hit if it has a
+//! visible value. A key that is read only in order to modify it does not count (`INCR`, `APPEND`, `EXPIRE`, `DEL` and
+//! so on).
 
 use crate::command::arguments::is;
 use crate::command::observe::stats::Stats;

@@ -1,7 +1,8 @@
 //! The pending reply of a request in its batch.
 //!
-//! Contract: a reply is complete once all subcommands of its request are answered; counts add up, and the worst error speaks. The slots of the
-//! requests asked for come first; those of the children of EXECs follow, in the order of their EXECs.
+//! Contract: a reply is complete once all subcommands of its request have replied. Their counts are added, and the most
+//! severe error wins. The reply slots of the client's requests come first, followed by those of each `EXEC`'s queued
+//! commands, in the order of the `EXEC`s.
 
 use crate::command::acl::check::Denied;
 use crate::command::cluster::redirect;

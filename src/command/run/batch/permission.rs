@@ -1,7 +1,7 @@
-//! Whether the connection's user may run a request, in Redis's words, and ACL LOG's note where it may not.
+//! Checks whether the connection's user may run a request. A denial produces Redis's error and an entry in `ACL LOG`.
 //!
-//! Contract: a request is judged once, though it may be run in parts or anew. What was queued in a transaction is judged again when
-//! that runs.
+//! Contract: a request is checked once, even if it is split into parts or retried. A command queued in a transaction is
+//! checked again when the transaction runs.
 
 use super::pending_reply::PendingReply;
 use crate::command::Server;

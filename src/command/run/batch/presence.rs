@@ -1,4 +1,4 @@
-//! The client of a batch, as far as its commands have to know it: whether it is there, and how it gets first answers.
+//! The interface through which a batch checks whether its client is still connected, and sends it early replies.
 
 use super::pending_reply::ClientReply;
 

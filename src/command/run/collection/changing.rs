@@ -1,4 +1,4 @@
-//! The writes of a command that names several keys: first to those that gain something, then to those that merely lose.
+//! Orders the writes of a multi-key command: first the keys that gain members, then the keys that only lose members.
 
 use crate::command::arguments::target::Target;
 use crate::command::collection::Effect;

@@ -1,4 +1,5 @@
-//! A command that looks at all its keys before it does anything, and what a request that was judged elsewhere is told.
+//! Runs a command that reads all its keys before it acts, and decodes the reply to a request that was evaluated on
+//! another node.
 
 use super::excerpt::{self, Excerpt};
 use crate::command::arguments::target::Target;

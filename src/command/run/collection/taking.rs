@@ -1,9 +1,11 @@
-//! Commands that name several keys and take members from one of them, so that only one client gets each: LMOVE, RPOPLPUSH, LMPOP, ZMPOP.
+//! Multi-key commands that pop members, so that each member goes to only one client: `LMOVE`, `RPOPLPUSH`, `LMPOP` and
+//! `ZMPOP`.
 //!
 //! # Contract
-//! - All keys are read first, of long collections an excerpt. What is to be taken is then taken where it lies; who finds that somebody else was quicker begins again.
-//! - An element that moves is added to its new list before it is taken from the old one, and withdrawn if somebody else has taken it by
-//!   then: for a moment it may be in both lists, but never in neither.
+//! - The command first reads all its keys, or excerpts of large collections. The members are then removed on a node
+//!   that stores the key. If another client took them first, the command retries.
+//! - A moved element is added to the destination before it is removed from the source. If another client has taken it
+//!   by then, the addition is undone. The element may briefly be in both lists, but is never in neither.
 
 use super::many::{Many, answer};
 use crate::command::arguments::target::{Target, or_reply};

@@ -1,7 +1,8 @@
-//! BITFIELD: operations on integers within one value.
+//! `BITFIELD`: operations on integers within one value.
 //!
-//! Contract: all operations are read before anything is asked; they are done in order on one reading of the value, which is
-//! then written once. A list that only gets writes nothing. Forms and errors are Redis 7.0's.
+//! Contract: all subcommands are parsed before the key is read. They are applied in order to a single read of the
+//! value, which is then written once. A command with only `GET` subcommands writes nothing. Syntax and errors match
+//! Redis 7.0.
 
 use super::field::{Kind, Overflow};
 use super::{bitmap, offset};

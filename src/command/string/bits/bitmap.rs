@@ -1,5 +1,5 @@
-//! What a row of bits can tell, and how it is changed. Bit 0 is the highest bit of the first byte; beyond the end all
-//! bits are clear. Pure functions of bytes.
+//! Pure functions that query and modify a byte string as a bitmap. Bit 0 is the most significant bit of the first byte,
+//! and all bits past the end are 0.
 
 use crate::command::arguments::{is, syntax_error};
 use crate::resp::reply::Reply;

@@ -1,5 +1,4 @@
-//! An integer of any width, anywhere in a row of bits: reading it, writing it, and what happens when a number does not fit.
-//! Pure functions of bytes.
+//! Pure functions that read and write an integer of any width at any offset in a bitmap, and handle overflow.
 
 /// The type of a field: how many bits, and whether the highest one is a sign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,9 +1,9 @@
 //! The dynamic-programming table of the longest common subsequence.
 //!
 //! # Contract
-//! - Which of several longest ones is found, and in which order its matches are told (from the end), is what Redis does:
-//!   on a tie the second string is shortened first.
-//! - Memory: two rows of lengths, and one bit a cell for the way back.
+//! - The choice among equally long subsequences matches Redis: on a tie, the second string is shortened first. As in
+//!   Redis, matches are returned from last to first.
+//! - The table uses two rows of lengths, and one bit per cell for backtracking.
 
 /// A drawn chart.
 pub struct Chart<'a> {

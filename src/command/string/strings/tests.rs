@@ -1,4 +1,5 @@
-//! The option matrices of the string commands: feed outcomes, expect the next step, and reject the others.
+//! Tests the option combinations of the string commands. Each case supplies outcomes and checks the next step; invalid
+//! combinations must be rejected.
 
 use super::*;
 use crate::command::arguments::target::trial::{

@@ -1,4 +1,5 @@
-//! Read buffers of one command that changes a collection: all requests of a key are one operation from the start.
+//! The fast path for a read buffer that repeats one collection write command. All requests for the same key are
+//! combined into one operation from the start.
 
 use crate::command::run::collection;
 use crate::command::run::scheduler::{ATTEMPTS_MAX, RACED_OUT};

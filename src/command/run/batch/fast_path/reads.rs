@@ -1,4 +1,5 @@
-//! Read buffers of GET alone, or of HGETALL: replies are taken from the records as they lie.
+//! The fast path for a read buffer with only `GET` or only `HGETALL` requests. Replies are built directly from the
+//! stored records.
 
 use crate::command::arguments::target::{got, told};
 use crate::command::collection::{Call, hash};
