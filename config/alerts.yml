@@ -1,4 +1,4 @@
-# Alert rules for Prometheus: what docs/operations.md tells to watch. Each says in its summary what to do.
+# Prometheus alert rules for the conditions that docs/operations.md recommends monitoring. Each summary says what to do.
 groups:
   - name: dynamis
     rules:
@@ -7,18 +7,18 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} cannot reach {{ $value }} member(s): see to those nodes; others serve their keys"
+          summary: "{{ $labels.instance }} cannot reach {{ $value }} node(s); check those nodes. Other nodes are serving their keys"
       - alert: DynamisDiskNotWritable
         expr: dynamis_disk_writable == 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} takes no writes: look at its disk and its log"
+          summary: "{{ $labels.instance }} is refusing writes; check its disk and its log"
       - alert: DynamisDiskLosses
         expr: increase(dynamis_disk_losses_total[1h]) > 0 or increase(dynamis_records_damaged_total[1h]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "The disk of {{ $labels.instance }} has lost or spoilt something; other nodes make it good. Replace it when that happens again"
+          summary: "The disk of {{ $labels.instance }} has lost or corrupted data, which is being restored from other nodes; replace the disk if this happens again"
       - alert: DynamisDataLost
         expr: dynamis_lost_slots > 0
         labels: { severity: critical }
@@ -29,43 +29,43 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "Requests at {{ $labels.instance }} fail for want of replicas: look for members that are down, and for slow disks"
+          summary: "Requests at {{ $labels.instance }} are failing because too few replicas respond; check for nodes that are down and for slow disks"
       - alert: DynamisNothingForgotten
         expr: dynamis_cluster_watermark_lag_seconds > 6 * 3600
         labels: { severity: warning }
         annotations:
-          summary: "Deleted keys keep their place on disk: bring back the member that INFO of {{ $labels.instance }} names in cluster_watermark_held_by"
+          summary: "Tombstones are not being garbage-collected; bring back the node named in cluster_watermark_held_by in the INFO of {{ $labels.instance }}"
       - alert: DynamisClockWrong
         expr: dynamis_clocks_wrong > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "A member's clock is wrong: INFO of {{ $labels.instance }} names it in clock_drift_node0; set it by NTP"
+          summary: "A node's clock is wrong; the INFO of {{ $labels.instance }} names the node in clock_drift_node0. Synchronize it with NTP"
       - alert: DynamisWritesStall
         expr: rate(dynamis_write_stalled_seconds_total[5m]) > 0.05
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The disk of {{ $labels.instance }} cannot keep up with writes: a faster disk, more nodes, or fewer writes"
+          summary: "The disk of {{ $labels.instance }} cannot keep up with writes; use a faster disk, add nodes or write less"
       - alert: DynamisDiskSlow
         expr: dynamis_fsync_last_seconds > 1
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "The disk of {{ $labels.instance }} takes more than a second to force the log to it, and writes wait for that: see what else uses it"
+          summary: "An fsync on {{ $labels.instance }} takes more than a second, which delays writes; check what else uses its disk"
       - alert: DynamisClientsNotReading
         expr: dynamis_clients_not_reading > 0 or increase(dynamis_slow_clients_disconnected_total[5m]) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "Clients of {{ $labels.instance }} do not read what they are sent: its log names them"
+          summary: "Clients of {{ $labels.instance }} are not reading their replies; its log names them"
       - alert: DynamisLargeValuesRefused
         expr: increase(dynamis_large_values_refused_total[15m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} had no memory for large values: raise cache-bytes, or ask for less at a time"
+          summary: "{{ $labels.instance }} ran out of memory for large values; raise cache-bytes, or request less data at a time"
       - alert: DynamisCertificateExpires
         expr: dynamis_tls_certificate_left_seconds < 14 * 86400
         labels: { severity: warning }
         annotations:
-          summary: "The certificate of {{ $labels.instance }} expires soon: put a new one into the file that tls-cert-file names; no restart is needed"
+          summary: "The certificate of {{ $labels.instance }} expires soon; replace the file named by tls-cert-file. No restart is needed"

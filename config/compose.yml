@@ -1,4 +1,4 @@
-# Three nodes on one machine, for Docker Compose. Each is found by its name, whatever address it has got.
+# Three nodes on one machine, for Docker Compose. They find each other by name, so their addresses may change.
 #
 #   export DYNAMIS_PASSWORD=… DYNAMIS_SECRET=…
 #   docker compose -f config/compose.yml up --build --detach
@@ -9,9 +9,9 @@ x-node: &node
   image: dynamis
   build: { context: .., dockerfile: config/Dockerfile }
   restart: unless-stopped
-  # A node forces everything to disk before it ends.
+  # A node fsyncs all its data before it exits.
   stop_grace_period: 60s
-  # The node sizes its caches and buffers to fit this limit; 256m is the least.
+  # The node sizes its caches and buffers to fit this limit; 256m is the minimum.
   mem_limit: 2g
   ulimits: { nofile: 65536 }
   command:

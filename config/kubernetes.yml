@@ -1,7 +1,8 @@
-# Three nodes for Kubernetes: a StatefulSet whose headless service names the seeds. A pod that comes back under another address is the
-# same node, as long as it has its volume.
+# Three nodes for Kubernetes: a StatefulSet whose headless service provides the seed names. A pod that restarts with a
+# new address is still the same node, as long as it keeps its volume.
 #
-# Put the image that config/Dockerfile makes into a registry that the cluster reads, and name it below. Then:
+# Build the image with config/Dockerfile, push it to a registry that the cluster can pull from, and set its name below.
+# Then:
 #
 #   kubectl create secret generic dynamis --from-literal=password=… --from-literal=secret=…
 #   kubectl apply -f config/kubernetes.yml
@@ -25,7 +26,7 @@ spec:
     - { name: cluster-view, port: 7379 }
     - { name: metrics, port: 9121 }
 ---
-# For clients: any node takes any command.
+# For clients: any node accepts any command.
 apiVersion: v1
 kind: Service
 metadata:
@@ -36,7 +37,7 @@ spec:
   ports:
     - { name: redis, port: 6379 }
 ---
-# Nodes are drained one at a time: two of three copies stay.
+# Nodes are drained one at a time, so two of the three replicas stay available.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -53,7 +54,8 @@ metadata:
 spec:
   serviceName: dynamis-nodes
   replicas: 3
-  # All at once: the first seed founds the cluster, and after a power cut no node waits for one that is started later.
+  # Start all pods at once. The first seed needs the others to found the cluster, and after a power failure no node
+  # should wait for one that is started later.
   podManagementPolicy: Parallel
   selector:
     matchLabels: { app: dynamis }
@@ -64,7 +66,7 @@ spec:
       # To require the password, remove that flag and add basic_auth to the Prometheus job.
       annotations: { prometheus.io/scrape: "true", prometheus.io/port: "9121" }
     spec:
-      # A node forces everything to disk before it ends.
+      # A node fsyncs all its data before it exits.
       terminationGracePeriodSeconds: 60
       securityContext: { runAsNonRoot: true, runAsUser: 999, fsGroup: 999 }
       affinity:
@@ -119,7 +121,7 @@ spec:
               valueFrom: { secretKeyRef: { name: dynamis, key: password } }
             - name: SECRET
               valueFrom: { secretKeyRef: { name: dynamis, key: secret } }
-          # The node sizes its caches and buffers to fit the limit; 256Mi is the least.
+          # The node sizes its caches and buffers to fit the limit; 256Mi is the minimum.
           resources:
             requests: { memory: 2Gi }
             limits: { memory: 2Gi }

@@ -1,22 +1,22 @@
-//! The configuration: every setting, in one table.
+//! Server configuration: every setting is defined in one table.
 //!
 //! # Contract
-//! - A setting has Redis's name wherever Redis has one. Flags override the file, the file overrides the defaults.
-//! - Every text is parsed and held against its range before it is stored; a refusal changes nothing.
-//! - An unknown name is refused and the nearest known one is named; a mistyped key is never ignored.
-//! - What each value allows alone may contradict another: [`Config::check`] says which two, in one sentence.
-//! - Redis's facts that are no settings here ([`fixed`]: `appendonly` is always yes) are answered by
-//!   [`Config::get`]; stating them is allowed, changing them is not. Redis's settings of what does not exist here
-//!   ([`inert::INERT`]: `list-max-listpack-size`) may be set to anything Redis takes, without effect.
-//! - `[[database]]` tables only *seed a new cluster*: from then on a database's policy is replicated cluster state.
+//! - A setting has Redis's name wherever Redis has one. Flags override the file, and the file overrides the defaults.
+//! - Every value is parsed and checked against its range before it is stored. A rejected value changes nothing.
+//! - An unknown name is rejected with the nearest known one as a suggestion, so a mistyped key is never ignored.
+//! - Values that are valid alone can contradict each other. [`Config::check`] names the two settings in one sentence.
+//! - Some Redis settings have a fixed value here ([`fixed`]: `appendonly` is always yes). [`Config::get`] returns it,
+//!   and setting any other value is an error. Redis settings for features that do not exist here ([`inert::INERT`]:
+//!   `list-max-listpack-size`) accept anything that Redis accepts, and have no effect.
+//! - `[[database]]` tables only *seed a new cluster*. After that, a database's policy is replicated cluster state.
 //!
 //! # Invariants
-//! - `Config::default()` is what the table's default texts parse to, and what `config/dynamis.toml` loads as.
-//! - [`Config::get`] gives a text that [`Config::set`] takes back to the same value.
+//! - `Config::default()` equals both the table's parsed defaults and the result of loading `config/dynamis.toml`.
+//! - [`Config::get`] returns text that [`Config::set`] parses back to the same value.
 //!
-//! # What it refuses to do
-//! It starts nothing, opens no socket, and reads and rewrites one file in one place ([`mod@load`]). It knows no idea of Dynamo:
-//! whether a policy is wise is `policy`'s business, and what a value does is its user's.
+//! # Out of scope
+//! This module starts nothing and opens no socket. Only [`mod@load`] reads and rewrites the file. It contains no Dynamo
+//! logic: `policy` decides whether a policy is sensible, and the module that uses a setting decides what it does.
 
 pub mod check;
 pub mod database;
@@ -281,7 +281,7 @@ mod tests {
         assert_eq!(config.change("port", "1").unwrap_err().reason(), "can't set immutable config");
         assert_eq!(
             config.change("maxmemory", "100mb").unwrap_err().reason(),
-            "can't set immutable config: it is always '0' here, for values live on disk, so memory does not bound them"
+            "can't set immutable config: it is always '0' here, because values are stored on disk, so memory does not limit them"
         );
         assert_eq!(config.change("appendonly", "YES"), Ok(()));
         let refused = config.change("timeout", "x").unwrap_err();

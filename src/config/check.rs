@@ -1,7 +1,6 @@
 //! Checks settings against each other.
 //!
-//! Every sentence names both keys and both values, and what to do: whoever reads it at three in the morning should not
-//! need the manual.
+//! Every error names both keys and both values and says what to do, so that an operator does not need the manual.
 
 use super::value::StorageEngine;
 use super::{CLUSTER_PORT_OFFSET, Config, ConfigError, PortChoice, VIEW_PORT_OFFSET};
@@ -14,7 +13,7 @@ impl Config {
         for (at, database) in self.databases.iter().enumerate() {
             let index = database.index;
             if self.databases[..at].iter().any(|other| other.index == index) {
-                return Err(ConfigError::Database(format!("{index} stands there twice; keep one")));
+                return Err(ConfigError::Database(format!("{index} appears twice; keep one")));
             }
             let settings = database.laid_over(self);
             check_copies(&settings).map_err(|why| ConfigError::Database(format!("{index}: {why}")))?;
@@ -46,13 +45,12 @@ fn check_addresses(config: &Config) -> Result<(), String> {
         return Err(format!("user and aclfile ({}) must not both name users: keep one", config.aclfile));
     }
     if cluster_port == 0 && port == 0 {
-        return Err(
-            "port (0) lets the system choose, so cluster-port (0) cannot follow it: set cluster-port".to_string()
-        );
+        return Err("port (0) lets the system choose, so cluster-port (0) cannot be derived from it; set cluster-port"
+            .to_string());
     }
     if cluster_port == 0 && port.checked_add(CLUSTER_PORT_OFFSET).is_none() {
         return Err(format!(
-            "port ({port}) plus {CLUSTER_PORT_OFFSET} is no port, so cluster-port (0) cannot follow it: \
+            "port ({port}) plus {CLUSTER_PORT_OFFSET} exceeds 65535, so cluster-port (0) cannot be derived from it; \
              set cluster-port"
         ));
     }
@@ -61,8 +59,8 @@ fn check_addresses(config: &Config) -> Result<(), String> {
     }
     if config.cluster_view_port == PortChoice::Auto && config.port.checked_add(VIEW_PORT_OFFSET).is_none() {
         return Err(format!(
-            "port ({port}) plus {VIEW_PORT_OFFSET} is no port, so cluster-view-port (auto) cannot follow it: set \
-             cluster-view-port, or 0 for no cluster view"
+            "port ({port}) plus {VIEW_PORT_OFFSET} exceeds 65535, so cluster-view-port (auto) cannot be derived from \
+             it; set cluster-view-port to a port, or to 0 to disable the cluster view"
         ));
     }
     for (name, other) in [("port", port), ("cluster-port", config.cluster_port())] {
@@ -95,8 +93,8 @@ fn check_tls_ports(config: &Config) -> Result<(), String> {
     ];
     if config.tls_port != 0 && config.view_tls_port().is_none() && config.cluster_view_tls_port == PortChoice::Auto {
         return Err(format!(
-            "tls-port ({}) plus {VIEW_PORT_OFFSET} is no port, so cluster-view-tls-port (auto) cannot follow it: set \
-             cluster-view-tls-port, or 0 for none",
+            "tls-port ({}) plus {VIEW_PORT_OFFSET} exceeds 65535, so cluster-view-tls-port (auto) cannot be derived \
+             from it; set cluster-view-tls-port to a port, or to 0 to disable it",
             config.tls_port
         ));
     }
@@ -128,11 +126,11 @@ mod tests {
             (&[("dw", "3")], "dw (3) must not exceed w (2)"),
             (&[("dw", "1"), ("storage-engine", "memory")], "dw (1) must be 0 with storage-engine (memory)"),
             (&[("port", "0")], "port (0) lets the system choose, so cluster-port (0)"),
-            (&[("port", "60000")], "port (60000) plus 10000 is no port, so cluster-port (0)"),
+            (&[("port", "60000")], "port (60000) plus 10000 exceeds 65535, so cluster-port (0)"),
             (&[("port", "7001"), ("cluster-port", "7001")], "cluster-port (7001) must differ from port (7001)"),
             (
                 &[("port", "65000"), ("cluster-port", "1")],
-                "port (65000) plus 1000 is no port, so cluster-view-port (auto)",
+                "port (65000) plus 1000 exceeds 65535, so cluster-view-port (auto)",
             ),
             (&[("cluster-view-port", "6379")], "cluster-view-port (6379: 6379) must differ from port (6379)"),
             (&[("admin-port", "16379")], "admin-port (16379) must differ from cluster-port (16379)"),
@@ -143,7 +141,7 @@ mod tests {
                 &[("tls-port", "6380"), ("port", "7380"), ("cluster-port", "1")],
                 "cluster-view-tls-port (7380) must differ",
             ),
-            (&[("tls-port", "65000")], "tls-port (65000) plus 1000 is no port"),
+            (&[("tls-port", "65000")], "tls-port (65000) plus 1000 exceeds 65535"),
             (&[("aclfile", "a"), ("user", "b on")], "user and aclfile (a) must not both"),
         ];
         for (pairs, sentence) in cases {
@@ -165,6 +163,6 @@ mod tests {
         assert_eq!(config.check(), Ok(()));
         assert_eq!((config.for_database(3).n, config.for_database(2).n), (1, 3));
         config.databases.push(config.databases[0].clone());
-        assert_eq!(config.check().unwrap_err().to_string(), "[[database]] 3 stands there twice; keep one");
+        assert_eq!(config.check().unwrap_err().to_string(), "[[database]] 3 appears twice; keep one");
     }
 }

@@ -1,7 +1,7 @@
-//! `[[database]]`: what one database of a *new* cluster does differently from the rest.
+//! `[[database]]` tables: per-database policy overrides for a *new* cluster.
 //!
-//! Each service of the paper had a Dynamo of its own with its own N, R, W and way to settle conflicts (§2.3, §6); here
-//! each of Redis's databases has. Only the node that founds a cluster reads these tables; from then on the policies are
+//! In the paper each service ran its own Dynamo instance, with its own N, R, W and conflict resolution (§2.3, §6). Here
+//! each Redis database has its own. Only the node that founds a cluster reads these tables. After that the policies are
 //! cluster state, replicated with the member map and changed by `DYN.DATABASE`.
 
 use super::range::{Range, Refusal};
@@ -42,8 +42,7 @@ impl DatabaseSettings {
                 _ => return Err(ConfigError::mistyped("key of [[database]]", key, Self::KEYS.iter().copied())),
             }
         }
-        let missing =
-            || ConfigError::Database("says nothing about which database it is; add index = 0 to 15".to_string());
+        let missing = || ConfigError::Database("has no index; add index = 0 to 15".to_string());
         Ok(DatabaseSettings { index: index.ok_or_else(missing)?, ..database })
     }
 

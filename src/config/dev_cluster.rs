@@ -1,10 +1,11 @@
-//! What `--dev-cluster N` makes of the other flags.
+//! How `--dev-cluster N` interprets the other flags.
 //!
 //! # Contract
-//! - `--port` is the first node's; the others have the ports after it. `--dir` holds the nodes' directories.
-//! - `--admin-port` is the first node's, too.
-//! - What each node must have a value of its own of, and gets it from its port, is refused as a flag: it would be ignored.
-//!   In a file it is overridden, as any flag overrides the file.
+//! - `--port` is the first node's port, and the other nodes use the following ports. `--dir` contains the nodes'
+//!   directories.
+//! - `--admin-port` is also the first node's.
+//! - A setting that each node derives from its own port is rejected as a flag, because it would be ignored. In a file
+//!   it is overridden, as any flag overrides the file.
 
 use super::{CLUSTER_PORT_OFFSET, ConfigError};
 
@@ -38,7 +39,7 @@ impl DevCluster {
     pub fn new(nodes: u16, flags: &[(String, String)]) -> Result<DevCluster, ConfigError> {
         let given = |name: &str| flags.iter().find(|(given, _)| given == name);
         if let Some(name) = FOLLOWS.iter().find(|name| given(name).is_some()) {
-            let why = format!("--{name} cannot be given with --dev-cluster: each node's own follows from its port");
+            let why = format!("--{name} cannot be given with --dev-cluster: each node derives it from its own port");
             return Err(ConfigError::Usage(why));
         }
         let Some((_, port)) = given("port") else { return Ok(DevCluster { nodes, first_port: FIRST_PORT }) };

@@ -1,4 +1,4 @@
-//! Configuration errors, in sentences for the person who wrote the configuration.
+//! Configuration errors, worded for the operator who wrote the configuration.
 
 use super::range::Refusal;
 use super::redact::redacted;
@@ -59,7 +59,7 @@ pub enum ConfigError {
     #[error("[[database]] {0}")]
     Database(String),
     /// A value of a kind that no setting has: a float, a date, a list, a table.
-    #[error("{name} is {kind}; write a number, yes or no, or a text in quotes")]
+    #[error("{name} is {kind}; write a number, yes or no, or a quoted string")]
     Kind {
         /// The key.
         name: String,
@@ -92,7 +92,7 @@ pub enum ConfigError {
         why: String,
     },
     /// The file cannot be written.
-    #[error("the configuration file {} cannot be written: {why}; it is as it was", path.display())]
+    #[error("the configuration file {} cannot be written: {why}; the file is unchanged", path.display())]
     Unwritable {
         /// The file.
         path: PathBuf,
@@ -130,7 +130,7 @@ impl ConfigError {
             ConfigError::Refused { why, .. } => why.to_string(),
             ConfigError::Immutable { .. } => "can't set immutable config".to_string(),
             ConfigError::Fixed { value, why, .. } => {
-                format!("can't set immutable config: it is always '{value}' here, for {why}")
+                format!("can't set immutable config: it is always '{value}' here, because {why}")
             }
             other => other.to_string(),
         }

@@ -1,7 +1,7 @@
-//! The configuration file: TOML text to settings.
+//! Parses the TOML configuration file into settings.
 //!
-//! Every value becomes the text that a flag would have, and goes the same way from there. TOML's own `true` and `false`
-//! are yes and no, and a number may stand where a text like "512mb" may.
+//! Every value is converted to the text that a flag would have, and then parsed like a flag. TOML's `true` and `false`
+//! mean yes and no, and a number is accepted wherever a string like "512mb" is.
 
 use super::database::DatabaseSettings;
 use super::{Config, ConfigError};
@@ -162,15 +162,15 @@ mod tests {
             ("prot = 1", "there is no key prot; the nearest known one is port"),
             ("Port = 1", "there is no key Port; the nearest known one is port"),
             ("port = 99999", "port cannot be \"99999\": argument must be between 0 and 65535 inclusive"),
-            ("port = 1.5", "port is a number with a fraction; write a number, yes or no, or a text in quotes"),
-            ("seeds = ['a:1']", "seeds is a list; write a number, yes or no, or a text in quotes"),
+            ("port = 1.5", "port is a number with a fraction; write a number, yes or no, or a quoted string"),
+            ("seeds = ['a:1']", "seeds is a list; write a number, yes or no, or a quoted string"),
             (
                 "save = '900 1'",
-                "save is always \"\" here and cannot be set to anything else: there are no snapshots by time; the log \
+                "save is always \"\" here and cannot be set to anything else: there are no periodic snapshots; the log \
                  holds everything",
             ),
             ("[database]\nindex = 1", "[[database]] must be a list of tables: write [[database]], with two brackets"),
-            ("[[database]]\nn = 1", "[[database]] says nothing about which database it is; add index = 0 to 15"),
+            ("[[database]]\nn = 1", "[[database]] has no index; add index = 0 to 15"),
             ("[[database]]\nindex = 16", "index cannot be \"16\": argument must be between 0 and 15 inclusive"),
             ("[[database]]\nindx = []", "there is no key of [[database]] indx; the nearest known one is index"),
             ("[[database]]\nport = 1", "there is no key of [[database]] port; the nearest known one is r"),

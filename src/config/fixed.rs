@@ -1,9 +1,9 @@
-//! Redis settings with one fixed value here: facts that clients ask for by `CONFIG GET`.
+//! Redis settings that have one fixed value here, and that clients read with `CONFIG GET`.
 //!
-//! They are true of every node and cannot be turned: there is always a log, never an eviction, no snapshot file. Tools
-//! read them to find out what kind of server they face (redis-benchmark asks for `save` and `appendonly`). Setting one to
-//! the value it has is allowed; any other value would be a promise that is not kept, and is refused with the reason.
-//! What Redis only tunes stands in [`super::inert`].
+//! They describe every node and cannot be changed: there is always a log, nothing is evicted, and there is no snapshot
+//! file. Tools read them to learn what kind of server they are talking to (redis-benchmark reads `save` and
+//! `appendonly`). Setting one to its current value is allowed. Any other value would promise behaviour that the node
+//! does not have, so it is rejected with the reason. Settings that merely tune Redis are in [`super::inert`].
 
 /// A fact: its name in redis.conf, and its one value.
 #[derive(Clone, Copy, Debug)]
@@ -31,33 +31,33 @@ pub fn find(name: &str) -> Option<Fact> {
 type Reason = (&'static str, &'static [(&'static str, &'static str)]);
 
 const BY_REASON: &[Reason] = &[
-    ("a database's index has one byte's place in each key, and a policy of its own", &[("databases", "16")]),
-    ("there are no snapshots by time; the log holds everything", &[("save", "")]),
+    ("each key stores its database index in one byte, and each database has its own policy", &[("databases", "16")]),
+    ("there are no periodic snapshots; the log holds everything", &[("save", "")]),
     (
-        "every write goes to the log before it is acknowledged; appendfsync says when that is synced",
+        "every write is logged before it is acknowledged; appendfsync controls when the log is fsynced",
         &[("appendonly", "yes")],
     ),
     ("there is no snapshot file", &[("dbfilename", "")]),
-    ("values live on disk, so memory does not bound them", &[("maxmemory", "0")]),
-    ("nothing acknowledged is thrown away to make room", &[("maxmemory-policy", "noeviction")]),
-    ("a node alone is a cluster of one", &[("cluster-enabled", "yes")]),
+    ("values are stored on disk, so memory does not limit them", &[("maxmemory", "0")]),
+    ("acknowledged data is never evicted", &[("maxmemory-policy", "noeviction")]),
+    ("a single node is a cluster of one", &[("cluster-enabled", "yes")]),
     ("there are no snapshot files", &[("rdbchecksum", "no")]),
-    ("a disk that takes no writes has them refused", &[("stop-writes-on-bgsave-error", "yes")]),
+    ("writes are refused when the disk cannot store them", &[("stop-writes-on-bgsave-error", "yes")]),
     ("there is no append only file; the store is in dir", &[("appendfilename", ""), ("appenddirname", "")]),
-    ("clients are bounded one by one: client-query-buffer-limit", &[("maxmemory-clients", "0")]),
-    ("there is no fragmentation that could be repaired", &[("activedefrag", "no")]),
+    ("memory is limited per client, by client-query-buffer-limit", &[("maxmemory-clients", "0")]),
+    ("there is no fragmentation for active defragmentation to repair", &[("activedefrag", "no")]),
     (
-        "every node is a master; nothing follows another node's stream of writes",
+        "every node is a master; no node follows another node's replication stream",
         &[("replicaof", ""), ("slaveof", ""), ("masterauth", ""), ("masteruser", "")],
     ),
     (
-        "W and DW say how many replicas must acknowledge a write: DYN.DATABASE",
+        "W and DW set how many replicas must acknowledge a write; see DYN.DATABASE",
         &[("min-replicas-to-write", "0"), ("min-slaves-to-write", "0")],
     ),
-    ("a replica that cannot write is no replica for that write", &[("replica-ignore-disk-write-errors", "no")]),
+    ("a replica that cannot store a write does not count towards it", &[("replica-ignore-disk-write-errors", "no")]),
     ("nothing is replicated as commands", &[("propagation-error-behavior", "ignore")]),
     (
-        "a node answers for whatever it can",
+        "a node serves every request that it can",
         &[
             ("cluster-require-full-coverage", "no"),
             ("cluster-allow-reads-when-down", "yes"),
@@ -65,19 +65,19 @@ const BY_REASON: &[Reason] = &[
         ],
     ),
     (
-        "there are no replicas that could take over or move",
+        "there are no Redis replicas that could fail over or migrate",
         &[
             ("cluster-replica-no-failover", "yes"),
             ("cluster-slave-no-failover", "yes"),
             ("cluster-allow-replica-migration", "no"),
         ],
     ),
-    ("clients are told addresses, and host names beside them", &[("cluster-preferred-endpoint-type", "ip")]),
-    ("the members are kept in dir", &[("cluster-config-file", "")]),
-    ("tls-cluster says whether nodes talk by TLS", &[("tls-replication", "no")]),
-    ("clients come in by TCP", &[("unixsocket", ""), ("unixsocketperm", "0")]),
+    ("clients are given IP addresses, with host names in addition", &[("cluster-preferred-endpoint-type", "ip")]),
+    ("the member list is stored in dir", &[("cluster-config-file", "")]),
+    ("tls-cluster controls whether nodes use TLS with each other", &[("tls-replication", "no")]),
+    ("clients connect only over TCP", &[("unixsocket", ""), ("unixsocketperm", "0")]),
     (
-        "the process stays in the foreground and leaves that to who starts it",
+        "the process runs in the foreground and leaves this to its service manager",
         &[
             ("daemonize", "no"),
             ("supervised", "no"),
@@ -100,14 +100,14 @@ const BY_REASON: &[Reason] = &[
     ),
     ("the process keeps the name it was started under", &[("set-proc-title", "no"), ("proc-title-template", "")]),
     (
-        "the system's settings and the allocator's are left as they are",
+        "the node does not change operating system or allocator settings",
         &[("disable-thp", "no"), ("jemalloc-bg-thread", "no")],
     ),
     (
-        "a stop waits for nobody, and saves everything",
+        "a shutdown does not wait for replicas, and always saves everything",
         &[("shutdown-timeout", "0"), ("shutdown-on-sigint", "default"), ("shutdown-on-sigterm", "default")],
     ),
-    ("what RESTORE is given is always checked", &[("sanitize-dump-payload", "yes")]),
+    ("RESTORE always validates its payload", &[("sanitize-dump-payload", "yes")]),
     ("there are no modules", &[("enable-module-command", "no")]),
-    ("what only a start can change is never changed later", &[("enable-protected-configs", "no")]),
+    ("settings that are read at startup can never be changed at run time", &[("enable-protected-configs", "no")]),
 ];

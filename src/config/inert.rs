@@ -1,11 +1,12 @@
-//! Redis settings without effect here: readable and settable.
+//! Redis settings that can be read and set, but have no effect here.
 //!
 //! # Contract
-//! - A value must be of the kind that Redis takes; it is remembered until the process ends, so that who reads what it set,
-//!   or puts back what it read, finds what it expects. `CONFIG REWRITE` does not write it.
-//! - A setting of two names (`slave-…` and `replica-…`, `…-ziplist-…` and `…-listpack-…`) is one setting.
-//! - What Redis reads only at its start (`io-threads-do-reads`) may be given at the start, and `CONFIG SET` refuses it in Redis's words.
-//! - Whoever sets one waits for nothing: `cluster-node-timeout` does not make a silent member be noticed sooner, as
+//! - A value must have the type that Redis accepts. It is remembered until the process exits, so a client that reads
+//!   back what it set, or restores what it read, sees what it expects. `CONFIG REWRITE` does not write it.
+//! - Aliases (`slave-…` and `replica-…`, `…-ziplist-…` and `…-listpack-…`) name the same setting.
+//! - A setting that Redis reads only at startup (`io-threads-do-reads`) may be given at startup, and `CONFIG SET`
+//!   rejects it with Redis's error.
+//! - Setting one changes no behaviour. For example, `cluster-node-timeout` does not speed up failure detection;
 //!   `probe-period-ms` and `suspicion-timeout-ms` do.
 
 use super::range::Refusal;

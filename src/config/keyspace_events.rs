@@ -1,7 +1,7 @@
-//! Which keyspace events are published: Redis's `notify-keyspace-events`.
+//! The `notify-keyspace-events` setting, which selects the keyspace events to publish.
 //!
-//! Contract: letters may stand in any order and twice. They are shown as Redis 7.0 shows them, which leaves `n` out behind `A`;
-//! [`KeyspaceEvents::letters`] leaves out nothing.
+//! Letters may appear in any order and may be repeated. They are displayed as in Redis 7.0, which omits `n` when `A` is
+//! present; [`KeyspaceEvents::letters`] omits nothing.
 
 use super::range::{Range, Refusal};
 use super::value::Value;

@@ -1,6 +1,6 @@
-//! Loads the configuration: defaults, then the file, then the flags, then the check whether they fit together.
+//! Loads the configuration: applies the defaults, the file and the flags in that order, then checks for contradictions.
 //!
-//! The only place of this module that touches the file system.
+//! This is the only part of `config` that touches the file system.
 
 use super::flags::{self, Flags};
 use super::rewrite::rewritten;

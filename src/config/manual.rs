@@ -1,4 +1,4 @@
-//! The manual `config/dynamis.toml`, as the table says it must read. For tests only: the file itself is for people.
+//! Tests that the manual, `config/dynamis.toml`, matches the settings table. The server does not use this module.
 
 use super::table::{SETTINGS, Setting};
 use super::value::Value;
@@ -7,17 +7,17 @@ use super::{Config, file};
 const MANUAL: &str = include_str!("../../config/dynamis.toml");
 const WIDTH: usize = 110;
 
-const HEAD: &str = "\
-    The manual of dynamis-server's configuration: every key, at its default. A file needs only the keys it changes. \
-    Each key is also a flag of the same name, which overrides the file: dynamis-server my.toml --port 7001. CONFIG \
-    GET shows the values of a running node. Amounts of memory are numbers of bytes or texts like \"512mb\"; yes and \
-    no may be written true and false. An unknown key is refused.";
+const HEAD: &str = "The configuration manual of dynamis-server. It lists every setting with its default; your own file needs only \
+     the settings that it changes. Each setting is also a flag, which overrides the file: dynamis-server my.toml \
+     --port 7001. CONFIG GET shows the values of a running node. Write memory sizes as a number of bytes or as a \
+     string like \"512mb\". You may write true and false for yes and no. An unknown key is an error. Below, a home \
+     node is one of the N nodes that store the replicas of a key.";
 
-const DATABASES: &str = "\
-    [[database]] tables give single databases (SELECT 0 to 15) a policy of their own: index, and any of n, r, w, dw, \
-    sloppy and conflict; what is left out is as above. They are read once, by the node that founds a new cluster. \
-    From then on policies are replicated cluster state, the same on every node: DYN.DATABASE shows and changes them, \
-    and editing this file does nothing, which the node says in its log when it starts. See business-merge.toml, newest-wins.toml and read-engine.toml.";
+const DATABASES: &str = "[[database]] tables give individual databases (SELECT 0 to 15) their own policy. Each has an index and any of n, \
+     r, w, dw, sloppy and conflict; omitted keys take the values above. The tables are read once, by the node that \
+     founds a new cluster. After that, policies are replicated cluster state and are the same on every node: \
+     DYN.DATABASE shows and changes them. Editing this file then has no effect, and the node says so in its log at \
+     startup. See business-merge.toml, newest-wins.toml and read-engine.toml.";
 
 const EXAMPLE: &str =
     "# [[database]]\n# index = 1\n# n = 3\n# r = 1\n# w = 3\n# dw = 1\n# sloppy = \"no\"\n# conflict = \"newest\"\n";

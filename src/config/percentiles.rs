@@ -1,4 +1,4 @@
-//! Which percentiles of commands' times INFO shows: Redis's `latency-tracking-info-percentiles`.
+//! The `latency-tracking-info-percentiles` setting, which selects the command latency percentiles that INFO shows.
 
 use super::range::{Range, Refusal};
 use super::value::Value;

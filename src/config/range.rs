@@ -1,4 +1,4 @@
-//! What values a setting takes: as a rule for the parser and as words for people, so that the two cannot differ.
+//! The valid values of a setting. One type drives both the parser and the manual's text, so the two cannot disagree.
 
 use std::fmt::{Display, Formatter};
 
@@ -61,7 +61,9 @@ impl Display for Range {
                 write!(f, "{} to {}; units k, kb, m, mb, g, gb as in Redis", memory(*least), memory(*most))
             }
             Range::AtLeast(least) => write!(f, "{least} and above"),
-            Range::OutputLimits => write!(f, "normal, replica or pubsub, hard bytes, soft bytes, seconds; and so on"),
+            Range::OutputLimits => {
+                write!(f, "one or more groups of class (normal, replica or pubsub), hard limit, soft limit and seconds")
+            }
             Range::Percentiles => write!(f, "numbers from 0 to 100, separated by spaces"),
             Range::KeyspaceEvents => write!(f, "any of the letters K E A g $ l s h z x e t d n m, or none"),
             Range::PortOrAuto => write!(f, "0 to 65535, or auto"),
@@ -71,11 +73,11 @@ impl Display for Range {
             Range::Word(least, most) => write!(f, "{least} to {most} letters, digits, '.', '_', '-'"),
             Range::Text(most) => write!(f, "any text of at most {most} bytes"),
             Range::Path => write!(f, "a path"),
-            Range::Host => write!(f, "an IP address or host name, or nothing"),
+            Range::Host => write!(f, "an IP address or host name, or empty"),
             Range::HostName => write!(f, "at most {HOST_NAME_MAX} letters, digits, '-', '.'"),
             Range::Hosts => write!(f, "IP addresses or host names, separated by spaces"),
-            Range::Endpoints => write!(f, "host:port, separated by commas, or nothing"),
-            Range::Users => write!(f, "a name and its rules, for each user once"),
+            Range::Endpoints => write!(f, "host:port, separated by commas, or empty"),
+            Range::Users => write!(f, "a user name followed by its rules, once per user"),
         }
     }
 }

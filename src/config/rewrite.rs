@@ -1,10 +1,12 @@
 //! CONFIG REWRITE: updates the configuration file with the running settings, and keeps its comments.
 //!
 //! # Contract
-//! - [`rewritten`] is pure: the file's text in, its new text out. Loaded again, the new text gives the running settings.
-//! - A key whose value already means what runs is not touched ("512mb" stays "512mb"). A key that is missing is added at the
-//!   end of the plain keys, if the running value is not the default. Comments, order and `[[database]]` tables stay.
-//! - What has no effect here ([`super::inert`]) is not written.
+//! - [`rewritten`] is a pure function from the file's text to its new text. Loading the new text gives the running
+//!   settings.
+//! - A key whose value already equals the running one is not touched ("512mb" stays "512mb"). A missing key is added
+//!   after the other top-level keys, unless its running value is the default. Comments, order and `[[database]]` tables
+//!   are preserved.
+//! - Settings without effect ([`super::inert`]) are not written.
 
 use super::table::SETTINGS;
 use super::{Config, ConfigError, file};

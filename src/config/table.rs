@@ -1,7 +1,7 @@
-//! The settings table: every setting's facts, in the order of the manual.
+//! The settings table, which defines every setting in the order of the manual.
 //!
-//! A row makes a field of [`Config`], its default, a line of the manual, a flag and an answer of `CONFIG GET`. To add a
-//! setting, add a row; the manual's test then says what to paste into `config/dynamis.toml`.
+//! Each row generates a field of [`Config`], its default, an entry of the manual, a flag and a `CONFIG GET` value. To
+//! add a setting, add a row; the manual's test then prints the text to paste into `config/dynamis.toml`.
 
 use super::database::DatabaseSettings;
 use super::keyspace_events::KeyspaceEvents;
@@ -33,9 +33,9 @@ impl ChangedBy {
     pub fn sentence(self) -> &'static str {
         match self {
             ChangedBy::ConfigSet => "CONFIG SET changes it while the node runs.",
-            ChangedBy::Restart => "Read at start.",
-            ChangedBy::DynDatabase => "Read when a cluster is founded; from then on only DYN.DATABASE changes it.",
-            ChangedBy::DynSplit => "Read when a cluster is founded; from then on DYN.SPLIT doubles it.",
+            ChangedBy::Restart => "Read at startup.",
+            ChangedBy::DynDatabase => "Read when a cluster is founded; after that, only DYN.DATABASE changes it.",
+            ChangedBy::DynSplit => "Read when a cluster is founded; after that, DYN.SPLIT doubles it.",
         }
     }
 }
@@ -121,321 +121,360 @@ const INT_MAX: u64 = i32::MAX as u64;
 settings! {
     "Clients" {
         port("port"): u16 = "6379", "", Range::Between(0, 65535), at_start,
-            "The TCP port where Redis clients come in. 0 lets the system choose a free one, and cluster-port must \
+            "The TCP port for Redis clients. With 0 the operating system picks a free port, and cluster-port must \
              then be set.";
         bind("bind"): Vec<String> = "127.0.0.1", "", Range::Hosts, at_start,
-            "The addresses to listen on, for clients and for other nodes alike; * is every IPv4 address, ::* every one of \
-             IPv6, and one with - before it may be missing. The first one is also what other nodes and clients are told, \
-             unless cluster-announce-ip is set; where it is every address, they are told the one at which they came. Anything \
-             wider than 127.0.0.1 wants requirepass and cluster-secret: see protected-mode.";
+            "The addresses to listen on, both for clients and for other nodes. * means every IPv4 address and ::* \
+             every IPv6 address; an address prefixed with - is skipped if it is unavailable. The first address is \
+             also announced to other nodes and clients, unless cluster-announce-ip is set; if it is a wildcard, they \
+             are given the address at which they reached this node. Before listening on more than 127.0.0.1, set \
+             requirepass and cluster-secret: see protected-mode.";
         requirepass("requirepass"): String = "", "", Range::Text(512), mutable,
-            "The password of the user default, which clients give with AUTH; empty: none is asked for. A change holds for \
-             connections made from then on. Once ACL SETUSER has changed the user default, what that says holds, on all nodes, \
-             and CONFIG SET requirepass changes that.";
+            "The password of the default user, which clients send with AUTH. If it is empty, no password is required. \
+             A change applies to new connections. Once ACL SETUSER has modified the default user, that definition \
+             takes precedence on all nodes, and CONFIG SET requirepass updates it.";
         users("user"): UserLines = "", "", Range::Users, at_start,
-            "Users and what they may do, each as in Redis's ACL: user = [\"alice on >secret ~app:* +@read\"]. A start adds \
-             the users that the cluster does not know, and applies what you have edited here since the last start. ACL \
-             SETUSER changes a user on all nodes. A password may be given as its SHA-256: #, then 64 hex digits.";
+            "Users and their permissions, in Redis's ACL syntax. For example: user = [\"alice on >secret ~app:* \
+             +@read\"]. At startup the node adds the users that the cluster does not know, and applies the edits made \
+             here since its last start. ACL SETUSER changes a user on all nodes. A password may be given as its \
+             SHA-256 hash: # followed by 64 hex digits.";
         aclfile("aclfile"): String = "", "", Range::Text(4096), at_start,
-            "A file with users, a line for each as ACL LIST shows it; empty: none. It is read as user is. ACL LOAD has all nodes \
-             take over what it says now, ACL SAVE writes what holds into it.";
+            "A file of users, one per line in the format of ACL LIST; empty for none. At startup it is applied in the \
+             same way as the user setting. ACL LOAD applies its current contents on all nodes, and ACL SAVE writes \
+             the current users to it.";
         acl_pubsub_default("acl-pubsub-default"): AclPubsubDefault = "resetchannels", "", Range::OneOf(AclPubsubDefault::WORDS),
             mutable,
-            "Which channels a new user may use until its rules say more. resetchannels: none. allchannels: all, as before \
-             Redis 7.";
+            "The channels that a new user may use until its rules grant more. resetchannels: none. allchannels: all, \
+             as before Redis 7.";
         acllog_max_len("acllog-max-len"): u64 = "128", "entries", Range::Between(0, i64::MAX as u64), mutable,
-            "How many entries ACL LOG keeps of what was refused; the oldest go first. Higher looks further back, for some hundred \
-             bytes of memory an entry.";
+            "The number of denials that ACL LOG keeps; the oldest are dropped first. Each entry takes a few hundred \
+             bytes of memory.";
         protected_mode("protected-mode"): bool = "yes", "", Range::YesNo, mutable,
-            "yes: without requirepass only clients of this machine are let in, at 127.0.0.1 or ::1, and without \
-             cluster-secret only its nodes; others are told what to set. no: whoever reaches this node may read and change \
-             everything, which wants a network you trust. In a directory that an earlier release made it is no until it has \
-             been set to yes once; the log says so.";
+            "Whether to refuse other machines when no password or secret is set. yes: without requirepass only local \
+             clients (127.0.0.1 or ::1) are accepted, and without cluster-secret only local nodes; others get an \
+             error that says what to set. no: anyone who can reach this node may read and change everything, so use \
+             it only on a trusted network. In a data directory created by a release without protected mode, the \
+             default is no until it has been set to yes once, and the log warns about it.";
         timeout("timeout"): u64 = "0", "s", Range::Between(0, INT_MAX), mutable,
-            "A client that has sent nothing for so long is disconnected; 0: never. Lower frees what dead clients hold \
-             sooner, and breaks pools that keep idle connections.";
+            "Disconnects a client that has been idle for this long; 0 means never. A lower value frees the resources \
+             of dead clients sooner, but breaks connection pools that keep idle connections.";
         tcp_keepalive("tcp-keepalive"): u64 = "300", "s", Range::Between(0, INT_MAX), mutable,
-            "How long a client connection may be silent before the system asks whether the other end still lives; 0: \
-             never. Lower finds vanished machines sooner, for a few more packets. Linux counts up to 32767; more means \
-             that.";
+            "How long a client connection may be idle before the operating system sends keepalive probes; 0 disables \
+             them. A lower value detects dead machines sooner, at the cost of a few more packets. Values above 32767, \
+             the maximum on Linux, are treated as 32767.";
         tcp_backlog("tcp-backlog"): u32 = "511", "connections", Range::Between(1, 65535), at_start,
-            "How many connections may wait to be accepted. The system's own limit (net.core.somaxconn) holds too. \
-             Raise it where thousands of clients connect at one moment, or some are refused.";
+            "The number of connections that may wait to be accepted. The operating system's limit \
+             (net.core.somaxconn) also applies. Raise it if thousands of clients connect at once, or some of them \
+             will be refused.";
         maxclients("maxclients"): u32 = "10000", "connections", Range::Between(1, u32::MAX as u64), mutable,
-            "How many clients may be connected; the next one is told so and closed. Each costs a file descriptor and \
-             some kilobytes. The node raises its own limit of open files (ulimit -n) to this and 1,200 for itself, as far as it \
-             may; where that is not enough it starts with fewer clients, and says so in the log.";
+            "The maximum number of connected clients. Further clients get an error and are disconnected. Each client \
+             takes a file descriptor and a few kilobytes. The node raises its open file limit (ulimit -n) to this \
+             value plus 1,200 for its own use, as far as it is allowed to. If that is not enough, it starts with a \
+             lower maxclients and says so in the log.";
         io_threads("io-threads"): u8 = "1", "threads", Range::Between(1, 128), at_start,
-            "How many threads serve clients and other nodes. 1 costs least for each command, as in Redis; a second one \
-             stands by for when a disk or a large command holds it up. More serve more clients at a time, and read more \
-             from a slow disk at a time: on a machine with more than four processors try half as many.";
+            "The number of threads that serve clients and other nodes. As in Redis, 1 has the lowest cost per \
+             command; a standby thread takes over while the disk or a large command blocks it. More threads serve \
+             more clients in parallel and issue more concurrent reads to a slow disk. On a machine with more than \
+             four cores, try half the number of cores.";
         proto_max_bulk_len("proto-max-bulk-len"): u64 = "512mb", "bytes", Range::Memory(1 << 20, 2 << 30), mutable,
-            "The longest word a client may send. Higher lets one value fill a node's memory N times over, as it lies in the \
-             frames to the other homes too; lower refuses large values with an error. Whatever this says, a value of more than \
-             512mb is refused where a key has other homes, and keys are stored up to 32,768 bytes: reads find nothing under a \
-             longer one, writes are refused.";
+            "The maximum size of one argument sent by a client. Larger values are refused with an error. A high limit \
+             lets one value take N times its size in memory, because it is also in the frames sent to the other home \
+             nodes. Regardless of this setting, a value over 512mb is refused if its key has other home nodes, and \
+             keys are limited to 32,768 bytes: reads of a longer key find nothing, and writes are refused.";
         client_query_buffer_limit("client-query-buffer-limit"): u64 = "1gb", "bytes", Range::Memory(1 << 20, 64 << 30),
             mutable,
-            "The most memory the unanswered requests of one connection may take; beyond it the connection is closed. \
-             It bounds a whole command, so an MSET of many values needs room for their sum. Lower protects the node \
-             from greedy clients.";
+            "The maximum memory for the unanswered requests of one connection. A connection that exceeds it is \
+             closed. The limit covers a whole command, so it must fit all the values of an MSET together. A lower \
+             value protects the node from clients that send too much.";
         output_limits("client-output-buffer-limit"): OutputLimits =
             "normal 0 0 0 slave 256mb 64mb 60 pubsub 32mb 8mb 60", "", Range::OutputLimits, mutable,
-            "How much of what others send it a client may leave unread: at the hard bytes, or above the soft ones for \
-             longer than the seconds, it is disconnected; 0: no bound. pubsub bounds subscribers and MONITOR; the other \
-             classes are Redis's and bound nothing here, where answers are never piled up. Lower protects the node from \
-             slow subscribers, and cuts those that only pause.";
+            "Limits on the pushed messages that a client may leave unread. A client is disconnected when it reaches \
+             the hard limit, or stays above the soft limit for longer than the given seconds; 0 means no limit. The \
+             pubsub class applies to subscribers and MONITOR. Redis's other classes have no effect, because replies \
+             never accumulate here. Lower limits protect the node from slow subscribers, but also disconnect those \
+             that only pause.";
         request_timeout_ms("request-timeout-ms"): u64 = "1000", "ms", Range::Between(10, 600_000), mutable,
-            "How long a coordinator waits for R or W replicas before it answers NOQUORUM. Lower fails sooner when \
-             replicas stall, and gives up writes that would have succeeded; higher makes clients wait longer for the \
-             same news. A request has a second more for each 16 MB that it writes or finds in its coordinator's \
-             copy, and for each 4 MB of a collection that it finds there.";
+            "How long a coordinator waits for R or W replicas before it replies NOQUORUM. A lower value fails sooner \
+             when replicas stall, but abandons writes that would have succeeded; a higher one makes clients wait \
+             longer for the error. A request gets one extra second for every 16 MB that it writes or finds in the \
+             coordinator's copy, and for every 4 MB of a collection that it finds there.";
         hedge_percentile("hedge-percentile"): u8 = "99", "%", Range::Between(0, 99), mutable,
-            "A read that waits for another home longer than this share of the answers of the last seconds took also \
-             asks the next one, and takes the first that comes. 0: never. 99 costs one read in a hundred twice and \
-             keeps a node that turns slow from slowing reads down; 50 asks half of them twice, for the smoothest reads \
-             on nodes with room to spare.";
+            "The latency percentile at which a read is hedged; 0 disables hedging. If a replica responds more slowly \
+             than this percentile of the last few seconds' responses, the read is also sent to the next replica, and \
+             the first response is used. 99 duplicates one read in a hundred and keeps a node that turns slow from \
+             slowing reads down. 50 duplicates half of them, which gives the most even latency on nodes with spare \
+             capacity.";
         max_siblings("max-siblings"): u32 = "100", "siblings", Range::Between(2, 10_000), mutable,
-            "How many siblings a key may have before a client's write that would add one is refused. Clients that \
-             never merge run into it; raising it makes each read of such a key heavier. Replication and repair are \
-             not bound by it.";
+            "The maximum number of siblings (concurrent values) of a key. A client write that would add another is \
+             refused. Clients that never merge siblings reach this limit; raising it makes each read of such a key \
+             more expensive. It does not apply to replication and repair.";
         slowlog_log_slower_than("slowlog-log-slower-than"): i64 = "10000", "us", Range::AtLeast(-1), mutable,
-            "A command that took at least so long, from its beginning to its answer, other nodes included, is kept in \
-             SLOWLOG. 0: all are; -1: none. Commands of one pipeline that share a round share its time. Lower finds \
-             more, and pushes older entries out sooner.";
+            "Commands that take at least this long are recorded in SLOWLOG. The time runs from the start of the \
+             command to its reply, including waits for other nodes. 0 records every command, and -1 none. Pipelined \
+             commands that run in the same round share its time. A lower value records more, and pushes older entries \
+             out sooner.";
         slowlog_max_len("slowlog-max-len"): u64 = "128", "entries", Range::Between(0, i64::MAX as u64), mutable,
-            "How many entries SLOWLOG keeps; the oldest go first. Higher looks further back, for some kilobytes of \
-             memory an entry at most.";
+            "The number of entries that SLOWLOG keeps; the oldest are dropped first. Each entry takes at most a few \
+             kilobytes of memory.";
         latency_monitor_threshold("latency-monitor-threshold"): u64 = "0", "ms", Range::Between(0, i64::MAX as u64),
             mutable,
-            "What took at least so long, a command or the forcing of the log to the disk, is kept as an event of \
-             LATENCY; 0: nothing is. Lower shows more of what is usual, higher only what is rare.";
+            "A command or an fsync of the log that takes at least this long is recorded as a LATENCY event. 0 \
+             disables the monitor. A lower value also records routine events, a higher one only outliers.";
         latency_tracking("latency-tracking"): bool = "yes", "", Range::YesNo, mutable,
-            "Whether the times of each command are counted, for LATENCY HISTOGRAM and INFO's latencystats. no saves an \
-             addition for each kind of command in a batch, and 4 KB for each kind that ever ran.";
+            "Whether to track the latency of each command, for LATENCY HISTOGRAM and INFO latencystats. Turning it \
+             off saves one addition per kind of command in a batch, and 4 KB per kind of command that has ever run.";
         latency_percentiles("latency-tracking-info-percentiles"): Percentiles = "50 99 99.9", "", Range::Percentiles,
             mutable,
-            "Which percentiles of each command's times INFO latencystats shows. More of them make INFO longer; nothing \
-             else depends on it.";
+            "The percentiles of each command's latency that INFO latencystats shows. Listing more only makes INFO \
+             longer.";
         notify_keyspace_events("notify-keyspace-events"): KeyspaceEvents = "", "", Range::KeyspaceEvents, mutable,
-            "Which changes of keys are published, to subscribers on any node: Redis's letters, K for __keyspace@0__:key and \
-             E for __keyevent@0__:event, with the classes of events, x for those that expire, A for nearly all; empty: none. \
-             CONFIG SET changes it on all nodes, and they keep it; so does a node that is started with letters here. Each event \
-             costs a message to every node.";
+            "The keyspace events to publish to subscribers on any node; empty for none. It takes Redis's letters: K \
+             for __keyspace@0__:key, E for __keyevent@0__:event, and the event classes, such as x for expired keys or \
+             A for nearly all. CONFIG SET changes it on all nodes, and they persist it; starting a node with a \
+             non-empty value does the same. Each event costs one message to every node.";
         admin_port("admin-port"): u16 = "0", "", Range::Between(0, 65535), at_start,
-            "The TCP port where this node is watched by HTTP: /metrics in Prometheus's text format, /healthz (it lives), \
-             /readyz (it would serve a client now); 0: none. protected-mode guards it as it guards clients, and with \
-             requirepass /metrics asks for that, as the password of the user default.";
+            "The TCP port for HTTP monitoring; 0 disables it. It serves /metrics (Prometheus text format), /healthz \
+             (the node is alive) and /readyz (the node can serve clients). protected-mode applies to it as it does to \
+             clients. If requirepass is set, /metrics requires it as the password of the default user.";
         admin_bind("admin-bind"): Vec<String> = "127.0.0.1", "", Range::Hosts, at_start,
-            "The addresses to listen on at admin-port, as in bind. Prometheus on another machine wants one that it reaches.";
+            "The addresses on which admin-port listens, in the syntax of bind. If Prometheus runs on another machine, \
+             list an address that it can reach.";
         metrics_auth("metrics-auth"): bool = "yes", "", Range::YesNo, mutable,
             "Whether /metrics requires a user's name and password when the default user has a password. Set it to no for \
              scrapers that cannot send one, such as Prometheus with Kubernetes annotations. The metrics contain no keys or \
              values, and protected-mode still applies.";
         enable_debug_command("enable-debug-command"): DebugCommand = "no", "", Range::OneOf(DebugCommand::WORDS), at_start,
-            "Who may run DEBUG, with which tests hold connections and let expired keys lie. no: nobody. local: clients \
-             that come from 127.0.0.1 or ::1. yes: everyone who may come in.";
+            "Which clients may run DEBUG. Tests use it to block connections and to leave expired keys in place. no: \
+             none. local: clients from 127.0.0.1 or ::1. yes: every client that is allowed to connect.";
         loglevel("loglevel"): LogLevel = "notice", "", Range::OneOf(LogLevel::WORDS), mutable,
-            "The least important lines that are logged to standard error. debug logs each exchange between nodes and \
-             slows a busy node down; warning logs only what needs someone's attention.";
+            "The lowest severity that is logged to standard error. debug logs every exchange between nodes and slows \
+             down a busy node; warning logs only problems that need an operator's attention.";
         log_format("log-format"): LogFormat = "text", "", Range::OneOf(LogFormat::WORDS), mutable,
-            "What a line of the log looks like. text: for people. json: an object with time, level, message and fields, for \
-             programs that collect logs.";
+            "The format of log lines. text is for reading. json writes one object per line, with time, level, message \
+             and fields, for log collectors.";
     }
     "TLS" {
         tls_port("tls-port"): u16 = "0", "", Range::Between(0, 65535), at_start,
-            "The TCP port where Redis clients come in by TLS; 0: none. With port 0 beside it there is no other.";
+            "The TCP port for Redis clients that use TLS; 0 disables it. Set port to 0 as well to accept only TLS \
+             clients.";
         cluster_view_tls_port("cluster-view-tls-port"): PortChoice = "auto", "", Range::PortOrAuto, at_start,
-            "The TCP port of the cluster view for clients that come by TLS; auto: tls-port + 1000, 0: none. CLUSTER SLOTS, SHARDS \
-             and NODES tell clients that ask by TLS the ports for TLS of all nodes.";
+            "The TCP port of the cluster view for TLS clients. auto means tls-port + 1000, and 0 disables it. Over \
+             TLS, CLUSTER SLOTS, SHARDS and NODES return the TLS ports of all nodes.";
         tls_cert_file("tls-cert-file"): String = "", "", Range::Text(4096), mutable,
-            "This node's certificate in PEM, behind it those that lead to its authority. It is read again when it changes, and so \
-             are the other files of TLS; what cannot be used is logged, and what was read before stays in use.";
+            "This node's certificate in PEM format, followed by any intermediate certificates. This file and the \
+             other TLS files are reloaded when they change. If a new file is unusable, the node logs the error and \
+             keeps the previous contents.";
         tls_key_file("tls-key-file"): String = "", "", Range::Text(4096), mutable,
-            "The private key of that certificate, in PEM. Only the user that runs the node should be able to read the file.";
+            "The private key of tls-cert-file, in PEM format. The file should be readable only by the user that runs \
+             the node.";
         tls_key_file_pass("tls-key-file-pass"): String = "", "", Range::Text(512), mutable,
-            "The password of that key, if it is encrypted (PKCS#8, as openssl pkcs8 -topk8 writes it).";
+            "The password of tls-key-file, if the key is encrypted (PKCS#8, as written by openssl pkcs8 -topk8).";
         tls_client_cert_file("tls-client-cert-file"): String = "", "", Range::Text(4096), mutable,
-            "The certificate that this node shows to nodes it dials; empty: tls-cert-file. Wanted where certificates are good for \
-             servers or for clients alone.";
+            "The certificate that this node presents when it connects to other nodes. If it is empty, tls-cert-file \
+             is used. Set it if your certificates are valid only for servers or only for clients.";
         tls_client_key_file("tls-client-key-file"): String = "", "", Range::Text(4096), mutable,
-            "The private key of tls-client-cert-file, in PEM; to be set together with that.";
+            "The private key of tls-client-cert-file, in PEM format. The two must be set together.";
         tls_client_key_file_pass("tls-client-key-file-pass"): String = "", "", Range::Text(512), mutable,
-            "The password of tls-client-key-file, if that is encrypted (PKCS#8).";
+            "The password of tls-client-key-file, if the key is encrypted (PKCS#8).";
         tls_ca_cert_file("tls-ca-cert-file"): String = "", "", Range::Text(4096), mutable,
-            "The certificates of the authorities that sign those of clients and nodes, in PEM. Wanted unless tls-auth-clients is \
-             no; a certificate that signed itself is no authority for itself.";
+            "The certificates of the certificate authorities (CAs) that sign client and node certificates, in PEM \
+             format. It is required unless tls-auth-clients is no. A self-signed certificate cannot serve as its own \
+             CA.";
         tls_ca_cert_dir("tls-ca-cert-dir"): String = "", "", Range::Text(4096), mutable,
-            "A directory whose files hold such certificates; it may stand beside tls-ca-cert-file.";
+            "A directory of files with CA certificates. It may be combined with tls-ca-cert-file.";
         tls_auth_clients("tls-auth-clients"): TlsAuthClients = "yes", "", Range::OneOf(TlsAuthClients::WORDS), mutable,
-            "Whether clients must prove themselves by a certificate of a known authority. yes: they must. optional: they may, and a \
-             wrong one is refused. no: they are not asked.";
+            "Whether clients must present a certificate signed by a trusted CA. yes: they must. optional: they may, \
+             and an invalid one is refused. no: they are not asked for one.";
         tls_protocols("tls-protocols"): String = "", "", Range::Text(512), mutable,
-            "Which protocols are spoken: TLSv1.2, TLSv1.3, or both, separated by a space; empty: both. Older ones are not safe.";
+            "The enabled TLS versions: TLSv1.2, TLSv1.3, or both separated by a space. Empty enables both. Older \
+             versions are insecure and not supported.";
         tls_ciphers("tls-ciphers"): String = "", "", Range::Text(4096), mutable,
-            "The ciphers of TLSv1.2 in OpenSSL's way of writing; empty: all that are spoken here, which are those with forward \
-             secrecy and authentication (ECDHE with AES-GCM or ChaCha20-Poly1305).";
+            "The TLSv1.2 ciphers, in OpenSSL's syntax. Empty enables all supported ciphers, which are those with \
+             forward secrecy and authenticated encryption (ECDHE with AES-GCM or ChaCha20-Poly1305).";
         tls_ciphersuites("tls-ciphersuites"): String = "", "", Range::Text(4096), mutable,
-            "The ciphers of TLSv1.3, separated by colons; empty: all three (AES-GCM with 256 and 128 bits, ChaCha20-Poly1305).";
+            "The TLSv1.3 cipher suites, separated by colons. Empty enables all three (AES-GCM with 256 and 128 bits, \
+             and ChaCha20-Poly1305).";
         tls_prefer_server_ciphers("tls-prefer-server-ciphers"): bool = "no", "", Range::YesNo, mutable,
-            "Whether the order of tls-ciphers and tls-ciphersuites decides, or the client's.";
+            "Whether the order of tls-ciphers and tls-ciphersuites takes precedence over the client's order.";
         tls_cluster("tls-cluster"): TlsCluster = "no", "", Range::OneOf(TlsCluster::WORDS), at_start,
-            "Whether nodes talk by TLS, each proving itself by a certificate of an authority in tls-ca-cert-file or \
-             tls-ca-cert-dir; names in certificates do not matter. optional: with those that can, which lets others in, too. To \
-             change a cluster while it serves, restart one node after the other with optional, then again with the value you want.";
+            "Whether nodes use TLS with each other. Each node presents a certificate signed by a CA in \
+             tls-ca-cert-file or tls-ca-cert-dir; the names in certificates are not checked. optional uses TLS with \
+             the nodes that support it, and also accepts nodes without it. To switch a running cluster, do a rolling \
+             restart with optional, then another with the value you want.";
     }
     "Storage" {
         dir("dir"): PathBuf = "./data", "", Range::Path, at_start,
-            "Where this node keeps its replicas and its identity; made if missing, and locked while the node runs. A \
-             directory belongs to one node of one cluster for good: with an empty one the node is a new member.";
+            "The data directory, which holds this node's replicas and its identity. It is created if missing, and \
+             locked while the node runs. A directory belongs permanently to one node of one cluster; a node that \
+             starts with an empty one is a new member.";
         storage_engine("storage-engine"): StorageEngine = "fjall", "", Range::OneOf(StorageEngine::WORDS), at_start,
-            "fjall keeps replicas on disk; memory keeps them in memory and forgets them when the process ends, which \
-             suits tests and a cluster that is only a cache. All nodes of a cluster should agree.";
+            "Where replicas are stored: fjall (on disk) or memory. The disk engine is Dynamis's own LSM tree; it is \
+             named after the fjall library, whose database holds only hints and metadata. memory loses its data when \
+             the process exits, which suits tests and clusters that are only a cache. All nodes of a cluster should \
+             use the same engine.";
         appendfsync("appendfsync"): AppendFsync = "everysec", "", Range::OneOf(AppendFsync::WORDS), mutable,
-            "When the log is forced to the disk. always: before each acknowledgement; slow disks make slow writes. \
-             everysec: a power cut may lose this node's last second (up to three when its disk is slow; then writes wait \
-             for it), which the other replicas still have unless they lose power too. no: when the system likes. A killed process loses nothing in any mode.";
+            "When the write-ahead log is fsynced. always: before each acknowledgement, so a slow disk makes writes \
+             slow. everysec: once a second. A power failure can lose this node's last second of writes (up to three \
+             seconds on a slow disk, after which writes wait for it), but the other replicas still have them unless \
+             they lose power too. no: when the operating system decides to. Killing the process loses nothing in any \
+             mode.";
         free_space_min_bytes("free-space-min-bytes"): u64 = "256mb", "bytes", Range::Memory(0, 1 << 50), mutable,
-            "While the file system of dir has less free space than this, the node refuses writes, its own and other \
-             nodes', and other nodes take its place; reads go on, and writes too once there is space again. It keeps \
-             room for the work that makes room. 0: writes go on until the disk is full.";
+            "The minimum free space on the file system of dir. Below it the node refuses writes from clients and from \
+             other nodes, and fallback nodes take its place. Reads continue, and writes resume once there is space \
+             again. The reserve leaves space for the work that reclaims space. With 0, writes continue until the disk \
+             is full.";
         memtable_bytes("memtable-bytes"): u64 = "0", "bytes", Range::Memory(0, 1 << 30), at_start,
-            "How much is collected in memory before it is written out as a sorted table; up to four times as much is \
-             held. 0: a quarter of the room for records, 24mb to 128mb, and less under a memory limit below 1.5gb. \
-             Higher writes each byte to disk less often and makes a start after a crash longer; a very low one (64kb) \
-             makes small tables, for tests of what a store does when it has grown.";
+            "The size at which a memtable is flushed to an SSTable. Memtables can take up to four times this much \
+             memory. 0 means a quarter of the memory for records, between 24mb and 128mb, or less if the memory limit \
+             is below 1.5gb. A higher value rewrites data on disk less often, but makes crash recovery slower. A very \
+             low value (64kb) produces small tables, which is useful for testing how a large store behaves.";
         cache_bytes("cache-bytes"): u64 = "0", "bytes", Range::Memory(0, 1 << 40), at_start,
-            "The memory for reading: for records read or written lately, and for blocks and Bloom filters of the \
-             disk's tables. 0: a quarter of the memory this process may use (the machine's, or the limit of its \
-             cgroup); several nodes on one machine want less. Higher spares reads of keys that are no longer in memory \
-             (a cold read costs about six times a hot one); lower leaves memory to others. INFO shows it. The section \
-             on sizing memory in docs/operations.md gives the total for the process. Beside it, half as much again (at \
-             least 64mb, or an eighth of the memory if that is less) is for large values, of 64kb and more, on their \
-             way: requests, answers, and copies from and for other nodes. When that is taken, those who need more \
-             wait, for a minute at most, and are then told that nothing was changed (OOM); one client and one copy at \
-             a time get what they need nevertheless.";
+            "The memory for read caches: recently read or written records, and the blocks and Bloom filters of \
+             SSTables. 0 means a quarter of the memory available to the process (the machine's memory or the cgroup \
+             limit); set it lower if several nodes share a machine. A larger cache avoids cold reads, which cost \
+             about six times as much as cached ones. INFO shows the size in use, and docs/sizing.md gives the total \
+             for the process. An additional budget of half this size (at least 64mb, or an eighth of the memory if \
+             that is less) is for large values (64kb or more) in transit: requests, replies, and copies to and from \
+             other nodes. When that budget is exhausted, requests wait for up to a minute and then fail with an OOM \
+             error, having changed nothing. One client and one copy at a time may exceed it.";
         index_bytes("index-bytes"): u64 = "0", "bytes", Range::Memory(0, 1 << 40), at_start,
-            "The memory for the pages of hashes, sets, sorted sets and lists of 8kb and more, beside cache-bytes. A \
-             member there takes its own bytes and 200 more; in a sorted set its bytes twice, and 280 more. 0: half of \
-             cache-bytes, but at least 256mb or an eighth of the memory this process may use, whichever is less. \
-             Beyond it the pages go that were not used for the longest. A command then reads its page again, and a \
-             change writes it: raise it when pages_read in INFO rises fast.";
+            "The memory for cached pages of large collections, in addition to cache-bytes. Hashes, sets, sorted sets \
+             and lists of 8kb or more are stored in pages. A cached member takes its own size plus 200 bytes, or in a \
+             sorted set twice its size plus 280 bytes. 0 means half of cache-bytes, but at least 256mb or an eighth \
+             of the memory available to the process, whichever is less. When the cache is full, the least recently \
+             used pages are evicted; a command must then read its page again, and a change must write it. Raise this \
+             if pages_read in INFO grows quickly.";
     }
     "Cluster" {
         cluster_port("cluster-port"): u16 = "0", "", Range::Between(0, 65535), at_start,
-            "The TCP port where other nodes come in (the bus); 0: port + 10000. Firewalls must let the nodes reach \
-             each other here.";
+            "The TCP port for connections from other nodes (the cluster bus); 0 means port + 10000. Firewalls must \
+             let the nodes reach each other on this port.";
         cluster_announce_ip("cluster-announce-ip"): String = "", "", Range::Host, mutable,
-            "The address other nodes and clients are told for this node; empty: the first one of bind, or, where that is every \
-             address, the one its connections with other nodes show. Needed behind address translation, and on machines with \
-             several networks of which the nodes are to use one. A wrong one makes a member nobody can \
-             reach, until it is set right. Changed, all members are told at once, and dial anew.";
+            "The address that this node announces to other nodes and to clients. If it is empty, the node announces \
+             the first address of bind or, if that is a wildcard, the local address of its connections with other \
+             nodes. Set it behind NAT, or to choose one network on a machine that has several. A wrong address makes \
+             the node unreachable until it is corrected. A change is sent to all nodes immediately, and they \
+             reconnect.";
         cluster_announce_hostname("cluster-announce-hostname"): String = "", "", Range::HostName, mutable,
-            "A host name that CLUSTER SLOTS, SHARDS and NODES tell beside this node's address, for clients that \
-             would rather connect to names (certificates); empty: none.";
+            "A host name that CLUSTER SLOTS, SHARDS and NODES return along with this node's address; empty for none. \
+             It is for clients that prefer to connect by name, for example to verify certificates.";
         cluster_announce_port("cluster-announce-port"): u16 = "0", "", Range::Between(0, 65535), mutable,
-            "The port that CLUSTER SLOTS, SHARDS and NODES tell clients for this node; 0: cluster-view-port, or port \
-             where that is off. Needed where address translation changes ports.";
+            "The client port that CLUSTER SLOTS, SHARDS and NODES return for this node. 0 means cluster-view-port, or \
+             port if the cluster view is disabled. Set it if NAT changes ports.";
         cluster_announce_bus_port("cluster-announce-bus-port"): u16 = "0", "", Range::Between(0, 65535), mutable,
-            "The port at which other nodes are told to reach this one; 0: cluster-port. Needed where address \
-             translation changes ports. Changed, all members are told at once, and dial anew.";
+            "The bus port that this node announces to other nodes; 0 means cluster-port. Set it if NAT changes ports. \
+             A change is sent to all nodes immediately, and they reconnect.";
         cluster_view_port("cluster-view-port"): PortChoice = "auto", "", Range::PortOrAuto, at_start,
-            "The TCP port for Redis Cluster's client libraries; auto: port + 1000, 0: none. It shows the same data as \
-             port, in Redis Cluster's manners: each slot has a master (the first of its homes that can be reached), \
-             SCAN, KEYS, DBSIZE and RANDOMKEY cover only the slots this node is master of, other nodes' slots are \
-             MOVED, only database 0 is there. CLUSTER SLOTS, SHARDS and NODES announce it on both ports; with 0 they \
-             announce port. Firewalls must let cluster clients in here.";
+            "The TCP port for Redis Cluster client libraries (the cluster view). auto means port + 1000, and 0 \
+             disables it. It serves the same data as port, but behaves like Redis Cluster: each slot has a master \
+             (its first reachable home node); SCAN, KEYS, DBSIZE and RANDOMKEY cover only the slots that this node is \
+             master of; requests for other slots get MOVED; and only database 0 exists. CLUSTER SLOTS, SHARDS and \
+             NODES announce this port on both ports, or announce port if this is 0. Firewalls must let cluster \
+             clients reach it.";
         cluster_announce_tls_port("cluster-announce-tls-port"): u16 = "0", "", Range::Between(0, 65535), mutable,
-            "The port that clients which come by TLS are told for this node; 0: cluster-view-tls-port, or tls-port where that is \
-             off. Needed where address translation changes ports.";
+            "The port of this node that is announced to TLS clients. 0 means cluster-view-tls-port, or tls-port if \
+             that is disabled. Set it if NAT changes ports.";
         shutdown_drain_ms("shutdown-drain-ms"): u64 = "500", "ms", Range::Between(0, 60_000), mutable,
-            "How long a node that is told to stop sends the clients of its cluster view elsewhere (MOVED) before it \
-             closes; it stops at once when there are none, or no other node. Higher gives clients that send seldom \
-             time to learn; 0 drops them.";
+            "How long a stopping node redirects its cluster view clients (MOVED) before it closes their connections. \
+             It stops immediately if there are no such clients or no other nodes. A higher value gives mostly idle \
+             clients time to be redirected; 0 disconnects them.";
         cluster_name("cluster-name"): String = "dynamis", "", Range::Word(1, 64), at_start,
-            "The cluster's name. Nodes of different names refuse each other, so that a wrong seed cannot join two \
-             clusters into one. A directory remembers its cluster; give each cluster its own name.";
+            "The name of the cluster. Nodes with different names refuse each other, so a wrong seed cannot merge two \
+             clusters. A data directory remembers its cluster. Give each cluster its own name.";
         cluster_secret("cluster-secret"): String = "", "", Range::Text(512), at_start,
-            "What nodes prove to each other that they know before anything else is said, and by which they protect all that \
-             follows from changes on the way; empty: anyone who reaches the bus may join. The same on all nodes.";
+            "The shared secret with which nodes authenticate each other. They prove that they know it in the \
+             handshake, and use it to protect all later traffic from tampering. If it is empty, anyone who can reach \
+             the bus port may join. It must be the same on all nodes.";
         seeds("seeds"): Vec<String> = "", "", Range::Endpoints, at_start,
-            "Bus addresses (host:cluster-port) of nodes to ask to join when the directory is empty; names are resolved \
-             again at each try. Empty: found a cluster of one. Give all nodes of a new cluster the same list: the first of \
-             it founds the cluster once all the others have responded that they have none. List at least three, so that a \
-             seed that loses its directory cannot found a second cluster. Ignored once the node is a member.";
+            "The bus addresses (host:cluster-port) of the nodes through which a node with an empty directory joins. \
+             Names are resolved again on each attempt. If the list is empty, the node founds a cluster of one. Give \
+             all nodes of a new cluster the same list: the first seed founds the cluster once all the others have \
+             responded that they have none. List at least three, so that a seed that loses its directory cannot found \
+             a second cluster. It is ignored once the node is a member.";
         replace("replace"): String = "", "", Range::Word(0, 40), at_start,
-            "The id of a dead member whose place in the ring this node takes when it first comes to the cluster: it keeps the \
-             same partitions, and nothing else moves. Empty: it gets a place of its own. Ignored once the node is a member; \
-             DYN.MEMBERS shows the ids.";
+            "The id of a dead node whose place in the ring this node takes when it first joins. It gets the same \
+             partitions, and no other data moves. If this is empty, the node gets a new place. It is ignored once the \
+             node is a member. DYN.MEMBERS shows the ids.";
         zone("zone"): String = "", "", Range::Word(0, 64), mutable,
-            "What fails together with this node: a rack, a room, a provider's zone. The copies of a key are spread \
-             over as many zones as there are. Name either all nodes' zones or none; each node without one counts as a \
+            "This node's failure domain, such as a rack, a room or an availability zone. The replicas of a key are \
+             spread over as many zones as possible. Set it on all nodes or on none; a node without a zone counts as a \
              zone of its own.";
         weight("weight"): u32 = "1", "", Range::Between(1, 1000), mutable,
-            "This node's share of the data beside the other nodes' weights: a node of weight 2 is home to twice the \
-             partitions of a node of weight 1. Raise it for larger machines.";
+            "This node's share of the data, relative to the weights of the other nodes. A node of weight 2 stores \
+             twice as many partitions as a node of weight 1. Raise it on larger machines.";
         partitions("partitions"): u16 = "256", "partitions", Range::PowerOfTwo(16384), by_split,
-            "Into how many parts the keys are cut: the unit of placement and repair. Whoever joins takes the \
-             cluster's. Higher balances many nodes more evenly (ten for each node is a \
-             good least), and costs memory and messages for each.";
+            "The number of partitions, which are the unit of placement and repair. A joining node uses the cluster's \
+             number. More partitions balance a large cluster more evenly, but each costs memory and messages. Use at \
+             least ten per node.";
         exchange_interval_ms("exchange-interval-ms"): u64 = "1000", "ms", Range::Between(10, 86_400_000), mutable,
-            "How often this node compares its copies with those of one other member, each in turn; one that comes \
-             back is compared with within this time. Where nothing differs a comparison costs some kilobytes. Lower \
-             finds stale copies sooner; higher spares small nodes.";
+            "How often this node runs anti-entropy, comparing its replicas with each other node in turn. A node that \
+             comes back is compared within this interval. A comparison that finds no differences costs a few \
+             kilobytes. A lower value finds stale replicas sooner; a higher one reduces the load on small nodes.";
         background_latency_target_ms("background-latency-target-ms"): u64 = "50", "ms", Range::Between(1, 60_000), mutable,
-            "While one in a hundred requests of clients takes longer than this, repair yields: what handoff, exchange, \
-             rebuilding and reaping may move together is halved each second, down to a 32nd of \
-             background-bytes-per-s-max. Lower favours clients on a busy node; higher makes copies whole sooner.";
+            "Background repair slows down while the 99th percentile of client latency exceeds this. The combined rate \
+             of handoff, anti-entropy, rebuilding and garbage collection is then halved every second, down to 1/32 of \
+             background-bytes-per-s-max. A lower value favours clients on a busy node; a higher one repairs replicas \
+             sooner.";
         background_bytes_per_s_max("background-bytes-per-s-max"): u64 = "64mb", "bytes", Range::Memory(64 << 10, 64 << 30),
             mutable,
-            "The most that handoff, exchange, rebuilding and reaping may move together in a second while clients are \
-             served in time. Lower leaves disks and links to clients; higher makes a returned node whole sooner.";
+            "The maximum combined bytes per second of handoff, anti-entropy, rebuilding and garbage collection. The \
+             full rate applies while client latency is within background-latency-target-ms. A lower value leaves more \
+             disk and network bandwidth for clients; a higher one lets a returning node catch up sooner.";
         scrub_interval_ms("scrub-interval-ms"): u64 = "604800000", "ms", Range::Between(0, 31_536_000_000), mutable,
             "How often the scrub reads all of this node's data to find damaged files. The default is one week, and 0 \
              turns the scrub off. Lower finds damage sooner; higher saves disk reads.";
         probe_period_ms("probe-period-ms"): u64 = "400", "ms", Range::Between(20, 60_000), at_start,
-            "How often this node asks one other member, each in turn, whether it is there. Lower finds silent members \
-             sooner, for more packets and more false alarms on busy machines; a refused connection or late answers are \
-             noticed at once in any case. INFO shows what follows (failure_detection_ms_max). The same on all nodes.";
+            "How often the failure detector probes another node, taking each in turn. A lower value detects \
+             unresponsive nodes sooner, but sends more packets and causes more false alarms on busy machines. A \
+             refused connection or late responses are noticed immediately in any case. INFO shows the resulting \
+             detection time as failure_detection_ms_max. Use the same value on all nodes.";
         suspicion_timeout_ms("suspicion-timeout-ms"): u64 = "1200", "ms", Range::Between(20, 600_000), at_start,
-            "How long a member that did not answer may contradict before it is held to be away. Lower finds silent members \
-             sooner; higher forgives longer pauses and flapping links. The same on all nodes.";
+            "How long a suspected node has to refute the suspicion before it is marked as down. A lower value detects \
+             unresponsive nodes sooner; a higher one tolerates longer pauses and flapping links. Use the same value \
+             on all nodes.";
         hint_ttl_ms("hint-ttl-ms"): u64 = "10800000", "ms", Range::Between(100, 2_592_000_000), mutable,
-            "How long this node remembers, key by key, what it keeps for a home that is away. Older copies stay, and are \
-             looked for among all copies when the home is back, which takes longer than handing back what is noted. \
-             Higher makes the return after a long absence cheaper.";
+            "How long this node keeps a hint, the per-key record of a copy that it holds for a home node that is \
+             down. The copy itself stays after its hint expires, but must be found by scanning all copies when the \
+             home node returns, which is slower than hinted handoff. A higher value makes recovery from a long outage \
+             cheaper.";
         hint_bytes_max("hint-bytes-max"): u64 = "1gb", "bytes", Range::Memory(1 << 10, 1 << 40), mutable,
-            "How many bytes of copies this node notes for one home that is away; what is kept beyond that is looked for \
-             among all copies when the home is back. No client is refused for it. Higher makes the return after a long \
-             absence cheaper; lower bounds the notes on small nodes.";
+            "The maximum bytes of copies for which this node keeps hints, per home node that is down. Further copies \
+             are still stored, and are found by scanning all copies when the home node returns; no client is refused \
+             because of this limit. A higher value makes recovery from a long outage cheaper; a lower one limits the \
+             space for hints on small nodes.";
         max_clock_drift_ms("max-clock-drift-ms"): u64 = "500", "ms", Range::Between(1, 86_400_000), mutable,
-            "How far two nodes' clocks may differ. A node whose own is further than half of it from the middle of all \
-             members' clocks goes by the middle; one that is merely heard of pulls no node further ahead. Who is \
-             further off than the whole is named in the log and in INFO. It takes three members. Higher tolerates machines with worse clocks; lower keeps a wrong clock from \
-             winning where two writes have not seen each other, and expiries exact.";
+            "The maximum tolerated difference between the clocks of two nodes. A node whose clock is more than half \
+             of this from the median of all nodes' clocks uses the median instead, and a timestamp that is merely \
+             received cannot pull a node further ahead. A node that is off by more than the full value is named in \
+             the log and in INFO. This needs at least three nodes. A higher value tolerates worse clocks; a lower one \
+             keeps a wrong clock from winning between concurrent writes, and keeps expiry accurate.";
     }
-    "Copies: every database's policy, unless its [[database]] says otherwise. A \
-     cluster keeps those it was founded with, on every node, whatever a file says later; a node whose settings differ \
-     names them in its log when it starts. DYN.DATABASE shows what holds, CONFIG GET only what this node was started with" {
+    "Replication: the policy of every database, unless its [[database]] table overrides it. A cluster keeps the \
+     values that it was founded with, on every node, regardless of later changes to a file; a node whose settings \
+     differ lists them in its log at startup. DYN.DATABASE shows the policy in effect, while CONFIG GET shows only \
+     the values that this node was started with" {
         n("n"): u8 = "3", "copies", Range::Between(1, 16), by_database,
-            "N: copies kept of each key, on as many nodes; a smaller cluster keeps one on each node. Higher survives \
-             more failures at once, for as many times the disk and the traffic.";
+            "N: the number of replicas of each key, each on a different node. A cluster with fewer nodes keeps one on \
+             each node. A higher value survives more simultaneous failures, but multiplies disk usage and traffic.";
         r("r"): u8 = "2", "replicas", Range::Between(1, 16), by_database,
-            "R: replicas whose answer a read waits for. With R + W > N a read sees every write acknowledged before \
-             it, as long as homes answer. Lower reads faster and staler; higher is slower and fails sooner when nodes \
-             are away.";
+            "R: the number of replicas that must respond to a read. With R + W > N a read sees every write \
+             acknowledged before it, as long as the home nodes respond. A lower value makes reads faster but more \
+             often stale; a higher one makes them slower, and they fail sooner when nodes are down.";
         w("w"): u8 = "2", "replicas", Range::Between(1, 16), by_database,
-            "W: replicas whose acknowledgement a write waits for. 1 is always writeable and rests on one node until \
-             the others have it; N fails as soon as one home is away, unless sloppy finds another node.";
+            "W: the number of replicas that must acknowledge a write. With 1 the database is always writeable, but a \
+             write depends on one node until the others have it. With N a write fails as soon as one home node is \
+             down, unless sloppy finds a fallback node.";
         dw("dw"): u8 = "0", "replicas", Range::Between(0, 16), by_database,
-            "DW: how many of the W acknowledgements must come from replicas that have forced the write to disk. 1 \
-             survives a power cut of all nodes at the price of one fsync per batch; 0 leaves it to appendfsync.";
+            "DW: how many of the W acknowledgements must come from replicas that have fsynced the write. With 1 a \
+             write survives a power failure of all nodes, at the cost of one fsync per batch. With 0, appendfsync \
+             decides.";
         sloppy("sloppy"): bool = "yes", "", Range::YesNo, by_database,
-            "yes: while homes are away, other nodes take their place and hand the writes back later, so writes go on. \
-             no: only homes count, so fewer reads are stale and requests fail when too many homes are away.";
+            "Whether to use sloppy quorums. yes: while home nodes are down, fallback nodes take their place and hand \
+             the writes back later, so writes continue. no: only home nodes count, so fewer reads are stale, but \
+             requests fail when too many home nodes are down.";
         conflict("conflict"): Conflict = "siblings", "", Range::OneOf(Conflict::WORDS), by_database,
-            "What becomes of values written at one time by clients that did not see each other's. siblings: all are \
-             kept, until a write that has seen them (DYN.GET and DYN.SET with its context). newest: the later clock \
-             wins and the other write is lost.";
+            "How concurrent writes to one key are resolved. siblings: all values are kept until a write that has seen \
+             them replaces them (DYN.GET, then DYN.SET with its context). newest: the write with the later timestamp \
+             wins, and the other is lost.";
     }
 }

@@ -1,4 +1,4 @@
-//! The types settings have, and how each is read from text and shown again.
+//! The value types of settings, and how each is parsed and displayed.
 
 use super::range::{HOST_NAME_MAX, Range, Refusal, TEXT_MAX, USERS_BYTES_MAX};
 use std::path::PathBuf;

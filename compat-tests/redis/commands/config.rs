@@ -144,14 +144,18 @@ fn promises_nobody_keeps_are_refused() {
     let cluster = Cluster::single(&[]);
     let mut connection = cluster.connect(0);
     for (name, value, reason) in [
-        ("maxmemory", "100mb", "it is always '0' here, for values live on disk"),
+        ("maxmemory", "100mb", "it is always '0' here, because values are stored on disk"),
         ("maxmemory-policy", "allkeys-lru", "it is always 'noeviction' here"),
         ("appendonly", "no", "it is always 'yes' here"),
         ("save", "\"900 1\"", "it is always '' here"),
         ("replicaof", "\"127.0.0.1 1\"", "it is always '' here"),
-        ("tls-replication", "yes", "it is always 'no' here, for tls-cluster says"),
-        ("cluster-preferred-endpoint-type", "hostname", "it is always 'ip' here, for clients are told addresses"),
-        ("min-replicas-to-write", "1", "it is always '0' here, for W and DW say"),
+        ("tls-replication", "yes", "it is always 'no' here, because tls-cluster controls"),
+        (
+            "cluster-preferred-endpoint-type",
+            "hostname",
+            "it is always 'ip' here, because clients are given IP addresses",
+        ),
+        ("min-replicas-to-write", "1", "it is always '0' here, because W and DW set"),
     ] {
         let refused = connection.run(&format!("CONFIG SET timeout 77 {name} {value}")).to_string();
         let expected = format!("{FAILED}{name}') - can't set immutable config: {reason}");
