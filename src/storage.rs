@@ -1,28 +1,32 @@
-//! Storage: a log-structured merge engine with group commit, and the data directory it lies in.
+//! Storage: a log-structured merge (LSM) engine with group commit, and the data directory that contains it.
 //!
-//! # The parts
-//! - [`key_value`]: a key and its value in one piece of memory, as all parts hand them on.
-//! - [`engine`]: what an engine must do; [`lsm`] keeps it on disk, with fjall's tables, [`memory`] in memory (tests, simulation, caches).
-//! - [`store`]: reading, read-merge-write of a key, and group commit; built from [`batch`], `pending_writes`, `queue`, `committer`,
-//!   `group_commit`, `inline_committer`, `io_worker`.
-//! - [`deltas`]: long collections, whose pages and latest changes lie behind their records.
-//! - [`reopen`], [`recovery`]: after a disk error the engine is opened again in place, and looked through.
-//! - [`damage`], [`damage_log`]: checking and counting damaged files; the engine repairs them, and reports which slots lost data.
-//! - [`checkpoint`]: what callers derive from records, saved before the log forgets them; `hint_count`: how many hints there are.
-//! - [`data_dir`]: the data directory: lock, identity, lease, commit ids, other modules' checksummed files; built on [`checksummed_file`](data_dir::checksummed_file), `double_buffered_file`.
-//! - [`open`](mod@open): puts them together and says in what condition the directory was found.
+//! # Modules
+//! - [`key_value`]: a key and its value in one allocation, the form in which the other modules pass them around.
+//! - [`engine`]: the engine interface. [`lsm`] implements it on disk, and [`memory`] in memory (for tests, simulation
+//!   and caches).
+//! - [`commit`]: the [store](commit::store), which provides reads, atomic read-merge-write of a key, and group commit.
+//!   It also counts the hints.
+//! - [`commit::paged`]: large collections, whose pages and recent changes are stored after their records.
+//! - [`reopen`] and [`commit::recovery`]: reopen the engine in place after a disk error, and check its contents.
+//! - [`damage`] and [`damage_log`]: check files for damage and count the damaged ones. The engine repairs them and
+//!   reports which slots lost data.
+//! - [`checkpoint`]: state that callers derive from records, saved before the log that it came from is deleted.
+//! - [`data_dir`]: the data directory, with its lock, identity, clock lease and commit id, and the [checksummed
+//!   files](data_dir::checksummed_file) of other modules.
+//! - [`open`](mod@open): assembles these parts and reports the condition of the directory.
 //!
 //! # Contract
-//! - What was answered [`Committed`](commit::store::Committed) has left user space; with `durable` it has been fsynced.
-//! - Per key, what is committed last is what was changed last.
-//! - A disk that forgot something it had fsynced is noticed at open (`truncated`), as far as commit ids can tell.
-//! - Below the floor of free space, and after a disk error, edits are refused and reads go on, until there is room again and
-//!   the engine could be opened again.
+//! - A write reported as [`Committed`](commit::store::Committed) has been handed to the kernel. If `durable` is set, it
+//!   has also been fsynced.
+//! - Changes to one key are committed in the order in which they were made.
+//! - If the disk loses fsynced data, the next open reports `truncated`, as far as the commit ids can detect the loss.
+//! - While free space is below the minimum, or after a disk error, edits are refused and reads continue. Edits resume
+//!   once space is available and the engine has been reopened.
 //!
-//! # What it refuses to do
-//! It decides nothing: no merging, no clocks, no retries, no throwing away of a damaged directory. It looks
-//! into a record for two things, where its large values are, and what pages and deltas make of it; telling a damaged record from a sound one is the business of whoever
-//! encodes it.
+//! # Out of scope
+//! Storage makes no policy decisions: it does not merge versions, keep clocks, retry requests or discard a damaged
+//! directory. It inspects a record only to locate its large values and to combine it with its pages and deltas. The
+//! module that encodes a record is responsible for detecting that it is damaged.
 
 pub mod commit;
 pub mod error;

@@ -1,12 +1,12 @@
-//! A checkpoint of what a caller derives from records: saved before the part of the log that it was derived from goes.
+//! Checkpoints: state that a caller derives from records, saved before the log that it came from is deleted.
 //!
-//! After a crash the caller takes what was saved and looks through what only the log has ([`Engine::scan_logged`]), not through
-//! everything.
+//! After a crash, the caller loads the checkpoint and scans only the records that exist solely in the log
+//! ([`Engine::scan_logged`]), instead of all the data.
 //!
 //! # Contract
-//! - What [`Checkpoint::begin`] was given is called before a table is written out, with the number of the last record of the log
-//!   that is in it. Until then no table is written out: begin soon.
-//! - When it fails that counts as a failure to write the table.
+//! - The callback given to [`Checkpoint::begin`] runs before each memtable flush, with the sequence number of the last
+//!   log record in that memtable. No memtable is flushed until a callback is set, so call `begin` early.
+//! - If the callback fails, the flush fails.
 //!
 //! [`Engine::scan_logged`]: super::engine::Engine::scan_logged
 

@@ -1,8 +1,9 @@
-//! Committing: from a changed record to an answer that it is kept. The store, its queue, and who commits.
+//! The commit path: takes a changed record and acknowledges it once it is stored.
 //!
-//! A [`batch`] of changes is submitted through the [`store`] to its `queue`. The `committer` decides who takes what has gathered there, the commit
-//! thread or the `inline_committer`, and hands it to the engine as one write (`group_commit`). Until then readers find it in `pending_writes` and
-//! `pending_meta`. What the disk needs long for is the `io_worker`'s.
+//! A caller submits a [`batch`] of changes to the [`store`], which adds it to the `queue`. The `committer` decides
+//! whether the commit thread or the `inline_committer` takes the queued batches, and `group_commit` passes them to the
+//! engine as one write. Until then, readers find the changes in `pending_writes` and `pending_meta`. The `io_worker`
+//! performs the slow disk operations.
 
 pub mod settings;
 mod pending_writes;

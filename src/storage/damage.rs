@@ -1,4 +1,4 @@
-//! What the parts of storage share about damaged files: how a loss is reported, and whole-file checks.
+//! Shared support for handling damaged files: loss reports and whole-file checks.
 
 use std::io;
 use std::path::Path;

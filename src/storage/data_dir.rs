@@ -1,24 +1,26 @@
-//! The data directory: lock, identity, clock lease, commit id, and checksummed files of other modules.
+//! The data directory: its lock, the node's identity, the clock lease, the commit id, and other modules' checksummed
+//! files.
 //!
-//! # What lies in it
-//! | file | content | when written |
+//! # Files
+//! | File | Contents | When it is written |
 //! |---|---|---|
-//! | `lock` | nothing; locked while a node runs on it | once |
-//! | `identity` | checksummed: node id (20 bytes), start number (u64), cluster name (UTF-8, the rest) | at every start |
-//! | `lease` | double-buffered: an HLC (u64): nothing was stamped at or above it | [`DataDir::write_lease`] |
-//! | `mark` | double-buffered: number (u64) and checksum (u32) of the last engine batch known to be fsynced | after syncs |
-//! | `clean` | checksummed: number (u64) of the last engine batch; there only after a clean stop | stop; removed at start |
-//! | `lost` | checksummed, empty: there from the discovery of lost copies until they are made good | [`DataDir::note_loss`] |
-//! | `protected` | checksummed, empty: `protected-mode` is yes here unless the configuration says no | when the directory is made; [`DataDir::note_protected`] |
-//! | `objects/` | the engine's | |
-//! | `objects.corrupt-*` | engine folders that were set aside, for a human to look at and delete | [`DataDir::set_aside`] |
+//! | `lock` | empty; locked while a node uses the directory | once |
+//! | `identity` | checksummed: node id (20 bytes), start number (u64), cluster name (UTF-8, the remaining bytes) | at every start |
+//! | `lease` | double-buffered: a hybrid logical clock value (u64) above every timestamp issued | [`DataDir::write_lease`] |
+//! | `mark` | double-buffered: number (u64) and checksum (u32) of the last engine batch known to be fsynced | after fsyncs |
+//! | `clean` | checksummed: number (u64) of the last engine batch; exists only after a clean stop | at stop; removed at start |
+//! | `lost` | checksummed, empty: exists from the discovery of data loss until the data is rebuilt | [`DataDir::note_loss`] |
+//! | `protected` | checksummed, empty: `protected-mode` is yes for this directory unless the configuration says no | when the directory is created; [`DataDir::note_protected`] |
+//! | `objects/` | the engine's files | |
+//! | `objects.corrupt-*` | engine directories that were set aside for an operator to inspect and delete | [`DataDir::set_aside`] |
 //!
-//! Checksummed files and slots are laid out as [`checksummed_file`] and `double_buffered_file` say; all numbers are big-endian. Other modules keep
-//! checksummed files of their own here ([`DataDir::read_checksummed`]).
+//! [`checksummed_file`] and `double_buffered_file` describe the two formats. All numbers are big-endian. Other modules
+//! keep their own checksummed files here ([`DataDir::read_checksummed`]).
 //!
 //! # Invariants
-//! - The identity is written last when a directory is first used: after the path to the directory is durable, and before anything is put into the engine.
-//! - The commit id never runs ahead of what is fsynced. A missing or damaged commit id counts as a truncated engine.
+//! - When a directory is first used, the identity is written last: after the path to the directory is durable, but
+//!   before anything is stored in the engine.
+//! - The commit id is never ahead of the fsynced data. A missing or damaged commit id is treated as a truncated engine.
 
 pub mod checksummed_file;
 mod double_buffered_file;

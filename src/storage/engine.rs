@@ -1,15 +1,17 @@
-//! The interface of a storage engine: an ordered key-value store with three keyspaces and atomic batches.
+//! The storage engine interface: an ordered key-value store with three keyspaces and atomic batches.
 //!
 //! # Contract
-//! - A [`commit`](Engine::commit) is atomic over all keyspaces. After `Ok` it has left user space (it survives the death of
-//!   the process); with `sync` it has been fsynced (it survives the death of the machine). A key that occurs twice in
-//!   one commit ends as its last write says.
-//! - What is not synced may be lost in the order it was written, last first, and never with gaps.
-//! - A [`scan`](Engine::scan) shows each key as it is at some moment of the scan, and misses none that is there all the while; of
-//!   hints and notes it sees all at one moment. Its visitor must not call the engine: collect, then act.
-//! - What is committed is kept as it is given: who cuts a record from a large buffer keeps all of that.
-//! - Keys have 1 to [`KEY_BYTES_MAX`] bytes; anything else is an error and nothing is written.
-//! - Every call may block on the disk; `commit` and `sync` for as long as a second.
+//! - A [`commit`](Engine::commit) is atomic across all keyspaces. After `Ok`, the data has been handed to the kernel
+//!   and survives a process crash. With `sync`, it has been fsynced and survives a machine crash. If a key occurs twice
+//!   in one commit, the last write wins.
+//! - Commits that were not fsynced may be lost, but the newest are lost first, so there are never gaps.
+//! - A [`scan`](Engine::scan) returns each key as it was at some point during the scan, and returns every key that
+//!   exists for the whole scan. Scans of hints and metadata see a single snapshot. The visitor must not call the
+//!   engine; collect the results first, then act on them.
+//! - The engine keeps committed buffers as given, so a record that is a slice of a large buffer keeps the whole buffer
+//!   alive.
+//! - Keys are 1 to [`KEY_BYTES_MAX`] bytes long. Any other length is an error, and nothing is written.
+//! - Every call may block on the disk; `commit` and `sync` may block for as long as a second.
 
 use std::ops::ControlFlow;
 

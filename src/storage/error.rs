@@ -1,4 +1,4 @@
-//! What can go wrong with a store, and what with opening one.
+//! The errors from using a store and from opening one.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,4 @@
-//! A key and its value in one allocation, shared together; without a value, a removal (tombstone).
+//! A key and its value in one shared allocation. A key without a value represents a removal (tombstone).
 
 use std::fmt::{Debug, Formatter};
 

@@ -1,25 +1,32 @@
-//! The storage engine on disk: an LSM tree of a write-ahead log, memtables and SSTables, with large values in blob
+//! The on-disk storage engine: an LSM tree made of a write-ahead log, memtables and SSTables, with large values in blob
 //! files.
 //!
-//! Large values are written once, into [blob files](blobs). Log, memory and tables have the [heads](crate::domain::object::record) of their
-//! records, so that whoever reads or writes one without its values pays nothing for them.
+//! Objects are stored in Dynamis's own tree of [`sstables`], which uses fjall's table format. fjall's database holds
+//! only hints and metadata; [`disk_tables`] combines the two.
 //!
-//! # Why fjall's own journal and memory tables are not used
-//! fjall keeps a space's lock while it forces its manifest to disk (10 to 40 ms), unlinks tables and frees a full table in
-//! memory, and its journal's while that is synced; every commit would wait for those. Here commits need neither, and cost
-//! half: there is no second copy into a journal, and a key that is overwritten meanwhile never reaches a table. Tables come to
-//! fjall by its ingestion, already in order.
+//! Large values are written once, to [blob files](blobs). The log, memtables and SSTables hold only the rest of each
+//! [record](crate::domain::object::record), so reading or writing a record without its values does not pay for them.
+//!
+//! # Why fjall's journal and memtables are not used
+//! fjall holds a keyspace's lock while it fsyncs its manifest (10 to 40 ms), unlinks tables or frees a full memtable,
+//! and it holds the journal's lock while it fsyncs the journal. Every commit would wait for those operations. Here,
+//! commits need neither lock and cost half as much: there is no second copy into a journal, and a value that is
+//! overwritten before the flush never reaches an SSTable. Hints and metadata reach fjall already sorted, through its
+//! ingestion API.
 //!
 //! # Contract
-//! As [`engine`](super::engine) says; moreover
-//! - what is not in fjall's tables yet is in the log, in the order of commits: [`Keyspace::Meta`] holds, beside what callers put
-//!   there, how far the tables go ([`FLUSHED_KEY`]), and is ingested last;
-//! - at most [`FULL_TABLES_MAX`](settings::FULL_TABLES_MAX) full tables wait; a commit that would fill another waits for the flush. That bounds memory to
-//!   `(FULL_TABLES_MAX + 1) × memtable_bytes`, the log to [`LOG_SHARE`](settings::LOG_SHARE) times as much and to as many times [`LOG_BYTES_MAX`](settings::LOG_BYTES_MAX), and all
-//!   to one commit more. Before it comes to that, commits [`write_delay`] themselves;
-//! - the room of large values that are replaced or removed is given back within seconds ([`GIVEN_BACK_AFTER`]);
-//! - after any write or flush that fails nothing more is written until the engine is opened again; reads go on. What may not have
-//!   come to disk is [written anew](wal_rewrite) before that: a sync that failed is not to be made good by another.
+//! In addition to the [`engine`](super::engine) contract:
+//! - Everything that is not yet in an SSTable is in the log, in commit order. Besides the callers' metadata,
+//!   [`Keyspace::Meta`] holds the log position that the SSTables cover ([`FLUSHED_KEY`]), and it is ingested last.
+//! - At most [`FULL_TABLES_MAX`](settings::FULL_TABLES_MAX) full memtables wait to be flushed, and a commit that would
+//!   fill another waits for a flush. This bounds memory to `(FULL_TABLES_MAX + 1) × memtable_bytes`. It bounds the log
+//!   to [`LOG_SHARE`](settings::LOG_SHARE) times that amount, and also to `FULL_TABLES_MAX + 1` times
+//!   [`LOG_BYTES_MAX`](settings::LOG_BYTES_MAX). One commit may exceed each bound. [`write_delay`] slows commits down
+//!   before the limit is reached.
+//! - The space of replaced or removed large values is reclaimed within seconds ([`GIVEN_BACK_AFTER`]).
+//! - After a failed write or flush, nothing more is written until the engine is reopened; reads continue. Data that may
+//!   not have reached the disk is [rewritten](wal_rewrite) first, because retrying a failed fsync does not make it
+//!   durable.
 
 mod sstables;
 mod disk_tables;

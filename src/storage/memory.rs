@@ -1,10 +1,12 @@
-//! The storage engine in memory: for tests, simulation, and nodes that are only a cache.
+//! The in-memory storage engine, for tests, simulation and nodes that are only a cache.
 //!
 //! # Contract
-//! As [`engine`](super::engine) says, where "synced" means: survives [`crash`](MemoryEngine::crash). A crash undoes
-//! whole commits, the last first, and keeps as many of the unsynced ones as it is told to: that is what a journal does.
-//! A sync that fails forgets what it was to make durable, as a disk does: no later one makes good for it, only
-//! [`secure`](Engine::secure) does.
+//! It follows the [`engine`](super::engine) contract, where "fsynced" means that the data survives
+//! [`crash`](MemoryEngine::crash).
+//! - A crash undoes whole commits, newest first, as a write-ahead log would. The caller chooses how many of the
+//!   unsynced commits survive.
+//! - As on a real disk, a failed sync drops the writes that it should have made durable. A later sync does not recover
+//!   them; only [`secure`](Engine::secure) does.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;

@@ -1,14 +1,14 @@
-//! Opens a node's storage, and says in what condition it was found.
+//! Opens a node's storage and reports the condition in which it was found.
 //!
 //! # Contract
-//! - A failed [`open`] discards nothing that a later one needs. An I/O error is an [`OpenError::Io`], and is never taken for a
-//!   missing or damaged file.
-//! - Which condition was found is told once and stays as it is until the first sync of the new incarnation. Whoever has to act
-//!   on `fresh`, `truncated` or not `clean` (fill up from peers) puts a note about it in the first batch: that is on disk
-//!   before the signs are gone.
+//! - A failed [`open`] discards nothing that a later attempt needs. An I/O error is returned as [`OpenError::Io`] and
+//!   is never mistaken for a missing or damaged file.
+//! - The condition is reported once, and the evidence for it stays on disk until the new incarnation's first fsync. A
+//!   caller that must act on `fresh`, `truncated` or not `clean`, by restoring data from other nodes, records that in
+//!   its first batch. That record is durable before the evidence disappears.
 //!
-//! # What it refuses to do
-//! Repair. After an [`OpenError::Corrupt`], and only then, the caller may [`set_aside`] and open again.
+//! This module does not repair storage. After an [`OpenError::Corrupt`], and only then, the caller may call
+//! [`set_aside`] and open the storage again.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};

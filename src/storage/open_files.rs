@@ -1,4 +1,5 @@
-//! How many of the files that a process may have open a node keeps for itself: tables, logs, links to other nodes.
+//! The part of the process's limit on open files that a node reserves for its tables, logs and connections to other
+//! nodes.
 
 use crate::runtime::env::open_files::limit;
 

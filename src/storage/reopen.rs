@@ -1,11 +1,13 @@
-//! A storage engine that can be closed and opened again while others use it.
+//! A wrapper that lets a storage engine be closed and reopened while other threads are using it.
 //!
 //! # Contract
-//! - Every call goes to the engine that is open now, or fails at once with [`StorageError::Closed`]; none waits.
-//! - [`Engine::reopen`] closes the old one when it is [secure](Engine::secure) and nobody uses it any more: before that, what it
-//!   holds in memory may be nowhere else. It shows the new one to nobody before `admit` has
-//!   taken it. When either fails it stays closed, and may be tried again; when somebody goes on using the old one, that one
-//!   stays.
+//! - Every call goes to the currently open engine, or fails immediately with [`StorageError::Closed`]. No call waits
+//!   for a reopen.
+//! - [`Engine::reopen`] closes the old engine only after it has [secured](Engine::secure) its contents and is no longer
+//!   in use. Until then, its memory may hold the only copy of some data. If a caller keeps using the old engine, it
+//!   stays open.
+//! - The new engine becomes visible only after `admit` accepts it. If opening or `admit` fails, the engine stays closed
+//!   and the caller may retry.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

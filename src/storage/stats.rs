@@ -1,4 +1,4 @@
-//! The store's counters: written by the commit thread, read by anyone.
+//! The store's counters. The commit thread updates them, and any thread can read them.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -1,11 +1,11 @@
 //! A write batch: the changes that one caller submits together.
 //!
 //! # Contract
-//! - [`Store::edit`](super::store::Store::edit) and its like add to a batch; [`Store::submit`](super::store::Store::submit)
-//!   hands it in. Changed objects are visible from the edit on.
-//! - A batch is committed in one piece, with one exception: when another batch touches one of its keys before it is
-//!   submitted, that key's newest value may be committed with the other batch already.
-//! - A batch that is dropped is committed all the same, since others may have read its values; nobody is told.
+//! - [`Store::edit`](super::store::Store::edit) and related methods add changes to a batch, and
+//!   [`Store::submit`](super::store::Store::submit) queues it. A changed object is visible as soon as it is edited.
+//! - A batch is committed atomically, with one exception: if another batch touches one of its keys before it is
+//!   submitted, that key's newest value may be committed earlier, with the other batch.
+//! - A dropped batch is still committed, because other callers may have read its values. Its outcome is not reported.
 
 use std::sync::Arc;
 

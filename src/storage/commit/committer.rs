@@ -1,15 +1,15 @@
-//! The committer: takes what is submitted, decides who commits it, and sees to it that somebody does.
+//! The committer: accepts submitted batches, chooses the thread or task that commits them, and makes sure that it runs.
 //!
-//! | who commits | what | why |
+//! | Committed by | When | Why |
 //! |---|---|---|
-//! | whoever submits | everything, where there are no threads ([`StoreSettings::inline`](super::settings::StoreSettings::inline)) | simulation |
-//! | a task of the serving runtime ([`inline_committer`](super::inline_committer)) | light work, while the engine has to wait for nothing | two changes of threads are a third of what a single SET costs |
-//! | the commit thread | all else, and everything where the task is not there | it may wait for a disk |
+//! | the submitting caller | always, if there are no threads ([`StoreSettings::inline`](super::settings::StoreSettings::inline)) | simulation |
+//! | a task on the serving runtime ([`inline_committer`](super::inline_committer)) | for light work, while the engine would not block | two thread switches are a third of the cost of a single `SET` |
+//! | the commit thread | for all other work, and always if that task is not running | it is allowed to block on the disk |
 //!
 //! # Contract
-//! - [`Committer::who`] and [`Committer::may_commit_inline`] decide, and nobody else.
-//! - One at a time takes submissions from the queue, commits all he took, and puts the outcomes among those to be told,
-//!   holding the group commit all the while: so commits and outcomes keep the order of submission.
+//! - Only [`Committer::who`] and [`Committer::may_commit_inline`] make this choice.
+//! - A thread or task holds the group commit lock while it takes submissions from the queue, commits all of them and
+//!   queues their outcomes. Commits and outcomes therefore stay in submission order.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;

@@ -1,14 +1,16 @@
-//! Group commit: writes a group of submitted batches to the engine as one batch, and syncs it.
+//! Group commit: writes several submitted batches to the engine as one batch, and fsyncs it.
 //!
 //! # Contract
-//! - For each touched key the *newest* value on the pending writes is written, whoever pinned it. Hence per key the order of
-//!   commits is the order of edits, however batches interleave; and a batch that only looked at an uncommitted value
-//!   completes after that value is in the engine, even when the batch that made it was not submitted yet.
-//! - A group that fails takes its entries off the pending writes, and with it fails every batch that was begun before: what those
-//!   were built on may be gone.
-//! - What was committed by an earlier incarnation counts as synced once this one has synced it: that it can be read proves nothing.
-//! - Every synced commit also writes [`COMMIT_ID_KEY`](crate::storage::data_dir::commit_id::COMMIT_ID_KEY): its number and a running checksum. After a sync the same goes to the commit id
-//!   beside the engine, so that an engine that forgot something is found out.
+//! - For each touched key, the *newest* pending value is written, whichever batch pinned it. Changes to one key are
+//!   therefore committed in edit order, however batches interleave. A batch that only read an uncommitted value
+//!   completes after that value is in the engine, even if the batch that wrote it has not been submitted yet.
+//! - If a group fails, its entries are removed from the pending writes. Every batch started before the failure fails
+//!   too, because it may depend on a value that is now gone.
+//! - Data committed by an earlier incarnation counts as durable only once this incarnation has fsynced it. Being
+//!   readable does not prove that it is on disk.
+//! - Every fsynced commit also writes its number and a running checksum to
+//!   [`COMMIT_ID_KEY`](crate::storage::data_dir::commit_id::COMMIT_ID_KEY). After the fsync, the same commit id is
+//!   written to a file outside the engine, so that data lost by the engine can be detected.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,8 +1,10 @@
-//! Counts the hints that an engine was opened with, in the background where there are many: nobody has to wait for that.
+//! Counts the hints that are in the engine when it opens. If there are many, they are counted in the background so that
+//! nothing has to wait.
 //!
 //! # Contract
-//! - The engine is looked at as it is when [`HintCount::start`] is called, so what comes and goes afterwards can be added up apart.
-//! - Until all are counted [`StoreStats::hints`](crate::storage::stats::StoreStats::hints) says that nobody knows.
+//! - The count covers the engine's contents at the time of [`HintCount::start`], so later additions and removals can be
+//!   counted separately.
+//! - Until the count finishes, [`StoreStats::hints`](crate::storage::stats::StoreStats::hints) reports it as unknown.
 
 use std::io;
 use std::ops::ControlFlow;

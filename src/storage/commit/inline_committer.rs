@@ -1,15 +1,19 @@
-//! The inline committer: a task of the serving runtime that commits small batches without a thread switch.
+//! The inline committer: a task on the serving runtime that commits small batches without a thread switch.
 //!
-//! To have a batch committed by a thread takes two changes of threads, a third of what a single SET costs; a task is woken for a hundredth
-//! of that.
+//! Handing a batch to the commit thread takes two thread switches, a third of the cost of a single `SET`. Waking a task
+//! costs a hundredth of that.
 //!
 //! # Contract
-//! - It commits only what the [committer](super::committer) lets it commit now. Else it wakes the commit thread.
-//! - Where every commit takes a sync ([`Fsync::Always`]) it writes a group, sends somebody to sync it, and ends it when that one
-//!   rings. What comes meanwhile makes the next group.
-//! - It lets all tasks that are ready go first, so that what they submit makes one group, as in a pass of Redis' event loop.
-//! - A commit that took [`SLOW`] all the same was held up by a disk: for a second all is left to the thread.
-//! - Where it is not there (no runtime, or it has ended), and when it goes, the thread does everything.
+//! - The task commits only what the [committer](super::committer) currently allows. Otherwise it wakes the commit
+//!   thread.
+//! - If every commit needs an fsync ([`Fsync::Always`]), the task writes a group, hands the fsync to another thread,
+//!   and completes the group when that thread signals it. Batches that arrive in the meantime form the next group.
+//! - It yields to all ready tasks first, so that their batches form one group, as in one iteration of Redis's event
+//!   loop.
+//! - A commit that still takes [`SLOW`] or longer was blocked by the disk, so the commit thread does all the work for
+//!   the next second.
+//! - The commit thread also does all the work if the task is not running: when there is no runtime, or once the task
+//!   ends.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

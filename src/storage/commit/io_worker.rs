@@ -1,14 +1,15 @@
-//! The background I/O worker: two threads for what keeps the disk busy for long, so that commits need not wait for it.
+//! The background I/O worker: two threads that perform slow disk operations so that commits do not wait for them.
 //!
-//! They force the log to disk, with all else that is due each second (the commit id, a look at the free space), and write large values to blob
-//! files before the batch that brings them is queued.
+//! One thread fsyncs the log and does the other work that is due every second: it writes the commit id and checks the
+//! free space. The other writes large values to blob files before their batch is queued.
 //!
 //! # Contract
-//! - One [`IoTask`] is handed out at a time, and its end is heard once. A panic in it counts as a sync that failed.
-//! - Large values are written one after the other, in the order of submission. Light work ([`Submission::is_light`]) overtakes them; all else
-//!   that is submitted meanwhile stays behind them: who asks for everything submitted so far gets that.
-//! - Neither kind waits for the other.
-//! - Without threads whoever hands a task out does it, and no values are written ahead.
+//! - Only one [`IoTask`] runs at a time, and its completion is reported once. A panic in it counts as a failed fsync.
+//! - Large values are written one at a time, in submission order. Light work ([`Submission::is_light`]) may overtake
+//!   them. All other submissions stay behind them, so a caller that waits for everything submitted so far also waits
+//!   for these values.
+//! - The two threads never wait for each other.
+//! - Without threads, the caller runs the task itself, and no values are written ahead of their commit.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};

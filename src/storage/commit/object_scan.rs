@@ -1,4 +1,5 @@
-//! Range scans of objects: a long collection is shown as one record, or left to its index.
+//! Range scans over objects. A large collection is either returned as one record or left to be read through its B+
+//! tree.
 
 use super::paged::delta_chain::{block_key, key_after, record_of};
 use super::paged::delta_writer::PIECE_BYTES;

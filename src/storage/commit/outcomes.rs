@@ -1,6 +1,6 @@
-//! The outcomes of commits, until those who submitted are told.
+//! Holds the outcomes of commits until they are delivered to the submitters.
 //!
-//! Contract: one at a time tells, in the order of submission, and holds nothing that a commit needs.
+//! One thread at a time delivers them, in submission order, without holding any lock that a commit needs.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};

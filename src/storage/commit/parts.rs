@@ -1,4 +1,4 @@
-//! What a write batch is made of: the entries that it touched, and the changes to the other keyspaces.
+//! The contents of a write batch: the object entries that it touched, and its changes to the other keyspaces.
 
 use smallvec::SmallVec;
 

@@ -1,7 +1,6 @@
-//! Uncommitted writes of hints and metadata, for those who must not overlook them.
+//! Tracks uncommitted writes of hints and metadata, for readers that must not miss them.
 //!
-//! # Contract
-//! A key is under way from [`Store::put_meta`](super::store::Store::put_meta) until its batch is committed or has failed.
+//! A key is pending from [`Store::put_meta`](super::store::Store::put_meta) until its batch is committed or fails.
 
 use std::collections::HashMap;
 

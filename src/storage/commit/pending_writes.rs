@@ -1,13 +1,14 @@
-//! Uncommitted writes of objects: the newest version of each key, visible to readers before its commit.
+//! Uncommitted writes of objects: the newest version of each key, visible to readers before it is committed.
 //!
 //! # Contract
-//! - Whoever changes a key holds its [`lock`](PendingWrites::lock) from reading to [`put`](KeyLock::put_with); locks are striped, so
-//!   two keys may share one. Readers and the committer never take it.
-//! - An entry stays until the committer has written exactly its version; a newer version stays on.
-//! - What goes with an entry ([`KeyLock::put_with`]) is removed in the commit that writes it, and whatever was to be written there is not.
+//! - A writer holds the key's [`lock`](PendingWrites::lock) from its read until its [`put`](KeyLock::put_with). Locks
+//!   are striped, so two keys may share one. Readers and the committer never take them.
+//! - An entry is removed once the committer has written exactly that version. A newer version stays pending.
+//! - Keys that an entry makes obsolete ([`KeyLock::put_with`]) are removed in the commit that writes the entry, and
+//!   pending writes to those keys are dropped.
 //!
 //! # Invariant
-//! An entry is absent only if the engine holds that key's newest value (or its commit failed, and was counted).
+//! A key has no entry only if the engine holds its newest value, or if its commit failed and the failure was counted.
 
 use bytes::Bytes;
 use hashbrown::HashTable;

@@ -1,10 +1,12 @@
-//! The commit queue: submitted batches, in order.
+//! The commit queue: submitted batches in first-in, first-out order.
 //!
 //! # Contract
-//! - Submissions leave in the order they came. Whoever takes them commits them before anybody else takes any.
-//! - One that is to be committed by the thread wakes it only when it sleeps, so that a busy store pays a lock and no system
-//!   call. Of *light* ones it is not told: whoever brings one sees to it that somebody comes.
-//! - After [`close`](Queue::close) nothing comes in any more. The queue's size is bounded by those who submit: they wait for
+//! - Submissions leave in arrival order. A thread or task that takes submissions commits them before any more are
+//!   taken.
+//! - A submission for the commit thread wakes that thread only if it is asleep, so a busy store pays for a lock but no
+//!   system call. *Light* submissions do not wake it; the submitter must arrange for them to be committed.
+//! - The queue accepts nothing after [`close`](Queue::close).
+//! - Submitters keep the queue bounded by awaiting
 //!   [`Store::wait_for_capacity`](super::store::Store::wait_for_capacity).
 
 use crate::runtime::env::Instant;

@@ -1,12 +1,14 @@
-//! Recovery from disk errors while the node runs: the engine is opened again, and checked for what it had.
+//! Recovery from disk errors while the node is running: reopens the engine and checks that it lost nothing.
 //!
 //! # Contract
-//! - From the first commit or sync that fails on, nothing is written; edits are refused, reads go on. Once the disk has
-//!   room the engine is opened again, with pauses that double while that fails.
-//! - The reopened engine is looked through before anybody reads from it: its number must not lie below the last one that
-//!   was synced, and it must hold the last write that was acknowledged (an engine loses the last first, never with gaps).
-//!   It should: before it is closed, the engine [secures](Engine::secure) what it holds. If not, copies were lost: that is noted on disk, and whoever asked for it is told ([`Reopened`]), before anybody reads.
-//! - It takes writes again when one sync has succeeded.
+//! - After the first failed commit or fsync, nothing more is written: edits are refused and reads continue. Once the
+//!   disk has free space, the engine is reopened, with exponential backoff between attempts.
+//! - The reopened engine is checked before it serves any read. Its commit number must be at least the last fsynced one,
+//!   and it must contain the last acknowledged write. That is sufficient because an engine loses its newest writes
+//!   first and leaves no gaps.
+//! - The check should pass, because the engine [secures](Engine::secure) its contents before it closes. If it fails,
+//!   data was lost. The loss is recorded on disk and reported to the listener ([`Reopened`]) before any read.
+//! - The store accepts writes again after one successful fsync.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

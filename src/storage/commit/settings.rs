@@ -1,4 +1,4 @@
-//! How a store works, and what it tells of a commit.
+//! The store's settings, and the information that it reports about a commit.
 
 use std::time::Duration;
 

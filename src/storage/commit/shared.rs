@@ -1,4 +1,4 @@
-//! What the store and its committer share: the engine, what is not committed yet, and what is known of the disk.
+//! State shared by the store and its committer: the engine, the uncommitted writes and the condition of the disk.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};

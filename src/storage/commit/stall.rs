@@ -1,9 +1,10 @@
-//! Write stalls: how long commits wait for an engine that has no room in memory until its disk has caught up.
+//! Write stalls: limits how long commits wait when the engine's memtables are full because the disk has fallen behind.
 //!
 //! # Contract
-//! - A commit waits for [`WriteStall::set_limit`] at most; then it fails, and nothing of it was written. As long as the engine has no
-//!   room, later ones fail at once, and edits are refused: who would wait in vain hears so quickly.
-//! - The first time there is room again everything is taken as before.
+//! - A commit waits at most for the time given to [`WriteStall::set_limit`], then fails without writing anything. While
+//!   the memtables stay full, later commits fail immediately and edits are refused, so that clients get a quick error
+//!   instead of a pointless wait.
+//! - Writes are accepted again as soon as the engine has capacity.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;

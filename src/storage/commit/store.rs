@@ -1,18 +1,20 @@
-//! The store: reading and changing records, with a thread that commits, and perhaps a task.
+//! The store: reads and changes records, and commits the changes on a thread or an optional task.
 //!
-//! See [`storage`](super) for the picture. A change happens on the caller's thread, under the key's lock, and is visible
-//! at once; the commit thread writes it down with everybody else's and then says so, or, where that takes no time, a task of
-//! the caller's runtime ([`Store::run_inline`]). Callers never wait for the disk, except where a read misses.
+//! See [`commit`](super) for an overview. A change runs on the caller's thread, under the key's lock, and is visible
+//! immediately. The commit thread writes it together with other callers' changes and then reports the outcome. If the
+//! commit would not block, a task on the caller's runtime does this instead ([`Store::run_inline`]). Callers wait for
+//! the disk only when a read misses the cache.
 //!
 //! # Contract
-//! - [`edit`](Store::edit) is atomic per key. The closure runs under a lock: it must not call the store, nor block.
-//! - A `done` closure runs once its whole group is committed, in the order of submission, one at a time, on the thread of
-//!   whoever commits: it must be cheap and must not wait for the store. With [`StoreSettings::inline`] it runs inside
-//!   `submit`.
-//! - Readers may see what is not committed, as they may see another replica's write that missed its quorum.
-//! - Submit only after [`flushed`](Store::flushed) has been awaited now and then: that is what bounds the queue.
-//! - When the disk has less space than the floor, edits are refused until there is more; reads, commits and edits of a batch
-//!   that makes room go on. After a commit that failed, see [`recovery`](super::recovery).
+//! - [`edit`](Store::edit) is atomic per key. Its closure runs under a lock, so it must not block or call the store.
+//! - A `done` closure runs after its whole group is committed. These closures run one at a time, in submission order,
+//!   on the committing thread, so they must be cheap and must not wait for the store. With [`StoreSettings::inline`],
+//!   they run inside `submit`.
+//! - Readers may see uncommitted changes, just as they may see a write on another replica that missed its quorum.
+//! - Submitters must await [`wait_for_capacity`](Store::wait_for_capacity) regularly, because that is what bounds the
+//!   queue.
+//! - While free disk space is below the minimum, edits are refused. Reads, commits and the edits of batches that free
+//!   space continue. See [`recovery`](super::recovery) for what happens after a failed commit.
 
 use std::future::Future;
 use std::ops::ControlFlow;

@@ -1,19 +1,20 @@
-//! Small checksummed files: written atomically, and never believed when damaged.
+//! Small checksummed files, which are replaced atomically and never trusted when damaged.
 //!
-//! # Layout, byte by byte
+//! # Layout
 //! ```text
 //! 0..8    "dynfile\n"
 //! 8..10   format, big-endian u16: 1
 //! 10..14  length of the body, big-endian u32
 //! 14..    body
-//! then    CRC32 of the file's name and of everything before, big-endian u32
+//! then    CRC32 of the file's name and all preceding bytes, big-endian u32
 //! ```
-//! A file below 4 MiB holds these bytes twice, one copy after the other, because no other node can supply a node's identity, its vote or
-//! the list of its tables. [`read`] repairs a damaged copy from the intact one. Releases up to 36286b7 wrote a single copy.
+//! A file below 4 MiB holds these bytes twice, one copy after the other, because no other node can supply a node's
+//! identity, its vote or the list of its tables. [`read`] repairs a damaged copy from the intact one. Releases up to
+//! 36286b7 wrote a single copy.
 //!
 //! # Contract
-//! [`write`](fn@write) goes through a temporary file, fsync, rename, and fsync of the directory: after a crash the old or
-//! the new content is there. One writer per name at a time is the caller's business.
+//! [`write`](fn@write) writes a temporary file, fsyncs it, renames it and fsyncs the directory, so a crash leaves
+//! either the old or the new contents. The caller must ensure that each file has only one writer at a time.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};

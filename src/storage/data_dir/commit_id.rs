@@ -1,5 +1,4 @@
-//! The commit id: number and running checksum of the last commit, by which an engine that forgot something is found
-//! out.
+//! The commit id: the number and running checksum of the last commit, used to detect that the engine has lost data.
 
 use crate::storage::engine::{Keyspace, Write};
 use bytes::Bytes;

@@ -1,16 +1,15 @@
-//! A number that is overwritten in place, often, and survives a torn write.
+//! A double-buffered file: a small value that is frequently overwritten in place and survives a torn write.
 //!
-//! Picture: two scoreboards side by side: the new score always goes up on the older board, so that one of them can be read
-//! whatever happens to the painter.
+//! The file has two slots. Each write replaces the older one, so the other stays readable if the write is interrupted.
 //!
-//! # Layout, byte by byte
-//! Two slots, at 0 and at 512 (two sectors), each:
+//! # Layout
+//! The slots are at offsets 0 and 512, in separate sectors. Each contains:
 //! ```text
 //! 0..8    "dynslot\n"
 //! 8..10   format, big-endian u16: 1
-//! 10..18  counter, big-endian u64: the valid slot with the higher one counts
+//! 10..18  counter, big-endian u64: the valid slot with the higher counter is current
 //! 18..    body of N bytes
-//! then    CRC32 of the file's name and of everything before, big-endian u32
+//! then    CRC32 of the file's name and all preceding bytes, big-endian u32
 //! ```
 
 use std::fs::{File, OpenOptions};

@@ -1,10 +1,12 @@
-//! Garbage collection of blobs, as plain rules: when the value of a replaced record may be deleted.
+//! Garbage collection of blobs: the rules, free of I/O, for when the value of a replaced record may be deleted.
 //!
 //! # Contract
-//! - A blob is *doubted* when a record that named it is replaced. It goes once neither the newest record of its key names it nor the one
-//!   in the tables on disk, and every part of the log that could is gone: so no crash leaves a record whose value is missing.
-//! - A file goes with the last of its blobs, as soon as nothing is added to it any more.
-//! - What is forgotten here (a crash, a doubt too early) is found by the next life, which doubts every blob that no record names.
+//! - A blob becomes a *candidate* (the code also says *doubted*) when a record that refers to it is replaced. It is
+//!   deleted once neither the key's newest record nor its record in the SSTables refers to it, and every log segment
+//!   that could refer to it is gone. A crash therefore never leaves a record without its value.
+//! - A file is deleted with its last blob, as soon as it is closed to new blobs.
+//! - Candidates can be lost, in a crash or by being checked too early. The next incarnation finds them, because it
+//!   makes every unreferenced blob a candidate.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -1,26 +1,29 @@
-//! Blob files: large values, each written once, and named by the records in log, memtable and SSTables (key-value
-//! separation).
+//! Blob files (key-value separation): each large value is written once, and records in the log, memtables and SSTables
+//! refer to it.
 //!
 //! # On disk
-//! Files `<number, 20 digits>.blob` in one folder, numbers rising; integers are big-endian. A file begins with `DYNBLOB` and the
-//! format, 1; then blobs follow, one after the other:
+//! The files are named `<number, 20 digits>.blob`, with increasing numbers, in one directory. Integers are big-endian.
+//! A file starts with `DYNBLOB` and the format number 1, followed by a sequence of blobs:
 //!
-//! | bytes | blob |
-//! |---|---|
-//! | 4 | CRC32 of the rest of this head |
-//! | 2 | length of the storage key |
-//! | 4 | length of the value |
-//! | … | the storage key |
-//! | … | the value; its CRC32 is in the record that names it ([`BlobRef`]) |
+//! ```text
+//! bytes  field
+//! 4      CRC32 of the rest of the blob's header (everything up to the value)
+//! 2      length of the storage key
+//! 4      length of the value
+//! …      the storage key
+//! …      the value
+//! ```
 //!
-//! Of a blob that is gone the value may be a hole. A record that is [prepared](Blobs::prepare) has a file of its own; the others of one
-//! segment of the log share one.
+//! The value's CRC32 is stored in the record that refers to it ([`BlobRef`]). The value of a deleted blob may be a hole
+//! in the file. A [prepared](Blobs::prepare) record gets its own file; the other records of one log segment share a
+//! file.
 //!
 //! # Contract
-//! - A value is in its file before a record names it, and on disk before that record is ([`Blobs::sync`] first, then the log's).
-//! - When one goes is decided by [`blob_gc`](super::blob_gc). Who reads one that has just gone finds that out, and looks the
-//!   key up again.
-//! - Files that could not be read to their end are never deleted whole.
+//! - A value is written before any record refers to it, and it is durable before that record is: [`Blobs::sync`] runs
+//!   before the log's fsync.
+//! - [`blob_gc`](super::blob_gc) decides when a blob is deleted. A reader detects that a blob has just been deleted,
+//!   and looks the key up again.
+//! - A file that could not be read to its end is never deleted as a whole.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs::File;

@@ -1,23 +1,26 @@
-//! The SSTables on disk: fjall keeps those of hints and metadata, [`SsTables`] those of objects.
+//! The SSTables on disk: fjall manages those for hints and metadata, and [`SsTables`] manages those for objects.
 //!
 //! # Contract
-//! - [`DiskTables::ingest`] adds entries in key order, newer than all there are, durably; they are seen together.
-//! - A [`Snapshot`] shows one moment, as long as it lives.
-//! - A [`DiskTables::get`] takes no lock. fjall holds a keyspace's lock while it forces a list of tables to disk (10 to 60 ms, after
-//!   each ingestion and compaction), and its own reading would wait for that; so a list of tables is kept at hand ([`ReadView`]),
-//!   exchanged when an ingestion is done.
+//! - [`DiskTables::ingest`] durably adds sorted entries that are newer than all existing ones. They become visible
+//!   together.
+//! - A [`Snapshot`] shows one point in time for as long as it exists.
+//! - [`DiskTables::get`] takes no lock. fjall holds a keyspace's lock while it fsyncs its list of tables (10 to 60 ms,
+//!   after each ingestion and compaction), and its own reads would wait for that. This module therefore caches the list
+//!   of tables ([`ReadView`]) and replaces it after each ingestion.
 //!
-//! # Why objects are not in a keyspace of fjall
-//! Its compaction can only be had as it is: levels of a tenth each, which write a byte again ten times, a step for each ingestion, on a
-//! thread that ends at the first error. The tables themselves are fjall's; what release 179e777 kept in a keyspace named `objects` is
-//! taken over as it lies when it is first opened.
+//! # Why objects are not in a fjall keyspace
+//! fjall's compaction cannot be adapted. Each level is ten times larger than the previous one, which rewrites a byte
+//! ten times. It runs one step per ingestion, on a thread that exits at the first error. The tables of objects still
+//! use fjall's format, so the `objects` keyspace of release 179e777 is adopted without rewriting when it is first
+//! opened.
 //!
-//! # Not used
-//! fjall's journal and memtables ([`lsm`](super) says why), key-value separation, FIFO compaction, `clear` (each has
-//! an open defect), and plain ranges, which are not isolated.
+//! # Unused features of fjall
+//! - Its journal and memtables; [`lsm`](super) explains why.
+//! - Key-value separation, FIFO compaction and `clear`, each of which has an open defect.
+//! - Plain range reads, which are not isolated.
 //!
-//! # What it refuses to do
-//! Repair tables that do not open: it reports whether they are corrupted, and the caller decides.
+//! This module does not repair tables that fail to open. It reports whether they are corrupted, and the caller decides
+//! what to do.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -1,17 +1,18 @@
-//! What a failed fsync leaves in doubt: the write-ahead log's files, until they are written anew.
+//! Tracks a failed fsync of the write-ahead log, whose files cannot be trusted until they have been rewritten.
 //!
-//! After a failed fsync Linux takes the pages for clean: they can be read, perhaps for weeks, the next fsync succeeds and writes
-//! nothing, and after a power cut they are gone. So from the first failure on the log's files are *in doubt*, until all that they
-//! are needed for has been written anew, into other files ([`wal_rewrite`](super::wal_rewrite)).
+//! After a failed fsync, Linux marks the pages as clean. They stay readable, perhaps for weeks, and the next fsync
+//! succeeds without writing them, but a power failure loses them. From the first failure, the log's files are therefore
+//! *in doubt* until all the data still needed from them has been written to new files
+//! ([`wal_rewrite`](super::wal_rewrite)).
 //!
 //! # On disk
-//! `doubt`, a sealed file beside the log's segments, there while the log is in doubt: the number of the last record that was
-//! committed. It is not forced to disk: it is for a life that follows on the same running system. After a power cut the files say
-//! themselves what they hold.
+//! While the log is in doubt, a checksummed file named `doubt`, next to the log segments, holds the sequence number of
+//! the last committed record. It is not fsynced, because it is only needed by a process that restarts without a reboot.
+//! After a power failure, the log files themselves show what they contain.
 //!
 //! # Contract
-//! - Of those who force the log to disk at one time one may be told of an error and another not: who was not told hears of it
-//!   from [`FsyncFailure::force`] and [`FsyncFailure::heard`].
+//! When several threads fsync the log at once, the kernel may report an error to only one of them. The others learn of
+//! it from [`FsyncFailure::force`] and [`FsyncFailure::heard`].
 
 use std::io;
 use std::path::PathBuf;

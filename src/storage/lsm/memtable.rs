@@ -1,16 +1,19 @@
-//! The memtable of objects, and their row cache: one entry a key, its newest record, unflushed or clean.
+//! The memtable and row cache for objects. It has one entry per key: the newest record, which is either unflushed or
+//! clean.
 //!
 //! # Contract
-//! - An entry belongs to the table it will be written out with, or is *clean*: fjall's tables say the same. Only clean entries are
-//!   ever thrown away, those first that nobody has asked for since the last look.
-//! - An older record of a key is forgotten when a newer one comes, also if its table was to be written out first. So the log
-//!   must have the newer one on disk before the older one's part of the log goes ([`flush`](super::flush)).
-//! - [`Memtable::remember`] takes what was read from fjall's tables only if nothing has changed near that key since
-//!   [`Memtable::look`] gave the sign.
+//! - An entry either belongs to the table that it will be flushed with, or is *clean*, meaning that the SSTables hold
+//!   the same record. Only clean entries are evicted, starting with those that have not been read since the last
+//!   eviction pass.
+//! - A newer record replaces the older record of its key, even if the older one was due to be flushed first. The newer
+//!   record must therefore be durable in the log before the older one's log segment is deleted (see `state::flush`).
+//! - [`Memtable::remember`] caches a record read from the SSTables only if nothing near that key has changed since
+//!   [`Memtable::look`] returned its token.
 //!
-//! # Order
-//! Shards go by the first ten bits of a key, and are parted by the next ones into buckets as they fill up. Storage keys begin
-//! with a token, which is a hash but for the slot: buckets stay small, and are put in order only when somebody wants that.
+//! # Ordering
+//! The first ten bits of a key select its shard. As a shard fills up, the following bits split it into buckets. A
+//! storage key starts with a token, which is a hash apart from the slot, so buckets stay small. They are sorted only on
+//! demand.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 

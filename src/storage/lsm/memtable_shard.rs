@@ -1,4 +1,4 @@
-//! A shard of the memtable: hash tables that split as they grow; clean entries are evicted by a clock hand.
+//! A shard of the memtable: hash tables that split as they grow. Clean entries are evicted with the CLOCK algorithm.
 
 use bytes::Bytes;
 use hashbrown::HashTable;

@@ -1,4 +1,4 @@
-//! A merging iterator over memtables and SSTables: keys in order, each as the newest of them has it.
+//! A merging iterator over memtables and SSTables. It yields keys in order, each with its value from the newest source.
 
 use std::iter::Peekable;
 use std::ops::ControlFlow;

@@ -1,10 +1,10 @@
-//! The memtable of hints and metadata: a persistent ordered map, so that a scan sees one snapshot while commits go on.
-//! Objects are in [`memtable`](super::memtable).
+//! The memtable for hints and metadata: a persistent (copy-on-write) ordered map, so that a scan sees one snapshot
+//! while commits continue. Objects are in [`memtable`](super::memtable).
 //!
 //! # Contract
-//! - A [`MemtableRange`] copies nothing: it shares with the table what that has not changed since, a 256th of a space each time. That
-//!   is how a scan sees one moment while commits go on.
-//! - A key may be there without a value: it is removed, whatever older tables hold.
+//! - A [`MemtableRange`] copies nothing. It shares with the table every part that has not changed since the range was
+//!   created; a part is 1/256 of a keyspace.
+//! - A key without a value is a tombstone, which hides any value in older tables.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -1,8 +1,9 @@
-//! Write-ahead-log segments created ahead of use, so that rotating needs no fsync.
+//! Write-ahead log segments that are created in advance, so that rotating the log needs no fsync.
 //!
 //! # Contract
-//! - Their numbers rise in the order in which they are taken, whoever made them.
-//! - [`PreallocatedSegments::take`] waits for the disk only when more than [`AHEAD`] were taken since [`PreallocatedSegments::fill`] last ended.
+//! - Segment numbers increase in the order in which the segments are taken, whichever thread created them.
+//! - [`PreallocatedSegments::take`] waits for the disk only if more than [`AHEAD`] segments have been taken since
+//!   [`PreallocatedSegments::fill`] last finished.
 
 use std::collections::VecDeque;
 use std::io;

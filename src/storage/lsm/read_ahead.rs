@@ -1,13 +1,13 @@
-//! Reads ahead of a batch: from a slow disk, several records at a time, on threads of their own.
+//! Read-ahead for batches: when the disk is slow, dedicated threads read a batch's records in parallel.
 //!
-//! A record that lies on the disk alone costs as much as a hundred others. Read one by one by the thread that serves, a batch of them
-//! takes as long as all together, and everybody else waits as well. So where reads have been slow lately, the batch waits instead, its
-//! keys are read side by side, and what was found is in memory when its turn comes.
+//! Reading a record from disk costs as much as reading a hundred from memory. If the serving thread read them one by
+//! one, their latencies would add up and all its other clients would wait too. When recent reads have been slow, the
+//! batch therefore waits while its keys are read in parallel, and it finds the records in memory when it runs.
 //!
 //! # Contract
-//! - It changes nothing but how long things take: what was not read ahead is read when it is asked for.
-//! - A [`Pending`] ends when all keys were read, when a reader panics, and when the engine is closed.
-//! - There are as many batches at most as there are callers who wait for one.
+//! - Read-ahead affects only timing. A record that was not read ahead is read on demand.
+//! - A [`Pending`] completes when all its keys have been read, a reader panics, or the engine closes.
+//! - There are never more batches than callers waiting for one.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

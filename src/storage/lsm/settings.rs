@@ -1,4 +1,4 @@
-//! How large memtables, the log and SSTables may get.
+//! Size limits for memtables, the write-ahead log and SSTables.
 
 use super::sstables::Settings as TableSettings;
 use crate::storage::checkpoint::Checkpoint;

@@ -1,25 +1,27 @@
-//! The LSM tree of objects: SSTables in runs, range-partitioned, compacted by tiers.
+//! The LSM tree of objects: sorted runs of SSTables, range-partitioned, with tiered compaction.
 //!
-//! The key space is cut into *partitions*. Each has its own list of sorted runs, newest first; a memtable that is written out
-//! adds one run to every partition it touches (one file that they share), and compaction merges runs of one partition at a
-//! time. So no merge is larger than a partition, whatever the store holds, and the next one can begin anywhere.
+//! The key space is divided into *partitions*, which are separate from the partitions of the ring. Each has its own
+//! list of sorted runs, newest first. Flushing a memtable adds one run to every partition that it touches, and those
+//! runs share one file. Compaction merges the runs of one partition at a time. A merge is therefore never larger than a
+//! partition, however much the store holds, and the next merge can start in any partition.
 //!
-//! # The parts
+//! # Modules
 //! - [`table`]: one SSTable, in fjall's format.
-//! - [`merge`]: several of them in key order.
-//! - [`version`]: which tables there are, and in what order they are asked.
-//! - [`manifest`]: that on disk.
-//! - [`policy`]: which runs are merged next: plain numbers in, a decision out.
-//! - [`compaction`]: the thread that does it.
-//! - [`tree`]: adding, reading, exchanging.
-//! - [`blocks`], [`salvage`]: reading what is intact in a damaged table, and replacing that table.
+//! - [`merge`]: iterates over several tables in key order.
+//! - [`version`]: the set of tables, and the order in which reads search them.
+//! - [`manifest`]: a version stored on disk.
+//! - [`policy`]: chooses the runs to merge next, as a pure function.
+//! - [`compaction`]: the thread that merges them.
+//! - [`tree`]: adds tables, serves reads and installs new versions.
+//! - [`blocks`] and [`salvage`]: read the intact parts of a damaged table, and replace that table.
 //!
 //! # Contract
-//! - What [`SsTables::ingest`] has added is durable, newer than all there was, and seen at once.
-//! - A read takes no lock and waits for nobody who writes.
-//! - A table's file is removed when no partition and no reader has it any more; files that no manifest names are removed at open.
-//! - Compaction ends with the tree only: whatever goes wrong in one merge (no space, no descriptors, a damaged block, a panic)
-//!   costs that merge. It is tried again after a pause, others go on meanwhile.
+//! - Entries added by [`SsTables::ingest`] are durable, newer than all existing entries, and visible at once.
+//! - A read takes no lock and never waits for a writer.
+//! - A table's file is deleted when no partition or reader refers to it. Files that are not in the manifest are deleted
+//!   at open.
+//! - Compaction stops only when the tree closes. A failure (no disk space, no file descriptors, a damaged block or a
+//!   panic) aborts only that merge. The merge is retried after a delay, and other merges continue in the meantime.
 
 mod blocks;
 mod compaction;

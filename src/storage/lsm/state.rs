@@ -1,4 +1,5 @@
-//! The engine's shared state: its memtables and what lies below them, read as one, and the waits for room in memory.
+//! The engine's shared state. It presents the memtables and the data on disk as one view, and makes commits wait while
+//! the memtables are full.
 
 mod flush;
 

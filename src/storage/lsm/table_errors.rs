@@ -1,4 +1,4 @@
-//! Tells corruption from I/O errors among the errors of the crate lsm-tree, which reads all tables.
+//! Classifies errors from the `lsm-tree` crate, which reads all tables, as either corruption or I/O errors.
 
 use std::io::ErrorKind;
 use std::path::Path;

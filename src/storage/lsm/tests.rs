@@ -1,4 +1,4 @@
-//! The engine on disk over several lives, against a plain map.
+//! Tests of the on-disk engine against a plain map, across several restarts.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

@@ -1,15 +1,17 @@
-//! Large values in files of their own, written before the write-ahead log names them (the format before
-//! [`blobs`](super::blobs)).
+//! Value files: each holds one large value, written before the write-ahead log refers to it. Release 179e777 used them
+//! instead of [`blobs`](super::blobs). They are still written for a large record that has no value to move to a blob
+//! file.
 //!
 //! # On disk
-//! Files `<number, 20 digits>.value` beside the log's segments, with nothing but the value. The record in the log has its number, its
-//! length and its CRC32.
+//! The files are named `<number, 20 digits>.value`, are stored next to the log segments, and contain only the value.
+//! The log record holds the file's number and the value's length and CRC32.
 //!
 //! # Contract
-//! - [`ValueFiles::write`] takes as long as the disk does; commits go on meanwhile.
-//! - A file belongs to the segment whose record speaks of it ([`ValueFiles::claim`]), is synced before that, and deleted after it.
-//! - One that no record will ever speak of is deleted by the next life; or sooner, when another is written and nobody holds that
-//!   value in memory any more.
+//! - [`ValueFiles::write`] blocks on the disk, but commits continue in the meantime.
+//! - A file belongs to the segment whose record refers to it ([`ValueFiles::claim`]). It is fsynced before that segment
+//!   and deleted after it.
+//! - A file that no record will ever refer to is deleted at the next start. It is deleted earlier if another file is
+//!   written and its value is no longer held in memory.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -1,24 +1,30 @@
-//! The format of a record of the write-ahead log: one commit. Bytes in, bytes out.
+//! Encodes and decodes a record of the write-ahead log, which holds one commit. This module does no I/O.
 //!
 //! # On disk
-//! Integers are big-endian.
+//! Integers are big-endian. A record is:
 //!
-//! | bytes | record |
-//! |---|---|
-//! | 4 | length of the writes, in bytes |
-//! | 4 | CRC32 of everything after it |
-//! | 8 | sequence number: one more than that of the record before, across segments |
-//! | … | the writes of one commit |
+//! ```text
+//! bytes  field
+//! 4      length of the writes, in bytes
+//! 4      CRC32 of everything after this field
+//! 8      sequence number: one more than the previous record's, across segments
+//! …      the writes of one commit
+//! ```
 //!
-//! | bytes | write |
-//! |---|---|
-//! | 1 | the keyspace's index; 128 more: the value lies [elsewhere](super::value_files) |
-//! | 2 | length of the key |
-//! | 4 | length of the value; 2³² − 1: none, the key is removed |
-//! | … | key, value; or key, the value's number in 8 bytes and its CRC32 |
+//! Each write is:
+//!
+//! ```text
+//! bytes  field
+//! 1      the keyspace's index, plus 128 if the value is in a value file
+//! 2      length of the key
+//! 4      length of the value; 2³² − 1 means that the key is removed
+//! …      the key
+//! …      the value; or the number of its value file (8 bytes) and the value's CRC32
+//! ```
 //!
 //! # Contract
-//! What does not add up, or speaks of a value that is not there, is no record.
+//! A record is invalid if its lengths or checksum do not match, or if it refers to a missing [value
+//! file](super::value_files).
 
 use bytes::{BufMut, Bytes};
 

@@ -1,11 +1,11 @@
-//! Replay of the write-ahead log after a start: its commits in order, up to the first that is damaged or missing.
+//! Replays the write-ahead log at startup: yields its commits in order, up to the first one that is damaged or missing.
 //!
 //! # Contract
-//! - [`replay`] gives records without a gap: it ends at the first that is damaged or missing, unless what follows goes on
-//!   with the very next number (a torn end that a later life has continued). What comes after a gap is deleted, so that no
-//!   later life takes it for its own.
-//! - A damaged record that was fsynced does not end the log if its keys can be [found out](super::wal_salvage). Neither does a
-//!   damaged segment header, or a damaged blob that an fsynced record refers to.
+//! - [`replay`] yields records without gaps. It stops at the first damaged or missing record, unless the log continues
+//!   with the very next sequence number (a torn tail that a later incarnation appended to). Everything after a gap is
+//!   deleted, so that a later incarnation cannot mistake it for its own records.
+//! - A damaged record that was fsynced does not end the log if its keys can be [recovered](super::wal_salvage). Neither
+//!   does a damaged segment header, or a damaged blob that an fsynced record refers to.
 //! - An I/O error is neither damage nor a gap: [`replay`] fails, and deletes nothing because of it.
 
 use std::fs::File;

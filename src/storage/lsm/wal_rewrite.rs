@@ -1,8 +1,8 @@
-//! Rewrites the write-ahead log from what memory holds and no SSTable does.
+//! Rewrites the write-ahead log from the data that is in memory but not yet in any SSTable.
 //!
 //! # Contract
-//! - After `Ok` every commit is on disk, in files that were made for it; until then the older ones count.
-//! - Nobody commits meanwhile. Tables may be written out: what has left memory is on disk in tables.
+//! - After `Ok`, every commit is durable, in newly created files. Until then, the old files remain valid.
+//! - No commits run during the rewrite. Flushes may continue, because data that leaves memory is durable in SSTables.
 
 use std::io;
 

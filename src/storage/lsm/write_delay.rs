@@ -1,9 +1,9 @@
-//! Delays writes while full memtables wait to be flushed: the more wait, the slower. Without it they would come at full
-//! speed until there is no room, and then one of them would wait for a whole memtable.
+//! Write throttling: delays writes while full memtables wait to be flushed, and delays them more as the backlog grows.
+//! Without it, writes would run at full speed until memory is full, and then one write would stall for a whole flush.
 //!
 //! # Contract
-//! Plain: times go in, pauses come out. Nobody is held up while fewer than [`DELAYED_FROM`] tables wait, or before one has ever been
-//! written out.
+//! The module only computes delays from the times that it is given. It delays nothing while fewer than [`DELAYED_FROM`]
+//! memtables are waiting, or before the first flush has finished.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A node's storage over several incarnations, on a real disk.
+//! Tests of a node's storage across several restarts, on a real disk.
 
 use std::fs;
 

@@ -1,4 +1,5 @@
-//! The inline committer: what it takes on, what it leaves to the thread, and that nothing waits for one who is not there.
+//! Tests of the inline committer: which batches it commits, which it leaves to the commit thread, and that no batch
+//! waits for a task that is not running.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

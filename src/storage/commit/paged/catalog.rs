@@ -1,6 +1,7 @@
-//! The catalog of large collections that lie in pages: by it a node knows from its start on for which keys not to read the whole.
+//! The catalog of paged collections. It lets a node know, from startup, which keys it should not read in full.
 //!
-//! It is only a hint. A collection that it lacks is read whole once; a key that it has in vain is looked at once.
+//! The catalog is only an optimization. A missing entry costs one full read of the collection, and a stale entry costs
+//! one extra lookup.
 
 use super::indexes::{Indexes, QUICK_BYTES_MAX};
 use crate::domain::object::indexed::root::Layout;

@@ -1,11 +1,18 @@
-//! Delta chains: where the blocks and pages behind a record lie, and how the blocks are read; [`deltas`](super::deltas) says how the store uses them.
+//! Delta chains: the keys under which a record's delta blocks and pages are stored, and how the blocks are read.
+//! [`deltas`](super::deltas) explains how the store uses them.
 //!
 //! # Layout
-//! A block's key is that of the record, then the [name](Layout::name) of the collection and the block's number; a page's has the name's complement. Numbers
-//! only rise; what of one does not fit into 32 bits is added to the name.
+//! ```text
+//! block key   the record's key | name (u64) | block number (u32)
+//! page key    the record's key | bitwise complement of the name (u64) | page number (u32)
+//! ```
+//! The [name](Layout::name) identifies the collection, and both integers are big-endian. Numbers only increase; the
+//! bits of a number above the lowest 32 are added to the name field.
 //!
-//! A *note* names what lies there and does not count. Behind a root it is the block with the highest number: that root's first block and next page, u64 each,
-//! then the last 12 bytes of each key. Behind a record that has all members it has name and number 0, and holds the name of such blocks.
+//! A *note* lists obsolete blocks and pages that are still stored. After a root record, the note is the block with the
+//! highest possible number. It contains that root's first block number and next page number (a little-endian u64 each),
+//! then the last 12 bytes of each obsolete key. After a record that contains all its members, the note has name 0 and
+//! number 0, and it contains the name of the obsolete blocks.
 
 use crate::domain::key::StorageKey;
 use crate::domain::object::delta;

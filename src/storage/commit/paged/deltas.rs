@@ -1,13 +1,18 @@
-//! Long collections in the store: pages and blocks of [deltas](crate::domain::object::delta) behind their records, and the indexes by which they are changed.
+//! Large collections in the store: the pages and [delta](crate::domain::object::delta) blocks stored after their
+//! records, and the B+ trees (indexes) through which they are changed.
 //!
 //! # Contract
-//! - Whoever reads a record gets what it, its pages and its blocks say together; nobody outside of this module sees a page or a block.
-//! - Both are written only under the lock of their record's key. A batch that touches a block also touches all uncommitted ones before it, and the record:
-//!   so a commit never has one without what it builds on. The same holds among pages.
-//! - A record that is replaced or removed takes along what only it needs, in the same commit ([`PendingWrites`](crate::storage::commit::pending_writes)). Where one root follows
-//!   another and that is much, a note names it until it is gone.
-//! - No change waits until pages are written: that happens [little by little](super::write_back).
-//! - An index is only a cache. It goes when somebody else changes the record, when a commit has failed since it was made, and when one of its pages has.
+//! - Reading a record returns the combination of the record, its pages and its blocks. Callers never see a page or a
+//!   block.
+//! - Pages and blocks are written only under the lock of their record's key. A batch that touches a block also touches
+//!   the record and all earlier uncommitted blocks, so a block is never committed without its dependencies. The same
+//!   rule applies to pages.
+//! - When a record is replaced or removed, the pages and blocks that only it needs are removed in the same commit
+//!   ([`PendingWrites`](crate::storage::commit::pending_writes)). If a new root makes many of them obsolete, a note
+//!   lists them until they have been removed.
+//! - A change never waits for pages to be written; they are written [incrementally](super::write_back).
+//! - An index is only a cache. It is dropped if the record is changed by other means, if a commit has failed since the
+//!   index was built, or if one of its pages fails.
 
 use super::catalog;
 use super::delta_chain::{note_key, page_key};

@@ -1,10 +1,14 @@
-//! The indexes of long collections, as a cache: which keys have one, and which of them are kept.
+//! The cache of the B+ trees (indexes) of large collections: tracks which keys have one and decides which stay in
+//! memory.
 //!
 //! # Contract
-//! - All of it takes no more memory than its budget, but for what the command at hand reads, and for members that have no page yet. When those take two thirds of it, it [is under pressure](Indexes::is_under_pressure),
-//!   and whoever changes them writes pages.
-//! - What has not been used for the longest goes first, as far as a clock hand tells (CLOCK, second chance): pages of a large index, or all of a small one. One
-//!   that would take long to make again goes only where nothing else can. Of an index that goes it is remembered that its key has a long collection.
+//! - The cache stays within its memory budget, except for the data that the current command reads and for members that
+//!   have no page yet. When those members take two thirds of the budget, the cache is [under
+//!   pressure](Indexes::is_under_pressure), and changing them also writes pages.
+//! - Eviction approximates least recently used order with the CLOCK (second chance) algorithm. It removes individual
+//!   pages of a large index, or all of a small one. An index that is expensive to rebuild is evicted only as a last
+//!   resort.
+//! - After evicting an index, the cache remembers that its key holds a large collection.
 
 use super::delta_writer::Open;
 use bytes::Bytes;

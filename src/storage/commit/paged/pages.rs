@@ -1,8 +1,9 @@
-//! Reads the pages of long collections, and keeps those that are removed for whoever still reads an earlier moment.
+//! Reads the pages of large collections, and retains removed pages for readers of an earlier snapshot.
 //!
 //! # Contract
-//! - A [pin](Pages::pin) is taken under the key's lock, and whoever removes pages [says so](PageStore::keep_for_readers) under it, before.
-//! - For one reader no more is kept than the collection had when it began.
+//! - A reader takes a [pin](Pages::pin) under the key's lock. A writer calls [`PageStore::keep_for_readers`] under the
+//!   same lock before it removes pages.
+//! - The data retained for one reader never exceeds the size of the collection when that reader started.
 
 use super::delta_chain::{page_key, page_number};
 use crate::storage::commit::pending_writes::PendingWrites;

@@ -1,4 +1,5 @@
-//! A long collection as it is stored: its record, pages and blocks read as one record, or named to be removed.
+//! Operations on a whole large collection: reads its record, pages and blocks as one record, or lists their keys for
+//! removal.
 
 use super::delta_chain::{Chain, Strays, block_key, key_after, record_of};
 use super::pages::{Failure, PagesOf};

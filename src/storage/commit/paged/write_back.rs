@@ -1,8 +1,8 @@
-//! A write-back: what has changed in a long collection goes into new pages, a few at a time, and then a new root record takes the place of the old one and of
-//! the deltas up to the beginning (shadow paging).
+//! Write-back by shadow paging: writes the changed parts of a large collection to new pages, a few at a time. A new
+//! root record then replaces the old root and the deltas from before the write-back started.
 //!
-//! The pages show the moment of the beginning; the collection goes on changing meanwhile. Nobody finds any of them before the root is there, which is written
-//! only when all are committed.
+//! The pages are a snapshot from the start of the write-back, so the collection can keep changing. They are unreachable
+//! until the new root is written, which happens only after all of them are committed.
 
 use super::pages::PagesOf;
 use crate::domain::object::indexed::root::{Layout, Shadow};

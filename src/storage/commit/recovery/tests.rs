@@ -1,4 +1,4 @@
-//! An engine that fails, and what the store makes of it.
+//! Tests of how the store handles a failing engine.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

@@ -1,4 +1,4 @@
-//! The store's promises that are easy to break: order, barriers, failures.
+//! Tests of the store's most fragile guarantees: ordering, barriers and failure handling.
 
 use std::future::Future;
 use std::pin::pin;

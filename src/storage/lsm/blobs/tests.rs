@@ -1,4 +1,4 @@
-//! The engine with records whose values lie apart, against a plain map.
+//! Tests of the engine against a plain map, with records whose values are stored in blob files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;

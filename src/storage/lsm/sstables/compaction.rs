@@ -1,14 +1,15 @@
-//! The compaction thread: merges runs of one partition after the other, for as long as the tree is open.
+//! The compaction thread: merges runs, one partition at a time, for as long as the tree is open.
 //!
 //! # Contract
-//! - Nothing ends the thread but the end of the tree. A merge that fails (no space, no descriptors, a damaged block, a panic) leaves
-//!   everything as it was, and that partition alone for a while; what it had written is removed. A damaged table is
-//!   [replaced](super::salvage) meanwhile, so the next attempt succeeds.
-//! - When there is no room for all that a merge may write, the partition is cut until a part of it fits: so a nearly full disk slows
-//!   compaction down. Of a part that cannot be cut any smaller as many of the newest runs are merged as there is room for.
-//! - Paused by an operator, it merges only partitions that have so many runs that writes would soon have to wait; nor does a limit on
-//!   bytes a second hold for those.
-//! - [`Compactor`] dropped, a merge under way is given up within a thousand entries.
+//! - The thread exits only when the tree closes. A merge that fails (no disk space, no file descriptors, a damaged
+//!   block or a panic) changes nothing: its output is deleted, and its partition is skipped for a while. A damaged
+//!   table is [replaced](super::salvage) in the meantime, so the next attempt succeeds.
+//! - If the disk has too little space for a merge's largest possible output, the partition is split until one part
+//!   fits, so a nearly full disk slows compaction down. If a part cannot be split further, the thread merges as many of
+//!   its newest runs as fit.
+//! - While paused by an operator, the thread merges only partitions with enough runs that writes would soon stall. The
+//!   rate limit does not apply to those partitions either.
+//! - When the [`Compactor`] is dropped, a merge in progress is abandoned within a thousand entries.
 
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};

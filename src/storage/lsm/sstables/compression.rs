@@ -1,6 +1,8 @@
-//! Adaptive compression: tables of values that do not shrink (random, encrypted or compressed ones) are written as they are.
+//! Adaptive compression: tables are written uncompressed if their values do not shrink (random, encrypted or already
+//! compressed data).
 //!
-//! Keys lie in the order of their hashes, so every table has a like mixture of values, and one that was tried speaks for the next ones.
+//! Keys are ordered by their hashes, so all tables have a similar mix of values, and the result of compressing one
+//! table predicts the result for the next few.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 

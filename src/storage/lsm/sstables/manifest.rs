@@ -1,14 +1,16 @@
-//! The manifest: a version on disk, written anew with each change.
+//! The manifest: the current version on disk, rewritten at every change.
 //!
-//! A [checksummed file](crate::storage::data_dir::checksummed_file) named `manifest` in the folder of the tables. Its body, in the terms of `codec`:
+//! It is a [checksummed file](crate::storage::data_dir::checksummed_file) named `manifest` in the directory of the
+//! tables. Its body, in the terms of [`codec`](crate::util::codec), is:
 //!
 //! ```text
 //! u8    format, 1
-//! u64   the next table's id, or more
-//! list  tables: id u64, checksum 2 × u64 (low half first), what is added to its sequence numbers u64
+//! u64   the id of the next table, or higher
+//! list  tables: id u64, checksum 2 × u64 (low half first), offset added to its sequence numbers u64
 //! list  partitions, in key order:
-//!         piece  the least key
-//!         list   runs, newest first: bytes, entries, removed keys, each u64; then a list of the ids of its tables, in key order
+//!         piece  the lowest key
+//!         list   runs, newest first: bytes, entries and tombstones, each u64;
+//!                then a list of the ids of its tables, in key order
 //! ```
 
 use std::collections::HashMap;

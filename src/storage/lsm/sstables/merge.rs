@@ -1,4 +1,4 @@
-//! Merges sorted runs: their entries in key order, each key as the newest run has it.
+//! Merges sorted runs: yields their entries in key order, taking each key from the newest run that has it.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

@@ -1,13 +1,14 @@
-//! Tiered compaction: which runs of a partition are merged next. Plain numbers in, a decision out.
+//! The tiered compaction policy: a pure function that chooses which runs of a partition to merge next.
 //!
-//! A read looks through at most [`RUNS_MAX`] runs. When there are more, the newest are merged, and with them each older one that is
-//! clearly smaller than all those together: so sizes grow by steps, and a byte is written again only when the data has more than doubled
-//! since. With random keys that is about twice for each byte that comes, beside the log and the first run, where levels of a
-//! tenth each would take ten.
+//! A read searches at most [`RUNS_MAX`] runs. When there are more, the newest are merged, together with each older run
+//! that is clearly smaller than their combined size. Run sizes therefore grow in steps, and a byte is rewritten only
+//! after the data has more than doubled. With random keys, each byte is rewritten about twice, in addition to the log
+//! and the first run. Leveled compaction with a size ratio of ten would rewrite it ten times.
 //!
 //! # Contract
-//! - With at most [`runs_max`] runs, and few removed keys, nothing is merged.
-//! - [`choose`] gives at least two runs, or one that only has removed keys to lose; merging what it gives again and again ends.
+//! - Nothing is merged while there are at most [`runs_max`] runs and few tombstones.
+//! - [`choose`] returns at least two runs, or a single run to be rewritten only to drop its tombstones. Repeatedly
+//!   merging the runs that it returns always terminates.
 
 /// The most runs of a partition that are left alone.
 pub(super) const RUNS_MAX: usize = 20;

@@ -1,6 +1,6 @@
-//! One SSTable: a sorted file of keys and values that is never changed once it is written.
+//! An SSTable: an immutable file of keys and values, sorted by key.
 //!
-//! The format is that of fjall's tables (the crate lsm-tree): blocks of 4 KiB with checksums, an index, a Bloom filter.
+//! It uses fjall's table format (the `lsm-tree` crate): checksummed blocks of 4 KiB, an index and a Bloom filter.
 
 use std::collections::BTreeSet;
 use std::fs::File;

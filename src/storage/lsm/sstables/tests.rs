@@ -1,4 +1,4 @@
-//! The tree as a whole, against a sorted map.
+//! Tests of the whole tree of SSTables against a sorted map.
 
 use std::collections::BTreeMap;
 use std::path::Path;

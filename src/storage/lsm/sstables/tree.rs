@@ -1,4 +1,4 @@
-//! The tree itself: the newest version, and how it is exchanged for the next.
+//! The tree of SSTables: holds the current version and replaces it with the next one.
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;

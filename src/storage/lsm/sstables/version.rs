@@ -1,10 +1,10 @@
-//! A version: which tables there are, by partition and age. It never changes; whoever reads holds on to one.
+//! A version: an immutable list of the tables, by partition and age. A reader holds one version for the whole read.
 //!
 //! # Invariants
-//! - Partitions are in key order without gaps: the first begins at the empty key, each ends where the next begins.
-//! - `partition.runs` is newest first: of two entries for one key, that of the run with the lesser index counts.
-//! - The tables of a run are in key order and disjoint. A table may reach beyond the partition: there it counts for others that have
-//!   it, too, or for nobody.
+//! - Partitions are in key order without gaps: the first starts at the empty key, and each ends where the next starts.
+//! - `partition.runs` is ordered newest first. If two runs contain the same key, the run with the lower index wins.
+//! - The tables of a run are disjoint and in key order. A table may extend beyond its partition. The entries outside
+//!   belong to other partitions that list the same table, or are ignored.
 
 use std::collections::HashMap;
 use std::sync::Arc;

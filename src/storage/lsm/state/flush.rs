@@ -1,4 +1,4 @@
-//! Flushes full memtables to SSTables, one after the other, on a thread of its own.
+//! Flushes full memtables to SSTables, one at a time, on a dedicated thread.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Records with deltas behind them, through crashes, failures and every way to read them.
+//! Tests of records with deltas, covering crashes, failures and every read path.
 
 use super::super::delta_chain::{block_key, record_of};
 use super::*;

@@ -1,4 +1,4 @@
-//! The store against a plain map.
+//! Model-based test: compares the store with a plain map.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
