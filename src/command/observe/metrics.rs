@@ -1,8 +1,8 @@
 //! Exports this node's metrics in the Prometheus or OpenMetrics text format.
 //!
 //! # Contract
-//! - A metric that is also an `INFO` field ([`info::metrics`]) is read by the same code at the same moment, so the two always
-//!   agree. A value that `INFO` cannot currently report is omitted.
+//! - A metric that is also an `INFO` field ([`info::metrics`]) is read by the same code at the same moment, so the two
+//!   always agree. A value that `INFO` cannot currently report is omitted.
 //! - Names, types and units follow Prometheus's conventions: seconds, bytes, and the suffix `_total` for counters.
 //! - Labels identify command groups, phases, tasks, databases and nodes, so their cardinality does not grow with the
 //!   data.

@@ -2,7 +2,8 @@
 //! unprintable bytes.
 //!
 //! Contract: passwords are never shown. As in Redis, `(redacted)` replaces the arguments of `AUTH`, those after `AUTH`
-//! in `HELLO`, and the values of secret settings in `CONFIG SET`. It also replaces the definitions of ACL users.
+//! in `HELLO`, and the values of secret settings in `CONFIG SET`. It also replaces the user name and rules in `ACL
+//! SETUSER`, and the arguments of the command that `ACL DRYRUN` checks.
 
 use crate::command::arguments::is;
 use crate::command::table::Entry;

@@ -14,14 +14,14 @@ section! {
         let kilobytes = |bytes: f64| format!("{:.2}", bytes / 1024.0);
     }
     "total_connections_received": stats.connections.sum()
-        => counter("dynamis_connections_received_total", "Connections let in."),
+        => counter("dynamis_connections_received_total", "Connections accepted."),
     "total_commands_processed": stats.commands_run.sum()
         => counter("dynamis_commands_processed_total", "Commands run."),
     "instantaneous_ops_per_sec": rates.commands.round(),
     "total_net_input_bytes": stats.bytes_in.sum()
-        => counter("dynamis_net_input_bytes_total", "Read from clients."),
+        => counter("dynamis_net_input_bytes_total", "Bytes read from clients."),
     "total_net_output_bytes": stats.bytes_out.sum()
-        => counter("dynamis_net_output_bytes_total", "Written to clients."),
+        => counter("dynamis_net_output_bytes_total", "Bytes written to clients."),
     "total_net_repl_input_bytes": 0,
     "total_net_repl_output_bytes": 0,
     "instantaneous_input_kbps": kilobytes(rates.bytes_in),
@@ -29,7 +29,7 @@ section! {
     "instantaneous_input_repl_kbps": "0.00",
     "instantaneous_output_repl_kbps": "0.00",
     "rejected_connections": stats.connections_refused.sum()
-        => counter("dynamis_rejected_connections_total", "Connections refused: too many, or by protected mode."),
+        => counter("dynamis_rejected_connections_total", "Connections rejected because of maxclients or protected mode."),
     "sync_full": 0,
     "sync_partial_ok": 0,
     "sync_partial_err": 0,
@@ -45,7 +45,7 @@ section! {
     "keyspace_hits": stats.hits.sum()
         => counter("dynamis_keyspace_hits_total", "Reads that found a value."),
     "keyspace_misses": stats.misses.sum()
-        => counter("dynamis_keyspace_misses_total", "Reads that found none."),
+        => counter("dynamis_keyspace_misses_total", "Reads that found no value."),
     "pubsub_channels": subscriptions[0]
         => gauge("dynamis_pubsub_channels", "Channels with subscribers."),
     "pubsub_patterns": subscriptions[1]
@@ -54,7 +54,7 @@ section! {
         => gauge("dynamis_pubsubshard_channels", "Shard channels with subscribers."),
     "client_output_buffer_limit_disconnections": stats.slow_subscribers.sum()
         => counter("dynamis_slow_clients_disconnected_total",
-            "Clients cut because they did not read what others sent them."),
+            "Clients disconnected because they did not read the messages pushed to them."),
     "latest_fork_usec": 0,
     "total_forks": 0,
     "migrate_cached_sockets": 0,
@@ -70,7 +70,7 @@ section! {
     "tracking_total_prefixes": 0,
     "unexpected_error_replies": 0,
     "total_error_replies": stats.errors.sum()
-        => counter("dynamis_error_replies_total", "Errors answered."),
+        => counter("dynamis_error_replies_total", "Error replies sent."),
     "dump_payload_sanitizations": 0,
     "total_reads_processed": stats.reads.sum(),
     "total_writes_processed": stats.writes.sum(),

@@ -29,201 +29,201 @@ section! {
     }
     "node_id": view.nodes[view.me].id,
     "members": view.nodes.len()
-        => gauge("dynamis_members", "Members of the cluster."),
+        => gauge("dynamis_members", "Nodes in the cluster."),
     "members_up": members.members_up
-        => gauge("dynamis_members_up", "Those that can be reached from here, this node included."),
+        => gauge("dynamis_members_up", "Nodes that this node can reach, including itself."),
     "members_down": members.members_down
-        => gauge("dynamis_members_down", "The others."),
+        => gauge("dynamis_members_down", "Nodes that this node cannot reach."),
     "failure_detection_ms_max": members.failure_detection_max.as_millis()
         => gauge("dynamis_failure_detection_max_seconds",
-            "The longest until a silent member is held to be away.").per(1_000.0),
+            "Maximum time until an unresponsive node is marked as down.").per(1_000.0),
     "members_down_total": members.downs
-        => counter("dynamis_members_down_total", "Times a member was held to be away."),
+        => counter("dynamis_members_down_total", "Times a node was marked as down."),
     "members_late_total": members.lates
         => counter("dynamis_members_late_total",
-            "Times a member was held to be unreachable because it answered late."),
+            "Times a node was marked as unreachable because it responded late."),
     "members_epoch": view.epoch
         => gauge("dynamis_members_epoch", "Version of the member list and the policies."),
     "ring_version": view.version
         => gauge("dynamis_ring_version",
-            "Version of the ring; all members have the same one but while it changes."),
+            "Version of the ring; it is the same on all nodes except during a change."),
     "ring_phase": match view.phase {
         Phase::Stable => "stable",
         Phase::Transfer => "transfer",
         Phase::Switched => "switched",
     },
     "partitions": view.ring.partitions().count()
-        => gauge("dynamis_partitions", "Into how many parts the keys are cut."),
+        => gauge("dynamis_partitions", "Number of partitions into which the keys are divided."),
     "coordinated_gets": stats.gets.sum()
-        => counter("dynamis_coordinated_gets_total", "Reads of single keys that this node saw to."),
+        => counter("dynamis_coordinated_gets_total", "Single-key reads coordinated by this node."),
     "coordinated_puts": stats.puts.sum()
-        => counter("dynamis_coordinated_puts_total", "Writes of single keys that this node saw to."),
+        => counter("dynamis_coordinated_puts_total", "Single-key writes coordinated by this node."),
     "forwarded": stats.forwarded.load(Relaxed)
-        => counter("dynamis_forwarded_total", "Operations handed to another coordinator."),
+        => counter("dynamis_forwarded_total", "Operations forwarded to another coordinator."),
     "forwarded_in": stats.forwarded_in.load(Relaxed)
-        => counter("dynamis_forwarded_in_total", "Operations taken from another one."),
+        => counter("dynamis_forwarded_in_total", "Operations received from another coordinator."),
     "hedged_reads": stats.hedged_reads.load(Relaxed)
-        => counter("dynamis_hedged_reads_total", "Reads that asked one more home because another was slow."),
+        => counter("dynamis_hedged_reads_total", "Reads sent to an additional home node because another was slow."),
     "read_repairs": stats.read_repairs.load(Relaxed)
-        => counter("dynamis_read_repairs_total", "Stale copies that a read made good."),
+        => counter("dynamis_read_repairs_total", "Stale copies updated by read repair."),
     "reads_with_siblings": stats.reads_with_siblings.load(Relaxed)
         => counter("dynamis_reads_with_siblings_total", "Reads that found more than one live value."),
     "quorums_missed": stats.quorums_missed.load(Relaxed)
         => counter("dynamis_quorums_missed_total", "Reads and writes that did not reach their quorum."),
     "writes_stamped_anew": stats.restamped_copy.load(Relaxed)
-        => counter("dynamis_writes_stamped_anew_total", "Writes that got a later stamp."),
+        => counter("dynamis_writes_stamped_anew_total", "Writes that were given a later timestamp."),
     "hints_placed": stats.hints_placed.load(Relaxed)
-        => counter("dynamis_hints_placed_total", "Copies given to a stand-in."),
+        => counter("dynamis_hints_placed_total", "Copies sent to a fallback node."),
     "hints_taken": replica.stats.hints_taken.load(Relaxed)
-        => counter("dynamis_hints_taken_total", "Copies taken in for another home."),
+        => counter("dynamis_hints_taken_total", "Copies accepted on behalf of another home node."),
     "hints_pending": store.hints.map_or(-1, |hints| hints as i64)
-        => gauge("dynamis_hints_pending", "Hints held now."),
+        => gauge("dynamis_hints_pending", "Hints currently stored."),
     "hints_bytes": replica.hints_bytes()
-        => gauge("dynamis_hints_bytes", "The copies they stand for."),
+        => gauge("dynamis_hints_bytes", "Size of the copies that the stored hints refer to."),
     "hints_dropped": replica.stats.hints_dropped.load(Relaxed)
-        => counter("dynamis_hints_dropped_total", "Hints that went because they were too old or too many."),
+        => counter("dynamis_hints_dropped_total", "Hints dropped because they were too old or too many."),
     "hints_homes_marked": replica.homes_with_orphans().len()
-        => gauge("dynamis_hints_homes_marked", "Homes for which copies without a hint will be looked for."),
+        => gauge("dynamis_hints_homes_marked", "Home nodes for which this node will search for copies that have no hint."),
     "hints_delivered": replica.stats.hints_delivered.load(Relaxed)
-        => counter("dynamis_hints_delivered_total", "Hints whose home has acknowledged the copy."),
+        => counter("dynamis_hints_delivered_total", "Hints whose copy was acknowledged by its home node."),
     "handoff_bytes": replica.stats.handoff_bytes.load(Relaxed)
-        => counter("dynamis_handoff_bytes_total", "Sent for them."),
+        => counter("dynamis_handoff_bytes_total", "Bytes sent by hinted handoff."),
     "copies_given_back": replica.stats.copies_given_back.load(Relaxed)
-        => counter("dynamis_copies_given_back_total", "Copies deleted here because their homes have them."),
+        => counter("dynamis_copies_given_back_total", "Copies deleted from this node because their home nodes have them."),
     "exchange_interval_ms": server.config.load().get("exchange-interval-ms").unwrap_or_default(),
     "exchanges": replica.stats.exchanges.load(Relaxed)
-        => counter("dynamis_exchanges_total", "Comparisons with another home that came to their end."),
+        => counter("dynamis_exchanges_total", "Anti-entropy exchanges completed."),
     "keys_repaired": replica.stats.keys_repaired.load(Relaxed)
-        => counter("dynamis_keys_repaired_total", "Keys that a comparison made equal."),
+        => counter("dynamis_keys_repaired_total", "Keys repaired by anti-entropy exchanges."),
     "exchange_bytes": replica.stats.exchange_bytes.load(Relaxed)
-        => counter("dynamis_exchange_bytes_total", "What they moved."),
+        => counter("dynamis_exchange_bytes_total", "Bytes transferred by anti-entropy exchanges."),
     "background_budget": throttle.bytes_per_s
         => gauge("dynamis_background_budget_bytes_per_second",
-            "What handoff, comparing, rebuilding and reaping may move now."),
+            "Current rate limit shared by handoff, anti-entropy, rebuilding and garbage collection."),
     "background_waiting": throttle.waiting
-        => gauge("dynamis_background_waiting", "Tasks that wait for their share of it."),
+        => gauge("dynamis_background_waiting", "Background tasks waiting for their share of the rate limit."),
     "background_bytes": throttle.bytes
-        => counter("dynamis_background_bytes_total", "What they have moved."),
+        => counter("dynamis_background_bytes_total", "Bytes processed by background tasks."),
     "background_paused": background::paused(replica),
     "foreground_p99_us": throttle.p99_us
         => gauge("dynamis_foreground_p99_seconds",
-            "What 99 of 100 requests of the last seconds stayed below.").per(1_000_000.0),
+            "99th percentile of request latency over the last few seconds.").per(1_000_000.0),
     "siblings_max": replica.stats.siblings_max.load(Relaxed)
         => gauge("dynamis_siblings_max", "The most siblings ever stored in one key."),
     "tombstones": if replica.is_backfilling() { -1 } else { replica.gc_candidates.tombstones() }
-        => gauge("dynamis_tombstones", "Deleted keys that are still remembered."),
+        => gauge("dynamis_tombstones", "Tombstones currently stored."),
     "tombstones_reaped": replica.stats.tombstones_reaped.load(Relaxed)
-        => counter("dynamis_tombstones_reaped_total", "Records that were forgotten for good."),
+        => counter("dynamis_tombstones_reaped_total", "Records removed by garbage collection."),
     "resurrections_refused": replica.stats.resurrections_refused.load(Relaxed)
-        => counter("dynamis_resurrections_refused_total", "Old copies that were not taken in."),
+        => counter("dynamis_resurrections_refused_total", "Stale copies refused so that deleted data does not reappear."),
     "cluster_watermark_lag_ms": watermark_lag_ms
         => gauge("dynamis_cluster_watermark_lag_seconds",
-            "How far back lies what every home has on disk.").per(1_000.0),
+            "Age of the cluster's watermark, up to which every home node has every write on disk.").per(1_000.0),
     "cluster_watermark_held_by": holder,
     "mark_lag_ms": watermark_lag_ms,
     "mark_held_by": holder,
     "stability_round": u8::from(stable.in_round)
-        => gauge("dynamis_stability_round", "1 while every two homes compare once."),
+        => gauge("dynamis_stability_round", "1 during a round in which every pair of home nodes runs one exchange."),
     "settling_round": u8::from(stable.in_round),
     "clocks_wrong": replica.clock.time.wrong_clocks().len()
-        => gauge("dynamis_clocks_wrong", "Members whose clocks are further off than allowed now."),
+        => gauge("dynamis_clocks_wrong", "Nodes whose clock offset currently exceeds the allowed limit."),
     "clock_drift_ms_max": replica.clock.drift_ms_seen()
-        => gauge("dynamis_clock_drift_max_seconds", "The furthest that any member's clock was off.").per(1_000.0),
+        => gauge("dynamis_clock_drift_max_seconds", "Largest clock offset observed for any node.").per(1_000.0),
     "clock_correction_ms": replica.clock.time.correction_ms()
         => gauge("dynamis_clock_correction_seconds",
-            "By how much this node's time differs from its own clock.").per(1_000.0).signed(),
+            "Correction that this node applies to its system clock.").per(1_000.0).signed(),
     "rebuilding": u8::from(replica.is_rebuilding())
-        => gauge("dynamis_rebuilding", "1 while this node takes lost copies from the others."),
+        => gauge("dynamis_rebuilding", "1 while this node is rebuilding lost copies from other nodes."),
     "filling": u8::from(replica.is_rebuilding()),
     "lost_slots": replica.fenced_slots()
         => gauge("dynamis_lost_slots", "Slots that lost data and are refused until DYN.ACCEPTLOSS is run."),
     "backfill_running": u8::from(replica.is_backfilling())
-        => gauge("dynamis_backfill_running", "1 while keys are counted after an unclean stop."),
+        => gauge("dynamis_backfill_running", "1 while keys are being counted after an unclean shutdown."),
     "backfill_percent": backfilled.0
-        => gauge("dynamis_backfill_ratio", "How far that is, from 0 to 1.").per(100.0),
+        => gauge("dynamis_backfill_ratio", "Progress of the key count after an unclean shutdown, from 0 to 1.").per(100.0),
     "backfill_keys": backfilled.1
-        => gauge("dynamis_backfill_keys", "Keys counted."),
+        => gauge("dynamis_backfill_keys", "Keys counted so far after an unclean shutdown."),
     "records_damaged": replica.stats.damaged.load(Relaxed) + damage_log::found()
         => counter("dynamis_records_damaged_total", "Records and files that failed a checksum."),
     "scrubs_completed": replica.stats.scrubs.load(Relaxed)
-        => counter("dynamis_scrubs_completed_total", "Passes in which the scrub has read all data."),
+        => counter("dynamis_scrubs_completed_total", "Completed scrub passes over all data."),
     "memory_limit_bytes": sizes.allowed_bytes
         => gauge("dynamis_memory_limit_bytes", "Memory that the process may use."),
     "memory_bound_bytes": sizes.bound_bytes()
-        => gauge("dynamis_memory_bound_bytes", "The most memory that its settings need."),
+        => gauge("dynamis_memory_bound_bytes", "Maximum memory that the current settings require."),
     "request_bytes_max": sizes.request_bytes()
-        => gauge("dynamis_request_max_bytes", "The most memory that one request may hold."),
+        => gauge("dynamis_request_max_bytes", "Maximum memory that one request may use."),
     "cache_bytes": sizes.cache_bytes
-        => gauge("dynamis_cache_max_bytes", "Memory for reading."),
+        => gauge("dynamis_cache_max_bytes", "Maximum size of the read caches."),
     "records_bytes": store.background.record_bytes
-        => gauge("dynamis_memory_records_bytes", "Records read or written lately."),
+        => gauge("dynamis_memory_records_bytes", "Memory used by recently read or written records."),
     "filters_bytes": store.background.filter_bytes
-        => gauge("dynamis_memory_filters_bytes", "Bloom filters of the tables on disk."),
+        => gauge("dynamis_memory_filters_bytes", "Memory used by the Bloom filters of the tables on disk."),
     "indexes_bytes_max": sizes.index_bytes
-        => gauge("dynamis_indexes_max_bytes", "Memory for the indexes of long collections."),
+        => gauge("dynamis_indexes_max_bytes", "Maximum memory for the B+ trees of large collections."),
     "indexes_bytes": store.index_bytes
-        => gauge("dynamis_memory_indexes_bytes", "Indexes of long collections."),
+        => gauge("dynamis_memory_indexes_bytes", "Memory used by the B+ trees of large collections."),
     "indexes_evicted": store.indexes_evicted
-        => counter("dynamis_indexes_evicted_total", "Indexes that had to go for want of memory."),
+        => counter("dynamis_indexes_evicted_total", "B+ trees of large collections evicted to free memory."),
     "pages_read": store.pages_read
-        => counter("dynamis_pages_read_total", "Pages of long collections that were read."),
+        => counter("dynamis_pages_read_total", "Pages of large collections read."),
     "pages_written": store.pages_written
-        => counter("dynamis_pages_written_total", "Pages of long collections that were written."),
+        => counter("dynamis_pages_written_total", "Pages of large collections written."),
     "pushed_bytes": server.clients.all().iter().map(|client| client.push_queue.load().1).sum::<usize>()
-        => gauge("dynamis_memory_pushed_bytes", "What others sent to clients that have not read it yet."),
+        => gauge("dynamis_memory_pushed_bytes", "Memory used by pushed messages that clients have not read yet."),
     "links_bytes": view.nodes.iter().filter_map(|node| Some(node.link.as_ref()?.queued_bytes())).sum::<usize>()
-        => gauge("dynamis_memory_links_bytes", "What is on its way to other nodes."),
+        => gauge("dynamis_memory_links_bytes", "Memory used by messages queued for other nodes."),
     "large_values_bytes_max": large.limit_bytes
-        => gauge("dynamis_large_values_max_bytes", "Memory for large values on their way."),
+        => gauge("dynamis_large_values_max_bytes", "Memory budget for large values in transit."),
     "large_values_bytes": large.used_bytes
-        => gauge("dynamis_large_values_bytes", "What is in use of it."),
+        => gauge("dynamis_large_values_bytes", "Memory used by large values in transit."),
     "large_values_waiting": large.waiting
-        => gauge("dynamis_large_values_waiting", "Requests that wait for it."),
+        => gauge("dynamis_large_values_waiting", "Requests currently waiting for memory for large values."),
     "large_values_waited": large.waits
-        => counter("dynamis_large_values_waited_total", "Requests that ever had to."),
+        => counter("dynamis_large_values_waited_total", "Requests that had to wait for memory for large values."),
     "large_values_refused": large.refusals
-        => counter("dynamis_large_values_refused_total", "Requests that waited in vain."),
+        => counter("dynamis_large_values_refused_total", "Requests refused after waiting for memory for large values."),
     "disk_writable": u8::from(replica.is_writable())
-        => gauge("dynamis_disk_writable", "Whether this node takes writes."),
+        => gauge("dynamis_disk_writable", "Whether this node accepts writes."),
     "disk_free_bytes": store.free_bytes
         => gauge("dynamis_disk_free_bytes", "Free space in the file system of dir."),
     "disk_recoveries": store.recoveries
-        => counter("dynamis_disk_recoveries_total", "Times the store was opened again after a disk error."),
+        => counter("dynamis_disk_recoveries_total", "Times the store was reopened after a disk error."),
     "disk_losses": replica.losses_found()
-        => counter("dynamis_disk_losses_total", "Times copies were found lost, and were taken from other nodes."),
+        => counter("dynamis_disk_losses_total", "Times this node found that copies were lost and rebuilt them from other nodes."),
     "write_stalls": store.stalls
         => counter("dynamis_write_stalls_total", "Writes that waited because the disk could not keep up."),
     "write_stalled_ms": store.stalled_us / 1000
-        => counter("dynamis_write_stalled_seconds_total", "How long they waited together.").per(1_000.0),
+        => counter("dynamis_write_stalled_seconds_total", "Total time that writes waited for the disk to catch up.").per(1_000.0),
     "compactions": store.background.compactions
-        => counter("dynamis_compactions_total", "Merges of sorted tables that ended well."),
+        => counter("dynamis_compactions_total", "Compactions completed."),
     "compactions_failed": store.background.compaction_failures
-        => counter("dynamis_compactions_failed_total", "Merges that failed and are tried again."),
+        => counter("dynamis_compactions_failed_total", "Compactions that failed and will be retried."),
     "compaction_bytes": store.background.compaction_bytes
-        => counter("dynamis_compaction_bytes_total", "What merges wrote."),
+        => counter("dynamis_compaction_bytes_total", "Bytes written by compactions."),
     "flushed_bytes": store.background.flushed_bytes
-        => counter("dynamis_flushed_bytes_total", "Written out of memory into sorted tables."),
+        => counter("dynamis_flushed_bytes_total", "Bytes flushed from memtables to sorted tables."),
     "compaction_backlog_bytes": store.background.compaction_backlog_bytes
-        => gauge("dynamis_compaction_backlog_bytes", "Sorted tables that are due to be merged."),
+        => gauge("dynamis_compaction_backlog_bytes", "Size of the sorted tables that are due for compaction."),
     "sorted_runs_max": store.background.runs_most
         => gauge("dynamis_sorted_runs_max",
-            "The most tables that one read may have to look through: what merges are behind with."),
+            "Maximum number of tables that one read may have to search; it grows when compaction falls behind."),
     "commits": store.commits
         => counter("dynamis_commits_total", "Groups of writes appended to the log."),
     "commits_failed": replica.stats.commits_failed.load(Relaxed)
-        => counter("dynamis_commits_failed_total", "Groups that could not be written."),
+        => counter("dynamis_commits_failed_total", "Groups of writes that could not be appended to the log."),
     "commit_keys_most": store.commit_keys_most
-        => gauge("dynamis_commit_keys_max", "The most keys in one."),
+        => gauge("dynamis_commit_keys_max", "Largest number of keys in one group of writes."),
     "fsyncs": store.syncs
-        => counter("dynamis_fsyncs_total", "Times the log was forced to disk."),
+        => counter("dynamis_fsyncs_total", "Fsyncs of the log."),
     "fsync_last_us": store.sync_last_us
-        => gauge("dynamis_fsync_last_seconds", "How long the last one took.").per(1_000_000.0),
+        => gauge("dynamis_fsync_last_seconds", "Duration of the last fsync of the log.").per(1_000_000.0),
     "command_races": server.stats.races.sum()
         => counter("dynamis_command_races_total",
-            "Commands that started again because another write came in between."),
+            "Commands retried because of a concurrent write."),
     "clients_not_reading": server.stats.unread()
         => gauge("dynamis_clients_not_reading",
-            "Clients that have taken nothing of their answers for five seconds or more."),
+            "Clients that have not read any of their pending replies for at least five seconds."),
     "tls_certificate_left_s": server.tls.left_s(server.coordinator.now_ms()).map_or(-1, |left_s| left_s.max(0))
         => gauge("dynamis_tls_certificate_left_seconds", "Time until this node's certificate expires."),
 }

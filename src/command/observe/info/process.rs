@@ -39,7 +39,7 @@ section! {
     "cluster_port": config.cluster_port(),
     "server_time_usec": now_ms * 1000,
     "uptime_in_seconds": uptime_s
-        => gauge("dynamis_uptime_seconds", "Since the process started."),
+        => gauge("dynamis_uptime_seconds", "Time since the process started."),
     "uptime_in_days": uptime_s / 86_400,
     "hz": 10,
     "configured_hz": 10,
@@ -57,14 +57,14 @@ section! {
     "connected_clients": all.len()
         => gauge("dynamis_connected_clients", "Clients connected."),
     "cluster_connections": server.coordinator.view().nodes.iter().filter(|node| node.link.is_some()).count()
-        => gauge("dynamis_cluster_connections", "Members that this node keeps a link to."),
+        => gauge("dynamis_cluster_connections", "Nodes to which this node has a link."),
     "maxclients": server.config.load().maxclients
-        => gauge("dynamis_maxclients", "How many clients may be connected."),
+        => gauge("dynamis_maxclients", "Maximum number of connected clients."),
     "client_recent_max_input_buffer":
         most(|client| client.unread_bytes.load(Relaxed) + client.unread_room_bytes.load(Relaxed)),
     "client_recent_max_output_buffer": most(|client| client.reply_room_bytes.load(Relaxed)),
     "blocked_clients": server.stats.waiting()
-        => gauge("dynamis_blocked_clients", "Clients that wait in a command."),
+        => gauge("dynamis_blocked_clients", "Clients blocked in a command."),
     "tracking_clients": 0,
     "clients_in_timeout_table": 0,
 }
@@ -78,10 +78,10 @@ section! {
     "used_memory": used,
     "used_memory_human": human(used),
     "used_memory_rss": used
-        => gauge("dynamis_memory_resident_bytes", "Memory of the process."),
+        => gauge("dynamis_memory_resident_bytes", "Resident memory of the process."),
     "used_memory_rss_human": human(used),
     "used_memory_peak": peak
-        => gauge("dynamis_memory_resident_peak_bytes", "The most it ever had."),
+        => gauge("dynamis_memory_resident_peak_bytes", "Peak resident memory of the process."),
     "used_memory_peak_human": human(peak),
     "used_memory_peak_perc": format_args!("{:.2}%", memory.peak_percent()),
     "used_memory_overhead": memory.overhead(),
@@ -92,7 +92,7 @@ section! {
     "allocator_active": used,
     "allocator_resident": used,
     "total_system_memory": memory.machine
-        => gauge("dynamis_memory_machine_bytes", "Memory of the machine."),
+        => gauge("dynamis_memory_machine_bytes", "Total memory of the machine."),
     "total_system_memory_human": human(memory.machine),
     "used_memory_lua": 0,
     "used_memory_vm_eval": 0,
@@ -123,7 +123,7 @@ section! {
     "mem_total_replication_buffers": 0,
     "mem_clients_slaves": 0,
     "mem_clients_normal": memory.clients
-        => gauge("dynamis_memory_clients_bytes", "What clients' requests and answers take."),
+        => gauge("dynamis_memory_clients_bytes", "Memory used by client requests and replies."),
     "mem_cluster_links": 0,
     "mem_aof_buffer": server.coordinator.replica().store().stats().queued_bytes,
     "mem_allocator": if cfg!(feature = "mimalloc") { "mimalloc" } else { "libc" },
@@ -152,7 +152,7 @@ section! {
         let puts = server.coordinator.stats.puts.sum();
     }
     "loading": u8::from(server.is_loading())
-        => gauge("dynamis_loading", "1 while the node looks for its cluster."),
+        => gauge("dynamis_loading", "1 while the node is looking for its cluster."),
     "async_loading": 0,
     "current_cow_peak": 0,
     "current_cow_size": 0,
@@ -184,11 +184,11 @@ section! {
     "module_fork_in_progress": 0,
     "module_fork_last_cow_size": 0,
     "aof_current_size": store.disk_bytes
-        => gauge("dynamis_disk_used_bytes", "What the store takes of it."),
+        => gauge("dynamis_disk_used_bytes", "Disk space used by the store."),
     "aof_base_size": 0,
     "aof_pending_rewrite": 0,
     "aof_buffer_length": store.queued_bytes
-        => gauge("dynamis_memory_write_queue_bytes", "Writes that wait for the log."),
+        => gauge("dynamis_memory_write_queue_bytes", "Memory used by writes that are waiting for the log."),
     "aof_pending_bio_fsync": u8::from(store.number > store.durable_number),
     "aof_delayed_fsync": 0,
     "storage_engine": config.get("storage-engine").unwrap_or_default(),
@@ -216,9 +216,9 @@ section! {
         let cpu = process::cpu();
     }
     "used_cpu_sys": format_args!("{:.6}", cpu.system)
-        => counter("dynamis_cpu_system_seconds_total", "Processor time in the system on its behalf."),
+        => counter("dynamis_cpu_system_seconds_total", "System CPU time of the process."),
     "used_cpu_user": format_args!("{:.6}", cpu.user)
-        => counter("dynamis_cpu_user_seconds_total", "Processor time in the program itself."),
+        => counter("dynamis_cpu_user_seconds_total", "User CPU time of the process."),
     "used_cpu_sys_children": format_args!("{:.6}", cpu.children_system),
     "used_cpu_user_children": format_args!("{:.6}", cpu.children_user),
     "used_cpu_sys_main_thread": format_args!("{:.6}", cpu.main_system),
