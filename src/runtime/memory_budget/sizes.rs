@@ -4,7 +4,7 @@
 //! - A size that the configuration sets is used as it is.
 //! - With default settings, [`Sizes::bound_bytes`] stays within any limit of 256 MiB or more.
 //!
-//! The section "Sizing memory" of `docs/operations.md` gives the same formula to operators.
+//! The section "Sizing memory" of `docs/sizing.md` gives the same formula to operators.
 
 use super::allowed::allowed_bytes;
 use crate::config::Config;
