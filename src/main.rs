@@ -1,4 +1,5 @@
-//! `dynamis-server [CONFIG.toml] [--key value …]`: one node, or with `--dev-cluster N` a few of them to try things out.
+//! `dynamis-server [CONFIG.toml] [--key value …]`: runs one node, or a local development cluster with `--dev-cluster
+//! N`.
 
 use dynamis::config::load::{self, Asked, Loaded};
 use dynamis::node::logging::LogHandle;
@@ -194,7 +195,7 @@ async fn serve(Loaded { config, file, given, .. }: Loaded, log: LogHandle) -> Re
         _ = terminate.recv() => tracing::info!("SIGTERM: stopping"),
         _ = interrupt.recv() => tracing::info!("SIGINT: stopping"),
         () = node.server().shutdown.asked() => {}
-        () = node.gone() => tracing::info!("no member any more: stopping"),
+        () = node.gone() => tracing::info!("this node is no longer a member; stopping"),
     }
     notify::tell(notify::STOPPING);
     node.stop().await;

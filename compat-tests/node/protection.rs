@@ -52,7 +52,11 @@ fn clients_of_other_machines_need_a_password_or_leave() {
         let told = told(address);
         assert!(told.starts_with(REFUSED) && told.contains("'CONFIG SET protected-mode no'"), "{told}");
     }
-    assert!(node.log().contains("clients of other machines are refused, for requirepass is not set"), "{}", node.log());
+    assert!(
+        node.log().contains("clients on other machines are refused, because requirepass is not set"),
+        "{}",
+        node.log()
+    );
     let mut admin = local(node);
     assert_eq!(admin.run("SET k v").to_string(), "+OK");
     assert_eq!(admin.run("CONFIG GET protected-mode").field("protected-mode").text(), "yes");
@@ -110,7 +114,8 @@ fn an_old_directory_stays_open_with_a_warning_until_it_is_protected() {
     let mut client = node.connect();
     assert_eq!(client.run("CONFIG GET protected-mode").field("protected-mode").text(), "no");
     let log = node.log();
-    let warning = log.lines().find(|line| line.contains("an earlier release made this directory")).expect("a warning");
+    let warning =
+        log.lines().find(|line| line.contains("an earlier release created this directory")).expect("a warning");
     assert!(warning.contains("WARN") && warning.contains("set requirepass and cluster-secret"), "{warning}");
 
     set(&mut client, "protected-mode yes");

@@ -1,12 +1,13 @@
 //! The command line: `dynamis-server [CONFIG.toml] [--key value ...]`.
 //!
-//! Its flags are the table's names, so whatever the file can say a flag can say too. Redis's fixed facts may be stated
-//! (`--appendonly yes`), and what has no effect here may be set (`--hz 100`), but neither is advertised.
+//! Every setting in the table is also a flag. Redis settings with a fixed value (`--appendonly yes`) or without effect
+//! (`--hz 100`) are accepted too, but the help does not list them.
 //!
 //! Flags follow Redis's rules, which clap cannot express, so clap only renders the help:
 //! - The argument after a flag is its value even if it begins with `-`, unless it is another known flag.
 //! - A flag whose value is a list takes all arguments up to the next flag: `--bind a b`.
-//! - If a flag is repeated, the last one wins. `--user` and `--client-output-buffer-limit` do so per user and per class.
+//! - If a flag is repeated, the last one wins. `--user` and `--client-output-buffer-limit` do so per user and per
+//!   class.
 //!
 //! No error quotes an argument that may be part of a secret.
 
@@ -220,18 +221,19 @@ fn node_count(text: &str) -> Result<u16, ConfigError> {
 fn command() -> Command {
     let file = Arg::new(FILE).help("The configuration file; config/dynamis.toml explains every key");
     let dev_cluster = Arg::new(DEV_CLUSTER).long(DEV_CLUSTER).value_name("N").help(format!(
-        "Start a cluster of N nodes on this machine for trying out, the first at --port [{FIRST_PORT}], the others at \
-         the ports after it; Ctrl-C stops them all"
+        "Start a development cluster of N nodes on this machine, on consecutive ports from --port [{FIRST_PORT}]; \
+         Ctrl-C stops them all"
     ));
     let watch = Arg::new(WATCH).long(WATCH).value_name("host:port").help(
-        "Start no node, but show how far the change of the ring is in the cluster of the node at this address for clients; ends \
-         when the ring is stable. --requirepass is that node's password",
+        "Instead of starting a node, connect to the node at this client address and show the progress of its \
+         cluster's ring change until the ring is stable; --requirepass gives that node's password",
     );
     Command::new("dynamis-server")
         .version(version())
         .about(env!("CARGO_PKG_DESCRIPTION"))
         .after_help(
-            "Flags override the file, the file overrides the defaults. -h is short, --help explains each setting.",
+            "Flags override the file, and the file overrides the defaults. -h prints a summary; --help explains each \
+             setting.",
         )
         .next_line_help(true)
         .args([file, dev_cluster, watch])

@@ -1,9 +1,11 @@
-//! Says that keys have expired: looks for them among this node's copies, and publishes what falls to this node.
+//! Publishes `expired` keyspace events: finds expired keys among this node's replicas, and publishes the events that
+//! this node is responsible for.
 //!
 //! # Contract
-//! - Which home says it is decided by [`crate::dynamo::expiry_events`]: the first that can be reached.
-//! - What has expired here alone is not said: R homes are asked first, since the expiry may have been put off elsewhere.
-//! - It runs only while somebody wants to know, and rests as long as it works.
+//! - [`crate::dynamo::expiry_events`] decides which home node publishes an event: the first reachable one.
+//! - A key that has expired only on this node is not published. R home nodes are read first, because its expiry may
+//!   have been extended elsewhere.
+//! - The task runs only while these events are wanted, and sleeps for as long as it has worked.
 
 use super::Coordinator;
 use super::request::acks::AckLog;
@@ -49,7 +51,7 @@ impl Coordinator {
             let (replica, runs, began) = (self.replica.clone(), runs.to_vec(), Instant::now());
             let looked = self.local_scans.run(move || replica.look_for_expired(&runs, now_ms)).await;
             if let Some(Err(error)) = looked {
-                tracing::warn!(%error, "expired keys could not be looked for; it is tried again");
+                tracing::warn!(%error, "could not search for expired keys; will retry");
                 return;
             }
             sleep(began.elapsed()).await;

@@ -1,4 +1,4 @@
-//! DYN.EXPLAIN: who holds what of a key.
+//! DYN.EXPLAIN: reports what each node stores for a key.
 
 use super::Coordinator;
 use super::request::evidence::Evidence;

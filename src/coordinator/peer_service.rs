@@ -1,4 +1,4 @@
-//! The service for other nodes: the receiving end of the peer links.
+//! The service that handles requests from other nodes, at the receiving end of the peer links.
 
 mod stale_copy;
 
@@ -43,7 +43,7 @@ impl Service for PeerService {
             Some(&CONTROL) => control(coordinator, from, &body, Box::new(|reply| answer.send(reply))),
             // A frame this version does not know: no answer, the asker's deadline speaks.
             _ => {
-                tracing::warn!(%from, "a peer sent a frame of an unknown kind; it is ignored; does that node run another release?")
+                tracing::warn!(%from, "ignored a frame of an unknown kind from a peer; check whether that node runs another release")
             }
         }
     }
@@ -108,7 +108,7 @@ fn control(coordinator: &Coordinator, from: NodeId, body: &[u8], answer: crate::
         }
         Ok(message) => coordinator.membership.handle(from, message, answer),
         Err(error) => {
-            tracing::warn!(%from, %error, "a peer's control message could not be read; it is ignored; does that node run another release?")
+            tracing::warn!(%from, %error, "ignored an unreadable control message from a peer; check whether that node runs another release")
         }
     }
 }
@@ -245,6 +245,6 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
         None => Err(Damaged::Malformed("question")),
     };
     if let Err(damage) = read {
-        tracing::warn!(%from, %damage, "a peer's frame could not be read; it is ignored; does that node run another release?");
+        tracing::warn!(%from, %damage, "ignored an unreadable frame from a peer; check whether that node runs another release");
     }
 }

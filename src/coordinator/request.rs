@@ -1,8 +1,8 @@
-//! Requests: a batch of operations, from where each is to go (`route`) to its outcome.
+//! The request path: takes a batch of operations from routing (`route`) to its outcomes.
 //!
-//! `run` takes a batch through its rounds. A batch in flight (`in_flight_batch`) holds an [`op`] with a quorum machine for each
-//! operation. `dispatch` sends each on its way, `fast_path` serves what needs no quorum, and `hedge_timer` and `overdue` look after
-//! those that take long.
+//! `run` takes a batch through its rounds. A batch in flight (`in_flight_batch`) holds an [`op`] with a quorum machine
+//! for each operation. `dispatch` starts each operation, `fast_path` serves those that need no quorum, and
+//! `hedge_timer` and `overdue` handle those that take too long.
 
 pub mod acks;
 pub(super) mod catch_up;

@@ -1,11 +1,13 @@
 //! Drives a scan over all keys of a database ([`crate::dynamo::scan`]).
 //!
 //! # Contract
-//! - [`Scan::step`] asks about the next few partitions and gives the live keys of as much of them as all who were asked have
-//!   told. The first step asks about as many as hold what is wanted if keys lie elsewhere as they do here: an empty database
-//!   is scanned in one. Where little was found the next step asks about twice as many; where pages ended early about fewer.
-//! - Keys on which the copies do not agree are read at R before they are given.
-//! - A step is bounded: in keys and bytes by its pages, in time by `request-timeout-ms` for asking and again for reading.
+//! - [`Scan::step`] queries the next few partitions, and returns the live keys in the range that all queried nodes have
+//!   covered. The first step estimates from the local key density how many partitions it needs, so an empty database is
+//!   scanned in one step. After a step that finds little, the next queries twice as many partitions; after pages that
+//!   end early, it queries fewer.
+//! - A key on which the replicas disagree is read at R before it is returned.
+//! - A step is bounded: its pages limit its keys and bytes, and `request-timeout-ms` limits the listing and,
+//!   separately, the reads.
 
 pub mod count;
 pub mod all_keys;
@@ -222,7 +224,7 @@ impl Coordinator {
         match self.local_scans.run(move || replica.keys(&request)).await? {
             Ok(page) => page,
             Err(error) => {
-                tracing::error!(%error, "listing keys failed, and other nodes are asked instead; see to this node's disk");
+                tracing::error!(%error, "could not list keys; asking other nodes instead; check this node's disk");
                 None
             }
         }

@@ -1,18 +1,19 @@
-//! Health of one member: whether it can be reached right now, and how fast it answers (§4.8.3).
+//! The health of one member: whether it is reachable now, and how fast it responds (§4.8.3).
 //!
-//! Picture: what neighbours say is hearsay: whose own lines are bad spreads obituaries of the living. So when they say
-//! that a member is away which answered us a moment ago, or answers when we ring, we believe our own ears, and ring
-//! again and again until either the rumour ends or one ring stays unanswered. A member that told us that it stops is
-//! taken at its word.
+//! Direct evidence overrides gossip, because a node with a bad network reports healthy nodes as down. If others mark a
+//! member as down although it has just responded to this node, or responds to a probe, this node keeps treating it as
+//! reachable. It keeps probing until either the report is withdrawn or a probe goes unanswered. A member that announced
+//! its own shutdown is marked as down without a probe.
 //!
-//! Two smaller marks concern only whom cluster clients are sent to: that somebody suspects the member, and that it said it
-//! is about to stop. It is asked for its copies all the same.
+//! Two weaker states affect only where cluster clients are redirected: the member is suspected, or it has announced
+//! that it is about to stop. It still receives replica requests in both.
 //!
-//! Beside it stands how soon the member answers: who is only slow is asked later, not held to be away.
+//! Response times are tracked separately. A member that is merely slow is asked later than others, but is not marked as
+//! down.
 //!
 //! # Contract
-//! Everything that is read for each request is a single atomic access. Whoever asks a member something reports
-//! [`Health::answered`] or [`Health::late`], and once for each frame how long it took.
+//! Everything that is read per request is a single atomic access. Code that sends a request to a member reports
+//! [`Health::answered`] or [`Health::late`], and reports the response time once per frame.
 
 use crate::dynamo::quorum::latency::Latency;
 use parking_lot::Mutex;

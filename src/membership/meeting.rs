@@ -1,9 +1,9 @@
-//! CLUSTER MEET: two nodes become members of one cluster, whichever of them is asked.
+//! CLUSTER MEET: makes two nodes members of one cluster, whichever of them receives the command.
 //!
 //! # Contract
-//! - The one that is *fresh* comes to the other: it is alone, and holds no data. Where both are, the one that was invited comes.
-//! - A fresh node that comes leaves the cluster of one that it had founded, and serves clients again once it has its place.
-//!   Whatever it took in until then comes along: a copy is never dropped because others lack it.
+//! - The *fresh* node, which is alone and holds no data, joins the other. If both are fresh, the invited node joins.
+//! - The joining node abandons the cluster of one that it had founded, and serves clients again once it has its place
+//!   in the ring. It keeps any writes that it accepted until then: a copy is never dropped because other nodes lack it.
 
 use super::driver::Driver;
 use super::seeds::SeedClient;
@@ -70,7 +70,7 @@ impl Driver {
                 Ok((_, answer)) => match Control::decode(&answer) {
                     Ok(Control::Invited(Ok(()))) => return drop(done.send(Ok(()))),
                     Ok(Control::Invited(Err(refusal)) | Control::Refused(refusal)) => refusal.to_string(),
-                    _ => "its answer does not fit the question; nothing changed".to_owned(),
+                    _ => "the node sent an unexpected response; nothing changed".to_owned(),
                 },
                 Err(error) => error.to_string(),
             };
@@ -88,8 +88,7 @@ impl Driver {
     /// Comes to the cluster of the node at this address, if this one is free to.
     pub(super) fn invited(&self, from: String, answer: Responder) {
         if !self.is_fresh() {
-            let why =
-                "the invited node holds data, or has a cluster of its own; only a fresh one can join another cluster";
+            let why = "the invited node holds data or has its own cluster; only a fresh node can join another cluster";
             return answer(Control::Invited(Err(Refusal::Impossible(why.to_owned()))).encode());
         }
         let client = self.seed_client();
@@ -111,7 +110,7 @@ impl SeedClient {
                     .map_err(|why| NotDone::NotEverywhere(format!("the node was admitted, but could not join ({why})")))
             }
             (SeedResponse::Myself, _) => {
-                Err(NotDone::NothingChanged("that is this very node; nothing changed".to_owned()))
+                Err(NotDone::NothingChanged("that address is this node's own; nothing changed".to_owned()))
             }
             // The request may have arrived although its response did not.
             (SeedResponse::Stranger, sentence) => Err(NotDone::NotEverywhere(sentence)),

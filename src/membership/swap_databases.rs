@@ -1,10 +1,11 @@
-//! SWAPDB over the whole cluster: one more entry in the replicated log ([`crate::dynamo::gossip::swaps`]), shown once it is
-//! saved.
+//! Cluster-wide SWAPDB: appends an entry to the replicated log of swaps ([`crate::dynamo::gossip::swaps`]). The swap
+//! becomes visible once it is saved.
 //!
 //! # Contract
-//! - OK means: every member that can be reached has saved the swap, and shows it. One that cannot be reached learns of it when
-//!   it returns, as of every change of the state; what clients ask of it until then goes by what it knows.
-//! - A member that cannot save it leaves it in effect everywhere else.
+//! - OK means that every reachable member has saved and applied the swap. An unreachable member learns of it when it
+//!   returns, like any other change of the cluster state. Until then it serves its clients with the mapping that it
+//!   knows.
+//! - If a member cannot save the swap, it stays in effect on all the others.
 
 use super::driver::Driver;
 use super::{Command, Done, Membership, NotDone};
@@ -27,7 +28,8 @@ impl Membership {
         let (done, outcome) = oneshot::channel();
         let sent = self.commands.send(Command::Swap { pair: (first, second), done }).await;
         sent.map_err(|_| NotDone::NothingChanged("the node is stopping; nothing changed".to_owned()))?;
-        let unknown = || NotDone::NotEverywhere("the node is stopping; what became of the swap is not known".into());
+        let unknown =
+            || NotDone::NotEverywhere("the node is stopping; the swap may or may not have taken effect".into());
         outcome.await.unwrap_or_else(|_| Err(unknown()))
     }
 }
@@ -53,8 +55,8 @@ impl Driver {
         let named: Vec<String> = ids.take(NAMED_MAX).map(|id| id.to_string()).collect();
         let more = if full.behind.len() > named.len() { " and others" } else { "" };
         format!(
-            "{SWAPS_MAX} swaps are kept already for a member that has not been heard of since ({}{more}); nothing changed; \
-             bring it back, then try again",
+            "{SWAPS_MAX} swaps are already being kept for a member that has been unreachable since they were made \
+             ({}{more}); nothing changed; bring it back, then try again",
             named.join(", ")
         )
     }

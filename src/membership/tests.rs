@@ -1,4 +1,5 @@
-//! Several nodes on real sockets in one process, each with a listener, a saved state and a switch for "holds data".
+//! Membership tests with several nodes on real sockets in one process. Each node has a listener, a saved state, and a
+//! switch that says whether it holds data.
 
 mod large_cluster;
 mod ring;

@@ -1,9 +1,9 @@
 //! The view: an immutable snapshot of the cluster as this node sees it.
 //!
 //! # Invariants
-//! - [`View::nodes`] is sorted by id, and what the rings' indexes mean; `me` is among them. Not every node has a place in a
-//!   ring: newcomers wait for one, and leavers still hand over.
-//! - A view never changes, except for the health ([`Health`]) of its members.
+//! - [`View::nodes`] is sorted by id and includes `me`, and the rings' indexes refer to it. Not every node has a place
+//!   in a ring: a joining node waits for one, and a leaving node may still be handing over its data.
+//! - A view never changes, except for the [`Health`] of its members.
 
 use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::key::{DATABASES, Partition, Partitions};

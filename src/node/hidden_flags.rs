@@ -1,7 +1,7 @@
-//! Secrets given as flags, kept out of the process list: the program starts itself again without them.
+//! Keeps secrets that were given as flags out of the process list, by re-executing the program without them.
 //!
-//! Contract: what stands on a command line any user of the machine can read; what stands in the environment, only the process's own
-//! user. So flags that hold a secret move from the one into the other ([`take_out`]), and are read there ([`put_back`]).
+//! Any user of the machine can read a command line, but only the process's own user can read its environment. Flags
+//! that hold a secret are therefore moved into the environment ([`take_out`]), and read back from there ([`put_back`]).
 
 use crate::config::Config;
 use crate::config::flags::{self, Item};

@@ -1,4 +1,5 @@
-//! The sockets a node listens on, opened before anything else: a port in use is the commonest reason not to start.
+//! Opens the node's listening sockets. This happens first, because a port in use is the most common reason for a failed
+//! start.
 
 use crate::runtime::env::net::{TcpListener, listen_at, resolve};
 use std::io;
@@ -40,7 +41,9 @@ pub async fn listen(bind: &[String], port: u16, backlog: u32) -> Result<Vec<TcpL
     for host in bind {
         match listen_on(host.strip_prefix('-').unwrap_or(host), port, backlog).await {
             Ok(opened) => listeners.extend(opened),
-            Err(why) if host.starts_with('-') => tracing::info!("{why}; bind says it may fail"),
+            Err(why) if host.starts_with('-') => {
+                tracing::info!("{why}; skipping this address, which is marked as optional")
+            }
             Err(why) => return Err(why),
         }
     }

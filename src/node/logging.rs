@@ -1,7 +1,10 @@
-//! The log: lines on standard error, as detailed as `loglevel` and in the form that `log-format` says, both changeable at run time.
+//! Logging to standard error, with the level set by `loglevel` and the format by `log-format`. Both can change at run
+//! time.
 //!
-//! Contract: with `log-format json` each line is one JSON object with `time` (UTC), `level`, `message` and `fields`; a panic is one, too.
-//! In both formats control characters are escaped, so callers may log any text from a client.
+//! # Contract
+//! - With `log-format json`, each line is one JSON object with `time` (UTC), `level`, `message` and `fields`. This
+//!   includes panics.
+//! - Both formats escape control characters, so callers may log any text from a client.
 
 mod escape;
 mod json;

@@ -1,6 +1,7 @@
-//! systemd's notification protocol: tells the service manager how far this node is, over the socket that `NOTIFY_SOCKET` names.
+//! systemd's notification protocol: reports this node's status to the service manager, over the socket named by
+//! `NOTIFY_SOCKET`.
 //!
-//! Contract: nothing is said where nobody asked, and a message that does not arrive keeps no node from serving.
+//! Nothing is sent if that variable is not set, and a failed notification never stops the node from serving.
 
 use std::ffi::OsStr;
 use std::io;
@@ -9,7 +10,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 /// The ports are open, but nobody is served yet. It counts as started: another node that is started next may be the one it waits for.
-pub const SEEKING: &str = "READY=1\nSTATUS=looking for its cluster; clients are told LOADING";
+pub const SEEKING: &str = "READY=1\nSTATUS=looking for its cluster; clients get LOADING";
 
 /// Clients are served.
 pub const SERVING: &str = "READY=1\nSTATUS=serving clients";
@@ -21,7 +22,7 @@ pub const STOPPING: &str = "STOPPING=1\nSTATUS=stopping";
 pub fn tell(state: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(why) = send(socket.as_bytes(), state) {
-        tracing::warn!("systemd could not be told how far this node is: {why}");
+        tracing::warn!("could not report this node's status to systemd: {why}");
     }
 }
 

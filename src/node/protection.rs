@@ -1,9 +1,10 @@
-//! Protected mode at the start, and when it is changed: what holds, and what the log says of it.
+//! Protected mode: decides its value at startup, applies changes to it, and logs the consequences.
 //!
 //! # Contract
-//! - A directory that was made before there was a protected mode is served as it was, unless somebody has chosen; the log
-//!   warns of it and names the remedy. Once it was protected, it is by default.
-//! - Whoever only listens at 127.0.0.1 or ::1 hears nothing of it.
+//! - A data directory that was created before protected mode existed stays unprotected unless the operator sets the
+//!   mode. The log warns about this and gives the remedy. Once a directory has been protected, it is protected by
+//!   default.
+//! - A node that listens only on 127.0.0.1 or ::1 logs nothing about protected mode.
 
 use crate::config::Config;
 use crate::peer::settings::PeerSettings;
@@ -42,27 +43,32 @@ pub(super) fn effective_config(
 /// What an operator should know of a node that other machines can reach. `is_kept_open`: only for its directory's age.
 fn sentences(config: &Config, is_kept_open: bool) -> Vec<String> {
     let missing = [
-        ("requirepass", config.requirepass.is_empty(), "clients", "set it to let them in"),
-        ("cluster-secret", config.cluster_secret.is_empty(), "nodes", "set the same one on all nodes to let them in"),
+        ("requirepass", config.requirepass.is_empty(), "clients", "set it to accept them"),
+        (
+            "cluster-secret",
+            config.cluster_secret.is_empty(),
+            "nodes",
+            "set the same secret on all nodes to accept them",
+        ),
     ];
     let missing = missing.into_iter().filter(|(_, is_missing, ..)| *is_missing);
     if config.protected_mode {
         let refused = |(name, _, whose, remedy)| {
-            format!("protected mode: {whose} of other machines are refused, for {name} is not set; {remedy}")
+            format!("protected mode: {whose} on other machines are refused, because {name} is not set; {remedy}")
         };
         return missing.map(refused).collect();
     }
     let names: Vec<_> = missing.map(|(name, ..)| name).collect();
     let are = if names.len() > 1 { "are" } else { "is" };
     let why = match is_kept_open {
-        true => " since an earlier release made this directory",
+        true => " because an earlier release created this directory",
         false => "",
     };
     match names.join(" and ") {
         none if none.is_empty() => Vec::new(),
         names => vec![format!(
-            "protected-mode is no{why}, and {names} {are} not set: whoever reaches this node may read and change everything; set \
-             {names}, on every node, and then protected-mode yes"
+            "protected-mode is no{why}, and {names} {are} not set: anyone who can reach this node may read and change \
+             everything; set {names} on every node, and then set protected-mode yes"
         )],
     }
 }
@@ -92,7 +98,7 @@ impl Protection {
             spawn_blocking(move || {
                 // The file may leave out what is the default.
                 if let Err(error) = data_dir.note_protected() {
-                    tracing::warn!(%error, "protected-mode may be no again after the next start: write it into the configuration");
+                    tracing::warn!(%error, "protected-mode may revert to no at the next start; set it in the configuration file");
                 }
             });
         }

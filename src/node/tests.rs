@@ -1,5 +1,5 @@
-//! The fast paths beside the general way: the same batches, on a node that may take them and on one that may not, come to the same
-//! replies, stored objects and counters.
+//! Compares the fast paths with the general path. The same batches run on a node with fast paths and on one without,
+//! and must produce the same replies, stored objects and counters.
 
 use super::*;
 use crate::command::run::batch::{ClientReply, Presence, run};

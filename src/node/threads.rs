@@ -1,20 +1,24 @@
-//! The runtime's threads: one serves clients and other nodes, a standby worker takes over while that one is blocked.
+//! The runtime's threads: one serves clients and other nodes, and a standby worker takes over while it is blocked.
 //!
 //! # Contract
-//! - `io-threads` 1: one thread serves, a second stands by. When the first has been at one thing for [`HELD_UP`] (a disk that
-//!   takes no write, a read from a slow one, a command with a hundred thousand keys), the second serves everybody else, until
-//!   the first has gone on for [`CALM`].
-//! - Who waits for a core is not held up: a second thread would only wait beside it.
-//! - More: so many serve, and nobody stands by.
+//! - With `io-threads` 1, one thread serves and a second stands by. When the first has spent [`HELD_UP`] on one thing
+//!   (a stalled write, a read from a slow disk, a command with a hundred thousand keys), the second serves all other
+//!   work, until the first has run normally for [`CALM`].
+//! - A thread that is waiting for a CPU core does not count as blocked, because a second thread would have to wait too.
+//! - With a higher `io-threads`, that many threads serve and none stands by.
 //!
-//! Two threads that always serve keep waking each other, which is up to a quarter of what a single SET costs.
+//! Two threads that both serve all the time keep waking each other, which accounts for up to a quarter of the cost of a
+//! single SET.
 //!
-//! # What it rests on
-//! Who stands by blocks a thread of the runtime, inside a task. The runtime (tokio 1.54) goes on without it, but for two things:
-//! - What a thread has put off until it next looks at its sockets (`yield_now`, a task that used up its budget) waits for that
-//!   thread alone. So a rest begins only at once after waking up, when nothing can have been put off, and is interrupted now
-//!   and then to do what was put off all the same; and nothing here calls `yield_now`, but [`yield_to_ready`].
-//! - The thread that woke up last may have been the one that watched the sockets. So the other is woken to do it.
+//! # Assumptions about tokio
+//! The standby blocks one of the runtime's threads inside a task. The runtime (tokio 1.54) continues without that
+//! thread, with two exceptions:
+//! - Tasks that a thread has deferred until it next polls its sockets (`yield_now`, or a task that used up its budget)
+//!   wait for that thread alone. The standby therefore starts to block only immediately after waking up, when nothing
+//!   can have been deferred, and pauses periodically to run any tasks that were deferred anyway. For the same reason,
+//!   code uses [`yield_to_ready`] instead of `yield_now`.
+//! - The thread that woke up last may have been the one that polled the sockets, so the other thread is woken to take
+//!   that over.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -235,7 +239,7 @@ fn wake_other() {
 
 /// Serves with the other until nobody has been held up for a while.
 async fn until_calm(metrics: &RuntimeMetrics, folders: &Folders) {
-    tracing::debug!("what one thread does takes long; a second one serves, too");
+    tracing::debug!("the serving thread is blocked; the standby thread is serving too");
     let look = || [0, 1].map(|worker| (Sample::at(metrics, worker), Work::of(folders[worker].get())));
     let (mut seen, mut calm_since) = (look(), Instant::now());
     while calm_since.elapsed() < CALM {

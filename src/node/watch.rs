@@ -1,8 +1,8 @@
-//! `--watch host:port`: follows a change of the ring from outside, with a progress bar for each node that copies, until the ring
-//! is stable.
+//! `--watch host:port`: follows a ring change until the ring is stable, with a progress bar for each node that is
+//! copying.
 //!
-//! It is a client like any other: it asks `DYN.RING CHANGE` twice a second. Where the output is no terminal, it prints a line
-//! whenever something has changed.
+//! It is an ordinary client that sends `DYN.RING CHANGE` twice a second. If the output is not a terminal, it prints a
+//! line whenever something has changed.
 
 use bytes::{Buf, Bytes};
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};

@@ -1,15 +1,16 @@
-//! Chunking of long frames, so that short frames are not stuck behind them (head-of-line blocking).
+//! Splits large frames into chunks, so that small frames are not stuck behind them (head-of-line blocking).
 //!
 //! ```text
-//! Kind::Chunk   u32 LE how many bytes of the body come after this chunk, then the chunk; the id is the frame's
-//! the last      the frame itself, with what is left of its body
-//! acknowledgement       Kind::Chunk without payload, the other way, for each chunk but the last
+//! chunk             Kind::Chunk with the frame's id: u32 LE count of the body bytes after this chunk, then the chunk
+//! last chunk        the frame itself, with the rest of its body
+//! acknowledgement   Kind::Chunk without payload, in the other direction, for each chunk except the last
 //! ```
 //!
 //! # Contract
-//! - [`Chunker`] and [`Reassembly`] are pure: bytes in, bytes out. What is joined is the body that was cut.
-//! - One frame at a time is cut on a connection; others may come between its chunks.
-//! - Memory is reserved for what came, and at most [`AHEAD_BYTES`] or [`AHEAD_SHARE`] times that ahead.
+//! - [`Chunker`] and [`Reassembly`] are pure functions of bytes. The reassembled body equals the body that was split.
+//! - A connection splits one frame at a time. Other frames may be sent between its chunks.
+//! - Memory is reserved for the bytes that have arrived, plus at most [`AHEAD_BYTES`] or [`AHEAD_SHARE`] times those
+//!   bytes.
 
 use super::frame::{Frame, FrameError, Kind, metadata_of};
 use crate::util::codec::body::Body;

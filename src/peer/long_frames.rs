@@ -1,11 +1,13 @@
-//! Flow control for long incoming frames: chunks beyond the first few are acknowledged only once there is memory for
-//! the whole frame.
+//! Flow control for large incoming frames: after the first few chunks, the receiver withholds acknowledgements until it
+//! has memory for the whole frame.
 //!
 //! # Contract
-//! - A frame in [chunks](super::chunks) gets its acknowledgements when there is memory for the frame, and for the record that is made of it.
-//!   Its first chunks ([`CHUNKS_UNACKED_MAX`](super::chunks::CHUNKS_UNACKED_MAX)) come before, so a frame of no more than those never waits.
-//! - What has come whole counts until its [`Share`] is dropped.
-//! - Who waited as long as [`Holder::reserve`] does is let in: whoever sent it has given up, and the link must be free for others.
+//! - The [chunks](super::chunks) of a frame are acknowledged once there is memory for the frame and for the record
+//!   built from it. The first [`CHUNKS_UNACKED_MAX`](super::chunks::CHUNKS_UNACKED_MAX) chunks arrive without
+//!   acknowledgement, so a frame that fits in them never waits.
+//! - A complete frame counts against the budget until its [`Share`] is dropped.
+//! - A frame that has waited for the timeout of [`Holder::reserve`] is admitted anyway. Its sender has given up by
+//!   then, and the link must be freed for other frames.
 
 use super::frame::Frame;
 use super::outbox::Outbox;
@@ -78,7 +80,7 @@ impl LongFrames {
             let (holder, acks) = (holder.clone(), acks.clone());
             waiting.spawn(async move {
                 let waited = holder.reserve(bytes).await;
-                tracing::debug!(bytes, ?waited, "a long frame had to wait for memory");
+                tracing::debug!(bytes, ?waited, "a large frame had to wait for memory");
                 acks.admit();
             });
         }

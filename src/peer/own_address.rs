@@ -1,9 +1,10 @@
-//! Finds the address at which others reach this node, from its connections with them; for a node that listens on every
-//! address and was not told what to announce.
+//! Infers the address at which other nodes reach this one from its connections with them. It is used by a node that
+//! listens on a wildcard address and has no configured address to announce.
 //!
-//! Contract: this end of a connection with another node is an address that others can reach, unless it is one that only this
-//! machine knows: that counts while nothing better was seen. Then the first one stays, so that a node with several does not
-//! move about.
+//! # Contract
+//! The local address of a connection with another node is assumed to be reachable by others. An address that is valid
+//! only on this machine is used only until a better one is seen. After that the first address is kept, so a node with
+//! several addresses does not keep switching.
 
 use parking_lot::Mutex;
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,5 @@
-//! The record layer between nodes: message authentication codes (GMAC) for all that is sent after the handshake.
+//! The record layer between nodes, which adds a message authentication code (GMAC) to everything sent after the
+//! handshake.
 //!
 //! ```text
 //!  0        4                20
@@ -6,14 +7,14 @@
 //!  | u32 LE | AES-256-GMAC   |
 //! ```
 //!
-//! `length` counts the bytes behind the tag, at most [`RECORD_BYTES_MAX`]. The tag covers them; its nonce is the record's number on
-//! this connection in this direction, from 0. So nothing can be changed, left out, sent again or put elsewhere on the way without
-//! being noticed before anybody acts on it. The keys come of the handshake ([`super::handshake`]): one for each direction, new for
-//! each connection.
+//! `length` counts the bytes after the tag, at most [`RECORD_BYTES_MAX`]. The tag covers those bytes. Its nonce is the
+//! record's sequence number on this connection in this direction, starting at 0. Any modified, dropped, replayed or
+//! reordered record is therefore detected before it is acted on. The keys are derived in the handshake
+//! ([`super::handshake`]): one per direction, and new for each connection.
 //!
 //! # Contract
-//! - [`Sealer`] and [`Opener`] are pure: bytes in, bytes out. What is opened is what was sealed, in order.
-//! - An [`Opener`] holds one unfinished record, and what came behind it with the same read.
+//! - [`Sealer`] and [`Opener`] are pure functions of bytes. The opened bytes equal the sealed bytes, in order.
+//! - An [`Opener`] buffers one incomplete record, plus any bytes that arrived after it in the same read.
 
 use super::frame::{ROOM_BYTES, ROOM_BYTES_MIN};
 use bytes::{Buf, BytesMut};
@@ -41,7 +42,10 @@ pub struct SealKeys {
 
 /// A record that is not what the other node sent. The connection is to be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("what came was changed on the way, or is not of the node that greeted; it was dropped and the link is closed")]
+#[error(
+    "received data that was modified in transit, or is not from the node that made the handshake; it was dropped and \
+     the link is closed"
+)]
 pub struct Forged;
 
 /// The key, and the number of the next record.

@@ -1,4 +1,4 @@
-//! The two halves of a connection between nodes after its handshake: as it is, [sealed](super::seal), or by TLS.
+//! The read and write halves of a connection between nodes after its handshake: plain, [sealed](super::seal), or TLS.
 
 use super::frame::FrameReader;
 use super::seal::{HEAD_BYTES, Opener, RECORD_BYTES_MAX, SealKeys, Sealer};

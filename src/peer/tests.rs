@@ -1,4 +1,4 @@
-//! Two ends on real sockets.
+//! Tests of the transport, with both ends on real sockets.
 
 use super::chunks::CHUNK_BYTES;
 use super::dial::{AskError, Connection, DialError, accept, ask_address, dial, identify};

@@ -1,9 +1,9 @@
-//! Drives the online backfill of counts and trees after an unclean stop ([`crate::replica::summary::backfill`]).
+//! Drives the online backfill of counts and trees after an unclean shutdown ([`crate::replica::summary::backfill`]).
 //!
 //! # Contract
-//! - Like all background work it waits for its share of the node's budget ([`crate::runtime::throttle`]) after each page, but not while
-//!   somebody waits for its end.
-//! - Where the store cannot be read it tries again later; nothing is taken for counted meanwhile.
+//! - Like all background work, it waits for its share of the node's budget ([`crate::runtime::throttle`]) after each
+//!   page, unless a caller is waiting for it to finish.
+//! - If the store cannot be read, it retries later. The counts are treated as unknown meanwhile.
 
 use crate::replica::Replica;
 use crate::runtime::env::{Instant, spawn_blocking};
@@ -23,10 +23,10 @@ pub async fn run(replica: Arc<Replica>) {
         match read_all(&replica).await {
             Ok(()) => {
                 let (_, keys) = replica.backfilled();
-                tracing::info!(keys, seconds = begun.elapsed().as_secs_f32(), "all records are counted again");
+                tracing::info!(keys, seconds = begun.elapsed().as_secs_f32(), "finished recounting the records");
             }
             Err(error) => {
-                tracing::warn!(%error, "records could not be counted; it is tried again; see to this node's disk");
+                tracing::warn!(%error, "could not count the records; will retry; check this node's disk");
                 tokio::time::sleep(PAUSE).await;
             }
         }

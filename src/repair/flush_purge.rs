@@ -1,11 +1,12 @@
-//! Purges what was flushed: no reader sees it any more, but its bytes still lie in the records.
+//! Purges flushed data. After FLUSHDB or FLUSHALL no reader sees the data, but its records still take up disk space.
 //!
 //! # Contract
-//! - One pass over all records for each flush, or for several that come while one is under way. That it ended is noted on disk, so that
-//!   a crash begins none anew.
-//! - Like all background work it waits for its share of the node's budget ([`crate::runtime::throttle`]) after each page.
-//! - It makes room, so a full disk does not stop it. Where the store refuses writes all the same it tries again later; what
-//!   was flushed stays invisible meanwhile.
+//! - Each flush causes one pass over all records; flushes that arrive during a pass share the next one. The end of a
+//!   pass is recorded on disk, so a crash does not repeat a finished pass.
+//! - Like all background work, it waits for its share of the node's budget ([`crate::runtime::throttle`]) after each
+//!   page.
+//! - It reclaims space, so a full disk does not stop it. If the store refuses its writes anyway, it retries later, and
+//!   the flushed data stays invisible meanwhile.
 
 use crate::replica::Replica;
 use crate::replica::flush::Purge;
@@ -33,7 +34,7 @@ pub async fn run(replica: Arc<Replica>, data_dir: Arc<DataDir>) {
             note_end(&replica, &data_dir).await
         };
         if let Err(error) = purged.await {
-            tracing::warn!(%error, "what was flushed could not be removed from the disk yet; it is tried again; see to this node's disk");
+            tracing::warn!(%error, "could not remove flushed data from the disk; will retry; check this node's disk");
             tokio::time::sleep(PAUSE).await;
         }
     }
@@ -58,7 +59,7 @@ async fn note_end(replica: &Arc<Replica>, data_dir: &Arc<DataDir>) -> Result<(),
     let (purger, data_dir) = (replica.clone(), data_dir.clone());
     let noted = spawn_blocking(move || {
         if let Err(error) = data_dir.write_checksummed(PURGED_FILE, &purger.purged_saved()?) {
-            tracing::warn!(%error, "that a flush was carried out could not be noted; after a crash it is carried out again; see to this node's disk");
+            tracing::warn!(%error, "could not record that flushed data was purged; a crash will repeat the purge; check this node's disk");
         }
         Ok(())
     });

@@ -1,7 +1,10 @@
-//! Ends pauses of background work that are not safe any more, and has compaction heed what an operator wants.
+//! Ends pauses of background work that are no longer safe, and applies the operator's settings to compaction.
 //!
-//! Contract: what makes room on the disk goes on once the disk is [short of it](crate::storage::commit::store::Store::is_short_of_room),
-//! whoever paused it, and the log says so. An engine that was opened again hears within a second how it is steered.
+//! # Contract
+//! - Work that reclaims disk space resumes once the disk is [nearly
+//!   full](crate::storage::commit::store::Store::is_short_of_room), even if an operator paused it, and the node logs
+//!   this.
+//! - A reopened storage engine receives the current settings within a second.
 
 use crate::replica::Replica;
 use crate::runtime::throttle::task::{Pausing, Task};
@@ -27,7 +30,8 @@ pub fn apply(replica: &Replica) {
             throttle.pause(task, None);
             tracing::warn!(
                 task = task.name(),
-                "the disk is nearly full, so what DYN.BACKGROUND had paused goes on: it makes room; see to the disk"
+                "the disk is nearly full, so work that reclaims space resumes although DYN.BACKGROUND paused it; \
+                 check this node's disk"
             );
         }
     }

@@ -1,13 +1,17 @@
-//! The reaper: garbage-collects tombstones, expired values and long contexts below the watermark, in the background
-//! ([`crate::dynamo::stability`]).
+//! The reaper: garbage-collects tombstones, expired values and old context entries below the watermark, in the
+//! background ([`crate::dynamo::stability`]).
 //!
 //! # Contract
-//! - Only what lies at or below this node's GC watermark, only of keys it is a complete home of, and only while it keeps no copies
-//!   for others: such a copy is the last thing that may still need what is forgotten here.
-//! - It rests while the ring changes: a new home may still hold what is forgotten here ([`crate::repair::transfer`]).
-//! - It rests while candidates are still being looked for after an unclean stop ([`crate::replica::summary::backfill`]).
-//! - It passes when something is collectable ([`GcCandidates::collectable_from`](crate::replica::gc::candidates::GcCandidates::collectable_from)), and now and then for what
-//!   was collectable and had to wait. It draws from the budget of the background, and rests as long as it works.
+//! - It collects only at or below this node's GC watermark, and only keys of which this node is a complete home node.
+//!   It does not run while this node holds hinted copies, because such a copy may still need what would be collected.
+//! - It pauses during a ring change, because a new home node may still hold values whose tombstones would be collected
+//!   ([`crate::repair::transfer`]).
+//! - It pauses while the candidates are being recomputed after an unclean shutdown
+//!   ([`crate::replica::summary::backfill`]).
+//! - It runs a pass when something becomes collectable
+//!   ([`GcCandidates::collectable_from`](crate::replica::gc::candidates::GcCandidates::collectable_from)), and
+//!   periodically for candidates that had to wait. It uses the background budget, and sleeps for as long as it has
+//!   worked.
 
 use crate::domain::causality::{Actor, Hlc};
 use crate::domain::key::{DATABASES, StorageKey};
@@ -50,7 +54,7 @@ pub async fn run(membership: Arc<Membership>, replica: Arc<Replica>) {
         gc_watermark = replica.gc_watermark();
         replica.gc_candidates.begin_pass();
         if let Err(error) = pass(&membership, &replica, gc_watermark).await {
-            tracing::warn!(%error, "deleted keys could not be removed from the disk; it is tried again in a minute; see to this node's disk");
+            tracing::warn!(%error, "could not remove deleted keys from the disk; will retry in a minute; check this node's disk");
             gc_watermark = Hlc(0);
         }
         pass_ended = Instant::now();

@@ -1,16 +1,17 @@
 //! Rebuilds this node's incomplete slots from the other home nodes after a loss on disk.
 //!
 //! # Contract
-//! - An incomplete slot takes in writes but answers no reads ([`Replica::is_incomplete`]). Coordinators turn to the other home
-//!   nodes, and this node coordinates only what no other home node can.
-//! - The rebuild runs in passes. A pass first asks the other home nodes of each partition whether their copies are complete,
-//!   and reaches a verdict for each database. Then it copies what can be restored.
-//! - Slots that cannot be restored stay incomplete, and the [`report`] makes every node refuse requests for them. Once an
-//!   operator accepts the loss, this node copies whatever the others still have. A node that keeps its data in memory
-//!   needs no operator, because it is expected to start empty.
-//! - Completeness is exchanged per partition: a node with one incomplete slot counts as incomplete for all of that partition.
-//! - A page is requested by the number of its partition, which means the same only to nodes that use the same ring. Other nodes
-//!   are not asked, and do not answer.
+//! - An incomplete slot accepts writes but serves no reads ([`Replica::is_incomplete`]). Coordinators use the other
+//!   home nodes, and this node coordinates only what no other home node can.
+//! - The rebuild runs in passes. A pass first asks the other home nodes of each partition whether their copies are
+//!   complete, and reaches a verdict for each database. Then it copies what can be restored.
+//! - Slots that cannot be restored stay incomplete, and the [`report`] makes every node refuse requests for them. Once
+//!   an operator accepts the loss, this node copies whatever the others still have. A node that keeps its data in
+//!   memory needs no operator, because it is expected to start empty.
+//! - Completeness is exchanged per partition: a node with one incomplete slot counts as incomplete for all of that
+//!   partition.
+//! - A page is requested by its partition number, which has the same meaning only on nodes that use the same ring.
+//!   Other nodes are not asked, and do not respond.
 
 mod copy;
 pub mod report;
@@ -363,7 +364,7 @@ pub async fn serve(
             Some(body)
         }
         Ok(Err(error)) => {
-            tracing::error!(%error, "copies for a home that lost its own could not be read; it asks again; see to this node's disk");
+            tracing::error!(%error, "could not read copies for a node that is rebuilding; that node will retry; check this node's disk");
             None
         }
         Err(_) => None,

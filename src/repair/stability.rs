@@ -1,14 +1,15 @@
-//! Drives causal stability ([`crate::dynamo::stability`]): raises and persists the watermark below which tombstones may be
-//! collected.
+//! Drives causal stability ([`crate::dynamo::stability`]): raises and persists the watermark below which tombstones may
+//! be garbage-collected.
 //!
 //! # Contract
-//! - A cluster watermark is written down before anything is forgotten by it, and before it travels with a copy.
-//! - A node that lost copies takes over the greatest GC watermark of all members before it takes in copies that may be old; a
-//!   newcomer stamps above it before it serves anybody.
-//! - Whoever asks whether this node has everything on disk is told so when the requests have ended, too, that ran here when it
-//!   asked first: one of them may hold a copy that is older than a deletion, and would find nothing of it any more.
-//! - Costs a report to each member each second, and about one fsync each second on each, which `appendfsync everysec` makes
-//!   anyway.
+//! - A cluster watermark is persisted before anything is collected because of it, and before it is sent with a copy.
+//! - A node that lost copies adopts the highest GC watermark of all members before it accepts copies that may be old. A
+//!   new node moves its timestamps above that watermark before it serves clients.
+//! - When another node asks whether this node has everything on disk, the confirmation also waits for the requests that
+//!   were running when it first asked. One of them may hold a copy that is older than a deletion, and would otherwise
+//!   find no tombstone.
+//! - The cost is one report per second to each member, and about one fsync per second on each, which `appendfsync
+//!   everysec` performs anyway.
 
 use crate::domain::causality::{Hlc, NodeId, NodeTag};
 use crate::domain::ring_config::Phase;
@@ -364,7 +365,7 @@ impl Driver {
                 true
             }
             Ok(Err(error)) => {
-                tracing::error!(%error, "the GC watermark could not be saved; deleted keys keep their place meanwhile; see to this node's disk");
+                tracing::error!(%error, "could not save the GC watermark; tombstones stay on disk meanwhile; check this node's disk");
                 false
             }
             Err(_) => false,

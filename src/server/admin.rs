@@ -1,12 +1,12 @@
-//! The admin port: metrics, and whether this node lives and serves, by HTTP.
+//! The admin port: serves metrics, liveness and readiness over HTTP.
 //!
 //! # Contract
-//! - `GET` and `HEAD` of `/metrics`, `/healthz` and `/readyz`; one request for each connection.
-//! - It is guarded as clients are: in protected mode and without a password nobody from another machine is answered. Where the
-//!   default user has a password, `/metrics` asks for a user who may run INFO, unless `metrics-auth` is off. The other two say no
-//!   more than yes or no, and ask nobody.
-//! - At most [`CONNECTIONS_MAX`] connections, each for [`CONNECTION_MAX`] at most, with a request of at most
-//!   [`request::BYTES_MAX`]. Who comes when all are taken waits.
+//! - It serves `GET` and `HEAD` for `/metrics`, `/healthz` and `/readyz`, with one request per connection.
+//! - It is protected like the client port: in protected mode without a password, requests from other machines are
+//!   refused. If the default user has a password, `/metrics` requires a user who may run INFO, unless `metrics-auth` is
+//!   off. The other two paths reveal only yes or no, and need no authentication.
+//! - It serves at most [`CONNECTIONS_MAX`] connections, each for at most [`CONNECTION_MAX`], with a request of at most
+//!   [`request::BYTES_MAX`]. Further connections wait.
 
 pub mod request;
 
@@ -81,7 +81,7 @@ pub async fn serve(listener: TcpListener, server: Arc<Server>) {
             tokio::select! {
                 biased;
                 Some(ended) = connections.join_next() => if let Err(error) = ended {
-                    tracing::error!("a request at the admin port ended by a fault of this node: {error}");
+                    tracing::error!("a request on the admin port failed because of a bug in this node: {error}");
                 },
                 accepted = listener.accept() => break accepted,
             }
@@ -97,7 +97,8 @@ pub async fn serve(listener: TcpListener, server: Arc<Server>) {
             }
             Err(why) => {
                 tracing::warn!(
-                    "the admin port cannot accept a connection: {why}; it is tried again; where files are too many, raise ulimit -n"
+                    "the admin port cannot accept a connection: {why}; will retry; if there are too many open files, \
+                     raise ulimit -n"
                 );
                 tokio::time::sleep(REST).await;
             }
@@ -148,14 +149,15 @@ fn answer(request: &Request<'_>, from: SocketAddr, server: &Arc<Server>) -> Resp
             None => Response::plain("200 OK", "ready"),
             Some(why) => Response::plain("503 Service Unavailable", why),
         },
-        _ => Response::plain("404 Not Found", "there are /metrics, /healthz and /readyz"),
+        _ => Response::plain("404 Not Found", "the available paths are /metrics, /healthz and /readyz"),
     }
 }
 
 /// Why this one is not answered, if so.
 fn guard(request: &Request<'_>, from: SocketAddr, config: &Config, users: &Users) -> Option<Response> {
     if is_refused(users, config, from) {
-        let remedy = "protected mode: without requirepass only this machine is answered; set it, or protected-mode no";
+        let remedy = "protected mode: without requirepass, only requests from this machine are served; set requirepass, or set \
+             protected-mode no";
         return Some(Response::plain("403 Forbidden", remedy));
     }
     let may_ask = |(name, password): (Vec<u8>, Vec<u8>)| {
@@ -181,7 +183,7 @@ fn unready(server: &Server, config: &Config) -> Option<&'static str> {
     } else if server.is_loading() {
         Some("the node is looking for its cluster")
     } else if server.clients.count() >= config.maxclients as usize {
-        Some("as many clients as maxclients allows are connected")
+        Some("the number of clients has reached maxclients")
     } else {
         None
     }

@@ -1,8 +1,11 @@
-//! The batch limit: how many requests one connection may have in hand at once.
+//! The batch limit, which bounds how many requests one connection processes at once.
 //!
-//! Contract: a batch takes at most [`BatchLimit::requests`] requests and [`BATCH_BYTES_MAX`] bytes of them. When the replies to
-//! a batch were large, the next batches are smaller. How many large values a batch holds at a time is bounded as they are read
-//! ([`ReadBudget`](crate::coordinator::request::read_budget::ReadBudget)), so a pipeline of small ones never suffers for large ones elsewhere.
+//! # Contract
+//! - A batch has at most [`BatchLimit::requests`] requests, with at most [`BATCH_BYTES_MAX`] bytes in total.
+//! - After a batch with large replies, the following batches are smaller.
+//! - The large values that a batch holds are bounded separately, as they are read
+//!   ([`ReadBudget`](crate::coordinator::request::read_budget::ReadBudget)), so large values elsewhere never slow down
+//!   a pipeline of small ones.
 
 /// The most requests in one batch.
 pub const BATCH_REQUESTS_MAX: usize = 1024;

@@ -1,6 +1,7 @@
-//! Detects clients that hold much memory and have stalled while others wait for it.
+//! Detects stalled clients that hold a lot of memory while others wait for it.
 //!
-//! Contract: a client has stalled when others wait for memory and it has moved less than [`LEAST_BYTES`] within [`PERIOD`].
+//! A client has stalled if others are waiting for memory and it has transferred less than [`LEAST_BYTES`] within
+//! [`PERIOD`].
 
 use crate::runtime::memory_budget::Memory;
 use parking_lot::Mutex;

@@ -1,12 +1,14 @@
-//! The resurrection check: is a copy that may be older than something forgotten here stale, or has this home lost it?
+//! The resurrection check. An incoming copy may be older than something that this node has garbage-collected. The check
+//! decides whether the copy is stale, or whether this home node has lost it.
 //!
 //! # Contract
-//! - What the other homes hold is merged first: they were asked after this node's GC watermark was known, so they are no older.
-//! - A sibling is ignored only when *every* other home has answered and none had it. If one cannot be asked, the whole copy
-//!   is refused ([`Refusal::Old`]) and nothing of it is stored: whoever brought it keeps it and comes again.
-//! - A copy kept for this home, or brought to make two homes equal, is acknowledged though something of it was ignored: there is
-//!   nothing more to be had from it. A put is not: it would count towards W for nothing.
-//! - Who brought them waits no longer than a request may take; so long the judging of a frame may take, too.
+//! - The copies of the other home nodes are merged first. They are requested after this node's GC watermark has been
+//!   read, so they are no older than it.
+//! - A sibling is ignored only if *every* other home node has responded and none has it. If one cannot be asked, the
+//!   whole copy is refused ([`Refusal::Old`]) and nothing of it is stored; the sender keeps it and retries.
+//! - A copy from hinted handoff or anti-entropy is acknowledged even if part of it was ignored, because it has nothing
+//!   more to contribute. A put is not, because it would count towards W without having been stored.
+//! - The sender waits for at most the request timeout, so the check of a frame has the same limit.
 
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::route;

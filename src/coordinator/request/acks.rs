@@ -1,7 +1,7 @@
-//! The acknowledgements of a connection's writes, for WAIT.
+//! Tracks the acknowledgements of a connection's writes, for WAIT.
 //!
-//! Redis counts the replicas that follow a primary; here the coordinator's own copy is the primary's part, so a write
-//! that all N homes have acknowledged counts N−1.
+//! Redis counts the replicas of a primary. Here the coordinator's own copy plays the role of the primary, so a write
+//! that all N home nodes have acknowledged counts as N−1.
 
 use super::in_flight_batch::InFlightBatch;
 use parking_lot::Mutex;

@@ -1,10 +1,14 @@
-//! Catching up on long collections: this node with a home that knows more, or one that has missed something with this node, for all operations that
-//! need it, once. What travels is their [difference](reconcile), or else the whole.
+//! Catch-up for large collections: updates this node from a home node that is ahead, or updates a home node that has
+//! missed a change. One transfer serves all the operations that need it. It sends the [difference](reconcile) if
+//! possible, and otherwise the whole collection.
 //!
 //! # Contract
-//! - What one lacks is nearly always on its way: writes of one key may overtake each other. So it is given a moment first, three times.
-//! - Of one key and one home, one transfer at a time; of all, [`TRANSFERS_MAX`]: so memory for them has a bound.
-//! - Who begins one is told that it is done; who comes later, that one has ended which may have begun before its own question.
+//! - A missing change is nearly always in transit, because writes to one key can overtake each other. Catch-up
+//!   therefore waits briefly for it first, up to three times.
+//! - At most one transfer runs per key and home node, and at most [`TRANSFERS_MAX`] in total, which bounds their
+//!   memory.
+//! - The operation that starts a transfer learns that it is complete. An operation that joins later learns only that a
+//!   transfer has ended, which may have started before its own request.
 
 use crate::coordinator::Coordinator;
 use crate::domain::causality::{Hlc, NodeTag};

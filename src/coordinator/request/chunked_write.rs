@@ -1,12 +1,15 @@
-//! Chunked writes of a very long collection: the first chunk takes the place of what the key holds, the others are added to it.
+//! Chunked writes of a very large collection: the first chunk replaces the key's value, and the others are added to it.
 //!
-//! In one step a million members keep each home from answering for seconds, and take ten times their size in memory.
+//! Writing a million members in one step would block each home node for seconds, and take ten times their size in
+//! memory.
 //!
 //! # Contract
-//! - Others see the collection grow. Once the outcome is there, it is what one write would have left, but for the order of members that have none.
-//! - Conditions are those of the first chunk. A later one that fails leaves those before it, and a first one in doubt may stay alone:
-//!   [`Failure::InPart`].
-//! - A chunk in doubt is not repeated: it could take effect after the command, and after a removal of its members.
+//! - Other clients see the collection grow. The final result equals that of a single write, except for the order of
+//!   members in an unordered collection.
+//! - Conditions apply to the first chunk. If a later chunk fails, the earlier ones remain, and if the first chunk's
+//!   outcome is unknown, it may remain alone. Both cases return [`Failure::InPart`].
+//! - A chunk with an unknown outcome is not retried, because it could take effect after the command, and after a later
+//!   removal of its members.
 
 use super::waits::Times;
 use crate::coordinator::{Asker, Coordinator};

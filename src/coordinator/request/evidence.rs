@@ -1,4 +1,4 @@
-//! Evidence of a write: by what WAIT recognises on a replica that it holds one which another node coordinated.
+//! Evidence of a write, which lets WAIT check whether a replica has a write that another node coordinated.
 
 use crate::domain::causality::{Context, Dot, Hlc};
 use crate::domain::object::Object;

@@ -1,10 +1,11 @@
-//! The timer of hedged reads: when one more home is asked for what is not answered yet (§6.1's tail). One timer for all
-//! reads.
+//! The timer for hedged reads, which cut tail latency (§6.1) by sending an unanswered read to one more home node.
+//!
+//! All reads share one timer, because a timer per read would cost a system call per read under light load.
 //!
 //! # Contract
-//! - A [`InFlightBatch`] that was [scheduled](HedgeTimer::schedule) is hedged when its time is over, up to [`COARSE`] later, and again
-//!   after twice as long each time, at most [`HEDGES_MAX`] times, until it has nobody left to ask or is over.
-//! - A timer for each read would be a system call for each, where few are under way.
+//! A [scheduled](HedgeTimer::schedule) [`InFlightBatch`] is hedged when its delay expires, or up to [`COARSE`] later.
+//! The delay then doubles each time, for at most [`HEDGES_MAX`] hedges, until the batch ends or has no node left to
+//! ask.
 
 use super::in_flight_batch::InFlightBatch;
 use crate::dynamo::quorum::get::HEDGES_MAX;

@@ -1,11 +1,11 @@
 //! An adaptive concurrency limit for batches that write more than 64 KiB.
 //!
 //! # Contract
-//! - A batch that writes at most [`FREE_BYTES`] never waits and costs no lock.
-//! - Of larger ones so many run at a time as the limit says, 1 to [`LIMIT_MAX`]. They wait in order of coming, before their time
-//!   begins to run; meanwhile nothing more is read from their clients.
-//! - A batch that took longer than a quarter of the time a request has lowers the limit, unless it is 1;
-//!   one that took less than half of that raises it.
+//! - A batch that writes at most [`FREE_BYTES`] never waits and takes no lock.
+//! - The limit on concurrent larger batches is between 1 and [`LIMIT_MAX`]. The others wait in arrival order, before
+//!   their timeout starts, and nothing more is read from their clients meanwhile.
+//! - A batch that takes more than a quarter of the request timeout lowers the limit, unless it is already 1. A batch
+//!   that takes less than half of that raises it.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

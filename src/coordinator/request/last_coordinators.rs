@@ -1,11 +1,12 @@
-//! A lossy cache of the node that each key's last write was handed to.
+//! A lossy cache of the node to which each key's last write was forwarded.
 //!
-//! A plain write replaces what its coordinator holds. So what one connection writes has to meet what it wrote before: until all homes have
-//! that, its next plain write of the key goes to the node that has it for certain. Else both values would be kept.
+//! A plain write replaces what its coordinator holds, so a connection's write must go to a node that has the
+//! connection's previous write. Otherwise both values would be kept as siblings. Until all home nodes have the previous
+//! write, the next plain write of the key goes to the node that is certain to have it.
 //!
 //! # Contract
-//! - Bounded: newer keys take the place of older ones. Then, or for keys whose tokens agree in [`TAG_BITS`], a write is coordinated elsewhere
-//!   than it need be, or at worst leaves a sibling.
+//! The cache is bounded, and newer keys evict older ones. After an eviction, or when the tokens of two keys agree in
+//! [`TAG_BITS`], a write may go to a different coordinator than necessary, and at worst leaves a sibling.
 
 use crate::domain::key::Token;
 use std::sync::atomic::{AtomicU64, Ordering};

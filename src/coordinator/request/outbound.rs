@@ -1,4 +1,5 @@
-//! What a step of a batch sends: a frame for each peer, repairs, and operations for other coordinators; gathered under the batch's lock, sent after it.
+//! The outgoing messages of one step of a batch: a frame for each peer, read repairs, and forwarded operations. They
+//! are collected under the batch's lock and sent after it is released.
 
 use super::catch_up::Waiting;
 use crate::domain::causality::Hlc;

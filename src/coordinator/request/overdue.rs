@@ -1,12 +1,13 @@
-//! The watchdog of batches in flight: whoever waits for one is told in the end, whatever became of those who should
-//! have answered.
+//! A watchdog for batches in flight. It guarantees that a waiting caller eventually gets an outcome, even if a response
+//! never arrives.
 //!
-//! What peers owe has deadlines of its own, which the links keep. This one is for the rest: a disk of this node that takes nothing
-//! for long, and answers that are lost by a fault of this program. Nobody should ever notice it.
+//! Requests to peers have their own deadlines, which the links enforce. The watchdog covers the remaining cases: a
+//! stalled local disk, and responses lost through a bug. It should never fire in normal operation.
 //!
 //! # Contract
-//! - A batch that is waited for and not decided [`GRACE`] after its deadline is given up ([`InFlightBatch::give_up`]).
-//! - It costs a place in a list, and no timer.
+//! - A batch that has a waiting caller and is still undecided [`GRACE`] after its deadline is abandoned
+//!   ([`InFlightBatch::give_up`]).
+//! - Watching a batch costs one list entry and no timer.
 
 use super::in_flight_batch::InFlightBatch;
 use parking_lot::Mutex;

@@ -1,4 +1,5 @@
-//! Refuses oversized operations: keys too long to be stored, values too long to be sent to other homes.
+//! Rejects oversized operations: keys that are too long to store, and values that are too large to send to other home
+//! nodes.
 
 use super::route::policy;
 use super::waits::Times;

@@ -1,12 +1,15 @@
-//! The memory account of a client: how much its requests may keep of what is read for them, and of what they [claim](crate::domain::allowance).
+//! A client's read budget, which limits the memory that its requests hold for the values they read and for what they
+//! [claim](crate::domain::allowance).
 //!
 //! # Contract
-//! - Large values are kept as long as they fit the ration and the node's [`Memory`](crate::runtime::memory_budget); one alone always fits the ration.
-//!   The rest is *left out* ([`Outcome::Deferred`](crate::dynamo::message::operation::Outcome::Deferred)), mostly unread.
-//! - After [`ReadBudget::widen`] what was left out can be asked for again. Nobody has to wait for it while holding on to what others
-//!   need: see [`admission`](crate::runtime::memory_budget::policy).
-//! - The first [`SMALL_BYTES_FREE`] of small values in a batch are neither counted nor left out, unless they are read behind a large one that was.
-//! - A collection counts with what it takes decoded, which can be ten times its stored size.
+//! - Large values are kept while they fit both the budget and the node's [`Memory`](crate::runtime::memory_budget); a
+//!   single value always fits the budget. The rest are *deferred*
+//!   ([`Outcome::Deferred`](crate::dynamo::message::operation::Outcome::Deferred)), usually without being read.
+//! - After [`ReadBudget::widen`], deferred values can be requested again. No request has to wait for them while holding
+//!   memory that others need: see the memory [`policy`](crate::runtime::memory_budget::policy).
+//! - The first [`SMALL_BYTES_FREE`] of small values in a batch are neither counted nor deferred, unless they are read
+//!   after a large value that was.
+//! - A collection counts with its decoded size, which can be ten times its stored size.
 //! - A client never gets more than [`Holder::request_bytes_max`].
 
 use crate::domain::allowance::{Account, Claim, Refused};

@@ -1,7 +1,8 @@
-//! Routes an operation: who coordinates it, and who may take part.
+//! Routes an operation: chooses its coordinator and the nodes that may take part.
 //!
-//! While the ring changes a read is of one ring and a write of both: see [`crate::dynamo::quorum`]. Only a home of the ring that is read
-//! coordinates writes: it holds what they overwrite. Who is in no ring coordinates none, and takes part in none.
+//! During a ring change, a read uses one ring and a write uses both: see [`crate::dynamo::quorum`]. Only a home node in
+//! the ring that serves reads coordinates writes, because it holds the values that they overwrite. A node that is in
+//! neither ring coordinates no writes and takes part in none.
 
 #[cfg(feature = "simulation")]
 use crate::domain::fault_injection::{Mutation, is_broken};

@@ -1,4 +1,5 @@
-//! Running a batch: memory and a turn for what is large, then rounds in flight, until every operation has its outcome.
+//! Runs a batch: reserves memory and a concurrency slot if it is large, then runs rounds until every operation has an
+//! outcome.
 
 use super::acks::AckLog;
 use super::chunked_write;

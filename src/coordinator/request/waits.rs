@@ -1,8 +1,8 @@
-//! What a batch of operations waited for, and which other node kept it waiting.
+//! The latency breakdown of a batch: what it waited for, and which other node delayed it.
 //!
 //! # Contract
-//! - Made of clock readings that are taken anyway: nothing is measured for it.
-//! - The parts add up to no more than the whole. What is left is this node's own: its storage, and its processor.
+//! - It uses only clock readings that are taken anyway, so it adds no measurements.
+//! - The parts add up to at most the total. The remainder is time spent on this node, in storage or on the CPU.
 
 use crate::domain::causality::NodeTag;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! KEYS and RANDOMKEY: scans that run to their end.
+//! KEYS and RANDOMKEY, implemented as scans that run to completion.
 
 use super::Scan;
 use crate::coordinator::Coordinator;

@@ -1,8 +1,11 @@
-//! DBSIZE: adds up the key counts that the nodes keep.
+//! DBSIZE: adds up the key counts that the nodes maintain.
 //!
-//! Contract: each partition is asked of R of those who keep it. Where they do not agree (a copy is on its way, or missing), it is
-//! scanned, as SCAN would, if [`crate::dynamo::scan::key_count`] says so: a copy that is missing hides no key. A node that is still
-//! counting after an unclean stop says so at once, and another is asked; where too few know, all is waited for here, or scanned.
+//! # Contract
+//! - The count of each partition is requested from R of its home nodes.
+//! - If they disagree because a copy is in transit or missing, [`crate::dynamo::scan::key_count`] decides whether to
+//!   scan the partition as SCAN would, so that a missing copy hides no key.
+//! - A node that is still recounting after an unclean shutdown says so immediately, and another node is asked. If too
+//!   few nodes have a count, this node waits for its own recount or scans.
 
 use super::Scan;
 use super::range_quorum::{policy, slots, survey};
@@ -120,7 +123,7 @@ impl Coordinator {
         match counting.await {
             Ok(Ok(counts)) => Some(counts),
             Ok(Err(error)) => {
-                tracing::error!(%error, "counting keys failed, and other nodes are asked instead; see to this node's disk");
+                tracing::error!(%error, "could not count keys; asking other nodes instead; check this node's disk");
                 None
             }
             Err(_) => None,

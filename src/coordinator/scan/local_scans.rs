@@ -1,7 +1,9 @@
-//! A concurrency limit for scans of this node's own keys, however many ask, and however many of those go away again.
+//! A concurrency limit for scans of this node's own keys. It holds however many clients request scans and then
+//! disconnect.
 //!
-//! Contract: [`LocalScans::run`] keeps its place until the work ends, also when nobody wants to know any more. Work that has not begun by
-//! then never does.
+//! # Contract
+//! [`LocalScans::run`] keeps its slot until the work ends, even if the caller has gone. Work that has not started by
+//! then never starts.
 
 use crate::runtime::env::spawn_blocking;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Asks nodes about ranges of the ring: drives [`crate::dynamo::scan::range_quorum`].
+//! Queries nodes about ranges of the ring, by driving [`crate::dynamo::scan::range_quorum`].
 
 use crate::coordinator::request::route::{candidates, readable, typical_us};
 use crate::domain::causality::Hlc;

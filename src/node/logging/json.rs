@@ -1,4 +1,4 @@
-//! A log line as a JSON object: time, level, message, fields.
+//! Formats a log line as a JSON object with time, level, message and fields.
 
 use super::escape::needs_escape;
 use std::fmt::{Debug, Display, Write};

@@ -1,4 +1,5 @@
-//! One connection of a link, from handshake to end: sends requests, delivers answers, expires overdue requests.
+//! One connection of a link, from handshake to close: sends requests, delivers responses, and times out overdue
+//! requests.
 
 use super::{CallError, Done, Link, end};
 use crate::peer::frame::{FrameError, FrameReader, Kind};
@@ -136,6 +137,6 @@ pub(super) enum Ending {
     Io(#[from] io::Error),
     #[error("{0}")]
     Frame(FrameError),
-    #[error("calls went out, and nothing at all came back for too long")]
+    #[error("the peer has sent nothing for too long while calls were pending")]
     Silent,
 }

@@ -1,4 +1,4 @@
-//! Answers another member that compares itself with this node.
+//! Serves the anti-entropy requests of another node that is comparing its replicas with this node's.
 
 use crate::domain::causality::NodeId;
 use crate::dynamo::message::exchange::{Asked, Asker, ExchangeRequest, Standing, Sums, listing_body};
@@ -20,7 +20,8 @@ pub async fn serve(replica: Arc<Replica>, from: NodeId, request: ExchangeRequest
             match listed {
                 Ok(Ok(listing)) => Some(listing_body(&listing)),
                 Ok(Err(error)) => {
-                    tracing::error!(%error, "keys could not be listed for a home that compares; it asks again; see to this node's disk");
+                    tracing::error!(%error, "could not list keys for another node's anti-entropy exchange; that node will retry; check \
+                         this node's disk");
                     None
                 }
                 Err(_) => None,

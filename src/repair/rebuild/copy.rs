@@ -2,11 +2,14 @@
 //!
 //! # Contract
 //! - Pages are bounded, and requested one at a time.
-//! - A sibling that is stored here, is at or below the highest GC watermark of the complete home nodes, and is held by none of
-//!   them, was garbage-collected there while this node lost what covered it. It is dropped ([`Replica::forget_stable`]) once
-//!   all home nodes have answered. Until then it can be neither trusted nor dropped, and the partition is not rebuilt. That
-//!   the others hold the *key* proves nothing: the value that overwrote the sibling no longer says so once its context has shrunk.
-//! - Where no home node is complete, nothing proves that a value was deleted. Everything that any of them holds is kept.
+//! - Suppose that a local sibling is at or below the highest GC watermark of the complete home nodes, and none of them
+//!   has it. Then they have garbage-collected it, and this node has lost the write that superseded it. It is dropped
+//!   ([`Replica::forget_stable`]) once all home nodes have responded. Until then it can be neither trusted nor dropped,
+//!   and the partition is not rebuilt.
+//! - It proves nothing that the other nodes have the *key*. Once its context has been pruned, a value no longer records
+//!   which siblings it overwrote.
+//! - If no home node is complete, nothing proves that a value was deleted, so everything that any of them holds is
+//!   kept.
 
 use super::verdict::Source;
 use crate::domain::causality::{Dot, Hlc};
@@ -207,7 +210,7 @@ pub async fn drop_forgotten(
     if forgotten > 0 {
         tracing::warn!(
             values = forgotten,
-            "found here, stable long ago, and forgotten by all other homes: deleted or overwritten there"
+            "dropped old values that all other home nodes had deleted or overwritten, and garbage-collected"
         );
     }
     Ok(())
