@@ -103,7 +103,7 @@ fn a_pause_is_seen_by_everybody_and_what_others_rely_on_has_none() {
     assert_eq!(paused(&mut client), ("handoff".to_owned(), 1.0));
     assert!(cluster.nodes[0].log().contains("DYN.BACKGROUND RESUME handoff to resume it"));
     let refusal = client.run("DYN.BACKGROUND PAUSE rebuild").to_string();
-    assert!(refusal.starts_with("-ERR rebuild cannot be paused: copies are missing here"), "{refusal}");
+    assert!(refusal.starts_with("-ERR rebuild cannot be paused: this node is missing data"), "{refusal}");
     assert_eq!(client.done("DYN.BACKGROUND RATE reap 10mb").field("bytes-per-s-max").integer(), 10 << 20);
     client.done("DYN.BACKGROUND RESUME handoff");
     assert_eq!(paused(&mut client), (String::new(), 0.0));

@@ -90,7 +90,7 @@ impl Task {
                  disk fills up",
             ),
             Task::Scrub => Pausing::Free("damage to data that is never read stays undetected"),
-            Task::Rebuild => Pausing::Never("copies are missing here until it finishes"),
+            Task::Rebuild => Pausing::Never("this node is missing data until it finishes"),
             Task::Flush => Pausing::Never("it frees disk space, and FLUSHALL SYNC waits for it"),
             Task::Count => Pausing::Never("DBSIZE, anti-entropy and garbage collection wait for it"),
         }
