@@ -29,7 +29,7 @@ section! {
     "instantaneous_input_repl_kbps": "0.00",
     "instantaneous_output_repl_kbps": "0.00",
     "rejected_connections": stats.connections_refused.sum()
-        => counter("dynamis_rejected_connections_total", "Connections rejected because of maxclients or protected mode."),
+        => counter("dynamis_rejected_connections_total", "Connections rejected by maxclients or protected mode."),
     "sync_full": 0,
     "sync_partial_ok": 0,
     "sync_partial_err": 0,

@@ -83,13 +83,13 @@ section! {
     "hints_dropped": replica.stats.hints_dropped.load(Relaxed)
         => counter("dynamis_hints_dropped_total", "Hints dropped because they were too old or too many."),
     "hints_homes_marked": replica.homes_with_orphans().len()
-        => gauge("dynamis_hints_homes_marked", "Home nodes for which this node will search for copies that have no hint."),
+        => gauge("dynamis_hints_homes_marked", "Home nodes whose unhinted copies this node will search for."),
     "hints_delivered": replica.stats.hints_delivered.load(Relaxed)
         => counter("dynamis_hints_delivered_total", "Hints whose copy was acknowledged by its home node."),
     "handoff_bytes": replica.stats.handoff_bytes.load(Relaxed)
         => counter("dynamis_handoff_bytes_total", "Bytes sent by hinted handoff."),
     "copies_given_back": replica.stats.copies_given_back.load(Relaxed)
-        => counter("dynamis_copies_given_back_total", "Copies deleted from this node because their home nodes have them."),
+        => counter("dynamis_copies_given_back_total", "Copies deleted locally because their home nodes have them."),
     "exchange_interval_ms": server.config.load().get("exchange-interval-ms").unwrap_or_default(),
     "exchanges": replica.stats.exchanges.load(Relaxed)
         => counter("dynamis_exchanges_total", "Anti-entropy exchanges completed."),
@@ -115,7 +115,7 @@ section! {
     "tombstones_reaped": replica.stats.tombstones_reaped.load(Relaxed)
         => counter("dynamis_tombstones_reaped_total", "Records removed by garbage collection."),
     "resurrections_refused": replica.stats.resurrections_refused.load(Relaxed)
-        => counter("dynamis_resurrections_refused_total", "Stale copies refused so that deleted data does not reappear."),
+        => counter("dynamis_resurrections_refused_total", "Stale copies refused because they would undo a delete."),
     "cluster_watermark_lag_ms": watermark_lag_ms
         => gauge("dynamis_cluster_watermark_lag_seconds",
             "Age of the cluster's watermark, up to which every home node has every write on disk.").per(1_000.0),
@@ -140,7 +140,7 @@ section! {
     "backfill_running": u8::from(replica.is_backfilling())
         => gauge("dynamis_backfill_running", "1 while keys are being counted after an unclean shutdown."),
     "backfill_percent": backfilled.0
-        => gauge("dynamis_backfill_ratio", "Progress of the key count after an unclean shutdown, from 0 to 1.").per(100.0),
+        => gauge("dynamis_backfill_ratio", "Progress of recounting the keys, from 0 to 1.").per(100.0),
     "backfill_keys": backfilled.1
         => gauge("dynamis_backfill_keys", "Keys counted so far after an unclean shutdown."),
     "records_damaged": replica.stats.damaged.load(Relaxed) + damage_log::found()
@@ -190,11 +190,11 @@ section! {
     "disk_recoveries": store.recoveries
         => counter("dynamis_disk_recoveries_total", "Times the store was reopened after a disk error."),
     "disk_losses": replica.losses_found()
-        => counter("dynamis_disk_losses_total", "Times this node found that copies were lost and rebuilt them from other nodes."),
+        => counter("dynamis_disk_losses_total", "Times lost copies were detected and rebuilt from other nodes."),
     "write_stalls": store.stalls
         => counter("dynamis_write_stalls_total", "Writes that waited because the disk could not keep up."),
     "write_stalled_ms": store.stalled_us / 1000
-        => counter("dynamis_write_stalled_seconds_total", "Total time that writes waited for the disk to catch up.").per(1_000.0),
+        => counter("dynamis_write_stalled_seconds_total", "Total time that writes were stalled.").per(1_000.0),
     "compactions": store.background.compactions
         => counter("dynamis_compactions_total", "Compactions completed."),
     "compactions_failed": store.background.compaction_failures
