@@ -6,6 +6,7 @@
 //!   are answered `LOADING`, and what Redis answers while it loads.
 //! - After [`Node::stop`] everything acknowledged is on disk and the next start is quick.
 
+mod error;
 mod cluster;
 pub mod dev_cluster;
 mod founding;
@@ -30,7 +31,7 @@ use crate::replica::Replica;
 use crate::runtime::env::spawn_blocking;
 use crate::server::ClientServer;
 use crate::storage::data_dir::DataDir;
-use crate::storage::data_dir::checksummed_file::FileError;
+use recovery::save_sums;
 use std::collections::BTreeSet;
 use std::future::pending;
 use std::sync::Arc;
@@ -38,16 +39,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-pub use start::StartError;
-
-/// The name under which a clean stop leaves the key counters.
-const COUNTS_FILE: &str = "counts";
-
-/// The name under which a clean stop leaves how far everyone has written, and what was flushed is swept away.
-const FLUSHES_FILE: &str = "flushes";
-
-/// The name under which a clean stop leaves what the copies add up to.
-const TREES_FILE: &str = "trees";
+pub use error::StartError;
 
 /// The name under which is noted that this node is no member any more; empty.
 const REMOVED_FILE: &str = "removed";
@@ -183,17 +175,6 @@ fn note_removal(data_dir: &DataDir) {
     if let Err(error) = data_dir.write_checksummed(REMOVED_FILE, &[]) {
         tracing::warn!(%error, "could not record that this node has left its cluster; the other nodes know");
     }
-}
-
-/// Saves what the records add up to, for the next incarnation; not what is known of some of them only.
-fn save_sums(replica: &Replica, data_dir: &DataDir) -> Result<(), FileError> {
-    data_dir.write_checksummed(FLUSHES_FILE, &replica.flushes_saved(data_dir.start_number()))?;
-    if replica.is_backfilling() {
-        return Ok(());
-    }
-    data_dir.write_checksummed(COUNTS_FILE, &replica.counts_saved())?;
-    // The trees name this incarnation and are taken only with it; so they come last.
-    data_dir.write_checksummed(TREES_FILE, &replica.trees_saved(data_dir.start_number()))
 }
 
 /// Waits until what others forwarded is answered and no more has come for a while: they know that this node leaves.

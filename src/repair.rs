@@ -23,6 +23,7 @@
 //!
 //! [`stability`] finds out what every home has for good, and [`reap`] forgets what that covers.
 
+mod homes;
 pub mod backfill;
 pub mod stability;
 pub mod reconcile;

@@ -9,6 +9,7 @@
 //!
 //! It refuses to know commands: requests go to [`crate::command::run::batch`].
 
+mod ended;
 pub mod admin;
 pub mod connection;
 mod reply_writer;

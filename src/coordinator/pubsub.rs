@@ -8,6 +8,8 @@
 //!   Nothing is kept for later, and nothing is sent twice.
 //! - A member that does not answer within `request-timeout-ms` counts no receivers. The message itself waits for nothing.
 
+mod subscribers;
+
 use super::Coordinator;
 use crate::dynamo::message::publish::{Published, Subscribed, Survey, read_surveyed};
 use bytes::Bytes;
@@ -16,13 +18,7 @@ use std::future::Future;
 use std::pin::Pin;
 use tokio::sync::oneshot;
 
-/// What knows this node's subscribers. Its methods are called on the links' tasks and must not block.
-pub trait Subscribers: Send + Sync {
-    /// Hands a message to the subscribers here; says how many there were.
-    fn publish(&self, published: &Published) -> u64;
-    /// What clients here are subscribed to.
-    fn survey(&self, survey: &Survey) -> Subscribed;
-}
+pub use subscribers::Subscribers;
 
 /// What will be found, by name: of each how many subscribe.
 pub type Found = Pin<Box<dyn Future<Output = BTreeMap<Bytes, u64>> + Send>>;

@@ -43,6 +43,7 @@
 //! Each step of history is about Q times the number of ranks: 0.1 ms for 3 members and Q = 256, some 40 to 80 ms for
 //! 100 members and Q = 1024 (zones and mixed weights cost most), on one core. Every past member costs two steps more.
 
+mod member;
 mod balance;
 mod fallback;
 mod replay;
@@ -54,24 +55,8 @@ mod tests;
 use crate::domain::causality::NodeId;
 use crate::domain::key::{Partition, Partitions};
 
-/// How many ranks of a preference list are balanced by replay; later ones follow a weighted hash.
-pub const RANKS: usize = 5;
-
-/// What the ring needs to know of one member, past or present.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RingMember {
-    /// The node's name for life; at most one entry may carry it.
-    pub id: NodeId,
-    /// What it shares with others that fail together: a rack, a data centre. Empty: a zone of its own.
-    pub zone: String,
-    /// How much it carries compared with others; 0 counts as 1.
-    pub weight: u32,
-    /// Order of joining; ties are broken by id.
-    pub joined: u64,
-    /// Order of leaving, on the same scale; none while it is a member. A member that left before it joined never took
-    /// part.
-    pub left: Option<u64>,
-}
+pub use assignment::RANKS;
+pub use member::RingMember;
 
 /// Partition → preference list, for one list of members.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -14,6 +14,7 @@
 //! - [`MemberList::with`] is a pure function of the list and of what operators [wish](desired_state): whoever proposes a change
 //!   proposes the same.
 
+mod quorums;
 pub mod plan;
 pub mod desired_state;
 
@@ -27,6 +28,8 @@ use crate::domain::ring::{Ring, RingMember};
 use desired_state::{DesiredState, RequestedPosition};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+
+pub use quorums::Quorums;
 
 /// How far the change to another ring is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -55,29 +58,6 @@ pub struct RingPosition {
     pub zone: String,
     /// Its share of the partitions, relative to the others'.
     pub weight: u32,
-}
-
-/// N, R and W of a database.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Quorums {
-    /// N.
-    pub n: u8,
-    /// R.
-    pub r: u8,
-    /// W.
-    pub w: u8,
-}
-
-impl Quorums {
-    /// Those of a policy.
-    pub fn of(policy: &Policy) -> Quorums {
-        Quorums { n: policy.n, r: policy.r, w: policy.w }
-    }
-
-    /// The policy with these; DW is no more than W.
-    pub fn put_into(self, policy: Policy) -> Policy {
-        Policy { n: self.n, r: self.r, w: self.w, dw: policy.dw.min(self.w), ..policy }
-    }
 }
 
 /// All that a ring follows from, and the quorums that go with it.
@@ -338,6 +318,36 @@ impl MemberList {
             return Err("quorums are impossible");
         }
         Ok(())
+    }
+}
+
+impl DesiredState {
+    /// Who is to be declared dead, or replaced, and is not yet: the first of them.
+    pub fn death(&self, configuration: &Configuration) -> Option<NodeId> {
+        self.dead().filter(|dead| !configuration.removed.contains(dead)).min()
+    }
+
+    /// Takes back what is not fulfilled by the ring that is read by: from now on that is what is wished for.
+    pub fn cancel(&mut self, configuration: &Configuration) {
+        let members: Vec<NodeId> = self.members.keys().copied().collect();
+        for id in members {
+            let place = configuration.ring.position_of(&id).map_or(RequestedPosition::None, |position| {
+                let (zone, weight) = (position.zone.clone(), position.weight);
+                RequestedPosition::Own { zone, weight }
+            });
+            if !configuration.removed.contains(&id) {
+                self.place(id, place);
+            }
+        }
+        for (index, quorums) in (0..DATABASES).zip(configuration.ring.quorums) {
+            if self.quorums.contains_key(&index) {
+                self.quorums(index, quorums);
+            }
+        }
+        let splits = configuration.ring.splits.len() as u8;
+        if self.splits.wanted > splits {
+            self.splits(splits);
+        }
     }
 }
 

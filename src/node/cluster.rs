@@ -1,7 +1,7 @@
 //! Starts a node's part in its cluster as the configuration says: its identity for other nodes, membership, policies and shared
 //! registers, with the files in which these are kept.
 
-use super::start::StartError;
+use super::error::StartError;
 use crate::config::{Config, Conflict as ConfiguredConflict};
 use crate::domain::causality::NodeId;
 use crate::domain::key::Partitions;

@@ -2,8 +2,7 @@
 //! watermark, sums over the records.
 
 use super::cluster::CLUSTER_FILE;
-use super::start::StartError;
-use super::{COUNTS_FILE, FLUSHES_FILE, TREES_FILE};
+use super::error::StartError;
 use crate::config::{AppendFsync, Config, StorageEngine};
 use crate::domain::causality::Hlc;
 #[cfg(feature = "simulation")]
@@ -24,6 +23,15 @@ use crate::storage::lsm::DiskSettings;
 use crate::storage::open::{self, EngineChoice, Opened};
 use std::sync::Arc;
 use std::time::Duration;
+
+/// The name under which a clean stop leaves the key counters.
+const COUNTS_FILE: &str = "counts";
+
+/// The name under which a clean stop leaves how far everyone has written, and what was flushed is swept away.
+const FLUSHES_FILE: &str = "flushes";
+
+/// The name under which a clean stop leaves what the copies add up to.
+const TREES_FILE: &str = "trees";
 
 /// The name under which is kept from when on actors' epochs count (u64, little-endian).
 const ACTOR_EPOCHS_FILE: &str = "births";
@@ -177,4 +185,15 @@ pub(super) async fn take_sums(
     let (data_dir, seen) = (opened.data_dir.clone(), replica.seen_saver());
     checkpoint.begin(Box::new(move |upto| data_dir.write_checksummed(SEEN_FILE, &seen(upto))));
     Ok(())
+}
+
+/// Saves what the records add up to, for the next incarnation; not what is known of some of them only.
+pub(super) fn save_sums(replica: &Replica, data_dir: &DataDir) -> Result<(), FileError> {
+    data_dir.write_checksummed(FLUSHES_FILE, &replica.flushes_saved(data_dir.start_number()))?;
+    if replica.is_backfilling() {
+        return Ok(());
+    }
+    data_dir.write_checksummed(COUNTS_FILE, &replica.counts_saved())?;
+    // The trees name this incarnation and are taken only with it; so they come last.
+    data_dir.write_checksummed(TREES_FILE, &replica.trees_saved(data_dir.start_number()))
 }

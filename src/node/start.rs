@@ -1,6 +1,7 @@
 //! Starts a node, step by step.
 
 use super::cluster::{CLUSTER_FILE, peer_settings, shared_registers, start_membership};
+use super::error::StartError;
 use super::listen::{ListenError, listen};
 use super::logging::LogHandle;
 use super::notify;
@@ -30,13 +31,10 @@ use crate::runtime::env::{restart_on_panic, spawn_blocking};
 use crate::runtime::memory_budget::Memory;
 use crate::runtime::memory_budget::sizes::Sizes;
 use crate::runtime::tls::Tls;
-use crate::runtime::tls::credentials::TlsError;
 use crate::server::{ClientServer, Entrance, admin};
 use crate::session::PortKind;
 use crate::session::user::Rules;
 use crate::storage::data_dir::DataDir;
-use crate::storage::data_dir::checksummed_file::FileError;
-use crate::storage::error::OpenError;
 use crate::storage::open::EngineChoice;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -51,38 +49,6 @@ const CATCH_UP: Duration = Duration::from_millis(500);
 /// How long clients are not accepted at most while this node looks for its cluster. A usual start takes less, and nobody hears
 /// of it; whoever asks for longer must not take the node for dead.
 const SHUT: Duration = Duration::from_secs(1);
-
-/// Why a node does not start. Nothing was changed for others.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// A port cannot be bound.
-    #[error(transparent)]
-    Listen(#[from] ListenError),
-    /// The data directory cannot be used.
-    #[error(transparent)]
-    Open(#[from] OpenError),
-    /// A file of the data directory cannot be read or written.
-    #[error(transparent)]
-    File(#[from] FileError),
-    /// Reading the store failed.
-    #[error("the records could not be read: {0}")]
-    Count(#[from] crate::storage::error::StorageError),
-    /// The saved cluster state cannot be used.
-    #[error(transparent)]
-    Membership(#[from] crate::membership::StartError),
-    /// TLS cannot be spoken as the settings say.
-    #[error(transparent)]
-    Tls(#[from] TlsError),
-    /// A setting that only the start can judge.
-    #[error("{0}")]
-    Setting(String),
-    /// SHUTDOWN came before the cluster was found.
-    #[error("the node was told to stop while it looked for its cluster")]
-    ToldToStop,
-    /// A background step ended badly.
-    #[error("starting was interrupted: {0}")]
-    Interrupted(#[from] tokio::task::JoinError),
-}
 
 impl Node {
     /// Starts a node and returns once it serves clients. A fresh node with seeds looks for its cluster here; when that takes

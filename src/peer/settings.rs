@@ -1,5 +1,7 @@
 //! What all links of a node share: its identity, limits and counters.
 
+mod stats;
+
 use super::inbound_connections::InboundConnections;
 use super::own_address::OwnAddress;
 use crate::domain::causality::NodeId;
@@ -13,8 +15,10 @@ use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+
+pub use stats::PeerStats;
 
 /// Who this node says it is. Name and host together have to stay far below the 4 KiB of a handshake frame.
 pub struct Identity {
@@ -75,45 +79,6 @@ impl Default for Limits {
             sweep: Duration::from_millis(10),
             silence: Duration::from_secs(5),
         }
-    }
-}
-
-/// Counts over all links of a node, in and out; they only rise.
-#[derive(Debug, Default)]
-pub struct PeerStats {
-    /// Frames received after the handshake.
-    pub frames_in: AtomicU64,
-    /// Frames queued to be sent after the handshake.
-    pub frames_out: AtomicU64,
-    /// Bytes received after the handshake.
-    pub bytes_in: AtomicU64,
-    /// Bytes given to the kernel after the handshake.
-    pub bytes_out: AtomicU64,
-    /// Frames that failed a check; each closed its link.
-    pub frames_corrupt: AtomicU64,
-    /// Times an outgoing link came up again after having been up before.
-    pub reconnects: AtomicU64,
-    /// Calls that ended without an answer in time.
-    pub calls_late: AtomicU64,
-    /// Answers that came when nobody waited for them any more.
-    pub answers_late: AtomicU64,
-    /// Answers not queued because the asking node does not read.
-    pub answers_dropped: AtomicU64,
-    /// Calls and tells not queued because the peer does not read, or because they are over the frame limit.
-    pub sends_refused: AtomicU64,
-    /// Handshakes, in or out, that one side ended with a refusal.
-    pub handshakes_refused: AtomicU64,
-}
-
-impl PeerStats {
-    /// Adds to a counter.
-    pub fn add(counter: &AtomicU64, amount: usize) {
-        counter.fetch_add(amount as u64, Ordering::Relaxed);
-    }
-
-    /// Reads a counter.
-    pub fn read(counter: &AtomicU64) -> u64 {
-        counter.load(Ordering::Relaxed)
     }
 }
 

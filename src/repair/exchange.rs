@@ -21,6 +21,7 @@
 //! # What it refuses to do
 //! It never deletes, and it never takes sides: what both hold is merged by the database's own rule.
 
+pub(super) mod peer;
 mod repair_keys;
 pub mod serve;
 pub(super) mod compare;
@@ -33,13 +34,11 @@ use crate::repair::stability::StabilityDriver;
 use crate::replica::Replica;
 use crate::runtime::env::{Instant, random_u64, spawn_blocking};
 use crate::runtime::throttle::task::Task;
+use peer::{ARRIVAL, Broken};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-
-/// How long writes on their way are given to arrive, before a difference is believed.
-const ARRIVAL: Duration = Duration::from_millis(150);
 
 /// The pause after a comparison that causal stability waits for came to nothing.
 const AGAIN: Duration = Duration::from_millis(400);
@@ -72,23 +71,6 @@ impl Interval {
         let share = 512 + random_u64() % 512;
         self.pause() * share as u32 / 1024
     }
-}
-
-/// Why an exchange ended before its end. What was repaired until then stays repaired.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum Broken {
-    #[error("the other node did not answer: {0}")]
-    Link(#[from] crate::peer::link::CallError),
-    #[error("the other node's answer could not be read: {0}")]
-    Answer(#[from] crate::util::codec::Damaged),
-    #[error("reading or storing copies failed here: {0}")]
-    Storage(#[from] crate::storage::error::StorageError),
-    #[error("the other node could not read or store its copies")]
-    Refused,
-    #[error("one of both is being rebuilt, purged, counted or compared with another, or the members changed")]
-    Moot,
-    #[error("this node is stopping")]
-    Stopping(#[from] tokio::task::JoinError),
 }
 
 /// Compares for ever.

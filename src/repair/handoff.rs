@@ -10,13 +10,12 @@
 //! - Reading and deleting happen on threads that may block; one page at a time for each home, see [`crate::dynamo::handoff`].
 
 use crate::domain::causality::{Hlc, NodeTag};
-use crate::domain::key::{Partition, StorageKey};
-use crate::domain::ring::Ring;
 use crate::dynamo::handoff::{End, Handoff, Page, Settings};
 use crate::dynamo::message::data::{Refusal, Requests, Response, read_responses};
 use crate::membership::Membership;
-use crate::membership::view::{Policies, View};
+use crate::membership::view::View;
 use crate::peer::link::CallError;
+use crate::repair::homes::{homes, is_home, is_reachable};
 use crate::repair::{hint_limits, time_to_merge};
 use crate::replica::Replica;
 use crate::replica::hints::{HintedCopy, HintedPage};
@@ -114,15 +113,6 @@ async fn find(replica: &Arc<Replica>) {
         }
         tokio::time::sleep(Duration::from_millis(SETTINGS.pause_max_ms)).await;
     }
-}
-
-/// Whether a home seems to answer. Where the tag is no member's, each key has homes of its own: let them be tried.
-pub(super) fn is_reachable(view: &View, home: NodeTag) -> bool {
-    #[cfg(feature = "simulation")]
-    if fault_injection::is_reachable() {
-        return true;
-    }
-    view.index_of_tag(home).is_none_or(|index| view.nodes[index].is_reachable())
 }
 
 /// Carries one page: reads, sends, deletes.
@@ -248,30 +238,6 @@ fn targets(view: &View, copy: &HintedCopy) -> Vec<usize> {
     targets.into_iter().filter(|node| *node != view.me).collect()
 }
 
-/// The homes of a key, those of both rings while the ring changes.
-pub(super) fn homes(view: &View, key: &StorageKey) -> Vec<usize> {
-    homes_of(view, view.ring.partitions().of(key.token()), key.database())
-}
-
-/// The homes of a partition of a database, those of both rings while the ring changes.
-pub(super) fn homes_of(view: &View, partition: Partition, database: u8) -> Vec<usize> {
-    let of = |ring: &Ring, policies: &Policies| -> Vec<usize> {
-        let homes = ring.homes(partition, usize::from(policies[usize::from(database)].n));
-        homes.iter().map(|home| usize::from(*home)).collect()
-    };
-    let mut homes = of(&view.ring, &view.policies);
-    if let Some(other) = &view.other {
-        let others = of(&other.ring, &other.policies);
-        homes.extend(others.into_iter().filter(|other| !homes.contains(other)).collect::<Vec<_>>());
-    }
-    homes.retain(|home| !view.nodes[*home].is_dead);
-    homes
-}
-
-pub(super) fn is_home(view: &View, key: &StorageKey) -> bool {
-    homes(view, key).contains(&view.me)
-}
-
 /// All hints for a home were tried: counts what is left, and says so.
 async fn pass_ended(replica: &Arc<Replica>, home: NodeTag, left: bool) {
     let counter = replica.clone();
@@ -310,11 +276,6 @@ mod fault_injection {
     use super::Sent;
     use crate::domain::fault_injection::{Mutation, is_broken};
 
-    /// Everyone is as good as there.
-    pub(super) fn is_reachable() -> bool {
-        is_broken(Mutation::HintGoesUnacknowledged)
-    }
-
     /// Whether nobody is asked which ring is the latest.
     pub(super) fn deletes_unasked() -> bool {
         is_broken(Mutation::DeletesUnasked)
@@ -333,6 +294,7 @@ mod fault_injection {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::domain::key::StorageKey;
     use crate::dynamo::handoff::ALL_HOMES;
 
     #[test]

@@ -11,7 +11,7 @@ use crate::dynamo::handoff::ALL_HOMES;
 use crate::dynamo::handoff::hint_limits::{HintLimits, HintScheduler, HintTask, HomeHints};
 use crate::membership::Membership;
 use crate::membership::view::View;
-use crate::repair::handoff::{homes, is_home, is_reachable};
+use crate::repair::homes::{homes, is_home, is_reachable};
 use crate::replica::Replica;
 use crate::replica::hints::rescan::HintFor;
 use crate::runtime::env::{spawn_blocking, wall_ms};

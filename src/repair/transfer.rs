@@ -11,6 +11,9 @@
 //!   [`STREAMS`](self) pages of 1 MiB are in memory.
 //! - Where this node's disk takes nothing, or too few old homes answer, it waits, says so, and goes on by itself.
 
+mod ctx;
+#[cfg(feature = "simulation")]
+mod fault_injection;
 mod copy;
 mod hand_over;
 mod stale;
@@ -18,9 +21,9 @@ mod stale;
 use crate::domain::ring_config::Phase;
 use crate::dynamo::message::change::Progress;
 use crate::membership::Membership;
-use crate::membership::view::View;
 use crate::repair::stability::StabilityDriver;
 use crate::replica::Replica;
+use ctx::{AGAIN, Ctx};
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,46 +31,6 @@ use tokio::time::sleep;
 
 /// How often it is looked whether requests of earlier versions have ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// How often something is tried again that others hold up.
-const AGAIN: Duration = Duration::from_millis(200);
-
-/// What a change works with.
-#[derive(Clone)]
-struct Ctx {
-    membership: Arc<Membership>,
-    stability: Arc<StabilityDriver>,
-    replica: Arc<Replica>,
-    /// The version it is about.
-    version: u64,
-    /// Whether it was complete by some version, in this incarnation.
-    #[cfg(feature = "simulation")]
-    was_complete: Arc<std::sync::atomic::AtomicBool>,
-}
-
-impl Ctx {
-    fn view(&self) -> Arc<View> {
-        self.membership.view()
-    }
-
-    /// Returns once every member knows this version.
-    async fn all_know(&self) {
-        let mut news = self.membership.change_news();
-        loop {
-            let change = news.borrow_and_update().clone();
-            #[cfg(feature = "simulation")]
-            if fault_injection::copies_early() {
-                return;
-            }
-            if change.version == self.version && change.all_know {
-                return;
-            }
-            if news.changed().await.is_err() {
-                pending::<()>().await;
-            }
-        }
-    }
-}
 
 /// Takes part in every change, for ever.
 pub async fn run(membership: Arc<Membership>, stability: Arc<StabilityDriver>, replica: Arc<Replica>) {
@@ -137,19 +100,3 @@ fn knows_at_once() -> bool {
 
 #[cfg(feature = "simulation")]
 use fault_injection::knows_at_once;
-
-/// Where a simulation breaks a change of the ring on purpose. Not part of a server.
-#[cfg(feature = "simulation")]
-mod fault_injection {
-    use crate::domain::fault_injection::{Mutation, is_broken};
-
-    /// Whether copying begins before all know that there are new homes.
-    pub(super) fn copies_early() -> bool {
-        is_broken(Mutation::CopyBeforeAllKnow)
-    }
-
-    /// Whether a version is said to be known while requests of earlier ones run.
-    pub(super) fn knows_at_once() -> bool {
-        is_broken(Mutation::KnowsTooEarly)
-    }
-}

@@ -8,9 +8,14 @@
 //! Every shape is written directly: the shapes of the hot path by measurement (`benches/parser.rs`), the others because
 //! redis-protocol's frames hold maps in a hash map, which loses the order, and print doubles in another way than Redis.
 
+use crate::domain::collection::{Member, score};
+use crate::resp::listed::{Listed, Shape};
 use crate::resp::reply::Reply;
 use crate::util::codec::body::{BLOB_BYTES_MIN, Body};
 use bytes::Bytes;
+
+/// So many members are read at a time.
+const READ_AT_ONCE: usize = 256;
 
 /// Room for what stands before and behind a bulk string, or for any integer.
 const FRAMING_BYTES: usize = 32;
@@ -122,6 +127,53 @@ impl Reply {
     }
 }
 
+impl Listed {
+    /// Writes what stands before the members.
+    fn encode_head(&self, protocol: Protocol, out: &mut Body) {
+        let length = self.listing.len();
+        match (self.shape, protocol) {
+            (Shape::Map, Protocol::Resp3) => put_length(b'%', length, out),
+            (Shape::Set, Protocol::Resp3) => put_length(b'~', length, out),
+            (Shape::Map | Shape::Scores, Protocol::Resp2) => put_length(b'*', 2 * length, out),
+            _ => put_length(b'*', length, out),
+        }
+    }
+
+    /// Writes members from a place on until there are so many bytes. Gives the place of the next one.
+    fn encode_from(&self, mut from: usize, bytes_max: usize, protocol: Protocol, out: &mut Body) -> Option<usize> {
+        while from < self.listing.len() {
+            if out.len() >= bytes_max {
+                return Some(from);
+            }
+            let Some(members) = self.listing.members(from, READ_AT_ONCE) else {
+                out.break_off();
+                break;
+            };
+            members.into_iter().for_each(|member| self.encode_member(member, protocol, out));
+            from += READ_AT_ONCE;
+        }
+        None
+    }
+
+    fn encode_member(&self, Member { name, value }: Member, protocol: Protocol, out: &mut Body) {
+        match self.shape {
+            Shape::Names | Shape::Set => Reply::Bulk(name).encode(protocol, out),
+            Shape::Values => Reply::Bulk(value).encode(protocol, out),
+            Shape::Map => {
+                Reply::Bulk(name).encode(protocol, out);
+                Reply::Bulk(value).encode(protocol, out);
+            }
+            Shape::Scores => {
+                if protocol == Protocol::Resp3 {
+                    put_length(b'*', 2, out);
+                }
+                Reply::Bulk(name).encode(protocol, out);
+                Reply::Double(score(&value).unwrap_or_default()).encode(protocol, out);
+            }
+        }
+    }
+}
+
 /// An array of these bulk strings, which is the same in both protocols.
 pub fn array_of_bulks(items: &[&[u8]]) -> Bytes {
     bulks((b'*', items.len()), items)
@@ -206,7 +258,7 @@ fn put_bulk(bytes: &[u8], out: &mut Body) {
     out.extend_from_slice(b"\r\n");
 }
 
-pub(super) fn put_length(kind: u8, length: usize, out: &mut Body) {
+fn put_length(kind: u8, length: usize, out: &mut Body) {
     let digit = |unit: usize| b'0' + (length / unit % 10) as u8;
     // Most are short, and a line whose length is known here is written without a call.
     match length {

@@ -7,6 +7,7 @@
 //! long, the request is answered with an error once it has come, and nothing of it is kept.
 
 use super::batch_limit::{BATCH_BYTES_MAX, BatchLimit};
+use super::ended::Ended;
 use super::progress::Progress;
 use super::reply_writer::ReplyWriter;
 use crate::command::observe::phases::Phase;
@@ -17,7 +18,7 @@ use crate::dynamo::message::operation::Failure;
 use crate::peer::outbox::Size;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
-use crate::resp::request_parser::{Limits, ProtocolError, RequestParser};
+use crate::resp::request_parser::{Limits, RequestParser};
 use crate::runtime::env::Instant;
 use crate::runtime::env::net::is_gone;
 use crate::runtime::memory_budget::{Holder, LARGE_BYTES, NoSpace, Share};
@@ -25,7 +26,6 @@ use crate::runtime::tls::stream::Stream;
 use crate::session::Session;
 use crate::session::transaction::Transaction;
 use bytes::BytesMut;
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -53,31 +53,6 @@ enum Came {
     Requests,
     /// Others left something for the client.
     Pushed,
-}
-
-/// Why a connection ended.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum Ended {
-    #[error("the client closed it")]
-    Closed,
-    #[error("the client broke the protocol ({0})")]
-    Broken(ProtocolError),
-    #[error("possible SECURITY ATTACK detected: it sends a web browser's request")]
-    Browser,
-    #[error("it was quiet for longer than timeout")]
-    Idle,
-    #[error("CLIENT KILL or QUIT")]
-    Asked,
-    #[error("it did not read what others sent it")]
-    Overdue,
-    #[error("it held memory that others waited for, and hardly sent or read anything")]
-    InTheWay,
-    #[error("a page of the collection that it was being sent could not be read; see to this node's disk")]
-    Unreadable,
-    #[error("the node stops")]
-    Stopping,
-    #[error("{0}")]
-    Failed(#[from] io::Error),
 }
 
 /// Serves a client until it leaves or is disconnected.

@@ -3,7 +3,7 @@
 //! Contract: everything leaves in the order it was given. What was pushed to the client ([`crate::session::push_queue`]) is written
 //! between batches of replies, and where a reply says so, before it. Of a long reply no more is encoded at a time than is written at once.
 
-use super::connection::Ended;
+use super::ended::Ended;
 use super::progress::Progress;
 use crate::command::Server;
 use crate::command::run::batch::ClientReply;

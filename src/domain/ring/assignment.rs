@@ -6,10 +6,13 @@
 //! - A row holds `width` = min([`RANKS`], present members) distinct present nodes.
 //! - The first min(`width`, zones) positions of a row lie in distinct zones.
 
+use super::RingMember;
 use super::shares::{UNIT, shares};
-use super::{RANKS, RingMember};
 use std::collections::BTreeMap;
 use std::ops::Range;
+
+/// How many ranks of a preference list are balanced by replay; later ones follow a weighted hash.
+pub const RANKS: usize = 5;
 
 /// A position nobody holds; only inside a step.
 pub(super) const VACANT: u32 = u32::MAX;

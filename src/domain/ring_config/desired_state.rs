@@ -6,9 +6,8 @@
 //!   wishing for what there is.
 //! - [`DesiredState::join`] is idempotent, commutative and associative. Of two that were made at once the greater content wins.
 
-use super::{Configuration, Quorums};
+use super::Quorums;
 use crate::domain::causality::NodeId;
-use crate::domain::key::DATABASES;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -83,45 +82,17 @@ impl DesiredState {
         self.splits = RequestedChange { generation: self.splits.generation + 1, wanted };
     }
 
-    /// Who is to be declared dead, or replaced, and is not yet: the first of them.
-    pub fn death(&self, configuration: &Configuration) -> Option<NodeId> {
-        self.dead().filter(|dead| !configuration.removed.contains(dead)).min()
-    }
-
     /// Whether somebody has said that a member is dead.
     pub fn is_dead(&self, id: &NodeId) -> bool {
         self.dead().any(|dead| dead == *id)
     }
 
-    fn dead(&self) -> impl Iterator<Item = NodeId> {
+    pub(super) fn dead(&self) -> impl Iterator<Item = NodeId> {
         self.members.iter().filter_map(|(id, requested_change)| match &requested_change.wanted {
             RequestedPosition::Dead => Some(*id),
             RequestedPosition::InsteadOf { dead, .. } => Some(*dead),
             _ => None,
         })
-    }
-
-    /// Takes back what is not fulfilled by the ring that is read by: from now on that is what is wished for.
-    pub fn cancel(&mut self, configuration: &Configuration) {
-        let members: Vec<NodeId> = self.members.keys().copied().collect();
-        for id in members {
-            let place = configuration.ring.position_of(&id).map_or(RequestedPosition::None, |position| {
-                let (zone, weight) = (position.zone.clone(), position.weight);
-                RequestedPosition::Own { zone, weight }
-            });
-            if !configuration.removed.contains(&id) {
-                self.place(id, place);
-            }
-        }
-        for (index, quorums) in (0..DATABASES).zip(configuration.ring.quorums) {
-            if self.quorums.contains_key(&index) {
-                self.quorums(index, quorums);
-            }
-        }
-        let splits = configuration.ring.splits.len() as u8;
-        if self.splits.wanted > splits {
-            self.splits(splits);
-        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Fault injection for simulations: duplicated messages, broken connections, killed nodes. Not part of a server.
 
-use super::Link;
+mod disconnect;
+
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::peer::frame::Kind;
 use crate::peer::outbox::{Outbox, OutgoingFrame};
@@ -10,23 +11,6 @@ use std::sync::Arc;
 
 /// Ids that no call has: the answers are of no use to anybody.
 const NOBODY: u64 = u64::MAX;
-
-impl Link {
-    /// The kernel has given up on the connection: what was sent was not acknowledged for too long.
-    pub fn break_off(&self) {
-        let outbox = self.state.lock().outbox.clone();
-        if let Some(outbox) = outbox {
-            outbox.close();
-        }
-    }
-
-    /// Its node was killed: nobody waits for anything any more. Calls that wait hold their round, which holds the links; a
-    /// process that dies does not mind, but here it would stay in memory, and its directory locked.
-    pub fn forget(&self) {
-        let pending = std::mem::take(&mut self.state.lock().pending);
-        drop(pending);
-    }
-}
 
 /// Perhaps sends copies for a replica once more, later, while the connection stands. Only what may be repeated: a
 /// forwarded request is never sent twice.

@@ -1,6 +1,7 @@
 //! One comparison with one other member: every database that either holds, from partitions down to keys.
 
-use super::{ARRIVAL, Broken, repair_keys};
+use super::peer::{ARRIVAL, Broken, Direction, Peer, ask};
+use super::repair_keys;
 use crate::domain::causality::NodeId;
 use crate::domain::key::{DATABASES, Partition, StorageKey};
 use crate::domain::policy::Conflict;
@@ -10,62 +11,11 @@ use crate::dynamo::message::exchange::{Asked, Asker, ExchangeRequest, Standing, 
 use crate::membership::Membership;
 use crate::membership::view::View;
 use crate::peer::link::Link;
-use crate::repair::time_to_merge;
 use crate::replica::Replica;
-use crate::replica::write::edit::COLLECTION_BYTES_MAX;
 use crate::runtime::env::{Instant, spawn_blocking};
 use crate::runtime::throttle::task::Task;
-use crate::util::codec::body::Body;
-use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
-
-/// How long an answer may take.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Who is given what is missing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Direction {
-    /// Each what it lacks.
-    Both,
-    /// This node only.
-    Take,
-    /// The other one only, durably.
-    Give,
-}
-
-/// The other member, and what both share.
-pub(super) struct Peer<'a> {
-    pub link: &'a Link,
-    pub replica: &'a Arc<Replica>,
-    pub database: u8,
-    pub conflict: Conflict,
-    pub direction: Direction,
-    /// Causal stability waits for this comparison.
-    pub is_wanted: bool,
-}
-
-impl Peer<'_> {
-    /// How this node asks; `repairing`: it has found something to repair.
-    fn asker(&self, repairing: bool) -> Asker {
-        match self.direction {
-            Direction::Take | Direction::Give => Asker::Copies,
-            Direction::Both if repairing => Asker::Repairs,
-            Direction::Both => Asker::Looks,
-        }
-    }
-
-    /// Asks, and counts the bytes.
-    pub async fn ask(&self, body: impl Into<Body>) -> Result<Bytes, Broken> {
-        ask(self.link, self.replica, body.into(), 0).await
-    }
-
-    /// The same for copies, of which one may be the longest collection.
-    pub async fn ask_for_copies(&self, body: impl Into<Body>) -> Result<Bytes, Broken> {
-        ask(self.link, self.replica, body.into(), COLLECTION_BYTES_MAX).await
-    }
-}
 
 /// Compares with one other member what both are homes of, and repairs; how many keys were repaired. `is_wanted`: causal stability waits for it.
 pub(super) async fn compare_with(
@@ -170,14 +120,6 @@ pub(in crate::repair) async fn counts(
         mine += replica.trees.sums(database, &[run]).iter().map(|sum| sum.count).sum::<u64>();
     }
     Ok((mine, theirs))
-}
-
-/// Asks for an answer that may have so many bytes of copies, and counts the bytes.
-async fn ask(link: &Link, replica: &Replica, body: Body, copies_bytes: usize) -> Result<Bytes, Broken> {
-    let bytes = body.len();
-    let answer = link.ask(body, RESPONSE_TIMEOUT + time_to_merge(bytes + copies_bytes)).await?;
-    replica.stats.exchange_bytes.fetch_add((bytes + answer.len()) as u64, Ordering::Relaxed);
-    Ok(answer)
 }
 
 /// The partitions of which both this node and `peer` are homes by N = `n`.

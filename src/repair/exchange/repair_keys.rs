@@ -1,7 +1,6 @@
 //! Repairs a few keys on two homes: reads them again, merges theirs into ours, sends them what they still lack.
 
-use super::compare::{Direction, Peer};
-use super::{ARRIVAL, Broken};
+use super::peer::{ARRIVAL, Broken, Direction, Peer};
 use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;

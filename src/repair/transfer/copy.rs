@@ -1,6 +1,7 @@
 //! Copies partitions to this node: drives [`crate::dynamo::transfer::Transfer`].
 
-use super::{AGAIN, Ctx, stale};
+use super::ctx::{AGAIN, Ctx};
+use super::stale;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::StorageKey;
 use crate::dynamo::merkle::tree::Run;
@@ -10,7 +11,8 @@ use crate::dynamo::message::rebuild::{Page, RebuildRequest};
 use crate::dynamo::transfer::{Effect, Placement, Settings, Share, Transfer, shares};
 use crate::membership::view::{Policies, View};
 use crate::peer::link::Link;
-use crate::repair::exchange::compare::{self, Direction};
+use crate::repair::exchange::compare;
+use crate::repair::exchange::peer::Direction;
 use crate::repair::{ASKED_MAX, COPIES_TIMEOUT};
 use crate::replica::Replica;
 use crate::runtime::env::spawn_blocking;

@@ -8,13 +8,14 @@
 //! - Copies kept for others have their hints, and go by [`handoff`](crate::repair::handoff).
 
 use super::copy::PAUSED;
-use super::{AGAIN, Ctx};
+use super::ctx::{AGAIN, Ctx};
 use crate::domain::key::{DATABASES, Partition, StorageKey};
 use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::change::Progress;
 use crate::membership::view::View;
-use crate::repair::exchange::compare::{self, Direction};
-use crate::repair::handoff::homes_of;
+use crate::repair::exchange::compare;
+use crate::repair::exchange::peer::Direction;
+use crate::repair::homes::homes_of;
 use crate::runtime::env::{random_u64, spawn_blocking};
 use crate::runtime::throttle::task::Task;
 use std::collections::{BTreeMap, BTreeSet};
@@ -177,7 +178,7 @@ mod fault_injection {
     use crate::domain::fault_injection::{Mutation, is_broken};
     use crate::domain::key::Partition;
     use crate::membership::view::View;
-    use crate::repair::handoff::homes_of;
+    use crate::repair::homes::homes_of;
 
     /// Whether nobody is asked which ring is the latest.
     pub(super) fn deletes_unasked() -> bool {

@@ -4,7 +4,7 @@
 //! once it was settled; as a home this node would bring the value back. So of what is settled here, and no old home has, nothing
 //! stays. All old homes must answer that are alive: absence on one of them says nothing.
 
-use super::Ctx;
+use super::ctx::Ctx;
 use crate::domain::causality::Dot;
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;

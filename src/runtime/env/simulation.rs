@@ -6,7 +6,6 @@
 //! - What would block runs as a task of the host, some simulated milliseconds later.
 //! - All of it belongs to the thread the simulation runs on: simulations on several threads do not see each other.
 
-use super::random_u64;
 use crate::domain::causality::{Context, Dot};
 use crate::domain::fault_injection::mutate;
 use parking_lot::Mutex;
@@ -97,7 +96,7 @@ pub fn double_one_in(frames: u64) {
 /// After what time a frame is sent once more; `None`: never.
 pub fn sent_again_after() -> Option<Duration> {
     let frames = DOUBLED.get();
-    (frames > 0 && random_u64().is_multiple_of(frames)).then(|| some_time(AGAIN_MS_MAX))
+    (frames > 0 && u64::from_le_bytes(random_bytes()).is_multiple_of(frames)).then(|| some_time(AGAIN_MS_MAX))
 }
 
 /// A replica has named a write event.

@@ -1,0 +1,41 @@
+//! Finds the home nodes of a key or partition in a cluster view. While the ring changes, both rings count.
+
+use crate::domain::causality::NodeTag;
+#[cfg(feature = "simulation")]
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::key::{Partition, StorageKey};
+use crate::domain::ring::Ring;
+use crate::membership::view::{Policies, View};
+
+/// Whether a home seems to answer. Where the tag is no member's, each key has homes of its own: let them be tried.
+pub(super) fn is_reachable(view: &View, home: NodeTag) -> bool {
+    #[cfg(feature = "simulation")]
+    if is_broken(Mutation::HintGoesUnacknowledged) {
+        return true;
+    }
+    view.index_of_tag(home).is_none_or(|index| view.nodes[index].is_reachable())
+}
+
+/// The homes of a key, those of both rings while the ring changes.
+pub(super) fn homes(view: &View, key: &StorageKey) -> Vec<usize> {
+    homes_of(view, view.ring.partitions().of(key.token()), key.database())
+}
+
+/// The homes of a partition of a database, those of both rings while the ring changes.
+pub(super) fn homes_of(view: &View, partition: Partition, database: u8) -> Vec<usize> {
+    let of = |ring: &Ring, policies: &Policies| -> Vec<usize> {
+        let homes = ring.homes(partition, usize::from(policies[usize::from(database)].n));
+        homes.iter().map(|home| usize::from(*home)).collect()
+    };
+    let mut homes = of(&view.ring, &view.policies);
+    if let Some(other) = &view.other {
+        let others = of(&other.ring, &other.policies);
+        homes.extend(others.into_iter().filter(|other| !homes.contains(other)).collect::<Vec<_>>());
+    }
+    homes.retain(|home| !view.nodes[*home].is_dead);
+    homes
+}
+
+pub(super) fn is_home(view: &View, key: &StorageKey) -> bool {
+    homes(view, key).contains(&view.me)
+}

@@ -1,0 +1,49 @@
+//! The context that the steps of one ring change share.
+
+use crate::membership::Membership;
+use crate::membership::view::View;
+use crate::repair::stability::StabilityDriver;
+use crate::replica::Replica;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How often something is tried again that others hold up.
+pub(super) const AGAIN: Duration = Duration::from_millis(200);
+
+/// What a change works with.
+#[derive(Clone)]
+pub(super) struct Ctx {
+    pub(super) membership: Arc<Membership>,
+    pub(super) stability: Arc<StabilityDriver>,
+    pub(super) replica: Arc<Replica>,
+    /// The version it is about.
+    pub(super) version: u64,
+    /// Whether it was complete by some version, in this incarnation.
+    #[cfg(feature = "simulation")]
+    pub(super) was_complete: Arc<std::sync::atomic::AtomicBool>,
+}
+
+impl Ctx {
+    pub(super) fn view(&self) -> Arc<View> {
+        self.membership.view()
+    }
+
+    /// Returns once every member knows this version.
+    pub(super) async fn all_know(&self) {
+        let mut news = self.membership.change_news();
+        loop {
+            let change = news.borrow_and_update().clone();
+            #[cfg(feature = "simulation")]
+            if super::fault_injection::copies_early() {
+                return;
+            }
+            if change.version == self.version && change.all_know {
+                return;
+            }
+            if news.changed().await.is_err() {
+                pending::<()>().await;
+            }
+        }
+    }
+}
