@@ -33,6 +33,8 @@ pub(crate) mod tests;
 
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::collection::Evaluator;
+#[cfg(feature = "simulation")]
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::dynamo::merkle::tree::Run;
@@ -45,23 +47,23 @@ use crate::storage::engine::Pending;
 use crate::storage::error::StorageError;
 use crate::util::codec::Damaged;
 use clock::NodeClock;
-use damage::Suspects;
-use flush::Flushes;
-use gc::candidates::GcCandidates;
+use damage::suspects::Suspects;
+use flush::state::Flushes;
+use gc::candidates::state::GcCandidates;
 use gc::in_flight::InFlightEpochs;
-use hints::Hints;
-use index_loader::IndexLoader;
-use rebuild::Rebuild;
+use hints::state::Hints;
+use index_loader::locks::IndexLoader;
+use rebuild::state::Rebuild;
 use repair_lock::RepairLock;
-use separated_values::DamagedValues;
+use separated_values::damaged::DamagedValues;
 use smallvec::SmallVec;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use summary::backfill::Backfill;
-use summary::expired::ExpiredKeys;
-use summary::merkle_trees::Trees;
+use summary::backfill::state::Backfill;
+use summary::expired::buffer::ExpiredKeys;
+use summary::merkle_trees::state::Trees;
 use summary::slot_counter::SlotCounters;
-use write::merge::SlowMerges;
+use write::merge::locks::SlowMerges;
 
 /// What this node did with its copies since it started.
 #[derive(Debug, Default)]
@@ -239,7 +241,7 @@ impl Replica {
     /// Everything up to here is settled at some member: nothing is stamped there any more ([`Replica::merge_put`]).
     pub fn pass(&self, settled: Hlc) {
         #[cfg(feature = "simulation")]
-        if fault_injection::accepts_stable_timestamps() {
+        if accepts_stable_timestamps() {
             return;
         }
         self.clock.pass(settled);
@@ -358,4 +360,11 @@ fn refusal(what: &str, error: &StorageError) -> Refusal {
         tracing::error!(%error, "{what}");
     }
     if error.is_in_doubt() { Refusal::Storage } else { Refusal::Unwritable }
+}
+
+/// Whether writes are stamped, and taken in, at or below what is settled.
+#[cfg(feature = "simulation")]
+fn accepts_stable_timestamps() -> bool {
+    // What a newcomer stamps too low would be refused, and stamped anew: this is what is left of its rule then.
+    is_broken(Mutation::StableTimestampsAccepted) || is_broken(Mutation::NewcomerTimestampsLow)
 }

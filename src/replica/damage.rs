@@ -7,6 +7,8 @@
 //!   because the record was replaced while it read.
 //! - Everything here except [`Replica::has_damage`] blocks on the disk.
 
+pub(super) mod suspects;
+
 use super::Replica;
 use crate::domain::key::{Slots, StorageKey};
 use crate::domain::object::record::{Record, is_root, is_whole};
@@ -19,37 +21,13 @@ use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use crate::util::codec::Damaged;
 use bytes::Bytes;
-use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-
-/// The maximum number of keys or slot ranges that wait for a check. The next read or scrub finds the others again.
-const WAITING_MAX: usize = 4096;
+use suspects::add;
 
 /// A page of a check ends after this many bytes of records and values.
 const PAGE_BYTES: u64 = 1 << 20;
-
-/// The checks that are due.
-#[derive(Default)]
-pub(super) struct Suspects {
-    /// Keys whose records could not be read.
-    keys: Mutex<BTreeSet<StorageKey>>,
-    /// Slots that have lost entries, so that their collections may lack pages.
-    slots: Mutex<BTreeSet<Slots>>,
-}
-
-impl Suspects {
-    pub(super) fn add(&self, key: &StorageKey) {
-        add(&self.keys, [key.clone()]);
-    }
-}
-
-fn add<T: Ord>(waiting: &Mutex<BTreeSet<T>>, more: impl IntoIterator<Item = T>) {
-    let mut waiting = waiting.lock();
-    let room = WAITING_MAX.saturating_sub(waiting.len());
-    waiting.extend(more.into_iter().take(room));
-}
 
 /// The result of checking one page of records.
 pub struct CheckedPage {

@@ -56,12 +56,6 @@ pub(super) fn note_restamped(key: &StorageKey, object: &Object<Held>, dots: Opti
     });
 }
 
-/// Whether writes are stamped, and taken in, at or below what is settled.
-pub(super) fn accepts_stable_timestamps() -> bool {
-    // What a newcomer stamps too low would be refused, and stamped anew: this is what is left of its rule then.
-    is_broken(Mutation::StableTimestampsAccepted) || is_broken(Mutation::NewcomerTimestampsLow)
-}
-
 /// The rule by which copies are merged.
 pub(super) fn conflict(conflict: Conflict) -> Conflict {
     if is_broken(Mutation::MergeDropsSibling) { Conflict::Newest } else { conflict }

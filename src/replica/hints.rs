@@ -13,6 +13,7 @@
 //!   in which they changed the object. So no hint is lost to a delivery that did not see it.
 //! - Where there are too many hints, they are not noted any more, or dropped; then the home is marked before. See `hint_rescan`.
 
+pub(super) mod state;
 mod usage;
 pub mod rescan;
 
@@ -30,48 +31,12 @@ use crate::storage::commit::store::Done;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use usage::{HintMeta, HintUsage};
+use std::sync::atomic::Ordering;
+use usage::HintMeta;
 
-/// Enough that a handful of threads rarely meet.
-const STRIPES: usize = 128;
 const TAG_BYTES: usize = 8;
-
-/// Who is noting or taking away hints, and for which homes there may be any.
-pub(super) struct Hints {
-    stripes: Box<[Mutex<()>]>,
-    /// For whom hints were found or noted in this incarnation.
-    pub(super) usage: HintUsage,
-    /// Nothing is let go of any more.
-    closed: AtomicBool,
-    /// What earlier incarnations kept is known.
-    found: AtomicBool,
-}
-
-impl Default for Hints {
-    fn default() -> Hints {
-        Hints {
-            stripes: (0..STRIPES).map(|_| Mutex::default()).collect(),
-            usage: HintUsage::default(),
-            closed: AtomicBool::new(false),
-            found: AtomicBool::new(false),
-        }
-    }
-}
-
-impl Hints {
-    pub(super) fn lock(&self, key: &StorageKey) -> MutexGuard<'_, ()> {
-        self.stripes[key.token().0 as usize % STRIPES].lock()
-    }
-
-    /// Held from before a change until its hint is in the batch; nothing to hold when the change notes none.
-    pub(super) fn hold(&self, key: &StorageKey, home: Option<NodeTag>) -> Option<MutexGuard<'_, ()>> {
-        home.map(|_| self.lock(key))
-    }
-}
 
 /// A copy kept for a home.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,18 +4,13 @@
 //! - At most [`LANES`] are loaded at a time, and each once, however many wait for it. Those go on in the order in which they came.
 //! - Nothing depends on it: whoever finds no index makes it on the spot.
 
+pub(super) mod locks;
+
 use super::Replica;
 use crate::domain::key::StorageKey;
 use crate::runtime::env::spawn_blocking;
 use crate::storage::commit::paged::deltas::IndexState;
-use tokio::sync::Mutex;
-
-/// So many queues there are; a key has its own by its token.
-const LANES: usize = 8;
-
-/// Who waits for an index.
-#[derive(Default)]
-pub(super) struct IndexLoader([Mutex<()>; LANES]);
+use locks::LANES;
 
 impl Replica {
     /// Whether a key holds a long collection, and whether that should be [loaded](Replica::load_index). May read its record.

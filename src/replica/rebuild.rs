@@ -7,66 +7,21 @@
 //! - Separately, this module holds the slots that some node of the cluster could not rebuild ([`Replica::fence`]).
 //!   Coordinators refuse every request for those until an operator accepts the loss.
 
+pub(super) mod state;
+
 use super::separated_values::Copied;
 use super::{Refusal, Replica};
 use crate::domain::key::slot_set::{DatabaseMask, SlotSet};
 use crate::domain::key::{Slots, StorageKey};
 use crate::domain::object::Object;
 use crate::storage::commit::recovery::Reopened;
-use crate::storage::data_dir::DataDir;
 use crate::storage::data_dir::checksummed_file::FileError;
 use crate::storage::open::Opened;
-use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use tokio::sync::Notify;
+use std::sync::atomic::Ordering;
 
 /// The file that lists the incomplete slots, in the text form of [`SlotSet`].
 const LOST_SLOTS_FILE: &str = "lost-slots";
-
-/// What this node knows about lost data.
-#[derive(Default)]
-pub(super) struct Rebuild {
-    incomplete: RarelyFilled,
-    fenced: RarelyFilled,
-    /// Held while `incomplete` changes.
-    pass: Mutex<Pass>,
-    /// Where losses are recorded; `None` in unit tests. Held while the record is written.
-    data_dir: Mutex<Option<Arc<DataDir>>>,
-    /// How many losses were found in this incarnation.
-    found: AtomicU64,
-    /// Partitions that are still to be copied from other home nodes.
-    left: AtomicU64,
-    again: Notify,
-}
-
-/// What the current rebuild pass must not clear.
-#[derive(Default)]
-struct Pass {
-    lost_since_start: SlotSet,
-    /// How many calls of [`Replica::report_loss_while`] are still discarding data.
-    discarding: usize,
-}
-
-/// A set that every request consults, and that is almost always empty. Reading an empty one takes no lock.
-#[derive(Default)]
-struct RarelyFilled {
-    is_filled: AtomicBool,
-    slots: RwLock<SlotSet>,
-}
-
-impl RarelyFilled {
-    #[inline]
-    fn read<T>(&self, read: impl FnOnce(&SlotSet) -> T) -> Option<T> {
-        self.is_filled.load(Ordering::Acquire).then(|| read(&self.slots.read()))
-    }
-
-    fn change(&self, change: impl FnOnce(&mut SlotSet)) {
-        let mut slots = self.slots.write();
-        change(&mut slots);
-        self.is_filled.store(!slots.is_empty(), Ordering::Release);
-    }
-}
 
 impl Replica {
     /// Reads a key for a read that counts toward a quorum; refuses while its slot is incomplete.

@@ -5,6 +5,8 @@
 //! - A value that is lost or damaged makes its whole copy damaged: reading it fails, and it counts as absent where homes compare, until a
 //!   peer's copy has replaced it.
 
+pub(super) mod damaged;
+
 use super::{Refusal, Replica, Trouble, refusal};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
@@ -14,48 +16,11 @@ use crate::domain::object::value::{Held, Metadata, Value};
 use crate::storage::error::StorageError;
 use crate::util::codec::Damaged;
 use bytes::Bytes;
-use parking_lot::Mutex;
-use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicUsize, Ordering};
-
-/// So many keys with a damaged value are remembered; others are found again when they are read.
-const DAMAGED_MAX: usize = 4096;
 
 /// How often a record is looked up whose value went with the one before.
 const TRIES: usize = 5;
 
 const NOT_THERE: Damaged = Damaged::Malformed("value that lies apart");
-
-/// Keys of which a large value is lost or damaged.
-#[derive(Debug, Default)]
-pub(super) struct DamagedValues {
-    /// Looked at first: there are hardly ever any.
-    count: AtomicUsize,
-    keys: Mutex<BTreeSet<StorageKey>>,
-}
-
-impl DamagedValues {
-    pub(super) fn has(&self, key: &StorageKey) -> bool {
-        self.count.load(Ordering::Acquire) > 0 && self.keys.lock().contains(key)
-    }
-
-    fn add(&self, key: &StorageKey) {
-        let mut keys = self.keys.lock();
-        if keys.len() < DAMAGED_MAX {
-            keys.insert(key.clone());
-        }
-        self.count.store(keys.len(), Ordering::Release);
-    }
-
-    /// Another copy has taken its place.
-    pub(super) fn remove(&self, key: &StorageKey) {
-        if self.count.load(Ordering::Acquire) > 0 {
-            let mut keys = self.keys.lock();
-            keys.remove(key);
-            self.count.store(keys.len(), Ordering::Release);
-        }
-    }
-}
 
 /// What a node holds of a key, with its large values or without.
 #[derive(Clone, Debug, PartialEq)]

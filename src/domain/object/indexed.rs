@@ -28,7 +28,7 @@ use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::util::btree::{Entry, Pages, RankedMap};
 use entry::{IndexEntry, Pair};
-use expiry::ExpiryBounds;
+use expiry_bounds::ExpiryBounds;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -535,6 +535,7 @@ fn order(score: &[u8]) -> u64 {
     collection::score_order(collection::score(score).unwrap_or_default())
 }
 
+mod expiry_bounds;
 pub mod difference;
 pub mod encoded;
 mod entry;

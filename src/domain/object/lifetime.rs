@@ -21,8 +21,7 @@ use super::{Object, Sibling};
 use crate::domain::causality::Hlc;
 use crate::domain::fault_injection::{Mutation, is_broken};
 
-/// When an expiry was set (zero: never), and the absolute Unix milliseconds, or none.
-pub type Register = (Hlc, Option<u64>);
+pub use super::Register;
 
 /// When each sibling of an object expires.
 #[derive(Clone, Copy, Debug)]

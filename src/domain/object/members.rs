@@ -16,17 +16,10 @@ use smallvec::SmallVec;
 use std::collections::HashMap;
 use xxhash_rust::xxh3::xxh3_64;
 
+pub use super::Name;
+
 /// So few are compared one by one.
 const FEW: usize = 8;
-
-/// Which member a sibling is.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Name {
-    /// What it belongs to.
-    pub kind: Kind,
-    /// Field, member or position.
-    pub name: Bytes,
-}
 
 impl<V> Sibling<V> {
     /// What a key holds that shows this sibling; `None`: a string.

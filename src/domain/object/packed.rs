@@ -5,6 +5,7 @@
 //!   under a request's id, or is a tombstone. Everything else has to be decoded.
 //! - Whatever it says or writes is what the decoded [`Object`](super::Object) would.
 
+use super::LONG_BYTES;
 use super::digest::{Digest, of_members, of_sibling, of_string};
 use super::encode::{
     ENTRY_BYTES, EXPIRES, LAST, NAMED, REGISTER, SAME_REGISTER, SIBLING_BYTES_MIN, VALUE, VERSION, VERSION_OF_MEMBERS,
@@ -12,7 +13,6 @@ use super::encode::{
 };
 use super::gc::{ENTRIES_SPARE, gone};
 use super::lifetime::Register;
-use super::record::LONG_BYTES;
 use crate::domain::causality::{Context, Dot, Hlc};
 use crate::domain::collection::{Kind, Member};
 use crate::domain::key::StorageKey;

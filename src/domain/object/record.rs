@@ -21,6 +21,8 @@ use crate::util::codec::small_bytes::build;
 use crate::util::codec::{self, Damaged, Reader, put_u8, put_u64};
 use bytes::Bytes;
 
+pub use super::LONG_BYTES;
+
 const WHOLE: u8 = 1;
 const HEAD: u8 = 2;
 /// The first byte of a [root record](super::indexed::root).
@@ -121,9 +123,6 @@ pub fn packed(record: &[u8]) -> Option<(Option<Hlc>, Packed<'_>)> {
 pub fn packed_unchecked(record: &[u8]) -> Option<Packed<'_>> {
     Packed::of(record.get(HEADER_BYTES..record.len().checked_sub(SEAL_BYTES)?)?)
 }
-
-/// A collection whose record has at least so many bytes may be changed by [deltas](super::delta) behind it. In a simulation a few members are enough.
-pub const LONG_BYTES: usize = if cfg!(feature = "simulation") { 200 } else { 8 << 10 };
 
 /// To look at all members of a longer one takes more than a few milliseconds: that is done on a thread that serves nobody, and without the key's lock.
 pub const SLOW_BYTES: usize = if cfg!(feature = "simulation") { 2 * LONG_BYTES } else { 256 << 10 };

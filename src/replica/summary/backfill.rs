@@ -9,25 +9,24 @@
 //! - Whoever waits hurries the scan: it takes no pauses until nobody does.
 //! - It may be begun anew at any time; a crash begins it anew, and costs nothing else.
 
-use super::frontier::{Frontier, Read};
+pub(in crate::replica) mod state;
+
 use super::slot_counter::KeyState;
-use crate::domain::key::{SLOTS, Slots, StorageKey, Token};
-use crate::domain::object::Object;
-use crate::domain::object::digest::Digest;
+use crate::domain::key::{SLOTS, Slots, StorageKey};
 use crate::domain::object::record::Record;
-use crate::domain::object::value::Value;
 use crate::replica::Replica;
-use crate::replica::gc::candidates::is_tombstone;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
-use parking_lot::Mutex;
+use state::token_of;
 use std::collections::HashSet;
 use std::ops::ControlFlow;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
+
+pub(in crate::replica) use state::Share;
 
 /// Bytes of records after which a page ends.
 const PAGE_BYTES: usize = 1 << 20;
@@ -37,90 +36,6 @@ const PAGE_KEYS: usize = if cfg!(feature = "simulation") { 8 } else { 4096 };
 
 /// Who waits for the end gives up when no page was read for so long.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(5);
-
-/// What one record adds to the sums.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::replica) struct Share {
-    weight: KeyState,
-    digest: Digest,
-    is_tombstone: bool,
-}
-
-impl Share {
-    pub fn of<V: Value>(key: &StorageKey, object: &Object<V>) -> Share {
-        Share::with(object, object.digest(key))
-    }
-
-    /// That of a long collection with this expiry and digest.
-    pub fn living(until_ms: Option<u64>, digest: Digest) -> Share {
-        Share { weight: KeyState::until(until_ms), digest, is_tombstone: false }
-    }
-
-    /// That of an object with this digest of which `part` is enough to tell whether it lives, and for how long.
-    pub fn with<V: Value>(part: &Object<V>, digest: Digest) -> Share {
-        Share { weight: KeyState::of(part), digest, is_tombstone: is_tombstone(part) }
-    }
-}
-
-/// How far the backfill has come.
-pub(in crate::replica) struct Backfill {
-    frontier: Mutex<Frontier<Share>>,
-    /// Held by who reads a page: so many tokens are tried next.
-    reading: Mutex<u64>,
-    /// The sums of an older pass are still there.
-    stale: AtomicBool,
-    /// Slots below this are counted; [`SLOTS`]: all are, and nobody asks the frontier.
-    counted: AtomicU32,
-    keys: AtomicU64,
-    /// Pages read in this incarnation.
-    pages: AtomicU64,
-    running: watch::Sender<bool>,
-    /// Who waits for the end.
-    hurried: watch::Sender<usize>,
-}
-
-impl Default for Backfill {
-    fn default() -> Backfill {
-        Backfill {
-            frontier: Mutex::default(),
-            reading: Mutex::new(u64::MAX),
-            stale: AtomicBool::new(false),
-            counted: AtomicU32::new(SLOTS.into()),
-            keys: AtomicU64::new(0),
-            pages: AtomicU64::new(0),
-            running: watch::Sender::new(false),
-            hurried: watch::Sender::new(0),
-        }
-    }
-}
-
-impl Backfill {
-    /// A key's record changes, under its lock; `after` gives what the record then adds to the sums. Returns whether the difference is to be added to the
-    /// sums now.
-    pub fn counts_share(&self, key: &StorageKey, after: impl FnOnce() -> Share) -> bool {
-        !self.is_running() || self.frontier.lock().changes(key.as_bytes(), after)
-    }
-
-    /// Whether not everything is counted.
-    pub fn is_running(&self) -> bool {
-        self.slots() < SLOTS
-    }
-
-    /// Slots below this are counted.
-    pub fn slots(&self) -> u16 {
-        self.counted.load(Ordering::Acquire) as u16
-    }
-
-    /// The sums of a page have been added.
-    fn publish(&self, read: &Read<Share>) {
-        let slots = read.next.as_deref().map_or(SLOTS, |next| token_of(next).slot());
-        let frontier = self.frontier.lock();
-        if frontier.pass() == read.pass {
-            self.counted.store(slots.into(), Ordering::Release);
-            self.running.send_if_modified(|running| std::mem::replace(running, slots < SLOTS) != (slots < SLOTS));
-        }
-    }
-}
 
 /// Who waits for the end hurries the scan until dropped.
 struct Hurry<'a>(&'a watch::Sender<usize>);
@@ -288,12 +203,4 @@ impl Page<'_> {
         }
         self.found.push((Bytes::copy_from_slice(key.as_bytes()), Share::of(&key, &object)));
     }
-}
-
-/// The token that a key begins with; of a shorter one, the least.
-fn token_of(key: &[u8]) -> Token {
-    let mut head = [0; 8];
-    let bytes = key.len().min(head.len());
-    head[..bytes].copy_from_slice(&key[..bytes]);
-    Token(u64::from_be_bytes(head))
 }

@@ -8,7 +8,9 @@
 //! ([`Trees::mark_dirty`]), or a batch could not be committed and its writes are gone ([`Trees::mark_all_dirty`]). Such leaves are
 //! counted anew once nobody writes there.
 
-use crate::domain::key::{DATABASES, StorageKey};
+pub mod state;
+
+use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::record::Record;
@@ -20,112 +22,13 @@ use crate::storage::commit::paged::deltas::Skip;
 use crate::storage::error::StorageError;
 use crate::util::codec::{Damaged, Reader, put_u8, put_u64};
 use bytes::Bytes;
-use parking_lot::Mutex;
-use std::collections::BTreeSet;
+use state::DirtyLeaf;
 use std::ops::ControlFlow;
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Bytes of keys after which a listing ends.
 const LISTING_BYTES: usize = 256 << 10;
 
-/// So many single leaves wait at most to be counted anew; where there are more, all are.
-const DIRTY_MAX: usize = 4096;
-
 const VERSION: u8 = 1;
-
-/// One tree for each database that has held anything.
-#[derive(Default)]
-pub struct Trees {
-    databases: [OnceLock<Tree>; DATABASES as usize],
-    dirty: Mutex<BTreeSet<(u8, u32)>>,
-    all_dirty: AtomicBool,
-}
-
-/// A leaf that is to be counted anew: database, leaf, and how often its neighbourhood had changed when that was decided.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DirtyLeaf {
-    database: u8,
-    leaf: u32,
-    changes: u32,
-}
-
-impl Trees {
-    /// A key's object changes, from one digest to another. Call it under the key's lock.
-    pub(in crate::replica) fn replace(&self, key: &StorageKey, before: Digest, after: Digest) {
-        if before != after {
-            self.tree(key.database()).change(key.token(), before, after);
-        }
-    }
-
-    /// A key's object is about to change.
-    pub(in crate::replica) fn prefetch(&self, key: &StorageKey) {
-        if let Some(tree) = self.databases[usize::from(key.database())].get() {
-            tree.prefetch(key.token());
-        }
-    }
-
-    /// A key is counted that was not.
-    pub(super) fn add(&self, key: &StorageKey, digest: Digest) {
-        if digest != Digest(0) {
-            self.tree(key.database()).change(key.token(), Digest(0), digest);
-        }
-    }
-
-    /// A leaf may be wrong about its keys.
-    pub fn mark_dirty(&self, database: u8, leaf: u32) {
-        let mut dirty = self.dirty.lock();
-        if dirty.len() < DIRTY_MAX {
-            dirty.insert((database, leaf));
-        } else {
-            self.mark_all_dirty();
-        }
-    }
-
-    /// Any leaf may be wrong about its keys.
-    pub fn mark_all_dirty(&self) {
-        self.all_dirty.store(true, Ordering::Release);
-    }
-
-    /// The dirty leaves, which are from now on none. Let writes that are on their way arrive, then
-    /// [`Replica::recount`] them.
-    pub fn take_dirty(&self) -> Vec<DirtyLeaf> {
-        let mut dirty = std::mem::take(&mut *self.dirty.lock());
-        if self.all_dirty.swap(false, Ordering::AcqRel) {
-            dirty.extend(self.leaves_held());
-        }
-        let leaf = |(database, leaf)| DirtyLeaf { database, leaf, changes: self.tree(database).changes(leaf) };
-        dirty.into_iter().map(leaf).collect()
-    }
-
-    /// The sums of runs, in their order.
-    pub fn sums(&self, database: u8, runs: &[Run]) -> Vec<Sum> {
-        let tree = self.databases.get(usize::from(database)).and_then(OnceLock::get);
-        runs.iter().map(|run| tree.map_or(Sum::default(), |tree| tree.sum(*run))).collect()
-    }
-
-    /// The databases that have held anything: bit 0 is database 0.
-    pub fn held(&self) -> u16 {
-        let held = self.databases.iter().enumerate().filter(|(_, tree)| tree.get().is_some());
-        held.fold(0, |held, (database, _)| held | 1 << database)
-    }
-
-    /// The leaves that hold something, with their databases.
-    pub(in crate::replica) fn leaves_held(&self) -> Vec<(u8, u32)> {
-        let trees = self.databases.iter().enumerate().filter_map(|(database, tree)| Some((database, tree.get()?)));
-        let leaves =
-            |(database, tree): (usize, &Tree)| tree.leaves_held().into_iter().map(move |leaf| (database as u8, leaf));
-        trees.flat_map(leaves).collect()
-    }
-
-    pub(super) fn clear(&self) {
-        self.databases.iter().filter_map(OnceLock::get).for_each(Tree::clear);
-    }
-
-    fn tree(&self, database: u8) -> &Tree {
-        self.databases[usize::from(database)].get_or_init(Tree::default)
-    }
-}
 
 impl Replica {
     /// The trees as bytes, for a file written at a clean stop of incarnation `incarnation`: version, life u64, then for each database

@@ -8,6 +8,8 @@
 //!   [encoding](crate::domain::object::indexed::encoded), and becomes pages or a difference.
 //! - The outcome is that of merging under the lock, which is left to do what remains; the tests run both.
 
+pub(in crate::replica) mod locks;
+
 use super::keyed;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::StorageKey;
@@ -27,21 +29,6 @@ use crate::replica::{Refusal, Replica, refusal};
 use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
-
-/// So many slow copies may be merged at a time.
-const LANES: usize = 32;
-
-/// Several homes may send a copy of one collection at a time: the first becomes the record, the others go into it as differences.
-#[derive(Default)]
-pub(in crate::replica) struct SlowMerges([Mutex<()>; LANES]);
-
-impl SlowMerges {
-    /// Taken before any other lock.
-    fn turn(&self, key: &StorageKey) -> MutexGuard<'_, ()> {
-        self.0[key.token().0 as usize % LANES].lock()
-    }
-}
 
 /// A copy that comes from another node.
 enum Incoming {
@@ -333,7 +320,7 @@ impl Replica {
         let (held, stored) = (&record.object, with_flushed.as_ref().unwrap_or(&record.object));
         let is_behind = is_put && object.is_stable(self.collectable_up_to()) && held.would_change(&object);
         #[cfg(feature = "simulation")]
-        let is_behind = is_behind && !fault_injection::accepts_stable_timestamps();
+        let is_behind = is_behind && !crate::replica::accepts_stable_timestamps();
         if is_behind {
             return Err(Refusal::Behind);
         }

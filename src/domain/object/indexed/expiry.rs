@@ -10,6 +10,7 @@
 
 use super::Indexed;
 use super::entry::IndexEntry;
+use super::expiry_bounds::{ExpiryBounds, end};
 use crate::domain::causality::Dot;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::object::delta::Delta;
@@ -19,27 +20,6 @@ use crate::domain::object::{Object, Sibling};
 
 /// So many members are sorted in a processor's cache.
 const REWRITTEN_AT_ONCE: usize = 1024;
-
-/// No member's own register ends before the one or after the other, in Unix milliseconds.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ExpiryBounds {
-    pub(super) earliest: u64,
-    pub(super) latest: u64,
-}
-
-impl ExpiryBounds {
-    /// Those of no member.
-    pub(super) const NONE: ExpiryBounds = ExpiryBounds { earliest: u64::MAX, latest: 0 };
-
-    /// With one more.
-    pub(super) fn with(self, register: Register) -> ExpiryBounds {
-        ExpiryBounds { earliest: self.earliest.min(end(register)), latest: self.latest.max(end(register)) }
-    }
-}
-
-fn end((_, at): Register) -> u64 {
-    at.unwrap_or(u64::MAX)
-}
 
 impl Indexed {
     /// When it expires, in Unix milliseconds.

@@ -17,7 +17,7 @@
 
 use super::Indexed;
 use super::entry::IndexEntry;
-use super::expiry::ExpiryBounds;
+use super::expiry_bounds::ExpiryBounds;
 use crate::domain::causality::{Context, Hlc, NodeTag};
 use crate::domain::collection::Kind;
 use crate::domain::fault_injection::{Mutation, is_broken};
