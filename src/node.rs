@@ -1,10 +1,10 @@
-//! The node: puts everything together, starts it, and stops it.
+//! The node: assembles all the components, starts them and stops them.
 //!
 //! # Contract
-//! - Whatever makes a start impossible is one clear sentence, before anything was changed for others.
-//! - Clients are served once the node is in a cluster. Until then their connections wait, for a second at most; then they
-//!   are answered `LOADING`, and what Redis answers while it loads.
-//! - After [`Node::stop`] everything acknowledged is on disk and the next start is quick.
+//! - A failure to start is reported in one clear sentence, before anything visible to other nodes has changed.
+//! - Clients are served once the node is in a cluster. Until then their connections wait for at most a second, and then
+//!   get the replies that Redis gives while it loads, such as `LOADING`.
+//! - After [`Node::stop`], every acknowledged write is on disk and the next start is fast.
 
 mod error;
 mod cluster;
@@ -106,7 +106,7 @@ impl Node {
                 return pending().await;
             }
         }
-        tracing::info!("this node has no place in the ring any more: its clients are sent elsewhere");
+        tracing::info!("this node no longer has a place in the ring; redirecting its clients");
         self.close().await;
         self.replica.retire();
         pending().await
@@ -129,19 +129,21 @@ impl Node {
         let stopped = spawn_blocking(move || {
             replica.stop_acking_hints();
             if let Err(error) = replica.store().commit_barrier() {
-                tracing::error!(%error, "the last writes could not be stored here; what others acknowledged, too, they have; see to this node's disk");
+                tracing::error!(%error, "could not store the last writes on this node; those that other nodes also acknowledged are \
+                     stored there; check this node's disk");
             }
             if let Err(error) = save_sums(&replica, &data_dir) {
-                tracing::warn!(%error, "the key counters could not be saved; the next incarnation counts anew");
+                tracing::warn!(%error, "could not save the key counters; the next start will recount them");
             }
             replica.store().stop();
             // Else the next incarnation would stamp ahead of everybody's time, by as much as this one was allowed to.
             if let Err(error) = data_dir.write_lease(replica.clock.end()) {
-                tracing::warn!(%error, "the clock could not be noted; the next incarnation stamps some seconds ahead");
+                tracing::warn!(%error, "could not save the clock; after the next start, timestamps will be a few seconds ahead");
             }
         });
         if let Err(error) = stopped.await {
-            tracing::error!(%error, "stopping the storage failed; the next start counts as one after a crash; see to this node's disk");
+            tracing::error!(%error, "could not stop the storage cleanly; the next start will recover as after a crash; check this node's \
+                 disk");
         }
         tracing::info!("stopped");
     }
@@ -163,7 +165,7 @@ impl Node {
         };
         if tokio::time::timeout(drain, left).await.is_err() {
             tracing::info!(
-                "{} connections of the cluster view have not left within {drain:?}",
+                "{} cluster view connections are still open after {drain:?}",
                 cluster_maps.cluster_clients()
             );
         }
@@ -191,7 +193,7 @@ async fn finish_forwarded(coordinator: &Coordinator, replica: &Replica) {
         }
     };
     if tokio::time::timeout(FORWARDED_WAIT_MAX, finished).await.is_err() {
-        tracing::info!("requests are still under way after {FORWARDED_WAIT_MAX:?}");
+        tracing::info!("requests are still in progress after {FORWARDED_WAIT_MAX:?}");
     }
 }
 

@@ -1,27 +1,18 @@
-//! Repair: background work that makes copies whole again.
+//! Background repair: the tasks that bring replicas back in sync and reclaim space. A *home node* of a key is one of
+//! the N nodes that store it.
 //!
-//! [`rebuild`]: a node whose store lost writes it had fsynced, or could not be opened at all, copies the affected
-//! slots from the other home nodes, and answers no reads for them until it has, or until an operator accepts the loss.
-//!
-//! [`handoff`] gives the copies this node took in for absent homes to those homes, and lets go of them.
-//!
-//! [`hint_limits`] keeps the hints of such copies within bounds, and finds the copies again whose hint had to go.
-//!
-//! [`exchange`] is what goes on all the time besides: two homes find out where they differ, and make that equal.
-//!
-//! [`reconcile`] does that within a long collection.
-//!
-//! [`flush_purge`] frees what was flushed.
-//!
-//! [`backfill`] counts the records after an unclean stop, while the node serves.
-//!
-//! [`transfer`] copies partitions to this node, or hands them over, when the ring changes.
-//!
-//! [`scrub`] reads all data periodically to find bit rot, and [`damage`] drops what is damaged so that it is rebuilt.
-//!
-//! [`pauses`] heeds what an operator paused, as long as that is safe.
-//!
-//! [`stability`] finds out what every home has for good, and [`reap`] forgets what that covers.
+//! - [`rebuild`]: a node whose store lost fsynced writes, or could not be opened at all, copies the affected slots from
+//!   the other home nodes. It serves no reads for them until it has finished, or until an operator accepts the loss.
+//! - [`handoff`] delivers the copies that this node accepted for unreachable home nodes, and then deletes them.
+//! - [`hint_limits`] bounds the hints for such copies, and finds the copies whose hints were dropped.
+//! - [`exchange`] is anti-entropy: home nodes continuously compare their replicas and repair the differences.
+//! - [`reconcile`] does so within one large collection.
+//! - [`flush_purge`] reclaims the space of flushed databases.
+//! - [`backfill`] recounts the records after an unclean shutdown, while the node serves clients.
+//! - [`transfer`] copies partitions to this node, or hands them over, when the ring changes.
+//! - [`scrub`] reads all data periodically to find bit rot, and [`damage`] drops what is damaged so that it is rebuilt.
+//! - [`pauses`] honours an operator's pauses of background work for as long as that is safe.
+//! - [`stability`] determines which writes every home node has on disk, and [`reap`] garbage-collects below that point.
 
 mod homes;
 pub mod backfill;

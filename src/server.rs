@@ -1,13 +1,15 @@
-//! The server for clients: accepts connections, one task each, and drains them when the node stops.
+//! The server for clients: accepts connections, runs one task for each, and drains them when the node stops.
 //!
 //! # Contract
-//! - [`ClientServer::open`] takes sockets that listen already: whether a port is free is found out before anything else starts.
-//! - One task for each connection ([`connection`]); what it holds in memory is bounded ([`batch_limit`]).
-//! - In protected mode, and while there is no password, clients of other machines are refused with the remedy.
-//! - At a port for TLS a client counts from before its handshake, which may take [`HANDSHAKE_MAX`].
-//! - [`ClientServer::stop`] takes no one new, lets batches that run finish for at most [`STOP_PATIENCE`], then closes what is left.
+//! - [`ClientServer::open`] takes sockets that are already listening, so a port in use is detected before anything else
+//!   starts.
+//! - Each connection has one task ([`connection`]), whose memory is bounded ([`batch_limit`]).
+//! - In protected mode without a password, clients on other machines are refused with an error that gives the remedy.
+//! - On a TLS port a client counts as connected before its handshake, which may take up to [`HANDSHAKE_MAX`].
+//! - [`ClientServer::stop`] accepts no new clients, gives running batches up to [`STOP_PATIENCE`] to finish, and then
+//!   closes the remaining connections.
 //!
-//! It refuses to know commands: requests go to [`crate::command::run::batch`].
+//! The server knows nothing about commands; it passes requests to [`crate::command::run::batch`].
 
 mod ended;
 pub mod admin;
@@ -107,7 +109,7 @@ impl ClientServer {
         if tokio::time::timeout(STOP_PATIENCE, inside.recv()).await.is_err() {
             self.server.clients.all().iter().for_each(|client| client.kill());
             if tokio::time::timeout(STOP_PATIENCE, inside.recv()).await.is_err() {
-                tracing::warn!("{} connections did not end in time and are cut", self.server.clients.count());
+                tracing::warn!("closing {} connections that did not finish in time", self.server.clients.count());
             }
         }
     }
@@ -141,7 +143,8 @@ impl Acceptor {
                 }
                 Err(why) => {
                     tracing::warn!(
-                        "a client could not be let in: {why}; it is tried again; where files are too many, raise ulimit -n"
+                        "cannot accept a client connection: {why}; will retry; if there are too many open files, \
+                         raise ulimit -n"
                     );
                     tokio::time::sleep(REST).await;
                 }
@@ -152,7 +155,7 @@ impl Acceptor {
     fn accept_one(&self, stream: TcpStream, from: SocketAddr) {
         let config = self.server.config.load();
         if let Err(why) = prepare(&stream, config.tcp_keepalive) {
-            tracing::debug!("a connection from {from} went away at once: {why}");
+            tracing::debug!("a connection from {from} closed immediately: {why}");
             return;
         }
         let local = stream.local_addr().map(|address| address.to_string()).unwrap_or_default();
@@ -220,7 +223,7 @@ impl Acceptor {
         let why = match agreed {
             Ok(Ok(stream)) => return Some(stream),
             Ok(Err(why)) => why.to_string(),
-            Err(_) => "it took too long".to_owned(),
+            Err(_) => "the handshake timed out".to_owned(),
         };
         self.server.stats.connections_refused.add(1);
         let now_ms = wall_ms();
@@ -228,9 +231,9 @@ impl Acceptor {
         match now_ms >= self.failure_told_ms.load(Ordering::Relaxed) + FAILURES_EVERY_MS {
             true => {
                 self.failure_told_ms.store(now_ms, Ordering::Relaxed);
-                tracing::warn!("no TLS with the client at {from}: {why}");
+                tracing::warn!("TLS handshake with the client at {from} failed: {why}");
             }
-            false => tracing::debug!("no TLS with the client at {from}: {why}"),
+            false => tracing::debug!("TLS handshake with the client at {from} failed: {why}"),
         }
         None
     }
@@ -249,7 +252,7 @@ fn prepare(stream: &TcpStream, keepalive_s: u64) -> io::Result<()> {
         let keepalive = Keepalive { idle: every, interval: every / 3 + REST, probes: Some(3), user_timeout: None };
         // A client whose end goes unnoticed is better than none.
         if let Err(why) = net::watch(stream, keepalive) {
-            tracing::debug!("the system does not watch over a connection: {why}");
+            tracing::debug!("could not enable TCP keepalive on a connection: {why}");
         }
     }
     Ok(())

@@ -123,7 +123,7 @@ fn a_full_disk_on_a_new_home_holds_the_change_and_nothing_else() {
     load.wait_for(400);
     assert_eq!(info(&mut cluster.connect(0), "ring_phase"), "transfer");
     let log = cluster.nodes[3].log();
-    assert!(log.contains("held up") && log.contains("disk is full"), "{log}");
+    assert!(log.contains("is blocked") && log.contains("disk is full"), "{log}");
     cluster.nodes[3].wait_until_serving();
     cluster.connect(3).done("CONFIG SET free-space-min-bytes 1mb");
     wait_until_stable(&cluster, &[0, 1, 2, 3]);

@@ -1,12 +1,13 @@
 //! PUBLISH and PUBSUB across all nodes.
 //!
 //! # Contract
-//! - [`Coordinator::publish`] has handed a message to the subscribers here and to the link of every member that can be
-//!   reached when it returns; what comes back later is how many received it. So the messages of one caller reach each
+//! - When [`Coordinator::publish`] returns, it has handed the message to the local subscribers and to the link of every
+//!   reachable node; only the number of receivers arrives later. The messages of one caller therefore reach each
 //!   subscriber in the order of the calls.
-//! - At most once, as in Redis: a member that cannot be reached, or whose link is full, does not get the message.
-//!   Nothing is kept for later, and nothing is sent twice.
-//! - A member that does not answer within `request-timeout-ms` counts no receivers. The message itself waits for nothing.
+//! - Delivery is at most once, as in Redis. A node that is unreachable, or whose link is full, misses the message.
+//!   Nothing is stored for later, and nothing is sent twice.
+//! - The receivers on a node that does not respond within `request-timeout-ms` are not counted. Delivery of the message
+//!   never waits for a response.
 
 mod subscribers;
 

@@ -1,5 +1,5 @@
-//! Starts a node's part in its cluster as the configuration says: its identity for other nodes, membership, policies and shared
-//! registers, with the files in which these are kept.
+//! Starts the cluster components of a node from its configuration: its identity towards other nodes, membership,
+//! policies and shared registers, and the files that persist them.
 
 use super::error::StartError;
 use crate::config::{Config, Conflict as ConfiguredConflict};

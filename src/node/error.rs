@@ -30,9 +30,9 @@ pub enum StartError {
     #[error("{0}")]
     Setting(String),
     /// SHUTDOWN came before the cluster was found.
-    #[error("the node was told to stop while it looked for its cluster")]
+    #[error("the node was stopped while it was looking for its cluster")]
     ToldToStop,
     /// A background step ended badly.
-    #[error("starting was interrupted: {0}")]
+    #[error("startup was interrupted: {0}")]
     Interrupted(#[from] tokio::task::JoinError),
 }

@@ -1,8 +1,9 @@
-//! Settings that only found a cluster, held against the cluster that this node is in.
+//! Compares the settings that apply only when a cluster is founded with the cluster that this node is in.
 //!
 //! # Contract
-//! - What was given and differs from what the cluster has is named, with both values and with what changes it.
-//! - Of what was not given nothing is said: a default is nobody's wish.
+//! - A setting that was given and differs from the cluster's value is reported with both values and the command that
+//!   changes it.
+//! - A setting that was not given is not reported, because the operator did not ask for its default.
 
 use super::cluster::policies;
 use crate::config::Config;
@@ -28,7 +29,7 @@ pub fn ignored(config: &Config, given: &BTreeSet<String>, of: impl Fn(u8) -> Pol
     let mut found = Vec::new();
     if given.contains("partitions") && usize::from(config.partitions) != partitions {
         found.push(format!(
-            "partitions = {} of the configuration has no effect: this cluster has {partitions}; DYN.SPLIT doubles them",
+            "the configured partitions = {} has no effect: this cluster has {partitions}; DYN.SPLIT doubles them",
             config.partitions
         ));
     }
@@ -66,8 +67,8 @@ fn sentence(difference: &Difference, indexes: &[u8]) -> String {
         _ => (format!("databases {}", numbers.join(", ")), ", and so on for each"),
     };
     format!(
-        "the configuration has no effect on the policy of {whose}, which is the cluster's since it was founded: {}; to \
-         change it: DYN.DATABASE {}{options}{each}",
+        "the configuration has no effect on the policy of {whose}, because policies are cluster state once the \
+         cluster is founded: {}; to change it: DYN.DATABASE {}{options}{each}",
         differ.collect::<Vec<_>>().join(", "),
         numbers[0]
     )
@@ -101,8 +102,9 @@ mod tests {
         assert_eq!(
             told,
             [
-                "partitions = 512 of the configuration has no effect: this cluster has 256; DYN.SPLIT doubles them",
-                "the configuration has no effect on the policy of every database, which is the cluster's since it was founded: \
+                "the configured partitions = 512 has no effect: this cluster has 256; DYN.SPLIT doubles them",
+                "the configuration has no effect on the policy of every database, because policies are cluster state once \
+             the cluster is founded: \
              n = 1 (the cluster has 3), r = 1 (the cluster has 2), w = 1 (the cluster has 2); to change it: \
              DYN.DATABASE 0 N 1 R 1 W 1, and so on for each",
             ]

@@ -1,5 +1,5 @@
-//! Opens a node's storage, and recovers what its last incarnation knew beside the records: the clock's lease, actor epochs, the GC
-//! watermark, sums over the records.
+//! Opens a node's storage, and recovers the state that its last incarnation kept besides the records: the clock lease,
+//! actor epochs, the GC watermark, and the sums over the records.
 
 use super::cluster::CLUSTER_FILE;
 use super::error::StartError;
@@ -110,7 +110,7 @@ pub(super) fn wind_clock(config: &Config, opened: &Opened) -> Result<(NodeClock,
     opened.data_dir.write_lease(lease)?;
     clock.extend(lease);
     if opened.truncated {
-        tracing::error!("the storage has lost writes that were on disk (its journal was cut short); check this disk");
+        tracing::error!("the storage has lost writes that were on disk (its journal was truncated); check this disk");
     }
     let valid_from = match opened.clean && !opened.truncated {
         true => actor_epochs_valid_from(&opened.data_dir)?,

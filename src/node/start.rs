@@ -108,8 +108,8 @@ impl Node {
         let (stamping, place, steered, counting) =
             (replica.clone(), data_dir.clone(), replica.clone(), replica.clone());
         let mut tasks = vec![
-            for_ever("renewing the clock's lease", move || renew_lease(stamping.clone(), place.clone())),
-            for_ever("steering work in the background", move || steer_throttle(steered.clone())),
+            for_ever("renewing the clock lease", move || renew_lease(stamping.clone(), place.clone())),
+            for_ever("controlling background work", move || steer_throttle(steered.clone())),
             for_ever("counting records", move || backfill::run(counting.clone())),
         ];
         let writing = replica.clone();
@@ -160,7 +160,7 @@ impl Node {
         if !membership.is_formed() {
             // A member that leaves, and was started anew: it serves nobody, and still hands back what it keeps for others.
             let (members, copies) = (membership.clone(), replica.clone());
-            tasks.push(for_ever("handing back before it serves", move || {
+            tasks.push(for_ever("handing off hints before serving", move || {
                 hand_back_unserved(members.clone(), copies.clone())
             }));
             tracing::info!(seeds = ?config.seeds, "looking for the cluster; clients are not served until it is found");
@@ -179,7 +179,7 @@ impl Node {
         coordinator.set_subscribers(Box::new(LocalSubscribers::new(&server)));
         acl::follow(&server);
         let watched = server.clone();
-        tasks.push(for_ever("watching the files of TLS", move || {
+        tasks.push(for_ever("watching the TLS files", move || {
             let watched = watched.clone();
             tls.clone().watch(move || watched.config.load_full())
         }));
@@ -213,7 +213,7 @@ impl Node {
         }));
         let (coordinating, publishing) = (coordinator.clone(), server.clone());
         let tell: Arc<Tell> = Arc::new(Box::new(move |key| keyspace_events::tell_expired(&publishing, key)));
-        tasks.push(for_ever("saying what has expired", move || coordinating.clone().tell_expired(tell.clone())));
+        tasks.push(for_ever("publishing expiry events", move || coordinating.clone().tell_expired(tell.clone())));
         let watched = server.clone();
         tasks.push(for_ever("watching rates", move || watched.clone().watch_rates()));
         Ok(Node { data_dir, replica, membership, coordinator, server, client_server, tasks })
@@ -251,7 +251,7 @@ fn repairs(
     let (purged, noted) = (replica.clone(), data_dir.clone());
     let ((members, copies), (others, hints), (all, compared)) = (both(), both(), both());
     [
-        for_ever("purging what was flushed", move || flush_purge::run(purged.clone(), noted.clone())),
+        for_ever("purging flushed data", move || flush_purge::run(purged.clone(), noted.clone())),
         for_ever("handoff", move || handoff::run(others.clone(), hints.clone())),
         for_ever("reaping", move || reap::run(members.clone(), copies.clone())),
         for_ever("comparing", move || {
@@ -281,7 +281,7 @@ async fn find_cluster(
     let _ = tokio::join!(membership.caught_up(CATCH_UP), timeout(CATCH_UP, registers.caught_up()));
     acl::configured::apply(server, users, newcomer.is_some()).await;
     if let Err(why) = tls_ports::publish(&server.coordinator, &server.config.load()).await {
-        tracing::info!("the port for TLS is not known to all members yet: {why}");
+        tracing::info!("not all members know this node's TLS port yet: {why}");
     }
     Ok(())
 }
@@ -311,7 +311,7 @@ async fn follow_cluster(
         server.coordinator.membership().unformed().await;
         server.seek_cluster();
         if let Err(error) = find_cluster(&server, &users, Some(&stability), &data_dir).await {
-            tracing::error!(%error, "the clock could not be noted; clients are not served until it can; see to this node's disk");
+            tracing::error!(%error, "could not save the clock lease; clients are not served until it is saved; check this node's disk");
             tokio::time::sleep(SHUT).await;
             continue;
         }
@@ -387,10 +387,11 @@ async fn renew_lease(replica: Arc<Replica>, data_dir: Arc<DataDir>) {
         match spawn_blocking(move || data_dir.write_lease(lease)).await {
             Ok(Ok(())) => replica.clock.extend(lease),
             Ok(Err(error)) => {
-                tracing::error!(%error, "the clock's lease could not be saved; if that goes on, writes are refused within seconds; see to this node's disk")
+                tracing::error!(%error, "could not renew the clock lease; if this continues, writes will be refused within seconds; check \
+                     this node's disk")
             }
             Err(error) if error.is_panic() => {
-                tracing::error!("persisting the clock's lease panicked; it is tried again")
+                tracing::error!("saving the clock lease panicked; will retry")
             }
             Err(_) => return,
         }

@@ -1,4 +1,4 @@
-//! The frame format: how messages lie in the byte stream, with length, checksum and request id.
+//! The frame format, which delimits messages in the byte stream with a length, a checksum and a request id.
 //!
 //! ```text
 //!  0        4        8      9            17
@@ -6,14 +6,15 @@
 //!  | u32 LE | u32 LE | u8   | u64 LE     |
 //! ```
 //!
-//! `length` counts the bytes after the checksum (kind, id and payload) in its low 31 bits; its top bit makes the number
-//! of set bits even. The CRC-32 covers the length word and everything after the checksum.
+//! The low 31 bits of `length` count the bytes after the checksum (kind, id and payload). Its top bit is a parity bit
+//! that makes the number of set bits even. The CRC-32 covers the length word and everything after the checksum.
 //!
 //! # Invariants
-//! - A single flipped bit anywhere is always noticed; one in the length at once, by parity, instead of after waiting for
-//!   bytes that never come.
-//! - A length over the limit is refused before anything is reserved for it.
-//! - A payload is a slice of the read buffer, not a copy. It keeps that buffer alive: copy what is to be kept for long.
+//! - A single flipped bit is always detected. Parity detects one in the length immediately, so the reader does not wait
+//!   for bytes that will never arrive.
+//! - A length over the limit is rejected before any memory is reserved for it.
+//! - A payload is a slice of the read buffer, not a copy. It keeps that buffer alive, so copy any data that you keep
+//!   for long.
 
 mod reader;
 
@@ -85,7 +86,7 @@ impl Frame {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The length word's parity is odd.
-    #[error("a frame's length is damaged; the link is closed")]
+    #[error("a frame's length is corrupted; the link is closed")]
     Length,
     /// Longer than allowed here.
     #[error("a frame of {bytes} bytes is over the limit of {bytes_max}; the link is closed")]
@@ -99,10 +100,10 @@ pub enum FrameError {
     #[error("a frame of {0} bytes is too short; the link is closed")]
     TooShort(usize),
     /// The checksum does not fit.
-    #[error("a frame's checksum does not fit; it was dropped and the link is closed")]
+    #[error("a frame's checksum does not match; it was dropped and the link is closed")]
     Checksum,
     /// A kind nobody knows, or one that has no business here.
-    #[error("a frame of an unexpected kind came; it was dropped and the link is closed")]
+    #[error("received a frame of an unexpected kind; it was dropped and the link is closed")]
     Kind,
 }
 

@@ -1,7 +1,7 @@
 //! The table of inbound connections from other nodes, by node and incarnation.
 //!
 //! # Contract
-//! A connection counts from before its first message is handed over until its last one has been.
+//! A connection is registered before its first message is delivered, and stays registered until its last one has been.
 
 use super::outbox::Outbox;
 use crate::domain::causality::NodeId;

@@ -1,15 +1,18 @@
-//! The send queue of one connection: frames gather while the last write is under way, then go out in one write.
+//! The send queue of one connection. Frames accumulate while a write is in progress, and then go out in one write.
 //!
-//! A frame that shares long chunks ([`Body::is_long`]) leaves in parts ([`Chunker`]), one after each write of the others.
+//! A frame that shares large buffers ([`Body::is_long`]) is sent in chunks ([`Chunker`]), one after each write of the
+//! other frames.
 //!
 //! # Invariants
-//! - Frames leave in the order they were pushed, each at most once; only [unordered](Body::unordered) ones pass by those that leave in
-//!   parts.
-//! - `load` = bytes queued + bytes in the write under way + what [`Outbox::hold`] added and [`Outbox::release`] did not
-//!   yet take away. What leaves in parts, and what waits behind it, is counted apart, and holds up nothing short.
-//! - A frame whose *batch* is still the current one when the outbox closes has not reached the socket.
-//! - It is *gathering* from the frame that wakes the writer until he takes it: what is pushed then costs no write of its own.
-//! - Closed is for ever: nothing can be pushed any more, and nobody waits for room.
+//! - Frames are sent in the order in which they were pushed, each at most once. Only [unordered](Body::unordered)
+//!   frames overtake chunked ones.
+//! - `load` is the sum of the queued bytes, the bytes of the write in progress, and what [`Outbox::hold`] added and
+//!   [`Outbox::release`] has not yet removed. Chunked frames and the frames behind them are counted separately, and do
+//!   not block small frames.
+//! - If a frame's *batch* is still the current one when the outbox closes, the frame has not reached the socket.
+//! - The outbox is *gathering* from the moment a frame wakes the writer until the writer takes that frame. A frame
+//!   pushed in that window needs no write of its own.
+//! - Closing is permanent: nothing more can be pushed, and no task waits for capacity.
 
 use super::chunks::{CHUNKS_UNACKED_MAX, Chunker};
 use super::frame::{HEAD_BYTES, Kind, head};

@@ -1,4 +1,4 @@
-//! What all links of a node share: its identity, limits and counters.
+//! The state that all links of a node share: the node's identity, limits and counters.
 
 mod stats;
 

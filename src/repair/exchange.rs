@@ -1,25 +1,28 @@
-//! Anti-entropy: homes compare their Merkle trees, always, and repair the keys that differ (§4.7).
+//! Anti-entropy: home nodes continuously compare their Merkle trees and repair the keys that differ (§4.7).
 //!
 //! # Contract
-//! - Each interval one other member is compared with, in turn, and at once every one that has become reachable; one at a
-//!   time. Of each two members one begins, so that no pair is compared twice over.
-//! - A database is compared over the partitions that both are homes of by its own N; what a node holds as a fallback, or
-//!   by a wider database's N, is nobody's difference.
-//! - Merging both ways is all that happens: an exchange can lose nothing, whatever else goes on, and absence covers
-//!   nothing.
-//! - It takes half of one connection's time at most, and less while clients wait ([`compare`]): after each step it draws what
-//!   the step moved, or what its time is worth, from the node's budget. A member that fails is left alone for a while.
-//! - Who finds a difference repairs it only when neither node is being repaired by another or repairs another
-//!   ([`RepairLock`](crate::replica::repair_lock::RepairLock)), so that two nodes do not both bring a third what it lacks.
-//! - While this node or the other is rebuilt after a loss, nothing is compared: a rebuild takes everything anyway. Nor while
-//!   one of them takes no writes; afterwards they are compared at once. Nor while one purges what was flushed, which is
-//!   not worth a comparison. Nor while one adds up its copies after an unclean stop: its sums say nothing yet.
+//! - In each interval this node compares with one other member, taking each in turn. It also compares immediately with
+//!   a member that has become reachable. One comparison runs at a time, and only one node of each pair initiates, so no
+//!   pair is compared twice.
+//! - A database is compared over the partitions of which both nodes are home nodes under that database's N. Copies that
+//!   a node holds as a fallback node, or because another database has a larger N, do not count as differences.
+//! - An exchange only merges, in both directions. It can lose nothing, whatever runs concurrently, and a missing key
+//!   never overrides a present one.
+//! - It uses at most half of one connection's time, and less while clients are waiting ([`compare`]). After each step
+//!   it charges the node's budget with the bytes that the step moved, or with the equivalent of its time. A member that
+//!   fails is skipped for a while.
+//! - A node repairs a difference only when neither node is in a repair with a third
+//!   ([`RepairLock`](crate::replica::repair_lock::RepairLock)), so that two nodes do not both send a third the same
+//!   data.
+//! - No comparison runs while either node is rebuilding (a rebuild copies everything anyway), is refusing writes (they
+//!   are compared immediately afterwards), is purging flushed data (which is not worth comparing), or is recomputing
+//!   its sums after an unclean shutdown (they are not valid yet).
 //!
-//! While the ring changes it compares by the one that is read. What a new home copies, and a former one hands over, goes the same
-//! way, in one direction ([`super::transfer`], [`super::hand_over`]).
+//! During a ring change, comparisons use the ring that serves reads. New home nodes copy, and former ones hand over,
+//! with the same mechanism in one direction ([`super::transfer`], [`super::transfer::hand_over`]).
 //!
-//! # What it refuses to do
-//! It never deletes, and it never takes sides: what both hold is merged by the database's own rule.
+//! # Out of scope
+//! Anti-entropy never deletes and never picks a winner. It merges the two copies by the database's own conflict rule.
 
 pub(super) mod peer;
 mod repair_keys;
@@ -102,7 +105,7 @@ pub async fn run(
             continue;
         }
         if let Err(error) = recount_dirty(&replica).await {
-            tracing::warn!(%error, "some copies could not be compared, and will be found again; see to this node's disk");
+            tracing::warn!(%error, "could not compare some copies; a later exchange will find them again; check this node's disk");
         }
         let view = membership.view();
         for id in round.due(&view) {
@@ -117,7 +120,7 @@ pub async fn run(
                     }
                 }
                 Err(Broken::Moot) => next = tokio::time::Instant::now() + interval.out_of_step(),
-                Err(error) => tracing::info!(%id, %error, "an exchange was broken off; it is begun anew later"),
+                Err(error) => tracing::info!(%id, %error, "anti-entropy exchange interrupted; will retry"),
             }
         }
     }
@@ -140,7 +143,7 @@ async fn compare_wanted(membership: &Membership, stability: &StabilityDriver, re
                 stability.compared(generation, tag);
             }
             Err(error) => {
-                tracing::debug!(id = %view.nodes[peer].id, %error, "a comparison is begun anew later");
+                tracing::debug!(id = %view.nodes[peer].id, %error, "anti-entropy exchange did not complete; will retry");
                 tokio::time::sleep(AGAIN).await;
             }
         }

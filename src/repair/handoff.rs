@@ -1,13 +1,14 @@
-//! Hinted handoff (§4.6): delivers hinted copies to homes that have returned, then deletes them here.
+//! Hinted handoff (§4.6): delivers hinted copies to home nodes that have returned, then deletes them here.
 //!
 //! # Contract
-//! - Where a home's delivery stands is in INFO and DYN.MEMBERS; each pass over its hints is logged.
-//! - Hints are found again at start; nothing is remembered outside the store, so an interruption costs at most one page.
-//! - A copy counts as given only when its home has fsynced it. A copy whose home is no member any more, or no home of the
-//!   key any more, goes to all homes of the key instead, and is let go of when all have it.
-//! - Nothing is let go of when the members changed while a page was under way: who is home may have changed with them. Nor before
-//!   more than half of the voters have said that the ring this node knows is the latest.
-//! - Reading and deleting happen on threads that may block; one page at a time for each home, see [`crate::dynamo::handoff`].
+//! - INFO and DYN.MEMBERS show the progress for each home node, and each pass over its hints is logged.
+//! - Hints are reloaded at startup. No state is kept outside the store, so an interruption repeats at most one page.
+//! - A copy counts as delivered only when its home node has fsynced it. If that node is no longer a member, or no
+//!   longer a home node of the key, the copy goes to all of the key's home nodes instead, and is deleted when all of
+//!   them have it.
+//! - Nothing is deleted if the members changed while a page was in flight, because the home nodes may have changed too.
+//!   Nothing is deleted either until more than half of the voters have confirmed that this node's ring is the latest.
+//! - Reads and deletes run on threads that may block, one page at a time per home node; see [`crate::dynamo::handoff`].
 
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::dynamo::handoff::{End, Handoff, Page, Settings};
@@ -91,7 +92,7 @@ async fn deliver_hints(membership: Arc<Membership>, replica: Arc<Replica>) {
             let home = page.home;
             if page.after.is_none() && replica.hinted_bytes(home) > 0 {
                 let bytes = replica.hinted_bytes(home);
-                tracing::info!(home = format!("{:016x}", home.0), bytes, "handoff to a home begins");
+                tracing::info!(home = format!("{:016x}", home.0), bytes, "hinted handoff started");
             }
             let id = pages.spawn(deliver_page(membership.clone(), replica.clone(), page)).id();
             homes.insert(id, home);
@@ -106,7 +107,7 @@ async fn find(replica: &Arc<Replica>) {
         match spawn_blocking(move || finder.find_hints(wall_ms())).await {
             Ok(Ok(())) => return,
             Ok(Err(error)) => {
-                tracing::error!(%error, "hints could not be read; it is tried again; see to this node's disk")
+                tracing::error!(%error, "could not read hints; will retry; check this node's disk")
             }
             // The runtime is stopping.
             Err(_) => return,
@@ -125,7 +126,7 @@ async fn deliver_page(membership: Arc<Membership>, replica: Arc<Replica>, page: 
     let HintedPage { kept, damaged, last } = match read {
         Ok(Ok(page)) => page,
         Ok(Err(error)) => {
-            tracing::error!(%error, "copies kept for another home could not be read; it is tried again; see to this node's disk");
+            tracing::error!(%error, "could not read hinted copies; will retry; check this node's disk");
             return End::BrokeOff;
         }
         Err(_) => return End::BrokeOff,
@@ -156,7 +157,8 @@ async fn deliver_page(membership: Arc<Membership>, replica: Arc<Replica>, page: 
             End::Tried { left, last }
         }
         Err(error) => {
-            tracing::error!(%error, "copies that their homes have could not be let go of; they are given again; see to this node's disk");
+            tracing::error!(%error, "could not delete hinted copies after delivering them; they will be delivered again; check this \
+                 node's disk");
             End::BrokeOff
         }
     }
@@ -244,7 +246,7 @@ async fn pass_ended(replica: &Arc<Replica>, home: NodeTag, left: bool) {
     // What could not be counted now is counted when there are new hints.
     let _ = spawn_blocking(move || counter.recount_hints(home, wall_ms())).await;
     let bytes = replica.hinted_bytes(home);
-    tracing::info!(home = format!("{:016x}", home.0), left, bytes, "handoff to a home has ended");
+    tracing::info!(home = format!("{:016x}", home.0), left, bytes, "hinted handoff finished");
 }
 
 /// Deletes what homes have taken; gives how many hints went.

@@ -1,9 +1,11 @@
-//! Keeps hints within their limits: runs [`crate::dynamo::handoff::hint_limits`] (§4.6).
+//! Keeps hints within their limits, by driving [`crate::dynamo::handoff::hint_limits`] (§4.6). A copy whose hint was
+//! dropped is an *orphan*, and is found again by a search.
 //!
 //! # Contract
-//! - Which copies are orphans is decided by the members as they are: every copy of a key this node is no home of. When the
-//!   members change during a search, the search is given up and begins anew later; the mark stays until one has ended.
-//! - A search goes no faster than the background's budget allows and the home takes what is found.
+//! - The current members determine which copies are orphans: every copy of a key of which this node is not a home node.
+//!   If the members change during a search, it is abandoned and restarted later. The orphan marker stays until a search
+//!   has finished.
+//! - A search runs no faster than the background budget allows, or than the home node accepts the copies that it finds.
 
 use crate::domain::causality::NodeTag;
 use crate::domain::key::StorageKey;
@@ -47,7 +49,7 @@ pub async fn run(membership: Arc<Membership>, replica: Arc<Replica>) {
             Some(HintTask::Rescan(home)) => rescan(&membership, &replica, view, home).await,
         };
         if let Err(error) = ended {
-            tracing::error!(%error, "old hints could not be dropped; nothing was lost, and it is tried again; see to this node's disk");
+            tracing::error!(%error, "could not drop old hints; nothing was lost; will retry; check this node's disk");
         }
         machine.ended();
     }
@@ -93,7 +95,7 @@ async fn rescan(
     }
     let replica = replica.clone();
     spawn_blocking(move || replica.clear_orphans(home)).await.unwrap_or(Err(StorageError::Stopped))?;
-    tracing::info!(home = format!("{:016x}", home.0), "every copy kept for this home has its hint again");
+    tracing::info!(home = format!("{:016x}", home.0), "restored the hints of all copies held for this home node");
     Ok(())
 }
 

@@ -1,15 +1,18 @@
-//! Takes this node through a change of the ring: says how far it is, copies the partitions that it is to be a home of, and hands
-//! over those that it no longer is (§4.9). What to copy from whom says [`crate::dynamo::transfer`].
+//! Takes this node through a ring change (§4.9): reports its progress, copies the partitions that it gains, and hands
+//! over those that it loses. [`crate::dynamo::transfer`] decides what to copy from which node.
 //!
 //! # Contract
-//! - Each version of the configuration begins anew: nothing that was copied or said under another counts. What lies here stays, so
-//!   that copying goes on where it was; partitions that are equal are not sent again.
-//! - A version is *known* here once every request has ended that began under an earlier one.
-//! - Copying begins when all members know the version: until then somebody may write without the new homes. A share is complete
-//!   when it was compared with enough old homes, leaf by leaf, and all of it is fsynced.
-//! - Everything that moves draws from the node's budget ([`crate::runtime::throttle`]), on both sides. At most
+//! - Each version of the ring configuration starts afresh: progress and reports from another version do not count. Data
+//!   that was already copied stays, and partitions that are equal are not sent again, so copying effectively resumes
+//!   where it stopped.
+//! - A version is *known* on this node once every request that started under an earlier version has ended.
+//! - Copying starts when all members know the version, because until then a coordinator may write without the new home
+//!   nodes. A share is complete when it has been compared leaf by leaf with enough old home nodes, and all of it is
+//!   fsynced.
+//! - All transferred data is charged to the background budget ([`crate::runtime::throttle`]) on both nodes. At most
 //!   [`STREAMS`](self) pages of 1 MiB are in memory.
-//! - Where this node's disk takes nothing, or too few old homes answer, it waits, says so, and goes on by itself.
+//! - If this node's disk refuses writes, or too few old home nodes respond, the transfer reports the reason, waits, and
+//!   resumes automatically.
 
 mod ctx;
 #[cfg(feature = "simulation")]

@@ -1,10 +1,12 @@
-//! One client connection: reads, runs all whole requests as one batch, writes the replies at once, again.
+//! The loop of one client connection: read, run all complete requests as one batch, and write the replies together.
 //!
-//! Contract: replies leave in the order of the requests. Nothing is read while a batch runs or replies are unwritten. A
-//! broken request is answered after the replies to those before it, and closes the connection; a web browser's
-//! (`POST`, `Host:`) closes it without a word. A client that went away while a command waits is noticed within seconds.
-//! Where a large request is on its way the connection waits for [memory](crate::runtime::memory_budget) before it reads on; if there is none for too
-//! long, the request is answered with an error once it has come, and nothing of it is kept.
+//! # Contract
+//! - Replies are sent in request order. Nothing is read while a batch is running or replies are unwritten.
+//! - A malformed request gets an error after the replies to the requests before it, and closes the connection. A web
+//!   browser's request (`POST`, `Host:`) closes it without a reply.
+//! - A client that disconnects while a command is waiting is detected within seconds.
+//! - While a large request is arriving, the connection waits for [memory](crate::runtime::memory_budget) before it
+//!   reads more. If the wait times out, the request is discarded and gets an error once it has fully arrived.
 
 use super::batch_limit::{BATCH_BYTES_MAX, BatchLimit};
 use super::ended::Ended;

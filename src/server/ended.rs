@@ -8,21 +8,21 @@ use std::io;
 pub(super) enum Ended {
     #[error("the client closed it")]
     Closed,
-    #[error("the client broke the protocol ({0})")]
+    #[error("the client violated the protocol ({0})")]
     Broken(ProtocolError),
-    #[error("possible SECURITY ATTACK detected: it sends a web browser's request")]
+    #[error("possible SECURITY ATTACK detected: it sent a web browser's request")]
     Browser,
-    #[error("it was quiet for longer than timeout")]
+    #[error("it was idle for longer than timeout")]
     Idle,
     #[error("CLIENT KILL or QUIT")]
     Asked,
-    #[error("it did not read what others sent it")]
+    #[error("it did not read the messages that were pushed to it")]
     Overdue,
-    #[error("it held memory that others waited for, and hardly sent or read anything")]
+    #[error("it held memory that other clients were waiting for, and sent or read almost nothing")]
     InTheWay,
-    #[error("a page of the collection that it was being sent could not be read; see to this node's disk")]
+    #[error("could not read a page of the collection that was being sent to it; check this node's disk")]
     Unreadable,
-    #[error("the node stops")]
+    #[error("the node is stopping")]
     Stopping,
     #[error("{0}")]
     Failed(#[from] io::Error),

@@ -1,7 +1,10 @@
-//! The write side of a client connection: replies and pushed messages, buffered on their way to the socket.
+//! The write side of a client connection, which buffers replies and pushed messages on their way to the socket.
 //!
-//! Contract: everything leaves in the order it was given. What was pushed to the client ([`crate::session::push_queue`]) is written
-//! between batches of replies, and where a reply says so, before it. Of a long reply no more is encoded at a time than is written at once.
+//! # Contract
+//! - Everything is sent in the order in which it was added.
+//! - Pushed messages ([`crate::session::push_queue`]) are written between batches of replies, and also before a reply
+//!   that requests it.
+//! - A large reply is encoded incrementally, one write's worth at a time.
 
 use super::ended::Ended;
 use super::progress::Progress;
@@ -192,8 +195,8 @@ async fn overdue(client: &Client, server: &Server, progress: &Progress, is_pushe
                 tracing::warn!(
                     id = client.id,
                     address = client.address,
-                    "a client has not read its answers for {UNREAD_AFTER:?}: see what it does, or end it by CLIENT KILL; INFO counts such \
-                     clients as clients_not_reading"
+                    "a client has not read its replies for {UNREAD_AFTER:?}; check the client, or close it with \
+                     CLIENT KILL; INFO counts such clients in clients_not_reading"
                 );
             }
         }

@@ -1,4 +1,5 @@
-//! One comparison with one other member: every database that either holds, from partitions down to keys.
+//! One anti-entropy comparison with one other node. It descends from partitions to keys in every database that either
+//! node holds.
 
 use super::peer::{ARRIVAL, Broken, Direction, Peer, ask};
 use super::repair_keys;

@@ -25,11 +25,14 @@ pub(in crate::repair) enum Broken {
     Link(#[from] crate::peer::link::CallError),
     #[error("the other node's answer could not be read: {0}")]
     Answer(#[from] crate::util::codec::Damaged),
-    #[error("reading or storing copies failed here: {0}")]
+    #[error("could not read or store copies on this node: {0}")]
     Storage(#[from] crate::storage::error::StorageError),
     #[error("the other node could not read or store its copies")]
     Refused,
-    #[error("one of both is being rebuilt, purged, counted or compared with another, or the members changed")]
+    #[error(
+        "one of the two nodes is rebuilding, purging, recounting or comparing with another node, or the members \
+         changed"
+    )]
     Moot,
     #[error("this node is stopping")]
     Stopping(#[from] tokio::task::JoinError),

@@ -1,4 +1,5 @@
-//! Repairs a few keys on two homes: reads them again, merges theirs into ours, sends them what they still lack.
+//! Repairs a few keys on two home nodes: rereads them, merges the other node's copies into the local ones, and sends
+//! back whatever the other node still lacks.
 
 use super::peer::{ARRIVAL, Broken, Direction, Peer};
 use crate::domain::causality::Hlc;

@@ -1,4 +1,4 @@
-//! Copies partitions to this node: drives [`crate::dynamo::transfer::Transfer`].
+//! Copies partitions to this node, by driving [`crate::dynamo::transfer::Transfer`].
 
 use super::ctx::{AGAIN, Ctx};
 use super::stale;
@@ -36,10 +36,10 @@ const TELL_EVERY: Duration = Duration::from_millis(500);
 const COMPLAIN_EVERY: Duration = Duration::from_secs(10);
 
 /// What is said while this node's disk takes nothing.
-const NO_SPACE: &str = "this node's disk is full, or fails: make room, and copying goes on by itself";
+const NO_SPACE: &str = "this node's disk is full or failing; free some space, and copying will resume automatically";
 
 /// What is said while an operator has it wait.
-pub(super) const PAUSED: &str = "paused on this node: DYN.BACKGROUND RESUME transfer has it go on";
+pub(super) const PAUSED: &str = "paused on this node; run DYN.BACKGROUND RESUME transfer to continue";
 
 /// What became of a stream or a comparison.
 enum Ended {
@@ -119,7 +119,7 @@ pub(super) async fn run(ctx: &Ctx, view: &View, mut progress: Progress) {
         version = ctx.version,
         bytes = progress.bytes_done,
         seconds,
-        "all partitions are copied to this node"
+        "finished copying partitions to this node"
     );
     ctx.membership.report(progress);
 }
@@ -127,7 +127,7 @@ pub(super) async fn run(ctx: &Ctx, view: &View, mut progress: Progress) {
 /// Has the others and the log hear why it does not go on; the log not all the time.
 fn complain(progress: &mut Progress, why: String, complained: &mut Option<Instant>) {
     if complained.is_none_or(|at| at.elapsed() >= COMPLAIN_EVERY) {
-        tracing::warn!(version = progress.version, reason = why, "copying partitions to this node is held up");
+        tracing::warn!(version = progress.version, reason = why, "copying partitions to this node is blocked");
         *complained = Some(Instant::now());
     }
     progress.trouble = why;
@@ -198,7 +198,9 @@ async fn carry_out(ctx: Ctx, effect: Effect, all: Arc<[Share]>, bytes: Arc<Atomi
             }
             ctx.replica.throttle.allowed(Task::Transfer).await;
             let view = ctx.view();
-            let Some(peer) = view.index_of_tag(source) else { return Ended::NotCompared("a member has gone".into()) };
+            let Some(peer) = view.index_of_tag(source) else {
+                return Ended::NotCompared("a member has left the cluster".into());
+            };
             let of = |database: u8| partitions.get(&database).cloned().unwrap_or_default();
             let compared =
                 compare::compare_partitions(&ctx.membership, &ctx.replica, &view, peer, Direction::Take, &of).await;
@@ -219,7 +221,7 @@ async fn stream(
     bytes: &AtomicU64,
 ) -> Result<(), String> {
     let view = ctx.view();
-    let node = view.index_of_tag(source).map(|at| &view.nodes[at]).ok_or("a member has gone")?;
+    let node = view.index_of_tag(source).map(|at| &view.nodes[at]).ok_or("a member has left the cluster")?;
     let link = node.link.as_ref().ok_or("there is no link to a member")?;
     if after.is_none() {
         stale::drop_forgotten(ctx, share).await?;
@@ -242,7 +244,7 @@ async fn stream(
             ctx.replica.throttle.take(Task::Transfer, answer.len() as u64).await;
             let page = Page::read(&answer).map_err(|error| format!("{}: {error}", node.address()))?;
             if page.rebuilding {
-                return Err(format!("{} has lost copies itself, and fills up", node.address()));
+                return Err(format!("{} has lost copies itself and is rebuilding", node.address()));
             }
             let (last, more) = (page.objects.last().map(|(key, _)| key.clone()), page.more);
             let answer_bytes = answer.len() as u64;

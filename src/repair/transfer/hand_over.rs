@@ -1,11 +1,13 @@
-//! Hands over the copies of partitions that this node is no longer a home of, and deletes them.
+//! Hands over the partitions of which this node is no longer a home node, and then deletes its copies.
 //!
 //! # Contract
-//! - A copy goes only when *every* home has it on its disk, and more than half of the voters say that the ring this node knows is the
-//!   latest: else a home might have been replaced unheard of, and the last copies go.
-//! - It begins when all members know that there is one ring again: until then this node is still written to.
-//! - Homes are compared with, and given what they lack; nothing that they have is sent.
-//! - Copies kept for others have their hints, and go by [`handoff`](crate::repair::handoff).
+//! - A copy is deleted only when *every* home node has it on disk, and more than half of the voters confirm that this
+//!   node's ring is the latest. Otherwise a home node might have been replaced without this node's knowledge, and the
+//!   last copies would be deleted.
+//! - The handover starts when all members know that there is a single ring again, because until then this node still
+//!   receives writes.
+//! - This node compares with each home node, and sends only what that node lacks.
+//! - Copies held for other nodes have hints, and are delivered by [`handoff`](crate::repair::handoff) instead.
 
 use super::copy::PAUSED;
 use super::ctx::{AGAIN, Ctx};
@@ -67,10 +69,10 @@ async fn hand_over(ctx: &Ctx, progress: &mut Progress) -> Result<(), String> {
         return Ok(());
     }
     if ctx.replica.is_backfilling() || ctx.replica.is_rebuilding() {
-        return Err("this node counts or fills up its copies first".to_owned());
+        return Err("waiting for this node to finish recounting or rebuilding its copies".to_owned());
     }
     if !ctx.replica.homes_with_orphans().is_empty() {
-        return Err("copies that have lost their hints are searched for first".to_owned());
+        return Err("waiting for the search for copies whose hints were dropped".to_owned());
     }
     let view = ctx.view();
     let strays = strays(ctx, &view);
@@ -79,7 +81,10 @@ async fn hand_over(ctx: &Ctx, progress: &mut Progress) -> Result<(), String> {
         return Ok(());
     }
     if progress.to_hand_over == 0 {
-        tracing::info!(partitions = partitions.len(), "handing over partitions that this node is no home of any more");
+        tracing::info!(
+            partitions = partitions.len(),
+            "handing over partitions of which this node is no longer a home node"
+        );
     }
     progress.to_hand_over = partitions.len() as u32;
     ctx.membership.report(progress.clone());
@@ -94,7 +99,7 @@ async fn hand_over(ctx: &Ctx, progress: &mut Progress) -> Result<(), String> {
     #[cfg(not(feature = "simulation"))]
     let is_latest = ctx.membership.is_latest(ctx.version).await;
     if !is_latest {
-        return Err("too few members say that this is the latest ring".to_owned());
+        return Err("too few members have confirmed that this is the latest ring".to_owned());
     }
     let (replica, ranges) = (ctx.replica.clone(), view.ring.partitions());
     let deleting = spawn_blocking(move || {
@@ -108,7 +113,7 @@ async fn hand_over(ctx: &Ctx, progress: &mut Progress) -> Result<(), String> {
     let deleted: Result<u64, crate::storage::error::StorageError> =
         deleting.await.map_err(|error| error.to_string())?;
     let keys = deleted.map_err(|error| error.to_string())?;
-    tracing::info!(keys, partitions = partitions.len(), "deleted copies that their homes have");
+    tracing::info!(keys, partitions = partitions.len(), "deleted the copies that were handed over to their home nodes");
     Ok(())
 }
 

@@ -1,8 +1,13 @@
-//! Drops what a new home held of a partition before, and all old homes have forgotten.
+//! Prevents resurrection on a new home node: drops its old copies of values that all the old home nodes have
+//! garbage-collected.
 //!
-//! Contract: a node may have kept a copy for another home for long. Whoever deleted or overwrote that value since is forgotten, too,
-//! once it was settled; as a home this node would bring the value back. So of what is settled here, and no old home has, nothing
-//! stays. All old homes must answer that are alive: absence on one of them says nothing.
+//! A node may have held a hinted copy for a long time. If that value has since been deleted or overwritten, the
+//! evidence is garbage-collected once it is causally stable. On becoming a home node, this node would bring the value
+//! back.
+//!
+//! # Contract
+//! - Every local value that is causally stable, and that no old home node has, is dropped.
+//! - All old home nodes that are not dead must respond, because a value's absence on only one of them proves nothing.
 
 use super::ctx::Ctx;
 use crate::domain::causality::Dot;
@@ -56,7 +61,7 @@ pub(super) async fn drop_forgotten(ctx: &Ctx, share: &Share) -> Result<(), Strin
         if forgotten > 0 {
             tracing::info!(
                 values = forgotten,
-                "dropped old copies that their homes had deleted or overwritten long ago"
+                "dropped old copies that their home nodes had deleted or overwritten long ago"
             );
         }
     }
@@ -99,7 +104,9 @@ async fn known_elsewhere(ctx: &Ctx, share: &Share, keys: &[StorageKey]) -> Resul
         let link = node.link.as_ref().ok_or("there is no link to a member")?;
         let mut requests = Requests::default();
         keys.iter().zip(&digests).for_each(|(key, digest)| requests.read(key, *digest));
-        let away = |why: &dyn std::fmt::Display| format!("{} must say what it has forgotten: {why}", node.address());
+        let away = |why: &dyn std::fmt::Display| {
+            format!("could not ask {} which values it has garbage-collected: {why}", node.address())
+        };
         let answer = link.ask(requests.into_body(), TIMEOUT).await.map_err(|error| away(&error))?;
         let answers = read_responses(&answer, keys.len()).map_err(|error| away(&error))?;
         ctx.replica.throttle.take(Task::Transfer, answer.len() as u64).await;
@@ -109,7 +116,7 @@ async fn known_elsewhere(ctx: &Ctx, share: &Share, keys: &[StorageKey]) -> Resul
                 Response::Object(object) => {
                     known.siblings.extend(object.siblings.iter().map(|sibling| (key.clone(), sibling.dot)));
                 }
-                _ => return Err(away(&"it fills up itself")),
+                _ => return Err(away(&"it is rebuilding its own copies")),
             }
         }
     }
