@@ -29,7 +29,7 @@ use crate::domain::object::Object;
 use crate::domain::policy::Policy;
 use crate::dynamo::message::operation::Failure;
 use crate::membership::registers::SharedRegisters;
-use crate::membership::view::{self, View};
+use crate::membership::view::View;
 use crate::membership::{Membership, NotDone};
 use crate::peer::outbox::Size;
 use crate::repair::stability::StabilityDriver;
@@ -215,13 +215,6 @@ impl Coordinator {
     /// Who else there is.
     pub fn membership(&self) -> &Arc<Membership> {
         &self.membership
-    }
-
-    /// Where the nodes are to be found that have greeted this one, and do not [know](crate::peer::handshake) this.
-    pub fn nodes_lacking(&self, what: u32) -> Vec<String> {
-        let view = self.glance();
-        let lacks = |node: &&view::Node| node.link.as_ref().is_some_and(|link| link.lacks(what));
-        view.nodes.iter().filter(lacks).map(|node| format!("{}:{}", node.host, node.port)).collect()
     }
 
     /// Whether a command that reads some members of a key's collection is to be [asked](crate::dynamo::message::operation::OperationKind::Ask) for its answer: the

@@ -25,7 +25,6 @@ pub mod own_address;
 pub mod seal;
 pub mod settings;
 pub mod handshake;
-mod knowledge;
 pub mod stream;
 pub mod outbox;
 pub mod dial;

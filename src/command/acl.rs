@@ -22,7 +22,6 @@ use super::step::Step;
 use super::table::{Found, find, table};
 use super::{CommandContext, Server, done, failure, help_lines, text};
 use crate::dynamo::gossip::registers::Registers;
-use crate::peer::handshake::KNOWS_REGISTERS;
 use crate::resp::reply::Reply;
 use crate::runtime::env::{random_bytes, spawn_blocking};
 use crate::session::user::{DEFAULT_USER, Rules, Selector, User};
@@ -46,18 +45,6 @@ fn wrong_arguments(arguments: &[Bytes]) -> Step {
         "ERR unknown subcommand or wrong number of arguments for '{}'. Try ACL HELP.",
         text(&arguments[1])
     )))
-}
-
-/// Why users cannot be changed now, if so.
-fn lacking(server: &Server) -> Option<Reply> {
-    let older = server.coordinator.nodes_lacking(KNOWS_REGISTERS);
-    let sentence = || {
-        format!(
-            "ERR nodes of an earlier release know no users ({}); nothing was changed; put this release in place there first",
-            older.join(", ")
-        )
-    };
-    (!older.is_empty()).then(|| Reply::error(sentence()))
 }
 
 /// Has a server's users follow the shared registers, from now on.
@@ -102,9 +89,6 @@ pub fn setuser(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     if name.is_empty() {
         return done(Reply::error("ERR Usernames can't be empty"));
     }
-    if let Some(refusal) = lacking(context.server) {
-        return done(refusal);
-    }
     let (server, name, arguments) = (context.server.clone(), name.to_owned(), arguments[3..].to_vec());
     let spared = context.session.client.share().spare();
     Step::Wait(Box::pin(async move {
@@ -135,9 +119,6 @@ pub fn deluser(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let names: Vec<String> = arguments[2..].iter().map(|name| text(name).into_owned()).collect();
     if names.iter().any(|name| name == DEFAULT_USER) {
         return done(Reply::error("ERR The 'default' user cannot be removed"));
-    }
-    if let Some(refusal) = lacking(context.server) {
-        return done(refusal);
     }
     let (server, spared) = (context.server.clone(), context.session.client.share().spare());
     Step::Wait(Box::pin(async move {
@@ -333,9 +314,6 @@ pub fn load(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
         Ok(path) => path,
         Err(refusal) => return done(refusal),
     };
-    if let Some(refusal) = lacking(context.server) {
-        return done(refusal);
-    }
     let (server, spared) = (context.server.clone(), context.session.client.share().spare());
     Step::Wait(Box::pin(async move {
         let _spared = spared;

@@ -22,7 +22,6 @@ use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, got_one, or_reply, string, told};
 use crate::command::arguments::{Lifetime, syntax_error};
 use crate::command::failure;
-use crate::command::run::collection;
 use crate::command::step::{Outcomes, Step, Then};
 use crate::domain::causality::token;
 use crate::domain::object::Object;
@@ -80,7 +79,6 @@ pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
                     (Err(_), Some(instead)) => return Ok(instead),
                     (options, instead) => (options?, instead),
                 };
-                collection::refusal(&context.server.coordinator)?;
                 field::set(target, (name, value), options.0, options.1)
             }
             _ => set_at(target, arguments, copies, now_ms),

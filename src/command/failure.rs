@@ -17,7 +17,7 @@ use crate::coordinator::request::oversized::SENT_BYTES_MAX;
 use crate::domain::key::KeyTooLong;
 use crate::dynamo::message::operation::Failure;
 use crate::membership::NotDone;
-use crate::replica::write::edit::{TOO_DEEP, too_long};
+use crate::replica::write::edit::{TOO_DEEP, TOO_LONG};
 use crate::resp::reply::Reply;
 
 const NOTHING_CHANGED: &str = "nothing was changed";
@@ -106,7 +106,7 @@ fn redis_words(failure: &Failure) -> Option<&'static str> {
         Failure::NotInteger => Some("ERR value is not an integer or out of range"),
         Failure::Overflow => Some("ERR increment or decrement would overflow"),
         Failure::WrongType => Some(WRONG_TYPE),
-        Failure::CollectionFull { limit } => Some(too_long(*limit as usize)),
+        Failure::CollectionFull { .. } => Some(TOO_LONG),
         Failure::PositionFull => Some(TOO_DEEP),
         _ => None,
     }

@@ -221,7 +221,8 @@ impl PartialEq for FindRanges {
 impl Eq for FindRanges {}
 
 impl AccessPattern {
-    /// What a node of an earlier release is told, which knows the first five.
+    /// Serializes the first five patterns as they are and any other as `All`. The receiver derives the pattern again from
+    /// the request's arguments.
     fn told<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
             AccessPattern::All
@@ -248,7 +249,7 @@ pub struct Request {
     /// What it has to see. Whoever gets it from another node asks [`Evaluator::needs`] anew.
     #[serde(serialize_with = "AccessPattern::told")]
     pub needs: AccessPattern,
-    /// Always 0: nodes of earlier releases read a number here.
+    /// Always 0. Release 36286b7 expects a number at this position.
     pub reserved: usize,
     /// Where it claims memory. The node that evaluates it sets this.
     #[serde(skip)]

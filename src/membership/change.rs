@@ -22,7 +22,6 @@ use crate::dynamo::message::change::{
     Ballot, ChangeReport, Progress, Proposal, TROUBLE_BYTES_MAX, VoteRequest, VoteResponse,
 };
 use crate::dynamo::message::control::{Control, Refusal};
-use crate::peer::handshake::KNOWS_CHANGES;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -128,14 +127,6 @@ impl Driver {
         self.state.as_ref().map(|state| state.configuration())
     }
 
-    /// Who of the others runs a release that cannot change the ring, or was not seen yet.
-    pub(super) fn older_releases(&self) -> Vec<NodeId> {
-        let is_fixed = self.state.as_ref().is_some_and(|state| state.configuration.is_some());
-        // Once there is a configuration all members could read it.
-        let older = |peer: &&Peer| !is_fixed && !peer.link.knows(KNOWS_CHANGES);
-        self.peers.iter().filter(older).map(|peer| peer.id).collect()
-    }
-
     /// Another member has said how far it is.
     pub(super) fn heard_progress(&mut self, from: NodeId, report: ChangeReport) {
         if self.state.as_ref().is_some_and(|state| state.members.contains_key(&from)) {
@@ -174,8 +165,7 @@ impl Driver {
         if !is_fresh && !is_quiet {
             self.changes.told = Some((report.clone(), Instant::now()));
             let body = Control::Progress(report).encode();
-            let informed = self.peers.iter().filter(|peer| peer.link.knows(KNOWS_CHANGES));
-            informed.for_each(|peer| peer.link.tell(body.clone()));
+            self.peers.iter().for_each(|peer| peer.link.tell(body.clone()));
         }
         self.propose_if_due(&configuration);
     }
@@ -341,12 +331,6 @@ impl Driver {
             let _ = done.send(false);
             return;
         };
-        let is_fixed = self.state.as_ref().is_some_and(|state| state.configuration.is_some());
-        if !is_fixed && self.peers.iter().any(|peer| peer.link.lacks(KNOWS_CHANGES)) {
-            // Nothing can have been voted about while a member would not have understood it.
-            let _ = done.send(true);
-            return;
-        }
         let (voters, digest) = (configuration.voters(), configuration.digest());
         let mut agreed = usize::from(voters.contains(&self.me.id) && self.is_latest(version, digest));
         let others: Vec<Peer> = self.peers.iter().filter(|peer| voters.contains(&peer.id)).cloned().collect();

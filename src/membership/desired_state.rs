@@ -117,7 +117,6 @@ impl Driver {
             RingRequest::Forget { id, .. } | RingRequest::Replace(id) => Some(*id),
             _ => None,
         };
-        self.all_know_how(&state.desired_state, dead)?;
         self.validate(&state, &request)?;
         if let RingRequest::Forget { id, force: true } = &request {
             self.changes.forced.insert(*id);
@@ -263,17 +262,6 @@ impl Driver {
         state.founded().ok_or_else(|| Refusal::Malformed("partitions".to_owned()))
     }
 
-    /// Refuses as long as a member might not understand a change. `except`: one that is dead.
-    fn all_know_how(&self, desired_state: &DesiredState, except: Option<NodeId>) -> Result<(), Refusal> {
-        let is_dead = |id: &NodeId| except == Some(*id) || desired_state.is_dead(id);
-        let name = |id: NodeId| {
-            let member = self.state.as_ref().and_then(|state| state.members.get(&id));
-            member.map_or_else(|| id.to_string(), |member| format!("{id} at {}", member.address()))
-        };
-        let older: Vec<String> = self.older_releases().into_iter().filter(|id| !is_dead(id)).map(name).collect();
-        if older.is_empty() { Ok(()) } else { Err(Refusal::OlderRelease(older.join(", "))) }
-    }
-
     /// Lets a node in that has to wait for its place.
     pub(super) async fn asked_for_place(&mut self, from: NodeId, request: PlaceRequest, answer: Responder) {
         let outcome = match from == request.joiner.id {
@@ -285,7 +273,6 @@ impl Driver {
 
     async fn admit_for_place(&mut self, request: &PlaceRequest) -> Result<Vec<u8>, Refusal> {
         let mut state = self.state.clone().ok_or(Refusal::NoClusterYet)?;
-        self.all_know_how(&state.desired_state, request.instead_of)?;
         if let Some(dead) =
             request.instead_of.filter(|dead| self.peers.get(dead).is_some_and(|peer| peer.health.is_reachable()))
         {

@@ -1,11 +1,10 @@
 //! A long question to many members, told as what differs from the cluster state that they have.
 //!
 //! In a cluster of hundreds the state takes tens of kilobytes, and each step of a change goes to everybody. Who has the state that the
-//! step follows needs a few hundred bytes; who has another one, or runs an older release, is asked in full.
+//! step follows needs a few hundred bytes; who has another one is asked in full.
 
 use crate::dynamo::message::control::{Control, Patched};
 use crate::membership::broadcast::answer_to;
-use crate::peer::handshake::KNOWS_PATCHES;
 use crate::peer::link::Link;
 use crate::util::codec::patch;
 use bytes::Bytes;
@@ -35,7 +34,7 @@ impl LongRequest {
 
     /// Asks a member.
     pub(super) async fn ask(&self, link: &Link, limit: Duration) -> Result<Control, String> {
-        if let Some(patched) = self.patched.as_ref().filter(|_| link.knows(KNOWS_PATCHES)) {
+        if let Some(patched) = &self.patched {
             match answer_to(link, patched.to_vec(), limit).await {
                 // It has another state.
                 Ok(Control::Pull) => {}

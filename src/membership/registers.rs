@@ -15,7 +15,6 @@ use crate::domain::causality::NodeId;
 use crate::dynamo::gossip::registers::{Registers, RegistersError};
 use crate::dynamo::message::control::{Control, Refusal};
 use crate::membership::Responder;
-use crate::peer::handshake::KNOWS_REGISTERS;
 use crate::peer::link::Link;
 use arc_swap::ArcSwap;
 use std::sync::Arc;
@@ -172,12 +171,11 @@ impl SharedRegisters {
         answer(reply.encode());
     }
 
-    /// The links to members that know registers and can be reached.
+    /// The links to the other nodes that are reachable.
     fn others(&self) -> Vec<(NodeId, Arc<Link>)> {
         let view = self.membership.glance();
         let known = view.nodes.iter().filter(|node| node.is_reachable());
-        let link = known.filter_map(|node| Some((node.id, node.link.clone()?)));
-        link.filter(|(_, link)| link.knows(KNOWS_REGISTERS)).collect()
+        known.filter_map(|node| Some((node.id, node.link.clone()?))).collect()
     }
 
     /// Compares with one member, and takes over what it knows better. Returns whether that went well.
@@ -201,7 +199,7 @@ impl SharedRegisters {
         }
     }
 
-    /// Returns once this node knows what another member knew after its start. At once when no member can know anything.
+    /// Returns once this node knows what another member knew after its start. Returns at once if there is no other node.
     pub async fn caught_up(&self) {
         self.settle_in().await;
         loop {
@@ -210,8 +208,7 @@ impl SharedRegisters {
                     return;
                 }
             }
-            let lacks = |link: &Arc<Link>| link.lacks(KNOWS_REGISTERS);
-            if self.membership.view().nodes.iter().all(|node| node.link.as_ref().is_none_or(lacks)) {
+            if self.membership.view().nodes.iter().all(|node| node.link.is_none()) {
                 return;
             }
             tokio::time::sleep(POLL_INTERVAL).await;

@@ -148,16 +148,7 @@ impl SeedClient {
             }
         }
         // There is data: what this node is to keep has to be moved first.
-        let (answer, sentence) =
-            self.put(seed, Control::TakePlace(PlaceRequest { joiner, instead_of: self.instead_of })).await;
-        match answer {
-            // A node of an older release does not know the question, and never answers it.
-            SeedResponse::Stranger if self.instead_of.is_none() => {
-                let refusal = Refusal::OlderRelease(format!("the node at {seed} and perhaps others"));
-                (SeedResponse::Refused(refusal.clone()), refusal.to_string())
-            }
-            answer => (answer, sentence),
-        }
+        self.put(seed, Control::TakePlace(PlaceRequest { joiner, instead_of: self.instead_of })).await
     }
 
     async fn put(&self, seed: &str, request: Control) -> (SeedResponse, String) {

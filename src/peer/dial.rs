@@ -143,7 +143,7 @@ async fn accept_untimed(settings: &PeerSettings, stream: TcpStream) -> Result<Co
         Err(error) => return Err(greeter.refuse(error).await),
     };
     if settings.is_refused(&greeter.stream) {
-        return Err(greeter.refuse(acceptor.protected()).await);
+        return Err(greeter.refuse(HandshakeError::Ours(Refusal::Protected)).await);
     }
     greeter.send(&welcome).await?;
     let proof = greeter.receive().await?;

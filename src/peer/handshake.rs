@@ -12,8 +12,12 @@
 //! byte by byte, so no field of a hello (node id, start number, address) can be altered; labels differ so that a seal
 //! cannot be sent back as one's own. Seals are compared in constant time. This file is pure: no sockets, no randomness.
 //!
-//! Where there is a secret and both know [records with a MAC](super::seal), all that follows goes in such records. Their keys are
-//! HMACs like the seals, under labels of their own. A release that does not know them goes on without.
+//! If the cluster has a secret, everything after the handshake travels in [records with a MAC](super::seal). Their keys
+//! are HMACs like the seals, under labels of their own.
+//!
+//! # Protocol levels
+//! A rolling upgrade works only from the previous release. Each hello is followed by the sender's protocol level, a bit
+//! mask, and a node refuses a peer whose level is too old. A release that adds messages sets one more bit for all of them.
 
 use super::seal::SealKeys;
 use super::settings::Identity;
@@ -26,66 +30,9 @@ use subtle::ConstantTimeEq;
 /// The protocol this program speaks.
 pub const PROTOCOL_VERSION: u16 = 1;
 
-/// What a node may know beyond the protocol's first release: [`Question::Put`](crate::dynamo::message::data_plane::RequestKind::Put).
-pub const KNOWS_PUTS: u32 = 1;
-
-/// The same: writes and answers without values
-/// ([`Request::WriteMetadata`](crate::dynamo::message::data::Request::WriteMetadata)).
-pub const KNOWS_HEADS: u32 = 2;
-
-/// The same: objects with [members](crate::domain::object::members).
-pub const KNOWS_MEMBERS: u32 = 4;
-
-/// The same: [`Refusal::Protected`].
-const KNOWS_PROTECTED: u32 = 8;
-
-/// The same: changes of the ring ([`crate::dynamo::message::change`]), and [`Refusal::Removed`].
-pub const KNOWS_CHANGES: u32 = 16;
-
-/// The same: what was changed of long collections, without these, and questions about them
-/// ([`Request::WriteChanges`](crate::dynamo::message::data::Request::WriteChanges)).
-pub const KNOWS_DELTAS: u32 = 32;
-
-/// The same: shared registers ([`Control::Registers`](crate::dynamo::message::control::Control::Registers)).
-pub const KNOWS_REGISTERS: u32 = 64;
-
-/// The same: [records with a MAC](super::seal).
-const KNOWS_SEALS: u32 = 128;
-
-/// The same: questions told as what differs from the cluster state ([`Control::Patched`](crate::dynamo::message::control::Control::Patched)).
-pub const KNOWS_PATCHES: u32 = 256;
-
-/// The same: differences of long collections ([`crate::dynamo::message::reconcile`]), and [probes](crate::dynamo::message::operation::OperationKind::Probe).
-pub const KNOWS_DIFFERENCES: u32 = 512;
-
-/// The same: [lazy expiries](crate::dynamo::message::operation::Work::Expire) of collections, and requests for excerpts of them.
-pub const KNOWS_EXCERPTS: u32 = 1024;
-
-/// The same: requests for the [version](crate::domain::collection::AccessPattern::Version) of a collection, for [siblings](crate::domain::collection::AccessPattern::Siblings) in it and for
-/// excerpts by [span](crate::domain::collection::AccessPattern::Span); and lazy expiries that say [never](crate::dynamo::message::operation::NewExpiry::Never).
-pub const KNOWS_SPANS: u32 = 2048;
-
-/// The same: [reads of strings](crate::dynamo::message::operation::OperationKind::GetString).
-pub const KNOWS_STRING_READS: u32 = 4096;
-
-/// The same: answers that come in [chunks](super::chunks).
-pub(super) const KNOWS_CHUNKED_ANSWERS: u32 = 8192;
-
-/// All that this program knows beyond it.
-const KNOWS: u32 = KNOWS_PUTS
-    | KNOWS_HEADS
-    | KNOWS_MEMBERS
-    | KNOWS_PROTECTED
-    | KNOWS_CHANGES
-    | KNOWS_DELTAS
-    | KNOWS_REGISTERS
-    | KNOWS_SEALS
-    | KNOWS_PATCHES
-    | KNOWS_DIFFERENCES
-    | KNOWS_EXCERPTS
-    | KNOWS_SPANS
-    | KNOWS_STRING_READS
-    | KNOWS_CHUNKED_ANSWERS;
+/// The protocol level that this release sends and requires: that of release 36286b7. That release tests each of the 14
+/// bits separately, so all of them must stay set. Release 179e777 sends no level.
+const PROTOCOL_LEVEL: u32 = (1 << 14) - 1;
 
 type Seal = [u8; 32];
 
@@ -106,10 +53,6 @@ pub struct Hello {
     pub cluster_port: u16,
     /// Random, never used twice.
     pub nonce: [u8; 16],
-    /// What it knows beyond the protocol's first release, a bit for each. It stands behind the rest, where that release reads no
-    /// more; a hello of that release ends before it.
-    #[serde(skip)]
-    pub knows: u32,
 }
 
 /// Why a node will not talk to another. Nothing was exchanged but greetings.
@@ -144,6 +87,13 @@ pub enum Refusal {
          directory"
     )]
     Removed,
+    /// The node with this address has too old a protocol level. That node could not decode this variant, so [`refuse`]
+    /// sends [`Refusal::Version`] instead.
+    #[error(
+        "the node at {0:?} runs a release older than 36286b7, which cannot share a cluster with this release; nothing was \
+         changed; upgrade every node to release 36286b7 first, then to this release"
+    )]
+    OldRelease(String),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -191,7 +141,7 @@ impl Dialer {
         let hello = read_hello(identity, theirs).map_err(HandshakeError::Ours)?;
         check(&seal, &seal_of(identity, b"accept", &self.hello, theirs)).map_err(HandshakeError::Ours)?;
         let proof = seal_of(identity, b"dial", &self.hello, theirs);
-        let keys = seal_keys(identity, &hello, &self.hello, theirs);
+        let keys = seal_keys(identity, &self.hello, theirs);
         Ok((hello, keys, encode(&Handshake::Proof(proof))))
     }
 
@@ -226,14 +176,8 @@ impl Acceptor {
         let seal = seal_of(identity, b"accept", theirs, &ours);
         let proof = seal_of(identity, b"dial", theirs, &ours);
         // What the dialer sends comes here.
-        let keys = seal_keys(identity, &hello, theirs, &ours).map(|keys| SealKeys { out: keys.into, into: keys.out });
+        let keys = seal_keys(identity, theirs, &ours).map(|keys| SealKeys { out: keys.into, into: keys.out });
         Ok((Acceptor { hello, proof, keys }, encode(&Handshake::Welcome { hello: &ours, seal })))
-    }
-
-    /// Why a dialer of another machine is refused where there is no secret, in words that it knows.
-    pub fn protected(&self) -> HandshakeError {
-        let is_known = self.hello.knows & KNOWS_PROTECTED != 0;
-        HandshakeError::Ours(if is_known { Refusal::Protected } else { Refusal::Secret })
     }
 
     /// Checks the dialer's proof; gives its hello, now believed, the keys for what follows if there are any, and the greeting to
@@ -247,7 +191,10 @@ impl Acceptor {
 
 /// The greeting that tells the other side why it is refused.
 pub fn refuse(refusal: &Refusal) -> Vec<u8> {
-    encode(&Handshake::Refused(refusal.clone()))
+    encode(&Handshake::Refused(match refusal {
+        Refusal::OldRelease(_) => Refusal::Version(PROTOCOL_VERSION),
+        refusal => refusal.clone(),
+    }))
 }
 
 fn hello_bytes(identity: &Identity, nonce: [u8; 16]) -> Vec<u8> {
@@ -259,9 +206,8 @@ fn hello_bytes(identity: &Identity, nonce: [u8; 16]) -> Vec<u8> {
         host: identity.host.clone(),
         cluster_port: identity.cluster_port,
         nonce,
-        knows: KNOWS,
     });
-    hello.extend(encode(&KNOWS));
+    hello.extend(encode(&PROTOCOL_LEVEL));
     hello
 }
 
@@ -272,12 +218,15 @@ fn read_hello(identity: &Identity, bytes: &[u8]) -> Result<Hello, Refusal> {
         return Err(Refusal::Version(PROTOCOL_VERSION));
     }
     let (hello, rest) = postcard::take_from_bytes::<Hello>(bytes).map_err(|_| Refusal::Unreadable)?;
-    let hello = Hello { knows: postcard::take_from_bytes(rest).map_or(0, |(knows, _)| knows), ..hello };
     if hello.cluster_name != identity.cluster_name {
         return Err(Refusal::Cluster(identity.cluster_name.clone()));
     }
     if hello.node_id == identity.node_id {
         return Err(Refusal::SameNode);
+    }
+    let level = postcard::take_from_bytes::<u32>(rest).map_or(0, |(level, _)| level);
+    if level & PROTOCOL_LEVEL != PROTOCOL_LEVEL {
+        return Err(Refusal::OldRelease(format!("{}:{}", hello.host, hello.cluster_port)));
     }
     Ok(hello)
 }
@@ -291,9 +240,9 @@ fn seal_of(identity: &Identity, label: &[u8], dialer: &[u8], acceptor: &[u8]) ->
     mac.finalize().into_bytes().into()
 }
 
-/// The keys as the dialer sees them. `other`: the hello of the node at the other end.
-fn seal_keys(identity: &Identity, other: &Hello, dialer: &[u8], acceptor: &[u8]) -> Option<SealKeys> {
-    if identity.secret.is_empty() || other.knows & KNOWS_SEALS == 0 {
+/// The keys as the dialer sees them; `None` if the cluster has no secret.
+fn seal_keys(identity: &Identity, dialer: &[u8], acceptor: &[u8]) -> Option<SealKeys> {
+    if identity.secret.is_empty() {
         return None;
     }
     let key = |label| seal_of(identity, label, dialer, acceptor);
@@ -350,20 +299,36 @@ mod tests {
         let (acceptor, dialer) = run(&identity(1), &identity(2)).unwrap();
         assert_eq!((acceptor.node_id, acceptor.nonce), (NodeId([2; 20]), [2; 16]));
         assert_eq!((dialer.node_id, dialer.start_number, dialer.host.as_str()), (NodeId([1; 20]), 7, "127.0.0.1"));
-        assert_eq!((acceptor.knows, dialer.knows), (KNOWS, KNOWS));
+    }
+
+    /// The hello of node 2 as the releases encode it, followed by `level`.
+    fn released_hello(level: &[u8]) -> Vec<u8> {
+        let fields = (1u16, "town", NodeId([2; 20]), 7u64, "127.0.0.1", 17000u16, [2u8; 16]);
+        [&encode(&fields)[..], level].concat()
     }
 
     #[test]
-    fn a_node_of_the_first_release_understands_and_is_understood() {
-        // As it wrote and read a hello.
-        #[derive(Serialize, Deserialize)]
-        struct First(u16, String, NodeId, u64, String, u16, [u8; 16]);
-        let ours = hello_bytes(&identity(1), [1; 16]);
-        let First(version, .., nonce) = postcard::from_bytes(&ours).unwrap();
-        assert_eq!((version, nonce), (PROTOCOL_VERSION, [1; 16]));
-        let first = First(1, "town".into(), NodeId([2; 20]), 7, "127.0.0.1".into(), 17000, [2; 16]);
-        let theirs = read_hello(&identity(1), &encode(&first)).unwrap();
-        assert_eq!((theirs.node_id, theirs.knows), (NodeId([2; 20]), 0));
+    fn the_hello_is_that_of_release_36286b7_and_later_levels_are_accepted() {
+        assert_eq!(hello_bytes(&identity(2), [2; 16]), released_hello(&[0xff, 0x7f]));
+        assert!(read_hello(&identity(1), &released_hello(&encode(&0x7fffu32))).is_ok());
+    }
+
+    #[test]
+    fn release_179e777_is_refused_in_both_directions() {
+        let (new, old) = (identity(1), released_hello(&[]));
+        let refusal = Refusal::OldRelease("127.0.0.1:17000".into());
+        assert!(refusal.to_string().contains("upgrade every node to release 36286b7 first"));
+
+        let accepted = Acceptor::start(&new, [1; 16], &encode(&Handshake::Hello(&old)));
+        assert_eq!(accepted.err(), Some(HandshakeError::Ours(refusal.clone())));
+
+        let (dialer, _) = Dialer::start(&new, [1; 16]);
+        let seal = seal_of(&new, b"accept", &dialer.hello, &old);
+        let welcomed = dialer.welcome(&new, &encode(&Handshake::Welcome { hello: &old, seal }));
+        assert_eq!(welcomed.err(), Some(HandshakeError::Ours(refusal.clone())));
+
+        // Release 179e777 decodes these bytes as `Refused(Version(1))`.
+        assert_eq!(refuse(&refusal), [4, 1, 1]);
     }
 
     #[test]
@@ -379,17 +344,6 @@ mod tests {
         let other_secret = Identity { secret: b"simsim".to_vec(), ..identity(1) };
         assert_eq!(run(&other_secret, &identity(2)), Err(HandshakeError::Ours(Refusal::Secret)));
         assert_eq!(run(&identity(1), &identity(1)), Err(HandshakeError::Ours(Refusal::SameNode)));
-    }
-
-    #[test]
-    fn a_protected_node_says_so_to_those_who_know_the_word() {
-        let refusal = |knows| {
-            let (acceptor, _) =
-                Acceptor::start(&identity(2), [2; 16], &Dialer::start(&identity(1), [1; 16]).1).unwrap();
-            Acceptor { hello: Hello { knows, ..acceptor.hello }, ..acceptor }.protected()
-        };
-        assert_eq!(refusal(KNOWS), HandshakeError::Ours(Refusal::Protected));
-        assert_eq!(refusal(KNOWS_PUTS | KNOWS_HEADS), HandshakeError::Ours(Refusal::Secret));
     }
 
     #[test]

@@ -19,7 +19,6 @@
 use super::frame::{HEAD_BYTES, Kind};
 use super::handshake::Hello;
 use super::inbound_connections::InboundStats;
-use super::knowledge::Knowledge;
 use super::outbox::{NotQueued, Outbox, OutgoingFrame, Size};
 use super::settings::{PeerSettings, PeerStats};
 use crate::domain::causality::NodeId;
@@ -98,8 +97,6 @@ pub struct Link {
     on_change: OnChange,
     state: Mutex<State>,
     next_id: AtomicU64,
-    /// What the peer knows beyond the protocol's first release ([`Hello::knows`]).
-    knowledge: Knowledge,
     retry: Notify,
     sweep: Notify,
     stop: watch::Sender<bool>,
@@ -116,7 +113,6 @@ impl Link {
             on_change,
             state: Mutex::default(),
             next_id: AtomicU64::new(1),
-            knowledge: Knowledge::default(),
             retry: Notify::new(),
             sweep: Notify::new(),
             stop: watch::Sender::new(false),
@@ -132,16 +128,6 @@ impl Link {
         for (done, error) in self.close() {
             end(done, Err(error));
         }
-    }
-
-    /// Whether the peer said in its last greeting that it knows this ([`Hello::knows`]).
-    pub fn knows(&self, what: u32) -> bool {
-        self.knowledge.has(what)
-    }
-
-    /// Whether the peer has greeted, and did not say that it knows this.
-    pub fn lacks(&self, what: u32) -> bool {
-        self.knowledge.lacks(what)
     }
 
     /// Asks the peer. Never blocks; `done` runs exactly once (see [`Done`] and the module).

@@ -9,9 +9,9 @@
 //! - When a node dials in a new incarnation, connections of its other incarnations are closed.
 
 use super::chunks::CHUNK_BYTES;
-use super::dial::{Connection, accept};
+use super::dial::{Connection, DialError, accept};
 use super::frame::{FrameError, FrameReader, HEAD_BYTES, Kind};
-use super::handshake::{Hello, KNOWS_CHUNKED_ANSWERS};
+use super::handshake::{HandshakeError, Hello, Refusal};
 use super::long_frames::LongFrames;
 use super::outbox::{Hold, NotQueued, Outbox, OutgoingFrame, Size};
 use super::settings::{PeerSettings, PeerStats};
@@ -26,7 +26,7 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
@@ -56,8 +56,6 @@ pub struct Responder {
     outbox: Arc<Outbox>,
     id: u64,
     hold: Option<Hold>,
-    /// Whether the asker takes answers in chunks.
-    takes_chunks: bool,
     /// That of the call, until it is answered.
     _memory: Option<Share>,
 }
@@ -81,7 +79,7 @@ impl Responder {
     /// Answers with copies that may be very long. Those go in chunks, one answer after the other: in one piece they would hold up all other answers, and
     /// fill the queue so that these are dropped. Waits until those before have left, or the connection is gone.
     pub async fn send_copies(mut self, copies: Vec<u8>) {
-        if copies.len() <= UNCUT_BYTES_MAX || !self.takes_chunks {
+        if copies.len() <= UNCUT_BYTES_MAX {
             return self.send(copies);
         }
         let (share, mut body) = (self.settings.memory.holder(Lane::Replica).take(copies.len() as u64), Body::default());
@@ -108,7 +106,8 @@ impl Drop for Responder {
 /// the listener and every connection.
 pub async fn serve(listener: TcpListener, settings: Arc<PeerSettings>, service: Arc<dyn Service>) {
     let handshakes = Arc::new(Semaphore::new(settings.limits.handshakes_max));
-    let shared = Arc::new(ListenerState { settings, service, connections: Mutex::default() });
+    let shared =
+        Arc::new(ListenerState { settings, service, connections: Mutex::default(), old_release_warning: Once::new() });
     let mut connections = JoinSet::new();
     for number in 0u64.. {
         let Ok(permit) = handshakes.clone().acquire_owned().await else { return };
@@ -142,6 +141,7 @@ struct ListenerState {
     settings: Arc<PeerSettings>,
     service: Arc<dyn Service>,
     connections: Mutex<BTreeMap<u64, Inbound>>,
+    old_release_warning: Once,
 }
 
 impl ListenerState {
@@ -150,6 +150,10 @@ impl ListenerState {
             Ok(line) => {
                 drop(permit);
                 self.serve_one(number, line).await;
+            }
+            // The old node cannot name the release to install. It keeps retrying and is not authenticated, so warn only once.
+            Err(DialError::HandshakeError(HandshakeError::Ours(refusal @ Refusal::OldRelease(_)))) => {
+                self.old_release_warning.call_once(|| tracing::warn!("refused a connection: {refusal}"));
             }
             // Anybody can cause this, as often as they like; it is counted, and said aloud at the dialing node.
             Err(error) => tracing::debug!("a greeting came to nothing: {error}"),
@@ -169,7 +173,7 @@ impl ListenerState {
             biased;
             () = outbox.closed() => {}
             _ = writer.join_next() => {}
-            () = self.read(&line.hello, read, line.buffer, &outbox) => {}
+            () = self.read(line.hello.node_id, read, line.buffer, &outbox) => {}
         }
     }
 
@@ -187,12 +191,11 @@ impl ListenerState {
         InboundGuard { shared: self, number }
     }
 
-    async fn read(&self, hello: &Hello, mut read: Reader, mut buffer: BytesMut, outbox: &Arc<Outbox>) {
-        let from = hello.node_id;
+    async fn read(&self, from: NodeId, mut read: Reader, mut buffer: BytesMut, outbox: &Arc<Outbox>) {
         let mut reader = FrameReader::new(self.settings.limits.frame_bytes_max);
         let mut long_frames = LongFrames::new(self.settings.memory.clone(), outbox.clone());
         loop {
-            if let Err(error) = self.dispatch(hello, &mut reader, &mut buffer, &mut long_frames, outbox).await {
+            if let Err(error) = self.dispatch(from, &mut reader, &mut buffer, &mut long_frames, outbox).await {
                 PeerStats::add(&self.settings.stats.frames_corrupt, 1);
                 tracing::warn!(peer = %from, "closing the peer's link: {error}");
                 return;
@@ -218,13 +221,12 @@ impl ListenerState {
 
     async fn dispatch(
         &self,
-        hello: &Hello,
+        from: NodeId,
         reader: &mut FrameReader,
         buffer: &mut BytesMut,
         long_frames: &mut LongFrames,
         outbox: &Arc<Outbox>,
     ) -> Result<(), FrameError> {
-        let (from, takes_chunks) = (hello.node_id, hello.knows & KNOWS_CHUNKED_ANSWERS != 0);
         while let Some(frame) = reader.next(buffer)? {
             PeerStats::add(&self.settings.stats.frames_in, 1);
             match frame.kind {
@@ -232,7 +234,7 @@ impl ListenerState {
                     let hold = Some(outbox.hold(frame.payload.len() + CALL_WEIGHT_BYTES));
                     let (settings, outbox, _memory) =
                         (self.settings.clone(), outbox.clone(), long_frames.whole(&frame));
-                    let answer = Responder { settings, outbox, id: frame.id, hold, takes_chunks, _memory };
+                    let answer = Responder { settings, outbox, id: frame.id, hold, _memory };
                     self.service.call(from, frame.payload, answer);
                 }
                 Kind::Tell => self.service.tell(from, frame.payload),

@@ -2,14 +2,13 @@
 //!
 //! # Contract
 //! - When [`pull`] has ended well, this node has committed all that the other held at its beginning; [`push`] is the same the other way.
-//! - Where that cannot be done (an earlier release, no index, an expiry that has passed, no complete home), the caller is told, and moves the whole.
+//! - Where that cannot be done (no index, an expiry that has passed, no complete home), the caller is told, and moves the whole.
 //! - Whatever looks at every member does so on a thread that serves nobody.
 
 use crate::domain::causality::{Actor, Hlc, NodeId};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::reconcile::{ReconcileRequest, TAKEN, difference_body, read_difference, request_body};
 use crate::membership::view::View;
-use crate::peer::handshake::KNOWS_DIFFERENCES;
 use crate::peer::link::{CallError, Link};
 use crate::replica::Replica;
 use crate::runtime::env::spawn_blocking;
@@ -35,9 +34,6 @@ pub struct Pulled {
 
 /// Takes in what another home holds. `None`: the whole has to travel.
 pub async fn pull(replica: &Arc<Replica>, link: &Link, key: &StorageKey) -> Result<Option<Pulled>, CallError> {
-    if !link.knows(KNOWS_DIFFERENCES) {
-        return Ok(None);
-    }
     let _epoch = replica.in_flight.enter();
     // From before the home is asked: what it says is as good as read at it.
     let gc_watermark = replica.gc_watermark().max(Hlc(1));
@@ -67,7 +63,7 @@ pub async fn pull(replica: &Arc<Replica>, link: &Link, key: &StorageKey) -> Resu
 
 /// Has another home take in what this one holds. False: the whole has to travel.
 pub async fn push(link: &Link, key: &StorageKey) -> Result<bool, CallError> {
-    Ok(link.knows(KNOWS_DIFFERENCES) && link.ask(request_body(key, None), 2 * RESPONSE_TIMEOUT).await? == TAKEN)
+    Ok(link.ask(request_body(key, None), 2 * RESPONSE_TIMEOUT).await? == TAKEN)
 }
 
 /// The answer to another home; `None`: the whole has to travel.

@@ -199,7 +199,6 @@ fn between(start: Option<i64>, end: Option<i64>, arguments: u8) -> AccessPattern
     const MAX: i64 = ELEMENTS_MAX as i64;
     const MIN: i64 = -MAX;
     match (start, end) {
-        // An earlier release knows these.
         (Some(0..), Some(end @ 0..MAX)) => AccessPattern::First(end as usize + 1),
         (Some(start @ MIN..0), Some(..0)) => AccessPattern::Last(start.unsigned_abs() as usize),
         (Some(start), Some(end)) => AccessPattern::Ranks { start, end, is_reverse: false, arguments },

@@ -36,7 +36,6 @@ use crate::domain::object::Object;
 use crate::domain::object::watch_version::WatchVersion;
 use crate::dynamo::gossip::swaps::{Place, Places};
 use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
-use crate::peer::handshake::KNOWS_SPANS;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::session::transaction::{Seen, WatchList, Watched};
@@ -162,7 +161,7 @@ impl WatchedState {
 
     /// A read that is told the version of a long collection, and not its members.
     fn by_version(&self, get: Operation) -> Operation {
-        if !self.coordinator.asks(&get.key) || !self.coordinator.nodes_lacking(KNOWS_SPANS).is_empty() {
+        if !self.coordinator.asks(&get.key) {
             return get;
         }
         Operation { kind: excerpt::ask(AccessPattern::Version, []), ..get }

@@ -22,7 +22,6 @@ use crate::domain::collection::{AccessPattern, Kind, Member, score, score_bytes}
 use crate::domain::object::Object;
 use crate::domain::object::value::Value;
 use crate::dynamo::message::operation::{Edit, OperationKind, Outcome, Work};
-use crate::peer::handshake::KNOWS_SPANS;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
@@ -49,7 +48,7 @@ fn kind<V: Value>(object: &Object<V>, now_ms: u64) -> Result<Option<Kind>, Reply
 
 /// Reads a field's siblings at R.
 pub fn get(coordinator: &Coordinator, target: Target, name: Bytes) -> Step {
-    let may_be_long = coordinator.asks(target.key()) && coordinator.nodes_lacking(KNOWS_SPANS).is_empty();
+    let may_be_long = coordinator.asks(target.key());
     let kind = if may_be_long { excerpt::ask(AccessPattern::Siblings, [name.clone()]) } else { OperationKind::Get };
     let answer = move |outcomes: Outcomes, now_ms| {
         told(object(outcomes).and_then(|object| context_and_values(&object, &name, now_ms)))

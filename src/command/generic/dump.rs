@@ -13,7 +13,6 @@ mod reader;
 use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, or_reply, put, put_held};
 use crate::command::arguments::{Form, integer, is, syntax_error};
-use crate::command::run::collection;
 use crate::command::step::Step;
 use crate::command::string::substrings::value_bytes_max;
 use crate::domain::allowance::{Allowance, Claim, Refused};
@@ -41,14 +40,7 @@ pub fn dump(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 /// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]`
 pub fn restore(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let (now_ms, limit) = (context.now_ms, value_bytes_max(context));
-    let server = context.server.clone();
-    let writable = move |held: &Held| match held {
-        Held::Collection(_) => collection::refusal(&server.coordinator),
-        _ => Ok(()),
-    };
-    or_reply(
-        Target::named(context, &arguments[1]).and_then(|target| restore_at(target, arguments, now_ms, limit, writable)),
-    )
+    or_reply(Target::named(context, &arguments[1]).and_then(|target| restore_at(target, arguments, now_ms, limit)))
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -132,14 +124,7 @@ impl Restored {
     }
 }
 
-/// `writable`: whether something of this kind can be kept now.
-fn restore_at(
-    target: Target,
-    arguments: &[Bytes],
-    now_ms: u64,
-    limit: u64,
-    writable: impl Fn(&Held) -> Result<(), Reply> + Send + 'static,
-) -> Result<Step, Reply> {
+fn restore_at(target: Target, arguments: &[Bytes], now_ms: u64, limit: u64) -> Result<Step, Reply> {
     let options = Options::read(&arguments[4..])?;
     let writer = target.clone();
     if !options.replaces {
@@ -152,27 +137,20 @@ fn restore_at(
             if restored.is_past(looked_ms) {
                 return Ok(Step::Reply(Reply::Ok));
             }
-            writable(&restored.held)?;
             Ok(restored.put(writer, Basis::seen(object), true))
         }));
     }
     match Restored::open(arguments, options.absolute, now_ms, limit, &target.allowance) {
         // Only a command that has read something can wait for memory and start again.
         Err(reply) if reply == Refused::Deferred.into() => Ok(target.probe(|_, _| Err(Refused::Deferred.into()))),
-        restored => replace(target, restored?, now_ms, writable),
+        restored => replace(target, restored?, now_ms),
     }
 }
 
 /// RESTORE with REPLACE.
-fn replace(
-    target: Target,
-    restored: Restored,
-    now_ms: u64,
-    writable: impl Fn(&Held) -> Result<(), Reply>,
-) -> Result<Step, Reply> {
+fn replace(target: Target, restored: Restored, now_ms: u64) -> Result<Step, Reply> {
     let writer = target.clone();
     if !restored.is_past(now_ms) {
-        writable(&restored.held)?;
         return Ok(restored.put(writer, Basis::Local, false));
     }
     Ok(target.get_string(move |object, now_ms| match object.shown(now_ms) {

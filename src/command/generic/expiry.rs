@@ -13,7 +13,6 @@ use crate::command::arguments::{Form, integer, invalid_expire_time, is};
 use crate::command::step::{Step, Then};
 use crate::domain::object::value::Metadata;
 use crate::dynamo::message::operation::{Basis, Edit, NewExpiry, OperationKind, Work};
-use crate::peer::handshake::{KNOWS_EXCERPTS, KNOWS_SPANS};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
@@ -60,8 +59,7 @@ pub fn pexpireat(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 
 /// `PERSIST key`: 1 when the key no longer expires, 0 when there is none or it did not.
 pub fn persist(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let may_edit = context.server.coordinator.nodes_lacking(KNOWS_SPANS).is_empty();
-    or_reply(Target::named(context, &arguments[1]).map(|target| persist_at(target, may_edit)))
+    or_reply(Target::named(context, &arguments[1]).map(persist_at))
 }
 
 /// Redis rounds to the nearest second.
@@ -86,24 +84,21 @@ fn show_at(target: Target, number: fn(u64, u64) -> u64) -> Step {
 
 fn change(context: &mut CommandContext, arguments: &[Bytes], form: Form, command: &'static str) -> Step {
     let now_ms = context.now_ms;
-    let may_edit = context.server.coordinator.nodes_lacking(KNOWS_EXCERPTS).is_empty();
     let target = Target::named(context, &arguments[1]);
-    or_reply(target.and_then(|target| change_at(target, arguments, form, command, now_ms, may_edit)))
+    or_reply(target.and_then(|target| change_at(target, arguments, form, command, now_ms)))
 }
 
-/// `may_edit`: whether all nodes know [`Work::Expire`].
 fn change_at(
     target: Target,
     arguments: &[Bytes],
     form: Form,
     command: &'static str,
     begun_ms: u64,
-    may_edit: bool,
 ) -> Result<Step, Reply> {
     let conditions = Conditions::read(&arguments[3..])?;
     let at = form.absolute_ms(integer(&arguments[2])?, begun_ms).ok_or_else(|| invalid_expire_time(command))?;
     let after = move |now_ms| u64::try_from(at).ok().filter(|at| *at > now_ms);
-    let (edited, writer) = (after(begun_ms).filter(|_| may_edit), target.clone());
+    let (edited, writer) = (after(begun_ms), target.clone());
     let then = move |head: Metadata, now_ms| {
         let current = head.expiry(now_ms);
         let Some(shown) = head.shown(now_ms).filter(|_| conditions.hold(at, current)) else {
@@ -129,20 +124,19 @@ fn change_at(
     Ok(if edited.is_some() { target.probe(then) } else { target.look(then) })
 }
 
-/// `may_edit`: whether all nodes know [`NewExpiry::Never`].
-fn persist_at(target: Target, may_edit: bool) -> Step {
+fn persist_at(target: Target) -> Step {
     let writer = target.clone();
     let then = move |head: Metadata, now_ms| {
         if !head.expires(now_ms) {
             return Ok(Step::Reply(Reply::Integer(0)));
         }
-        if may_edit && head.may_stand_for_more(now_ms) {
+        if head.may_stand_for_more(now_ms) {
             let edit = Edit::kind(Work::Expire(NewExpiry::Never));
             return Ok(Step::Ask(smallvec![writer.operation(edit)], Then::Plain(count_changed)));
         }
         Ok(writer.change(OperationKind::Expire { at: None, seen: Box::new(head) }, Reply::Integer(1)))
     };
-    if may_edit { target.probe(then) } else { target.look(then) }
+    target.probe(then)
 }
 
 /// When a new expiry is set.
@@ -208,7 +202,7 @@ mod tests {
     }
 
     fn expire_step(text: &str) -> Step {
-        or_reply(change_at(target(), &arguments(text), Form::Ex, "expire", NOW_MS, true))
+        or_reply(change_at(target(), &arguments(text), Form::Ex, "expire", NOW_MS))
     }
 
     fn sets(step: Step) -> Option<u64> {
@@ -309,14 +303,14 @@ mod tests {
             assert_eq!(replies(expire_step(&format!("expire k {text}"))), Reply::error(error), "{text}");
         }
         let farthest =
-            change_at(target(), &arguments("pexpireat k 9223372036854775807"), Form::PxAt, "pexpireat", NOW_MS, true);
+            change_at(target(), &arguments("pexpireat k 9223372036854775807"), Form::PxAt, "pexpireat", NOW_MS);
         assert_eq!(sets(after_get(or_reply(farthest), one("v"))), Some(i64::MAX as u64));
     }
 
     #[test]
     fn persist_counts_only_what_expired() {
-        assert_eq!(sets(after_get(persist_at(target(), true), expiring(5))), None);
-        assert_eq!(replies(after_get(persist_at(target(), true), one("v"))), Reply::Integer(0));
-        assert_eq!(replies(after_get(persist_at(target(), true), Object::default())), Reply::Integer(0));
+        assert_eq!(sets(after_get(persist_at(target()), expiring(5))), None);
+        assert_eq!(replies(after_get(persist_at(target()), one("v"))), Reply::Integer(0));
+        assert_eq!(replies(after_get(persist_at(target()), Object::default())), Reply::Integer(0));
     }
 }

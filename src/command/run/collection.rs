@@ -6,7 +6,6 @@
 //! - One that only reads gets all its keys at R. One that writes and names several does so, too, and then changes each key in one step:
 //!   first those that gain something, and only once that is acknowledged those that merely lose. So an element that moves is never nowhere.
 //! - Of a long collection among several keys only an [excerpt] is read, where that is enough.
-//! - While a node of an earlier release is in the cluster they all answer an error that names it.
 
 use crate::command::CommandContext;
 use crate::command::arguments::is;
@@ -27,7 +26,6 @@ use crate::domain::collection::{AccessPattern, Evaluation, Held, Request, Select
 use crate::domain::key::StorageKey;
 use crate::domain::object::indexed::listing::Listing;
 use crate::dynamo::message::operation::{Edit, Operation, OperationKind, Outcome, Work};
-use crate::peer::handshake::{KNOWS_EXCERPTS, KNOWS_MEMBERS};
 use crate::resp::encode::{Protocol, array_of_bulks};
 use crate::resp::reply::Reply;
 use crate::runtime::env::random_u64;
@@ -121,19 +119,6 @@ pub fn needs(arguments: &[Bytes]) -> AccessPattern {
     }
 }
 
-/// Refuses while there are nodes of an earlier release in the cluster, and names them: they could not read what is written.
-pub fn refusal(coordinator: &Coordinator) -> Result<(), Reply> {
-    let older = coordinator.nodes_lacking(KNOWS_MEMBERS);
-    if older.is_empty() {
-        return Ok(());
-    }
-    Err(Reply::error(format!(
-        "ERR hashes, sets, sorted sets and lists need this release on every node, and an earlier one runs on {}; nothing was \
-         changed; upgrade it and try again",
-        older.join(", ")
-    )))
-}
-
 fn evaluated(arguments: &[Bytes]) -> Option<(&'static Entry, Evaluate)> {
     match find(arguments) {
         Found::Command(entry) => evaluator(entry).map(|evaluate| (entry, evaluate)),
@@ -168,7 +153,6 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
     let command = entry.command;
     let further_keys = further_keys(entry);
     let writes = command.is(flag::WRITE);
-    refusal(&context.server.coordinator)?;
     let mut places = SmallVec::<[usize; 2]>::new();
     command.key_places(arguments).for_each(|place| places.push(place));
     let needs = if places.len() == 1 || moves(entry) { (command.needs)(arguments) } else { AccessPattern::All };
@@ -203,8 +187,7 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
                 Target::named(context, &arguments[*place])
             });
             let targets = targets.collect::<Result<Vec<Target>, Reply>>()?;
-            let by_excerpts = moves(entry) && context.server.coordinator.nodes_lacking(KNOWS_EXCERPTS).is_empty();
-            let (excerpt, without_members) = (by_excerpts.then_some(needs), without_members(entry));
+            let (excerpt, without_members) = (moves(entry).then_some(needs), without_members(entry));
             let request = Request { allowance: Allowance::deferring(context.session.read_budget.clone()), ..request };
             let many = Many { request, evaluate, targets, excerpt, without_members };
             match further_keys.filter(|_| has_pattern(arguments)) {

@@ -8,14 +8,9 @@ use crate::domain::causality::NodeTag;
 use crate::domain::collection::{EncodedReply, Request};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
-use crate::dynamo::message::forward::Knows;
-use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome, Work};
+use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::quorum::get;
-use crate::membership::view::{Node, View};
-use crate::peer::handshake::{
-    KNOWS_DELTAS, KNOWS_DIFFERENCES, KNOWS_EXCERPTS, KNOWS_HEADS, KNOWS_MEMBERS, KNOWS_STRING_READS,
-};
-use crate::replica::write::edit::{COLLECTION_BYTES_MAX, COLLECTION_BYTES_WHOLE_MAX};
+use crate::membership::view::View;
 use crate::runtime::memory_budget::LARGE_BYTES;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -157,48 +152,6 @@ impl Ctx<'_> {
         match self.read_budget {
             Some(read_budget) => read_budget.take_in_outcome(outcome, is_read),
             None => outcome,
-        }
-    }
-
-    /// Whether a node knows heads; else it is sent whole objects.
-    pub fn knows_metadata(&self, node: u16) -> bool {
-        self.view.nodes[usize::from(node)].link.as_ref().is_none_or(|link| link.knows(KNOWS_HEADS))
-    }
-
-    /// Whether a node knows changes of long collections; else it is sent these whole.
-    pub fn knows_changes(&self, node: u16) -> bool {
-        self.view.nodes[usize::from(node)].link.as_ref().is_none_or(|link| link.knows(KNOWS_DELTAS))
-    }
-
-    /// How operations are forwarded to a node.
-    pub fn knows(&self, node: u16) -> Knows {
-        let link = self.view.nodes[usize::from(node)].link.as_ref();
-        let knows = |what| link.is_none_or(|link| link.knows(what));
-        Knows {
-            heads: knows(KNOWS_HEADS),
-            changes: knows(KNOWS_DELTAS),
-            probes: knows(KNOWS_DIFFERENCES),
-            string_reads: knows(KNOWS_STRING_READS),
-        }
-    }
-
-    /// The most bytes that a collection may come to which is kept `n` times.
-    pub fn collection_bytes_max(&self, key: &StorageKey, n: u8) -> usize {
-        let lacks = |node: &Node| node.link.as_ref().is_some_and(|link| link.lacks(KNOWS_DELTAS));
-        let is_whole = !self.is_alone(key, n) && self.view.nodes.iter().any(lacks);
-        if is_whole { COLLECTION_BYTES_WHOLE_MAX } else { COLLECTION_BYTES_MAX }
-    }
-
-    /// Whether a node can be asked to do this.
-    pub fn knows_kind(&self, node: u16, kind: &OperationKind) -> bool {
-        match kind {
-            OperationKind::Expire { .. } => self.knows_metadata(node),
-            OperationKind::Edit(edit) => {
-                let needed = if matches!(edit.work, Work::Expire(_)) { KNOWS_EXCERPTS } else { KNOWS_MEMBERS };
-                let link = &self.view.nodes[usize::from(node)].link;
-                link.as_ref().is_none_or(|link| link.knows(needed))
-            }
-            _ => true,
         }
     }
 

@@ -138,8 +138,7 @@ impl<'a> Dispatch<'a> {
         let first = first.filter(|first| is_long || self.ctx.view.nodes[usize::from(*first)].is_in_service());
         let first = first.filter(|first| usize::from(*first) != self.ctx.view.me);
         // Where nothing changes there is no order to keep, and a hop is saved.
-        if let Some(first) =
-            first.filter(|first| is_long && followed.is_none() && !unable && self.ctx.knows_changes(*first))
+        if let Some(first) = first.filter(|_| is_long && followed.is_none() && !unable)
             && let Some((outcome, known)) = replica.evaluate_quiet(&operation.key, &operation.kind, self.now_ms)
             && let Route::Here(candidates) =
                 route_of(self.ctx.view, &operation.key, policy.n, Forwarding::Never, avoid, false)
@@ -151,13 +150,6 @@ impl<'a> Dispatch<'a> {
         let placed = match followed.or(first) {
             Some(node) => Route::At(node),
             None => route_of(self.ctx.view, &operation.key, policy.n, forwarding, avoid, unable),
-        };
-        let placed = match placed {
-            // An older release would take the head for an object, and knows nothing of members.
-            Route::At(node) if !self.ctx.knows_kind(node, &operation.kind) => {
-                route_of(self.ctx.view, &operation.key, policy.n, Forwarding::Never, avoid, false)
-            }
-            placed => placed,
         };
         let by_index = is_long && self.ctx.is_alone(&operation.key, policy.n);
         if asked && !is_read {
@@ -453,19 +445,11 @@ impl<'a> Dispatch<'a> {
                 // Only a long collection is compared and not read.
                 None => Err(replica.probe_indexed(&key).map_or(NotStored::Lacks, |_| Failure::WrongType.into())),
             },
-            OperationKind::Edit(edit) => {
-                let bytes_max = self.ctx.collection_bytes_max(&key, policy.n);
-                match reading {
-                    Some(reading) => {
-                        let change = Change { edit, reading, bytes_max };
-                        replica.edit(&mut self.batch, &key, change, conflict, home, now_ms)
-                    }
-                    // Should it need the whole, that is read first after all.
-                    None => replica
-                        .edit_indexed(&mut self.batch, &key, edit, bytes_max, now_ms)
-                        .unwrap_or(Err(NotStored::Lacks)),
-                }
-            }
+            OperationKind::Edit(edit) => match reading {
+                Some(reading) => replica.edit(&mut self.batch, &key, Change { edit, reading }, conflict, home, now_ms),
+                // Should it need the whole, that is read first after all.
+                None => replica.edit_indexed(&mut self.batch, &key, edit, now_ms).unwrap_or(Err(NotStored::Lacks)),
+            },
             OperationKind::Get
             | OperationKind::GetString
             | OperationKind::Ask(_)

@@ -20,7 +20,7 @@ use super::waits::Waits;
 use crate::coordinator::{Asker, Coordinator};
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::membership::view::View;
-use crate::replica::write::edit::{COLLECTION_BYTES_MAX, Change};
+use crate::replica::write::edit::Change;
 use crate::replica::write::increment::Reading;
 use crate::replica::write::{NotStored, Stored};
 use crate::storage::commit::batch::Batch;
@@ -129,12 +129,11 @@ fn store(coordinator: &Coordinator, view: &View, operations: &[Operation], batch
             _ if !unleased.is_empty() => Err(NotStored::Failed(Failure::ClockSpent)),
             OperationKind::Put(put) => replica.put(batch, &operation.key, put, conflict, None, now_ms),
             OperationKind::Edit(edit) => {
-                let change =
-                    Change { edit, reading: Reading::own(replica.gc_watermark()), bytes_max: COLLECTION_BYTES_MAX };
+                let change = Change { edit, reading: Reading::own(replica.gc_watermark()) };
                 // One before it may have found the collection long.
                 let by_index = replica
                     .has_index(&operation.key)
-                    .then(|| replica.edit_indexed(batch, &operation.key, edit, change.bytes_max, now_ms));
+                    .then(|| replica.edit_indexed(batch, &operation.key, edit, now_ms));
                 by_index
                     .flatten()
                     .unwrap_or_else(|| replica.edit(batch, &operation.key, change, conflict, None, now_ms))

@@ -22,7 +22,6 @@ use crate::dynamo::message::data::read_responses;
 use crate::dynamo::message::forward;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome, Work};
 use crate::membership::view::View;
-use crate::peer::handshake::KNOWS_PUTS;
 use crate::peer::link::CallError;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::runtime::env::spawn_blocking;
@@ -328,11 +327,7 @@ impl InFlightBatch {
                 if takes_long { drop(spawn_blocking(answered)) } else { answered() }
             };
             match &self.view.nodes[usize::from(node)].link {
-                Some(link) => {
-                    let refuses = link.knows(KNOWS_PUTS);
-                    let body = if refuses { requests.into_body_of_puts() } else { requests.into_body() };
-                    link.call_from(now, body, timeout, Box::new(done));
-                }
+                Some(link) => link.call_from(now, requests.into_body_of_puts(), timeout, Box::new(done)),
                 None => done(Err(CallError::NotSent)),
             }
         }
@@ -515,7 +510,7 @@ impl InFlightBatch {
                 OpState::Forwarded { operation, .. } => operation.as_deref(),
                 _ => None,
             });
-            forward::request_body(operations, self.ctx().knows(node))
+            forward::request_body(operations)
         };
         let health = self.view.nodes[usize::from(node)].health.clone();
         let (in_flight, sent) = (self.clone(), Instant::now());

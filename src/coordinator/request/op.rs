@@ -242,10 +242,10 @@ impl Op {
             }
             let frame = outbound.frame(send.to);
             match (&stored.head, &stored.changes) {
-                (Some(head), _) if !again && ctx.knows_metadata(send.to) => {
+                (Some(head), _) if !again => {
                     frame.requests.write_head(&self.key, head, send.sync, home, stored.gc_watermark);
                 }
-                (_, Some(changes)) if !again && ctx.knows_changes(send.to) => {
+                (_, Some(changes)) if !again => {
                     frame.requests.write_changes(&self.key, changes, send.sync, home, stored.gc_watermark);
                 }
                 _ => {
@@ -330,15 +330,9 @@ impl Op {
             (OpState::GetMetadata(read_op), Response::Same) => {
                 read_op.machine.answered(&self.key, node, read_op.own, None)
             }
-            (OpState::GetMetadata(read_op), answer @ (Response::Metadata(_) | Response::Object(_))) => {
-                let mut head = match answer {
-                    Response::Metadata(head) => *head,
-                    // An older release sends all it has.
-                    Response::Object(object) => object.into_metadata(),
-                    _ => return,
-                };
+            (OpState::GetMetadata(read_op), Response::Metadata(mut head)) => {
                 ctx.coordinator.replica.drop_flushed_siblings(self.key.database(), &mut head);
-                read_op.machine.answered(&self.key, node, read_op.own, Some(head));
+                read_op.machine.answered(&self.key, node, read_op.own, Some(*head));
             }
             (OpState::Get(read_op), Response::Object(mut object)) => {
                 // It may not have heard of a flush yet.
@@ -471,17 +465,6 @@ impl Op {
         if is_taken_over && (self.decided || !is_shown) {
             return;
         }
-        // An older release sends whole objects.
-        let looks = match &self.state {
-            OpState::Forwarded { operation: Some(operation), .. } => {
-                matches!(operation.kind, OperationKind::GetMetadata | OperationKind::Probe)
-            }
-            state => matches!(state, OpState::GetMetadata(_)),
-        };
-        outcome = match outcome {
-            Outcome::Got(object) if looks => Outcome::GotMetadata(Box::new(object.into_metadata())),
-            outcome => outcome,
-        };
         match &mut outcome {
             Outcome::Got(object) => ctx.coordinator.replica.drop_flushed_siblings(self.key.database(), object),
             Outcome::GotMetadata(head) => ctx.coordinator.replica.drop_flushed_siblings(self.key.database(), head),

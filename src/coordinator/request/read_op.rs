@@ -210,8 +210,8 @@ impl<V: ReadValue> ReadOp<V> {
             }
             let frame = outbound.frame(node);
             match &self.known {
-                Some(known) if ctx.knows_changes(node) => frame.requests.compare(key, known),
-                _ => frame.requests.read(key, V::known(self.own)),
+                Some(known) => frame.requests.compare(key, known),
+                None => frame.requests.read(key, V::known(self.own)),
             }
             frame.ops.push(at);
             frame.hurry |= self.machine.has_spare();
@@ -280,8 +280,7 @@ impl ReadOp {
         }
     }
 
-    /// Goes on with a long collection of which R homes were asked whether they know more than this node. Those of an earlier release have sent what they
-    /// hold, if it was something else.
+    /// Continues a read of a large collection after R home nodes have compared their copies with this node's.
     fn compared(&mut self, key: &StorageKey, ctx: &Ctx<'_>, outbound: &mut Outbound) -> Option<Outcome> {
         let others = self.machine.take_merged();
         let reading = (!others.is_empty()).then(|| Reading {

@@ -5,7 +5,7 @@
 //! - Each block names what is before it by a hash. One that was written behind something else does not count, nor does any after it.
 //!
 //! ```text
-//! 0     format version: 7; 3 has the dots alone of what is gone, and lies behind no root record
+//! 0     format version: 7
 //! 1..9  xxh3_64 of the record or the block before, u64
 //! 9..   deltas until the end, each:
 //!         u64   the epoch of this node's actor for the key
@@ -33,7 +33,6 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 const VERSION: u8 = 7;
-const VERSION_WITHOUT_NAMES: u8 = 3;
 const HEADER_BYTES: usize = 9;
 const DOT_BYTES: usize = 24;
 
@@ -59,7 +58,7 @@ pub struct Delta {
 pub struct Removed {
     /// Which one.
     pub dot: Dot,
-    /// The name it had; `None`: it was a tombstone, or lay in a block without names.
+    /// The name it had; `None`: it was a tombstone.
     pub name: Option<Bytes>,
 }
 
@@ -79,10 +78,10 @@ fn read_dot(reader: &mut Reader<'_>) -> Result<Dot, Damaged> {
     Ok(Dot { hlc: Hlc(hlc), actor: Actor { node: NodeTag(node), actor_epoch: Hlc(actor_epoch) } })
 }
 
-fn read_removed(reader: &mut Reader<'_>, has_names: bool) -> Result<Vec<Removed>, Damaged> {
+fn read_removed(reader: &mut Reader<'_>) -> Result<Vec<Removed>, Damaged> {
     let removed = (0..reader.count(DOT_BYTES)?).map(|_| {
         let dot = read_dot(reader)?;
-        let name = if has_names && reader.flag()? { Some(reader.shared()?) } else { None };
+        let name = if reader.flag()? { Some(reader.shared()?) } else { None };
         Ok(Removed { dot, name })
     });
     removed.collect()
@@ -103,7 +102,7 @@ pub fn read_changes(bytes: &Bytes) -> Result<(Summary, Vec<Delta>), Damaged> {
     let before = Summary::read(&mut reader)?;
     let mut changes = Vec::new();
     while reader.remaining() > 0 {
-        let removed = read_removed(&mut reader, true)?;
+        let removed = read_removed(&mut reader)?;
         let written = Object::<Bytes>::decode(&reader.shared()?)?.into_held();
         changes.push(Delta { actor_epoch: Hlc::default(), removed, written });
     }
@@ -160,7 +159,7 @@ impl Block {
         Block { body }
     }
 
-    /// One that is stored, to be filled further; `None` if it is of an earlier format.
+    /// One that is stored, to be filled further; `None` if it is damaged.
     pub fn resume(sealed: &[u8]) -> Option<Block> {
         let body = codec::unseal(sealed).ok().filter(|body| body.len() >= HEADER_BYTES && body[0] == VERSION)?;
         Some(Block { body: body.to_vec() })
@@ -209,16 +208,16 @@ pub fn is_behind(block: &[u8], before: u64) -> bool {
 
 /// Whether these bytes begin as a block does.
 pub fn is_block(bytes: &[u8]) -> bool {
-    matches!(bytes.first(), Some(&(VERSION | VERSION_WITHOUT_NAMES)))
+    bytes.first() == Some(&VERSION)
 }
 
 /// The deltas of a block.
 pub fn read_block(block: &Bytes) -> Result<Vec<Delta>, Damaged> {
     let mut reader = Reader::within(codec::unseal(block)?, block);
-    let has_names = reader.slice(HEADER_BYTES)?[0] == VERSION;
+    reader.slice(HEADER_BYTES)?;
     let mut deltas = Vec::new();
     while reader.remaining() > 0 {
-        let (actor_epoch, removed) = (Hlc(reader.u64()?), read_removed(&mut reader, has_names)?);
+        let (actor_epoch, removed) = (Hlc(reader.u64()?), read_removed(&mut reader)?);
         deltas.push(Delta { actor_epoch, removed, written: Object::decode(&reader.shared()?)? });
     }
     Ok(deltas)

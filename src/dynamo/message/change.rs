@@ -1,7 +1,6 @@
 //! What members tell each other about a change of the ring: how far each is, and the votes ([`crate::dynamo::gossip::vote`]).
 //!
-//! All of it travels inside [`Control`](super::control::Control), and only to members that say in their greeting that they
-//! know it ([`crate::peer::handshake::KNOWS_CHANGES`]).
+//! All of it travels inside [`Control`](super::control::Control).
 
 use crate::domain::causality::NodeTag;
 use crate::domain::ring_config::Configuration;

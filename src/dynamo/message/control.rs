@@ -66,8 +66,7 @@ pub enum Control {
     Report(Report),
     /// "I am about to stop: in this incarnation (start number) send clients elsewhere." Answered by [`Control::Same`].
     Leaving(u64),
-    /// "There is data already: let me in, and move what I am to keep." Answered by [`Control::JoinResponse`]. This message and the
-    /// ones below go only to nodes that [know them](crate::peer::handshake::KNOWS_CHANGES).
+    /// "There is data already: let me in, and move what I am to keep." Answered by [`Control::JoinResponse`].
     TakePlace(PlaceRequest),
     /// How far a member is in the change of the ring. No answer.
     Progress(ChangeReport),
@@ -83,15 +82,14 @@ pub enum Control {
     Invite(String),
     /// Whether the invited node has come.
     Invited(Result<(), Refusal>),
-    /// "These are my shared registers", by the hash of them. Answered by [`Control::Same`] or [`Control::RegistersAre`]. This and
-    /// what follows goes only to nodes that [know](crate::peer::handshake::KNOWS_REGISTERS) it.
+    /// "These are my shared registers", by the hash of them. Answered by [`Control::Same`] or [`Control::RegistersAre`].
     Registers(u64),
     /// Encoded shared registers, as an answer.
     RegistersAre(Vec<u8>),
     /// "Take these in." Answered by [`Control::Same`] once they are merged and saved, or by [`Control::Refused`].
     SetRegisters(Vec<u8>),
     /// [`Control::SetState`] or [`Control::Vote`], told as what differs from the asker's cluster state. Answered as that is, or by
-    /// [`Control::Pull`] from who has another state. It goes only to nodes that [know](crate::peer::handshake::KNOWS_PATCHES) it.
+    /// [`Control::Pull`] from who has another state.
     Patched(Patched),
 }
 
@@ -260,10 +258,10 @@ pub enum Refusal {
     /// The node asked has too much to do, or is stopping.
     #[error("this node cannot take the message now; nothing changed; ask again")]
     Busy,
-    /// The ring cannot change while these members run an older release, or may.
+    /// Only release 36286b7 sends this: it refuses its first ring change until it has connected to these nodes.
     #[error(
-        "the ring of a cluster with data can change only when all members know how: {0} run an older release, or have not been \
-         seen yet; nothing changed; ask again when they run this one"
+        "the ring cannot change yet, because a node of release 36286b7 has not connected to {0}; nothing changed; retry when \
+         those nodes are up"
     )]
     OlderRelease(String),
     /// Two clusters have grown from one.

@@ -6,10 +6,8 @@
 //!                          makes it: values are not wanted)
 //!             u8 1 write   key piece, object piece, flag sync, u64 home (0: the receiver is a home itself),
 //!                          u64 the GC watermark of the complete home it was read at, when it was read (0: read elsewhere)
-//!             u8 2 head    as write, with a head in the place of the object ([`Length`](crate::domain::object::value::Length)); only to
-//!                          nodes that [know](crate::peer::handshake::KNOWS_HEADS) it
-//!             u8 3 changes as write, with changes in the place of the object ([`encode_changes`](crate::domain::object::delta::encode_changes)); this and the
-//!                          next only to nodes that [know](crate::peer::handshake::KNOWS_DELTAS) them
+//!             u8 2 head    as write, with a head in the place of the object ([`Length`](crate::domain::object::value::Length))
+//!             u8 3 changes as write, with changes in the place of the object ([`encode_changes`](crate::domain::object::delta::encode_changes))
 //!             u8 4 compare key piece, then what the asker has ([`Summary`]): answered with same, or refused
 //! answers   one for each request, in order:
 //!             u8 0 same    what the asker has
@@ -51,8 +49,7 @@ const WRITE_HEAD_BYTES: usize = 26;
 /// is refused then ([`Refusal::Long`]), and need not travel more than once.
 pub const ONE_OF_SEVERAL: Digest = Digest(u128::MAX);
 
-/// The upper half of a digest that asks for a head. An older release takes it for a digest that nothing has, and answers with the whole
-/// object.
+/// The upper half of a digest that asks for a head.
 const LOOKING: u64 = 0xffff_ffff_ffff_fffe;
 
 /// What an asker gives as the digest of what it has, if it wants no values.

@@ -29,8 +29,7 @@ pub enum RequestKind {
     Subscriptions = 7,
     /// A page of the keys a node holds: [`super::keys`].
     Keys = 8,
-    /// As [`RequestKind::Replicate`], but every write is a coordinator's put: [`super::data`]. Only to members that say in their
-    /// greeting that they know it ([`crate::peer::handshake::KNOWS_PUTS`]).
+    /// As [`RequestKind::Replicate`], but every write is a coordinator's put: [`super::data`].
     Put = 9,
     /// What differs of a long collection: [`super::reconcile`].
     Reconcile = 10,

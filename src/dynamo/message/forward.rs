@@ -7,10 +7,10 @@
 //!               1 put     u8 flags (1 value, 2 expiry, 4 id), [value piece], [u64 Unix ms], [id piece],
 //!                         u8 basis: 0 local, 1 given (context as object piece), 2 nothing, 3 seen (object piece; its values may be
 //!                           empty, for all it has is overwritten)
-//!               2 expire  flag, [u64 Unix ms], object piece
+//!               2 (reserved)
 //!               3 increment   list of i64
 //!               4 look        as get; answered with a head
-//!               5 expire      as 2, with a head for the object
+//!               5 expire      flag, [u64 Unix ms], head piece
 //!               6 edit        piece (postcard)
 //!               7 ask         piece (postcard): as get, but answered as an edit where that is less
 //!               8 probe       as look, but one member may stand for all
@@ -24,8 +24,7 @@
 //!               entry, if there is one, as in 4
 //! ```
 //!
-//! Act 9 goes only to nodes that [know](crate::peer::handshake::KNOWS_STRING_READS) it, act 8 only to nodes that [know](crate::peer::handshake::KNOWS_DIFFERENCES) that.
-//! Act 7 goes only to nodes that [know](crate::peer::handshake::KNOWS_DELTAS) changes of long collections, act 6 only to nodes that [know](crate::peer::handshake::KNOWS_MEMBERS) members of collections, acts 4 and 5 only to nodes that [know](crate::peer::handshake::KNOWS_HEADS) them. A context travels as an object without siblings.
+//! A context travels as an object without siblings.
 
 use super::data::read_key;
 use super::data_plane::{DATA, RequestKind};
@@ -50,23 +49,10 @@ const TOLD_BYTES_MIN: usize = 5;
 /// Room for an outcome with a context of three actors.
 const OUTCOME_BYTES: usize = 96;
 
-/// What a node knows that operations are forwarded to.
-#[derive(Clone, Copy, Debug)]
-pub struct Knows {
-    /// Heads. Else it is asked for whole objects, and must not be sent an [`OperationKind::Expire`].
-    pub heads: bool,
-    /// Changes of long collections. Else it is asked for whole ones.
-    pub changes: bool,
-    /// [`OperationKind::Probe`]. Else it is asked for whole heads.
-    pub probes: bool,
-    /// [`OperationKind::GetString`]. Else it is asked for whole objects.
-    pub string_reads: bool,
-}
-
-/// The body that forwards these operations to a node that knows so much.
-pub fn request_body<'a>(operations: impl Iterator<Item = &'a Operation>, knows: Knows) -> Vec<u8> {
+/// The body that forwards these operations.
+pub fn request_body<'a>(operations: impl Iterator<Item = &'a Operation>) -> Vec<u8> {
     let mut out = vec![DATA, RequestKind::Forward as u8];
-    operations.for_each(|operation| put_operation(&mut out, operation, knows));
+    operations.for_each(|operation| put_operation(&mut out, operation));
     out
 }
 
@@ -147,20 +133,19 @@ fn read_outcome(reader: &mut Reader<'_>) -> Result<Outcome, Damaged> {
     })
 }
 
-fn put_operation(out: &mut Vec<u8>, operation: &Operation, knows: Knows) {
+fn put_operation(out: &mut Vec<u8>, operation: &Operation) {
     put_bytes(out, operation.key.as_bytes());
     put_u8(out, operation.r.unwrap_or(0));
     put_u8(out, operation.w.unwrap_or(0));
     match &operation.kind {
-        OperationKind::Ask(request) if knows.changes => {
+        OperationKind::Ask(request) => {
             put_u8(out, 7);
             put_bytes(out, &postcard::to_allocvec(request).unwrap_or_default());
         }
-        OperationKind::GetString if knows.string_reads => put_u8(out, 9),
-        // There it is read, and judged here.
-        OperationKind::Get | OperationKind::GetString | OperationKind::Ask(_) => put_u8(out, 0),
-        OperationKind::Probe if knows.probes => put_u8(out, 8),
-        OperationKind::GetMetadata | OperationKind::Probe => put_u8(out, if knows.heads { 4 } else { 0 }),
+        OperationKind::GetString => put_u8(out, 9),
+        OperationKind::Get => put_u8(out, 0),
+        OperationKind::Probe => put_u8(out, 8),
+        OperationKind::GetMetadata => put_u8(out, 4),
         OperationKind::Put(put) => {
             put_u8(out, 1);
             put_put(out, put);
@@ -266,11 +251,9 @@ fn read_operation(reader: &mut Reader<'_>) -> Result<Operation, Damaged> {
     let kind = match reader.u8()? {
         0 => OperationKind::Get,
         1 => OperationKind::Put(read_put(reader)?),
-        kind @ (2 | 5) => {
+        5 => {
             let at = if reader.flag()? { Some(reader.u64()?) } else { None };
-            let seen =
-                if kind == 2 { read_object(reader)?.into_metadata() } else { Metadata::decode(&reader.shared()?)? };
-            OperationKind::Expire { at, seen: Box::new(seen) }
+            OperationKind::Expire { at, seen: Box::new(Metadata::decode(&reader.shared()?)?) }
         }
         4 => OperationKind::GetMetadata,
         8 => OperationKind::Probe,
@@ -380,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_release_is_told_only_of_needs_that_it_knows() {
+    fn only_simple_access_patterns_are_sent() {
         let read = |needs| {
             let bytes = postcard::to_allocvec(&request(needs)).unwrap();
             postcard::from_bytes::<Request>(&bytes).unwrap().needs
@@ -429,18 +412,9 @@ mod tests {
         let key = StorageKey::new(1, b"key").unwrap();
         let operations: Vec<Operation> =
             acts.into_iter().map(|kind| Operation { key: key.clone(), kind, r: None, w: Some(2) }).collect();
-        let knows = Knows { heads: true, changes: true, probes: true, string_reads: true };
-        let body = Bytes::from(request_body(operations.iter(), knows));
+        let body = Bytes::from(request_body(operations.iter()));
         let read = read_request(&body.slice(2..)).unwrap();
         assert_eq!(format!("{read:?}"), format!("{operations:?}"));
-        let knows = Knows { changes: false, string_reads: false, ..knows };
-        let later_reads =
-            operations.iter().filter(|one| matches!(one.kind, OperationKind::GetString | OperationKind::Ask(_)));
-        let read = read_request(&Bytes::from(request_body(later_reads, knows)).slice(2..)).unwrap();
-        assert!(matches!(
-            read[..],
-            [Operation { kind: OperationKind::Get, .. }, Operation { kind: OperationKind::Get, .. }]
-        ));
     }
 
     #[test]

@@ -1,5 +1,4 @@
-//! The messages by which two homes [reconcile](crate::domain::object::indexed::difference) a long collection. Only to nodes that
-//! [know](crate::peer::handshake::KNOWS_DIFFERENCES) them.
+//! The messages by which two homes [reconcile](crate::domain::object::indexed::difference) a long collection.
 //!
 //! ```text
 //! request   0 (data), 10 (reconcile), key piece, then:

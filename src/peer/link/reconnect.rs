@@ -74,7 +74,6 @@ impl Link {
             if state.stopped {
                 return Duration::ZERO;
             }
-            self.knowledge.heard(line.hello.knows);
             state.outbox = Some(outbox.clone());
             state.hello = Some(line.hello);
             state.unheard_since = None;

@@ -3,7 +3,7 @@
 //!
 //! # Contract
 //! - A command is judged and carried out in one step; of several, each sees what those before it left.
-//! - A collection that would grow beyond [`Change::bytes_max`] is left as it is, and the command is told so.
+//! - A collection that would grow beyond [`COLLECTION_BYTES_MAX`] is left as it is, and the command is told so.
 //! - What may be forgotten elsewhere is not added to, as [`super::increment`] says; it is written anew.
 
 use super::increment::Reading;
@@ -31,17 +31,8 @@ pub const COLLECTION_BYTES_MAX: usize = 256 << 20;
 /// The most members it may have: whoever needs all of them takes about a microsecond for each.
 pub const COLLECTION_MEMBERS_MAX: usize = 3_000_000;
 
-/// The same while nodes of an earlier release keep it, too: each change sends them the whole.
-pub const COLLECTION_BYTES_WHOLE_MAX: usize = 1 << 20;
-
-/// What is told to a command whose change would make a collection longer than `limit`.
-pub fn too_long(limit: usize) -> &'static str {
-    if limit > COLLECTION_BYTES_WHOLE_MAX {
-        "ERR this collection would exceed 268435456 bytes or 3000000 members; nothing was changed; spread it over several keys"
-    } else {
-        "ERR this collection would exceed 1048576 bytes; nothing was changed; spread it over several keys"
-    }
-}
+/// The error returned when a change would make a collection exceed one of these limits.
+pub const TOO_LONG: &str = "ERR this collection would exceed 268435456 bytes or 3000000 members; nothing was changed; spread it over several keys";
 
 /// How long a collection is.
 #[derive(Clone, Copy, Debug, Default)]
@@ -56,13 +47,13 @@ impl Size {
     }
 
     /// Whether it is within the limits also after writes of [so many bytes](Write::bytes).
-    pub(super) fn has_room(self, added: usize, bytes_max: usize) -> bool {
-        self.bytes + added <= bytes_max && self.members + added / MEMBER_BYTES <= COLLECTION_MEMBERS_MAX
+    pub(super) fn has_room(self, added: usize) -> bool {
+        self.bytes + added <= COLLECTION_BYTES_MAX && self.members + added / MEMBER_BYTES <= COLLECTION_MEMBERS_MAX
     }
 
     /// Whether it has grown beyond a limit. One that was beyond it already may stay so.
-    pub(super) fn outgrows(self, before: Size, bytes_max: usize) -> bool {
-        self.bytes > bytes_max.max(before.bytes) || self.members > COLLECTION_MEMBERS_MAX.max(before.members)
+    pub(super) fn outgrows(self, before: Size) -> bool {
+        self.bytes > COLLECTION_BYTES_MAX.max(before.bytes) || self.members > COLLECTION_MEMBERS_MAX.max(before.members)
     }
 }
 
@@ -77,8 +68,6 @@ pub struct Change<'a> {
     pub edit: &'a Edit,
     /// What was read.
     pub reading: Reading,
-    /// The most bytes a collection may come to.
-    pub bytes_max: usize,
 }
 
 /// A record while it is edited.
@@ -92,7 +81,6 @@ struct RecordEdit<'a> {
     first: Option<Hlc>,
     is_changed: bool,
     entry: Option<Entry>,
-    bytes_max: usize,
 }
 
 impl Replica {
@@ -157,7 +145,7 @@ impl Replica {
     fn apply_edit(
         &self,
         (key, record): (&StorageKey, &Record),
-        Change { edit, mut reading, bytes_max }: Change<'_>,
+        Change { edit, mut reading }: Change<'_>,
         conflict: Conflict,
         at_home: bool,
         now_ms: u64,
@@ -186,7 +174,6 @@ impl Replica {
             first: None,
             is_changed: false,
             entry: None,
-            bytes_max,
         };
         let told = match &edit.work {
             Work::Run(requests) => {
@@ -204,7 +191,7 @@ impl Replica {
                 return Err(Failure::WrongType.into());
             }
             Work::Write { writes, expiry, .. } => {
-                editing.write(writes, *expiry)?.map_err(|full| full.failure(bytes_max))?;
+                editing.write(writes, *expiry)?.map_err(Full::failure)?;
                 Vec::new()
             }
             Work::Settle { kind, member, seen } => {
@@ -215,7 +202,7 @@ impl Replica {
                     object.settle_member((*kind, member), seen, editor)
                 };
                 let bytes = member.name.len() + member.value.len();
-                editing.change(bytes, true, settle)?.map_err(|full| full.failure(bytes_max))?;
+                editing.change(bytes, true, settle)?.map_err(Full::failure)?;
                 Vec::new()
             }
             Work::Expire(expiry) => editing.expire(*expiry).map(|()| Vec::new())?,
@@ -267,7 +254,7 @@ impl RecordEdit<'_> {
             (evaluator.evaluate)(request, &self.object.select(request, self.now_ms), self.now_ms);
         Ok(match self.write(&writes, None)? {
             Ok(()) => told,
-            Err(Full::Collection) => Err(too_long(self.bytes_max).to_owned()),
+            Err(Full::Collection) => Err(TOO_LONG.to_owned()),
             Err(Full::Position) => Err(TOO_DEEP.to_owned()),
         })
     }
@@ -309,7 +296,7 @@ impl RecordEdit<'_> {
         change: impl FnOnce(&mut Object<Held>, &mut Editor<'_, Held>) -> Result<Edited, NotEdited>,
     ) -> Result<Result<(), Full>, Failure> {
         let before = Size::of(&self.object);
-        let may_exceed = !before.has_room(added, self.bytes_max);
+        let may_exceed = !before.has_room(added);
         let old = (may_exceed || may_fail).then(|| self.object.clone());
         let (replica, now_ms, first) = (self.replica, self.now_ms, &mut self.first);
         let mut timestamp = |above: Hlc| {
@@ -328,8 +315,7 @@ impl RecordEdit<'_> {
             Err(NotEdited::ClockSpent) => return Err(Failure::ClockSpent),
             Err(NotEdited::PositionFull) => Full::Position,
             Ok(edited) => {
-                if !may_exceed || !self.object.has_members() || !Size::of(&self.object).outgrows(before, self.bytes_max)
-                {
+                if !may_exceed || !self.object.has_members() || !Size::of(&self.object).outgrows(before) {
                     self.is_changed |= edited.is_changed;
                     self.entry = edited.entry.or(self.entry);
                     return Ok(Ok(()));
@@ -343,9 +329,9 @@ impl RecordEdit<'_> {
 }
 
 impl Full {
-    fn failure(self, bytes_max: usize) -> Failure {
+    fn failure(self) -> Failure {
         match self {
-            Full::Collection => Failure::CollectionFull { limit: bytes_max as u32 },
+            Full::Collection => Failure::CollectionFull { limit: COLLECTION_BYTES_MAX as u32 },
             Full::Position => Failure::PositionFull,
         }
     }

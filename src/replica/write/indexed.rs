@@ -6,7 +6,7 @@
 //! - Other homes are not sent the collection but the changes alone. Who has missed something before refuses them ([`Refusal::Lacks`]), and has to
 //!   [catch up](Replica::merge_difference).
 
-use super::edit::{Size, too_long};
+use super::edit::{Size, TOO_LONG};
 use super::{NotStored, Stored, keyed};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::{EncodedReply, Evaluation, Evaluator, Kind, MEMBER_BYTES, Member, Request, Write};
@@ -56,7 +56,6 @@ struct IndexEdit<'a> {
     replica: &'a Replica,
     indexed: &'a mut Indexed,
     now_ms: u64,
-    bytes_max: usize,
     /// The first stamp that was given.
     first: Option<Hlc>,
     deltas: Vec<Delta>,
@@ -82,7 +81,6 @@ impl Replica {
         batch: &mut Batch,
         key: &StorageKey,
         edit: &Edit,
-        bytes_max: usize,
         now_ms: u64,
     ) -> Option<Result<Stored, NotStored>> {
         let evaluator = *self.evaluator.get()?;
@@ -94,7 +92,7 @@ impl Replica {
             return self.delete_indexed(batch, key, edit.seen.as_ref(), now_ms);
         }
         if edit.work.replaces() {
-            return self.replace_indexed(batch, key, edit, bytes_max, now_ms);
+            return self.replace_indexed(batch, key, edit, now_ms);
         }
         let flushed = self.flushes.version();
         let mut stop = Stop::NeedsAll;
@@ -109,16 +107,8 @@ impl Replica {
             let before = indexed.summary(key);
             let unlogged =
                 Unlogged::with_capacity(if let Work::Run(requests) = &edit.work { requests.len() } else { 1 });
-            let mut editing = IndexEdit {
-                replica: self,
-                indexed,
-                now_ms,
-                bytes_max,
-                first: None,
-                deltas: Vec::new(),
-                unlogged,
-                entry: None,
-            };
+            let mut editing =
+                IndexEdit { replica: self, indexed, now_ms, first: None, deltas: Vec::new(), unlogged, entry: None };
             let told: Result<Vec<EncodedReply>, Stop> = match &edit.work {
                 Work::Run(requests) => requests.iter().map(|request| editing.run(request, evaluator)).collect(),
                 Work::Write { writes, .. } => editing.write(writes).map(|()| Vec::new()),
@@ -282,7 +272,7 @@ impl IndexEdit<'_> {
         }
         match self.write(&writes) {
             Ok(()) => Ok(told),
-            Err(Stop::Full) => Ok(Err(too_long(self.bytes_max).to_owned())),
+            Err(Stop::Full) => Ok(Err(TOO_LONG.to_owned())),
             Err(stop) => Err(stop),
         }
     }
@@ -309,7 +299,7 @@ impl IndexEdit<'_> {
     fn settle(&mut self, (kind, member): (Kind, &Member), seen: &Context) -> Result<(), Stop> {
         let is_plain = kind == self.indexed.kind()
             && seen.highest().ms() <= self.now_ms + FUTURE_MS_MAX
-            && self.size().has_room(member.name.len() + member.value.len() + MEMBER_BYTES, self.bytes_max);
+            && self.size().has_room(member.name.len() + member.value.len() + MEMBER_BYTES);
         let before = self.indexed.part_with(BTreeSet::from([&member.name[..]])).filter(|_| is_plain);
         let (before, actor, highest) = (before.ok_or(Stop::NeedsAll)?, self.actor()?, self.indexed.highest());
         let (replica, now_ms, mut after) = (self.replica, self.now_ms, before.clone());
@@ -335,7 +325,7 @@ impl IndexEdit<'_> {
         };
         let mut editor = Editor { actor, writer: replica.tag, now_ms, timestamp: &mut timestamp, doubtful: &|_| false };
         if let [write] = writes
-            && size.has_room(write.bytes(), self.bytes_max)
+            && size.has_room(write.bytes())
             && self.indexed.edit_in_place(write, &mut editor, &mut self.unlogged)?
         {
             return Ok(());
@@ -355,7 +345,7 @@ impl IndexEdit<'_> {
             members: (size.members + members(&after)).saturating_sub(members(&before)),
         };
         // A tombstone may be longer than the member that it is left for.
-        if size_after.outgrows(size, self.bytes_max) && !writes.iter().all(Write::frees_space) {
+        if size_after.outgrows(size) && !writes.iter().all(Write::frees_space) {
             return Err(Stop::Full);
         }
         self.entry = entry;

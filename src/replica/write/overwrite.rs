@@ -83,7 +83,6 @@ impl Replica {
         batch: &mut Batch,
         key: &StorageKey,
         edit: &Edit,
-        bytes_max: usize,
         now_ms: u64,
     ) -> Option<Result<Stored, NotStored>> {
         let Work::Write { writes, expiry, .. } = &edit.work else { return None };
@@ -105,7 +104,7 @@ impl Replica {
                 Editor { actor, writer: self.tag, now_ms, timestamp: &mut timestamp, doubtful: &|_| false };
             object.edit(writes.first()?, *expiry, &mut editor).ok()?;
             let before = Size { bytes: indexed.bytes(), members: indexed.len() };
-            let has_room = !object.has_members() || !Size::of(&object).outgrows(before, bytes_max);
+            let has_room = !object.has_members() || !Size::of(&object).outgrows(before);
             has_room.then_some(Record { actor_epoch: Some(actor.actor_epoch), object })
         });
         edited(replaced, first.unwrap_or_default())

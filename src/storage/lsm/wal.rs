@@ -5,7 +5,7 @@
 //!
 //! | bytes | header |
 //! |---|---|
-//! | 8 | `DYNLOG` 0 and the format, 2 (format 1 has no values elsewhere) |
+//! | 8 | `DYNLOG` 0 and the format, 2 |
 //! | 8 | the sequence number of its first record |
 //! | 4 | CRC32 of the 16 bytes before |
 //!

@@ -7,7 +7,7 @@ const LIMIT: u64 = 1000;
 
 fn restore_of(arguments: &[&[u8]]) -> Step {
     let arguments: Vec<Bytes> = arguments.iter().map(|argument| Bytes::copy_from_slice(argument)).collect();
-    or_reply(restore_at(target(), &arguments, NOW_MS, LIMIT, |_| Ok(())))
+    or_reply(restore_at(target(), &arguments, NOW_MS, LIMIT))
 }
 
 fn dumped() -> Vec<u8> {

@@ -3,7 +3,6 @@
 //! # Contract
 //! - `CONFIG SET` changes it on every node, and it stays so when they are started anew.
 //! - A node that is started with letters of its own, in its file or by a flag, sets them for all.
-//! - A node of an earlier release publishes nothing.
 
 use crate::command::Server;
 use crate::config::KeyspaceEvents;

@@ -34,14 +34,13 @@ use tokio::time::Instant;
 pub fn only(server: &Server, session: &Session, requests: &[Request]) -> Option<&'static Entry> {
     let is_plain = fast_path::is_open() && is_plain_session(session) && !server.pause.is_on() && !server.is_loading();
     let entry = if is_plain { common(requests) } else { None };
-    let is_refused = |entry: &Entry| !is_of_strings(entry) && collection::refusal(&server.coordinator).is_err();
     let is_long = |request: &Request| {
         let database = server.coordinator.databases().stored(session.database);
         server.coordinator.replica().has_index(&StorageKey::any(database, &request.arguments[1]))
     };
     // A long hash is sent as it is read.
     let is_listed = |entry: &Entry| entry.name == "hgetall" && requests.iter().any(is_long);
-    entry.filter(|entry| !server.keyspace_events.concerns(entry) && !is_refused(entry) && !is_listed(entry))
+    entry.filter(|entry| !server.keyspace_events.concerns(entry) && !is_listed(entry))
 }
 
 /// The plain command that all requests are.

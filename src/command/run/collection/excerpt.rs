@@ -8,7 +8,6 @@ use crate::command::failure;
 use crate::coordinator::Coordinator;
 use crate::domain::collection::{AccessPattern, Held, Member, Request, Selection};
 use crate::dynamo::message::operation::{Edited, Operation, OperationKind, Outcome};
-use crate::peer::handshake::KNOWS_EXCERPTS;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -72,7 +71,7 @@ pub fn ask(needs: AccessPattern, names: impl IntoIterator<Item = Bytes>) -> Oper
 
 /// Reads a key for who is content with so many members of a long collection: the first in the order of its index, which for all but lists is by chance.
 pub fn sample(coordinator: &Coordinator, target: Target, count: usize) -> Operation {
-    let may_be_long = coordinator.asks(target.key()) && coordinator.nodes_lacking(KNOWS_EXCERPTS).is_empty();
+    let may_be_long = coordinator.asks(target.key());
     target.operation(if may_be_long { ask(AccessPattern::First(count), []) } else { OperationKind::Get })
 }
 

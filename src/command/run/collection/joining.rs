@@ -15,7 +15,6 @@ use crate::command::table::{Entry, flag};
 use crate::coordinator::Coordinator;
 use crate::domain::collection::{AccessPattern, Held};
 use crate::dynamo::message::operation::OperationKind;
-use crate::peer::handshake::KNOWS_SPANS;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
@@ -57,7 +56,7 @@ impl Join {
         };
         let first = usize::from(entry.command.is(flag::WRITE));
         let may_be_long = many.targets.get(first..)?.iter().any(|target| coordinator.asks(target.key()));
-        (may_be_long && coordinator.nodes_lacking(KNOWS_SPANS).is_empty()).then_some(Join { kind, first })
+        may_be_long.then_some(Join { kind, first })
     }
 
     /// The first round.

@@ -28,7 +28,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Hashes of names are the cursors of HSCAN and its kin, and a client that keeps those in a double has so many bits.
-pub(super) const HASH_BITS: u32 = f64::MANTISSA_DIGITS;
+const HASH_BITS: u32 = f64::MANTISSA_DIGITS;
 
 const OWN_ACTOR: u8 = 1;
 const OWN_WRITER: u8 = 2;

@@ -1,7 +1,7 @@
 //! What a command is shown of a long collection, and how it is to be judged by that.
 
 use super::Indexed;
-use super::entry::{self, HASH_BITS};
+use super::entry;
 use crate::domain::allowance::DECODED_MEMBER_BYTES;
 use crate::domain::collection::{AccessPattern, Collection, Ends, FindRanges, Held, Kind, Member, Request, Selection};
 use bytes::Bytes;
@@ -106,8 +106,6 @@ impl Indexed {
                 members.extend(member);
             }
             AccessPattern::Page { from, count } => {
-                // A cursor with all bits of the hash comes from a node of an earlier release.
-                let from = if from >> HASH_BITS == 0 { from } else { from >> (u64::BITS - HASH_BITS) };
                 let (mut rest, mut last) = (self.members.from((from, &[])).peekable(), None);
                 // Names of one hash are told together.
                 while let Some((hash, entry)) =

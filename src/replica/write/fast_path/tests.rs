@@ -11,7 +11,6 @@ use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::operation::Edit;
 use crate::replica::clock::wall_ms;
 use crate::replica::tests::{replica_behind, value};
-use crate::replica::write::edit::COLLECTION_BYTES_MAX;
 use crate::replica::write::increment::Reading;
 use crate::replica::write::keyed;
 use proptest::collection::vec;
@@ -172,7 +171,7 @@ fn an_edit_writes_the_same_bytes() {
                 is_exclusive: false,
                 is_atomic: false,
             };
-            let change = Change { edit, reading: Reading::own(Hlc(1)), bytes_max: COLLECTION_BYTES_MAX };
+            let change = Change { edit, reading: Reading::own(Hlc(1)) };
             // The general way may take a stamp though it changes nothing.
             twins.fast.clock.raise(twins.general.clock.last());
             let fast = twins.fast.edit_packed(&key, &twins.record(&key)?, &change, now_ms)?;
@@ -193,7 +192,7 @@ fn an_edit_takes_in_a_record_that_was_read_and_is_not_here_any_more() {
     home.edit(&[], &trial::put("b", "2"), 2);
     let record = Some(Record { actor_epoch: None, object: home.object.into_held() }.encode());
     let edit = &Edit { work: Work::Run(vec![request("set k c 3")]), seen: None, is_exclusive: false, is_atomic: false };
-    let change = Change { edit, reading: Reading { record, ..Reading::own(Hlc(1)) }, bytes_max: COLLECTION_BYTES_MAX };
+    let change = Change { edit, reading: Reading { record, ..Reading::own(Hlc(1)) } };
     twins.fast.edit(&mut Batch::new(), &key, change, Siblings, None, wall_ms()).unwrap();
     assert_eq!(twins.fast.read(&key).unwrap().siblings.len(), 3);
 }

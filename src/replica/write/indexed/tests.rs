@@ -11,7 +11,7 @@ use crate::dynamo::message::data::Response;
 use crate::dynamo::message::operation::OperationKind;
 use crate::replica::clock::wall_ms;
 use crate::replica::tests::{key, replica};
-use crate::replica::write::edit::{self, COLLECTION_BYTES_MAX};
+use crate::replica::write::edit;
 use crate::replica::write::increment::Reading;
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -73,11 +73,11 @@ fn store(replica: &Arc<Replica>, line: &str) -> (Edited, bool) {
 fn change(replica: &Arc<Replica>, line: &str) -> (Edited, Option<Bytes>, bool) {
     let OperationKind::Edit(edit) = Edit::kind(Work::Run(vec![request(line)])) else { panic!("an edit") };
     let mut batch = Batch::new();
-    let by_index = replica.edit_indexed(&mut batch, &key(), &edit, COLLECTION_BYTES_MAX, wall_ms());
+    let by_index = replica.edit_indexed(&mut batch, &key(), &edit, wall_ms());
     let is_indexed = by_index.is_some();
     let outcome = by_index.unwrap_or_else(|| {
         let reading = Reading { gc_watermark: Hlc(1), of_home: true, ..Reading::default() };
-        let change = edit::Change { edit: &edit, reading, bytes_max: COLLECTION_BYTES_MAX };
+        let change = edit::Change { edit: &edit, reading };
         replica.edit(&mut batch, &key(), change, Conflict::Siblings, None, wall_ms())
     });
     let (edited, changes) = match outcome {

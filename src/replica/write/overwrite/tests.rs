@@ -8,7 +8,6 @@ use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::operation::{Edit, Work};
 use crate::replica::clock::wall_ms;
 use crate::replica::tests::{key, replica};
-use crate::replica::write::edit::COLLECTION_BYTES_MAX;
 use bytes::Bytes;
 use proptest::prelude::*;
 use std::sync::Arc;
@@ -110,7 +109,7 @@ proptest! {
         let expiry = new_expires.then(|| wall_ms() + 60_000);
         let work = Work::Write { writes: vec![write.clone()], expiry, if_absent: false };
         let edit = Edit { work, seen: None, is_exclusive: false, is_atomic: false };
-        let stored = committed(&writer, |batch| writer.edit_indexed(batch, &key(), &edit, COLLECTION_BYTES_MAX, wall_ms()));
+        let stored = committed(&writer, |batch| writer.edit_indexed(batch, &key(), &edit, wall_ms()));
         let stored = stored.unwrap().unwrap();
         let copy = Object::decode(&stored.object.unwrap()).unwrap();
 
@@ -144,9 +143,7 @@ fn a_watched_collection_is_changed_or_deleted_only_as_it_was_seen() {
                 holding(object),
                 Edit { work: work.clone(), seen: Some(watched.clone()), is_exclusive: false, is_atomic: false },
             );
-            let edited = committed(&replica, |batch| {
-                replica.edit_indexed(batch, &key(), &edit, COLLECTION_BYTES_MAX, wall_ms())
-            });
+            let edited = committed(&replica, |batch| replica.edit_indexed(batch, &key(), &edit, wall_ms()));
             assert_eq!(matches!(edited, Some(Ok(_))), !is_touched, "{work:?}");
             assert_eq!(held(&replica) == *object, is_touched);
             assert_eq!(held(&replica).has_members(), is_touched || !(work.deletes() || work.replaces()));

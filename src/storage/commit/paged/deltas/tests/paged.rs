@@ -234,21 +234,18 @@ fn a_collection_that_has_shrunk_is_one_record_again() {
 }
 
 #[test]
-fn blocks_without_names_and_what_a_note_names_are_taken_up_by_the_first_write_back() {
+fn blocks_behind_a_record_and_what_a_note_names_are_taken_up_by_the_first_write_back() {
     let (engine, key, record) = (Arc::new(MemoryEngine::new()), key(), list(FIRST));
     let (key, name) = (key.as_bytes(), delta::hash(&record.encode()));
-    let mut body = Block::behind(name).sealed()[..9].to_vec();
-    body[0] = 3;
-    let gone = record.object.siblings[0].dot;
-    crate::util::codec::put_u64(&mut body, ACTOR.actor_epoch.0);
-    crate::util::codec::put_count(&mut body, 1);
-    [gone.hlc.0, gone.actor.node.0, gone.actor.actor_epoch.0]
-        .into_iter()
-        .for_each(|word| crate::util::codec::put_u64(&mut body, word));
-    Object::<Held> { siblings: Vec::new(), ..record.object.clone() }.encode_piece(&mut body);
+    let mut block = Block::behind(name);
+    block.push(&delta::Delta {
+        actor_epoch: ACTOR.actor_epoch,
+        removed: vec![delta::Removed::of(&record.object.siblings[0])],
+        written: Object::<Held> { siblings: Vec::new(), ..record.object.clone() },
+    });
     let stored = [
         (Bytes::copy_from_slice(key), record.encode().to_vec()),
-        (block_key(key, name, 0), crate::util::codec::seal(body)),
+        (block_key(key, name, 0), block.sealed()),
         (block_key(key, 0, 0), 77u64.to_be_bytes().to_vec()),
         (block_key(key, 77, 0), b"of a compaction that did not end".to_vec()),
     ];
