@@ -150,7 +150,7 @@ fn siblings_within_long_collections_are_seen_and_settled() {
     }
     let lengths = ["HLEN h", "ZCARD z", "SCARD s"].map(|line| cluster.connect(1).run(line).integer());
     assert_eq!(lengths, [401; 3]);
-    let refusal = "ERR a set's member has no value but 1; nothing was changed; SREM removes it";
+    let refusal = "ERR the value of a set member must be 1; nothing was changed; use SREM to remove the member";
     assert_eq!(cluster.connect(1).run("DYN.SET s FIELD both 2").error(), refusal);
 }
 

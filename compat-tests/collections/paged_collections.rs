@@ -224,7 +224,7 @@ fn a_rename_whose_chunks_fail_says_so_and_keeps_its_source() {
     let told = interrupted.expect("it is never interrupted");
     let line = told.error();
     assert!(line.starts_with("NOQUORUM ") && line.contains("another kind of value"), "{line}");
-    assert!(line.contains("may hold only a part of the members; delete the destination and repeat"), "{line}");
+    assert!(line.contains("may hold only some of the members; delete the destination and repeat"), "{line}");
     assert_eq!(other.done("SCARD old").integer(), MANY as i64);
 
     other.done("DEL new");

@@ -1,10 +1,10 @@
-//! ACL: users, and what each may do.
+//! The ACL command: manages users and their permissions.
 //!
 //! # Contract
-//! - Rules, answers and errors are Redis 7.0's. `OK` to a change means that every node that can be reached has saved it and goes by
-//!   it; an error that begins with NOQUORUM, that it holds here and will everywhere; any other, that nothing changed.
-//! - While a member runs a release without users, users cannot be changed: it would let in whom the others refuse.
-//! - No answer, log line or error holds a password, only their SHA-256.
+//! - Rules, replies and errors match Redis 7.0. `OK` after a change means that every reachable node has saved and
+//!   applied it. An error that begins with `NOQUORUM` means that the change applies on this node and will reach the
+//!   others. Any other error means that nothing changed.
+//! - Replies, log lines and errors never contain a password, only its SHA-256 hash.
 
 pub mod categories;
 pub mod check;
@@ -298,7 +298,7 @@ pub fn save(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
                 Reply::Ok
             }
             failed => {
-                tracing::warn!("the ACL file could not be written: {failed:?}");
+                tracing::warn!("could not write the ACL file: {failed:?}");
                 Reply::error(
                     "ERR There was an error trying to save the ACLs. Please check the server logs for more information",
                 )
@@ -354,29 +354,29 @@ pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
         "ACL <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
         &[
             "CAT [<category>]",
-            "    List the categories of commands, or the commands of one.",
+            "    List the command categories, or the commands in one category.",
             "DELUSER <username> [<username> ...]",
             "    Delete users, on all nodes.",
             "DRYRUN <username> <command> [<arg> ...]",
-            "    Tell whether a user may run a command, without running it.",
+            "    Check whether a user may run a command, without running it.",
             "GENPASS [<bits>]",
-            "    Make a password of 256 random bits, or of so many.",
+            "    Generate a password with the given number of random bits (default: 256).",
             "GETUSER <username>",
-            "    Show what is set of a user.",
+            "    Show a user's rules.",
             "LIST",
             "    Show all users as lines of an ACL file.",
             "LOAD",
-            "    Have all nodes take over the users of this node's ACL file.",
+            "    Load the users from this node's ACL file and apply them on all nodes.",
             "LOG [<count> | RESET]",
-            "    Show what was refused on this node, or forget it.",
+            "    Show the requests that this node denied, or clear the log.",
             "SAVE",
             "    Write the users into this node's ACL file.",
             "SETUSER <username> <attribute> [<attribute> ...]",
-            "    Make or change a user, on all nodes.",
+            "    Create or modify a user, on all nodes.",
             "USERS",
             "    List the names of all users.",
             "WHOAMI",
-            "    Tell who this connection is logged in as.",
+            "    Return the name of this connection's user.",
         ],
     )
 }

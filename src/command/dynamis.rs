@@ -1,16 +1,20 @@
-//! The commands that plain Redis does not have: siblings and their context, quorums, policies, introspection.
+//! The `DYN.*` commands, which Redis does not have: siblings and their causal context, quorums, policies and
+//! introspection.
 //!
-//! Picture: two people edited one shopping list at home, each their own copy. `DYN.GET` hands you both copies and a
-//! slip that says "these are the ones you have read" (the *context*, §4.4). You merge them, and with that slip
-//! `DYN.SET` replaces exactly those: a third copy that arrived meanwhile stays beside yours.
+//! For example, suppose two clients update a shopping cart concurrently. `DYN.GET` returns both versions (the
+//! *siblings*) and a *context* that identifies them (§4.4 of the Dynamo paper). A client merges the versions and passes
+//! the context to `DYN.SET`, which replaces exactly those two. A third version that was written in the meantime remains
+//! as a sibling.
 //!
 //! # Contract
-//! - `DYN.SET` with a context has [`Basis::Given`], without one [`Basis::Nothing`]: a new sibling. `DYN.DEL` without one
-//!   has [`Basis::Local`].
-//! - A context that does not decode is an error and changes nothing; nothing here guesses what a client has seen.
-//! - Options stand in any order; the last of a repeated one counts. A wrong form asks nothing.
-//! - Members of collections have siblings of their own: [`field`].
-//! - [`policy`] holds DYN.QUORUM and DYN.DATABASE; [`cluster`] holds DYN.RING, DYN.MEMBERS and DYN.EXPLAIN.
+//! - `DYN.SET` with a context uses [`Basis::Given`]. Without one it uses [`Basis::Nothing`], which adds a sibling.
+//!   `DYN.DEL` without a context uses [`Basis::Local`].
+//! - A context that cannot be decoded causes an error and changes nothing. These commands never guess what a client has
+//!   seen.
+//! - Options may appear in any order, and the last of a repeated option wins. A malformed command issues no operations.
+//! - Each member of a collection has its own siblings; see [`field`].
+//! - [`policy`] implements `DYN.QUORUM` and `DYN.DATABASE`. [`cluster`] implements `DYN.RING`, `DYN.MEMBERS` and
+//!   `DYN.EXPLAIN`.
 
 pub mod cluster;
 mod field;

@@ -1,17 +1,18 @@
-//! Errors in Redis's format, for every way in which an operation can fail.
+//! Turns every failure of an operation into an error in Redis's format.
 //!
-//! Somebody reads these lines at three in the morning, in another program's log, without this manual. So each line says
-//! what is known, whether anything was changed, and what to do now.
+//! Operators read these errors in application logs, often without the manual at hand. Each error therefore says what
+//! failed, whether anything was changed, and what to do.
 //!
 //! # Contract
-//! The prefix alone says whether repeating a request is safe:
-//! - `NOREPLICAS`: too few replicas, or the nodes do not agree yet who keeps the key; nothing was changed.
-//! - `NOQUORUM`: something was changed, or may yet be. No client library repeats it by itself.
-//! - `LOADING`: the node has not found its cluster yet; nothing was changed.
-//! - `OOM`: there was no memory for large values; nothing was changed.
-//! - `MISCONF` (Redis's prefix for a disk that does not take writes) and `ERR`: nothing was changed.
+//! The prefix alone says whether it is safe to retry a request:
+//! - `NOREPLICAS`: too few replicas are available, or the nodes do not yet agree on which of them store the key.
+//!   Nothing was changed.
+//! - `NOQUORUM`: something was changed, or may still be. No client library retries this error automatically.
+//! - `LOADING`: the node has not found its cluster yet. Nothing was changed.
+//! - `OOM`: there was not enough memory for large values. Nothing was changed.
+//! - `MISCONF` (Redis's prefix for a disk that refuses writes) and `ERR`: nothing was changed.
 //!
-//! A failed read changed nothing and therefore never says `NOQUORUM`. No text contains a line break.
+//! A failed read changes nothing, so it never returns `NOQUORUM`. No error contains a line break.
 
 use crate::coordinator::request::oversized::SENT_BYTES_MAX;
 use crate::domain::key::KeyTooLong;
@@ -61,7 +62,7 @@ pub fn reply_to_many(failures: &[Failure], acknowledged: usize, keys: usize) -> 
         (None, 0) => {
             format!("{} {known}; {NOTHING_CHANGED}; {count}; {advice}", prefix(worst, TOO_FEW_TO_WRITE))
         }
-        (None, _) => format!("NOQUORUM {known}; {count} and stay written, the others were not changed; {advice}"),
+        (None, _) => format!("NOQUORUM {known}; {count} and remain written; the other keys were not changed; {advice}"),
     }))
 }
 
@@ -79,7 +80,9 @@ pub fn of_all_nodes(outcome: Result<(), NotDone>, noun: &str, participle: &str) 
 
 /// The answer to a command on several keys of which `changed` were changed and another failed with `line`.
 pub fn of_another_key(changed: i64, line: &str) -> Reply {
-    Reply::Error(format!("NOQUORUM {changed} keys of this command were changed and stay so; of another: {line}"))
+    Reply::Error(format!(
+        "NOQUORUM {changed} keys of this command were changed and remain changed; another key failed: {line}"
+    ))
 }
 
 /// The answer to a command that is half done: what is known of the half that was done, and the line of the other.
@@ -95,8 +98,8 @@ pub fn is_in_doubt(line: &str) -> bool {
 /// The answer when a command and its runner fell out of step: a defect of ours, told without guessing about the key.
 pub fn out_of_step() -> Reply {
     Reply::error(
-        "NOQUORUM this node lost track of the request (a defect: please report it); a write may have taken effect; \
-         read the key before writing again",
+        "NOQUORUM this node lost track of the request (this is a bug; please report it); a write may have taken \
+         effect; read the key before writing again",
     )
 }
 
@@ -141,24 +144,24 @@ fn known(failure: &Failure) -> String {
         }
         Failure::RacedOut => "the key changed too often while this command ran".to_owned(),
         Failure::SiblingsFull { limit } => {
-            format!("the key holds {limit} concurrent values, as many as max-siblings allows")
+            format!("the key holds {limit} concurrent values, the most that max-siblings allows")
         }
         Failure::ContextFull { limit } => {
-            format!("the key's context would have more than {limit} entries, as many as one may have")
+            format!("the key's context would exceed the limit of {limit} entries")
         }
-        Failure::ContextFromFuture => "the context lies more than a day ahead of this node's clock".to_owned(),
-        Failure::ClockSpent => "this node's clock has not been stored far enough ahead to name this write".to_owned(),
-        Failure::Damaged => "this node's record of the key is damaged and no other replica could mend it".to_owned(),
+        Failure::ContextFromFuture => "the context is more than a day ahead of this node's clock".to_owned(),
+        Failure::ClockSpent => "this node could not renew its clock lease".to_owned(),
+        Failure::Damaged => "this node's record of the key is damaged and no other replica could repair it".to_owned(),
         Failure::Storage(reason) => format!("this node's storage refuses writes ({})", one_line(reason)),
         Failure::NotHome => "the node this request was forwarded to has only just started".to_owned(),
         Failure::NotInteger => "the value is not an integer or out of range".to_owned(),
-        Failure::Overflow => "the number would not fit 64 bits".to_owned(),
+        Failure::Overflow => "the number would not fit in 64 bits".to_owned(),
         Failure::WrongType => "the key holds another kind of value".to_owned(),
         Failure::CollectionFull { limit } => format!("the collection would exceed {limit} bytes"),
-        Failure::PositionFull => "there are too many nested inserts at one place of this list".to_owned(),
+        Failure::PositionFull => "too many inserts are nested at one position of this list".to_owned(),
         Failure::KeyTooLong => KeyTooLong.to_string(),
-        Failure::ValueTooLong => format!("value is longer than the {SENT_BYTES_MAX} bytes that other nodes take"),
-        Failure::NoMemory => "there was no memory for the large values of this request".to_owned(),
+        Failure::ValueTooLong => format!("value is longer than the {SENT_BYTES_MAX} bytes that other nodes accept"),
+        Failure::NoMemory => "there was not enough memory for the large values of this request".to_owned(),
     }
 }
 
@@ -167,7 +170,7 @@ fn in_doubt(failure: &Failure) -> Option<&'static str> {
     match failure {
         Failure::WriteUnsure { .. } => Some("the write may still take effect"),
         Failure::ForwardLost => Some("the write may or may not have taken effect"),
-        Failure::InPart(_) => Some("the destination may hold only a part of the members"),
+        Failure::InPart(_) => Some("the destination may hold only some of the members"),
         _ => None,
     }
 }
@@ -176,8 +179,8 @@ fn in_doubt(failure: &Failure) -> Option<&'static str> {
 fn advice(failure: &Failure) -> &'static str {
     match failure {
         Failure::NoReplicas { .. } => "try again when more nodes are up (DYN.MEMBERS shows them)",
-        Failure::DataLost { .. } => "put the data back if you have it, or run DYN.ACCEPTLOSS to continue without it",
-        Failure::ReadShort { .. } => "try again, or ask for a lower R",
+        Failure::DataLost { .. } => "restore the data if you have a copy, or run DYN.ACCEPTLOSS to continue without it",
+        Failure::ReadShort { .. } => "try again, or use a lower R",
         Failure::WriteUnsure { .. } | Failure::ForwardLost => "read the key before writing it again",
         Failure::SiblingsFull { .. } => {
             "read it with DYN.GET and write the merged value with DYN.SET key value CONTEXT context"
@@ -187,16 +190,18 @@ fn advice(failure: &Failure) -> &'static str {
         Failure::ClockSpent => {
             "try again in a second; if that does not help, check this node's disk and the nodes' clocks"
         }
-        Failure::Storage(_) => "write through another node and look at this one's disk and log",
-        Failure::Damaged => "try again when the other nodes are up, and look at this one's disk and log",
+        Failure::Storage(_) => "write through another node, and check this node's disk and log",
+        Failure::Damaged => "try again when the other nodes are up, and check this node's disk and log",
         Failure::NotHome | Failure::RacedOut => "try again in a moment",
         Failure::InPart(_) => "delete the destination and repeat the command",
-        Failure::NotInteger | Failure::Overflow | Failure::WrongType => "look at the value",
+        Failure::NotInteger | Failure::Overflow | Failure::WrongType => "check the value",
         Failure::CollectionFull { .. } => "spread it over several keys",
-        Failure::PositionFull => "write the list anew",
-        Failure::KeyTooLong => "choose a shorter one",
-        Failure::ValueTooLong => "cut it into several",
-        Failure::NoMemory => "ask for less at a time, or later (INFO shows large_values_bytes; cache-bytes gives more)",
+        Failure::PositionFull => "delete the list and write it again",
+        Failure::KeyTooLong => "use a shorter key",
+        Failure::ValueTooLong => "split it into several values",
+        Failure::NoMemory => {
+            "request less at a time, try again later, or raise cache-bytes (see large_values_bytes in INFO)"
+        }
     }
 }
 

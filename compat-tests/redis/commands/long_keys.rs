@@ -4,7 +4,7 @@ use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};
 
 /// What every write of such a key is answered.
-const TOO_LONG: &str = "-ERR key is longer than 32768 bytes; nothing was changed; choose a shorter one";
+const TOO_LONG: &str = "-ERR key is longer than 32768 bytes; nothing was changed; use a shorter key";
 
 /// Requests with the long key in place of `L` and another in place of `M`, and their replies. `short` holds `v`.
 const ROWS: &[(&str, &str)] = &[

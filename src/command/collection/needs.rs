@@ -1,6 +1,8 @@
-//! What a command on a collection has to see of it, told from its words: all members, those it names, or those of some ranks.
+//! Access patterns: determines from a command's arguments which members of a collection it must read. These can be all
+//! members, the members that it names, or a range of ranks.
 //!
-//! The rows of the command table name these functions; long collections are read by them ([`crate::domain::object::indexed`]).
+//! The rows of the command table refer to these functions, and reads of large collections use the result
+//! ([`crate::domain::object::indexed`]).
 
 use super::many::Pop;
 use super::{geo, sorted_set};

@@ -1,25 +1,31 @@
-//! Transactions: MULTI, EXEC, DISCARD, WATCH, UNWATCH.
+//! Transactions: `MULTI`, `EXEC`, `DISCARD`, `WATCH` and `UNWATCH`.
 //!
 //! # Contract
-//! - Replies, and which refused command spoils a transaction, are Redis 7's. What is queued runs back to back on its
-//!   connection, in order, in as few rounds as the same commands in a pipeline; the replies are one array.
-//! - WATCH reads its keys at R and takes a [`WatchVersion`] of each. EXEC reads them again at R, and answers nil when one was
-//!   touched since ([`WatchVersion::is_touched`]), by anybody, this connection included, or has expired; or when its database was
-//!   swapped for another, unless there was nothing and is nothing.
-//! - Before EXEC nothing takes effect. When WATCH or EXEC cannot read a key, EXEC answers EXECABORT: nothing ran.
-//! - A command that fails inside EXEC has its error at its place in the array, and the others run, as in Redis. That holds
-//!   for a quorum that was missed, too.
-//! - Nothing keeps EXEC waiting: WAIT in it answers with what is known.
+//! - Replies match Redis 7, as do the rules for which rejected commands abort a transaction. Queued commands run in
+//!   order and back to back on their connection, in as few rounds as the same commands in a pipeline. Their replies
+//!   form one array.
+//! - `WATCH` reads its keys with quorum R and records a [`WatchVersion`] of each. `EXEC` reads them again with quorum
+//!   R. It returns nil if a key has expired or was modified by any connection, including this one
+//!   ([`WatchVersion::is_touched`]). It also returns nil if the key's database was swapped, unless the key exists
+//!   neither before nor after the swap.
+//! - Nothing takes effect before `EXEC`. If `WATCH` or `EXEC` cannot read a key, `EXEC` returns `EXECABORT` and runs
+//!   nothing.
+//! - As in Redis, a command that fails inside `EXEC` has an error at its position in the array, and the other commands
+//!   still run. This includes a failure to reach a quorum.
+//! - `EXEC` never blocks: a `WAIT` inside it returns the current count.
 //!
-//! # What it does not do
-//! It isolates nothing: other clients' commands run between those of an EXEC, at this node and at others. WATCH notices
-//! every write that was acknowledged before EXEC began. Of what comes between EXEC's look at the watched keys and its own
-//! first write of one ([`crate::command::run::watch_guard`]), it notices what goes through the same coordinator: where only reads came before
-//! that write the answer is nil, else an error in its place, and the rest is not run. A write of the same moment through
-//! another coordinator becomes a sibling, or the other way round.
+//! # Limitations
+//! Transactions are not isolated. Other clients' commands can run between those of an `EXEC`, on this node and on
+//! others.
 //!
-//! One thing differs from Redis: CLIENT REPLY in an EXEC changes what comes after the EXEC. Redis leaves replies out of the
-//! announced array, which no client can read.
+//! `WATCH` detects every write that was acknowledged before `EXEC` began. A write can also arrive after `EXEC` has
+//! checked the watched keys but before it first writes one of them. [`crate::command::run::watch_guard`] detects such a
+//! write if it goes through the same coordinator. `EXEC` then returns nil if it has only read so far. Otherwise its own
+//! write returns an error, and the remaining commands do not run. A concurrent write through another coordinator is not
+//! detected, and the two writes become siblings.
+//!
+//! `CLIENT REPLY` inside an `EXEC` differs from Redis: it takes effect after the `EXEC`. Redis omits replies from an
+//! array whose length it has already sent, which no client can parse.
 
 use crate::command::arguments::target::got;
 use crate::command::cluster::redirect;
@@ -80,7 +86,7 @@ pub fn watch(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }
     let limit = context.server.config.load().client_query_buffer_limit;
     if context.session.watches.bytes() as u64 > limit {
-        return done(Reply::error("ERR too many keys are watched (client-query-buffer-limit); none was added"));
+        return done(Reply::error("ERR too many watched keys (client-query-buffer-limit); no keys were added"));
     }
     let look = WatchedState::of(context);
     let looks: Result<Vec<Operation>, Reply> = arguments[1..]

@@ -1,9 +1,11 @@
-//! DYN.MEMBERS, DYN.RING, DYN.EXPLAIN: who the members are, who keeps what, and what each replica of a key holds.
-//! Also DYN.ACCEPTLOSS, with which an operator gives up data that no replica has any more.
+//! `DYN.MEMBERS`, `DYN.RING` and `DYN.EXPLAIN`, which show the nodes, the placement of data, and what each replica of a
+//! key stores. This module also has `DYN.ACCEPTLOSS`, with which an operator accepts the loss of data that no replica
+//! has.
 //!
 //! # Contract
-//! DYN.RING and DYN.MEMBERS tell what this node knows and ask nobody. DYN.EXPLAIN asks every replica of one key and
-//! changes nothing: it repairs no one, so that what it shows can be looked at again.
+//! - `DYN.RING` and `DYN.MEMBERS` report this node's own view, without contacting other nodes.
+//! - `DYN.EXPLAIN` queries every replica of one key. It performs no read repair, so the same state can be inspected
+//!   again.
 
 use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, or_reply};

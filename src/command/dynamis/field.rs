@@ -1,13 +1,13 @@
-//! Siblings of one member of a collection: `DYN.GET key FIELD name`, `DYN.SET key FIELD name value`.
+//! Siblings of one member of a collection: `DYN.GET key FIELD name` and `DYN.SET key FIELD name value`.
 //!
 //! # Contract
-//! - `DYN.GET` answers the context and every living value of that field, or score of that member, in the order of their dots; of a set's
-//!   member 1 for each write that put it there.
-//! - `DYN.SET` replaces those that its context has seen, and no others; without a context it puts one more beside them. Other members
-//!   stay as they are.
-//! - Lists have no such members. A field is made where there is no key.
-//! - Where the words could also mean a string `FIELD` and its options, as they always have, they do so unless the key holds a hash, a set or
-//!   a sorted set.
+//! - `DYN.GET` returns the context and every live value of the field, or every live score of the member, ordered by
+//!   dot. For a set member, it returns 1 for each write that added the member.
+//! - `DYN.SET` replaces exactly the values that its context covers. Without a context, it adds a sibling. Other members
+//!   are not affected.
+//! - Lists are not supported. If the key does not exist, `DYN.SET` creates a hash field.
+//! - Some argument lists can also be read as the string value `FIELD` followed by options. That reading applies unless
+//!   the key holds a hash, a set or a sorted set.
 
 use super::options::{WriteOptions, wrote};
 use crate::command::arguments::double::double;
@@ -101,7 +101,7 @@ pub fn set(
             Kind::SortedSet => score_bytes(double(&value)?),
             Kind::Set if value != IS_MEMBER => {
                 return Err(Reply::error(
-                    "ERR a set's member has no value but 1; nothing was changed; SREM removes it",
+                    "ERR the value of a set member must be 1; nothing was changed; use SREM to remove the member",
                 ));
             }
             Kind::Set => Bytes::new(),

@@ -1,9 +1,14 @@
-//! DUMP and RESTORE: a value in Redis's serialized format, and the reverse.
+//! `DUMP` and `RESTORE`: convert a value to and from Redis's serialization format ([`payload`]).
 //!
-//! Contract: the payload is Redis's own ([`payload`]); any Redis from 7.0 on opens what DUMP gives, RESTORE opens strings, hashes, sets,
-//! sorted sets and lists of any Redis from 5 to 8 and of Valkey, and says of anything else what it is. DUMP takes the value GET shows, without its siblings and its expiry. RESTORE without REPLACE
-//! looks first, like SETNX; with it, it writes like SET. IDLETIME and FREQ are read and mean nothing: nothing is evicted
-//! here. Replies, errors and their order are Redis 7.0's.
+//! # Contract
+//! - `DUMP` serializes the value that `GET` returns, without its siblings or expiry. Redis 7.0 and later can restore
+//!   it.
+//! - `RESTORE` accepts strings, hashes, sets, sorted sets and lists from Redis 5 to 8 and from Valkey. For any other
+//!   type, the error names the type.
+//! - Without `REPLACE`, `RESTORE` first checks that the key does not exist, like `SETNX`. With `REPLACE`, it writes
+//!   like `SET`.
+//! - `IDLETIME` and `FREQ` are parsed but ignored, because Dynamis never evicts keys.
+//! - Replies, errors and the order of error checks match Redis 7.0.
 
 mod containers;
 pub mod lzf;

@@ -1,11 +1,14 @@
-//! Expiry: EXPIRE, PEXPIRE, EXPIREAT, PERSIST, TTL and their like.
+//! Expiry commands: `EXPIRE`, `PEXPIRE`, `EXPIREAT`, `PERSIST`, `TTL` and related commands.
 //!
 //! # Contract
-//! - Every command here reads at R first. A new date goes onto every live sibling ([`OperationKind::Expire`]); a date in the past
-//!   is a delete. The dates that commands show and compare are those of the sibling GET shows.
-//! - Of a collection only type and date are read, and the new date is set where it lies ([`Work::Expire`]), whatever members come and go meanwhile.
-//!   PERSIST does the same with a long one.
-//! - Replies, conditions (NX XX GT LT) and overflow errors are those of Redis 7. A wrong form asks nothing.
+//! - Every command first reads the key with quorum R. A new expiry is set on every live sibling
+//!   ([`OperationKind::Expire`]), and an expiry in the past deletes the key. The commands report and compare the expiry
+//!   of the sibling that `GET` returns.
+//! - For a collection, only the type and expiry are read. A node that stores the collection sets the new expiry
+//!   ([`Work::Expire`]), regardless of concurrent changes to its members. `PERSIST` works the same way on a large
+//!   collection.
+//! - Replies, conditions (`NX`, `XX`, `GT`, `LT`) and overflow errors match Redis 7. A malformed command issues no
+//!   operations.
 
 use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, count_changed, or_reply, put};

@@ -1,11 +1,14 @@
-//! Runs the commands that are functions of what their keys hold ([`collection`](crate::command::collection)).
+//! Runs the collection commands, which are pure functions of the contents of their keys
+//! ([`collection`](crate::command::collection)).
 //!
 //! # Contract
-//! - A command that writes and names one key travels to a home of that key, and is judged there and carried out in one step ([`evaluate`]); so are
-//!   several of one pipeline that name the same key.
-//! - One that only reads gets all its keys at R. One that writes and names several does so, too, and then changes each key in one step:
-//!   first those that gain something, and only once that is acknowledged those that merely lose. So an element that moves is never nowhere.
-//! - Of a long collection among several keys only an [excerpt] is read, where that is enough.
+//! - A write command with one key is sent to a home node of that key (one of its N replicas), which evaluates and
+//!   applies it in one step ([`evaluate`]). Several pipelined commands on the same key share that step.
+//! - A read-only command reads all its keys with quorum R.
+//! - A write command with several keys also reads them with quorum R, and then changes each key in one step. It first
+//!   writes the keys that gain members. Only after those writes are acknowledged does it write the keys that only lose
+//!   members, so an element that is being moved is never missing from both keys.
+//! - A command with several keys reads only an [excerpt] of a large collection, if that is sufficient.
 
 use crate::command::CommandContext;
 use crate::command::arguments::is;
@@ -70,7 +73,9 @@ pub fn evaluate_request(request: &Request, selection: &Selection, now_ms: u64) -
         }),
         None if excerpt::needs(arguments).is_some() => Err(Reply::Encoded(Excerpt::told(selection))),
         // Another release sent it.
-        None => Err(Reply::error("ERR the node that keeps this key does not know this command; nothing was changed")),
+        None => {
+            Err(Reply::error("ERR the node that stores this key does not support this command; nothing was changed"))
+        }
     };
     let (reply, writes) = match effect {
         Ok(effect) => (effect.reply, effect.writes),

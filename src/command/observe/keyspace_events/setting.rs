@@ -1,8 +1,9 @@
-//! `notify-keyspace-events`, one setting for all nodes: who subscribes at one node hears of what happens at any.
+//! The `notify-keyspace-events` setting. It is cluster-wide, so that a subscriber on one node receives the events of
+//! all nodes.
 //!
 //! # Contract
-//! - `CONFIG SET` changes it on every node, and it stays so when they are started anew.
-//! - A node that is started with letters of its own, in its file or by a flag, sets them for all.
+//! - `CONFIG SET` changes it on every node, and the change survives restarts.
+//! - A node that starts with its own value, from its configuration file or a flag, sets that value for all nodes.
 
 use crate::command::Server;
 use crate::config::KeyspaceEvents;
@@ -54,7 +55,9 @@ pub async fn found(server: &Server, given: KeyspaceEvents) {
     }
     match spread(server, given).await {
         Ok(()) => {}
-        Err(NotDone::NothingChanged(why)) => tracing::error!("notify-keyspace-events does not hold: {why}"),
-        Err(NotDone::NotEverywhere(why)) => tracing::info!("notify-keyspace-events is on its way to all nodes: {why}"),
+        Err(NotDone::NothingChanged(why)) => tracing::error!("could not apply notify-keyspace-events: {why}"),
+        Err(NotDone::NotEverywhere(why)) => {
+            tracing::info!("notify-keyspace-events has not reached every node yet: {why}")
+        }
     }
 }

@@ -1,10 +1,9 @@
-//! The fast path for read buffers that hold nothing but one command: `GET key`, `HGETALL key`, `SET key value`, or one that
-//! [changes a collection](edits).
+//! The fast path for a read buffer whose requests are all the same command: `GET key`, `HGETALL key`, `SET key value`,
+//! or a command that [changes a collection](edits).
 //!
-//! # Contract
-//! [`run`] answers, counts and notes what the general way would ([`super::run`]); what could need any of the rest, a
-//! transaction, a pause, a subscription, replies that are off, the cluster view, it leaves to that. A single GET costs two
-//! thirds of what it does there.
+//! Contract: [`run`] produces the same replies, statistics and records as the general path ([`super::run`]). It leaves
+//! a batch to the general path if it could involve a transaction, a pause, a subscription, disabled replies or the
+//! cluster view. A single `GET` costs two thirds of what it costs on the general path.
 
 mod edits;
 mod reads;

@@ -274,7 +274,7 @@ mod tests {
         assert_eq!(del(&[unsure.clone(), refused.clone(), none]), unsure);
         for parts in [[one.clone(), refused.clone(), one.clone()], [refused, one.clone(), one]] {
             let Reply::Error(line) = del(&parts) else { panic!("an error must be told") };
-            let told = "NOQUORUM 2 keys of this command were changed and stay so; of another: NOREPLICAS too few; ";
+            let told = "NOQUORUM 2 keys of this command were changed and remain changed; another key failed: NOREPLICAS too few; ";
             assert!(line.starts_with(told), "{line}");
         }
     }

@@ -1,7 +1,8 @@
-//! Excerpts of long collections: the few members that a command of several keys has to see, read where each key lies.
+//! Excerpts of large collections: the few members that a multi-key command needs, read on a node that stores the key.
 //!
-//! A request for one has an empty first word, which is the name of no command; then the [`AccessPattern`], and the names that these refer to. It is told an
-//! [`Excerpt`]. Both are in postcard's format.
+//! An excerpt request has an empty first argument, which is not a valid command name. The [`AccessPattern`] and the
+//! member names that it refers to follow. The response is an [`Excerpt`]. The pattern and the response are encoded with
+//! postcard.
 
 use crate::command::arguments::target::{Target, got};
 use crate::command::failure;

@@ -1,9 +1,12 @@
-//! Commands of several keys that need little of a long collection: intersections and differences (a semi-join), and ZRANGESTORE.
+//! Multi-key commands that need only a small part of a large collection: intersections and differences (as a
+//! semi-join), and `ZRANGESTORE`.
 //!
 //! # Contract
-//! - The first round gets all of each short collection, and of each long one its length, or the range that is asked for. Where none is long that is all.
-//! - Then one key is read whole, the *driver*: the smallest of an intersection, the first of a difference. Of the others only members with its names are.
-//! - A destination is never read whole: it only matters whether it holds anything.
+//! - The first round reads each small collection whole. For each large collection it reads only the length or the
+//!   requested range. If no collection is large, no further read is needed.
+//! - Next, one key is read whole. This *driver* is the smallest key of an intersection, or the first key of a
+//!   difference. From the other keys, only the members that also appear in the driver are read.
+//! - A destination is never read whole, because it only matters whether it exists.
 
 use super::changing::Changing;
 use super::excerpt::{self, Excerpt};
