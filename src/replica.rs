@@ -1,14 +1,16 @@
-//! The replica: this node's copies, read, stamped, merged and stored (§4.4, §4.5).
+//! The local replica: reads, timestamps, merges and stores this node's copies of keys (§4.4, §4.5).
 //!
 //! # Contract
-//! - A put or merge of one key is atomic on this node (the store's lock on the key), visible to readers at once, and
-//!   acknowledged only when its batch has left the process.
-//! - Every new dot is named by the key's actor in this node's record, or by a one of a new epoch when there is no valid one:
-//!   records written before an unclean stop, or before this store lost a batch, carry none.
-//! - A damaged record is never read as absent: reading and writing that key fails until its slot is [reported as lost](damage).
+//! - A put or merge of one key is atomic on this node, under the store's lock on that key. Readers see it immediately,
+//!   but it is acknowledged only after its batch has been written out of the process.
+//! - Every new dot uses the actor in this node's record of the key. If the record has no valid actor, the dot uses an
+//!   actor with a new epoch. Records written before an unclean shutdown, or before this store lost a batch, have no
+//!   valid actor.
+//! - A damaged record is never treated as absent. Reads and writes of that key fail until its slot is
+//!   [reported as lost](damage).
 //!
-//! # What it refuses to do
-//! It knows no other node, no quorum and no client.
+//! # Non-goals
+//! The replica knows nothing about other nodes, quorums or clients.
 
 pub mod separated_values;
 pub mod gc;
@@ -292,7 +294,7 @@ impl Replica {
                 replica.stats.commits_failed.fetch_add(1, Ordering::Relaxed);
                 replica.trees.mark_all_dirty();
                 replica.actor_epochs_valid_from.fetch_max(replica.clock.last().0 + 1, Ordering::AcqRel);
-                tracing::error!(%error, "storing a batch failed; its writes were not acknowledged by this node; see to this node's disk");
+                tracing::error!(%error, "could not store a batch; this node did not acknowledge its writes; check this node's disk");
             }
             done(result);
         });
@@ -340,7 +342,8 @@ impl Replica {
         self.suspects.add(key);
         // When it was added up it may have been sound.
         self.trees.mark_dirty(key.database(), Run::leaf_of(key.token()));
-        tracing::error!(key = %key.user_key().escape_ascii(), %damage, "a record is damaged, and is taken from other homes; see to this node's disk when that happens again");
+        tracing::error!(key = %key.user_key().escape_ascii(), %damage, "a record is damaged and will be restored from the other home nodes; check this node's disk if this \
+             happens again");
         Refusal::Damaged
     }
 }

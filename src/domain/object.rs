@@ -1,26 +1,29 @@
-//! The object: the siblings and the causal context that a replica holds of one key (§4.4).
+//! The object: the siblings and the causal context that a replica holds for one key (§4.4).
 //!
-//! Picture: two people write on the same page of two copies of a notebook. When the copies meet, nobody tears out a
-//! line: both stand side by side, as *siblings*, until someone who has read both writes what shall hold. The notebook
-//! also remembers what it has already seen and settled, in its *context*, so that an old copy can never bring a settled
-//! line back.
+//! When two clients write a key concurrently, merging the replicas keeps both values as *siblings*, until a client that
+//! has read both overwrites them. The object's *context* records every write that it has seen, including overwritten
+//! ones, so an old copy can never bring an overwritten value back.
 //!
 //! # Contract
-//! - [`merge`](Object::merge) is idempotent, commutative and associative; it loses nothing that was not overwritten by a
-//!   write that had seen it.
+//! - [`merge`](Object::merge) is idempotent, commutative and associative. It drops a value only if a write that had
+//!   seen that value overwrote it.
 //! - [`put`](Object::put) is not a merge: it drops what the writer had seen and keeps everything else.
-//! - Objects travel and lie whole ([`encode`]): replicate states, not deltas. Long collections are the exception.
+//! - Objects are sent and stored whole ([`encode`]), so replication is state-based. Large collections are the exception
+//!   and use deltas.
 //!
 //! # Invariants
-//! - The context covers every sibling's dot. Siblings are sorted by dot, no dot twice.
-//! - Every stamp in an object (dots, expiry registers, increments) is above every HLC in the object it was made from.
+//! - The context covers every sibling's dot. Siblings are sorted by dot, and no dot appears twice.
+//! - Every new timestamp in an object (of a dot, an expiry register or an increment) is above every HLC in the object
+//!   that it was derived from.
 //!
-//! Members of collections are siblings with names ([`members`]); what the key's expiry means for them stands in [`lifetime`], and
-//! how commands change them in [`edit`]; where they are many, by [index](indexed), and each change is written as a [`delta`].
+//! # Collections
+//! The members of a collection are named siblings ([`members`]). [`lifetime`] defines how the key's expiry applies to
+//! them, and [`edit`] how commands change them. A large collection is changed through an [index](indexed), and each
+//! change is stored as a [`delta`].
 //!
-//! # What it refuses to do
-//! No clock and no node of its own: dots come from outside. It never drops anything because of time; whoever reads
-//! decides what has expired.
+//! # Non-goals
+//! An object has no clock and no node identity; the caller supplies the dots. It never drops data merely because time
+//! passes: the reader decides what has expired.
 
 mod inspect;
 pub mod counter;

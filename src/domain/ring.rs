@@ -1,47 +1,54 @@
-//! The ring: partition → preference list, a pure function of the member list (§6.2 strategy 3, §4.2, §4.3).
+//! The ring: maps each partition to its preference list, as a pure function of the member list (§6.2 strategy 3, §4.2,
+//! §4.3).
 //!
-//! Picture: a theatre with Q boxes and a company of ushers. Every box has a list of ushers who answer for it: first,
-//! second, third, and so on. When a new usher comes, each colleague hands over a few lines, just enough that all carry
-//! the same load again, and nobody swaps lines with anybody else. When one goes, only that usher's lines are given out.
-//! Ushers who share a staircase (a *zone*) are never on one list's first lines together while there are other
-//! staircases: if a staircase burns, the others still know the box.
+//! Each of the Q partitions has an ordered list of the nodes that are responsible for it. When a node joins, every
+//! other node gives it just enough positions to balance the load, and no positions move between existing nodes. When a
+//! node leaves, only its positions are reassigned. Nodes in the same *zone* never share the first ranks of a list while
+//! other zones are available, so a partition survives the loss of a zone.
 //!
-//! The paper's strategy 3 says only "Q/S partitions per node" and lets nodes steal from each other at random; two
-//! nodes that heard of two joins in different orders would then disagree. Here the ring is computed, never negotiated:
-//! whoever holds the same members holds the same ring.
+//! The paper's strategy 3 specifies only "Q/S partitions per node" and lets nodes take partitions from each other at
+//! random. Two nodes that learned of two joins in different orders would then disagree. Dynamis computes the ring
+//! instead of negotiating it, so nodes with the same member list have the same ring.
 //!
-//! # How it is computed
-//! Members carry the order in which they joined and left, and a member that left is never forgotten, so the list holds
-//! the whole history. [`Ring::new`] replays it (`replay`): each join and each leave changes as little as it can.
-//! Only the first [`RANKS`] ranks of a list are replayed. A step works on one *prefix* of all lists at a time:
+//! # How the ring is computed
+//! The member list records the order in which nodes joined and left, and it keeps the nodes that have left, so it holds
+//! the whole history. [`Ring::new`] replays that history (`replay`), and each join or leave changes as little as
+//! possible. Only the first [`RANKS`] ranks of a list are replayed. A step works on one *prefix* of all lists at a
+//! time:
 //!
-//! 1. the *anchor*, the first three ranks (N = 3 is what databases use; two ranks when there are just two zones): the
-//!    joiner takes positions from whoever has too many until it has its share, or the leaver's positions go to whoever has too
-//!    few; what remains uneven is evened by shortest augmenting paths (`balance`), a flow problem solved exactly;
-//! 2. *inwards*, two ranks, then one: only the order inside a list changes, so for N = 3 no data moves;
-//! 3. *outwards*, four ranks, then five: only the last position of a list changes.
+//! 1. The *anchor* is the first three ranks, because databases usually have N = 3, or the first two if there are only
+//!    two zones. A joining node takes positions from overloaded nodes until it has its share, and the positions of a
+//!    leaving node go to underloaded nodes. Any remaining imbalance is a flow problem, which is solved exactly with
+//!    shortest augmenting paths (`balance`).
+//! 2. Working *inwards*, the step balances the first two ranks and then the first. This only reorders each list, so no
+//!    data moves for N = 3.
+//! 3. Working *outwards*, it balances four ranks and then five. This only changes the last position of a list.
 //!
-//! What is even is fixed by `shares`: loads proportional to weight, as far as zones allow. Everyone else follows in
-//! the order of a weighted hash, unseen zones first (`fallback`): the load of a failed node spreads over all.
+//! `shares` defines the target loads, which are proportional to weight as far as the zones allow. The remaining nodes
+//! follow the balanced ranks in the order of a weighted hash, with unused zones first (`fallback`), so the load of a
+//! failed node spreads over all others.
 //!
-//! # Laws (the tests hold them)
-//! Let S be the present members, Z their zones (a node without a zone is its own), and the *share* of a node at n the
-//! part of n·Q homes its weight earns, where no node and, for n ≤ Z, no zone can hold more than Q.
+//! # Properties (checked by the tests)
+//! Let S be the number of current nodes and Z the number of their zones; a node without a zone forms its own. The
+//! *share* of a node at n is the part of the n·Q home positions that corresponds to its weight, where no node and, for
+//! n ≤ Z, no zone can hold more than Q.
 //!
-//! - **Order.** Each preference list names every present member once. The order of the input does not matter.
-//! - **Zones.** The first min(n, Z) entries lie in distinct zones, for every n.
+//! - **Order.** Each preference list contains every current node exactly once. The order of the input does not matter.
+//! - **Zones.** For every n, the first min(n, Z) entries are in distinct zones.
 //! - **Balance.** See [`Ring::homes`].
 //! - **Movement.** See [`Ring::new`].
 //!
-//! # What it refuses to do
-//! It does not know who is up: a node that is down keeps its positions (§4.8.1). It does not plan transfers. It keeps no
-//! state: a ring is thrown away and computed anew when the members change. And it knows history only from the list:
-//! **changing the zone, weight or `joined` of an entry rewrites the past** and may move half of all homes. To change
-//! them, let the node leave and join under a new id; one that left does not come back under its old one.
+//! # Non-goals
+//! The ring does not know which nodes are up: a node that is down keeps its positions (§4.8.1). It does not plan
+//! transfers. It keeps no state, and is recomputed whenever the member list changes. Its only source of history is that
+//! list, so **changing the zone, weight or `joined` of an entry rewrites history** and may move half of all replicas.
+//! To change them, let the node leave and join again under a new id. A node that has left never returns under its old
+//! id.
 //!
 //! # Cost
-//! Each step of history is about Q times the number of ranks: 0.1 ms for 3 members and Q = 256, some 40 to 80 ms for
-//! 100 members and Q = 1024 (zones and mixed weights cost most), on one core. Every past member costs two steps more.
+//! Each step of the history costs about Q times the number of ranks. On one core, a ring takes 0.1 ms for 3 nodes and Q
+//! = 256, and about 40 to 80 ms for 100 nodes and Q = 1024; zones and mixed weights cost the most. Every former member
+//! adds two steps.
 
 mod member;
 mod balance;

@@ -1,18 +1,18 @@
-//! The numbered configuration of a cluster: its members' places in the ring, and the change to another ring that is under
-//! way (joint configurations, as in Raft's membership changes).
+//! The versioned ring configuration: the nodes' positions in the ring, and any change to another ring that is in
+//! progress. It uses joint configurations, like Raft's membership changes.
 //!
-//! Picture: a company moves house. For some weeks it has two addresses: letters go to both, and visitors to the old one.
-//! One day a sign says that visitors go to the new one now; letters still go to both, until everybody has read the sign.
-//! Each sign has a number, and names the one that it replaces, so that nobody can hang one over another unseen.
+//! During a change there are two rings. Writes go to both, while reads use the old ring. A later configuration switches
+//! reads to the new ring, and writes still go to both until every node knows of the switch. Each configuration has a
+//! version number and identifies its predecessor, so one cannot replace another unnoticed.
 //!
 //! # Contract
-//! - A [`Configuration`] follows from the one before by a vote ([`crate::dynamo::gossip::vote`]); which one comes next says
-//!   [`crate::dynamo::gossip::change`].
-//! - Reads go by [`Configuration::ring`] alone, writes to that and to [`Configuration::other`].
-//! - A [`RingPosition`] outlives who holds it: a node that takes a dead one's position moves nothing else. History is never rewritten:
-//!   another weight or zone is a position left and a position taken.
-//! - [`MemberList::with`] is a pure function of the list and of what operators [wish](desired_state): whoever proposes a change
-//!   proposes the same.
+//! - [`crate::dynamo::gossip::change`] computes the next [`Configuration`], and a vote decides it
+//!   ([`crate::dynamo::gossip::vote`]).
+//! - Reads use only [`Configuration::ring`]. Writes go to that ring and to [`Configuration::other`].
+//! - A [`RingPosition`] outlives the node that holds it, so replacing a dead node moves nothing else. History is never
+//!   rewritten: a change of weight or zone is recorded as leaving one position and taking another.
+//! - [`MemberList::with`] is a pure function of the list and of the operators' [desired state](desired_state), so all
+//!   proposers propose the same change.
 
 mod quorums;
 pub mod plan;
@@ -295,7 +295,7 @@ impl Configuration {
     /// What no cluster could have agreed on, if anything.
     pub fn check(&self) -> Result<(), &'static str> {
         if self.other.is_some() != (self.phase != Phase::Stable) {
-            return Err("a configuration has too few rings, or too many");
+            return Err("a configuration has the wrong number of rings");
         }
         [Some(&self.ring), self.other.as_ref()].into_iter().flatten().try_for_each(MemberList::check)
     }
@@ -308,14 +308,14 @@ impl MemberList {
         if !self.positions.iter().all(|position| ids.insert(position.id))
             || !self.taken().all(|position| nodes.insert(position.node))
         {
-            return Err("a position is taken twice");
+            return Err("a ring position is assigned twice");
         }
         if nodes.is_empty() || self.positions.len() > POSITIONS_MAX || self.splits.len() > SPLITS_MAX {
             return Err("a ring has too many positions, or none");
         }
         let possible = |quorums: &Quorums| quorums.put_into(Policy { dw: 0, ..Policy::default() }).check().is_ok();
         if !self.quorums.iter().all(possible) {
-            return Err("quorums are impossible");
+            return Err("the quorum settings are invalid");
         }
         Ok(())
     }

@@ -1,10 +1,11 @@
-//! Finds damaged records, and turns all damage into lost slots, which the rebuild then copies from the other home nodes.
+//! Detects damaged records and reports all damage as lost slots, which the rebuild then copies from the other home
+//! nodes.
 //!
 //! # Contract
-//! - Damaged data is dropped only inside [`Replica::report_loss_while`]. Its slots then answer no reads until they are rebuilt,
-//!   also after a crash, and this node's actors are void.
-//! - A record is dropped only if it fails its check twice without having changed. A reader can also miss a value or a page
-//!   because the record was replaced while it read.
+//! - Damaged data is dropped only inside [`Replica::report_loss_while`]. Its slots then serve no reads until they are
+//!   rebuilt, even after a crash, and this node's actors become invalid.
+//! - A record is dropped only if it fails its check twice without having changed. One failure is not proof, because a
+//!   reader can also miss a value or a page when the record is replaced during the read.
 //! - Everything here except [`Replica::has_damage`] blocks on the disk.
 
 pub(super) mod suspects;

@@ -1,4 +1,4 @@
-//! Fault injection for simulations, and what they want to know of a replica. Not part of a server.
+//! Fault injection and inspection of a replica, for simulations. A server does not include this module.
 
 use super::Replica;
 use super::clock::NodeClock;

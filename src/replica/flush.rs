@@ -1,19 +1,20 @@
-//! Flushes (FLUSHDB, FLUSHALL) as this node's copies see them: flushed siblings are not read, not merged, not counted,
-//! and in the end deleted ([`crate::domain::object::flush`] says which they are).
+//! Applies `FLUSHDB` and `FLUSHALL` to this node's copies. Flushed siblings are not read, merged or counted, and are
+//! eventually deleted. [`crate::domain::object::flush`] defines which siblings a flush covers.
 //!
 //! # Contract
-//! - [`Replica::apply_flush`] puts new lines up. From then on no reading, no put and no merge here shows or takes in a dead
-//!   sibling, and [`Replica::count`](super::Replica::count) does not count one.
-//! - Records written before may hold dead siblings until the purge ([`Replica::purge_page`]) has passed; counters and
-//!   trees say what the *records* hold. While a purge is pending, counting looks at every key and nothing is compared with
-//!   other homes.
-//! - A command pays two atomic reads while nothing is flushed, one comparison for each sibling afterwards; only siblings
-//!   below the highest line are looked up.
+//! - [`Replica::apply_flush`] installs new flush vectors. From then on, no read, put or merge on this node returns or
+//!   accepts a flushed sibling, and [`Replica::count`](super::Replica::count) does not count one.
+//! - Older records may hold flushed siblings until the purge ([`Replica::purge_page`]) reaches them, and the key
+//!   counters and Merkle trees describe what the *records* hold. While a purge is pending, counting therefore examines
+//!   every key, and this node does not compare its copies with other home nodes.
+//! - If nothing was ever flushed, a command costs two extra atomic reads. After a flush it costs one comparison for
+//!   each sibling; only siblings below the highest flush timestamp are looked up in the vector.
 //!
-//! # Why no dead sibling outlives the purge
-//! A writer who had not seen the lines may still be at work when they are put up. It looks at their version before and
-//! after it changed the record: if the version rose, it buries the dead itself. If not, the change was visible before the
-//! lines were, and the purge, which begins later, finds it: among the uncommitted records or in the store.
+//! # Why no flushed sibling survives the purge
+//! A writer that has not seen the new vectors may still be running when they are installed. It reads their version
+//! before and after it changes the record. If the version has increased, the writer removes the flushed siblings
+//! itself. Otherwise its change was visible before the vectors were, and the purge, which starts later, finds it among
+//! the uncommitted records or in the store.
 
 pub(super) mod state;
 mod highest_seen;
@@ -92,7 +93,7 @@ impl Replica {
             return self.store.scan_logged(see);
         }
         tracing::warn!(
-            "how far other nodes had written is not known: all records are read before clients are served, this once"
+            "the latest write timestamps of other nodes are unknown; scanning all records once before serving clients"
         );
         self.store.scan(Keyspace::Objects, &[], None, see)
     }
@@ -135,7 +136,7 @@ impl Replica {
         let store = self.store.clone();
         let given_back = spawn_blocking(move || store.give_back()).await;
         if let Ok(Err(error)) = given_back {
-            tracing::warn!(%error, "the room of what was flushed could not be given back at once; it is tried again; see to this node's disk");
+            tracing::warn!(%error, "could not reclaim the space of flushed keys; will retry; check this node's disk");
         }
     }
 
@@ -238,7 +239,7 @@ impl Replica {
     pub fn purged_restored(&self, saved: &[u8]) -> Result<(), Damaged> {
         let mut reader = Reader::new(saved);
         if reader.u8()? != VERSION {
-            return Err(Damaged::Malformed("version of the lines that were carried out"));
+            return Err(Damaged::Malformed("version of the purged flush vectors"));
         }
         let mut purged = [0; DATABASES as usize];
         for digest in &mut purged {
@@ -268,7 +269,7 @@ impl Replica {
     pub fn flushes_restored(&self, saved: &[u8], incarnation: u64) -> Result<(), Damaged> {
         let mut reader = Reader::new(saved);
         if reader.u8()? != VERSION || reader.u64()? != incarnation {
-            return Err(Damaged::Malformed("life that the flushes were saved in"));
+            return Err(Damaged::Malformed("version or incarnation of the saved flush vectors"));
         }
         let mut purged = [0; DATABASES as usize];
         for digest in &mut purged {

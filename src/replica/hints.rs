@@ -1,17 +1,21 @@
-//! Hints: copies kept for homes that were away (§4.6), noted beside the object, found again, and deleted once
+//! Hint storage for hinted handoff (§4.6). A hint records that this node holds a copy for a home node that was
+//! unreachable. It is stored separately from the object, looked up for delivery, and deleted once the copy is
 //! delivered.
 //!
 //! ```text
-//! hint   home tag (8 bytes, big-endian) ‖ storage key → when it was noted, and for how much (see `hint_usage`)
+//! hint   home node's tag (8 bytes, big-endian) ‖ storage key → time of the hint and size of the object (see `usage`)
 //! ```
 //!
 //! # Contract
-//! - A hint goes only while the object is the one its home has acknowledged: byte for byte, or a long collection by digest and context. With the last hint of a key
-//!   the whole record goes, in the same commit, unless this node is a home itself; the actor goes with it. Which is the last
-//!   is decided when no other hint of the key is on its way to or from the disk.
-//! - A write that notes a hint and a delivery that takes one away never overlap on a key, and reach the store in the order
-//!   in which they changed the object. So no hint is lost to a delivery that did not see it.
-//! - Where there are too many hints, they are not noted any more, or dropped; then the home is marked before. See `hint_rescan`.
+//! - A hint is deleted only if the local object is still the one that the home node acknowledged. Objects are compared
+//!   byte for byte, and large collections by digest and context.
+//! - Deleting the last hint of a key also deletes the record and its actor in the same commit, unless this node is
+//!   itself a home node. A hint counts as the last one only when no other hint of the key is being written to or
+//!   deleted from the disk.
+//! - A write that adds a hint and a delivery that deletes one never overlap on the same key, and they reach the store
+//!   in the order in which they changed the object. A delivery therefore never deletes a hint that it did not see.
+//! - When a home node has too many hints, new ones are skipped or existing ones are dropped. The home node is first
+//!   marked for a [`rescan`].
 
 pub(super) mod state;
 mod usage;
@@ -189,7 +193,7 @@ impl Replica {
             }
             looked += 1;
             let Some(key) = StorageKey::from_bytes(name.slice(TAG_BYTES..)) else {
-                tracing::error!(name = %name.escape_ascii(), "a hint is damaged and left where it is; the copy is found by comparing; check this disk");
+                tracing::error!(name = %name.escape_ascii(), "a hint is damaged and was left in place; anti-entropy will find its copy; check this node's disk");
                 page.damaged = true;
                 continue;
             };

@@ -1,8 +1,10 @@
-//! Loads the indexes of long collections ahead of use: where many deltas have to be done again that takes up to seconds, and must not hold the thread that serves everybody.
+//! Loads the indexes of large collections in the background, before they are used. Replaying many deltas can take
+//! seconds, and must not block the thread that serves all clients.
 //!
 //! # Contract
-//! - At most [`LANES`] are loaded at a time, and each once, however many wait for it. Those go on in the order in which they came.
-//! - Nothing depends on it: whoever finds no index makes it on the spot.
+//! - At most [`LANES`] indexes are loaded at a time. Each is loaded once, however many requests wait for it, and those
+//!   requests resume in arrival order.
+//! - Correctness does not depend on the loader: a caller that finds no index builds it synchronously.
 
 pub(super) mod locks;
 

@@ -1,11 +1,13 @@
-//! Tracks the slots whose copies on this node are incomplete, from a loss on disk until they are rebuilt.
+//! Tracks the slots whose copies on this node are incomplete, from the loss of data on disk until they are rebuilt.
 //!
 //! # Contract
-//! - An incomplete slot answers no reads that count toward a quorum, but it still takes in writes. Other slots are served.
-//! - Incomplete slots survive a restart. The storage layer's `lost` file means all slots; [`LOST_SLOTS_FILE`] lists some.
+//! - An incomplete slot serves no reads that count toward a quorum, but it still accepts writes. Other slots are
+//!   unaffected.
+//! - The set of incomplete slots survives a restart. The storage layer's `lost` file means all slots, and
+//!   [`LOST_SLOTS_FILE`] lists individual ones.
 //! - A rebuild pass only clears slots that have not been lost again since the pass began.
 //! - Separately, this module holds the slots that some node of the cluster could not rebuild ([`Replica::fence`]).
-//!   Coordinators refuse every request for those until an operator accepts the loss.
+//!   Coordinators refuse every request for those slots until an operator accepts the loss.
 
 pub(super) mod state;
 

@@ -1,9 +1,11 @@
-//! Reads a copy whose large values are separated from its record (key-value separation): as little of it as is needed.
+//! Key-value separation: reads a copy whose large values are stored in blob files, loading only the values that are
+//! needed.
 //!
 //! # Contract
-//! - [`Replica::peek`] reads no large value; [`Replica::complete`] reads those of what was looked at, or of what has replaced it.
-//! - A value that is lost or damaged makes its whole copy damaged: reading it fails, and it counts as absent where homes compare, until a
-//!   peer's copy has replaced it.
+//! - [`Replica::peek`] reads no large value. [`Replica::complete`] loads the values of the copy that was peeked at, or
+//!   of the copy that has replaced it since.
+//! - A lost or damaged value makes its whole copy damaged. Reads of that copy fail, and anti-entropy treats it as
+//!   absent, until a peer's copy replaces it.
 
 pub(super) mod damaged;
 
@@ -20,7 +22,7 @@ use bytes::Bytes;
 /// How often a record is looked up whose value went with the one before.
 const TRIES: usize = 5;
 
-const NOT_THERE: Damaged = Damaged::Malformed("value that lies apart");
+const NOT_THERE: Damaged = Damaged::Malformed("value in a blob file");
 
 /// What a node holds of a key, with its large values or without.
 #[derive(Clone, Debug, PartialEq)]
@@ -137,7 +139,7 @@ impl Replica {
 
     pub(super) fn refused(&self, key: &StorageKey, trouble: Trouble) -> Refusal {
         match trouble {
-            Trouble::Store(error) => refusal("reading a record failed", &error),
+            Trouble::Store(error) => refusal("could not read a record", &error),
             Trouble::Record(damage) => self.note_damage(key, &damage),
         }
     }

@@ -1,5 +1,5 @@
-//! Local writes: a put stamps a new dot, an expiry sets a register; for increments see [`increment`], for other replicas' copies
-//! [`merge`].
+//! Local writes: a put creates a new dot, and an expiry sets a register. See [`increment`] for increments, and
+//! [`merge`] for copies that arrive from other replicas.
 
 pub mod increment;
 pub mod edit;
@@ -207,7 +207,9 @@ impl Replica {
             tracing::warn!(
                 writer,
                 ahead_ms,
-                "a write is stamped further ahead than max-clock-drift-ms, by the node whose id begins so; its clock is not followed; normal for some seconds after that node has crashed, otherwise check its NTP"
+                "a write is stamped further ahead than max-clock-drift-ms allows (writer is the start of its node's \
+                 id); ignoring that node's clock; this is normal for a few seconds after that node has crashed, \
+                 otherwise check NTP on it"
             );
         }
     }

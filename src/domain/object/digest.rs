@@ -1,4 +1,4 @@
-//! A digest of an object, so that two replicas can say "same" without sending it.
+//! The digest of an object, with which two replicas confirm that their copies are equal without sending them.
 
 use super::lifetime::Register;
 use super::{Object, Sibling};

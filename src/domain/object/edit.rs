@@ -1,20 +1,20 @@
-//! Edits of a collection's members where the write is coordinated; removals leave tombstones.
+//! Edits the members of a collection on the node that coordinates the write. Removals leave tombstones.
 //!
-//! Picture: a guest list is not copied out anew because one guest cancels: the line is struck out. But somebody else
-//! has a copy of the list on which it still stands, so the striking itself is noted, with its time, until every copy
-//! has been compared.
+//! Removing one member does not rewrite the collection. Other replicas still hold that member, however, so the removal
+//! itself is recorded with its timestamp until all replicas have been compared.
 //!
 //! # Contract
-//! - Every member that is written gets a dot of its own, by rising stamps; all changes of one call lie in one object, so they arrive
-//!   together or not at all.
-//! - A removal that leaves nothing newly written behind leaves one tombstone: contexts are not compared between homes, siblings are. The next
-//!   write takes it away, and with it whatever has expired.
-//! - What was not seen stays: only siblings that are in this object go.
-//! - **Positions of list elements** are steps of 16 bytes: 2^63 plus the stamp for what comes behind everything, minus for what comes before,
-//!   then the node's tag. An element between two others continues the position of the first.
+//! - Every written member gets its own dot, with increasing timestamps. All changes of one call are in the same object,
+//!   so they are replicated together or not at all.
+//! - A removal that writes nothing else leaves one tombstone, because home nodes compare siblings and not contexts. The
+//!   next write removes that tombstone, along with anything that has expired.
+//! - Only siblings that are in this object are removed, so unseen concurrent writes survive.
+//! - **The position of a list element** is a sequence of 16-byte steps. A step is 2^63 plus the timestamp for an
+//!   element at the tail, or minus the timestamp for one at the head, followed by the node's tag. An element inserted
+//!   between two others extends the position of the first.
 //!
-//! # What it refuses to do
-//! It does not look whether a change makes sense: commands have done that.
+//! # Non-goals
+//! This module does not validate changes; the commands have already done that.
 
 use super::counter::{Entry, Increment};
 use super::lifetime::Register;

@@ -1,27 +1,29 @@
-//! The encoding of an object, the same on disk and between nodes.
+//! The encoding of an object, which is the same on disk and between nodes.
 //!
 //! ```text
-//! 0     format version: 1, or 2 for an object that has members, or an expiry that was set for some
-//! piece (version 2) always empty, for an object is the whole collection
-//! u64   (version 2) the key's expiry register: its HLC; 0: never set
-//! u64   (version 2) absolute Unix milliseconds; 0: none
+//! 0     format version: 1, or 2 for an object that has members, or an expiry that was set for members
+//! piece (version 2) always empty, because an object is the whole collection
+//! u64   (version 2) the HLC of the key's expiry register; 0: never set
+//! u64   (version 2) its absolute Unix milliseconds; 0: no expiry
 //! list  context entries, sorted by actor, 24 bytes each: node tag u64, epoch u64, HLC u64
 //! list  siblings, sorted by dot, each:
-//!         u32   which context entry holds its actor; the highest bit: the dot's HLC is that entry's, too; in version 2 the next one: it
-//!               is a member, and the one after that: its expiry register is that of the sibling before
-//!         u64   (without that bit) the dot's HLC
-//!         u8    flags: 1 has a value, 2 has its own register HLC, 4 expires, 8 has its own writer, 16 counter, 32 increments,
-//!               64 the value lies apart (in records alone), 128 only its length is told (in heads alone)
-//!         u64   (flag 2) the expiry register's HLC; without: the dot's
+//!         u32   index of the context entry that holds its actor. Highest bit: the dot's HLC equals that entry's.
+//!               In version 2, the next bit: the sibling is a member; the bit after that: its expiry register equals
+//!               that of the previous sibling
+//!         u64   (if the highest bit is clear) the dot's HLC
+//!         u8    flags: 1 has a value, 2 has its own register HLC, 4 expires, 8 has its own writer, 16 counter,
+//!               32 increments, 64 the value is in a blob file (records only), 128 only the value's length is given
+//!               (metadata only)
+//!         u64   (flag 2) the expiry register's HLC; default: the dot's HLC
 //!         u64   (flag 4) absolute Unix milliseconds
-//!         u64   (flag 8) the writer's tag; without: the actor's node
+//!         u64   (flag 8) the writer's tag; default: the actor's node
 //!         list  (flag 32) increments of 32 bytes: node tag u64, epoch u64, HLC u64, sum i64
 //!         u8    (members) kind: 1 hash field, 2 set member, 3 sorted-set member, 4 list element; then a piece, its name
-//!         piece (flag 1) the value; with flag 64: u64 number of its file, u64 offset there, u32 length, u32 CRC32 of the
-//!               value; with flag 128: u32 length
+//!         piece (flag 1) the value; with flag 64: u64 file number, u64 offset in that file, u32 length, u32 CRC32 of
+//!               the value; with flag 128: u32 length
 //! ```
-//! Integers, lists and pieces are those of `codec`. Sealing is the carrier's job: a record's CRC on disk, a frame's on
-//! the wire.
+//! Integers, lists and pieces (length-prefixed byte strings) are encoded by [`crate::util::codec`]. The container
+//! supplies the checksum: a record's CRC on disk, and a frame's CRC on the wire.
 
 use super::lifetime::Register;
 use super::members::Name;

@@ -1,11 +1,13 @@
-//! Flushes as version vectors: all that a FLUSHDB or FLUSHALL has deleted, as one stamp for each node (§2 of the
-//! design, "FLUSHDB/FLUSHALL").
+//! Flush vectors: a version vector, with one timestamp for each node, that describes everything that `FLUSHDB` or
+//! `FLUSHALL` has deleted (docs/design.md, "Flushing").
 //!
 //! # Contract
-//! - A sibling is dead if the line names the node that minted its dot, with an HLC at least the dot's.
-//! - Lines only rise and are joined by maximum, so it does not matter in which order, or how often, they arrive.
-//! - [`Object::flush`] keeps the context: what a dead sibling had replaced stays replaced. Flush what is merged *before*
-//!   merging it: a dead value must not outlast a living one where only the newest is kept.
+//! - A sibling is flushed if the vector has an entry for the node that created its dot, with an HLC at least as high as
+//!   the dot's.
+//! - Flush vectors only increase and are merged by maximum, so they can arrive in any order and any number of times.
+//! - [`Object::flush`] keeps the context, so values that a flushed sibling had overwritten stay overwritten. Flush an
+//!   incoming object *before* merging it: under a policy that keeps only the newest value, a flushed value must not
+//!   displace a live one.
 
 use super::lifetime::Register;
 use super::{Object, Sibling};

@@ -1,10 +1,11 @@
-//! Garbage collection within an object: forgets tombstones, expired values and context entries below the GC watermark,
-//! where every home has everything, so that nothing older can come from a home any more.
+//! Garbage collection within an object: removes tombstones, expired values and context entries below the GC watermark.
+//! Every home node has every write below that watermark, so no older version can arrive from a home node any more.
 //!
 //! # Contract
-//! - Nothing is forgotten unless the *whole* object, every dot, context entry, register and increment, lies at or below the
-//!   GC watermark: an entry forgotten too early would let a sibling live again that it covered on another home.
-//! - Two homes that forget at different times hold the same values all the while.
+//! - Nothing is removed unless the *whole* object (every dot, context entry, register and increment) is at or below the
+//!   GC watermark. Removing a context entry too early would resurrect a sibling on another home node that the entry
+//!   covered.
+//! - Two home nodes that collect garbage at different times hold the same values throughout.
 
 use super::lifetime::Register;
 use super::value::Value;

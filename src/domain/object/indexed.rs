@@ -1,18 +1,23 @@
-//! The index of a long collection, with its members by name, and by score: to change or show some of them the others need not be looked at, nor be in
-//! memory. Both orders are B+ trees, whose nodes lie in pages under a [root record](root).
+//! The index of a large collection: two B+ trees that order its members by name and by score. A command can read or
+//! change some members without visiting the others or loading them into memory. The tree nodes are stored in pages
+//! under a [root record](root).
 //!
 //! # Contract
-//! - It says the same as the [`Record`] it was made of, and goes on to with every [change](Indexed::take).
-//! - Commands are carried out by [`Object::edit`], as everywhere, on a [part](Indexed::part) of the object that has the same outcome as the whole. The
-//!   most common ones have a [fast path](in_place).
-//! - A change that another replica sends alone is [applied](Indexed::apply) only where merging its whole object would have come to the same,
-//!   but for which members an [expiry] has been written into.
-//! - Context, expiry and tombstones are the whole collection's, and lie in no page. So homes may cut it differently, and a page that is lost covers nothing: the
-//!   index [has failed](Indexed::has_failed), and nothing that it has told or changed since counts.
+//! - The index is equivalent to the [`Record`] that it was built from, and stays equivalent after every
+//!   [change](Indexed::take).
+//! - As on every other path, [`Object::edit`] executes the commands. It runs on a [part](Indexed::part) of the object
+//!   that gives the same outcome as the whole. The most common commands have a [fast path](in_place).
+//! - A change that another replica sends without its object is [applied](Indexed::apply) only if merging the whole
+//!   object would give the same result, apart from which members an [expiry] has been written into.
+//! - The context, the expiry and the tombstones belong to the whole collection and are not stored in any page. Home
+//!   nodes may therefore split the collection into pages differently, and the members of a lost page are never mistaken
+//!   for deleted ones. Instead the index [has failed](Indexed::has_failed), and everything that it has returned or
+//!   changed since then is invalid.
 //!
-//! # What it refuses to do
-//! Only collections are indexed all of whose members have one expiry in effect, so that one member that stays can stand for all others: nearly
-//! every one. Whoever asks looks first whether it [is over](Indexed::is_over).
+//! # Limits
+//! A collection is indexed only if the same expiry is in effect for all of its members, so that one remaining member
+//! can represent all others. Nearly every collection qualifies. Callers must first check whether the collection
+//! [has expired](Indexed::is_over).
 
 use super::delta::{Delta, Removed};
 use super::digest::of_members;

@@ -1,20 +1,25 @@
-//! The expiry of a collection's members: the key's expiry register, and what it means for each of them.
+//! The expiry of a collection: the key's expiry register, and how it applies to each member.
 //!
-//! Picture: a hotel writes the day of departure of a whole party into its book once, not beside every guest. Who joins
-//! the party takes the day over; who had left before it was written does not come back by it; and a day that had passed
-//! before a guest arrived was meant for the party before.
+//! The expiry is recorded once for the whole key. A new member inherits it. A member that expired before the register
+//! was set is not resurrected by it. A register that had already expired when a member was written belongs to the key's
+//! previous contents, and does not apply to that member.
 //!
 //! # Contract
-//! - **The newest register holds for every member that was alive when it was set**, seen or not: a member's deadline is that of the newest
-//!   register of the key and of all its members; unless its own had passed by then, or that one had passed before the member was
-//!   written and was set before. Then its own counts.
-//! - Whoever sets a register writes it into the live members that it has read ([`Object::expire`]): under an expiry that is put off again and again their own
-//!   would pass. An [index](super::indexed::Indexed::expire) does so only when it is needed.
-//! - A register that has passed is written into the members it has ended: when a copy is taken in ([`Object::end_expired`]), and when copies are
-//!   merged of which one has a later register. One that has not passed is not written then: an old copy of a member would take on the expiry of the key's
-//!   next life. The exception is a member whose own had passed when the later one was set: that one would not hold for it.
-//! - A new member takes over the register of those that are alive. Where none is, the key begins anew: [`Object::begin`].
-//! - A string has its own register, and this one means nothing to it.
+//! - **The newest register applies to every member that was alive when it was set**, whether or not the writer had seen
+//!   that member. A member's deadline is that of the newest register among the key and all its members. The member
+//!   keeps its own deadline in two cases: its own register had expired when the newest was set, or the newest was both
+//!   set and expired before the member was written.
+//! - The node that sets a register also writes it into the live members that it has read ([`Object::expire`]).
+//!   Otherwise their own registers would expire while the key's expiry is repeatedly extended. An
+//!   [index](super::indexed::Indexed::expire) does this only when necessary.
+//! - An expired register is written into the members that it has expired. This happens when a copy is received
+//!   ([`Object::end_expired`]), and when two copies are merged and one has a later register. A register that has not
+//!   expired is not written at those times, because an old copy of a member would inherit the expiry of a recreated
+//!   key. The exception is a member whose own register had expired when the later one was set, since the later one
+//!   would not apply to it.
+//! - A new member inherits the register of the live members. If there are none, the key is recreated
+//!   ([`Object::begin`]).
+//! - A string has its own register and ignores the key's.
 
 use super::value::Value;
 use super::{Object, Sibling};

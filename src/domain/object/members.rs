@@ -1,10 +1,12 @@
-//! Members of collections: siblings with names.
+//! The members of a collection, represented as named siblings.
 //!
 //! # Contract
-//! - A name may have several siblings, as a string may; readers see the newest that lives, and the next write of that name settles them.
-//! - What a key holds is the kind of its newest living sibling. Siblings of another kind stay, unseen, until DEL or SET takes them.
-//! - Whole numbers that were added to a member count as they do in a string ([`counter`](super::counter)): counter siblings of one
-//!   name are shown as one number.
+//! - Like a string, a name may have several siblings. Readers see the newest live one, and the next write of that name
+//!   resolves them.
+//! - The type of a key is the kind of its newest live sibling. Siblings of another kind remain hidden until `DEL` or
+//!   `SET` removes them.
+//! - Integer increments of a member work as they do for a string ([`counter`](super::counter)): the counter siblings of
+//!   one name appear as a single number.
 
 use super::value::Value;
 use super::{Object, Sibling};

@@ -1,9 +1,10 @@
-//! Zero-copy access to the most common objects: they are read and rewritten in their [encoding](super::encode), as Redis does with a listpack.
+//! Zero-copy access to the most common objects, which are read and rewritten directly in their
+//! [encoding](super::encode), as Redis does with a listpack.
 //!
 //! # Contract
-//! - It takes one string, or a short collection of one kind whose members all have the key's expiry register. Nothing in it was added to, written
-//!   under a request's id, or is a tombstone. Everything else has to be decoded.
-//! - Whatever it says or writes is what the decoded [`Object`](super::Object) would.
+//! - A packed object is one string, or a small collection of one kind whose members all have the key's expiry register.
+//!   It contains no increments, no writes under a request id, and no tombstones. Every other object has to be decoded.
+//! - Every read and write gives the same result as on the decoded [`Object`](super::Object).
 
 use super::LONG_BYTES;
 use super::digest::{Digest, of_members, of_sibling, of_string};

@@ -1,16 +1,16 @@
 //! A key's record on this node: the object, and the epoch of the actor under which this node writes the key.
 //!
-//! The name (an actor's epoch) lies in the record so that it is lost with the record. A node that forgot what it wrote
-//! must not go on under the old name: its next write would silently cover the forgotten ones.
+//! The epoch is stored in the record so that losing the record also loses the actor. A node that has lost its writes
+//! must not continue under the old actor, because its next write would silently supersede the lost ones.
 //!
 //! ```text
-//! 0     format version: 1, or 2 when a value lies apart
+//! 0     format version: 1, or 2 if a value is stored in a blob file
 //! 1..9  the epoch of this node's actor for the key, u64; 0: it has none
 //! 9..   the object
-//! end   CRC32 of all before (`codec::seal`)
+//! end   CRC32 of all preceding bytes (`codec::seal`)
 //! ```
-//! Whoever stores a record may put its large values elsewhere ([`separate`]). All else of it, the *head*, stays in one piece
-//! and says where they are, so nobody reads them who does not want them.
+//! The storage layer may move a record's large values to blob files ([`separate`]). The rest of the record, its
+//! *metadata*, stays in one piece and holds their locations, so a reader loads the values only if it needs them.
 
 use super::Object;
 use super::encode::{VERSION_OF_MEMBERS, has_members};

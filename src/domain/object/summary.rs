@@ -1,12 +1,14 @@
-//! A causal summary of an object: by it two replicas find out which of them has seen more, without sending any member.
+//! The causal summary of an object, with which two replicas determine which of them has seen more without sending any
+//! member.
 //!
 //! # Contract
-//! Whoever's summary [includes](Summary::includes) that of a copy gains nothing by merging that copy.
+//! If a replica's summary [includes](Summary::includes) the summary of another copy, merging that copy would add
+//! nothing.
 //!
 //! ```text
 //! 16 bytes  the digest
 //! u64 u64   the newest expiry register of the key and its members: its HLC, then absolute Unix milliseconds; 0: none
-//! list      what was seen, 24 bytes each: node tag u64, epoch u64, HLC u64
+//! list      the writes seen, 24 bytes each: node tag u64, epoch u64, HLC u64
 //! ```
 
 use super::Object;

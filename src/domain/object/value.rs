@@ -1,9 +1,9 @@
-//! What a sibling may hold in place of its value: the bytes; their place on this node's disk; or only their length.
+//! The representations of a sibling's value: its bytes, its location in a blob file on this node, or only its length.
 //!
 //! # Contract
-//! An [`Object`](super::Object) of bytes may go anywhere. One of [`Held`] values is a node's own record: what lies apart means
-//! nothing elsewhere. One of [`Length`]s says all but the values: it can be merged with its like and looked at, and there is no
-//! way to store it.
+//! An [`Object`](super::Object) of bytes can be stored or sent anywhere. An object of [`Held`] values is a node's own
+//! record, and its blob references are meaningless on other nodes. An object of [`Length`]s is metadata, which has
+//! everything except the values. It can be inspected and merged with other metadata, but it cannot be stored.
 
 use super::{Object, Sibling};
 use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_u32, put_u64};
@@ -46,7 +46,7 @@ impl Value for Bytes {
     }
 
     fn read(reader: &mut Reader<'_>, kind: u8) -> Result<Bytes, Damaged> {
-        if kind == 0 { reader.shared() } else { Err(Damaged::Malformed("value that is not here")) }
+        if kind == 0 { reader.shared() } else { Err(Damaged::Malformed("blob reference in place of a value")) }
     }
 
     fn bytes(&self) -> usize {
@@ -118,7 +118,7 @@ impl Value for Held {
                 let (file, offset) = (reader.u64()?, reader.u64()?);
                 Ok(Held::BlobRef(Box::new(BlobRef { file, offset, bytes: reader.u32()?, crc: reader.u32()? })))
             }
-            _ => Err(Damaged::Malformed("value that is only a length")),
+            _ => Err(Damaged::Malformed("length in place of a value")),
         }
     }
 
@@ -174,7 +174,7 @@ impl Value for Length {
     }
 
     fn read(reader: &mut Reader<'_>, kind: u8) -> Result<Length, Damaged> {
-        if kind == LENGTH { reader.u32().map(Length) } else { Err(Damaged::Malformed("value in a head")) }
+        if kind == LENGTH { reader.u32().map(Length) } else { Err(Damaged::Malformed("value in metadata")) }
     }
 
     fn bytes(&self) -> usize {

@@ -1,10 +1,12 @@
-//! The assignment: the balanced ranks of every partition's preference list, and how a join or a leave changes it.
+//! The assignment table: the balanced ranks of every partition's preference list, and how a join or a leave changes
+//! them.
 //!
-//! A row is a partition, its entries are the ranks. See the module above for the three kinds of stages.
+//! Each row is a partition, and its entries are the ranks. [`crate::domain::ring`] describes the three kinds of
+//! balancing stage.
 //!
-//! # Invariants, after every step of the replay
-//! - A row holds `width` = min([`RANKS`], present members) distinct present nodes.
-//! - The first min(`width`, zones) positions of a row lie in distinct zones.
+//! # Invariants after every step of the replay
+//! - A row holds `width` = min([`RANKS`], current nodes) distinct current nodes.
+//! - The first min(`width`, zones) positions of a row are in distinct zones.
 
 use super::RingMember;
 use super::shares::{UNIT, shares};

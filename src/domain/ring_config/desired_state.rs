@@ -1,10 +1,12 @@
-//! Wishes: what operators have asked for, as a replicated map in which the higher generation wins.
+//! The desired state: the changes that operators have requested, as a replicated map in which the higher generation
+//! wins.
 //!
 //! # Contract
-//! - A wish says how something is to be, not what is to be done: it stays, and is fulfilled when the configuration says the
-//!   same. So asking twice is as good as asking once, wishes of several nodes become one change, and taking one back is
-//!   wishing for what there is.
-//! - [`DesiredState::join`] is idempotent, commutative and associative. Of two that were made at once the greater content wins.
+//! - A requested change is declarative: it describes a target state, not an action. It stays in the map, and is
+//!   fulfilled when the configuration matches it. Requests are therefore idempotent, and requests made on several nodes
+//!   combine into one ring change. To cancel a request, request the current state.
+//! - [`DesiredState::join`] is idempotent, commutative and associative. Of two concurrent requests, the one with the
+//!   greater content wins.
 
 use super::Quorums;
 use crate::domain::causality::NodeId;

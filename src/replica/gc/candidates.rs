@@ -1,11 +1,11 @@
-//! Garbage-collection candidates: a bit for each Merkle leaf that may hold a tombstone, an expiry or a long context;
-//! and collecting them.
+//! Finds and collects garbage, using one candidate bit for each Merkle leaf that may hold a tombstone, an expiry or a
+//! long context.
 //!
 //! # Contract
-//! - A leaf whose bit is not set holds nothing that could be forgotten, but for those that a [backfill](crate::replica::summary::backfill) has not come
-//!   to; the reaper waits for it.
-//! - What is forgotten is decided by [`Object::collect_garbage`]; the record, counters and trees change in one step under the key's
-//!   lock. With a record goes the actor under which this node wrote the key.
+//! - A leaf whose bit is clear holds no garbage. The exception is a leaf that a
+//!   [backfill](crate::replica::summary::backfill) has not reached yet, so the collector waits for the backfill.
+//! - [`Object::collect_garbage`] decides what to remove. The record, the key counters and the Merkle trees change
+//!   atomically under the key's lock. Deleting a record also discards the actor under which this node wrote the key.
 
 pub mod state;
 

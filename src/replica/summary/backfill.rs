@@ -1,13 +1,14 @@
-//! The online backfill of what is derived from the records: key counts, Merkle trees, garbage-collection candidates.
+//! Online backfill of the data that is derived from the records: key counts, Merkle trees and garbage-collection
+//! candidates.
 //!
-//! After an unclean stop nobody knows what the records add up to. They are read once, in the background and in key order, while
-//! clients are served; [`Frontier`] says which changes count meanwhile.
+//! After an unclean shutdown these summaries are unknown. A background scan reads all records once, in key order, while
+//! the node serves clients. [`Frontier`] decides which concurrent changes are applied to the summaries.
 //!
 //! # Contract
-//! - Behind the scan everything is right, slot by slot ([`Replica::is_counted`]). Of other slots nothing is known, and who needs
-//!   it reads the keys, waits ([`Replica::counted`]), or asks another node.
-//! - Whoever waits hurries the scan: it takes no pauses until nobody does.
-//! - It may be begun anew at any time; a crash begins it anew, and costs nothing else.
+//! - The summaries are correct for every slot that the scan has passed ([`Replica::is_counted`]), and unknown for the
+//!   others. A caller that needs those reads the keys, waits ([`Replica::counted`]), or asks another node.
+//! - The scan takes no pauses while any caller is waiting for it.
+//! - The backfill can be restarted at any time. A crash restarts it and has no other cost.
 
 pub(in crate::replica) mod state;
 

@@ -1,11 +1,13 @@
-//! Expired keys: which copies have expired, for those who are to be told.
+//! Finds the keys that have expired on this node, for expiry notifications.
 //!
 //! # Contract
-//! - While nobody watches it costs a write over something that expires one look at a number, and nothing else anything.
-//! - Only slots are looked through in which something has expired: the [slot counters](super::slot_counter) know when. Whoever looks
-//!   through one, for whatever reason, notes what it finds, since the counter then says that there is nothing new.
-//! - What is written anew or forgotten before anybody looks is noted by whoever does that.
-//! - It is bounded: at most [`NOTED_MAX`] keys are noted between two [looks](Replica::take_expired).
+//! - While nothing watches for expiries, overwriting a key that has an expiry costs one check of a number, and other
+//!   operations cost nothing.
+//! - Only slots in which a key has expired are scanned; the [slot counters](super::slot_counter) know when that
+//!   happens. Any scan of a slot, whatever its purpose, records the expired keys that it finds, because the counter
+//!   afterwards reports nothing new.
+//! - If an expired key is overwritten or garbage-collected before a scan finds it, that operation records it.
+//! - Memory is bounded: at most [`NOTED_MAX`] keys are recorded between two calls of [`Replica::take_expired`].
 
 pub mod buffer;
 

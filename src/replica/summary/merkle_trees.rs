@@ -1,12 +1,13 @@
-//! The Merkle trees of this node's copies, so that two homes find out where they differ without reading them to each
-//! other (§4.7).
+//! The Merkle trees of this node's copies, with which two home nodes find their differences without exchanging all keys
+//! (§4.7).
 //!
-//! One tree for each database that has ever held anything here. It changes in the same step as the record, under the key's
-//! lock. Damaged records count as absent: whoever compares finds them missing, and a peer's copy replaces them.
+//! There is one tree for each database that has ever held data on this node. It changes atomically with the record,
+//! under the key's lock. Damaged records count as absent, so anti-entropy finds them missing and replaces them with a
+//! peer's copy.
 //!
-//! A tree may still become wrong about its leaves: a record that was sound when it was added up is found damaged
-//! ([`Trees::mark_dirty`]), or a batch could not be committed and its writes are gone ([`Trees::mark_all_dirty`]). Such leaves are
-//! counted anew once nobody writes there.
+//! A leaf can still become wrong in two ways: a record that was intact when it was added is later found to be damaged
+//! ([`Trees::mark_dirty`]), or a batch fails to commit and its writes are lost ([`Trees::mark_all_dirty`]). Such a leaf
+//! is recomputed when no write to it is in progress.
 
 pub mod state;
 
@@ -50,7 +51,7 @@ impl Replica {
     pub fn trees_restored(&self, saved: &[u8], incarnation: u64) -> Result<(), Damaged> {
         let mut reader = Reader::new(saved);
         if reader.u8()? != VERSION || reader.u64()? != incarnation {
-            return Err(Damaged::Malformed("life that the trees were saved in"));
+            return Err(Damaged::Malformed("version or incarnation of the saved Merkle trees"));
         }
         let mut trees = Vec::new();
         while reader.remaining() > 0 {
@@ -59,7 +60,7 @@ impl Replica {
         }
         // A place that is taken already holds what was written since: that cannot be, at start.
         let all_new = trees.into_iter().all(|(place, tree)| place.set(tree).is_ok());
-        if all_new { Ok(()) } else { Err(Damaged::Malformed("database named twice")) }
+        if all_new { Ok(()) } else { Err(Damaged::Malformed("duplicate database")) }
     }
 
     /// Counts leaves anew and corrects the trees, except where somebody has written since the doubts were taken: those

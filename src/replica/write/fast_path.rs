@@ -1,15 +1,17 @@
-//! The fast paths of a replica: the most common reads and writes of a home, made on [packed](crate::domain::object::packed) objects without decoding them.
+//! The replica's fast paths: a home node's most common reads and writes, performed on
+//! [packed](crate::domain::object::packed) objects without decoding them.
 //!
-//! | path | takes |
+//! | Path | Handles |
 //! |---|---|
-//! | [`Replica::read_packed`] | a read of a short record |
-//! | [`Replica::put_packed`] | a plain SET over one string, or over nothing |
-//! | [`Replica::edit_packed`] | commands that put a few named members into a short collection |
-//! | [`Replica::merge_packed`] | a copy that has seen all that is here: it is stored as it comes |
+//! | [`Replica::read_packed`] | a read of a small record |
+//! | [`Replica::put_packed`] | a plain `SET` of a key that is absent or holds one string |
+//! | [`Replica::edit_packed`] | commands that write a few named members into a small collection |
+//! | [`Replica::merge_packed`] | an incoming copy that has seen all of the local one, which is stored as received |
 //!
 //! # Contract
-//! Records, outcomes, trees and counters are those of the general way; the tests run both. Where anything has expired, was flushed or may be
-//! forgotten, a path changes nothing and leaves it to that way.
+//! Records, outcomes, Merkle trees and key counters are the same as on the general path; the tests run both. If
+//! anything has expired, was flushed or may be garbage-collected, a fast path changes nothing and falls back to the
+//! general path.
 
 use super::edit::Change;
 use super::{NotStored, Stored, Written};

@@ -1,12 +1,15 @@
-//! Merges another replica's copy into this node's.
+//! Merges another replica's copy into this node's copy.
 //!
 //! # Contract
-//! - Where either is a [slow](SLOW_BYTES) collection, the members are looked at without the key's lock, which other keys share. That still takes the caller's
-//!   thread, and may wait for another such merge. Into one that is held the copy goes as a [difference](crate::domain::object::indexed::difference). Any other new record is made beforehand, and
-//!   stored if the old one is still the same.
-//! - A slow copy is not decoded as a whole if the key has no record, or a collection with the same history: it is read from its
-//!   [encoding](crate::domain::object::indexed::encoded), and becomes pages or a difference.
-//! - The outcome is that of merging under the lock, which is left to do what remains; the tests run both.
+//! - If either copy is a collection that is large enough to be [slow](SLOW_BYTES) to merge, its members are processed
+//!   without holding the key's lock, which other keys share. The merge still occupies the caller's thread, and may wait
+//!   for another slow merge.
+//! - If this node already holds the collection, a slow merge applies the copy as a
+//!   [difference](crate::domain::object::indexed::difference). Otherwise it builds the new record first, and stores it
+//!   only if the old record has not changed.
+//! - A slow copy is not fully decoded if the key has no record, or holds a collection with the same history. It is read
+//!   from its [encoding](crate::domain::object::indexed::encoded) and turned directly into pages or a difference.
+//! - The result equals that of merging under the lock, which handles all remaining cases; the tests run both.
 
 pub(in crate::replica) mod locks;
 
@@ -182,7 +185,7 @@ impl Replica {
         let note = || self.note_change_from(key, (&before, Digest(0)), (&after.object, Some(digest)));
         let _held = self.hints.hold(key, terms.home);
         let stored = self.store.put_paged(batch, key.as_bytes(), (&copy, delta::hash(object)), note);
-        if !stored.map_err(|error| refusal("storing a copy failed", &error))? {
+        if !stored.map_err(|error| refusal("could not store a copy", &error))? {
             return Ok(false);
         }
         self.drop_flushed_since(flushed, batch, key);
@@ -207,7 +210,7 @@ impl Replica {
                 return Ok(());
             }
         } else if is_slow {
-            let seen = self.store.get(key.as_bytes()).map_err(|error| refusal("reading a record failed", &error))?;
+            let seen = self.store.get(key.as_bytes()).map_err(|error| refusal("could not read a record", &error))?;
             return self.merge_beforehand(batch, key, seen, (copy, bytes), terms);
         }
         self.merge_locked(batch, key, (Incoming::Whole(copy), bytes), terms)
@@ -291,7 +294,7 @@ impl Replica {
         let _held = self.hints.hold(key, home);
         self.store
             .update(batch, key.as_bytes(), change)
-            .map_err(|error| refusal("storing a copy failed", &error))??;
+            .map_err(|error| refusal("could not store a copy", &error))??;
         self.drop_flushed_since(flushed, batch, key);
         // Only copies kept for others are measured.
         self.note_hint(batch, key, home, bytes, home.map_or(0, |_| wall_ms()));
@@ -344,7 +347,7 @@ impl Replica {
             return Ok(None);
         }
         if damaged {
-            self.report_replaced(key).map_err(|error| refusal("replacing a damaged record failed", &error))?;
+            self.report_replaced(key).map_err(|error| refusal("could not replace a damaged record", &error))?;
         }
         let after = Record { actor_epoch: record.actor_epoch, object: merged };
         Ok(Some(Merged { before: with_flushed.unwrap_or(record.object), after }))

@@ -1,12 +1,14 @@
-//! Sets the expiry of a long collection lazily: in the key's register, and in its members only where that is needed.
+//! Lazy expiry of a large collection: a new expiry is written to the key's register, and to the members only when
+//! necessary.
 //!
 //! # Invariant
-//! A member's own register ends no later than any that has held for it since, and had not passed when the newest was set. So an old copy, which
-//! [writes a passed register into its members](crate::domain::object::lifetime), ends none whose time was put off. An expiry that slides is written into
-//! the members once in each time to live.
+//! A member's own register expires no later than any register that has applied to the member since, and it had not
+//! expired when the newest register was set. An old copy that
+//! [writes an expired register into its members](crate::domain::object::lifetime) therefore never removes a member
+//! whose expiry was extended. A sliding expiry is written into the members once per time to live.
 //!
 //! # Contract
-//! Only the register travels. Replicas that held the same write it into the same members.
+//! Only the register is replicated. Replicas that held the same data write it into the same members.
 
 use super::Indexed;
 use super::entry::IndexEntry;

@@ -1,18 +1,20 @@
-//! The root record of a long collection that lies in pages: all of its index but the members, and where those and the later deltas are.
+//! The root record of a paged collection. It holds the whole index except for the members, and the locations of the
+//! members' pages and of later deltas.
 //!
 //! # Contract
-//! An index that is [read](Indexed::read) from a root record, and has [done again](Indexed::redo) the deltas behind that, says what the one said that wrote them.
+//! An index that is [read](Indexed::read) from a root record and has [replayed](Indexed::redo) the following deltas is
+//! equivalent to the index that wrote them.
 //!
 //! ```text
 //! 0       format version: 4
 //! 1..41   the layout, five u64 in the order of `Layout`
 //! u64     the epoch of this node's actor for the key; 0: it has none
 //! u8      kind
-//!         a `Summary`, whose digest is the sum of the siblings' alone
-//! u64 ×3  no sibling has a lower stamp; no member's own expiry is earlier; or later
-//! u64 ×4  how many members there are, and the page of the root of their tree; the same of the scores
+//!         a `Summary`, whose digest is only the sum of the siblings' digests
+//! u64 ×3  a lower bound on the siblings' timestamps; a lower and an upper bound on the members' own expiries
+//! u64 ×4  the number of members and the root page of their tree; then the same two for the scores
 //! piece   an object: context, lifetime, tombstones, and the older siblings of names that have several
-//! end     CRC32 of all before (`codec::seal`)
+//! end     CRC32 of all preceding bytes (`codec::seal`)
 //! ```
 
 use super::Indexed;
