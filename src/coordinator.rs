@@ -1,20 +1,24 @@
-//! The coordinator: runs clients' operations against the homes of their keys, with quorums (§4.5).
+//! The coordinator runs client operations with quorums (§4.5) on the home nodes of their keys, which are the N nodes
+//! that store each key.
 //!
 //! # Contract
-//! - [`Coordinator::run`] takes the operations of a batch in order and gives their outcomes in that order. One frame to
-//!   each peer, one storage batch. Operations on one key take effect in order; a read sees the writes before it. It may see
-//!   those behind it, too: a home that is asked late has got them. Who must not see them runs them in a later batch, as the
-//!   commands of a connection are.
-//! - A node that is no home of a key forwards a write, once; the receiver never forwards again. Reads it counts itself: each
-//!   home gets one frame with all of a batch. It forwards a read that follows such a write, or finds a long value
-//!   ([`Refusal::Long`](crate::dynamo::message::data::Refusal::Long)), or not enough homes within its reach.
-//! - Where any home will do, a read asks one that gets a frame from here anyway.
-//! - Every rule of counting is in `quorum`, every rule of merging in `object`; here are only hands and feet.
-//! - Large batches take turns ([`large_write_limiter`]): many at once are slowed down, not failed.
-//! - Outcomes come as soon as they are decided; late answers still feed WAIT and read repair.
+//! - [`Coordinator::run`] takes the operations of a batch in order and returns their outcomes in that order. It sends
+//!   one frame to each peer and makes one storage batch. Operations on one key take effect in order, so a read sees the
+//!   writes before it. It may also see the writes after it, because a home node that is asked late has already received
+//!   them. A caller that must not see them runs them in a later batch, as is done for the commands of a connection.
+//! - A node that is not a home node of a key forwards a write once; the receiver never forwards it again. It
+//!   coordinates reads itself, sending each home node one frame for the whole batch. It forwards a read only if the
+//!   read follows a forwarded write, finds a large value
+//!   ([`Refusal::Long`](crate::dynamo::message::data::Refusal::Long)), or cannot reach enough home nodes.
+//! - When any home node will do, a read prefers one that is already being sent a frame.
+//! - The counting rules are in `quorum` and the merge rules in `object`. This module only drives them and performs the
+//!   I/O.
+//! - The concurrency of large batches is limited ([`large_write_limiter`]), so a burst of them slows down instead of
+//!   failing.
+//! - Outcomes are returned as soon as they are decided. Late responses still count for WAIT and trigger read repair.
 //!
-//! # What it refuses to do
-//! No isolation across keys, and no retry of a write that may have been applied.
+//! # Out of scope
+//! There is no isolation across keys, and a write that may have been applied is never retried.
 
 pub mod request;
 pub mod peer_service;

@@ -2,21 +2,27 @@
 //! back-pressure.
 //!
 //! # Contract
-//! - [`Link`](link::Link): one outgoing TCP connection per peer, kept up by itself. Many calls share it, matched by id.
-//! - [`serve`](listener::serve): the incoming side; hands each call to a [`Service`](listener::Service).
-//! - [`ask_address`](dial::ask_address), [`identify`](dial::identify): one question to an address whose node id is unknown.
-//! - [`frame`] and [`handshake`] are pure: bytes in, values out.
+//! - A [`Link`](link::Link) is one outgoing TCP connection per peer, which reconnects automatically. Many calls share
+//!   it, and responses are matched by id.
+//! - [`serve`](listener::serve) is the incoming side. It passes each call to a [`Service`](listener::Service).
+//! - [`ask_address`](dial::ask_address) and [`identify`](dial::identify) send one request to an address whose node id
+//!   is unknown.
+//! - [`frame`] and [`handshake`] are pure: they turn bytes into values.
 //!
 //! # Invariants
-//! - A frame that fails its checksum is never acted on: the link closes and [`PeerStats`](settings::PeerStats) counts it.
+//! - A frame that fails its checksum is never acted on. The link closes, and [`PeerStats`](settings::PeerStats) counts
+//!   it.
 //! - No byte of a call reaches a service before both ends have proved that they know the cluster's secret.
-//! - Where there is a secret, all that follows carries a MAC ([`seal`]); with `tls-cluster` it goes by TLS instead.
-//! - Every call ends exactly once: an answer, `NotSent`, `Lost` or `Late`.
-//! - Every buffer is bounded ([`Limits`](settings::Limits)); memory is reserved for bytes that came, not for bytes promised. All long
-//!   frames together wait for [`Memory`](crate::runtime::memory_budget::Memory).
+//! - If there is a secret, everything after the handshake carries a MAC ([`seal`]). With `tls-cluster`, TLS is used
+//!   instead.
+//! - Every call ends exactly once, with a response, `NotSent`, `Lost` or `Late`.
+//! - Every buffer is bounded ([`Limits`](settings::Limits)). Memory is reserved for bytes that have arrived, not for
+//!   announced lengths. All large frames share the node's [`Memory`](crate::runtime::memory_budget::Memory) budget and
+//!   wait for it.
 //!
-//! # What it refuses to do
-//! It does not know what a body means, and never sends a call twice. Without TLS whoever sees the packets can read them.
+//! # Out of scope
+//! The transport does not interpret message bodies, and never sends a call twice. Without TLS, traffic is not
+//! encrypted.
 
 pub mod frame;
 pub mod chunks;

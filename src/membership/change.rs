@@ -1,10 +1,10 @@
-//! Drives changes of the ring: gathers what members report, proposes the next configuration when it is due, and votes.
+//! Drives ring changes: collects the members' reports, proposes the next ring configuration when it is due, and votes.
 //!
 //! # Contract
-//! - A configuration is saved here before it is acted on or told to anybody, and so is what this node votes.
-//! - Whatever [`crate::dynamo::gossip::change`] says is due is proposed by one of the voters: the first that can be reached at once,
-//!   the next ones later, should it not have happened by then.
-//! - [`Membership::versions`] wakes after the view with that version can be seen.
+//! - A configuration is saved locally before it is acted on or sent to any node, and so are this node's votes.
+//! - When [`crate::dynamo::gossip::change`] says that a step is due, one of the voters proposes it. The first reachable
+//!   voter does so immediately, and the others follow after a delay if the step has not happened by then.
+//! - [`Membership::versions`] wakes its receivers only after the view with that version is visible.
 
 use super::driver::Driver;
 #[cfg(feature = "simulation")]
@@ -360,8 +360,15 @@ impl Driver {
         };
         let (new, gone) = (names(&came, &went), names(&went, &came));
         match now.phase {
-            Phase::Transfer => tracing::info!(version = now.version, ?new, ?gone, "the ring changes: new homes copy"),
-            Phase::Switched => tracing::info!(version = now.version, "the ring changes: reads go by the new one"),
+            Phase::Transfer => tracing::info!(
+                version = now.version,
+                ?new,
+                ?gone,
+                "the ring is changing: the new home nodes are copying data"
+            ),
+            Phase::Switched => {
+                tracing::info!(version = now.version, "the ring is changing: reads now use the new ring")
+            }
             Phase::Stable => tracing::info!(version = now.version, ?gone, "the ring is stable"),
         }
     }

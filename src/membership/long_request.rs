@@ -1,7 +1,9 @@
-//! A long question to many members, told as what differs from the cluster state that they have.
+//! Delta encoding for a large request to many members: it is sent as a difference from the cluster state that they
+//! have.
 //!
-//! In a cluster of hundreds the state takes tens of kilobytes, and each step of a change goes to everybody. Who has the state that the
-//! step follows needs a few hundred bytes; who has another one is asked in full.
+//! In a cluster of hundreds of nodes the state takes tens of kilobytes, and each step of a change goes to every node. A
+//! node that has the preceding state needs only a few hundred bytes. A node with a different state gets the full
+//! request.
 
 use crate::dynamo::message::control::{Control, Patched};
 use crate::membership::broadcast::answer_to;

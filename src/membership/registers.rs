@@ -1,13 +1,15 @@
-//! Shared registers between members: how [their texts](crate::dynamo::gossip::registers) reach every node, and survive restarts.
+//! Shared registers: replicates [their values](crate::dynamo::gossip::registers) to every node and persists them.
 //!
 //! # Contract
-//! - [`SharedRegisters::change`] is done when every member that can be reached has saved the change. One that cannot learns of
-//!   it when it returns.
-//! - What is changed or comes from others is saved *before* it is shown, acted on or acknowledged.
-//! - Each second this node compares with one other member, by a hash; and with each one as soon as it is there.
-//! - Registers belong to a cluster: a node that comes to another one forgets them first, and tells nobody of them.
-//! - Where the disk hangs, what others send is refused after two seconds instead of queueing up.
-//! - It stays apart from the membership driver: a node that does not know registers is never asked for them.
+//! - [`SharedRegisters::change`] completes when every reachable member has saved the change. An unreachable member
+//!   learns of it when it returns.
+//! - A local or received change is saved *before* it is published, acted on or acknowledged.
+//! - Every second this node compares a hash of its registers with one other member. It also compares with each member
+//!   as soon as that member comes up.
+//! - Registers belong to a cluster. A node that joins another cluster discards its registers first, and sends them to
+//!   no node.
+//! - If the disk stalls, changes from other nodes are refused after two seconds instead of queueing up.
+//! - This module runs independently of the membership driver.
 
 use super::broadcast::ask;
 use super::{Membership, NotDone, Saving};
@@ -98,7 +100,7 @@ impl SharedRegisters {
                 match ask(&link, request, TIMEOUT).await {
                     Ok(Control::Same) => None,
                     Ok(Control::Refused(refusal)) => Some(format!("{id}: {refusal}")),
-                    Ok(_) => Some(format!("{id}: an answer that does not fit the question")),
+                    Ok(_) => Some(format!("{id}: unexpected response")),
                     Err(sentence) => Some(format!("{id}: {sentence}")),
                 }
             });
@@ -108,7 +110,8 @@ impl SharedRegisters {
             return Ok(());
         }
         Err(NotDone::NotEverywhere(format!(
-            "it holds and is saved on this node and will spread, but not all members have confirmed it yet: {}",
+            "the change is in effect and saved on this node and will spread, but not all members have confirmed it \
+             yet: {}",
             failed.join("; ")
         )))
     }
@@ -131,7 +134,8 @@ impl SharedRegisters {
             && let Err(refusal) = self.adopt(Registers::default()).await
         {
             tracing::error!(
-                "users and settings of the cluster this node came from could not be removed: {refusal}; see to this node's disk"
+                "could not remove the users and settings of this node's previous cluster: {refusal}; check this \
+                 node's disk"
             );
         }
     }
@@ -166,7 +170,7 @@ impl SharedRegisters {
                 });
                 return;
             }
-            _ => Control::Refused(Refusal::Malformed("no question about shared registers".to_owned())),
+            _ => Control::Refused(Refusal::Malformed("not a request about shared registers".to_owned())),
         };
         answer(reply.encode());
     }
@@ -190,7 +194,7 @@ impl SharedRegisters {
                 }
                 Err(refusal) => {
                     tracing::error!(
-                        "users and settings of all nodes could not be taken over: {refusal}; see to this node's disk"
+                        "could not store the cluster's users and settings: {refusal}; check this node's disk"
                     );
                     false
                 }

@@ -1,4 +1,5 @@
-//! Asks the seeds: drives the [`Bootstrap`] machine, and finds the way back for a member whose peers have all moved.
+//! Contacts the seeds: drives the [`Bootstrap`] machine, and reconnects a member whose peers have all changed their
+//! addresses.
 
 use crate::domain::causality::NodeId;
 use crate::dynamo::gossip::bootstrap::{Bootstrap, Effect, SeedResponse};
@@ -171,7 +172,7 @@ fn read_answer(bytes: &[u8]) -> (SeedResponse, String) {
             };
             (answer, sentence)
         }
-        Ok(_) => (SeedResponse::Stranger, "the answer does not fit the question".to_owned()),
+        Ok(_) => (SeedResponse::Stranger, "unexpected response".to_owned()),
         Err(error) => (SeedResponse::Stranger, error.to_string()),
     }
 }

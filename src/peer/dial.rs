@@ -1,5 +1,5 @@
-//! Dials and accepts connections: the handshake on a socket, from both ends, and single requests to addresses whose
-//! node is unknown.
+//! Dials and accepts connections. It runs both ends of the handshake on a socket, and sends single requests to
+//! addresses whose node id is unknown.
 
 use super::frame::{FrameError, FrameReader, Kind, encode_into};
 use super::handshake::{Acceptor, Dialer, HandshakeError, Hello, Refusal, refuse};
@@ -44,10 +44,10 @@ pub enum DialError {
     #[error("the address cannot be reached: {0}; nothing was sent")]
     Io(#[from] io::Error),
     /// Connecting or greeting took too long.
-    #[error("no answer to the greeting in time; nothing was sent")]
+    #[error("the handshake timed out; nothing was sent")]
     TimedOut,
     /// What came was no frame.
-    #[error("the answer to the greeting is damaged ({0}); check that the address is a cluster port")]
+    #[error("the handshake response is corrupted ({0}); check that the address is a cluster port")]
     Frame(#[from] FrameError),
     /// One side refused the other.
     #[error("{0}")]
@@ -72,10 +72,10 @@ pub enum AskError {
     #[error("{0}")]
     Dial(#[from] DialError),
     /// The connection broke after the question was sent; it may have been acted on.
-    #[error("the connection broke before the answer came; the question may have been acted on")]
+    #[error("the connection broke before the response arrived; the request may have taken effect")]
     Lost,
     /// The answer did not come in time; the question may have been acted on.
-    #[error("no answer in time; the question may have been acted on")]
+    #[error("no response in time; the request may have taken effect")]
     Late,
 }
 
@@ -252,7 +252,7 @@ impl Greeter {
     async fn refuse(&mut self, error: HandshakeError) -> DialError {
         if let HandshakeError::Ours(refusal) = &error {
             let told = self.send(&refuse(refusal)).await;
-            tracing::trace!(?told, "refused a greeting");
+            tracing::trace!(?told, "refused a handshake");
         }
         DialError::HandshakeError(error)
     }

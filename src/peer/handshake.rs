@@ -8,12 +8,13 @@
 //!   | <- Accepted ------------------------------------- |
 //! ```
 //!
-//! Either side may say `Refused(why)` instead of its next line. The seals are HMAC-SHA-256 over a label and both hellos
-//! byte by byte, so no field of a hello (node id, start number, address) can be altered; labels differ so that a seal
-//! cannot be sent back as one's own. Seals are compared in constant time. This file is pure: no sockets, no randomness.
+//! Either side may send `Refused(why)` instead of its next message. Each proof (a *seal*) is an HMAC-SHA-256 over a
+//! label and the exact bytes of both hellos, so no field of a hello (node id, incarnation, address) can be altered. The
+//! two sides use different labels, which prevents reflecting a seal back to its sender. Seals are compared in constant
+//! time. This module is pure: it uses no sockets and no randomness.
 //!
 //! If the cluster has a secret, everything after the handshake travels in [records with a MAC](super::seal). Their keys
-//! are HMACs like the seals, under labels of their own.
+//! are derived like the seals, with their own labels.
 //!
 //! # Protocol levels
 //! A rolling upgrade works only from the previous release. Each hello is followed by the sender's protocol level, a bit
@@ -70,21 +71,25 @@ pub enum Refusal {
     #[error("the nodes do not share one secret; set the same `cluster-secret` on both")]
     Secret,
     /// Both have the same node id.
-    #[error("both ends carry the same node id: it is one node, or a data directory was copied")]
+    #[error("both ends have the same node id: either they are the same node, or a data directory was copied")]
     SameNode,
     /// Not a greeting, or not the one due.
-    #[error("what came was not a greeting this release understands; check that the address is a cluster port")]
+    #[error(
+        "received something other than a handshake that this release understands; check that the address is a cluster \
+         port"
+    )]
     Unreadable,
     /// Without a secret, nodes of other machines are not let in.
     #[error(
-        "the refusing node is in protected mode, and talks to nodes of other machines only if it has a `cluster-secret`; set the \
-         same `cluster-secret` on all nodes, or, where only machines you trust reach them, `protected-mode no`"
+        "the refusing node is in protected mode, and accepts nodes on other machines only if it has a \
+         `cluster-secret`; set the same `cluster-secret` on all nodes or, on a trusted network, set `protected-mode \
+         no`"
     )]
     Protected,
     /// The node that is refused is no member any more, and will never be one again.
     #[error(
-        "the refused node was removed from the cluster, or declared dead, for good; to join it as a new node, start with an empty \
-         directory"
+        "the refused node was permanently removed from the cluster, or declared dead; to join it as a new node, start \
+         with an empty directory"
     )]
     Removed,
     /// The node with this address has too old a protocol level. That node could not decode this variant, so [`refuse`]

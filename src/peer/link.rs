@@ -1,4 +1,4 @@
-//! A link: one outgoing connection to one peer, with many requests in flight, that reconnects by itself.
+//! A link: one outgoing connection to one peer, which carries many concurrent requests and reconnects automatically.
 //!
 //! ```text
 //!            dial fails: pause, doubling             connection drops: pending calls fail
@@ -9,12 +9,14 @@
 //!
 //! # Contract
 //! - [`Link::call`] and [`Link::tell`] never block and never wait. A call's `done` runs exactly once: on the caller's
-//!   thread when nothing was sent, else on the link's task; it must not block there, and other answers wait behind it.
-//! - When the connection breaks, `on_change(peer, false)` runs first, then every pending call fails.
-//! - `on_change` runs on the link's task only, so ups and downs alternate.
+//!   thread if nothing was sent, and otherwise on the link's task. It must not block there, because other responses
+//!   wait behind it.
+//! - When the connection breaks, `on_change(peer, false)` runs first, and then every pending call fails.
+//! - `on_change` runs only on the link's task, so up and down events alternate.
 //!
-//! # What it refuses to do
-//! It sends no call twice, and does not judge the peer's health: a link that is up says only that TCP believes so.
+//! # Out of scope
+//! A link never sends a call twice, and is not a failure detector: *up* means only that the TCP connection appears to
+//! be open.
 
 use super::frame::{HEAD_BYTES, Kind};
 use super::handshake::Hello;
@@ -54,17 +56,17 @@ pub enum CallError {
     #[error("the call was not sent: the link is down or full; the peer did nothing")]
     NotSent,
     /// The link broke after the call may have been sent.
-    #[error("the link broke before the answer came; the peer may have acted on the call")]
+    #[error("the link broke before the response arrived; the peer may have acted on the call")]
     Lost,
     /// The answer did not come in time; should it still come, it is ignored.
-    #[error("no answer in time; the peer may have acted on the call, or still may")]
+    #[error("no response in time; the peer may have acted on the call, or still may")]
     Late,
 }
 
 /// Ends a call. A panic in what one caller does with the outcome ends neither the link nor the calls of others.
 fn end(done: Done, outcome: Result<Bytes, CallError>) {
     if catch_unwind(AssertUnwindSafe(|| done(outcome))).is_err() {
-        tracing::error!("what was to be done with the end of a call panicked; please report it");
+        tracing::error!("the completion callback of a call panicked; this is a bug, please report it");
     }
 }
 

@@ -1,12 +1,12 @@
-//! The listener for other nodes: accepts their connections, dispatches their requests and sends the answers.
+//! The listener for other nodes: accepts their connections, dispatches their requests and sends the responses.
 //!
 //! # Invariants
 //! - Nothing reaches the [`Service`] before the handshake.
-//! - One connection's unanswered calls (each by its length and a little more) and unsent answers weigh at most
-//!   `Limits::load_bytes_max` plus one read; past `Limits::queue_bytes_max` of unsent bytes answers are dropped, and the
-//!   asker's call is late.
-//! - A connection on which a long frame stops half way for `Limits::silence` is closed.
-//! - When a node dials in a new incarnation, connections of its other incarnations are closed.
+//! - One connection's unanswered calls (each counted as its length plus a small overhead) and unsent responses take at
+//!   most `Limits::load_bytes_max` plus one read. Beyond `Limits::queue_bytes_max` of unsent bytes, responses are
+//!   dropped and the caller's request times out.
+//! - A connection is closed if a large frame stalls partway for `Limits::silence`.
+//! - When a node connects with a new incarnation, the connections of its other incarnations are closed.
 
 use super::chunks::CHUNK_BYTES;
 use super::dial::{Connection, DialError, accept};
@@ -115,12 +115,13 @@ pub async fn serve(listener: TcpListener, settings: Arc<PeerSettings>, service: 
             tokio::select! {
                 biased;
                 Some(ended) = connections.join_next() => if let Err(error) = ended {
-                    tracing::error!("a connection of another node ended by a fault of this one: {error}");
+                    tracing::error!("a connection from another node ended because of a bug in this node: {error}");
                 },
                 accepted = listener.accept() => match accepted {
                     Ok((stream, _)) => break stream,
                     Err(error) => {
-                        tracing::warn!("cannot accept a connection of another node: {error}; it is tried again; where files are too many, raise ulimit -n");
+                        tracing::warn!("cannot accept a connection from another node: {error}; will retry; if there are too many \
+                             open files, raise ulimit -n");
                         tokio::time::sleep(ACCEPT_PAUSE).await;
                     }
                 },
@@ -156,7 +157,7 @@ impl ListenerState {
                 self.old_release_warning.call_once(|| tracing::warn!("refused a connection: {refusal}"));
             }
             // Anybody can cause this, as often as they like; it is counted, and said aloud at the dialing node.
-            Err(error) => tracing::debug!("a greeting came to nothing: {error}"),
+            Err(error) => tracing::debug!("a handshake failed: {error}"),
         }
     }
 

@@ -1,9 +1,12 @@
-//! Reconciles a long collection between two homes, by its [difference](crate::domain::object::indexed::difference).
+//! Reconciles a large collection between two home nodes by sending only the
+//! [difference](crate::domain::object::indexed::difference).
 //!
 //! # Contract
-//! - When [`pull`] has ended well, this node has committed all that the other held at its beginning; [`push`] is the same the other way.
-//! - Where that cannot be done (no index, an expiry that has passed, no complete home), the caller is told, and moves the whole.
-//! - Whatever looks at every member does so on a thread that serves nobody.
+//! - When [`pull`] succeeds, this node has committed everything that the other node held when it started. [`push`]
+//!   gives the same guarantee in the other direction.
+//! - If a difference cannot be used (there is no index, the key has expired, or no home node is complete), the caller
+//!   is notified and transfers the whole collection.
+//! - Work that visits every member of the collection runs on a thread that serves no clients.
 
 use crate::domain::causality::{Actor, Hlc, NodeId};
 use crate::domain::key::StorageKey;

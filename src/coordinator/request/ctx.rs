@@ -1,4 +1,4 @@
-//! The context of a running batch: its coordinator, its view of the members, and what may be kept of large values.
+//! The context of a running batch: its coordinator, its view of the cluster, and its budget for large values.
 
 use super::fast_path;
 use super::read_budget::ReadBudget;

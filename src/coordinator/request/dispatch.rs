@@ -1,4 +1,4 @@
-//! Dispatches a batch: this node's own reads and writes, in order, and the frames for everybody else.
+//! Dispatches a batch: runs this node's own reads and writes in order, and builds the frames for the other nodes.
 
 use super::ctx::Ctx;
 use super::op::{Op, OpState};

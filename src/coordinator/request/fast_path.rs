@@ -1,16 +1,17 @@
-//! The fast paths of the coordinator: what needs no quorum machine, since this node alone decides it.
+//! The coordinator's fast paths, for operations that need no quorum machine because this node alone decides them.
 //!
-//! | path | takes | costs |
+//! | Path | Handles | Gain |
 //! |---|---|---|
-//! | [`read`] | batches of reads that all need only this node's own copies | no batch in flight |
-//! | [`write`] | batches of puts, and of changes of short collections, of which only this node keeps a copy (N = 1) | half as much for a single key |
+//! | [`read`] | batches of reads that need only this node's replicas | no batch in flight is created |
+//! | [`write`] | batches of puts and of changes to small collections, when only this node stores the keys (N = 1) | half the cost for a single key |
 //!
-//! `command::batch` has one more above them, for read buffers of one command alone: GET, HGETALL, SET, or a change of a collection. Below them are those of the
-//! replica (`replica::write::fast_path`).
+//! `command::run::batch` has another fast path above these, for read buffers that contain only one kind of command:
+//! GET, HGETALL, SET, or a change to a collection. The replica's fast paths (`replica::write::fast_path`) are below
+//! them.
 //!
 //! # Contract
-//! Outcomes, counters, what WAIT is told and what is under way are those that [`InFlightBatch`](super::in_flight_batch::InFlightBatch) would
-//! give. `src/node/tests.rs` runs the same batches both ways.
+//! Outcomes, counters, the acknowledgements for WAIT and the record of requests in progress are the same as with an
+//! [`InFlightBatch`](super::in_flight_batch::InFlightBatch). `src/node/tests.rs` runs the same batches both ways.
 
 use super::acks::AckLog;
 use super::ctx::Ctx;

@@ -1,8 +1,9 @@
-//! A batch in flight: its operations, started together, each decided by its own quorum machine.
+//! A batch in flight: operations that were started together, each decided by its own quorum machine.
 //!
-//! The batch lives as long as answers are on the way: the reply may be long gone when the last replica acknowledges.
-//! Answers come on the links' and the store's threads; each takes the batch's lock, feeds the machines, and sends what
-//! they ask for after letting go of it. An increment whose read is done goes on there and then.
+//! The batch lives as long as responses are outstanding, so the client may have its reply long before the last replica
+//! acknowledges. Responses arrive on the threads of the links and of the store. Each takes the batch's lock, feeds the
+//! machines, and sends the messages that they request after releasing the lock. An increment whose read has finished
+//! continues immediately on that thread.
 
 use super::acks::AckLog;
 use super::catch_up::{CaughtUp, Waiting};
@@ -181,9 +182,7 @@ impl InFlightBatch {
             state.waiter.take()
         };
         if let Some(waiter) = waiter {
-            tracing::warn!(
-                "a request was given up that nobody answered long after its time: does this node's disk hang?"
-            );
+            tracing::warn!("abandoned a request long after its deadline; check whether this node's disk has stalled");
             let _ = waiter.send(());
         }
     }

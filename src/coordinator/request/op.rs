@@ -1,7 +1,7 @@
-//! One operation of a batch: its quorum machine, what it has to send, how it ended.
+//! One operation of a batch: its quorum machine, the messages that it must send, and its outcome.
 //!
-//! An increment is a read and then a write. The read's operation is *continued* by the write's, so that an answer to the read which
-//! comes late is never taken for one to the write.
+//! An increment is a read followed by a write. The write is a separate operation that *continues* the read's, so a late
+//! response to the read is never mistaken for a response to the write.
 
 use super::catch_up::{CaughtUp, Lagging, Waiting};
 use super::ctx::Ctx;

@@ -1,5 +1,7 @@
-//! A read operation: its quorum machine, what is done with what it gets, and whom that repairs (read repair). One of
-//! heads repairs nobody: what it gets has no values. Exchanges do, and whoever reads the whole.
+//! A read operation: its quorum machine, the handling of its responses, and read repair.
+//!
+//! A metadata read repairs no replica, because its responses contain no values. Anti-entropy and full reads repair them
+//! instead.
 
 use super::catch_up::CaughtUp;
 use super::ctx::Ctx;

@@ -25,7 +25,7 @@ impl Link {
             if ended.is_ok() {
                 return;
             }
-            tracing::error!(peer = %self.peer, "the link ended by a fault of this node, and is begun anew");
+            tracing::error!(peer = %self.peer, "the link failed because of a bug in this node; reconnecting");
             sleep(self.settings.limits.pause.1).await;
         }
     }
@@ -87,7 +87,9 @@ impl Link {
         tasks.spawn(self.clone().run_connection((line.reader, line.writer), line.buffer, outbox));
         match tasks.join_next().await {
             Some(Ok(Err(error))) => tracing::warn!(peer = %self.peer, "disconnected: {error}"),
-            Some(Err(error)) => tracing::error!(peer = %self.peer, "disconnected by a fault of this node: {error}"),
+            Some(Err(error)) => {
+                tracing::error!(peer = %self.peer, "disconnected because of a bug in this node: {error}")
+            }
             None => {}
         }
         self.go_down(up);
