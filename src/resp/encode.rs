@@ -1,12 +1,15 @@
 //! Encodes replies in RESP2 or RESP3.
 //!
-//! Contract: one call writes one whole reply to the end of the buffer, which redis-protocol's decoders read back. Large values are
-//! shared with it, not copied ([`Body`]).
-//! No error or simple string ever carries a line end, so what a client put into a key can never forge a reply.
-//! Maps keep the order they were given.
+//! # Contract
+//! - Each call appends one complete reply to the buffer, which the `redis-protocol` crate can decode. Large values are
+//!   shared with the buffer instead of being copied ([`Body`]).
+//! - Errors and simple strings never contain a line ending, so a client cannot forge a reply through the contents of a
+//!   key.
+//! - Maps keep their order.
 //!
-//! Every shape is written directly: the shapes of the hot path by measurement (`benches/parser.rs`), the others because
-//! redis-protocol's frames hold maps in a hash map, which loses the order, and print doubles in another way than Redis.
+//! Every reply type is encoded directly instead of through the frames of `redis-protocol`. On the hot path this is
+//! measurably faster (`benches/parser.rs`). For the other types, that crate would lose the order of maps, which it
+//! stores in a hash map, and would format doubles differently from Redis.
 
 use crate::domain::collection::{Member, score};
 use crate::resp::listed::{Listed, Shape};

@@ -1,4 +1,4 @@
-//! Replies of many members, encoded as they are read and not built whole.
+//! Replies with many elements. Each element is encoded as it is read, without building the whole reply first.
 
 use crate::domain::object::indexed::listing::Listing;
 

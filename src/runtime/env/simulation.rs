@@ -1,10 +1,11 @@
-//! Deterministic simulation: whole nodes on one thread inside turmoil, with clock, randomness and faults drawn from a
-//! seed.
+//! Deterministic simulation: runs whole nodes on one thread inside turmoil, with the clock, randomness and faults
+//! derived from a seed.
 //!
 //! # Contract
-//! - A host's software calls [`enter`] first, in each of its incarnations: from then on its clock is [`Host`]'s, and its dice.
-//! - What would block runs as a task of the host, some simulated milliseconds later.
-//! - All of it belongs to the thread the simulation runs on: simulations on several threads do not see each other.
+//! - A simulated host calls [`enter`] first, in every incarnation. From then on, its clock and random numbers come from
+//!   its [`Host`].
+//! - Blocking work runs as a task on the host, a few simulated milliseconds later.
+//! - All state belongs to the thread that runs the simulation, so simulations on different threads are independent.
 
 use crate::domain::causality::{Context, Dot};
 use crate::domain::fault_injection::mutate;

@@ -1,24 +1,27 @@
-//! The write-ahead log: every commit, in order, before anything else is done with it.
+//! The write-ahead log: every commit is appended here, in order, before it is applied.
 //!
 //! # On disk
-//! Files `<number, 20 digits>.log` in one folder, numbers rising; integers are big-endian. A segment is a header, then records:
+//! The segments are named `<number, 20 digits>.log`, with increasing numbers, in one directory. Integers are
+//! big-endian. A segment starts with this header, followed by records:
 //!
-//! | bytes | header |
-//! |---|---|
-//! | 8 | `DYNLOG` 0 and the format, 2 |
-//! | 8 | the sequence number of its first record |
-//! | 4 | CRC32 of the 16 bytes before |
+//! ```text
+//! bytes  field
+//! 8      "DYNLOG", a zero byte and the format, 2
+//! 8      the sequence number of the segment's first record
+//! 4      CRC32 of the preceding 16 bytes
+//! ```
 //!
-//! A record is a commit; see [`wal_record`].
+//! Each record is one commit; see [`wal_record`].
 //!
-//! `outdated`, a sealed file: the number of the last record that counts no more, though no table may hold it; it was written anew
-//! since ([`wal_rewrite`](super::wal_rewrite)).
+//! The checksummed file `outdated` holds the sequence number of the last record that was superseded by a
+//! [rewrite](super::wal_rewrite). Records up to that number are ignored, even if no SSTable contains them.
 //!
 //! # Contract
-//! - After [`Wal::append`] a record has left user space; after a [`sync`] of the segments that are
-//!   [`Wal::unsynced`] then, it and all before it are on disk. Others may go on appending meanwhile.
+//! When [`Wal::append`] returns, the record has been handed to the kernel. After a [`sync`] of the segments that are
+//! [`Wal::unsynced`] at that point, the record and all earlier ones are durable. Other threads may keep appending
+//! during the fsync.
 //!
-//! [`wal_replay`](super::wal_replay) reads it back.
+//! [`wal_replay`](super::wal_replay) reads the log back.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -223,7 +226,8 @@ pub(super) fn outdated(folder: &Path) -> Result<u64, FileError> {
         Ok(body) => Ok(body.and_then(|body| body.try_into().ok()).map_or(0, u64::from_be_bytes)),
         // Where it still matters, the log will have a gap, and whoever holds the mark against it notices.
         Err(error @ FileError::Damaged { .. }) => {
-            tracing::error!(%error, "the note on which part of the log was replaced is damaged; what may be lost by that, other homes have; check this disk");
+            tracing::error!(%error, "the file that records which part of the log was rewritten is damaged; this node \
+                may lose writes, but their replicas on other nodes are not affected; check this disk");
             Ok(0)
         }
         Err(error) => Err(error),

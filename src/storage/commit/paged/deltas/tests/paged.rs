@@ -1,4 +1,4 @@
-//! Collections in pages: what they cost, what is left of them, and what happens when one is lost.
+//! Tests of paged collections: what they cost, what they leave behind, and what happens when a page is lost.
 
 use super::*;
 use crate::domain::object::delta::{self, Block};
