@@ -1,11 +1,12 @@
-//! Collections (hashes, sets, sorted sets, lists) as members with names, and the changes that commands make to them.
+//! The model of collections (hashes, sets, sorted sets and lists) as named members, and the changes that commands make
+//! to them.
 //!
 //! # Contract
-//! - A [`Collection`] is what a reader sees of one key at one moment: each name once, with its newest live value. Nothing here knows
-//!   of siblings, contexts or nodes.
-//! - A command never writes a collection anew to change a part of it: it says which members change ([`Change`]), so that what
-//!   others write at the same time to other members stays.
-//! - Members are in the order of their last write, those of a list in the list's order.
+//! - A [`Collection`] is a reader's view of one key at one moment: each name appears once, with its newest live value.
+//!   This module knows nothing about siblings, contexts or nodes.
+//! - A command never rewrites a collection in order to change part of it. It lists the members that change
+//!   ([`Change`]), so concurrent writes to other members are preserved.
+//! - Members are ordered by their last write, except that list elements are in list order.
 
 use crate::domain::allowance::Allowance;
 use bytes::Bytes;

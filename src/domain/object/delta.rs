@@ -1,26 +1,28 @@
-//! Delta records: changes of a long collection, kept behind its record so that this need not be written anew for each.
+//! Delta records: the changes to a large collection, stored after its record so that the record is not rewritten for
+//! each change.
 //!
 //! # Contract
-//! - A record and the blocks of deltas behind it say together what the record would say, had it been written anew ([`replay`]).
-//! - Each block names what is before it by a hash. One that was written behind something else does not count, nor does any after it.
+//! - A record and the delta blocks that follow it are together equivalent to the rewritten record ([`replay`]).
+//! - The blocks form a hash chain: each holds the hash of its predecessor. A block that was written after a different
+//!   predecessor is ignored, as are all blocks after it.
 //!
 //! ```text
 //! 0     format version: 7
-//! 1..9  xxh3_64 of the record or the block before, u64
+//! 1..9  xxh3_64 of the record or the previous block, u64
 //! 9..   deltas until the end, each:
 //!         u64   the epoch of this node's actor for the key
-//!         list  siblings that are gone: HLC u64, node tag u64, epoch u64; then u8 1 and a piece, its name; or u8 0: a tombstone
-//!         piece an object: context and lifetime as they are from now on, and the siblings that were written
-//! end   CRC32 of all before (`codec::seal`)
+//!         list  removed siblings: HLC u64, node tag u64, epoch u64; then u8 1 and a piece (its name), or u8 0 (tombstone)
+//!         piece an object: the new context and lifetime, and the siblings that were written
+//! end   CRC32 of all preceding bytes (`codec::seal`)
 //! ```
 //!
-//! A sibling that is gone and written again was added to.
+//! A sibling that a delta both removes and writes has been incremented.
 //!
-//! To other replicas changes travel alone ([`encode_changes`]):
+//! Other replicas receive only the changes ([`encode_changes`]):
 //!
 //! ```text
-//!       what they were made to (`Summary`)
-//!       until the end, each: the list and the piece, as above
+//!       the `Summary` of the object that the changes were applied to
+//!       until the end, for each change: the list and the piece, as above
 //! ```
 
 use super::record::Record;

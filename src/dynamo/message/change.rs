@@ -1,6 +1,6 @@
-//! What members tell each other about a change of the ring: how far each is, and the votes ([`crate::dynamo::gossip::vote`]).
+//! Messages about a ring change: each node's progress, and the votes ([`crate::dynamo::gossip::vote`]).
 //!
-//! All of it travels inside [`Control`](super::control::Control).
+//! All of them are sent inside [`Control`](super::control::Control).
 
 use crate::domain::causality::NodeTag;
 use crate::domain::ring_config::Configuration;

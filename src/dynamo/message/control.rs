@@ -1,14 +1,15 @@
 //! The control plane: messages about the cluster itself.
 //!
-//! # Layout, byte by byte
+//! # Encoding
 //! ```text
-//! 0    [`CONTROL`]; a data plane message begins with another byte
-//! 1    layout version, now 2
-//! 2..  the message in postcard's encoding of [`Control`]
+//! 0    `CONTROL`; a data plane message starts with a different byte
+//! 1    layout version, currently 2
+//! 2..  postcard of `Control`
 //! ```
 //!
-//! # What it refuses
-//! Another first byte, another version, trailing bytes, more than [`CONTROL_BYTES_MAX`]. Nothing half read is handed out.
+//! # Invalid input
+//! Decoding rejects a different first byte or version, trailing bytes, and messages longer than [`CONTROL_BYTES_MAX`].
+//! It never returns a partly decoded message.
 
 use crate::domain::causality::{Hlc, NodeId, NodeTag};
 use crate::dynamo::message::change::{ChangeReport, VoteRequest, VoteResponse};
@@ -185,7 +186,7 @@ pub struct Announced {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// The node asked is itself still looking for a cluster.
-    #[error("this node is in no cluster yet; nothing changed; ask again")]
+    #[error("this node is in no cluster yet; nothing changed; retry later")]
     NoClusterYet,
     /// Another `cluster-name`.
     #[error("this cluster is named {ours:?}, not {theirs:?}; nothing changed; check cluster-name and seeds")]
@@ -197,9 +198,9 @@ pub enum Refusal {
     },
     /// Another cluster of the same name.
     #[error(
-        "the directory belongs to cluster {theirs:016x}, and this is cluster {ours:016x}; two clusters do not merge; \
-         nothing changed; check seeds; either cluster may hold the only copy of its data, so compare DYN.MEMBERS and DBSIZE \
-         on both and keep all directories"
+        "the data directory belongs to cluster {theirs:016x}, but this is cluster {ours:016x}; two clusters do not \
+         merge; nothing changed; check seeds; either cluster may hold the only copy of its data, so compare \
+         DYN.MEMBERS and DBSIZE on both and keep all directories"
     )]
     OtherCluster {
         /// The cluster here.
@@ -209,13 +210,14 @@ pub enum Refusal {
     },
     /// Two node ids with the same first 64 bits, which name a node inside every version.
     #[error(
-        "node {0} is a member already and its id begins with the same 16 digits; nothing changed; delete the new node's directory and start again"
+        "the id of existing node {0} starts with the same 16 digits as the new node's id; nothing changed; delete the \
+         new node's directory and restart it"
     )]
     TagTaken(NodeId),
     /// Another member is known under that address.
     #[error(
-        "{address} is the address of member {member}; nothing changed; start the node on another address, or with that member's \
-         directory; if that is lost, with an empty one and --replace {member}"
+        "{address} is the address of member {member}; nothing changed; start the node on another address, or with \
+         that member's directory; if that directory is lost, start with an empty one and --replace {member}"
     )]
     AddressTaken {
         /// host:port asked for.
@@ -225,23 +227,24 @@ pub enum Refusal {
     },
     /// The cluster holds data.
     #[error(
-        "the cluster already holds data, and the node that asks runs a release that cannot join such a cluster; nothing changed; \
-         start it with the release of the members"
+        "the cluster already holds data, and the joining node runs a release that cannot join such a cluster; nothing \
+         changed; start it with the same release as the other nodes"
     )]
     HoldsData,
     /// Whether the cluster holds data cannot be known now.
-    #[error("member {0} cannot be asked whether it holds data; nothing changed; ask again when it is up")]
+    #[error("could not check whether node {0} holds data; nothing changed; retry when it is up")]
     MemberDown(NodeId),
     /// The member was told to leave, for good.
     #[error(
-        "member {0} was told to leave the cluster; nothing changed; to join as a new node, move this directory aside and \
-         start again"
+        "node {0} was told to leave the cluster; nothing changed; to join as a new node, move this directory aside \
+         and restart"
     )]
     WasToldToLeave(NodeId),
     /// The directory is an old copy.
     #[error(
-        "this is start {asked} of the node, but the cluster has seen its start {known}: the directory is an old copy; \
-         nothing changed; start with the newest directory; if that is lost, move this one aside and start a new node with --replace"
+        "this is start {asked} of the node, but the cluster has already seen start {known}, so the directory is an \
+         old copy; nothing changed; start with the newest directory; if it is lost, move this one aside and start a \
+         new node with --replace"
     )]
     OlderIncarnation {
         /// What the request says.
@@ -250,13 +253,13 @@ pub enum Refusal {
         known: u64,
     },
     /// The request names another node than the one that sent it, or its values are out of range.
-    #[error("the message makes no sense ({0}); nothing changed")]
+    #[error("the message is invalid ({0}); nothing changed")]
     Malformed(String),
     /// The new state could not be written to disk.
-    #[error("the change could not be saved on this node ({0}); nothing changed here; look at its disk")]
+    #[error("the change could not be saved on this node ({0}); nothing changed here; check its disk")]
     NotSaved(String),
     /// The node asked has too much to do, or is stopping.
-    #[error("this node cannot take the message now; nothing changed; ask again")]
+    #[error("this node cannot handle the message now; nothing changed; retry later")]
     Busy,
     /// Only release 36286b7 sends this: it refuses its first ring change until it has connected to these nodes.
     #[error(
@@ -266,9 +269,10 @@ pub enum Refusal {
     OlderRelease(String),
     /// Two clusters have grown from one.
     #[error(
-        "two clusters have grown from one since configuration {0} (FORGET with FORCE on both sides of a cut does that); they do \
-         not merge; nothing changed; each may hold writes that the other lacks, so copy the keys that you need to one of them, \
-         then move the other's directories aside and let its nodes join as new ones"
+        "the cluster has split into two since configuration {0} (this happens after FORGET with FORCE on both sides \
+         of a network partition); they do not merge; nothing changed; each may hold writes that the other lacks, so \
+         copy the keys that you need to one of them, then move the other's directories aside and let its nodes join \
+         as new nodes"
     )]
     Forked(u64),
     /// A wish that cannot be fulfilled.
@@ -283,10 +287,13 @@ pub enum ControlError {
     #[error("a control message of {0} bytes is longer than {CONTROL_BYTES_MAX}; it was not read")]
     TooLong(usize),
     /// Not the two bytes every control message begins with.
-    #[error("not a control message of version {VERSION}; it was not acted on; do all nodes run the same release?")]
+    #[error(
+        "the message is not a control message of version {VERSION}; it was ignored; check that all nodes run the same \
+         release"
+    )]
     Header,
     /// What follows cannot be read.
-    #[error("a control message is damaged; it was not acted on")]
+    #[error("a control message is damaged; it was ignored")]
     Damaged,
 }
 

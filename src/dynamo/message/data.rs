@@ -1,21 +1,23 @@
-//! The data plane: reads and writes of replicas, many keys in one frame.
+//! The data plane: replica reads and writes, with many keys in one frame. A *piece* is a length-prefixed byte string
+//! ([`crate::util::codec`]).
 //!
 //! ```text
 //! request   0 (data), 0 (replicate) or 9 (put), then until the end:
-//!             u8 0 read    key piece, digest of what the asker has (16; all ones: nothing, see [`ONE_OF_SEVERAL`]; as [`looking`]
-//!                          makes it: values are not wanted)
-//!             u8 1 write   key piece, object piece, flag sync, u64 home (0: the receiver is a home itself),
-//!                          u64 the GC watermark of the complete home it was read at, when it was read (0: read elsewhere)
-//!             u8 2 head    as write, with a head in the place of the object ([`Length`](crate::domain::object::value::Length))
-//!             u8 3 changes as write, with changes in the place of the object ([`encode_changes`](crate::domain::object::delta::encode_changes))
-//!             u8 4 compare key piece, then what the asker has ([`Summary`]): answered with same, or refused
-//! answers   one for each request, in order:
-//!             u8 0 same    what the asker has
-//!             u8 1 object  piece (an empty object when the replica holds nothing)
-//!             u8 2 applied flag durable
-//!             u8 3 refused u8 why
-//!             u8 4 behind  u64 up to where the replica has settled everything (only to puts)
-//!             u8 5 head    piece (only where no values are wanted)
+//!             u8 0 read     key piece, digest of the requester's copy (16; all ones: none, see `ONE_OF_SEVERAL`;
+//!                           as returned by `looking`: values are not wanted)
+//!             u8 1 write    key piece, object piece, flag sync, u64 home (0: the receiver is itself a home node),
+//!                           u64 GC watermark of the complete home node that the object was read from, at the time
+//!                           of that read (0: read elsewhere)
+//!             u8 2 metadata like write, with metadata (values replaced by their `Length`) instead of the object
+//!             u8 3 changes  like write, with changes (`encode_changes`) instead of the object
+//!             u8 4 compare  key piece, `Summary` of the requester's copy; the response is same or refused
+//! responses one for each request, in order:
+//!             u8 0 same     the replica has what the requester has
+//!             u8 1 object   piece (an empty object if the replica holds nothing)
+//!             u8 2 applied  flag durable
+//!             u8 3 refused  u8 reason
+//!             u8 4 behind   u64 timestamp up to which the replica treats everything as causally stable (puts only)
+//!             u8 5 metadata piece (only if values are not wanted)
 //! ```
 
 use super::data_plane::{DATA, RequestKind};
@@ -379,7 +381,7 @@ impl Response {
                 _ => Refusal::Malformed,
             }),
             BEHIND => Response::Behind(Hlc(reader.u64()?)),
-            _ => return Err(Damaged::Malformed("kind of answer")),
+            _ => return Err(Damaged::Malformed("kind of response")),
         })
     }
 }

@@ -1,4 +1,4 @@
-//! The first bytes of a body: which plane, and which of the data plane's questions.
+//! The first two bytes of a message body, which identify the plane and the kind of data plane request.
 
 /// First byte of a data-plane body.
 pub const DATA: u8 = 0;

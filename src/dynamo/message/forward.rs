@@ -1,30 +1,34 @@
-//! Forwarded operations: a node that is no home of a key hands them to another coordinator, once (§4.5).
+//! Forwarded operations: a node that is not a home node of a key passes them to another coordinator (§4.5). An
+//! operation is forwarded at most once.
 //!
 //! ```text
 //! request   0 (data), 1 (forward), then until the end, for each operation:
-//!             key piece, u8 R, u8 W (0: the database's), u8 act:
+//!             key piece, u8 R, u8 W (0: use the database's policy), u8 kind:
 //!               0 get
-//!               1 put     u8 flags (1 value, 2 expiry, 4 id), [value piece], [u64 Unix ms], [id piece],
-//!                         u8 basis: 0 local, 1 given (context as object piece), 2 nothing, 3 seen (object piece; its values may be
-//!                           empty, for all it has is overwritten)
+//!               1 put           u8 flags (1 value, 2 expiry, 4 id), [value piece], [u64 Unix ms], [id piece],
+//!                               u8 basis: 0 local, 1 given (context as object piece), 2 nothing, 3 seen (object
+//!                               piece; its values may be empty, because all of them are overwritten)
 //!               2 (reserved)
-//!               3 increment   list of i64
-//!               4 look        as get; answered with a head
-//!               5 expire      flag, [u64 Unix ms], head piece
-//!               6 edit        piece (postcard)
-//!               7 ask         piece (postcard): as get, but answered as an edit where that is less
-//!               8 probe       as look, but one member may stand for all
-//!               9 get string   as get, but one member may stand for all
-//! answers   one for each operation, in order:
-//!             0 got object piece · 1 written object piece (its context) · 2 raced · 3 failed piece (postcard) ·
-//!             4 counted object piece (its context), list of numbers (flag, [i64]), then the entry: sibling's actor, u64
-//!               HLC, actor, u64 HLC; an actor is node tag u64, epoch u64
-//!             5 looked head piece
-//!             6 edited object piece (its context), list of what is told (flag, piece: a reply, or an error's line), flag, then the
-//!               entry, if there is one, as in 4
+//!               3 increment     list of i64
+//!               4 get metadata  like get; the response is metadata
+//!               5 expire        flag, [u64 Unix ms], metadata piece
+//!               6 edit          piece (postcard)
+//!               7 ask           piece (postcard); like get, but the response is that of an edit if that is smaller
+//!               8 probe         like get metadata, but one member may represent the whole collection
+//!               9 get string    like get, but one member may represent the whole collection
+//! responses one for each operation, in order:
+//!               0 got           object piece
+//!               1 written       object piece (its context)
+//!               2 raced
+//!               3 failed        piece (postcard)
+//!               4 counted       object piece (its context), list of numbers (flag, [i64]), then the counter entry:
+//!                               sibling's actor, u64 HLC, actor, u64 HLC; an actor is node tag u64, epoch u64
+//!               5 got metadata  metadata piece
+//!               6 edited        object piece (its context), list of replies (flag, piece: a reply or an error line),
+//!                               flag, then the counter entry as in 4, if there is one
 //! ```
 //!
-//! A context travels as an object without siblings.
+//! A context is encoded as an object without siblings.
 
 use super::data::read_key;
 use super::data_plane::{DATA, RequestKind};

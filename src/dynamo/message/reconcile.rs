@@ -1,12 +1,12 @@
-//! The messages by which two homes [reconcile](crate::domain::object::indexed::difference) a long collection.
+//! The messages with which two home nodes [reconcile](crate::domain::object::indexed::difference) a large collection.
 //!
 //! ```text
 //! request   0 (data), 10 (reconcile), key piece, then:
 //!             flag 1  an outline: summary, a piece with its context as an object without siblings, a list of u64 sums
-//!             flag 0  "ask me"
-//! answer    nothing: the whole collection has to travel; or
+//!             flag 0  "ask me": the receiver should fetch the difference from the requester
+//! response  empty: the whole collection has to be sent; otherwise
 //!             to an outline: summary, a list of flags, one for each sum, and an object piece
-//!             to "ask me":   u8 1, once what the asker holds is stored
+//!             to "ask me":   u8 1, once the receiver has stored what the requester holds
 //! ```
 
 use super::data::read_key;

@@ -8,6 +8,8 @@
 //!   afterwards reports nothing new.
 //! - If an expired key is overwritten or garbage-collected before a scan finds it, that operation records it.
 //! - Memory is bounded: at most [`NOTED_MAX`] keys are recorded between two calls of [`Replica::take_expired`].
+//!
+//! [`NOTED_MAX`]: buffer::NOTED_MAX
 
 pub mod buffer;
 

@@ -8,6 +8,9 @@
 //! A leaf can still become wrong in two ways: a record that was intact when it was added is later found to be damaged
 //! ([`Trees::mark_dirty`]), or a batch fails to commit and its writes are lost ([`Trees::mark_all_dirty`]). Such a leaf
 //! is recomputed when no write to it is in progress.
+//!
+//! [`Trees::mark_dirty`]: state::Trees::mark_dirty
+//! [`Trees::mark_all_dirty`]: state::Trees::mark_all_dirty
 
 pub mod state;
 

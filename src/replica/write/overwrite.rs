@@ -1,8 +1,11 @@
-//! Overwrites a long collection by its [index](crate::domain::object::indexed): DEL, SET, who stores a result there and who lets go of a copy do not look at the members that they take away.
+//! Overwrites a large collection through its [index](crate::domain::object::indexed), without reading the members that
+//! are removed. This serves `DEL`, `SET`, commands that store their result in the key, and the deletion of a copy that
+//! this node no longer needs.
 //!
 //! # Contract
-//! Records, outcomes, trees and counters are those of the general way; the tests run both. Where the collection has no index at hand and no pages, or anything has
-//! expired, was flushed or may be forgotten, nothing is changed here and it is left to that way.
+//! Records, outcomes, Merkle trees and key counters are the same as on the general path; the tests run both. This
+//! module changes nothing and falls back to the general path if the collection has neither a loaded index nor pages, or
+//! if anything has expired, was flushed or may be garbage-collected.
 
 use super::edit::Size;
 use super::{NotStored, Stored, keyed, stored};

@@ -1,4 +1,5 @@
-//! What a command is shown of a long collection, and how it is to be judged by that.
+//! Selects the members of a large collection that a command needs, and describes how to evaluate the command on that
+//! selection.
 
 use super::Indexed;
 use super::entry;

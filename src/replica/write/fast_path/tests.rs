@@ -1,4 +1,4 @@
-//! Each fast path beside the general way, on the objects that random histories of three homes leave.
+//! Compares each fast path with the general path, on objects produced by random histories of three home nodes.
 
 use super::*;
 use crate::domain::causality::NodeTag;

@@ -1,4 +1,4 @@
-//! Commands by index beside the same commands on the whole.
+//! Compares commands that run through the index with the same commands on the whole collection.
 
 use super::*;
 use crate::domain::collection::AccessPattern;

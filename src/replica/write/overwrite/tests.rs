@@ -1,4 +1,4 @@
-//! Overwriting by an index beside overwriting the whole.
+//! Compares overwriting a collection through its index with overwriting the whole collection.
 
 use super::*;
 use crate::domain::causality::NodeTag;
