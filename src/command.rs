@@ -45,8 +45,9 @@ use admin::shutdown::signal::Shutdown;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use cluster::cluster_map::{ClusterMap, ClusterMapCache};
-use observe::background::Paces;
+use observe::background::pace::Paces;
 use observe::info::lifetimes::Lifetimes;
+use observe::keyspace_events::switch::Switch;
 use observe::latency::events::Events;
 use observe::rate::Rates;
 use observe::slowlog::log::SlowLog;
@@ -85,7 +86,7 @@ pub struct Server {
     /// What was counted.
     pub stats: Stats,
     /// Which keyspace events are published.
-    pub keyspace_events: observe::keyspace_events::Switch,
+    pub keyspace_events: Switch,
     /// The commands that took long.
     pub slow_log: Mutex<SlowLog>,
     /// What took long, by event.
@@ -153,7 +154,7 @@ impl Server {
             tls,
             cluster_maps: ClusterMapCache::default(),
             pause: Pause::default(),
-            keyspace_events: observe::keyspace_events::Switch::default(),
+            keyspace_events: Switch::default(),
             stats: Stats::new(table::table().entries.len()),
             slow_log: Mutex::default(),
             events: Mutex::default(),

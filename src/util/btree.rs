@@ -10,13 +10,15 @@
 //! # Invariants
 //! No node but the root is empty, all leaves lie equally deep, and each branch knows how many entries lie under each child. Above a node without a page none has one.
 
+mod entry;
 mod bulk_load;
 mod eviction;
 mod node;
 mod page;
 mod pager;
 
-pub use page::{Entry, Unwritten, entries_in};
+pub use entry::{Entry, Key};
+pub use page::{Unwritten, entries_in};
 pub use pager::{Pages, Size};
 
 use crate::util::codec::{Damaged, Reader, put_u64};
@@ -24,9 +26,6 @@ use node::{Around, Child};
 use pager::Pager;
 use std::ops::Range;
 use std::sync::Arc;
-
-/// What entries are sorted by: a number, then a name.
-pub type Key<'a> = (u64, &'a [u8]);
 
 /// See the module.
 #[derive(Clone, Debug)]

@@ -19,7 +19,7 @@ use crate::resp::reply::Reply;
 use crate::runtime::throttle::steering::TaskStats;
 use crate::runtime::throttle::task::{Pausing, Task};
 use bytes::Bytes;
-use pace::{Pace, Sample};
+use pace::{Pace, Paces, Sample};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -31,10 +31,6 @@ const PAUSE_S_MAX: i64 = 86_400;
 
 /// The lowest limit: pages of copies are as large.
 const BYTES_PER_S_MIN: u64 = 1 << 20;
-
-/// How fast everything goes, in the order of [`Task::ALL`].
-#[derive(Debug, Default)]
-pub struct Paces([Pace; Task::ALL.len()]);
 
 impl Paces {
     /// Looks at all tasks; to be called each second.

@@ -7,6 +7,7 @@
 //!
 //! That keys have expired says [`crate::coordinator::expiry_events`].
 
+pub mod switch;
 mod rules;
 pub mod setting;
 mod trace;
@@ -25,30 +26,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use switch::Switch;
 use trace::Trace;
-
-/// Which events are published now.
-#[derive(Debug, Default)]
-pub struct Switch(AtomicU32);
-
-impl Switch {
-    /// Publishes these from now on.
-    pub fn set(&self, events: KeyspaceEvents) {
-        self.0.store(events.into(), Ordering::Relaxed);
-    }
-
-    /// Those that are published.
-    pub fn get(&self) -> KeyspaceEvents {
-        self.0.load(Ordering::Relaxed).into()
-    }
-
-    /// Whether there may be something to publish of a command.
-    pub fn concerns(&self, entry: &Entry) -> bool {
-        let events = self.get();
-        events.is_on() && (events.has(b'm') || !entry.command.is(flag::READONLY))
-    }
-}
 
 /// Sends an event to its subscribers on all nodes, if its class is wanted.
 pub fn publish(coordinator: &Coordinator, wanted: KeyspaceEvents, event: &Event) {

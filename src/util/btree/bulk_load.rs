@@ -1,8 +1,9 @@
 //! Builds a map from sorted entries, bottom-up. Each node becomes a page as soon as it is full, so only one leaf is in memory at a time.
 
 use super::RankedMap;
+use super::entry::Entry;
 use super::node::{Branch, CHILDREN_MAX, Child, LEAF_BYTES_MAX, LEAF_ENTRIES_MAX, Leaf, Node, Separator, separator};
-use super::page::{Entry, Unwritten};
+use super::page::Unwritten;
 use std::collections::VecDeque;
 
 impl<T: Entry> RankedMap<T> {

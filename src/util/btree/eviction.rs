@@ -1,7 +1,7 @@
 //! Page eviction: a hand goes round the leaves in memory, and drops those that were not used since it came by last (CLOCK, second chance).
 
+use super::entry::Entry;
 use super::node::{Child, Node};
-use super::page::Entry;
 use super::pager::Pager;
 use std::sync::Arc;
 

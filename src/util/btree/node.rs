@@ -1,8 +1,20 @@
 //! The nodes of the tree: how they are searched, split and joined.
+//!
+//! # Page format
+//! ```text
+//! leaf     u8    the format of its entries
+//!          list  entries, each: its number (u64), then the entry
+//! branch   u8    8
+//!          u8    its height
+//!          list  children, each: the lowest key allowed under it (u64 and a piece),
+//!                the number of entries under it (u64), its page number (u64)
+//! ```
+//! Both end in a CRC32 (`codec::seal`).
 
 use super::Key;
-use super::page::{self, CHILD_BYTES, Entry};
+use super::entry::Entry;
 use super::pager::{Pager, Size};
+use crate::util::codec::{self, Damaged, Reader, put_bytes, put_count, put_u8, put_u64};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -16,6 +28,11 @@ pub(super) const LEAF_ENTRIES_MAX: usize = if cfg!(feature = "simulation") { 8 }
 
 /// The most children of a branch.
 pub(super) const CHILDREN_MAX: usize = if cfg!(any(test, feature = "simulation")) { 8 } else { 128 };
+
+const BRANCH: u8 = 8;
+
+/// What a branch has for each child, beside a name.
+pub(super) const CHILD_BYTES: usize = 28;
 
 /// No key under a child is less, and all under those before it are. That of a first child means nothing.
 pub(super) type Separator = (u64, Bytes);
@@ -272,7 +289,7 @@ impl<T: Entry> Child<T> {
     /// Its node, for as long as the answer is kept.
     fn peek(&self, pager: &Pager) -> Option<Arc<Node<T>>> {
         // A page that has other entries than its parent says is not the one that was meant.
-        let decode = |page: &Bytes| page::decode(page).ok().filter(|node| node.length() == self.length);
+        let decode = |page: &Bytes| decode(page).ok().filter(|node| node.length() == self.length);
         self.node.get().cloned().or_else(|| pager.read(self.page, decode).map(Arc::new))
     }
 
@@ -450,4 +467,56 @@ impl<T: Entry> Child<T> {
         }
         Some(())
     }
+}
+
+pub(super) fn encode<T: Entry>(node: &Node<T>, out: &mut Vec<u8>) {
+    match node {
+        Node::Leaf(Leaf { numbers, entries, .. }) => {
+            put_u8(out, T::FORMAT);
+            put_count(out, entries.len());
+            let mut before = None;
+            for (number, entry) in numbers.iter().zip(entries) {
+                put_u64(out, *number);
+                entry.encode(before.replace(entry), out);
+            }
+        }
+        Node::Branch(Branch { height, children }) => {
+            out.extend_from_slice(&[BRANCH, *height]);
+            put_count(out, children.len());
+            for Child { separator: (number, name), length, page, .. } in children {
+                put_u64(out, *number);
+                put_bytes(out, name);
+                put_u64(out, *length as u64);
+                put_u64(out, page.unwrap_or_default());
+            }
+        }
+    }
+}
+
+/// Its entries and separators are slices of the page.
+pub(super) fn decode<T: Entry>(page: &Bytes) -> Result<Node<T>, Damaged> {
+    let mut reader = Reader::within(codec::unseal(page)?, page);
+    let node = match reader.u8()? {
+        BRANCH => {
+            let (height, count) = (reader.u8()?, reader.count(CHILD_BYTES)?);
+            let mut children = Vec::with_capacity(count);
+            for _ in 0..count {
+                let separator = (reader.u64()?, reader.shared()?);
+                children.push(Child::stored(separator, reader.u64()? as usize, reader.u64()?));
+            }
+            Node::Branch(Branch { height, children })
+        }
+        format if format == T::FORMAT => {
+            let count = reader.count(size_of::<u64>())?;
+            let (mut numbers, mut entries) = (Vec::with_capacity(count), Vec::with_capacity(count));
+            for _ in 0..count {
+                numbers.push(reader.u64()?);
+                entries.push(T::read(&mut reader, entries.last())?);
+            }
+            Node::Leaf(Leaf::of(numbers.into(), entries.into()))
+        }
+        _ => return Err(Damaged::Malformed("page format")),
+    };
+    reader.finish()?;
+    Ok(node)
 }

@@ -1,45 +1,11 @@
-//! The page format: how B+ tree nodes are serialized, in the terms of [`codec`](crate::util::codec).
-//!
-//! ```text
-//! leaf     u8    the format of its entries
-//!          list  entries, each: its number (u64), then the entry
-//! branch   u8    8
-//!          u8    its height
-//!          list  children, each: the lowest key allowed under it (u64 and a piece),
-//!                the number of entries under it (u64), its page number (u64)
-//! ```
-//! Both end in a CRC32 (`codec::seal`).
+//! Assigns page numbers to modified nodes and hands them out for writing. The `node` module defines the page format.
 
-use super::node::{Branch, Child, Leaf, Node};
-use crate::util::codec::{self, Damaged, Reader, put_bytes, put_count, put_u8, put_u64};
+use super::entry::Entry;
+use super::node::{CHILD_BYTES, Child, Node, decode, encode};
+use crate::util::codec;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
-
-const BRANCH: u8 = 8;
-
-/// What a branch has for each child, beside a name.
-pub(super) const CHILD_BYTES: usize = 28;
-
-/// What a map holds.
-pub trait Entry: Clone + Send + Sync + 'static {
-    /// The first byte of its leaves.
-    const FORMAT: u8;
-    /// What it takes in memory beyond its [bytes](Entry::bytes), with the room that leaves and allocator leave free.
-    const MEMORY_BYTES: usize;
-
-    /// It does not change while the entry is in a map.
-    fn name(&self) -> &[u8];
-
-    /// About how many bytes it has in a page.
-    fn bytes(&self) -> usize;
-
-    /// Appends it; it may refer to the one before.
-    fn encode(&self, before: Option<&Self>, out: &mut Vec<u8>);
-
-    /// Reads one.
-    fn read(reader: &mut Reader<'_>, before: Option<&Self>) -> Result<Self, Damaged>;
-}
 
 /// A page that is to be written: a node as it was when it got its number.
 pub struct Unwritten {
@@ -83,58 +49,6 @@ impl<T: Entry> Child<T> {
         self.page = Some(*next);
         *next += 1;
     }
-}
-
-fn encode<T: Entry>(node: &Node<T>, out: &mut Vec<u8>) {
-    match node {
-        Node::Leaf(Leaf { numbers, entries, .. }) => {
-            put_u8(out, T::FORMAT);
-            put_count(out, entries.len());
-            let mut before = None;
-            for (number, entry) in numbers.iter().zip(entries) {
-                put_u64(out, *number);
-                entry.encode(before.replace(entry), out);
-            }
-        }
-        Node::Branch(Branch { height, children }) => {
-            out.extend_from_slice(&[BRANCH, *height]);
-            put_count(out, children.len());
-            for Child { separator: (number, name), length, page, .. } in children {
-                put_u64(out, *number);
-                put_bytes(out, name);
-                put_u64(out, *length as u64);
-                put_u64(out, page.unwrap_or_default());
-            }
-        }
-    }
-}
-
-/// Its entries and separators are slices of the page.
-pub(super) fn decode<T: Entry>(page: &Bytes) -> Result<Node<T>, Damaged> {
-    let mut reader = Reader::within(codec::unseal(page)?, page);
-    let node = match reader.u8()? {
-        BRANCH => {
-            let (height, count) = (reader.u8()?, reader.count(CHILD_BYTES)?);
-            let mut children = Vec::with_capacity(count);
-            for _ in 0..count {
-                let separator = (reader.u64()?, reader.shared()?);
-                children.push(Child::stored(separator, reader.u64()? as usize, reader.u64()?));
-            }
-            Node::Branch(Branch { height, children })
-        }
-        format if format == T::FORMAT => {
-            let count = reader.count(size_of::<u64>())?;
-            let (mut numbers, mut entries) = (Vec::with_capacity(count), Vec::with_capacity(count));
-            for _ in 0..count {
-                numbers.push(reader.u64()?);
-                entries.push(T::read(&mut reader, entries.last())?);
-            }
-            Node::Leaf(Leaf::of(numbers.into(), entries.into()))
-        }
-        _ => return Err(Damaged::Malformed("page format")),
-    };
-    reader.finish()?;
-    Ok(node)
 }
 
 /// The entries in a page; none if it is no leaf of these.

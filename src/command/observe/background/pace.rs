@@ -2,6 +2,7 @@
 //!
 //! Contract: a plain struct, with one [`Sample`] a second from outside. Nobody says how long something takes that does not get less.
 
+use crate::runtime::throttle::task::Task;
 use std::collections::VecDeque;
 
 /// Samples kept: the first and the last are ten seconds apart.
@@ -63,6 +64,10 @@ impl Pace {
         u64::try_from((u128::from(left) * u128::from(passed_ms)).div_ceil(u128::from(done) * 1000)).ok()
     }
 }
+
+/// How fast everything goes, in the order of [`Task::ALL`].
+#[derive(Debug, Default)]
+pub struct Paces(pub(super) [Pace; Task::ALL.len()]);
 
 #[cfg(test)]
 mod tests {
