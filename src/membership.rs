@@ -20,6 +20,10 @@
 //! ring then changes by a vote, and data moves first ([`change`], [`desired_state`]). It does not merge two clusters: it says so in the
 //! log, once for each such cluster.
 
+mod call;
+pub mod ring_request;
+pub mod change_state;
+mod announce;
 pub mod flush;
 pub mod health;
 pub mod view;
@@ -40,7 +44,7 @@ pub mod registers;
 #[cfg(test)]
 mod tests;
 
-use crate::domain::causality::NodeId;
+use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::key::databases::Shown;
 use crate::domain::key::{DATABASES, Partitions};
 use crate::domain::object::flush::FlushVectors;
@@ -51,12 +55,12 @@ use crate::dynamo::gossip::state::StateError;
 use crate::dynamo::message::change::{Ballot, Progress, Proposal, VoteRequest, VoteResponse};
 use crate::dynamo::message::control::{Control, JoinRequest, Reached, Refusal};
 use crate::peer::settings::PeerSettings;
-use crate::replica::clock::{NodeClock, wall_ms};
+use crate::replica::clock::NodeClock;
 use announced_address::AnnouncedAddress;
 use arc_swap::{ArcSwap, Guard};
-use change::ChangeStatus;
-use desired_state::RingRequest;
+use change_state::ChangeStatus;
 use parking_lot::Mutex;
+use ring_request::RingRequest;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -64,9 +68,6 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 use view::View;
-
-/// How many messages may wait for the driver; more are refused.
-const QUEUE: usize = 1024;
 
 /// How long a node that stops waits for its driver, whatever holds that up: a disk that takes nothing, mostly.
 const STOP_PATIENCE: Duration = Duration::from_secs(2);
@@ -154,6 +155,9 @@ pub enum NotDone {
 /// Who waits until something is done everywhere.
 type Done = oneshot::Sender<Result<(), NotDone>>;
 
+/// What was collected: the answers with their nodes, or why there are not enough.
+type Collected = Result<Vec<(NodeTag, Reached)>, String>;
+
 /// A node's place in its cluster. See the module.
 pub struct Membership {
     view: ArcSwap<View>,
@@ -217,7 +221,7 @@ enum Command {
     NeedsVote { w: usize, done: oneshot::Sender<bool> },
     SetPolicy { index: u8, policy: Policy, done: Done },
     Flush { databases: u16, done: Done },
-    Collected { databases: u16, collected: flush::Collected, done: Done },
+    Collected { databases: u16, collected: Collected, done: Done },
     Swap { pair: (u8, u8), done: Done },
     Announce { announced_address: AnnouncedAddress, done: oneshot::Sender<Result<(), String>> },
     Leave(oneshot::Sender<()>),
@@ -225,32 +229,6 @@ enum Command {
 }
 
 impl Membership {
-    /// Starts with what an earlier incarnation saved, or looks for a cluster. The node's listener should be up already, so that
-    /// the node can recognise itself among the seeds.
-    pub async fn start(
-        settings: Settings,
-        hooks: Hooks,
-        saved: Option<Vec<u8>>,
-    ) -> Result<Arc<Membership>, StartError> {
-        let (commands, queue) = mpsc::channel(QUEUE);
-        let membership = Arc::new(Membership {
-            view: ArcSwap::from_pointee(View::alone(&settings.me, settings.partitions, &settings.policies)),
-            databases: Shown::default(),
-            commands,
-            formed: watch::Sender::new(false),
-            compared: watch::Sender::new(false),
-            versions: watch::Sender::new(0),
-            change: watch::Sender::new(Arc::default()),
-            gone: watch::Sender::new(false),
-            progress: Mutex::default(),
-            detector: settings.detector,
-            counters: Counters::default(),
-            leaving: AtomicBool::new(false),
-        });
-        driver::start(membership.clone(), settings, hooks, saved, queue).await?;
-        Ok(membership)
-    }
-
     /// The cluster as this node sees it now.
     pub fn view(&self) -> Arc<View> {
         self.view.load_full()
@@ -296,24 +274,6 @@ impl Membership {
             let mut compared = self.compared.subscribe();
             // Either way it goes on: the others may all be away.
             drop(timeout(limit, compared.wait_for(|compared| *compared)).await);
-        }
-    }
-
-    /// Takes a control message of another node. Never blocks; `answer` is called at most once, later or now, and not at
-    /// all for messages that want no answer.
-    pub fn handle(&self, from: NodeId, message: Control, answer: Responder) {
-        match message {
-            Control::Ping => return answer(Control::Pong.encode()),
-            // Without waiting in the queue: that would make it show the past.
-            Control::Clock => return answer(Control::ClockShows(wall_ms()).encode()),
-            _ => {}
-        }
-        let command = Command::Message { from, message, answer };
-        if let Err(error) = self.commands.try_send(command) {
-            self.counters.messages_dropped.fetch_add(1, Ordering::Relaxed);
-            if let Command::Message { message, answer, .. } = error.into_inner() {
-                control_service::answer_refused(&message, answer, Refusal::Busy);
-            }
         }
     }
 

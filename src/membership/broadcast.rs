@@ -1,6 +1,7 @@
 //! Messages to many members that the driver does not wait for: state pushes, confirmations, surveys.
 
 use crate::dynamo::message::control::{Control, JoinRequest, Refusal, Summary};
+use crate::membership::call::ask;
 use crate::membership::long_request::LongRequest;
 use crate::membership::peer_table::Peer;
 use crate::membership::{Command, Done, Membership, NotDone, Responder};
@@ -23,16 +24,6 @@ const LEAVE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// How long to wait for a link that is not up yet before looking again.
 const LINK_PAUSE: Duration = Duration::from_millis(10);
-
-pub(super) async fn ask(link: &Link, question: Control, limit: Duration) -> Result<Control, String> {
-    answer_to(link, question.encode(), limit).await
-}
-
-/// The answer to an encoded question.
-pub(super) async fn answer_to(link: &Link, question: Vec<u8>, limit: Duration) -> Result<Control, String> {
-    let answer = link.ask(question, limit).await.map_err(|error| error.to_string())?;
-    Control::decode(&answer).map_err(|error| error.to_string())
-}
 
 /// Compares what is known here with what a member knows, and takes over its state when that differs.
 pub(super) async fn compare(member: Peer, ours: Summary, membership: Weak<Membership>) {

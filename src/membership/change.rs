@@ -6,18 +6,19 @@
 //!   voter does so immediately, and the others follow after a delay if the step has not happened by then.
 //! - [`Membership::versions`] wakes its receivers only after the view with that version is visible.
 
+use super::change_state::ChangeStatus;
 use super::driver::Driver;
 #[cfg(feature = "simulation")]
 use super::fault_injection;
 use super::long_request::LongRequest;
 use super::peer_table::Peer;
 use super::view::View;
-use super::{Command, Membership, broadcast};
+use super::{Command, Membership, broadcast, call};
 use crate::domain::causality::NodeId;
 use crate::domain::ring_config::{Configuration, Phase};
 use crate::dynamo::gossip::change::{self, Facts, Waiting};
 use crate::dynamo::gossip::state::ClusterState;
-use crate::dynamo::gossip::vote::{Acceptor, Counted, Proposer};
+use crate::dynamo::gossip::vote::{Counted, Proposer};
 use crate::dynamo::message::change::{
     Ballot, ChangeReport, Progress, Proposal, TROUBLE_BYTES_MAX, VoteRequest, VoteResponse,
 };
@@ -37,46 +38,6 @@ const TURN: Duration = Duration::from_millis(700);
 
 /// How often a report is repeated while the members change.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
-
-/// The change of the ring as this node knows it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ChangeStatus {
-    /// The version of the configuration.
-    pub version: u64,
-    /// Whether all members but the dead have said that no request of an earlier version runs there any more.
-    pub all_know: bool,
-    /// What each member said last of this version.
-    pub progress: BTreeMap<NodeId, Progress>,
-    /// What the next step waits for; `None` if that is a vote.
-    pub waits_for: Option<Waiting>,
-}
-
-/// The driver's part in changes.
-#[derive(Default)]
-pub(super) struct Changes {
-    /// What this node must not forget of the vote under way; saved.
-    acceptor: Acceptor,
-    /// The highest number that outbid a proposal of this node.
-    outbid: Ballot,
-    /// What each member said last, this one too.
-    pub(super) reports: BTreeMap<NodeId, ChangeReport>,
-    /// What was told the others last, and when.
-    told: Option<(ChangeReport, Instant)>,
-    /// Since when something is due.
-    due_since: Option<Instant>,
-    /// A proposal of this node is being voted about.
-    is_proposing: bool,
-    /// Dead members that count as having agreed.
-    pub(super) forced: BTreeSet<NodeId>,
-}
-
-impl Changes {
-    /// Takes up what an earlier incarnation has promised and accepted.
-    pub(super) fn saved(bytes: Option<&[u8]>) -> Result<Changes, postcard::Error> {
-        let acceptor = bytes.map(postcard::from_bytes).transpose()?.unwrap_or_default();
-        Ok(Changes { acceptor, ..Changes::default() })
-    }
-}
 
 impl Membership {
     /// Wakes on every new version of the configuration, once the view shows it.
@@ -217,7 +178,7 @@ impl Driver {
         }
         let status = ChangeStatus { version: configuration.version, all_know, progress, waits_for: due.err() };
         #[cfg(feature = "simulation")]
-        fault_injection::read_ahead(self, &membership, &status);
+        fault_injection::read_ahead::switch_early(self, &membership, &status);
         let is_news = |known: &mut Arc<ChangeStatus>| {
             let is_news = **known != status;
             if is_news {
@@ -337,9 +298,7 @@ impl Driver {
         tokio::spawn(async move {
             let mut asked = JoinSet::new();
             for Peer { link, .. } in others {
-                asked.spawn(
-                    async move { broadcast::ask(&link, Control::IsLatest(version, digest), VOTE_TIMEOUT).await },
-                );
+                asked.spawn(async move { call::ask(&link, Control::IsLatest(version, digest), VOTE_TIMEOUT).await });
             }
             while 2 * agreed <= voters.len()
                 && let Some(answer) = asked.join_next().await

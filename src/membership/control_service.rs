@@ -3,8 +3,9 @@
 use crate::domain::causality::NodeId;
 use crate::dynamo::message::control::{Control, JoinRequest, Patched, Refusal};
 use crate::membership::driver::Driver;
-use crate::membership::{Responder, broadcast};
+use crate::membership::{Command, Membership, Responder, broadcast};
 use crate::replica::clock::wall_ms;
+use std::sync::atomic::Ordering;
 
 /// Answers a request that cannot be carried out; messages that want no answer get none.
 pub(super) fn answer_refused(message: &Control, answer: Responder, refusal: Refusal) {
@@ -12,6 +13,26 @@ pub(super) fn answer_refused(message: &Control, answer: Responder, refusal: Refu
         Control::Join(_) | Control::TakePlace(_) => answer(Control::JoinResponse(Err(refusal)).encode()),
         Control::Swim(_) | Control::Progress(_) => {}
         _ => answer(Control::Refused(refusal).encode()),
+    }
+}
+
+impl Membership {
+    /// Takes a control message of another node. Never blocks; `answer` is called at most once, later or now, and not at
+    /// all for messages that want no answer.
+    pub fn handle(&self, from: NodeId, message: Control, answer: Responder) {
+        match message {
+            Control::Ping => return answer(Control::Pong.encode()),
+            // Without waiting in the queue: that would make it show the past.
+            Control::Clock => return answer(Control::ClockShows(wall_ms()).encode()),
+            _ => {}
+        }
+        let command = Command::Message { from, message, answer };
+        if let Err(error) = self.commands.try_send(command) {
+            self.counters.messages_dropped.fetch_add(1, Ordering::Relaxed);
+            if let Command::Message { message, answer, .. } = error.into_inner() {
+                answer_refused(&message, answer, Refusal::Busy);
+            }
+        }
     }
 }
 

@@ -1,25 +1,31 @@
 //! The membership driver: the one task that owns the cluster state, the failure detector and the links.
 
 use crate::domain::causality::NodeId;
+use crate::domain::key::databases::Shown;
 use crate::dynamo::gossip::detector::{Detector, Effect};
 use crate::dynamo::gossip::state::{ClusterState, NotMerged};
 use crate::dynamo::message::control::{Control, JoinRequest, Refusal};
-use crate::membership::change::Changes;
+use crate::membership::change_state::Changes;
 use crate::membership::long_request::LongRequest;
 use crate::membership::peer_table::{Peer, PeerTable};
 use crate::membership::seeds::SeedClient;
 use crate::membership::view::{Rings, View};
-use crate::membership::{Command, Done, Hooks, Membership, NotDone, Settings, StartError, broadcast};
+use crate::membership::{Command, Counters, Done, Hooks, Membership, NotDone, Settings, StartError, broadcast};
 use crate::peer::own_address::OwnAddress;
 use crate::runtime::env::{catch_panic, restart_on_panic};
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
+
+/// How many messages may wait for the driver; more are refused.
+const QUEUE: usize = 1024;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -61,8 +67,36 @@ enum Event {
     Command(Box<Command>),
 }
 
+impl Membership {
+    /// Starts with what an earlier incarnation saved, or looks for a cluster. The node's listener should be up already, so that
+    /// the node can recognise itself among the seeds.
+    pub async fn start(
+        settings: Settings,
+        hooks: Hooks,
+        saved: Option<Vec<u8>>,
+    ) -> Result<Arc<Membership>, StartError> {
+        let (commands, queue) = mpsc::channel(QUEUE);
+        let membership = Arc::new(Membership {
+            view: ArcSwap::from_pointee(View::alone(&settings.me, settings.partitions, &settings.policies)),
+            databases: Shown::default(),
+            commands,
+            formed: watch::Sender::new(false),
+            compared: watch::Sender::new(false),
+            versions: watch::Sender::new(0),
+            change: watch::Sender::new(Arc::default()),
+            gone: watch::Sender::new(false),
+            progress: Mutex::default(),
+            detector: settings.detector,
+            counters: Counters::default(),
+            leaving: AtomicBool::new(false),
+        });
+        start(membership.clone(), settings, hooks, saved, queue).await?;
+        Ok(membership)
+    }
+}
+
 /// Brings up the driver's task. What was saved is taken over before this returns.
-pub(super) async fn start(
+async fn start(
     membership: Arc<Membership>,
     settings: Settings,
     hooks: Hooks,

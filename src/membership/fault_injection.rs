@@ -1,17 +1,14 @@
 //! Rules of a change of the ring, broken on purpose, to see that the simulation notices.
 
-use super::Membership;
-use super::change::{ChangeStatus, Changes};
-use super::driver::Driver;
-use super::view::{Rings, View};
-use crate::domain::causality::NodeId;
+pub(super) mod read_ahead;
+
+use super::change_state::Changes;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::ring_config::desired_state::DesiredState;
 use crate::domain::ring_config::{Configuration, Phase};
 use crate::dynamo::gossip::change::Waiting;
 use crate::dynamo::gossip::state::ClusterState;
 use crate::dynamo::message::change::{ChangeReport, Progress};
-use std::sync::Arc;
 
 /// Whether the next configuration holds as soon as somebody proposes it.
 pub(super) fn skips_votes() -> bool {
@@ -32,18 +29,6 @@ pub(super) fn merged_desired_state(known: &DesiredState, merged: DesiredState) -
 pub(super) fn cancels_late(configuration: &Configuration) -> Option<Configuration> {
     let old = configuration.other.clone().filter(|_| configuration.phase == Phase::Switched)?;
     is_broken(Mutation::CancelLate).then(|| Configuration { ring: old, ..configuration.clone() })
-}
-
-/// Has reads go by the next ring as soon as its homes are said to be complete, whatever others do.
-pub(super) fn read_ahead(driver: &Driver, membership: &Membership, status: &ChangeStatus) {
-    let is_copied = status.all_know && status.progress.values().all(|progress| progress.complete);
-    if !is_broken(Mutation::ReadOnceCopied) || !is_copied || membership.view().phase != Phase::Transfer {
-        return;
-    }
-    let way = |id: &NodeId| driver.peers.way(id).map(|peer| (peer.link.clone(), peer.health.clone()));
-    let rings = driver.rings.as_ref().and_then(Rings::switched);
-    let view = driver.state.as_ref().zip(rings).and_then(|(state, rings)| View::of(state, driver.me.id, &rings, way));
-    view.into_iter().for_each(|view| membership.view.store(Arc::new(view)));
 }
 
 /// What follows a configuration.

@@ -12,10 +12,10 @@
 //!
 //! Two flushes at once need no order: their lines are joined.
 
-use super::broadcast::ask;
+use super::call::ask;
 use super::driver::Driver;
 use super::peer_table::Peer;
-use super::{Command, Done, Membership, NotDone};
+use super::{Collected, Command, Done, Membership, NotDone};
 use crate::domain::causality::NodeTag;
 use crate::domain::key::DATABASES;
 use crate::dynamo::message::control::{Control, Reached, Refusal};
@@ -27,9 +27,6 @@ use tokio::task::JoinSet;
 
 /// How long a member may take to say how far it has written. Asked as often as makes a silent member count as away.
 const REACH_TIMEOUT: Duration = Duration::from_millis(700);
-
-/// What was collected: the answers with their nodes, or why there are not enough.
-pub(super) type Collected = Result<Vec<(NodeTag, Reached)>, String>;
 
 impl Membership {
     /// Strikes out everything that was written in some databases (bit 0 is database 0) until now. Returns once that is

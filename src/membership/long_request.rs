@@ -5,8 +5,8 @@
 //! node that has the preceding state needs only a few hundred bytes. A node with a different state gets the full
 //! request.
 
+use super::call::answer_to;
 use crate::dynamo::message::control::{Control, Patched};
-use crate::membership::broadcast::answer_to;
 use crate::peer::link::Link;
 use crate::util::codec::patch;
 use bytes::Bytes;

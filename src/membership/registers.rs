@@ -11,7 +11,7 @@
 //! - If the disk stalls, changes from other nodes are refused after two seconds instead of queueing up.
 //! - This module runs independently of the membership driver.
 
-use super::broadcast::ask;
+use super::call::ask;
 use super::{Membership, NotDone, Saving};
 use crate::domain::causality::NodeId;
 use crate::dynamo::gossip::registers::{Registers, RegistersError};

@@ -11,7 +11,7 @@ mod overwrite;
 
 use super::Replica;
 use super::clock::FUTURE_MS_MAX;
-use super::summary::backfill::Share;
+use super::summary::backfill::state::Share;
 use super::summary::slot_counter::KeyState;
 use crate::domain::causality::token::ENTRIES_MAX;
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};

@@ -22,7 +22,7 @@ use crate::command::{CommandContext, Server, acl, done, failure, help_lines, tex
 use crate::config::{Config, REDACTED, load};
 use crate::membership::NotDone;
 use crate::membership::announced_address::AnnouncedAddress;
-use crate::membership::desired_state::RingRequest;
+use crate::membership::ring_request::RingRequest;
 use crate::resp::reply::Reply;
 use crate::runtime::env::spawn_blocking;
 use crate::runtime::tls;

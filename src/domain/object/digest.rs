@@ -1,6 +1,6 @@
 //! The digest of an object, with which two replicas confirm that their copies are equal without sending them.
 
-use super::lifetime::Register;
+use super::Register;
 use super::{Object, Sibling};
 use crate::domain::causality::{Actor, Dot, Hlc};
 use crate::domain::key::StorageKey;

@@ -17,10 +17,8 @@
 //! This module does not validate changes; the commands have already done that.
 
 use super::counter::{Entry, Increment};
-use super::lifetime::Register;
-use super::members::Name;
 use super::value::Value;
-use super::{Object, Sibling};
+use super::{Name, Object, Register, Sibling};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::{self, Change, Held, Kind, Member, Write, score_bytes};
 use crate::domain::fault_injection::{Mutation, is_broken};

@@ -25,10 +25,8 @@
 //! Integers, lists and pieces (length-prefixed byte strings) are encoded by [`crate::util::codec`]. The container
 //! supplies the checksum: a record's CRC on disk, and a frame's CRC on the wire.
 
-use super::lifetime::Register;
-use super::members::Name;
 use super::value::{Held, KINDS, Value};
-use super::{Object, Sibling};
+use super::{Name, Object, Register, Sibling};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::Kind;
 use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_i64, put_u8, put_u32, put_u64};

@@ -9,7 +9,7 @@
 //!   incoming object *before* merging it: under a policy that keeps only the newest value, a flushed value must not
 //!   displace a live one.
 
-use super::lifetime::Register;
+use super::Register;
 use super::{Object, Sibling};
 use crate::domain::causality::{Hlc, NodeTag};
 use serde::{Deserialize, Serialize};

@@ -7,9 +7,8 @@
 //!   covered.
 //! - Two home nodes that collect garbage at different times hold the same values throughout.
 
-use super::lifetime::Register;
 use super::value::Value;
-use super::{Object, Sibling};
+use super::{Object, Register, Sibling};
 use crate::domain::causality::{Actor, Dot, Hlc};
 
 /// So many context entries that name no sibling are left alone.

@@ -21,12 +21,12 @@
 
 use super::delta::{Delta, Removed};
 use super::digest::of_members;
-use super::lifetime::{Deadlines, Register};
+use super::lifetime::Deadlines;
 use super::record::Record;
 use super::summary::Summary;
 use super::value::Held;
 use super::watch_version::WatchVersion;
-use super::{Object, Sibling};
+use super::{Object, Register, Sibling};
 use crate::domain::causality::{Context, Dot, Hlc};
 use crate::domain::collection::{self, Change, Collection, Kind, Member, Write};
 use crate::domain::fault_injection::{Mutation, is_broken};

@@ -22,11 +22,9 @@
 //! - A string has its own register and ignores the key's.
 
 use super::value::Value;
-use super::{Object, Sibling};
+use super::{Object, Register, Sibling};
 use crate::domain::causality::Hlc;
 use crate::domain::fault_injection::{Mutation, is_broken};
-
-pub use super::Register;
 
 /// When each sibling of an object expires.
 #[derive(Clone, Copy, Debug)]

@@ -18,8 +18,6 @@ use smallvec::SmallVec;
 use std::collections::HashMap;
 use xxhash_rust::xxh3::xxh3_64;
 
-pub use super::Name;
-
 /// So few are compared one by one.
 const FEW: usize = 8;
 

@@ -6,14 +6,13 @@
 //!   It contains no increments, no writes under a request id, and no tombstones. Every other object has to be decoded.
 //! - Every read and write gives the same result as on the decoded [`Object`](super::Object).
 
-use super::LONG_BYTES;
 use super::digest::{Digest, of_members, of_sibling, of_string};
 use super::encode::{
     ENTRY_BYTES, EXPIRES, LAST, NAMED, REGISTER, SAME_REGISTER, SIBLING_BYTES_MIN, VALUE, VERSION, VERSION_OF_MEMBERS,
     entry, member_bytes, put_dot, put_header, read_entries, read_lifetime,
 };
 use super::gc::{ENTRIES_SPARE, gone};
-use super::lifetime::Register;
+use super::{LONG_BYTES, Register};
 use crate::domain::causality::{Context, Dot, Hlc};
 use crate::domain::collection::{Kind, Member};
 use crate::domain::key::StorageKey;

@@ -12,16 +12,14 @@
 //! The storage layer may move a record's large values to blob files ([`separate`]). The rest of the record, its
 //! *metadata*, stays in one piece and holds their locations, so a reader loads the values only if it needs them.
 
-use super::Object;
 use super::encode::{VERSION_OF_MEMBERS, has_members};
 use super::packed::Packed;
 use super::value::{BlobRef, Held, Value};
+use super::{LONG_BYTES, Object};
 use crate::domain::causality::Hlc;
 use crate::util::codec::small_bytes::build;
 use crate::util::codec::{self, Damaged, Reader, put_u8, put_u64};
 use bytes::Bytes;
-
-pub use super::LONG_BYTES;
 
 const WHOLE: u8 = 1;
 const HEAD: u8 = 2;

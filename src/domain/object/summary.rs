@@ -11,9 +11,8 @@
 //! list      the writes seen, 24 bytes each: node tag u64, epoch u64, HLC u64
 //! ```
 
-use super::Object;
 use super::digest::Digest;
-use super::lifetime::Register;
+use super::{Object, Register};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::key::StorageKey;
 use crate::util::codec::{Damaged, Reader, put_count, put_u64};

@@ -4,7 +4,7 @@ use super::*;
 use crate::domain::ring_config::{Phase, Quorums};
 use crate::dynamo::message::change::Progress;
 use crate::dynamo::message::control::PlaceRequest;
-use crate::membership::desired_state::RingRequest;
+use crate::membership::ring_request::RingRequest;
 
 /// Reports for a node as long as it lives: copying and handing over take no time.
 fn move_at_once(test_node: &TestNode) {

@@ -19,15 +19,13 @@ use crate::replica::Replica;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
-use state::token_of;
+use state::{Share, token_of};
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
-
-pub(in crate::replica) use state::Share;
 
 /// Bytes of records after which a page ends.
 const PAGE_BYTES: usize = 1 << 20;

@@ -3,7 +3,7 @@ use crate::command::arguments::target::trial::{
     NOW_MS, arguments, asks, asks_many, feed, object, one, replies, target_named, writes,
 };
 use crate::domain::collection::Kind;
-use crate::domain::object::members::Name;
+use crate::domain::object::Name;
 use crate::dynamo::message::operation::{Failure, Put};
 
 const REFUSED: Failure = Failure::NoReplicas { reachable: 1, needed: 2 };

@@ -13,14 +13,12 @@
 
 use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
 use crate::domain::collection::{Kind, Member};
-use crate::domain::object::Sibling;
 use crate::domain::object::digest::of_sibling;
 use crate::domain::object::encode::{
     member_bytes, put_actor, put_increments, put_register, read_actor, read_increments, read_register,
 };
-use crate::domain::object::lifetime::Register;
-use crate::domain::object::members::Name;
 use crate::domain::object::value::{Held, Value};
+use crate::domain::object::{Name, Register, Sibling};
 use crate::util::btree::{Entry, Key};
 use crate::util::codec::small_bytes::build;
 use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_u8, put_u64};

@@ -16,9 +16,9 @@ use super::expiry_bounds::{ExpiryBounds, end};
 use crate::domain::causality::Dot;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::object::delta::Delta;
-use crate::domain::object::lifetime::{Deadlines, Register};
+use crate::domain::object::lifetime::Deadlines;
 use crate::domain::object::value::Held;
-use crate::domain::object::{Object, Sibling};
+use crate::domain::object::{Object, Register, Sibling};
 
 /// So many members are sorted in a processor's cache.
 const REWRITTEN_AT_ONCE: usize = 1024;

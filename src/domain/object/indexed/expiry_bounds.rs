@@ -1,6 +1,6 @@
 //! Bounds on the expiry times of the members of a large collection, so that most operations need not visit every member.
 
-use crate::domain::object::lifetime::Register;
+use crate::domain::object::Register;
 
 /// No member's own register ends before the one or after the other, in Unix milliseconds.
 #[derive(Clone, Copy, Debug)]

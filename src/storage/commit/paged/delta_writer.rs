@@ -7,10 +7,11 @@
 use super::delta_chain::{Chain, Strays, block_key, note, note_key};
 use super::pages::PagesOf;
 use super::write_back::WriteBack;
+use crate::domain::object::LONG_BYTES;
 use crate::domain::object::delta::{self, Block, Delta};
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::root::Layout;
-use crate::domain::object::record::{LONG_BYTES, is_large_collection};
+use crate::domain::object::record::is_large_collection;
 use crate::runtime::env::spawn_blocking;
 use crate::storage::key_value::KeyValue;
 use bytes::Bytes;

@@ -1,0 +1,75 @@
+//! Tells the other nodes when the address that this node announces changes.
+//!
+//! # Contract
+//! - [`Membership::announce`] rewrites this node's entry in the member list under its next generation, just as when a node
+//!   restarts at another address. When it returns, the entry is saved and visible locally, and is being sent to every
+//!   node. A node that misses it learns of it when digests are compared.
+//! - If an operator sets an address that another node already uses, the change is refused and nothing is changed.
+//! - A node that listens on every address and has no configured address to announce learns its address from its
+//!   connections with other nodes ([`crate::peer::own_address`]). [`Driver::locate`] announces that address as soon as it
+//!   is known, and before the node admits a new node.
+//! - When the host or cluster port changes, the other nodes close their links to the old address and connect to the new
+//!   one. If the new address is wrong, this node still reaches them over its own links and can announce a correct one.
+
+use super::announced_address::AnnouncedAddress;
+use super::driver::Driver;
+use super::{Command, Membership, broadcast};
+use crate::dynamo::message::control::Refusal;
+use tokio::sync::oneshot;
+
+impl Membership {
+    /// Tells all members where this node is to be found from now on. Returns once that is saved and shown here. An error
+    /// says why nothing changed.
+    pub async fn announce(&self, announced_address: AnnouncedAddress) -> Result<(), String> {
+        let (done, outcome) = oneshot::channel();
+        let stopped = || "the node is stopping; nothing changed".to_owned();
+        self.commands.send(Command::Announce { announced_address, done }).await.map_err(|_| stopped())?;
+        outcome.await.unwrap_or_else(|_| Err(stopped()))
+    }
+}
+
+impl Driver {
+    /// Says where this node is, if its connections have shown by now that it is elsewhere than it says.
+    pub(super) async fn locate(&mut self) {
+        let host = self.own_address().found().filter(|host| *host != self.me.host);
+        let Some(host) = host else { return };
+        if self.state.is_none() {
+            self.me.host = host;
+            return;
+        }
+        let (cluster_port, announced) = (self.me.cluster_port, self.me.announced.clone());
+        if let Err(refusal) =
+            self.announce(AnnouncedAddress { host, cluster_port, announced, is_found_out: true }).await
+        {
+            self.mention(&refusal);
+        }
+    }
+
+    /// Says it here, then to the others.
+    pub(super) async fn announce(&mut self, mut announced_address: AnnouncedAddress) -> Result<(), Refusal> {
+        let (was_wanted, is_wanted) = (self.own_address().is_wanted(), announced_address.is_found_out);
+        self.own_address().want(is_wanted);
+        announced_address.host = self.own_address().found().unwrap_or(announced_address.host);
+        let announced = self.announce_there(announced_address).await;
+        if announced.is_err() {
+            self.own_address().want(was_wanted);
+        }
+        announced
+    }
+
+    async fn announce_there(&mut self, announced_address: AnnouncedAddress) -> Result<(), Refusal> {
+        let is_found_out = announced_address.is_found_out;
+        let me = announced_address.put_into(self.me.clone());
+        let mut state = self.state.clone().ok_or(Refusal::NoClusterYet)?;
+        if !is_found_out {
+            state.check_address(&me)?;
+        }
+        let admitted = state.admit(&me, true)?;
+        self.adopt(state).await?;
+        self.me = me;
+        tracing::info!(address = self.me.host, port = self.me.cluster_port, ?admitted, "announced anew");
+        // Also to those that cannot be reached by what was announced before: the way from here to there may stand.
+        tokio::spawn(broadcast::push(self.peers.iter().cloned().collect(), self.news()));
+        Ok(())
+    }
+}
