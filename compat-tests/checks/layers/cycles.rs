@@ -1,32 +1,36 @@
-//! Import rings: files that name each other in a circle cannot be read one after the other.
+//! No module has an import cycle among its files, so the files can be read one after the other.
 //!
-//! A file names another by a path in its code (tests left out). What a module re-exports (`pub use`) counts as named where it stands, and a
-//! module that only declares others names none of them.
+//! A file imports another file when its code, without the tests, has a path that leads there. A re-exported item
+//! (`pub use`) counts as an import of the file that defines it. Declaring a submodule is not an import.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{modules, sources, without_comments};
 
-/// The modules whose files are held to it.
-const WITHOUT_RINGS: &[&str] = &["storage", "command"];
+/// The only exception. The steps of a request call each other and the `Coordinator`, which in turn holds their timers
+/// and queues. Imports made by the files of this module are not checked.
+const EXEMPT: &str = "coordinator::request";
 
-/// A module by its path from the crate's root, or a path through it.
+/// The path of a module or an item, starting from the crate root.
 type Path = Vec<String>;
 
 /// The code of each file, by its module.
 type Files = BTreeMap<Path, String>;
 
+/// The files that each file imports.
+type Imports = BTreeMap<Path, BTreeSet<Path>>;
+
 fn path(text: &str) -> Path {
     text.split("::").map(str::to_string).collect()
 }
 
-/// The module that a file of `src` is.
+/// The module that a file in `src` defines.
 fn module_of(file: &std::path::Path) -> Path {
     let file = file.with_extension("");
     file.iter().skip(1).map(|part| part.to_string_lossy().into_owned()).filter(|part| part != "mod").collect()
 }
 
-/// The code without its tests, and the names of the modules that are there for tests only.
+/// The code without its tests, and the names of the test-only modules.
 fn without_tests(code: &str) -> (String, Vec<String>) {
     let (mut kept, mut for_tests) = (String::new(), Vec::new());
     let mut lines = code.lines();
@@ -48,20 +52,31 @@ fn without_tests(code: &str) -> (String, Vec<String>) {
     (kept, for_tests)
 }
 
-/// The files of a module that are no tests.
+/// Rewrites the paths in inline modules (`mod name { … }`) so that they are relative to the file.
+fn flatten_inline_modules(code: &str) -> String {
+    let mut is_inline = false;
+    let flatten = |line: &str| {
+        let opens = !line.starts_with(' ') && line.split(' ').any(|word| word == "mod") && line.ends_with("{\n");
+        is_inline = opens || (is_inline && line != "}\n");
+        if is_inline { line.replace("super::", "self::").replace("::self::", "::super::") } else { line.to_string() }
+    };
+    code.split_inclusive('\n').map(flatten).collect()
+}
+
+/// The files of a module, except its tests.
 fn files_of(module: &str) -> Files {
     let (mut files, mut for_tests) = (Files::new(), BTreeSet::new());
     for source in sources(module) {
         let module = module_of(&source.path);
         let (code, tests) = without_tests(&source.code);
         for_tests.extend(tests.into_iter().map(|name| [&module[..], &[name]].concat()));
-        files.insert(module, code);
+        files.insert(module, flatten_inline_modules(&code));
     }
     files.retain(|module, _| !(1..=module.len()).any(|length| for_tests.contains(&module[..length])));
     files
 }
 
-/// Every path of two names or more in the code, those in braces written out.
+/// Every path of two names or more in the code, with brace groups expanded.
 fn paths(code: &str) -> Vec<Path> {
     let mut found = Vec::new();
     let mut rest = code;
@@ -99,7 +114,7 @@ fn read_path<'a>(text: &'a str, prefix: &mut Path, found: &mut Vec<Path>) -> &'a
                         break;
                     }
                     rest = read_path(rest, prefix, found);
-                    // Another name for it, or a star.
+                    // Skip an `as` alias or a `*`.
                     rest = &rest[rest.find([',', '}']).unwrap_or(rest.len())..];
                 }
                 break;
@@ -122,20 +137,21 @@ fn absolute(module: &[String], path: &[String], files: &Files) -> Option<Path> {
     match &path[0][..] {
         "crate" => Some(path[1..].to_vec()),
         "super" => Some([&module[..module.len().checked_sub(ups)?], &path[ups..]].concat()),
+        "self" if path.get(1).is_some_and(|name| name == "super") => absolute(module, &path[1..], files),
         "self" => Some([module, &path[1..]].concat()),
         _ if files.contains_key(&child()) => Some([module, path].concat()),
         _ => None,
     }
 }
 
-/// What a statement re-exports, if it does.
+/// The path tree that a statement re-exports, if it is a `pub use`.
 fn exported(statement: &str) -> Option<&str> {
     let public = statement.trim_start().strip_prefix("pub")?;
     let restricted = public.strip_prefix('(').and_then(|public| Some(public.split_once(')')?.1));
     restricted.unwrap_or(public).strip_prefix(" use ")
 }
 
-/// What modules re-export: the name from outside, and where it leads.
+/// Maps the path of each re-export to the path that it refers to.
 fn exports(files: &Files) -> BTreeMap<Path, Path> {
     let mut exports = BTreeMap::new();
     for (module, code) in files {
@@ -163,8 +179,8 @@ fn target(path: Path, files: &Files, exports: &BTreeMap<Path, Path>) -> (Path, b
     (module, false)
 }
 
-/// Which files each file names.
-fn imports(files: &Files) -> BTreeMap<Path, BTreeSet<Path>> {
+/// Finds the files that each file imports.
+fn imports(files: &Files) -> Imports {
     let exports = exports(files);
     let of = |(module, code): (&Path, &String)| {
         let own: String = code.split_inclusive(';').filter(|statement| exported(statement).is_none()).collect();
@@ -176,46 +192,57 @@ fn imports(files: &Files) -> BTreeMap<Path, BTreeSet<Path>> {
     files.iter().map(of).collect()
 }
 
-/// What is left when files that name none of the others are taken away, again and again: rings, and who leads to them.
-fn rings(mut imports: BTreeMap<Path, BTreeSet<Path>>) -> BTreeMap<Path, BTreeSet<Path>> {
-    loop {
-        let free: Vec<Path> =
-            imports.iter().filter(|(_, named)| named.is_empty()).map(|(module, _)| module.clone()).collect();
-        if free.is_empty() {
-            return imports;
-        }
-        free.iter().for_each(|module| drop(imports.remove(module)));
-        imports.values_mut().for_each(|named| named.retain(|module| !free.contains(module)));
-    }
-}
-
-#[test]
-fn no_files_import_each_other_in_a_ring() {
-    let modules = modules();
-    let mut faults = Vec::new();
-    for module in WITHOUT_RINGS {
-        assert!(modules.contains(&module.to_string()), "{module} is a module");
-        for (from, to) in rings(imports(&files_of(module))) {
-            let to: Vec<String> = to.iter().map(|module| module.join("::")).collect();
-            faults.push(format!("{} names {}", from.join("::"), to.join(", ")));
+/// The files that `start` imports, directly or through other files.
+fn reachable<'a>(start: &Path, imports: &'a Imports) -> BTreeSet<&'a Path> {
+    let mut seen = BTreeSet::new();
+    let mut pending: Vec<&Path> = imports[start].iter().collect();
+    while let Some(module) = pending.pop() {
+        if seen.insert(module) {
+            pending.extend(&imports[module]);
         }
     }
-    assert!(faults.is_empty(), "these lie in import rings, or lead to one:\n{}", faults.join("\n"));
+    seen
 }
 
-#[test]
-fn a_ring_is_found_through_re_exports_and_not_where_there_is_none() {
-    let files = |rows: &[(&str, &str)]| -> Files {
-        rows.iter().map(|(module, code)| (path(module), without_tests(&without_comments(code)).0)).collect()
+/// The imports that are part of a cycle.
+fn cycles(imports: &Imports) -> Imports {
+    let in_cycle = |(from, named): (&Path, &BTreeSet<Path>)| {
+        let leads_back: BTreeSet<Path> =
+            named.iter().filter(|to| reachable(to, imports).contains(from)).cloned().collect();
+        (!leads_back.is_empty()).then(|| (from.clone(), leads_back))
     };
+    imports.iter().filter_map(in_cycle).collect()
+}
+
+#[test]
+fn no_files_import_each_other_in_a_cycle() {
+    let mut faults = Vec::new();
+    for module in modules() {
+        let mut imports = imports(&files_of(&module));
+        imports.iter_mut().filter(|(from, _)| from.starts_with(&path(EXEMPT))).for_each(|(_, named)| named.clear());
+        for (from, to) in cycles(&imports) {
+            let to: Vec<String> = to.iter().map(|module| module.join("::")).collect();
+            faults.push(format!("{} imports {}", from.join("::"), to.join(", ")));
+        }
+    }
+    assert!(faults.is_empty(), "these imports form cycles:\n{}", faults.join("\n"));
+}
+
+#[test]
+fn a_cycle_is_found_through_re_exports_and_not_where_there_is_none() {
+    let prepared = |code: &str| flatten_inline_modules(&without_tests(&without_comments(code)).0);
+    let files =
+        |rows: &[(&str, &str)]| -> Files { rows.iter().map(|(module, code)| (path(module), prepared(code))).collect() };
     let rows = [
         ("a", "mod b;\nmod c;\npub use b::{One, Two};\nuse c::Three;"),
         ("a::b", "use super::c;\n#[cfg(test)]\nmod tests {\n    use super::super::Three;\n}\npub struct One;"),
-        ("a::c", "// super::One\nfn three() {}"),
+        ("a::c", "// super::One\nmod inline {\n    use super::One;\n}\nfn three() {}"),
     ];
-    assert!(rings(imports(&files(&rows))).is_empty());
-    let mut ringed = rows;
-    ringed[2].1 = "fn three(one: super::One) {}";
-    let found = rings(imports(&files(&ringed)));
-    assert_eq!(found.keys().cloned().collect::<Vec<_>>(), [path("a"), path("a::b"), path("a::c")]);
+    assert!(cycles(&imports(&files(&rows))).is_empty());
+    for code in ["fn three(one: super::One) {}", "mod inline {\n    use super::super::One;\n}"] {
+        let mut cyclic = rows;
+        cyclic[2].1 = code;
+        let found = cycles(&imports(&files(&cyclic)));
+        assert_eq!(found.keys().cloned().collect::<Vec<_>>(), [path("a::b"), path("a::c")], "{code}");
+    }
 }
