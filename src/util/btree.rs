@@ -1,14 +1,18 @@
-//! An order-statistic map: a counted, copy-on-write B+ tree whose nodes may lie in pages, and are read when they are needed.
+//! An order-statistic map: a counted, copy-on-write B+ tree whose nodes can be stored in pages and loaded on demand.
 //!
-//! Entries are sorted by a number, then by their names; they are also found by their rank, and ranks by their keys. A clone shares the nodes, each until one of
-//! the two changes it: it costs next to nothing.
+//! Entries are sorted by a number and then by name. The map can also find an entry by its rank, and the rank of a key.
+//! Cloning is cheap, because the two maps share each node until one of them changes it.
 //!
 //! # Contract
-//! - A page is written once. A node that changes [gets another one](RankedMap::write_back), and so do those above it (shadow paging).
-//! - After a page could not be read the map [has failed](RankedMap::has_failed): what it has told or done since is incomplete, and it is to be thrown away.
+//! - A page is written only once. A changed node [gets a new page](RankedMap::write_back), and so do its ancestors
+//!   (shadow paging).
+//! - If a page cannot be read, the map [has failed](RankedMap::has_failed). All results and changes from then on are
+//!   incomplete, and the caller must discard the map.
 //!
 //! # Invariants
-//! No node but the root is empty, all leaves lie equally deep, and each branch knows how many entries lie under each child. Above a node without a page none has one.
+//! - Only the root can be empty, and all leaves are at the same depth.
+//! - Each branch stores the number of entries under each child.
+//! - If a node has no page, neither do its ancestors.
 
 mod entry;
 mod bulk_load;

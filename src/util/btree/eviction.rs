@@ -1,4 +1,5 @@
-//! Page eviction: a hand goes round the leaves in memory, and drops those that were not used since it came by last (CLOCK, second chance).
+//! Page eviction with the CLOCK (second chance) algorithm: a hand sweeps over the leaves in memory and evicts those
+//! that have not been used since its last pass.
 
 use super::entry::Entry;
 use super::node::{Child, Node};

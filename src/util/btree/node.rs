@@ -1,4 +1,4 @@
-//! The nodes of the tree: how they are searched, split and joined.
+//! The nodes of the B+ tree: searching, splitting and merging them.
 //!
 //! # Page format
 //! ```text

@@ -1,8 +1,11 @@
-//! What is written for the changes of a long collection: the block that they are added to, and a little of a [write-back](super::write_back).
+//! Writes the changes to a large collection: appends them to a delta block, and advances a
+//! [write-back](super::write_back) by a small step.
 //!
 //! # Contract
-//! - For one change no more is written than some times its own bytes, or its pages' where memory is short, and [`PIECE_BYTES`]: none waits for the whole.
-//! - While a collection is busy and memory suffices, between two write-backs the deltas grow to twice the bytes of the pages that they have changed. So the cost of pages is spread over many changes.
+//! - One change writes at most a small multiple of its own size (or of the size of its pages, under memory pressure)
+//!   plus [`PIECE_BYTES`]. No change waits for the whole collection to be written.
+//! - While a collection is busy and memory is sufficient, the deltas between two write-backs grow to twice the size of
+//!   the pages that they changed. This amortizes the cost of writing pages over many changes.
 
 use super::delta_chain::{Chain, Strays, block_key, note, note_key};
 use super::pages::PagesOf;
