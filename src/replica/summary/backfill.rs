@@ -9,6 +9,8 @@
 //!   others. A caller that needs those reads the keys, waits ([`Replica::counted`]), or asks another node.
 //! - The scan takes no pauses while any caller is waiting for it.
 //! - The backfill can be restarted at any time. A crash restarts it and has no other cost.
+//!
+//! [`Frontier`]: super::frontier::Frontier
 
 pub(in crate::replica) mod state;
 

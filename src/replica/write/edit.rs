@@ -1,10 +1,13 @@
-//! Edits of collections: changes members under the key's lock, on what this node holds together with what was read at
-//! R.
+//! Edits of collections: changes members under the key's lock, based on this node's copy merged with the result of the
+//! quorum read.
 //!
 //! # Contract
-//! - A command is judged and carried out in one step; of several, each sees what those before it left.
-//! - A collection that would grow beyond [`COLLECTION_BYTES_MAX`] is left as it is, and the command is told so.
-//! - What may be forgotten elsewhere is not added to, as [`super::increment`] says; it is written anew.
+//! - A command is evaluated and applied atomically. In a sequence of commands, each sees the changes of those before
+//!   it.
+//! - If a command would grow a collection beyond [`COLLECTION_BYTES_MAX`], it returns an error and leaves the
+//!   collection unchanged.
+//! - An increment never adds to a member that another node may have garbage-collected (see [`super::increment`]); that
+//!   member is rewritten instead.
 
 use super::increment::Reading;
 use super::{NotStored, Stored, Written};
@@ -59,7 +62,7 @@ impl Size {
 
 /// What is told to a command whose element would lie too deep between others.
 pub const TOO_DEEP: &str =
-    "ERR too many nested inserts at one place of this list; nothing was changed; write the list anew";
+    "ERR too many nested inserts at one place of this list; nothing was changed; rewrite the list";
 
 /// What to change, and what R replicas held a moment ago.
 #[derive(Clone, Debug)]

@@ -1,10 +1,12 @@
-//! Changes of a long collection by its [index](crate::domain::object::indexed): they see and change the members they need, and no others.
+//! Edits a large collection through its [index](crate::domain::object::indexed), touching only the members that the
+//! command needs.
 //!
 //! # Contract
-//! - Outcome, stamps, trees and counters are those of [`Replica::edit`], which is left to do whatever needs the whole collection.
-//! - One that deletes the key, or puts something in its place, [overwrites](super::overwrite) it.
-//! - Other homes are not sent the collection but the changes alone. Who has missed something before refuses them ([`Refusal::Lacks`]), and has to
-//!   [catch up](Replica::merge_difference).
+//! - The outcome, timestamps, Merkle trees and key counters are the same as with [`Replica::edit`], which handles every
+//!   command that needs the whole collection.
+//! - A command that deletes or replaces the key [overwrites](super::overwrite) it.
+//! - The other home nodes receive only the changes, not the collection. A node that has missed an earlier change
+//!   refuses them ([`Refusal::Lacks`]) and has to [catch up](Replica::merge_difference).
 
 use super::edit::{Size, TOO_LONG};
 use super::{NotStored, Stored, keyed};
@@ -219,7 +221,7 @@ impl Replica {
         };
         self.drop_flushed_since(flushed, batch, key);
         match applied {
-            Err(error) => return Err(refusal("storing changes failed", &error)),
+            Err(error) => return Err(refusal("could not store changes to a collection", &error)),
             Ok(None) => return Err(Refusal::Lacks),
             Ok(Some(())) => {}
         }

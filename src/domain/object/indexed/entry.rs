@@ -1,7 +1,8 @@
-//! A member as an index keeps it, in memory and in a page, and the order in which members lie there.
+//! An index entry: how an index represents and orders a member, in memory and in a page.
 //!
 //! ```text
-//! u8    flags: 1, 2 and 4 its actor, writer and expiry register are not those of the member before; 8 something was added to it; 16 it is a counter
+//! u8    flags: 1, 2 and 4: its actor, writer and expiry register (respectively) differ from the previous member's;
+//!       8: it has increments; 16: it is a counter
 //! u64   the dot's HLC
 //! (1)   the actor: node tag u64, epoch u64
 //! (2)   the writer's tag u64
@@ -9,7 +10,7 @@
 //! (8)   list of increments, as in an object
 //! u32   the length of its name; then a piece: name and value
 //! ```
-//! Among the scores a member has the last line alone, with the value that readers see.
+//! An entry of the score tree consists of only the last line, with the value that readers see.
 
 use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
 use crate::domain::collection::{Kind, Member};

@@ -1,4 +1,4 @@
-//! An index and its deltas held against the whole object.
+//! Compares an index and its deltas with the whole object.
 
 use super::in_place::Unlogged;
 use super::*;
