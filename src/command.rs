@@ -1,16 +1,17 @@
-//! Commands: from a request's words to a reply.
+//! Command execution: turns the arguments of a request into a reply.
 //!
-//! [`table`] names the commands, [`batch`] runs those of one read buffer, [`scheduler`] puts the operations of many
-//! into one round to the coordinator. A handler never waits: it returns a [`step::Step`] that says what must be read or
-//! written first.
+//! [`table`] lists the commands, [`run::batch`] runs the requests of one read buffer, and [`run::scheduler`] combines
+//! the operations of many commands into one round to the coordinator. A handler never waits. Instead it returns a
+//! [`step::Step`], which says what must be read or written before the command can continue.
 //!
 //! # Contract
-//! - A handler is `fn(&mut CommandContext, &[Bytes]) -> Step`; the first word is the command's name, and the number of words has
-//!   been held against the table's arity. It may change the session and the server, and never waits.
-//! - A handler may be called again for the same request ([`crate::dynamo::message::operation::Outcome::Raced`]), so one whose
-//!   first step asks for operations changes nothing else.
+//! - A handler is `fn(&mut CommandContext, &[Bytes]) -> Step`. The first argument is the command's name, and the number
+//!   of arguments has already been checked against the arity in the table. A handler may change the session and the
+//!   server.
+//! - A handler may be called again for the same request ([`crate::dynamo::message::operation::Outcome::Raced`]), so a
+//!   handler whose first step requests operations must have no other side effects.
 //!
-//! It refuses to read sockets, to know nodes' addresses on the wire, and to decide quorums.
+//! This module does not read sockets, know the network addresses of nodes, or decide quorums.
 
 pub mod step;
 pub mod failure;

@@ -1,11 +1,12 @@
-//! Keyspace events: what happens to keys, published to whoever subscribes to it (`notify-keyspace-events`).
+//! Keyspace notifications: publishes changes of keys to subscribers, as configured by `notify-keyspace-events`.
 //!
 //! # Contract
-//! - The node that runs a command publishes its events, once it is answered; those of one connection in the order of its commands.
-//! - They go the way of `PUBLISH`, to subscribers on every node that can be reached, at most once.
-//! - While nothing is to be published a command pays one look at a number.
+//! - The node that runs a command publishes its events once the command has its reply. The events of one connection are
+//!   published in the order of its commands.
+//! - Events are delivered like `PUBLISH` messages: at most once, to the subscribers on every reachable node.
+//! - While there is nothing to publish, the overhead for a command is reading one integer.
 //!
-//! That keys have expired says [`crate::coordinator::expiry_events`].
+//! [`crate::coordinator::expiry_events`] publishes the events for expired keys.
 
 pub mod switch;
 mod rules;

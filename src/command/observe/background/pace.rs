@@ -1,6 +1,7 @@
-//! How fast a task goes, and how long what is left of it will take: from samples of the last seconds.
+//! Estimates a background task's rate and remaining time from the samples of the last few seconds.
 //!
-//! Contract: a plain struct, with one [`Sample`] a second from outside. Nobody says how long something takes that does not get less.
+//! Contract: this is a plain data structure, to which the caller adds one [`Sample`] per second. There is no time
+//! estimate unless the remaining work is shrinking.
 
 use crate::runtime::throttle::task::Task;
 use std::collections::VecDeque;
