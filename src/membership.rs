@@ -1,24 +1,28 @@
-//! Cluster membership: who the members are, which can be reached, and which keeps what, as one consistent view that
-//! requests read.
+//! Cluster membership: tracks which nodes are members, which are reachable and which data each stores, and gives
+//! requests one consistent view of it.
 //!
 //! # Contract
-//! - [`Membership::view`] is cheap, never blocks, and consistent in itself. Indexes of [`View::nodes`] are
+//! - [`Membership::view`] is cheap, never blocks, and returns a consistent snapshot. The indexes of [`View::nodes`] are
 //!   those of [`Ring::members`](crate::domain::ring::Ring::members).
-//! - [`Membership::start`] takes what was saved in an earlier incarnation. With it, the node is at once what it was. Without, it
-//!   looks for its cluster (see [`bootstrap`](crate::dynamo::gossip::bootstrap)) until [`Membership::formed`] returns; up to then the
-//!   view shows the node alone, nothing may be served from it, and whoever asks to join is told to ask again.
-//! - [`Membership::handle`] takes the control messages of other nodes.
-//! - [`Membership::announce`] says something else of where this node is to be found, to all members.
+//! - [`Membership::start`] takes the state that an earlier incarnation saved, and resumes from it immediately. Without
+//!   saved state, the node looks for its cluster (see [`bootstrap`](crate::dynamo::gossip::bootstrap)) until
+//!   [`Membership::formed`] returns. Until then the view contains only this node, no request may be served from it, and
+//!   nodes that ask to join are told to retry.
+//! - [`Membership::handle`] handles the control messages of other nodes.
+//! - [`Membership::announce`] announces a new address of this node to all members.
 //!
 //! # Invariants
-//! - A changed cluster state is saved *before* it is shown, acted on or acknowledged. If it cannot be saved, nothing changed.
-//! - The ring is computed anew only when the members change. Links and health records of members that did not move are kept.
-//! - Nodes that missed a change hear of it by comparing digests each second; who is told of a change need not wait for that.
+//! - A changed cluster state is saved *before* it is published, acted on or acknowledged. If it cannot be saved,
+//!   nothing changes.
+//! - The ring is recomputed only when the members change. The links and health records of members that did not move are
+//!   kept.
+//! - A node that missed a change learns of it by comparing digests every second. Changes are also pushed, so other
+//!   nodes need not wait for that.
 //!
-//! # What it refuses to do
-//! It gives no new member a place at once in a cluster that holds data, or that may hold some on a member that cannot be asked: the
-//! ring then changes by a vote, and data moves first ([`change`], [`desired_state`]). It does not merge two clusters: it says so in the
-//! log, once for each such cluster.
+//! # Out of scope
+//! A new member does not get a place in the ring immediately if the cluster holds data, or might hold some on an
+//! unreachable node. In that case the ring changes by a vote, and data moves first ([`change`], [`desired_state`]). Two
+//! clusters are never merged; the node logs one message for each other cluster that it meets.
 
 mod call;
 pub mod ring_request;
@@ -133,11 +137,12 @@ pub enum StartError {
     Refused(#[from] Refusal),
     /// What was saved does not know this node.
     #[error(
-        "the saved member list does not name this node, {0}: the directory is mixed of two nodes'; nothing changed; restore it, or start with an empty one"
+        "the saved member list does not include this node, {0}: the directory mixes the files of two nodes; nothing \
+         changed; restore it, or start with an empty directory"
     )]
     NotAMember(NodeId),
     /// What this node has voted cannot be read.
-    #[error("what this node has voted about the ring cannot be read; nothing changed; use the release that wrote it")]
+    #[error("could not read this node's saved votes on ring changes; nothing changed; use the release that wrote them")]
     Vote,
 }
 
@@ -290,7 +295,9 @@ impl Membership {
     /// the ring where there is data, and holds when this returns.
     pub async fn set_policy(&self, index: u8, policy: Policy) -> Result<(), NotDone> {
         if index >= DATABASES {
-            return Err(NotDone::NothingChanged(format!("there are {DATABASES} databases, from 0; nothing changed")));
+            return Err(NotDone::NothingChanged(format!(
+                "there are {DATABASES} databases, numbered from 0; nothing changed"
+            )));
         }
         policy.check().map_err(|error| NotDone::NothingChanged(format!("{error}; nothing changed")))?;
         let stopped = || NotDone::NothingChanged("the node is stopping; nothing changed".to_owned());
@@ -307,7 +314,8 @@ impl Membership {
             }
         }
         let (done, outcome) = oneshot::channel();
-        let unknown = || NotDone::NotEverywhere("the node is stopping, and may or may not have saved it".to_owned());
+        let unknown =
+            || NotDone::NotEverywhere("the node is stopping, and may or may not have saved the change".to_owned());
         let set = match self.commands.send(Command::SetPolicy { index, policy, done }).await {
             Ok(()) => outcome.await.unwrap_or_else(|_| Err(unknown())),
             Err(_) => Err(stopped()),
@@ -364,7 +372,7 @@ impl Membership {
             }
         };
         if timeout(STOP_PATIENCE, telling).await.is_err() {
-            tracing::warn!("the other members could not be told in time that this node stops; they will find out");
+            tracing::warn!("could not notify the other nodes in time that this node is stopping; they will detect it");
         }
     }
 }

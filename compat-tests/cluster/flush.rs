@@ -268,7 +268,7 @@ fn a_node_that_cannot_save_the_flush_is_named() {
     cluster.nodes[2].unable_to_save_members(|| {
         let there = cluster.connect(0).run("FLUSHALL");
         assert!(
-            there.error().starts_with("NOQUORUM the flush is not complete: it is set and saved on this node"),
+            there.error().starts_with("NOQUORUM the flush is not complete: the change is saved on this node"),
             "{there}"
         );
         assert!(there.error().contains("could not be saved"), "{there}");

@@ -248,7 +248,7 @@ fn a_node_that_cannot_save_the_swap_is_named() {
     cluster.nodes[2].unable_to_save_members(|| {
         let there = cluster.connect(0).run("SWAPDB 0 1");
         assert!(
-            there.error().starts_with("NOQUORUM the swap is not complete: it is set and saved on this node"),
+            there.error().starts_with("NOQUORUM the swap is not complete: the change is saved on this node"),
             "{there}"
         );
         assert_eq!(

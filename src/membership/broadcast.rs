@@ -1,4 +1,4 @@
-//! Messages to many members that the driver does not wait for: state pushes, confirmations, surveys.
+//! Broadcasts to many members, which the driver does not wait for: state pushes, confirmations and surveys.
 
 use crate::dynamo::message::control::{Control, JoinRequest, Refusal, Summary};
 use crate::membership::call::ask;
@@ -73,7 +73,7 @@ pub(super) async fn broadcast(members: Vec<Peer>, state: LongRequest, done: Done
     } else {
         let failed = failed.join("; ");
         Err(NotDone::NotEverywhere(format!(
-            "it is set and saved on this node and will spread, but not all members have confirmed it yet: {failed}"
+            "the change is saved on this node and will spread, but not all members have confirmed it yet: {failed}"
         )))
     };
     // Whoever asked may have gone away meanwhile.
@@ -101,7 +101,7 @@ async fn send_all(members: Vec<Peer>, state: LongRequest) -> Vec<String> {
             match state.ask(&link, TIMEOUT).await {
                 Ok(Control::Taken(_)) => None,
                 Ok(Control::Refused(refusal)) => Some(format!("{id}: {refusal}")),
-                Ok(_) => Some(format!("{id}: an answer that does not fit the question")),
+                Ok(_) => Some(format!("{id}: unexpected response")),
                 Err(sentence) => Some(format!("{id}: {sentence}")),
             }
         });

@@ -1,4 +1,4 @@
-//! Answers the control messages of other nodes: joins, state comparisons, pings, clock readings.
+//! Handles the control messages of other nodes: joins, state comparisons, pings and clock readings.
 
 use crate::domain::causality::NodeId;
 use crate::dynamo::message::control::{Control, JoinRequest, Patched, Refusal};
@@ -93,7 +93,10 @@ impl Driver {
             Control::Ping => Control::Pong,
             Control::Clock => Control::ClockShows(wall_ms()),
             Control::Reach(databases) => Control::Reached((self.hooks.reached)(databases)),
-            other => Control::Refused(Refusal::Malformed(format!("an answer without a question: {}", name(&other)))),
+            other => Control::Refused(Refusal::Malformed(format!(
+                "received a response where a request was expected: {}",
+                name(&other)
+            ))),
         };
         answer(reply.encode());
     }
@@ -127,7 +130,7 @@ impl Driver {
         let tried = if from == request.id {
             state.clone().admit(&request, holds_data)
         } else {
-            Err(Refusal::Malformed("a request in the name of another node".to_owned()))
+            Err(Refusal::Malformed("the request claims to come from another node".to_owned()))
         };
         match tried {
             Err(refusal) => answer(Control::JoinResponse(Err(refusal)).encode()),

@@ -1,8 +1,10 @@
-//! What operators ask of the ring: joins, leaves, deaths, weights, quorums. Each is saved as a wish, and spreads.
+//! The ring changes that operators request: joins, leaves, removals of dead nodes, weights and quorums. Each request is
+//! saved in the desired state and spreads by gossip.
 //!
 //! # Contract
-//! - OK means: the wish is saved on this node. It is fulfilled by and by ([`Membership::change`]), also if this node stops.
-//! - What can be known to be impossible is refused, and nothing has changed then.
+//! - OK means that the request is saved on this node. The cluster carries it out in the background
+//!   ([`Membership::change`]), even if this node stops.
+//! - A request that is known to be impossible is refused, and nothing changes.
 
 use super::driver::Driver;
 use super::ring_request::RingRequest;
@@ -49,8 +51,8 @@ impl Membership {
                 }
             }
         };
-        let late = "N, R and W are saved and will change, but do not hold yet: DYN.RING shows what that waits for; \
-                    other options were not set, so repeat the command once the ring is stable";
+        let late = "N, R and W are saved and will change, but are not in effect yet; DYN.RING shows what the change is \
+             waiting for; the other options were not set, so repeat the command once the ring is stable";
         timeout(CHANGE_PATIENCE, holds).await.map_err(|_| NotDone::NotEverywhere(late.to_owned()))
     }
 }
@@ -108,14 +110,15 @@ impl Driver {
                 Some(Err(Waiting::ForTheLastDeath { behind, .. })) => {
                     let behind: Vec<String> = behind.iter().map(NodeId::to_string).collect();
                     return impossible(format!(
-                        "{dead} can be declared dead only when all others know of the last one that was; {} do not yet",
+                        "{dead} cannot be declared dead until all other nodes know about the previous node that was; \
+                         still waiting for {}",
                         behind.join(", ")
                     ));
                 }
                 Some(Err(Waiting::TooFewHomes { .. })) => {
                     return impossible(format!(
-                        "without {dead} fewer than N - W + 1 homes of some keys would be left, and writes that were acknowledged \
-                         may be lost"
+                        "without {dead}, some keys would have fewer than N - W + 1 home nodes left, and acknowledged \
+                         writes may be lost"
                     ));
                 }
                 _ => {}
@@ -143,7 +146,11 @@ impl Driver {
         }
         match self.requested_change(RingRequest::Weigh { zone: zone.clone(), weight }).await {
             Ok(()) => {
-                tracing::info!(?zone, ?weight, "the ring changes: this node was started with another zone or weight")
+                tracing::info!(
+                    ?zone,
+                    ?weight,
+                    "requesting a ring change, because this node was started with a different zone or weight"
+                )
             }
             // It is tried again each second, and said once.
             Err(refusal) => self.mention(&refusal),
@@ -185,10 +192,10 @@ impl Driver {
             RingRequest::Leave(id) | RingRequest::Forget { id, .. }
                 if !state.present().any(|member| member.id == *id) =>
             {
-                impossible(format!("{id} is no member"))
+                impossible(format!("{id} is not a member"))
             }
             RingRequest::Leave(id) if is_down(id) => impossible(format!(
-                "{id} is away and cannot hand over what it keeps; if it is dead for good, CLUSTER FORGET it"
+                "{id} is down and cannot hand over its data; if it is permanently dead, CLUSTER FORGET it"
             )),
             RingRequest::Leave(id) => {
                 let mut desired_state = state.desired_state.clone();
@@ -196,34 +203,35 @@ impl Driver {
                 let target =
                     configuration.ring.with(&desired_state, &configuration.removed, configuration.other.as_ref());
                 if target.taken().next().is_none() {
-                    return impossible(format!("{id} is the last member; to end the cluster, stop the node"));
+                    return impossible(format!("{id} is the last member; to shut down the cluster, stop the node"));
                 }
                 Ok(())
             }
             RingRequest::Forget { id, .. } if *id == self.me.id => {
-                impossible("this node is not dead; DYN.LEAVE lets it hand over what it keeps, and go")
+                impossible("this node is not dead; use DYN.LEAVE to make it hand over its data and leave")
             }
             RingRequest::Forget { id, .. } if !is_down(id) => {
-                impossible(format!("{id} is not away; DYN.LEAVE lets it hand over what it keeps, and go"))
+                impossible(format!("{id} is not down; use DYN.LEAVE to make it hand over its data and leave"))
             }
             RingRequest::Forget { force: false, .. } | RingRequest::Replace(_) if !self.can_vote(&configuration) => {
                 impossible(
-                    "more than half of the members that are read from have to agree, and too few can be reached; if those are gone for \
-                 good, CLUSTER FORGET id FORCE does without them (done on both sides of a cut, that makes two clusters)",
+                    "more than half of the nodes that serve reads must agree, and too few are reachable; if the \
+                     others are permanently gone, CLUSTER FORGET id FORCE proceeds without them (running it on both \
+                     sides of a network partition creates two clusters)",
                 )
             }
             RingRequest::Replace(id) if !is_down(id) => {
-                impossible(format!("{id} is not away; only a dead member can be replaced"))
+                impossible(format!("{id} is not down; only a dead member can be replaced"))
             }
             RingRequest::Replace(id) => state.check_replaceable(self.me.id, *id),
             RingRequest::Weigh { .. } if place_wanted(&state.desired_state, &configuration, self.me.id).is_none() => {
-                impossible("this node is to leave: it has no share of the data that could change")
+                impossible("this node is leaving, so it has no share of the data to change")
             }
             RingRequest::Cancel if configuration.phase == Phase::Switched => {
-                impossible("reads go by the new ring already; ask for the reverse change once this one is through")
+                impossible("reads already use the new ring; request the reverse change once this one has finished")
             }
             RingRequest::Split if configuration.target().partitions(self.founded(state)?).count() >= 1 << 14 => {
-                impossible("there are 16384 partitions, as many as slots")
+                impossible("there are already 16384 partitions, one per slot")
             }
             _ => Ok(()),
         }
@@ -237,7 +245,7 @@ impl Driver {
     pub(super) async fn asked_for_place(&mut self, from: NodeId, request: PlaceRequest, answer: Responder) {
         let outcome = match from == request.joiner.id {
             true => self.admit_for_place(&request).await,
-            false => Err(Refusal::Malformed("a request in the name of another node".to_owned())),
+            false => Err(Refusal::Malformed("the request claims to come from another node".to_owned())),
         };
         answer(Control::JoinResponse(outcome).encode());
     }
@@ -247,11 +255,11 @@ impl Driver {
         if let Some(dead) =
             request.instead_of.filter(|dead| self.peers.get(dead).is_some_and(|peer| peer.health.is_reachable()))
         {
-            return impossible(format!("{dead} is not away; only a dead member can be replaced"));
+            return impossible(format!("{dead} is not down; only a dead member can be replaced"));
         }
         let admitted = state.admit_for_place(request)?;
         let joiner = &request.joiner;
-        tracing::info!(member = %joiner.id, address = joiner.host, port = joiner.cluster_port, ?admitted, "asks for a place");
+        tracing::info!(member = %joiner.id, address = joiner.host, port = joiner.cluster_port, ?admitted, "a node requested a place in the ring");
         self.adopt(state).await?;
         tokio::spawn(broadcast::push(self.reachable(), self.news()));
         Ok(self.encoded())

@@ -1,4 +1,4 @@
-//! The membership driver: the one task that owns the cluster state, the failure detector and the links.
+//! The membership driver: the single task that owns the cluster state, the failure detector and the links.
 
 use crate::domain::causality::NodeId;
 use crate::domain::key::databases::Shown;
@@ -186,7 +186,7 @@ impl Driver {
             };
             // Everybody depends on this task: one message that it stumbles over must not end it.
             if catch_panic(self.handle(event)).await.is_err() {
-                tracing::error!("an event was dropped that membership panicked over; please report it");
+                tracing::error!("dropped a membership event whose handler panicked; this is a bug, please report it");
             }
         }
     }
@@ -223,7 +223,7 @@ impl Driver {
         }
         self.peers.iter().for_each(|peer| peer.health.age());
         if self.settings.peers.was_removed.load(Ordering::Relaxed) && self.peers.reachable().next().is_none() {
-            self.go("the others refuse this node for good: it was let go, or declared dead");
+            self.go("the other nodes permanently refuse this node: it was removed from the cluster, or declared dead");
         }
         let partners = self.peers.some(GOSSIP_PARTNERS, &mut self.random);
         self.compare_with(partners);
@@ -272,15 +272,18 @@ impl Driver {
         let address = peer.link.address();
         if up {
             peer.link.retry_now();
-            return tracing::info!(member = %id, address, "member is there");
+            return tracing::info!(member = %id, address, "member is up");
         }
         match (peer.health.is_reachable(), left) {
-            (true, _) => tracing::info!(member = %id, address, "others hold a member to be away that answers here"),
-            (false, true) => tracing::info!(member = %id, address, "member is away: it was told to stop"),
+            (true, _) => {
+                tracing::info!(member = %id, address, "other nodes have marked a member as down, but it responds to this node")
+            }
+            (false, true) => tracing::info!(member = %id, address, "member is down: it was shut down"),
             (false, false) => tracing::warn!(
                 member = %id,
                 address,
-                "member is away: see whether it runs, and whether its bus port can be reached from here; others serve its keys"
+                "member is down: check that it is running and that its bus port is reachable from this node; other \
+                 nodes are serving its keys"
             ),
         }
         self.peers.ping_suspects();
@@ -388,13 +391,13 @@ impl Driver {
         self.locate().await;
         let state = ClusterState::decode(bytes).map_err(|error| error.to_string())?;
         if state.cluster_name != self.me.cluster_name || !state.present().any(|member| member.id == self.me.id) {
-            return Err("the answer to the request to join is of a cluster without this node; nothing changed".into());
+            return Err(
+                "the response to the join request describes a cluster without this node; nothing changed".into()
+            );
         }
         if state.partitions != self.settings.partitions.count() {
             let (theirs, ours) = (state.partitions, self.settings.partitions.count());
-            tracing::warn!(
-                "this cluster was founded with {theirs} partitions; the {ours} of the configuration are not used"
-            );
+            tracing::warn!("this cluster has {theirs} partitions; the configured {ours} is ignored");
         }
         let (id, members) = (state.cluster_id, state.present().count());
         self.adopt(state).await.map_err(|refusal| refusal.to_string())?;
@@ -475,7 +478,7 @@ impl Driver {
         }
         let present: Vec<NodeId> = state.present().map(|member| member.id).collect();
         if !present.contains(&self.me.id) {
-            self.go("the members have let this node go");
+            self.go("this node has been removed from the cluster");
         }
         if let Some(now) = &state.configuration {
             self.announce_configuration(before.map(ClusterState::configuration).as_ref(), now);
@@ -492,7 +495,8 @@ impl Driver {
     fn go(&self, why: &str) {
         if let Some(membership) = self.membership.upgrade().filter(|membership| !*membership.gone.borrow()) {
             tracing::warn!(
-                "{why}; it stops; keep its directory until you have checked that the remaining nodes hold all the data"
+                "{why}; stopping; keep its directory until you have checked that the remaining nodes hold all the \
+                 data"
             );
             membership.gone.send_replace(true);
         }

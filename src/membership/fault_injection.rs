@@ -1,4 +1,4 @@
-//! Rules of a change of the ring, broken on purpose, to see that the simulation notices.
+//! Fault injection for ring changes: breaks their rules on purpose, to check that the simulation detects it.
 
 pub(super) mod read_ahead;
 

@@ -1,16 +1,17 @@
-//! FLUSHDB and FLUSHALL over the whole cluster: collects how far each member has seen each other's writes, then saves
-//! everywhere that all up to there is deleted.
+//! Cluster-wide FLUSHDB and FLUSHALL. The node collects how far each member has seen every member's writes, and then
+//! has all members save that point as the *flush line*: every write up to it is deleted.
 //!
 //! # Contract
-//! - OK means: every member that can be reached has saved the line, and each of them had been asked for its clock before
-//!   it was drawn. So whatever any of them acknowledged before the command came is dead, and whatever any of them begins
-//!   to write after the OK lives.
-//! - A member that cannot be reached is spoken for by the others: what they have of it dies, what only it has lives. It
-//!   learns of the line when it returns, as of every change of the state.
-//! - A member that can be reached and does not answer ends the flush before anything has changed; one that cannot save the
-//!   line leaves it drawn everywhere else.
+//! - OK means that every reachable member has saved the line, and that each was asked for its clock before the line was
+//!   chosen. So every write that any of them acknowledged before the command arrived is deleted, and every write that
+//!   any of them starts after the OK survives.
+//! - For an unreachable member, the line is based on what the others have seen. Its writes that they have are deleted,
+//!   and those that only it has survive. It learns of the line when it returns, like any other change of the cluster
+//!   state.
+//! - If a reachable member does not respond, the flush fails before anything has changed. If a member cannot save the
+//!   line, the line stays in effect on all the others.
 //!
-//! Two flushes at once need no order: their lines are joined.
+//! Concurrent flushes need no ordering, because their lines are merged.
 
 use super::call::ask;
 use super::driver::Driver;
@@ -35,7 +36,8 @@ impl Membership {
         let (done, outcome) = oneshot::channel();
         let sent = self.commands.send(Command::Flush { databases, done }).await;
         sent.map_err(|_| NotDone::NothingChanged("the node is stopping; nothing changed".to_owned()))?;
-        let unknown = || NotDone::NotEverywhere("the node is stopping; what became of the flush is not known".into());
+        let unknown =
+            || NotDone::NotEverywhere("the node is stopping; the flush may or may not have taken effect".into());
         outcome.await.unwrap_or_else(|_| Err(unknown()))
     }
 }
@@ -109,7 +111,7 @@ async fn ask_reach(member: Peer, databases: u16) -> Result<Option<Reached>, Stri
                 return Ok(Some(reached));
             }
             Ok(Control::Refused(refusal)) => why = refusal.to_string(),
-            Ok(_) => why = "an answer that does not fit the question".to_owned(),
+            Ok(_) => why = "unexpected response".to_owned(),
             Err(sentence) => {
                 member.health.late();
                 why = sentence;
@@ -119,5 +121,5 @@ async fn ask_reach(member: Peer, databases: u16) -> Result<Option<Reached>, Stri
             return Ok(None);
         }
     }
-    Err(format!("member {} did not say how far it has written ({why}); nothing changed", member.id))
+    Err(format!("member {} did not report its latest writes ({why}); nothing changed", member.id))
 }

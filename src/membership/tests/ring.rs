@@ -1,4 +1,4 @@
-//! The ring changes while there is data: each node says what one that copies at once would say.
+//! Tests ring changes in a cluster that holds data. Each node reports its progress as if copying took no time.
 
 use super::*;
 use crate::domain::ring_config::{Phase, Quorums};
@@ -130,7 +130,7 @@ async fn a_dead_member_is_replaced_and_nothing_else_moves() {
         .requested_change(RingRequest::Forget { id: test_nodes[2].id, force: false })
         .await
         .unwrap_err();
-    assert!(alive.contains("is not away") && alive.contains("nothing changed"), "{alive}");
+    assert!(alive.contains("is not down") && alive.contains("nothing changed"), "{alive}");
     let dead = test_nodes.pop().unwrap();
     dead.close().await;
     until("it is missed", || test_nodes.iter().chain([&four]).all(|test_node| test_node.reachable() == 3)).await;
