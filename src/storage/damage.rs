@@ -73,7 +73,7 @@ impl TableCheck {
     }
 
     /// Reads the rest of the file and returns whether it matches its checksum.
-    pub(super) fn is_intact(mut self) -> io::Result<bool> {
+    pub(super) fn verify(mut self) -> io::Result<bool> {
         loop {
             match self.step()? {
                 Checked::Bytes(_) => {}

@@ -144,8 +144,10 @@ fn a_directory_of_a_newer_format() {
     let identity = cluster.nodes[0].dir.join("identity");
     let written = std::fs::read(&identity).unwrap();
     let mut newer = written.clone();
-    // The format's place in every sealed file, see `storage::checksummed_file`.
-    newer[8..10].copy_from_slice(&[0x7f, 0xff]);
+    // A checksummed file holds two copies, each with its format at offset 8. One changed copy would count as damage.
+    for copy in newer.chunks_mut(written.len() / 2) {
+        copy[8..10].copy_from_slice(&[0x7f, 0xff]);
+    }
     std::fs::write(&identity, newer).unwrap();
     says(&refusal(&cluster.nodes[0].dir, &[]), &["identity", "format 32767", "newer than this release"]);
     std::fs::write(&identity, written).unwrap();

@@ -258,7 +258,7 @@ impl Views {
 
     fn damaged_table(&self) -> std::io::Result<Option<PathBuf>> {
         for table in self.keyspace.tree.current_version().iter_tables() {
-            if !TableCheck::open(&table.path, table.checksum().into_u128())?.is_intact()? {
+            if !TableCheck::open(&table.path, table.checksum().into_u128())?.verify()? {
                 return Ok(Some(table.path.to_path_buf()));
             }
         }

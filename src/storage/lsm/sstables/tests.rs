@@ -216,7 +216,7 @@ fn a_flipped_bit_anywhere_in_a_table_loses_only_reported_slots_and_uncovers_noth
     let tree = SsTables::create(original.path(), settings, &[]).unwrap();
     ingest(&tree, &mut model, &older);
     ingest(&tree, &mut model, &newer);
-    assert!(tree.check(2).unwrap().unwrap().is_intact().unwrap());
+    assert!(tree.check(2).unwrap().unwrap().verify().unwrap());
     let intact = std::fs::read(original.path().join("2.sst")).unwrap();
     let (tail, mut losses) = (intact.len() - 2000, 0);
     for at in (0..33).step_by(4).chain((40..tail).step_by(1500)).chain((tail..intact.len()).step_by(23)) {
@@ -228,7 +228,7 @@ fn a_flipped_bit_anywhere_in_a_table_loses_only_reported_slots_and_uncovers_noth
         std::fs::write(folder.path().join("2.sst"), damaged).unwrap();
         let tree = SsTables::open(folder.path(), settings).unwrap().unwrap();
         if let Some(check) = tree.check(2).unwrap() {
-            assert!(!check.is_intact().unwrap());
+            assert!(!check.verify().unwrap());
             tree.mark_damaged(2);
         }
         let mut lost = Vec::new();
