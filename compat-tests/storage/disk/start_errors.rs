@@ -65,7 +65,7 @@ fn new_directories_are_fsynced_into_their_parents_before_the_first_write() {
         let mut since = calls.iter().rev().take_while(|call| call.name != "mkdir" || call.path != *dir);
         since.any(|call| call.name == "fsync" && Some(&*call.path) == dir.parent())
     };
-    assert_eq!(made.into_iter().filter(|dir| !is_synced(dir)).collect::<Vec<_>>(), [Path::new(""); 0]);
+    assert_eq!(made.into_iter().filter(|dir| !is_synced(dir)).collect::<Vec<_>>(), Vec::<&Path>::new());
 }
 
 /// Only a cluster member ever sets its store aside. Its peers stay down, so that it cannot get back from them what it lost.
