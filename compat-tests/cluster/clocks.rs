@@ -224,7 +224,7 @@ fn a_fast_node_whose_clock_is_put_right_goes_on() {
     }
     for at in [RIGHT, SLOW] {
         wait::until("it is named no more", 10, || named(&cluster, at).iter().all(|(named, _)| *named != fast));
-        assert!(cluster.nodes[at].log().contains("right again"));
+        assert!(cluster.nodes[at].log().contains("correct again"));
     }
 }
 
