@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-/// Cores, processor, kernel, version, day, and how busy the machine was, as sentences.
+/// Cores, processor, kernel, date, and how busy the machine was, as sentences.
 pub fn about() -> String {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
@@ -11,17 +11,11 @@ pub fn about() -> String {
         info.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": ")).map(|(_, name)| name);
     let kernel = read("/proc/sys/kernel/osrelease");
     let busy = read("/proc/loadavg");
-    let changed = if said("git", &["status", "--porcelain", "--untracked-files=no"]).is_empty() {
-        ""
-    } else {
-        " with local changes"
-    };
     format!(
-        "{cores} cores of {}, Linux {}, dynamis {}{changed}, {}. Servers and load generator share these cores; nothing kept the \
-         machine quiet (load average at the start: {}).",
+        "{cores} cores of {}, Linux {}, {}. The servers and the load generator share these cores. The machine was not \
+         isolated from other work (load average at the start: {}).",
         processor.unwrap_or(std::env::consts::ARCH),
         kernel.trim(),
-        said("git", &["rev-parse", "--short", "HEAD"]),
         said("date", &["+%F"]),
         busy.split(' ').next().unwrap_or_default(),
     )

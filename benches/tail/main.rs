@@ -89,7 +89,7 @@ fn main() -> ExitCode {
 
 fn command() -> Command {
     let flag = |name: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue);
-    Command::new("tail").about("Measures how late the latest are").args([
+    Command::new("tail").about("Measures tail latency during failures").args([
         flag("measure").help("Does it"),
         flag("bench").hide(true),
         flag("quick").help("A few thousand requests: does it run, not how fast"),
@@ -169,13 +169,14 @@ fn closed(addresses: &[SocketAddr], task: Task, requests: u64, extent: &Extent) 
 /// Where and how this was measured, and what the phases did.
 fn paragraph(about: &str, extent: &Extent, top: Option<u64>, rate: u64, played: &Played) -> String {
     let why = match top {
-        Some(top) => format!("half of the {top} that a closed loop of {CLIENTS} connections reached just before"),
-        None => "as was asked for".to_owned(),
+        Some(top) => format!("half of the {top} that a closed loop of {CLIENTS} connections reached beforehand"),
+        None => "as set by --rate".to_owned(),
     };
     format!(
-        "{about} {NODES} nodes, N=3 R=W=2, everysec, cache-bytes {CACHE_BYTES}; {} keys, {VALUE_BYTES} B values, as many GETs as SETs, over {} connections, in an \
-         open loop: {rate} a second, {why}. Latency counts from when a request was due, whenever it was sent. A phase has \
-         what was due in it. {}",
+        "{about} The cluster has {NODES} nodes, with N=3 R=W=2, appendfsync everysec and cache-bytes {CACHE_BYTES}. The \
+         load is half GET and half SET, on {} keys with {VALUE_BYTES}-byte values, over {} connections. It is an open \
+         loop of {rate} requests per second, {why}. Latency is measured from the time at which a request was due, and \
+         that time also determines its phase. {}",
         extent.keys,
         generator::CONNECTIONS,
         played.facts.join(" "),

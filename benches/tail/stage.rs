@@ -82,7 +82,7 @@ pub fn play(
     }
     let load = stage.control.stop()?;
     if let Some(error) = &load.tally.first_error {
-        stage.facts.push(format!("Errors were answered, the first: {error}."));
+        stage.facts.push(format!("Some requests failed. The first error was: {error}."));
     }
     Ok(Run { phases: stage.phases, marks: stage.marks, load, facts: stage.facts })
 }
@@ -94,7 +94,7 @@ impl Stage {
     }
 
     fn memtables(&mut self) {
-        self.begin("memtables fill, rotate and are written out");
+        self.begin("memtables fill, rotate and are flushed");
         let least = self.now() + self.seconds(10.0);
         let most = self.now() + self.seconds(40.0);
         let homes = |stage: &Stage| -> HashSet<PathBuf> {
@@ -108,7 +108,7 @@ impl Stage {
 
     /// One client writes large values, one after the other.
     fn large_values(&mut self) {
-        let begun = self.begin("somebody writes a value of 16 MiB each second");
+        let begun = self.begin("a client writes one 16 MiB value per second");
         let (end, mut took) = (begun + self.seconds(10.0), Vec::new());
         while self.now() < end {
             let sent = self.now();
@@ -118,17 +118,17 @@ impl Stage {
         }
         self.end();
         let longest_ms = took.iter().max().map_or(0, Duration::as_millis);
-        self.facts.push(format!("{} values of 16 MiB took {longest_ms} ms each at most.", took.len()));
+        self.facts.push(format!("The slowest of {} writes of 16 MiB took {longest_ms} ms.", took.len()));
     }
 
     /// A node is stopped cleanly, others note what it misses, and give it back.
     fn hints(&mut self) -> Result<(), String> {
-        let begun = self.begin("the third node is stopped (SIGTERM); hints pile up");
+        let begun = self.begin("the third node is stopped (SIGTERM); hints accumulate");
         self.mark("stopped");
         self.cluster.nodes[VICTIM].sigterm();
         self.last(begun, 8.0);
         let pending = self.total("hints_pending");
-        let begun = self.begin("it is back; the hints are given back");
+        let begun = self.begin("it restarts; hinted handoff runs");
         self.come_back();
         let most = self.now() + self.seconds(25.0);
         while self.now() < most && self.total("hints_pending") > 0 {
@@ -138,10 +138,10 @@ impl Stage {
         let left = self.total("hints_pending");
         self.last(begun, 12.0);
         if pending == 0 {
-            return Err("a node was away and no hints piled up".to_owned());
+            return Err("a node was down, but no hints were stored".to_owned());
         }
-        let rest = if left == 0 { String::new() } else { format!(", {left} of them were not") };
-        self.facts.push(format!("{pending} hints were given back within {:.1} s{rest}.", took.as_secs_f64()));
+        let rest = if left == 0 { String::new() } else { format!(", except for {left} that remained") };
+        self.facts.push(format!("{pending} hints were delivered within {:.1} s{rest}.", took.as_secs_f64()));
         Ok(())
     }
 
@@ -153,7 +153,7 @@ impl Stage {
         self.cluster.nodes[VICTIM].kill9();
         self.last(begun, 8.0);
         let before: i64 = OTHERS.iter().map(|node| info::number(&self.cluster, *node, "exchange_bytes")).sum();
-        let begun = self.begin("it is back; exchanges compare and repair");
+        let begun = self.begin("it restarts; anti-entropy repairs it");
         self.come_back();
         self.last(begun, 15.0);
         let spent = self.total("exchange_bytes") - before;
@@ -161,17 +161,20 @@ impl Stage {
         if spent <= 0 {
             return Err("a node came back and no exchange moved anything".to_owned());
         }
-        self.facts.push(format!("Exchanges then moved {:.1} MB (hints were bounded to 1 KB).", spent as f64 / 1e6));
+        self.facts.push(format!(
+            "After the kill, anti-entropy transferred {:.1} MB (hints were limited to 1 KB).",
+            spent as f64 / 1e6
+        ));
         Ok(())
     }
 
     fn still_disk(&mut self, disk: &StillDisk) {
-        let begun = self.begin("the third node's disk stands still for 1 s (frozen file system)");
+        let begun = self.begin("the third node's disk stalls for 1 s (frozen file system)");
         self.rest_until(self.now() + self.seconds(3.0));
         let mut freezer = disk.stand_still(STILL_SECONDS);
-        self.mark("disk stands still");
+        self.mark("disk stalls");
         let _ = freezer.wait();
-        self.mark("goes on");
+        self.mark("resumes");
         self.last(begun, 10.0);
     }
 

@@ -111,7 +111,7 @@ fn paint(
         .label_style(style(13))
         .draw()?;
     let lines: [(&str, RGBColor, Value); 3] = [
-        ("longest", RGBColor(215, 120, 60), Bucket::max_us),
+        ("max", RGBColor(215, 120, 60), Bucket::max_us),
         ("p99", RGBColor(60, 110, 190), Bucket::p99_us),
         ("p50", RGBColor(50, 140, 80), Bucket::p50_us),
     ];
@@ -120,7 +120,7 @@ fn paint(
         let points = points.map(|bucket| (f64::from(bucket.at_us) / 1e6, f64::from(value(bucket)) / 1000.0));
         chart
             .draw_series(LineSeries::new(points, colour.stroke_width(1)))?
-            .label(format!("{name}, each 100 ms"))
+            .label(format!("{name} per 100 ms"))
             .legend(move |(x, y)| PathElement::new([(x, y), (x + 18, y)], colour.stroke_width(2)));
     }
     let failures = buckets.iter().filter(|bucket| bucket.failed > 0);
@@ -219,7 +219,7 @@ mod tests {
         let picture = draw(&[phase(0, 2), phase(2, 5)], &marks, &samples).unwrap();
         assert!(picture.starts_with("<svg") && picture.trim_end().ends_with("</svg>"));
         let lines: Vec<&str> = picture.lines().map(str::trim).collect();
-        for text in ["node 3 is killed", "1", "2", "p99, each 100 ms"] {
+        for text in ["node 3 is killed", "1", "2", "p99 per 100 ms"] {
             assert!(lines.contains(&text), "{text} is not in the picture");
         }
         assert!(picture.matches("<polyline").count() >= 3);

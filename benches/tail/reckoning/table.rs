@@ -3,7 +3,7 @@
 use super::phase::{Figures, Phase};
 
 const HEAD: [&str; 2] = [
-    "| | what goes on | s | wanted/s | reached/s | p50 ms | p99 ms | p99.9 ms | max ms | p99.9 / p99 | failed | sent late, p99.9 ms | tables written |",
+    "| | phase | duration, s | target requests/s | achieved requests/s | p50 ms | p99 ms | p99.9 ms | max ms | p99.9 / p99 | failed | send delay, p99.9 ms | SSTables written |",
     "|--:|---|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|--:|",
 ];
 
