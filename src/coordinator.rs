@@ -1,5 +1,5 @@
-//! The coordinator runs client operations with quorums (§4.5) on the home nodes of their keys, which are the N nodes
-//! that store each key.
+//! The coordinator runs client operations with quorums (Dynamo paper §4.5) on the home nodes of their keys, which are
+//! the N nodes that store each key.
 //!
 //! # Contract
 //! - [`Coordinator::run`] takes the operations of a batch in order and returns their outcomes in that order. It sends

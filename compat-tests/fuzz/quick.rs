@@ -104,7 +104,7 @@ fn cluster_state() {
 }
 
 #[test]
-#[ignore = "writes the corpus anew"]
+#[ignore = "regenerates the corpus"]
 fn write_the_corpus() {
     let write = |target: &str, files: Vec<(&str, Vec<u8>)>| {
         std::fs::create_dir_all(corpus(target)).unwrap();

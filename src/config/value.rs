@@ -125,7 +125,7 @@ words! {
     }
     /// Where a node keeps its replicas.
     StorageEngine {
-        /// On disk, in fjall's log-structured trees.
+        /// On disk, in Dynamis's own LSM tree.
         Fjall = "fjall",
         /// In memory: all is lost when the process ends.
         Memory = "memory",

@@ -1,4 +1,4 @@
-//! Causality: dots, version vectors and hybrid logical clocks (§4.4).
+//! Causality: dots, version vectors and hybrid logical clocks (Dynamo paper §4.4).
 //!
 //! Every write has a unique identifier, its *dot*, which consists of the writer and the writer's clock. A *context*
 //! records what a reader has seen: the highest clock value for each writer. A context *covers* a dot if its entry for

@@ -2,7 +2,7 @@
 //!
 //! Dynamis uses the 16384 hash *slots* of Redis Cluster, which every cluster client can already compute. Within a slot,
 //! keys are ordered by a hash, and the resulting 64-bit position is the key's *token*. A *partition* is a range of
-//! adjacent slots, and is the unit that is placed on nodes, moved and compared (§6.2, strategy 3).
+//! adjacent slots, and is the unit that is placed on nodes, moved and compared (Dynamo paper §6.2, strategy 3).
 //!
 //! # Contract
 //! Everything here is a pure function of the key's bytes and, for partitions, of the partition count Q. None of it may

@@ -1,4 +1,4 @@
-//! The object: the siblings and the causal context that a replica holds for one key (§4.4).
+//! The object: the siblings and the causal context that a replica holds for one key (Dynamo paper §4.4).
 //!
 //! When two clients write a key concurrently, merging the replicas keeps both values as *siblings*, until a client that
 //! has read both overwrites them. The object's *context* records every write that it has seen, including overwritten

@@ -1,4 +1,5 @@
-//! The replication policy of a database: N, R, W, DW, sloppy or strict quorum, and the conflict rule (§2.3, §6).
+//! The replication policy of a database: N, R, W, DW, sloppy or strict quorum, and the conflict rule (Dynamo paper
+//! §2.3, §6).
 //!
 //! A [`Policy`] is part of the cluster state. Every node must use the same one, because two nodes that merge by
 //! different rules never converge.

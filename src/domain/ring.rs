@@ -1,5 +1,5 @@
-//! The ring: maps each partition to its preference list, as a pure function of the member list (§6.2 strategy 3, §4.2,
-//! §4.3).
+//! The ring: maps each partition to its preference list, as a pure function of the member list (Dynamo paper §6.2
+//! strategy 3, §4.2, §4.3).
 //!
 //! Each of the Q partitions has an ordered list of the nodes that are responsible for it. When a node joins, every
 //! other node gives it just enough positions to balance the load, and no positions move between existing nodes. When a

@@ -1,9 +1,9 @@
-//! The versioned ring configuration: the nodes' positions in the ring, and any change to another ring that is in
-//! progress. It uses joint configurations, like Raft's membership changes.
+//! The versioned ring configuration: the nodes' positions in the ring, and the ring change in progress, if any. It uses
+//! joint configurations, like Raft's membership changes.
 //!
 //! During a change there are two rings. Writes go to both, while reads use the old ring. A later configuration switches
 //! reads to the new ring, and writes still go to both until every node knows of the switch. Each configuration has a
-//! version number and identifies its predecessor, so one cannot replace another unnoticed.
+//! version number and identifies its predecessor, so a node can detect two configurations that conflict.
 //!
 //! # Contract
 //! - [`crate::dynamo::gossip::change`] computes the next [`Configuration`], and a vote decides it

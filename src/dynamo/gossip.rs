@@ -1,5 +1,5 @@
-//! Gossip: the replicated member list and settings of a cluster, and SWIM failure detection (§4.8). An unreachable node
-//! remains a member of the cluster.
+//! Gossip: the replicated member list and settings of a cluster, and SWIM failure detection (Dynamo paper §4.8). An
+//! unreachable node remains a member of the cluster.
 //!
 //! # Modules
 //! - [`state`]: the replicated member list and policies. Merging is idempotent, commutative and associative.

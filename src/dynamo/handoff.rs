@@ -1,5 +1,5 @@
 //! Hinted handoff as a state machine: schedules the delivery of hinted copies to their home nodes, page by page and
-//! with retries (§4.6).
+//! with retries (Dynamo paper §4.6).
 //!
 //! # Contract
 //! - The machine takes events and the time, and returns effects. The driver reports which home nodes have hints

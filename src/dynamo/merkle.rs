@@ -1,4 +1,4 @@
-//! Merkle trees: find where two replicas differ without transferring their data (§4.7).
+//! Merkle trees: find where two replicas differ without transferring their data (Dynamo paper §4.7).
 //!
 //! # Contract
 //! - A [`tree::Tree`] summarizes one node's copies of one database, by token. It has 2^18 leaves, regardless of the

@@ -1,4 +1,4 @@
-//! Quorums (§4.5, §4.6): state machines that count the responses of replicas.
+//! Quorums (Dynamo paper §4.5, §4.6): state machines that count the responses of replicas.
 //!
 //! The coordinator reports which replicas responded, refused or are late. The machine returns the nodes to contact
 //! next, and whether the request is still pending, has succeeded or has failed. A request fails as soon as it can no

@@ -1,4 +1,4 @@
-//! Cluster-wide key scans for `SCAN`, `KEYS`, `RANDOMKEY` and `DBSIZE` (§4.5, §6.2).
+//! Cluster-wide key scans for `SCAN`, `KEYS`, `RANDOMKEY` and `DBSIZE` (Dynamo paper §4.5, §6.2).
 //!
 //! A scan walks the slots from 0 to 16383. For each range it fetches key lists from R replicas, as a read would, and
 //! merges them. A key that one replica has lost still appears in another's list, and a key that only some replicas have

@@ -1,5 +1,5 @@
 //! Causal stability: finds the timestamp up to which every home node has every write, so that older tombstones can be
-//! garbage-collected (§4.4, §4.6).
+//! garbage-collected (Dynamo paper §4.4, §4.6).
 //!
 //! Each node has a *watermark*. The lowest watermark of all nodes is the *cluster watermark*. The last cluster
 //! watermark that a node has saved is its *GC watermark* (`gc_watermark`), which garbage collection uses.

@@ -1,5 +1,5 @@
 //! Partition transfer as a state machine: decides what a node must copy before reads can use the next ring, from which
-//! nodes, and when the copy is complete (§4.9).
+//! nodes, and when the copy is complete (Dynamo paper §4.9).
 //!
 //! A new home node first streams a partition from one existing replica. It then compares its copy with further
 //! replicas, because no single replica is guaranteed to have every write. Only then can it serve reads.

@@ -1,4 +1,4 @@
-//! Broadcasts to many members, which the driver does not wait for: state pushes, confirmations and surveys.
+//! Broadcasts to many nodes, which the driver does not wait for: state pushes, confirmations and surveys.
 
 use crate::dynamo::message::control::{Control, JoinRequest, Refusal, Summary};
 use crate::membership::call::ask;
@@ -73,7 +73,7 @@ pub(super) async fn broadcast(members: Vec<Peer>, state: LongRequest, done: Done
     } else {
         let failed = failed.join("; ");
         Err(NotDone::NotEverywhere(format!(
-            "the change is saved on this node and will spread, but not all members have confirmed it yet: {failed}"
+            "the change is saved on this node and will spread, but not all nodes have confirmed it yet: {failed}"
         )))
     };
     // Whoever asked may have gone away meanwhile.

@@ -1,14 +1,14 @@
-//! Cluster-wide FLUSHDB and FLUSHALL. The node collects how far each member has seen every member's writes, and then
-//! has all members save that point as the *flush line*: every write up to it is deleted.
+//! Cluster-wide FLUSHDB and FLUSHALL. The node collects how far each node has seen every node's writes, and then
+//! has all nodes save that point as the *flush line*: every write up to it is deleted.
 //!
 //! # Contract
-//! - OK means that every reachable member has saved the line, and that each was asked for its clock before the line was
+//! - OK means that every reachable node has saved the line, and that each was asked for its clock before the line was
 //!   chosen. So every write that any of them acknowledged before the command arrived is deleted, and every write that
 //!   any of them starts after the OK survives.
-//! - For an unreachable member, the line is based on what the others have seen. Its writes that they have are deleted,
+//! - For an unreachable node, the line is based on what the others have seen. Its writes that they have are deleted,
 //!   and those that only it has survive. It learns of the line when it returns, like any other change of the cluster
 //!   state.
-//! - If a reachable member does not respond, the flush fails before anything has changed. If a member cannot save the
+//! - If a reachable node does not respond, the flush fails before anything has changed. If a node cannot save the
 //!   line, the line stays in effect on all the others.
 //!
 //! Concurrent flushes need no ordering, because their lines are merged.
@@ -121,5 +121,5 @@ async fn ask_reach(member: Peer, databases: u16) -> Result<Option<Reached>, Stri
             return Ok(None);
         }
     }
-    Err(format!("member {} did not report its latest writes ({why}); nothing changed", member.id))
+    Err(format!("node {} did not report its latest writes ({why}); nothing changed", member.id))
 }

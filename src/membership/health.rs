@@ -1,18 +1,18 @@
-//! The health of one member: whether it is reachable now, and how fast it responds (§4.8.3).
+//! The health of one peer: whether it is reachable now, and how fast it responds (Dynamo paper §4.8.3).
 //!
-//! Direct evidence overrides gossip, because a node with a bad network reports healthy nodes as down. If others mark a
-//! member as down although it has just responded to this node, or responds to a probe, this node keeps treating it as
-//! reachable. It keeps probing until either the report is withdrawn or a probe goes unanswered. A member that announced
-//! its own shutdown is marked as down without a probe.
+//! Direct evidence overrides gossip, because a node with a bad network reports healthy nodes as down. This node
+//! therefore treats a peer as reachable, whatever other nodes report, if the peer has just responded to it or responds
+//! to a probe. This node keeps probing the peer until the report is withdrawn or a probe goes unanswered. A peer that
+//! announced its own shutdown is marked as down without a probe.
 //!
-//! Two weaker states affect only where cluster clients are redirected: the member is suspected, or it has announced
-//! that it is about to stop. It still receives replica requests in both.
+//! Two weaker states affect only where cluster clients are redirected: the peer is suspected, or it has announced that
+//! it is about to stop. The peer still receives replica requests in both states.
 //!
-//! Response times are tracked separately. A member that is merely slow is asked later than others, but is not marked as
+//! Response times are tracked separately. A peer that is merely slow is asked later than others, but is not marked as
 //! down.
 //!
 //! # Contract
-//! Everything that is read per request is a single atomic access. Code that sends a request to a member reports
+//! Each check on the request path is a single atomic access. Code that sends a request to a peer reports
 //! [`Health::answered`] or [`Health::late`], and reports the response time once per frame.
 
 use crate::dynamo::quorum::latency::Latency;

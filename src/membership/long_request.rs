@@ -1,4 +1,4 @@
-//! Delta encoding for a large request to many members: it is sent as a difference from the cluster state that they
+//! Delta encoding for a large request to many nodes: it is sent as a difference from the cluster state that they
 //! have.
 //!
 //! In a cluster of hundreds of nodes the state takes tens of kilobytes, and each step of a change goes to every node. A

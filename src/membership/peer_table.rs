@@ -1,4 +1,4 @@
-//! The table of peers: one link and one health record for each other member, kept while the member keeps its address.
+//! The table of peers: one link and one health record for each other node, kept while the node keeps its address.
 
 use crate::domain::causality::NodeId;
 use crate::domain::ring_config::Configuration;

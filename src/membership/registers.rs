@@ -1,11 +1,11 @@
 //! Shared registers: replicates [their values](crate::dynamo::gossip::registers) to every node and persists them.
 //!
 //! # Contract
-//! - [`SharedRegisters::change`] completes when every reachable member has saved the change. An unreachable member
+//! - [`SharedRegisters::change`] completes when every reachable node has saved the change. An unreachable node
 //!   learns of it when it returns.
 //! - A local or received change is saved *before* it is published, acted on or acknowledged.
-//! - Every second this node compares a hash of its registers with one other member. It also compares with each member
-//!   as soon as that member comes up.
+//! - Every second this node compares a hash of its registers with one other node. It also compares with each node
+//!   as soon as that node comes up.
 //! - Registers belong to a cluster. A node that joins another cluster discards its registers first, and sends them to
 //!   no node.
 //! - If the disk stalls, changes from other nodes are refused after two seconds instead of queueing up.
@@ -110,7 +110,7 @@ impl SharedRegisters {
             return Ok(());
         }
         Err(NotDone::NotEverywhere(format!(
-            "the change is in effect and saved on this node and will spread, but not all members have confirmed it \
+            "the change is in effect and saved on this node and will spread, but not all nodes have confirmed it \
              yet: {}",
             failed.join("; ")
         )))

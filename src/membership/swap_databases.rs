@@ -2,10 +2,10 @@
 //! becomes visible once it is saved.
 //!
 //! # Contract
-//! - OK means that every reachable member has saved and applied the swap. An unreachable member learns of it when it
+//! - OK means that every reachable node has saved and applied the swap. An unreachable node learns of it when it
 //!   returns, like any other change of the cluster state. Until then it serves its clients with the mapping that it
 //!   knows.
-//! - If a member cannot save the swap, it stays in effect on all the others.
+//! - If a node cannot save the swap, it stays in effect on all the others.
 
 use super::driver::Driver;
 use super::{Command, Done, Membership, NotDone};
@@ -55,7 +55,7 @@ impl Driver {
         let named: Vec<String> = ids.take(NAMED_MAX).map(|id| id.to_string()).collect();
         let more = if full.behind.len() > named.len() { " and others" } else { "" };
         format!(
-            "{SWAPS_MAX} swaps are already being kept for a member that has been unreachable since they were made \
+            "{SWAPS_MAX} swaps are already being kept for a node that has been unreachable since they were made \
              ({}{more}); nothing changed; bring it back, then try again",
             named.join(", ")
         )

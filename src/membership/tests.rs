@@ -248,7 +248,7 @@ async fn a_policy_is_saved_on_every_member_when_it_is_set() {
     test_nodes[2].disk.broken.store(true, Ordering::Relaxed);
     let outcome = test_nodes[1].membership.set_policy(7, Policy::default()).await;
     let Err(NotDone::NotEverywhere(sentence)) = outcome else { panic!("{outcome:?}") };
-    assert!(sentence.contains("not all members") && sentence.contains("disk full"), "{sentence}");
+    assert!(sentence.contains("not all nodes") && sentence.contains("disk full"), "{sentence}");
     assert_eq!(test_nodes[2].membership.view().policies[7], policy, "what cannot be saved is not shown");
     test_nodes[2].disk.broken.store(false, Ordering::Relaxed);
     until("it spreads by itself", || same_view(&test_nodes)).await;

@@ -281,7 +281,7 @@ async fn find_cluster(
     let _ = tokio::join!(membership.caught_up(CATCH_UP), timeout(CATCH_UP, registers.caught_up()));
     acl::configured::apply(server, users, newcomer.is_some()).await;
     if let Err(why) = tls_ports::publish(&server.coordinator, &server.config.load()).await {
-        tracing::info!("not all members know this node's TLS port yet: {why}");
+        tracing::info!("not all nodes know this node's TLS port yet: {why}");
     }
     Ok(())
 }

@@ -1,15 +1,16 @@
-//! Anti-entropy: home nodes continuously compare their Merkle trees and repair the keys that differ (§4.7).
+//! Anti-entropy: home nodes continuously compare their Merkle trees and repair the keys that differ (Dynamo paper
+//! §4.7).
 //!
 //! # Contract
-//! - In each interval this node compares with one other member, taking each in turn. It also compares immediately with
-//!   a member that has become reachable. One comparison runs at a time, and only one node of each pair initiates, so no
+//! - In each interval this node compares with one other node, taking each in turn. It also compares immediately with
+//!   a node that has become reachable. One comparison runs at a time, and only one node of each pair initiates, so no
 //!   pair is compared twice.
 //! - A database is compared over the partitions of which both nodes are home nodes under that database's N. Copies that
 //!   a node holds as a fallback node, or because another database has a larger N, do not count as differences.
 //! - An exchange only merges, in both directions. It can lose nothing, whatever runs concurrently, and a missing key
 //!   never overrides a present one.
 //! - It uses at most half of one connection's time, and less while clients are waiting ([`compare`]). After each step
-//!   it charges the node's budget with the bytes that the step moved, or with the equivalent of its time. A member that
+//!   it charges the node's budget with the bytes that the step moved, or with the equivalent of its time. A node that
 //!   fails is skipped for a while.
 //! - A node repairs a difference only when neither node is in a repair with a third
 //!   ([`RepairLock`](crate::replica::repair_lock::RepairLock)), so that two nodes do not both send a third the same

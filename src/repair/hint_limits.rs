@@ -1,10 +1,10 @@
-//! Keeps hints within their limits, by driving [`crate::dynamo::handoff::hint_limits`] (§4.6). A copy whose hint was
-//! dropped is an *orphan*, and is found again by a search.
+//! Keeps hints within their limits, by driving [`crate::dynamo::handoff::hint_limits`] (Dynamo paper §4.6). A copy
+//! whose hint was dropped is an *orphan*, and is found again by a search.
 //!
 //! # Contract
-//! - The current members determine which copies are orphans: every copy of a key of which this node is not a home node.
-//!   If the members change during a search, it is abandoned and restarted later. The orphan marker stays until a search
-//!   has finished.
+//! - The current ring determines which copies are orphans: every copy of a key of which this node is not a home node.
+//!   If the membership changes during a search, it is abandoned and restarted later. The orphan marker stays until a
+//!   search has finished.
 //! - A search runs no faster than the background budget allows, or than the home node accepts the copies that it finds.
 
 use crate::domain::causality::NodeTag;

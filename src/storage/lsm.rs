@@ -303,7 +303,7 @@ impl Reading<'_> {
     }
 }
 
-/// Up to which record of the log fjall's tables go.
+/// The last log record that has been flushed to the tables on disk.
 fn flushed(tables: &DiskTables, folder: &Path) -> Result<u64, OpenError> {
     let found = tables.get(Keyspace::Meta, &FLUSHED_KEY).map_err(|error| OpenError::of_engine(folder, error))?;
     let Some(bytes) = found else { return Ok(0) };

@@ -184,17 +184,19 @@ fn waited_for(waiting: Option<&Waiting>) -> BTreeSet<NodeId> {
 
 fn reason(waiting: Option<&Waiting>) -> String {
     match waiting {
-        None => "more than half of the members that are read from have to agree".to_owned(),
+        None => "a majority of the nodes that serve reads must agree to the change".to_owned(),
         Some(Waiting::Nothing) => String::new(),
         Some(Waiting::ToKnow(_)) => {
-            "every member has to know; one that is away holds it up until it is back or forgotten".to_owned()
+            "every node must learn of the change; a node that is down blocks it until it returns or is removed with \
+             CLUSTER FORGET"
+                .to_owned()
         }
-        Some(Waiting::ToCopy(_)) => "new homes copy what they are to keep".to_owned(),
-        Some(Waiting::ToHandOver(_)) => "copies are handed over to their homes".to_owned(),
+        Some(Waiting::ToCopy(_)) => "the new home nodes are copying their data".to_owned(),
+        Some(Waiting::ToHandOver(_)) => "former home nodes are handing over their remaining data".to_owned(),
         Some(Waiting::ForTheLastDeath { dead, .. }) => {
-            format!("{dead} can be declared dead once all others know of the last one that was")
+            format!("{dead} cannot be declared dead until all other nodes know about the previous dead node")
         }
-        Some(Waiting::TooFewHomes { dead }) => format!("without {dead} too few homes of some keys would be left"),
+        Some(Waiting::TooFewHomes { dead }) => format!("without {dead}, some keys would have too few home nodes left"),
     }
 }
 

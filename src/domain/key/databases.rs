@@ -3,8 +3,8 @@
 //!
 //! # Contract
 //! - An *index* is the number that a client uses (in `SELECT`, `COPY … DB`, or `db3` in `INFO`). A *stored* database is
-//!   the number in a [`StorageKey`](super::StorageKey), and has a policy and a flush vector. [`Databases`] is a
-//!   permutation: every index maps to a different stored database.
+//!   the number in a [`StorageKey`](super::StorageKey), and has a policy and a flush vector (the record of which writes
+//!   `FLUSHDB` has removed). [`Databases`] is a permutation: every index maps to a different stored database.
 //! - The permutation fits in one machine word, with four bits for each index, so it can be read, copied and published
 //!   without a lock.
 //!

@@ -1,5 +1,5 @@
-//! The SWIM failure detector (§4.8.3), with direct and indirect probes, suspicion and refutation. It wraps the foca
-//! crate as a state machine.
+//! The SWIM failure detector (Dynamo paper §4.8.3), with direct and indirect probes, suspicion and refutation. It wraps
+//! the foca crate as a state machine.
 //!
 //! # Contract
 //! Each call returns [`Effect`]s, which the driver performs in order. Packets may be lost, duplicated or delayed. The

@@ -1,4 +1,5 @@
-//! Admission control: checks a node's request to join or rejoin the cluster against the member list (§4.8.1).
+//! Admission control: checks a node's request to join or rejoin the cluster against the member list (Dynamo paper
+//! §4.8.1).
 //!
 //! # Contract
 //! [`ClusterState::admit`] either records the requesting node as a current member, with the details that it reports, or

@@ -1,4 +1,5 @@
-//! Limits on the size and age of hints, and scheduling of the rescan that finds copies whose hints were dropped (§4.6).
+//! Limits on the size and age of hints, and scheduling of the rescan that finds copies whose hints were dropped (Dynamo
+//! paper §4.6).
 //!
 //! When a home node stays down for a long time, its hints reach their limit. The hinted copies cannot be dropped,
 //! because one of them may be the only copy of a write. This node drops only the hints, after durably *marking* that it

@@ -216,8 +216,8 @@ pub enum Refusal {
     TagTaken(NodeId),
     /// Another member is known under that address.
     #[error(
-        "{address} is the address of member {member}; nothing changed; start the node on another address, or with \
-         that member's directory; if that directory is lost, start with an empty one and --replace {member}"
+        "{address} is the address of node {member}; nothing changed; start the node on another address, or with \
+         that node's directory; if that directory is lost, start with an empty one and --replace {member}"
     )]
     AddressTaken {
         /// host:port asked for.
@@ -225,10 +225,10 @@ pub enum Refusal {
         /// Who has it.
         member: NodeId,
     },
-    /// The cluster holds data.
+    /// The cluster holds data or has changed its ring. The joining node follows up with [`Control::TakePlace`].
     #[error(
-        "the cluster already holds data, and the joining node runs a release that cannot join such a cluster; nothing \
-         changed; start it with the same release as the other nodes"
+        "the cluster already holds data or has changed its ring, so a new node can join only through a ring change; \
+         nothing changed; the node must request a place in the ring"
     )]
     HoldsData,
     /// Whether the cluster holds data cannot be known now.

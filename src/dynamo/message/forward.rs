@@ -1,5 +1,5 @@
-//! Forwarded operations: a node that is not a home node of a key passes them to another coordinator (§4.5). An
-//! operation is forwarded at most once.
+//! Forwarded operations: a node that is not a home node of a key passes them to another coordinator (Dynamo paper
+//! §4.5). An operation is forwarded at most once.
 //!
 //! ```text
 //! request   0 (data), 1 (forward), then until the end, for each operation:

@@ -1,5 +1,5 @@
-//! The read quorum (§4.5). It reads the coordinator's own copy and the R−1 best peers, and contacts the next candidate
-//! when a peer is slow or fails.
+//! The read quorum (Dynamo paper §4.5). It reads the coordinator's own copy and the R−1 best peers, and contacts the
+//! next candidate when a peer is slow or fails.
 
 use super::latency::rank;
 use super::{Candidate, Candidates, TooFew, Verdict, countable};

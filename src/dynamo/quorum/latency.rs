@@ -1,4 +1,4 @@
-//! Latency estimates for peers, which decide which replica to read first and when to hedge a read (§6.1).
+//! Latency estimates for peers, which decide which replica to read first and when to hedge a read (Dynamo paper §6.1).
 //!
 //! # Contract
 //! - Each frame yields one sample, regardless of how many requests it contains. The driver calls [`Latency::age`] once

@@ -1,6 +1,6 @@
-//! The write quorum (§4.5). A write is sent to all N replicas and succeeds when W have acknowledged it, DW of them
-//! durably. During a ring change it is sent to the home nodes of both rings and must meet these thresholds in each
-//! ring. A node that is a home node in both rings counts in both.
+//! The write quorum (Dynamo paper §4.5). A write is sent to all N replicas and succeeds when W have acknowledged it, DW
+//! of them durably. During a ring change it is sent to the home nodes of both rings and must meet these thresholds in
+//! each ring. A node that is a home node in both rings counts in both.
 
 use super::{Candidate, Candidates, Ring, TooFew, Verdict, countable};
 use smallvec::SmallVec;

@@ -1,4 +1,5 @@
-//! Tests the cost of a change in a cluster of hundreds of nodes, where every node knows every other (§6.6).
+//! Tests the cost of a change in a cluster of hundreds of nodes, where every node knows every other (Dynamo paper
+//! §6.6).
 
 use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::key::Partitions;

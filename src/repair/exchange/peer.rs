@@ -30,7 +30,7 @@ pub(in crate::repair) enum Broken {
     #[error("the other node could not read or store its copies")]
     Refused,
     #[error(
-        "one of the two nodes is rebuilding, purging, recounting or comparing with another node, or the members \
+        "one of the two nodes is rebuilding, purging, recounting or comparing with another node, or the membership \
          changed"
     )]
     Moot,

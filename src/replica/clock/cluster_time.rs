@@ -6,12 +6,13 @@
 //!   reading a clock over the network. While the median is unknown (there are fewer than three nodes, or too few have
 //!   responded), it returns the plain wall clock.
 //! - Between readings of the other nodes' clocks, the median advances with the monotonic clock. If the wall clock is
-//!   set while the node runs, the cluster time follows immediately, but only within that half of the bound.
-//! - The log names a node when its clock moves outside the bound, and again when it returns.
+//!   set while the node runs, the cluster time follows immediately, but stays within half of `max-clock-drift-ms` of
+//!   the median.
+//! - The log names a node when its clock is off by more than `max-clock-drift-ms`, and again when the clock is correct.
 //!
 //! # Non-goals
-//! This module never sets the system clock. It discards a reading with a long round trip, because that says little
-//! about the current time.
+//! This module never sets the system clock. It discards a reading with a long round trip, because such a reading says
+//! little about the current time.
 
 use crate::domain::causality::NodeId;
 use crate::dynamo::gossip::median_clock::{Clocks, MedianRange};

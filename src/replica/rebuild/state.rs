@@ -1,4 +1,4 @@
-//! The in-memory state of a rebuild: which slots are incomplete or fenced, and how far the current pass has come.
+//! The in-memory state of a rebuild: which slots are incomplete or fenced, and the progress of the current pass.
 
 use crate::domain::key::slot_set::SlotSet;
 use crate::storage::data_dir::DataDir;

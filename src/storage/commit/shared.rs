@@ -143,7 +143,11 @@ impl Shared {
             } else {
                 "writes are accepted again"
             };
-            tracing::warn!(free_bytes = free, floor_bytes = floor, "free disk space crossed the floor; {news}");
+            tracing::warn!(
+                free_bytes = free,
+                floor_bytes = floor,
+                "free disk space crossed free-space-min-bytes; {news}"
+            );
         }
     }
 

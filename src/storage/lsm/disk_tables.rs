@@ -50,7 +50,7 @@ use crate::storage::open_files::small_tables;
 /// Where the tables of objects lie, beside fjall's own.
 pub(super) const OBJECTS_FOLDER: &str = "sstables";
 
-/// The key in [`Keyspace::Meta`] under which fjall's tables say up to which record of the log they go.
+/// The key in [`Keyspace::Meta`] that holds the last log record flushed to the tables on disk.
 pub(super) const FLUSHED_KEY: Bytes = Bytes::from_static(b"flushed");
 
 /// The metadata that a start needs.

@@ -167,7 +167,7 @@ impl Memtable {
         self.active.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Keeps a record that was read from fjall's tables, or that they have none.
+    /// Caches a record that was read from the tables on disk, or the fact that they do not hold the key.
     pub(super) fn remember(&self, key: &[u8], record: Option<&[u8]>, sign: u64) {
         if self.bytes_max == 0 {
             return;

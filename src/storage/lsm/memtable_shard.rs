@@ -24,7 +24,7 @@ pub(super) const ENTRY_BYTES: u64 = 112;
 /// The most memory that a bucket takes for each entry, records apart. One that is three quarters full takes half as much.
 pub(super) const BUCKET_BYTES_PER_ENTRY_MAX: usize = 3 * size_of::<MemtableEntry>();
 
-/// The table of entries whose record fjall's tables have.
+/// The table number of cached entries, whose records are already in the tables on disk.
 pub(super) const CLEAN: u32 = 0;
 
 /// Laid out so that a shard with one bucket is found in one piece.

@@ -228,7 +228,7 @@ fn leaves_that_are_in_use_or_not_written_stay_in_memory() {
     assert!(paged.map.clean_bytes() <= all / 9, "a visit keeps nothing");
 }
 
-/// Rule 6 of collections: what a page that is lost has held is not taken for removed.
+/// The entries of a lost page must not be treated as removed.
 #[test]
 fn a_page_that_is_missing_changed_or_another_one_is_noticed() {
     let harms: [fn(&mut BTreeMap<u64, Bytes>); 3] = [

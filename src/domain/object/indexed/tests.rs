@@ -176,8 +176,8 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
 }
 
 proptest! {
-    /// Rule 7 of collections: wherever changes are applied alone, the outcome is that of merging the whole object that they were made to. Whoever
-    /// cannot do that says so. The same holds for differences.
+    /// Applying a delta or a difference must give the same result as merging the whole object that it came from. A
+    /// replica that cannot guarantee this must refuse it.
     #[test]
     fn changes_that_travel_alone_come_to_the_same_as_the_whole_object(events in events()) {
         let key = StorageKey::new(0, b"key").unwrap();
@@ -256,7 +256,8 @@ proptest! {
     }
 }
 
-/// Rule 7's own history: x writes b, then p. Who gets p alone would cover b, and never take it.
+/// A replica must refuse a delta if it missed the previous one. Here one actor writes b and then p. If a replica
+/// applied only p, its context would cover b, and it would never accept b.
 #[test]
 fn who_has_missed_a_change_refuses_the_next_one() {
     let key = StorageKey::new(0, b"key").unwrap();

@@ -1,5 +1,5 @@
-//! The fast path for a read buffer that repeats one collection write command. All requests for the same key are
-//! combined into one operation from the start.
+//! The fast path for a pipeline that repeats one collection write command, such as `HSET`. It combines all requests for
+//! the same key directly into one operation.
 
 use crate::command::run::collection;
 use crate::command::run::scheduler::{ATTEMPTS_MAX, RACED_OUT};

@@ -102,7 +102,8 @@ fn change(indexed: &mut Indexed, (what, rank): (u8, usize), timestamp: Hlc) -> V
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
-    /// Rules 4 and 5: wherever and whenever a collection is cut, it has seen and holds the same.
+    /// Writing a collection to pages changes neither its members nor its context, regardless of when it happens and
+    /// where the pages are split.
     #[test]
     fn pages_and_deltas_say_what_the_index_said_that_wrote_them(
         kind in prop_oneof![Just(Kind::Hash), Just(Kind::SortedSet), Just(Kind::List)],
@@ -160,7 +161,8 @@ proptest! {
     }
 }
 
-/// Rule 4's own history: A removes f, then cuts. C has missed the removal, and hands f back.
+/// A removal survives a write-back. One replica removes members and writes its pages; another missed the removal and
+/// offers those members again.
 #[test]
 fn a_member_that_was_removed_before_a_cut_does_not_come_back() {
     let (key, old) = (StorageKey::new(0, b"key").unwrap(), long(Kind::Hash, 300));
@@ -175,7 +177,8 @@ fn a_member_that_was_removed_before_a_cut_does_not_come_back() {
     assert_eq!((cut.indexed.len(), cut.indexed.record()), (10, Some(whole)));
 }
 
-/// Rule 6: who has lost a page says nothing that its context would cover, and so makes nobody drop what lay there.
+/// A replica that has lost a page must not send its contents to other replicas. Its context covers the lost members, so
+/// the others would treat them as removed.
 #[test]
 fn an_index_that_has_lost_a_page_tells_no_other_home_what_it_holds() {
     let (key, record) = (StorageKey::new(0, b"key").unwrap(), long(Kind::Hash, 300));
@@ -201,7 +204,7 @@ fn an_index_that_has_lost_a_page_tells_no_other_home_what_it_holds() {
     }
 }
 
-/// Rule 13: an expiry that slides is written into the pages once in each time to live.
+/// A sliding expiry is written to the pages only once per time-to-live period.
 #[test]
 fn an_expiry_that_is_put_off_writes_no_page_until_that_of_the_members_has_passed() {
     let mut kept = Kept::of(long(Kind::Hash, 300));

@@ -204,7 +204,7 @@ fn no_root_is_written_above_pages_whose_commit_has_failed() {
     assert_eq!(values(&self::store(&engine)), (0..ELEMENTS).collect::<Vec<_>>());
 }
 
-/// Rule 6 of collections.
+/// The members of a lost page must not be treated as removed, so the whole copy counts as damaged.
 #[test]
 fn a_lost_page_makes_the_whole_damaged_until_a_sound_copy_takes_its_place() {
     let root = (kept(&paged()) - 2) as u64;
