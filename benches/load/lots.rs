@@ -4,11 +4,10 @@
 //! connections then ask for keys of these slots only, as the cluster clients of Redis do.
 
 use crate::batch::key;
+use crate::resp::{Connection, Value};
 use dynamis::domain::key::{SLOTS, slot};
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 /// For each address the numbers of the keys it is master of, out of `keys`.
 pub fn lots(addresses: &[SocketAddr], keys: u64) -> Result<Vec<Arc<[u64]>>, String> {
@@ -38,16 +37,10 @@ fn range(word: &str) -> Option<(usize, usize)> {
 }
 
 fn cluster_nodes(address: SocketAddr) -> std::io::Result<String> {
-    let patience = Duration::from_secs(5);
-    let mut stream = TcpStream::connect_timeout(&address, patience)?;
-    stream.set_read_timeout(Some(patience))?;
-    stream.write_all(b"CLUSTER NODES\r\n")?;
-    let (mut reply, mut head) = (BufReader::new(stream), String::new());
-    reply.read_line(&mut head)?;
-    let bytes = head.trim_end().strip_prefix('$').and_then(|bytes| bytes.parse().ok());
-    let mut text = vec![0; bytes.ok_or_else(|| std::io::Error::other(head.clone()))?];
-    reply.read_exact(&mut text)?;
-    String::from_utf8(text).map_err(std::io::Error::other)
+    match Connection::open(address)?.try_ask(&["CLUSTER", "NODES"])? {
+        Value::Bulk(text) => String::from_utf8(text).map_err(std::io::Error::other),
+        other => Err(std::io::Error::other(other.to_string())),
+    }
 }
 
 #[cfg(test)]

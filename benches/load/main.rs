@@ -24,6 +24,9 @@ mod connection;
 mod crew;
 mod lots;
 mod replies;
+#[path = "../../compat-tests/harness/resp.rs"]
+#[expect(dead_code, reason = "the tests use more of it")]
+mod resp;
 mod wire;
 
 use batch::{Plan, Task, Waits};

@@ -145,8 +145,7 @@ impl Node {
             if let Ok(Some(status)) = process.try_wait() {
                 panic!("{address} ended by itself ({status}); its log ends with:\n{}", tail(&log));
             }
-            let answer = Connection::open(address).and_then(|mut connection| connection.try_ask(&["PING"]));
-            answer.is_ok_and(|answer| !answer.to_string().starts_with("-LOADING "))
+            is_serving(address)
         });
     }
 
@@ -280,6 +279,12 @@ impl Drop for Node {
             eprintln!("---- the log of {} ends with:\n{}", self.address, self.log_tail());
         }
     }
+}
+
+/// Whether the node at this address responds to `PING` with anything but `LOADING`.
+pub fn is_serving(address: SocketAddr) -> bool {
+    let reply = Connection::open(address).and_then(|mut connection| connection.try_ask(&["PING"]));
+    reply.is_ok_and(|reply| !reply.to_string().starts_with("-LOADING "))
 }
 
 /// The binary's command line so far; the kernel kills the process when the thread that starts it ends.

@@ -1,10 +1,12 @@
-//! A small client: RESP2 and RESP3, blocking, strict.
+//! The RESP2 and RESP3 client of all Rust tests and benchmarks: an encoder, a parser and a blocking connection.
 //!
-//! It accepts what the protocol says and nothing else, so that a reply no library would understand fails here.
+//! It accepts only what the protocol allows, so a reply that no library would understand fails the test. The
+//! simulation, the load generator and the unit tests include this file with `#[path]`, so it imports only `std`.
 
 use std::fmt;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::str::FromStr;
 use std::time::Duration;
 
 /// How long a reply may take before the test gives up on it.
@@ -14,6 +16,49 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How much of a reply is shown when it has not what it should.
 const CHARS_SHOWN: usize = 1000;
+
+/// A reply exactly as it was sent. Each variant starts with the type byte, so a set differs from an array, and `$-1`
+/// from `*-1` and `_`. Most tests use the simpler [`Value`].
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Frame {
+    /// A reply of one line, with the text after the type byte.
+    Line(u8, String),
+    /// A bulk or verbatim string.
+    Bulk(u8, Vec<u8>),
+    /// A null in any of its forms.
+    Nil(u8),
+    /// An array, set, push or map. The keys and values of a map alternate.
+    Items(u8, Vec<Frame>),
+}
+
+impl Frame {
+    /// Reads one reply. Fails with `UnexpectedEof` if the input ends between two lines or inside a string.
+    pub fn parse(input: &mut impl BufRead) -> io::Result<Frame> {
+        let line = line(input)?;
+        let (kind, rest) = line.split_at_checked(1).ok_or_else(|| odd("an empty line"))?;
+        Ok(match kind.as_bytes()[0] {
+            kind @ (b'$' | b'*') if rest == "-1" => Frame::Nil(kind),
+            kind @ b'_' if rest.is_empty() => Frame::Nil(kind),
+            kind @ (b'$' | b'=') => Frame::Bulk(kind, bulk(input, number(rest)?)?),
+            kind @ (b'*' | b'~' | b'>' | b'%') => {
+                let count = number::<usize>(rest)? * if kind == b'%' { 2 } else { 1 };
+                Frame::Items(kind, (0..count).map(|_| Frame::parse(input)).collect::<io::Result<_>>()?)
+            }
+            kind => Frame::Line(kind, rest.to_owned()),
+        })
+    }
+}
+
+impl fmt::Debug for Frame {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Frame::Line(kind, text) => write!(f, "{}{text}", char::from(*kind)),
+            Frame::Bulk(_, bytes) => write!(f, "\"{}\"", bytes.escape_ascii()),
+            Frame::Nil(kind) => write!(f, "{}nil", char::from(*kind)),
+            Frame::Items(kind, items) => write!(f, "{}{items:?}", char::from(*kind)),
+        }
+    }
+}
 
 /// A reply. Its text form is that of the tables: `+OK`, `-ERR …`, `:1`, `"bytes"`, `nil`, `[a, b]`, `>[a, b]`, `{a: b}`, `#t`,
 /// `,1.5`.
@@ -39,6 +84,31 @@ pub enum Value {
     Double(String),
     /// `#`
     Boolean(bool),
+}
+
+impl TryFrom<Frame> for Value {
+    type Error = io::Error;
+
+    fn try_from(frame: Frame) -> io::Result<Value> {
+        let values = |items: Vec<Frame>| items.into_iter().map(Value::try_from).collect::<io::Result<Vec<_>>>();
+        Ok(match frame {
+            Frame::Line(b'+', text) => Value::Simple(text),
+            Frame::Line(b'-', text) => Value::Error(text),
+            Frame::Line(b':', text) => Value::Integer(number(&text)?),
+            Frame::Line(b',', text) => Value::Double(text),
+            Frame::Line(b'#', text) if text == "t" || text == "f" => Value::Boolean(text == "t"),
+            Frame::Line(..) => return Err(odd(&format!("no client understands the reply line {frame:?}"))),
+            Frame::Bulk(b'=', mut bytes) => Value::Bulk(bytes.split_off(4)),
+            Frame::Bulk(_, bytes) => Value::Bulk(bytes),
+            Frame::Nil(_) => Value::Nil,
+            Frame::Items(b'>', items) => Value::Push(values(items)?),
+            Frame::Items(b'%', items) => {
+                let mut flat = values(items)?.into_iter();
+                Value::Map(std::iter::from_fn(|| flat.next().zip(flat.next())).collect())
+            }
+            Frame::Items(_, items) => Value::Array(values(items)?),
+        })
+    }
 }
 
 impl fmt::Display for Value {
@@ -168,44 +238,14 @@ impl Connection {
         })
     }
 
-    /// Sends a request written as in a terminal ([`crate::harness::table::words`]); panics when the connection fails.
-    pub fn run(&mut self, line: &str) -> Value {
-        self.ask(&super::table::words(line))
-    }
-
-    /// As [`Connection::run`], and panics on an error reply.
-    pub fn done(&mut self, line: &str) -> Value {
-        let reply = self.run(line);
-        assert!(!reply.is_error(), "{line}: {reply}");
-        reply
-    }
-
     /// The next reply.
     pub fn receive(&mut self) -> io::Result<Value> {
-        let line = self.line()?;
-        let (kind, rest) = line.split_at_checked(1).ok_or_else(|| odd("an empty line"))?;
-        match kind {
-            "+" => Ok(Value::Simple(rest.to_owned())),
-            "-" => Ok(Value::Error(rest.to_owned())),
-            ":" => Ok(Value::Integer(number(rest)?)),
-            "$" | "*" if rest == "-1" => Ok(Value::Nil),
-            "_" if rest.is_empty() => Ok(Value::Nil),
-            "$" => Ok(Value::Bulk(self.bulk(rest)?)),
-            "=" => Ok(Value::Bulk(self.bulk(rest)?.split_off(4))),
-            "*" | "~" => Ok(Value::Array(self.several(number(rest)?)?)),
-            ">" => Ok(Value::Push(self.several(number(rest)?)?)),
-            "%" => {
-                let mut flat = self.several(number(rest)? * 2)?.into_iter();
-                let mut entries = Vec::new();
-                while let (Some(name), Some(value)) = (flat.next(), flat.next()) {
-                    entries.push((name, value));
-                }
-                Ok(Value::Map(entries))
-            }
-            "," => Ok(Value::Double(rest.to_owned())),
-            "#" if rest == "t" || rest == "f" => Ok(Value::Boolean(rest == "t")),
-            _ => Err(odd(&format!("no client understands the reply line {line:?}"))),
-        }
+        self.receive_frame()?.try_into()
+    }
+
+    /// The next reply, exactly as it was sent.
+    pub fn receive_frame(&mut self) -> io::Result<Frame> {
+        Frame::parse(&mut self.reader)
     }
 
     /// Reads until the other side closes; what came before is given back. An orderly end and a reset are both an end.
@@ -215,31 +255,6 @@ impl Connection {
             Err(error) if error.kind() != io::ErrorKind::ConnectionReset => Err(error),
             _ => Ok(bytes),
         }
-    }
-
-    fn several(&mut self, count: i64) -> io::Result<Vec<Value>> {
-        (0..count).map(|_| self.receive()).collect()
-    }
-
-    fn bulk(&mut self, length: &str) -> io::Result<Vec<u8>> {
-        let length = usize::try_from(number(length)?).map_err(|_| odd("a negative length"))?;
-        let mut bytes = vec![0; length + 2];
-        self.reader.read_exact(&mut bytes)?;
-        if !bytes.ends_with(b"\r\n") {
-            return Err(odd("a bulk string without its end"));
-        }
-        bytes.truncate(length);
-        Ok(bytes)
-    }
-
-    fn line(&mut self) -> io::Result<String> {
-        let mut line = Vec::new();
-        self.reader.read_until(b'\n', &mut line)?;
-        if line.is_empty() {
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the server closed the connection"));
-        }
-        let text = String::from_utf8(line).map_err(|_| odd("a line that is no text"))?;
-        text.strip_suffix("\r\n").map(str::to_owned).ok_or_else(|| odd("a line without its end"))
     }
 }
 
@@ -254,8 +269,28 @@ pub fn request<W: AsRef<[u8]>>(words: &[W]) -> Vec<u8> {
     bytes
 }
 
-fn number(text: &str) -> io::Result<i64> {
-    text.parse().map_err(|_| odd(&format!("{text:?} is no number")))
+fn bulk(input: &mut impl BufRead, length: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; length + 2];
+    input.read_exact(&mut bytes)?;
+    if !bytes.ends_with(b"\r\n") {
+        return Err(odd("a bulk string without its end"));
+    }
+    bytes.truncate(length);
+    Ok(bytes)
+}
+
+fn line(input: &mut impl BufRead) -> io::Result<String> {
+    let mut line = Vec::new();
+    input.read_until(b'\n', &mut line)?;
+    if line.is_empty() {
+        return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the server closed the connection"));
+    }
+    let text = String::from_utf8(line).map_err(|_| odd("a line that is no text"))?;
+    text.strip_suffix("\r\n").map(str::to_owned).ok_or_else(|| odd("a line without its end"))
+}
+
+fn number<N: FromStr>(text: &str) -> io::Result<N> {
+    text.parse().map_err(|_| odd(&format!("{text:?} is not a valid integer or length")))
 }
 
 fn odd(what: &str) -> io::Error {

@@ -8,6 +8,20 @@ use super::resp::{Connection, Value};
 /// A row: request, reply.
 pub type Row = (&'static str, &'static str);
 
+impl Connection {
+    /// Sends a request written as in a terminal ([`words`]); panics when the connection fails.
+    pub fn run(&mut self, line: &str) -> Value {
+        self.ask(&words(line))
+    }
+
+    /// As [`Connection::run`], and panics on an error reply.
+    pub fn done(&mut self, line: &str) -> Value {
+        let reply = self.run(line);
+        assert!(!reply.is_error(), "{line}: {reply}");
+        reply
+    }
+}
+
 /// Runs the rows in order on one connection; all rows that failed are told at once.
 pub fn check(connection: &mut Connection, rows: &[Row]) {
     let mut wrong = Vec::new();

@@ -3,7 +3,7 @@
 use crate::harness::certificates::Authority;
 use crate::harness::clients::run;
 use crate::harness::cluster::{Cluster, free_port};
-use crate::harness::node::{binary, command};
+use crate::harness::node::{binary, command, is_serving};
 use crate::harness::permits::Permit;
 use crate::harness::resp::Connection;
 use crate::harness::wait;
@@ -31,8 +31,7 @@ impl Process {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         wait::until("the node answers", 30, || {
             assert_eq!(child.try_wait().unwrap(), None, "the node exited with {flags:?}");
-            let reply = Connection::open(address).and_then(|mut client| client.try_ask(&["PING"]));
-            reply.is_ok_and(|reply| !reply.to_string().starts_with("-LOADING"))
+            is_serving(address)
         });
         Process { child, address, _dir: dir, _permit: permit }
     }

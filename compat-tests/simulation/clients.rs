@@ -1,9 +1,10 @@
 //! Clients that write values nobody else writes, and remember what they were told.
 
+use crate::connection::Connection;
 use crate::counting::{AMOUNTS, Addition, COUNTERS};
 use crate::faults::Plan;
 use crate::gathering::{Gathered, SETS};
-use crate::resp::{Connection, Reply};
+use crate::resp::Value;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::cell::{Cell, RefCell};
@@ -266,34 +267,37 @@ impl Client {
             Asked::NoReply(node) => return (node, Outcome::Unsure("no reply".to_owned())),
         };
         let outcome = match reply {
-            Reply::Error(line) if line.starts_with("NOQUORUM") => Outcome::Unsure(line),
-            Reply::Error(line) => Outcome::Refused(line),
-            Reply::Bulk(context) => Outcome::Acknowledged(context),
+            Value::Error(line) if line.starts_with("NOQUORUM") => Outcome::Unsure(line),
+            Value::Error(line) => Outcome::Refused(line),
+            Value::Bulk(_) => Outcome::Acknowledged(Some(reply.text())),
             // DEL deletes nothing where it finds nothing.
-            Reply::Integer(0) if !self.counts => Outcome::Refused("nothing to delete".to_owned()),
-            Reply::Simple(_) | Reply::Integer(_) | Reply::Array(_) => Outcome::Acknowledged(None),
+            Value::Integer(0) if !self.counts => Outcome::Refused("nothing to delete".to_owned()),
+            _ => Outcome::Acknowledged(None),
         };
         (node, outcome)
     }
 
     async fn get(&mut self, key: &str) {
-        let Asked::Replied(_, Reply::Bulk(Some(value))) = self.ask(&words(&["GET", key])).await else { return };
+        let Asked::Replied(_, value @ Value::Bulk(_)) = self.ask(&words(&["GET", key])).await else { return };
         self.history.reads.set(self.history.reads.get() + 1);
-        self.history.seen.borrow_mut().push((key.to_owned(), value));
+        self.history.seen.borrow_mut().push((key.to_owned(), value.text()));
     }
 
     /// The context of what a key holds.
     async fn read(&mut self, key: &str) -> Option<String> {
-        let Asked::Replied(_, Reply::Array(parts)) = self.ask(&words(&["DYN.GET", key])).await else { return None };
+        let Asked::Replied(_, Value::Array(parts)) = self.ask(&words(&["DYN.GET", key])).await else { return None };
         self.history.reads.set(self.history.reads.get() + 1);
-        let [Reply::Bulk(context), Reply::Array(values)] = &parts[..] else { panic!("{parts:?} answers DYN.GET") };
-        let context = context.clone()?;
+        let context = match &parts[..] {
+            [context @ Value::Bulk(_), Value::Array(_)] => context.text(),
+            [Value::Nil, Value::Array(_)] => return None,
+            _ => panic!("{parts:?} answers DYN.GET"),
+        };
         let mut shown = self.history.shown.borrow_mut();
         let shown = shown.entry(context.clone()).or_default();
-        for value in values {
-            let Reply::Bulk(Some(value)) = value else { panic!("{value:?} is no value") };
-            self.history.seen.borrow_mut().push((key.to_owned(), value.clone()));
-            shown.insert(value.clone());
+        for value in parts[1].items() {
+            assert!(matches!(value, Value::Bulk(_)), "{value:?} is no value");
+            self.history.seen.borrow_mut().push((key.to_owned(), value.text()));
+            shown.insert(value.text());
         }
         Some(context)
     }
@@ -327,7 +331,7 @@ impl Client {
 }
 
 enum Asked {
-    Replied(usize, Reply),
+    Replied(usize, Value),
     NotSent,
     NoReply(usize),
 }

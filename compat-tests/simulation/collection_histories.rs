@@ -2,7 +2,7 @@
 
 use crate::faults::{End, Fault};
 use crate::histories::{History, three};
-use crate::resp::Reply;
+use crate::resp::Value;
 use crate::run::Run;
 use Step::{Ask, Cut, Heal, Pass, Shows, Start, Stop};
 use dynamis::domain::fault_injection::Mutation;
@@ -76,9 +76,8 @@ fn play(steps: &[Step], in_the_end: &'static str) -> Result<(), String> {
 }
 
 fn fields(run: &mut Run, node: usize, key: &str) -> Result<Vec<String>, String> {
-    let Reply::Array(told) = run.ask(node, &["HKEYS", key])? else { return Err("no array".to_owned()) };
-    let name = |field| if let Reply::Bulk(name) = field { name } else { None };
-    let mut names: Vec<String> = told.into_iter().filter_map(name).collect();
+    let Value::Array(told) = run.ask(node, &["HKEYS", key])? else { return Err("no array".to_owned()) };
+    let mut names: Vec<String> = told.iter().filter(|field| matches!(field, Value::Bulk(_))).map(Value::text).collect();
     names.sort();
     Ok(names)
 }
@@ -90,7 +89,7 @@ fn a_removal_at_a_home_that_has_missed_the_member() -> Result<(), String> {
     run.pass(HEALED_MS)?;
     for key in (0..12).map(|key| format!("k{key}")) {
         run.ask(B, &["HSET", &key, "f", "1"])?;
-        if run.ask(C, &["HDEL", &key, "f"])? != Reply::Integer(1) {
+        if run.ask(C, &["HDEL", &key, "f"])? != Value::Integer(1) {
             return Err(format!("{key}: an acknowledged field was not removed"));
         }
     }
@@ -149,7 +148,7 @@ fn a_home_that_takes_a_long_collection_for_quiet() -> Result<(), String> {
     for (at, key) in keys.iter().enumerate() {
         let (line, wanted) = if at % 2 == 0 { (&["HLEN", key][..], 9) } else { (&["HSETNX", key, "f", "2"][..], 1) };
         match run.ask(A, line)? {
-            Reply::Integer(told) if told == wanted => {}
+            Value::Integer(told) if told == wanted => {}
             told => return Err(format!("{line:?}: {told:?}")),
         }
     }
@@ -176,7 +175,7 @@ fn a_home_whose_disk_loses_a_page() -> Result<(), String> {
     lose_page(&mut run, A, &write)?;
     run.ask(A, &["SET", "k", "text"])?;
     match run.ask(A, &["GET", "k"])? {
-        Reply::Bulk(Some(text)) if text == "text" => Ok(()),
+        Value::Bulk(text) if text == b"text" => Ok(()),
         other => Err(format!("a string over a damaged collection: {other:?}")),
     }
 }

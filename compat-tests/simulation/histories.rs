@@ -1,7 +1,7 @@
 //! Histories written by hand, for rules that a random one hardly ever needs: each breaks a promise when its rule is left out.
 
 use crate::faults::{End, Fault, Plan};
-use crate::resp::Reply;
+use crate::resp::Value;
 use crate::run::Run;
 use dynamis::domain::fault_injection::{Mutation, mutate};
 use dynamis::runtime::env::simulation;
@@ -72,7 +72,7 @@ fn a_clock_that_has_forgotten_how_far_it_was() -> Result<(), String> {
     run.pass(10_000)?;
     for node in 0..3 {
         let shown = run.ask(node, &["GET", "k"])?;
-        if shown != Reply::Bulk(None) {
+        if shown != Value::Nil {
             return Err(format!("n{node} shows what was deleted: {shown:?}"));
         }
     }
@@ -104,7 +104,7 @@ fn a_read_that_began_before_a_deletion_was_settled() -> Result<(), String> {
     run.end(&Fault::Hold(a, b));
     for (key, read) in keys.iter().zip(&reads) {
         let shown = run.reply(read)?;
-        if matches!(shown, Reply::Bulk(Some(_))) {
+        if matches!(shown, Value::Bulk(_)) {
             return Err(format!("{key} was deleted before it was read, and shown: {shown:?}"));
         }
     }
@@ -130,7 +130,7 @@ fn a_home_that_is_away_while_its_only_copies_are_kept_for_it() -> Result<(), Str
     run.pass(5_000)?;
     for key in &keys {
         let shown = run.ask(0, &["GET", key])?;
-        if !matches!(&shown, Reply::Bulk(Some(value)) if value == "kept") {
+        if !matches!(&shown, Value::Bulk(value) if value == b"kept") {
             return Err(format!("{key} is lost: {shown:?}"));
         }
     }

@@ -15,6 +15,7 @@
 mod checker;
 mod clients;
 mod collection_histories;
+mod connection;
 mod counting;
 mod disk;
 mod faults;
@@ -22,6 +23,8 @@ mod gathering;
 mod histories;
 mod machine;
 mod moves;
+#[path = "../harness/resp.rs"]
+#[expect(dead_code, reason = "the black box tests use more of it")]
 mod resp;
 mod ring_histories;
 mod run;

@@ -5,9 +5,10 @@
 //! every change must come to its end.
 
 use crate::clients::PORT;
+use crate::connection::Connection;
 use crate::faults::Plan;
 use crate::machine::{Machine, name};
-use crate::resp::{Connection, Reply};
+use crate::resp::Value;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::cell::Cell;
@@ -96,7 +97,7 @@ pub fn ask(sim: &mut turmoil::Sim<'static>, number: usize, nodes: Vec<usize>, wo
                     let mut connection = Connection::open((name(*node), PORT)).await.ok()?;
                     connection.ask(&words).await.ok()
                 };
-                if let Ok(Some(Reply::Simple(_))) = timeout(Duration::from_secs(5), asking).await {
+                if let Ok(Some(Value::Simple(_))) = timeout(Duration::from_secs(5), asking).await {
                     told.set(true);
                     return Ok(());
                 }

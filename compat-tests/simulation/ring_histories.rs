@@ -6,7 +6,7 @@
 use crate::faults::{End, Fault, Plan};
 use crate::histories::History;
 use crate::machine::name;
-use crate::resp::Reply;
+use crate::resp::Value;
 use crate::run::Run;
 use dynamis::coordinator::Coordinator;
 use dynamis::domain::causality::NodeId;
@@ -197,13 +197,15 @@ fn settle(run: &mut Run, after: u64) -> Result<(), String> {
 
 /// Sets a key; whether that was acknowledged.
 fn set(run: &mut Run, at: usize, key: &str, value: &str) -> Result<bool, String> {
-    Ok(matches!(run.attempt(at, &["SET", key, value], REPLY_MS)?, Some(Reply::Simple(_))))
+    Ok(matches!(run.attempt(at, &["SET", key, value], REPLY_MS)?, Some(Value::Simple(_))))
 }
 
 /// A read shows this, or fails.
 fn shows(run: &mut Run, at: usize, key: &str, wanted: Option<&str>) -> Result<(), String> {
     match run.attempt(at, &["GET", key], REPLY_MS)? {
-        Some(Reply::Bulk(shown)) if shown.as_deref() != wanted => {
+        Some(shown @ (Value::Bulk(_) | Value::Nil))
+            if shown != wanted.map_or(Value::Nil, |text| Value::Bulk(text.into())) =>
+        {
             Err(format!("{key} is {wanted:?}, and n{at} shows {shown:?}"))
         }
         _ => Ok(()),
@@ -585,7 +587,7 @@ fn two_are_said_to_be_dead_who_live_behind_a_cut() -> Result<(), String> {
     run.end(&apart);
     for told in &forgetting {
         let reply = run.reply(told)?;
-        if !matches!(reply, Reply::Simple(_)) {
+        if !matches!(reply, Value::Simple(_)) {
             return Err(format!("the history has not come about: {reply:?}"));
         }
     }
@@ -593,7 +595,7 @@ fn two_are_said_to_be_dead_who_live_behind_a_cut() -> Result<(), String> {
     run.end(&cut);
     for _ in 0..20 {
         run.pass(500)?;
-        if run.attempt(reads, &["GET", &place.key], REPLY_MS)? == Some(Reply::Bulk(Some("new".to_owned()))) {
+        if run.attempt(reads, &["GET", &place.key], REPLY_MS)? == Some(Value::Bulk("new".into())) {
             return Ok(());
         }
     }

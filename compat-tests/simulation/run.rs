@@ -2,10 +2,11 @@
 
 use crate::checker;
 use crate::clients::{self, History, PORT};
+use crate::connection::Connection;
 use crate::faults::{CLIENTS, End, Fault, Plan};
 use crate::machine::{Machine, name};
 use crate::moves::{self, Asked, Move};
-use crate::resp::{Connection, Reply};
+use crate::resp::Value;
 use crate::{counting, gathering};
 use dynamis::domain::fault_injection::{Mutation, mutate};
 use dynamis::domain::key::StorageKey;
@@ -75,7 +76,7 @@ pub struct Run {
 }
 
 /// The reply to a command, once it has come.
-pub type Awaited = Rc<RefCell<Option<Reply>>>;
+pub type Awaited = Rc<RefCell<Option<Value>>>;
 
 impl Run {
     /// Nodes that have formed a cluster.
@@ -234,14 +235,14 @@ impl Run {
         let (told, words) = (reply.clone(), words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>());
         self.sim.client(format!("client{}", self.commands), async move {
             let asked = async { Connection::open((name(node), PORT)).await?.ask(&words).await };
-            *told.borrow_mut() = Some(asked.await.unwrap_or_else(|error| Reply::Error(format!("no reply: {error}"))));
+            *told.borrow_mut() = Some(asked.await.unwrap_or_else(|error| Value::Error(format!("no reply: {error}"))));
             Ok(())
         });
         reply
     }
 
     /// Sends a command and waits for its reply for so long; `None`: there was none.
-    pub fn attempt(&mut self, node: usize, words: &[&str], ms_max: u64) -> Result<Option<Reply>, String> {
+    pub fn attempt(&mut self, node: usize, words: &[&str], ms_max: u64) -> Result<Option<Value>, String> {
         let awaited = self.send(node, words);
         self.wait(ms_max, |_| awaited.borrow().is_some())?;
         Ok(awaited.borrow_mut().take())
@@ -260,16 +261,16 @@ impl Run {
     }
 
     /// Waits for a reply.
-    pub fn reply(&mut self, awaited: &Awaited) -> Result<Reply, String> {
+    pub fn reply(&mut self, awaited: &Awaited) -> Result<Value, String> {
         self.until(100_000, "no reply", |_| awaited.borrow().is_some().then_some(()).ok_or_else(String::new))?;
         Ok(awaited.borrow_mut().take().expect("it has come"))
     }
 
     /// Sends a command and waits for its reply.
-    pub fn ask(&mut self, node: usize, words: &[&str]) -> Result<Reply, String> {
+    pub fn ask(&mut self, node: usize, words: &[&str]) -> Result<Value, String> {
         let awaited = self.send(node, words);
         match self.reply(&awaited)? {
-            Reply::Error(line) => Err(format!("{words:?} at n{node}: {line}")),
+            Value::Error(line) => Err(format!("{words:?} at n{node}: {line}")),
             reply => Ok(reply),
         }
     }

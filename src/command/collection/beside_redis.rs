@@ -99,7 +99,7 @@ impl Order {
             (Order::Random, Value::Items(kind, items)) => {
                 Value::Items(kind, items.into_iter().map(|item| self.normal(item)).collect())
             }
-            (Order::Random, Value::Bulk(_)) => Value::Bulk(Bytes::from("…")),
+            (Order::Random, Value::Bulk(kind, _)) => Value::Bulk(kind, "…".into()),
             (Order::Open, Value::Items(kind, _)) => Value::Items(kind, Vec::new()),
             // What a scan answers: a cursor, then what was found.
             (Order::Any | Order::AnyPairs, Value::Items(kind, items)) if matches!(items[..], [_, Value::Items(..)]) => {

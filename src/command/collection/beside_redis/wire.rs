@@ -1,60 +1,33 @@
 //! A client for the real Redis server, and a normalized form in which replies can be compared.
 
+#[path = "../../../../compat-tests/harness/resp.rs"]
+#[expect(dead_code, reason = "the black box tests use more of it")]
+mod client;
+
 use crate::resp::encode::Protocol;
 use bytes::Bytes;
-use std::fmt;
-use std::io::{BufRead, BufReader, Write};
-use std::net::TcpStream;
-use std::time::Duration;
+use client::Connection;
+use std::io::BufRead;
+use std::net::ToSocketAddrs;
 
-/// A reply.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Value {
-    /// A line with its first byte; a double is written in one way.
-    Line(String),
-    /// A bulk string; a fraction is written in one way: Redis 7.0 prints 17 digits, we as few as read back.
-    Bulk(Bytes),
-    /// Nothing, in any of its forms, with the first byte.
-    Nil(u8),
-    /// An array, set or map, with its first byte.
-    Items(u8, Vec<Value>),
-}
-
-impl fmt::Debug for Value {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Value::Line(line) => write!(f, "{line}"),
-            Value::Bulk(bytes) => write!(f, "\"{}\"", bytes.escape_ascii()),
-            Value::Nil(kind) => write!(f, "{}nil", char::from(*kind)),
-            Value::Items(kind, items) => write!(f, "{}{items:?}", char::from(*kind)),
-        }
-    }
-}
+/// Replies are compared with their type bytes, so a set never passes for an array.
+pub use client::Frame as Value;
 
 impl Value {
-    /// Reads one reply.
+    /// Reads one reply and normalizes it.
     pub fn read(from: &mut impl BufRead) -> Value {
-        let mut line = String::new();
-        from.read_line(&mut line).expect("a reply");
-        let line = line.strip_suffix("\r\n").expect("a whole line");
-        let (kind, rest) = (line.as_bytes()[0], &line[1..]);
-        match kind {
-            b'_' => Value::Nil(kind),
-            b'$' | b'*' if rest == "-1" => Value::Nil(kind),
-            b'$' => {
-                let mut bytes = vec![0; rest.parse::<usize>().expect("a length") + 2];
-                from.read_exact(&mut bytes).expect("a bulk string");
-                bytes.truncate(bytes.len() - 2);
-                let text = String::from_utf8_lossy(&bytes).into_owned();
-                Value::Bulk(if text.contains(['.', 'e']) { Bytes::from(plain(&text)) } else { bytes.into() })
+        Value::parse(from).expect("a whole reply").normalized()
+    }
+
+    /// Rewrites every fraction in one form: Redis 7.0 prints 17 digits, and Dynamis prints the fewest that round-trip.
+    fn normalized(self) -> Value {
+        match self {
+            Value::Line(b',', text) => Value::Line(b',', plain(&text)),
+            Value::Bulk(kind, bytes) if bytes.contains(&b'.') || bytes.contains(&b'e') => {
+                Value::Bulk(kind, plain(&String::from_utf8_lossy(&bytes)).into_bytes())
             }
-            b'*' | b'~' | b'%' => {
-                let count: usize = rest.parse().expect("a length");
-                let count = if kind == b'%' { count * 2 } else { count };
-                Value::Items(kind, (0..count).map(|_| Value::read(from)).collect())
-            }
-            b',' => Value::Line(format!(",{}", plain(rest))),
-            _ => Value::Line(line.to_owned()),
+            Value::Items(kind, items) => Value::Items(kind, items.into_iter().map(Value::normalized).collect()),
+            other => other,
         }
     }
 }
@@ -65,15 +38,14 @@ fn plain(text: &str) -> String {
 }
 
 /// A connection to the real Redis.
-pub struct Oracle(BufReader<TcpStream>);
+pub struct Oracle(Connection);
 
 impl Oracle {
     /// Connects, and empties a database.
     pub fn connect(address: &str, protocol: Protocol, database: &str) -> Oracle {
-        let stream = TcpStream::connect(address).expect("COMPAT_ORACLE answers");
-        stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a socket takes a timeout");
-        stream.set_nodelay(true).expect("a socket takes options");
-        let mut oracle = Oracle(BufReader::new(stream));
+        let mut addresses = address.to_socket_addrs().expect("COMPAT_ORACLE is host:port");
+        let connection = addresses.find_map(|address| Connection::open(address).ok());
+        let mut oracle = Oracle(connection.expect("COMPAT_ORACLE accepts connections"));
         let version = if protocol == Protocol::Resp3 { "3" } else { "2" };
         for arguments in [&["HELLO", version][..], &["SELECT", database], &["FLUSHDB"]] {
             oracle.run(&arguments.iter().map(|argument| Bytes::from(argument.to_string())).collect::<Vec<_>>());
@@ -83,13 +55,7 @@ impl Oracle {
 
     /// Runs one request.
     pub fn run(&mut self, arguments: &[Bytes]) -> Value {
-        let mut request = format!("*{}\r\n", arguments.len()).into_bytes();
-        for argument in arguments {
-            request.extend_from_slice(format!("${}\r\n", argument.len()).as_bytes());
-            request.extend_from_slice(argument);
-            request.extend_from_slice(b"\r\n");
-        }
-        self.0.get_mut().write_all(&request).expect("Redis reads");
-        Value::read(&mut self.0)
+        self.0.send(arguments).expect("Redis reads");
+        self.0.receive_frame().expect("Redis replies").normalized()
     }
 }

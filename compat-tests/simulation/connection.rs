@@ -1,0 +1,61 @@
+//! The harness's RESP encoder and parser on a simulated socket.
+
+use crate::resp::{Frame, Value, request};
+use std::io::{Error, ErrorKind, Result};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use turmoil::net::TcpStream;
+
+/// One connection.
+pub struct Connection {
+    stream: TcpStream,
+    input: Vec<u8>,
+}
+
+impl Connection {
+    /// Connects to a host and port.
+    pub async fn open(address: (String, u16)) -> Result<Connection> {
+        Ok(Connection { stream: TcpStream::connect(address).await?, input: Vec::new() })
+    }
+
+    /// Sends a command and waits for its reply.
+    pub async fn ask(&mut self, words: &[String]) -> Result<Value> {
+        self.stream.write_all(&request(words)).await?;
+        loop {
+            if let Some(reply) = self.take_reply() {
+                return Ok(reply);
+            }
+            let mut chunk = [0; 4096];
+            match self.stream.read(&mut chunk).await? {
+                0 => return Err(Error::from(ErrorKind::UnexpectedEof)),
+                read => self.input.extend_from_slice(&chunk[..read]),
+            }
+        }
+    }
+
+    /// Removes the first reply from the input, if it is complete. Panics on a malformed reply, because callers treat
+    /// errors as injected network faults.
+    fn take_reply(&mut self) -> Option<Value> {
+        // The parser would reject a partial line as malformed.
+        if !self.input.ends_with(b"\r\n") {
+            return None;
+        }
+        let mut rest = &self.input[..];
+        let frame = match Frame::parse(&mut rest) {
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => return None,
+            parsed => parsed.expect("a valid reply"),
+        };
+        assert!(is_expected(&frame), "unexpected reply {frame:?}");
+        self.input = rest.to_vec();
+        Some(frame.try_into().expect("a valid reply"))
+    }
+}
+
+/// Simulated clients speak RESP2, store only text, and send no command that returns a null array.
+fn is_expected(frame: &Frame) -> bool {
+    match frame {
+        Frame::Line(b'+' | b'-' | b':', _) | Frame::Nil(b'$') => true,
+        Frame::Bulk(b'$', bytes) => std::str::from_utf8(bytes).is_ok(),
+        Frame::Items(b'*', items) => items.iter().all(is_expected),
+        _ => false,
+    }
+}
