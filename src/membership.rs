@@ -35,8 +35,7 @@ pub mod announced_address;
 pub mod change;
 pub mod desired_state;
 pub mod meeting;
-#[cfg(feature = "simulation")]
-mod fault_injection;
+
 mod swap_databases;
 mod driver;
 mod control_service;

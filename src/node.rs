@@ -22,7 +22,6 @@ pub mod watch;
 
 use crate::command::Server;
 use crate::coordinator::Coordinator;
-#[cfg(feature = "simulation")]
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::ring_config::Phase;
 use crate::membership::Membership;
@@ -95,7 +94,6 @@ impl Node {
 
     /// Closes to clients once this node has no place in the ring any more; never returns.
     async fn retire(&self) {
-        #[cfg(feature = "simulation")]
         if is_broken(Mutation::UnplacedServes) {
             return pending().await;
         }

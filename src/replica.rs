@@ -21,7 +21,7 @@ pub mod damage;
 pub mod flush;
 pub mod hints;
 #[cfg(feature = "simulation")]
-mod fault_injection;
+mod inspection;
 mod index_loader;
 mod read_indexed;
 pub mod serve;
@@ -35,7 +35,6 @@ pub(crate) mod tests;
 
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::collection::Evaluator;
-#[cfg(feature = "simulation")]
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
@@ -242,7 +241,6 @@ impl Replica {
 
     /// Everything up to here is settled at some member: nothing is stamped there any more ([`Replica::merge_put`]).
     pub fn pass(&self, settled: Hlc) {
-        #[cfg(feature = "simulation")]
         if accepts_stable_timestamps() {
             return;
         }
@@ -366,7 +364,6 @@ fn refusal(what: &str, error: &StorageError) -> Refusal {
 }
 
 /// Whether writes are stamped, and taken in, at or below what is settled.
-#[cfg(feature = "simulation")]
 fn accepts_stable_timestamps() -> bool {
     // What a newcomer stamps too low would be refused, and stamped anew: this is what is left of its rule then.
     is_broken(Mutation::StableTimestampsAccepted) || is_broken(Mutation::NewcomerTimestampsLow)

@@ -5,7 +5,6 @@ mod stale_copy;
 use super::Coordinator;
 use super::request::route;
 use crate::domain::causality::NodeId;
-#[cfg(feature = "simulation")]
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::ring_config::Phase;
@@ -153,7 +152,6 @@ fn serve(
     let view = coordinator.view();
     // Others may hear of the switch first. Were they refused here, fallbacks would count in its place, and those have nothing.
     let copies = view.phase == Phase::Transfer && !coordinator.membership.is_complete(&view);
-    #[cfg(feature = "simulation")]
     let copies = copies && !is_broken(Mutation::ReadWhileCopying);
     let is_copying = |key: &StorageKey| route::is_other_home(&view, key);
     let terms = Terms {

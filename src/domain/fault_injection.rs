@@ -1,5 +1,8 @@
 //! Mutation testing: the simulation deliberately breaks one rule at a time, to verify that its checks detect the
 //! violation. A server never breaks any of these rules.
+//!
+//! Inject a fault with `if is_broken(Mutation::…)` at the place that upholds the rule. In a server [`is_broken`] is the
+//! constant `false`, so the branch needs no `cfg` attribute and costs nothing.
 
 use std::cell::Cell;
 

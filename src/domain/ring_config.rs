@@ -263,6 +263,12 @@ impl Configuration {
         xxhash_rust::xxh3::xxh3_64(&postcard::to_allocvec(self).unwrap_or_default()).max(1)
     }
 
+    /// This configuration with the ring that reads used before the switch, if they have switched.
+    pub fn before_switch(&self) -> Option<Configuration> {
+        let ring = self.other.clone().filter(|_| self.phase == Phase::Switched)?;
+        Some(Configuration { ring, ..self.clone() })
+    }
+
     /// The configuration that follows this one and differs from it in nothing else.
     pub fn successor(&self) -> Configuration {
         Configuration { version: self.version + 1, before: self.digest(), ..self.clone() }

@@ -8,13 +8,12 @@
 
 use super::change_state::ChangeStatus;
 use super::driver::Driver;
-#[cfg(feature = "simulation")]
-use super::fault_injection;
 use super::long_request::LongRequest;
 use super::peer_table::Peer;
-use super::view::View;
+use super::view::{Rings, View};
 use super::{Command, Membership, broadcast, call};
 use crate::domain::causality::NodeId;
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::ring_config::{Configuration, Phase};
 use crate::dynamo::gossip::change::{self, Facts, Waiting};
 use crate::dynamo::gossip::state::ClusterState;
@@ -105,8 +104,19 @@ impl Driver {
             // Whose death was taken back has a vote again.
             self.changes.forced.retain(|id| state.desired_state.is_dead(id));
         }
-        #[cfg(feature = "simulation")]
-        self.state.iter().for_each(|state| fault_injection::facts(&mut self.changes, state));
+        if is_broken(Mutation::TwoDeadAtOnce)
+            && let Some(state) = &self.state
+        {
+            self.changes.forced.extend(state.members.keys().filter(|id| state.desired_state.is_dead(id)));
+        }
+        if is_broken(Mutation::StableBeforeAllKnow)
+            && configuration.phase == Phase::Switched
+            && let Some(state) = &self.state
+        {
+            let progress = Progress { version: configuration.version, knows: true, ..Progress::default() };
+            let report = ChangeReport { digest: configuration.digest(), progress };
+            self.changes.reports.extend(state.members.keys().map(|id| (*id, report.clone())));
+        }
         // What was said of the version before says nothing of this one.
         let said = Some(membership.progress.lock().clone()).filter(|said| said.version == configuration.version);
         let progress = said.unwrap_or_else(|| Progress { version: configuration.version, ..Progress::default() });
@@ -155,8 +165,13 @@ impl Driver {
             founded: state.founded()?,
             forced: &self.changes.forced,
         });
-        #[cfg(feature = "simulation")]
-        let due = fault_injection::due(state, due);
+        if is_broken(Mutation::CancelLate)
+            && let Some(before) = state.configuration().before_switch()
+            && before.ring.with(&state.desired_state, &before.removed, None) == before.ring
+        {
+            let next = state.configuration().successor();
+            return Some(Ok(Configuration { phase: Phase::Stable, ring: before.ring, other: None, ..next }));
+        }
         Some(due)
     }
 
@@ -177,8 +192,15 @@ impl Driver {
             self.changes.due_since = None;
         }
         let status = ChangeStatus { version: configuration.version, all_know, progress, waits_for: due.err() };
-        #[cfg(feature = "simulation")]
-        fault_injection::read_ahead::switch_early(self, &membership, &status);
+        if is_broken(Mutation::ReadOnceCopied)
+            && membership.view().phase == Phase::Transfer
+            && status.all_know
+            && status.progress.values().all(|progress| progress.complete)
+            && let Some((state, rings)) = self.state.as_ref().zip(self.rings.as_ref().and_then(Rings::switched))
+        {
+            let way = |id: &NodeId| self.peers.way(id).map(|peer| (peer.link.clone(), peer.health.clone()));
+            View::of(state, self.me.id, &rings, way).into_iter().for_each(|view| membership.view.store(Arc::new(view)));
+        }
         let is_news = |known: &mut Arc<ChangeStatus>| {
             let is_news = **known != status;
             if is_news {
@@ -220,8 +242,7 @@ impl Driver {
         if self.changes.due_since.is_none_or(|since| since.elapsed() < turn) {
             return;
         }
-        #[cfg(feature = "simulation")]
-        if fault_injection::skips_votes() {
+        if is_broken(Mutation::ChangeWithoutVote) {
             let ended = self.membership.upgrade().map(|membership| membership.commands.clone());
             if let Some(commands) = ended {
                 let _ = commands.try_send(Command::VoteEnded(Ok(proposed)));

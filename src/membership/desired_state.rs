@@ -10,6 +10,7 @@ use super::driver::Driver;
 use super::ring_request::RingRequest;
 use super::{Command, Membership, NotDone, Responder, broadcast};
 use crate::domain::causality::NodeId;
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::ring_config::desired_state::{DesiredState, RequestedPosition};
 use crate::domain::ring_config::{Configuration, Phase, Quorums};
 use crate::dynamo::gossip::change::Waiting;
@@ -97,8 +98,8 @@ impl Driver {
         state.fix_configuration();
         let configuration = state.configuration();
         let is_weighed = matches!(request, RingRequest::Weigh { .. });
-        #[cfg(feature = "simulation")]
-        let configuration = super::fault_injection::cancels_late(&configuration).unwrap_or(configuration);
+        let configuration =
+            is_broken(Mutation::CancelLate).then(|| configuration.before_switch()).flatten().unwrap_or(configuration);
         apply(&mut state.desired_state, &configuration, self.me.id, request);
         if is_weighed {
             let planned = configuration.other.as_ref();
@@ -184,8 +185,8 @@ impl Driver {
     fn validate(&self, state: &ClusterState, request: &RingRequest) -> Result<(), Refusal> {
         let configuration = state.configuration();
         let is_down = |id: &NodeId| self.peers.get(id).is_some_and(|peer| !peer.health.is_reachable());
-        #[cfg(feature = "simulation")]
-        if *request == RingRequest::Cancel && super::fault_injection::cancels_late(&configuration).is_some() {
+        if is_broken(Mutation::CancelLate) && *request == RingRequest::Cancel && configuration.phase == Phase::Switched
+        {
             return Ok(());
         }
         match request {

@@ -1,6 +1,7 @@
 //! The membership driver: the single task that owns the cluster state, the failure detector and the links.
 
 use crate::domain::causality::NodeId;
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::databases::Shown;
 use crate::dynamo::gossip::detector::{Detector, Effect};
 use crate::dynamo::gossip::state::{ClusterState, NotMerged};
@@ -414,10 +415,10 @@ impl Driver {
             NotMerged::OtherCluster { ours, theirs } => Refusal::OtherCluster { ours, theirs },
             NotMerged::Forked { version } => Refusal::Forked(version),
         })?;
-        #[cfg(feature = "simulation")]
-        if let Some(known) = &self.state {
-            state.desired_state =
-                super::fault_injection::merged_desired_state(&known.desired_state, state.desired_state);
+        if is_broken(Mutation::DropDesiredState)
+            && let Some(known) = &self.state
+        {
+            state.desired_state = known.desired_state.clone();
         }
         if changed {
             state.place_latecomers();
@@ -451,11 +452,9 @@ impl Driver {
         let is_first = self.rings.is_none();
         self.rings = Rings::of(&state, self.rings.take());
         if !same_members || is_first {
-            #[cfg(feature = "simulation")]
-            let is_deaf = !super::fault_injection::listens_to_the_dead();
-            #[cfg(not(feature = "simulation"))]
-            let is_deaf = true;
-            if let Some(configuration) = state.configuration.as_ref().filter(|_| is_deaf) {
+            if let Some(configuration) = &state.configuration
+                && !is_broken(Mutation::DeadMayReturn)
+            {
                 self.settings.peers.remove(&configuration.removed);
             }
             self.peers.follow(&state, &self.membership);

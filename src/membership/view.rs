@@ -284,9 +284,8 @@ impl Rings {
     }
 }
 
-#[cfg(feature = "simulation")]
 impl Rings {
-    /// The same as if the switch had been voted for.
+    /// The rings as they would be after the vote to switch, for [`Mutation::ReadOnceCopied`](crate::domain::fault_injection::Mutation).
     pub(super) fn switched(&self) -> Option<Rings> {
         let mut configuration = Configuration::clone(&self.configuration);
         std::mem::swap(&mut configuration.ring, configuration.other.as_mut()?);

@@ -5,7 +5,6 @@ use super::cluster::CLUSTER_FILE;
 use super::error::StartError;
 use crate::config::{AppendFsync, Config, StorageEngine};
 use crate::domain::causality::Hlc;
-#[cfg(feature = "simulation")]
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::dynamo::gossip::state::ClusterState;
 use crate::repair::flush_purge::PURGED_FILE;
@@ -120,7 +119,6 @@ pub(super) fn wind_clock(config: &Config, opened: &Opened) -> Result<(NodeClock,
             opened.lease
         }
     };
-    #[cfg(feature = "simulation")]
     let valid_from = match is_broken(Mutation::ActorSurvivesCrash) {
         true => Hlc(0),
         false => valid_from,

@@ -11,6 +11,7 @@
 //! - Reads and deletes run on threads that may block, one page at a time per home node; see [`crate::dynamo::handoff`].
 
 use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::dynamo::handoff::{End, Handoff, Page, Settings};
 use crate::dynamo::message::data::{Refusal, Requests, Response, read_responses};
 use crate::membership::Membership;
@@ -134,13 +135,14 @@ async fn deliver_page(membership: Arc<Membership>, replica: Arc<Replica>, page: 
     replica.throttle.take(Task::Handoff, kept.iter().map(HintedCopy::bytes).sum()).await;
     let view = membership.view();
     let sent = send(&view, &kept).await;
-    #[cfg(feature = "simulation")]
-    let sent = fault_injection::sent(sent);
+    let sent = match is_broken(Mutation::HintGoesUnacknowledged) {
+        true => Sent { taken: vec![true; sent.taken.len()], failed: false, broke_off: false, ..sent },
+        false => sent,
+    };
     replica.stats.handoff_bytes.fetch_add(sent.bytes, Ordering::Relaxed);
     // A home may have been replaced, and this node not have heard of it: then these are perhaps the last copies.
     let is_given = sent.taken.contains(&true);
-    #[cfg(feature = "simulation")]
-    let is_given = is_given && !fault_injection::deletes_unasked();
+    let is_given = is_given && !is_broken(Mutation::DeletesUnasked);
     let is_latest = !is_given || membership.is_latest(view.version).await;
     if !is_latest || membership.view().epoch != view.epoch {
         return End::BrokeOff;
@@ -270,27 +272,6 @@ async fn delete_delivered(
         Ok(gone)
     });
     deleting.await.unwrap_or(Err(StorageError::Stopped))
-}
-
-/// Where a simulation breaks handoff on purpose. Not part of a server.
-#[cfg(feature = "simulation")]
-mod fault_injection {
-    use super::Sent;
-    use crate::domain::fault_injection::{Mutation, is_broken};
-
-    /// Whether nobody is asked which ring is the latest.
-    pub(super) fn deletes_unasked() -> bool {
-        is_broken(Mutation::DeletesUnasked)
-    }
-
-    /// Whatever was sent counts as taken.
-    pub(super) fn sent(mut sent: Sent) -> Sent {
-        if is_broken(Mutation::HintGoesUnacknowledged) {
-            sent.taken.fill(true);
-            (sent.failed, sent.broke_off) = (false, false);
-        }
-        sent
-    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! Finds the home nodes of a key or partition in a cluster view. While the ring changes, both rings count.
 
 use crate::domain::causality::NodeTag;
-#[cfg(feature = "simulation")]
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{Partition, StorageKey};
 use crate::domain::ring::Ring;
@@ -9,7 +8,6 @@ use crate::membership::view::{Policies, View};
 
 /// Whether a home seems to answer. Where the tag is no member's, each key has homes of its own: let them be tried.
 pub(super) fn is_reachable(view: &View, home: NodeTag) -> bool {
-    #[cfg(feature = "simulation")]
     if is_broken(Mutation::HintGoesUnacknowledged) {
         return true;
     }

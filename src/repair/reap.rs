@@ -14,6 +14,7 @@
 //!   worked.
 
 use crate::domain::causality::{Actor, Hlc};
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{DATABASES, StorageKey};
 use crate::domain::object::gc::GcBounds;
 use crate::domain::ring_config::Phase;
@@ -42,8 +43,9 @@ pub async fn run(membership: Arc<Membership>, replica: Arc<Replica>) {
     let (mut pass_ended, mut gc_watermark) = (Instant::now(), Hlc(0));
     loop {
         sleep(PAUSE).await;
-        #[cfg(feature = "simulation")]
-        fault_injection::settle_by_timer(&replica);
+        if is_broken(Mutation::ReapsByTimer) {
+            replica.raise_gc_watermark(Hlc::from_ms(crate::runtime::env::wall_ms().saturating_sub(500)));
+        }
         let is_collectable = replica.gc_watermark() >= replica.gc_candidates.collectable_from();
         let due = is_collectable || (pass_ended.elapsed() >= PAUSE_MAX && replica.gc_watermark() > gc_watermark);
         let is_stable = membership.view().phase == Phase::Stable;
@@ -100,20 +102,4 @@ fn reap(
     let (batch, reaped) = replica.reap(database, leaves, &below, &may)?;
     replica.submit(batch, false, drop);
     Ok(reaped)
-}
-
-/// Where a simulation breaks the reaper on purpose. Not part of a server.
-#[cfg(feature = "simulation")]
-mod fault_injection {
-    use crate::domain::causality::Hlc;
-    use crate::domain::fault_injection::{Mutation, is_broken};
-    use crate::replica::Replica;
-    use crate::runtime::env::wall_ms;
-
-    /// Takes for settled what is older than half a second, as Cassandra and Riak do after ten days.
-    pub(super) fn settle_by_timer(replica: &Replica) {
-        if is_broken(Mutation::ReapsByTimer) {
-            replica.raise_gc_watermark(Hlc::from_ms(wall_ms().saturating_sub(500)));
-        }
-    }
 }

@@ -12,10 +12,11 @@
 //!   everysec` performs anyway.
 
 use crate::domain::causality::{Hlc, NodeId, NodeTag};
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::ring_config::Phase;
 use crate::dynamo::message::control::Control;
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
-use crate::dynamo::message::stability::Report;
+use crate::dynamo::message::stability::{Report, Stage};
 use crate::dynamo::stability::{Action, ClockGoal, Inputs, StabilityTracker};
 use crate::membership::Membership;
 use crate::membership::view::View;
@@ -136,8 +137,7 @@ impl StabilityDriver {
     /// What ran here when this member asked first. Were it what runs now, one slow request after the other would keep the
     /// answer back for ever.
     fn earlier_than(&self, from: NodeId) -> EarlierEpochs {
-        #[cfg(feature = "simulation")]
-        if fault_injection::confirms_too_early() {
+        if is_broken(Mutation::ConfirmedTooEarly) {
             return EarlierEpochs::default();
         }
         let tag = self.machine.lock().report(Hlc(0)).tag;
@@ -154,8 +154,7 @@ impl StabilityDriver {
 
     /// Waits until all members count this one in; then nothing is stamped at or below what they have settled.
     pub async fn counted_in(&self) {
-        #[cfg(feature = "simulation")]
-        if fault_injection::timestamps_low() {
+        if is_broken(Mutation::NewcomerTimestampsLow) {
             return;
         }
         loop {
@@ -245,15 +244,40 @@ impl Driver {
         let stability = self.stability.clone();
         let mut machine = stability.machine.lock();
         let watermark = machine.report(Hlc(0)).watermark;
-        #[cfg(feature = "simulation")]
-        let inputs = fault_injection::inputs(inputs, &mut machine);
+        let mut inputs = inputs;
+        if is_broken(Mutation::WatermarksRiseInChange) {
+            inputs = Inputs { closed: true, keeps_copies: false, ..inputs };
+        }
+        if is_broken(Mutation::WatermarkWithoutWaiting) && !machine.in_round() {
+            inputs = Inputs { drained: true, missed: Default::default(), keeps_copies: false, ..inputs };
+        }
+        if is_broken(Mutation::RoundSkipped) && machine.in_round() {
+            let report = Report { tag: inputs.tag, stage: Stage::Compared, watermark: Hlc(0), gc_watermark: Hlc(0) };
+            inputs.others.iter().for_each(|other| machine.heard(*other, report));
+            inputs = Inputs { closed: true, drained: true, keeps_copies: false, ..inputs };
+        }
         machine.step(inputs);
-        #[cfg(feature = "simulation")]
-        fault_injection::skip(&mut machine);
+        if is_broken(if machine.in_round() { Mutation::RoundSkipped } else { Mutation::WatermarkWithoutWaiting }) {
+            match machine.wanted() {
+                Action::Compare(generation, nodes) => {
+                    nodes.into_iter().for_each(|node| machine.compared(generation, node))
+                }
+                Action::Sync(generation, nodes) if !machine.in_round() => {
+                    nodes.into_iter().for_each(|node| machine.synced(generation, node))
+                }
+                _ => {}
+            }
+        }
         if machine.wanted() == Action::ReadClock {
             let goal = machine.clock_goal(replica.gc_candidates.is_any());
-            #[cfg(feature = "simulation")]
-            let goal = fault_injection::clock_goal(goal);
+            let goal = match goal {
+                ClockGoal::Watermark(_)
+                    if is_broken(Mutation::NewcomerTimestampsLow) || is_broken(Mutation::StableTimestampsAccepted) =>
+                {
+                    ClockGoal::Watermark(Hlc(0))
+                }
+                goal => goal,
+            };
             let upto = match goal {
                 ClockGoal::Present => replica.clock.advance(view.nodes.len()),
                 ClockGoal::Watermark(settled) => replica.clock.follow(settled),
@@ -376,74 +400,6 @@ impl Driver {
 /// How far a cluster watermark lies behind the last stamp, in milliseconds; none while there is no cluster watermark.
 pub fn lag_ms(cluster_watermark: Hlc, last: Hlc) -> Option<u64> {
     (cluster_watermark > Hlc(0)).then(|| last.ms().saturating_sub(cluster_watermark.ms()))
-}
-
-/// Where a simulation breaks causal stability on purpose. Not part of a server.
-#[cfg(feature = "simulation")]
-mod fault_injection {
-    use crate::domain::causality::Hlc;
-    use crate::domain::fault_injection::{Mutation, is_broken};
-    use crate::dynamo::message::stability::{Report, Stage};
-    use crate::dynamo::stability::{Action, ClockGoal, Inputs, StabilityTracker};
-    use std::collections::BTreeSet;
-
-    fn waits_for_nothing(machine: &StabilityTracker) -> bool {
-        is_broken(Mutation::WatermarkWithoutWaiting) && !machine.in_round()
-    }
-
-    fn skips_round(machine: &StabilityTracker) -> bool {
-        is_broken(Mutation::RoundSkipped) && machine.in_round()
-    }
-
-    /// Whether others are told that all is on disk whatever runs here.
-    pub(super) fn confirms_too_early() -> bool {
-        is_broken(Mutation::ConfirmedTooEarly)
-    }
-
-    /// Whether a newcomer goes by its own clock.
-    pub(super) fn timestamps_low() -> bool {
-        is_broken(Mutation::NewcomerTimestampsLow)
-    }
-
-    /// Stays behind what others have settled.
-    pub(super) fn clock_goal(goal: ClockGoal) -> ClockGoal {
-        match goal {
-            ClockGoal::Watermark(_) if timestamps_low() || is_broken(Mutation::StableTimestampsAccepted) => {
-                ClockGoal::Watermark(Hlc(0))
-            }
-            goal => goal,
-        }
-    }
-
-    /// What the machine is told instead of what is.
-    pub(super) fn inputs(inputs: Inputs, machine: &mut StabilityTracker) -> Inputs {
-        let inputs = match is_broken(Mutation::WatermarksRiseInChange) {
-            true => Inputs { closed: true, keeps_copies: false, ..inputs },
-            false => inputs,
-        };
-        if waits_for_nothing(machine) {
-            return Inputs { drained: true, missed: BTreeSet::new(), keeps_copies: false, ..inputs };
-        }
-        if skips_round(machine) {
-            let report = Report { tag: inputs.tag, stage: Stage::Compared, watermark: Hlc(0), gc_watermark: Hlc(0) };
-            inputs.others.iter().for_each(|other| machine.heard(*other, report));
-            return Inputs { closed: true, drained: true, keeps_copies: false, ..inputs };
-        }
-        inputs
-    }
-
-    /// Takes for done what the machine waits for.
-    pub(super) fn skip(machine: &mut StabilityTracker) {
-        match machine.wanted() {
-            Action::Compare(generation, nodes) if waits_for_nothing(machine) || skips_round(machine) => {
-                nodes.into_iter().for_each(|node| machine.compared(generation, node));
-            }
-            Action::Sync(generation, nodes) if waits_for_nothing(machine) => {
-                nodes.into_iter().for_each(|node| machine.synced(generation, node));
-            }
-            _ => {}
-        }
-    }
 }
 
 #[cfg(test)]

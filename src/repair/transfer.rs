@@ -15,12 +15,12 @@
 //!   resumes automatically.
 
 mod ctx;
-#[cfg(feature = "simulation")]
-mod fault_injection;
+
 mod copy;
 mod hand_over;
 mod stale;
 
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::ring_config::Phase;
 use crate::dynamo::message::change::Progress;
 use crate::membership::Membership;
@@ -38,7 +38,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Takes part in every change, for ever.
 pub async fn run(membership: Arc<Membership>, stability: Arc<StabilityDriver>, replica: Arc<Replica>) {
     let mut versions = membership.versions();
-    #[cfg(feature = "simulation")]
     let was_complete = Arc::default();
     loop {
         versions.borrow_and_update();
@@ -48,7 +47,6 @@ pub async fn run(membership: Arc<Membership>, stability: Arc<StabilityDriver>, r
             stability: stability.clone(),
             replica: replica.clone(),
             version,
-            #[cfg(feature = "simulation")]
             was_complete: Arc::clone(&was_complete),
         };
         tokio::select! {
@@ -79,7 +77,7 @@ async fn take_part(ctx: Ctx) {
     ctx.membership.report(progress.clone());
     // The view is there already: whoever enters an epoch from now on goes by it.
     let earlier = ctx.replica.in_flight.advance();
-    while !earlier.has_ended() && !knows_at_once() {
+    while !earlier.has_ended() && !is_broken(Mutation::KnowsTooEarly) {
         sleep(POLL_INTERVAL).await;
     }
     progress.knows = true;
@@ -95,11 +93,3 @@ async fn take_part(ctx: Ctx) {
     }
     pending().await
 }
-
-#[cfg(not(feature = "simulation"))]
-fn knows_at_once() -> bool {
-    false
-}
-
-#[cfg(feature = "simulation")]
-use fault_injection::knows_at_once;

@@ -23,6 +23,7 @@ pub mod rescan;
 
 use super::Replica;
 use crate::domain::causality::{Context, NodeTag};
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
@@ -100,8 +101,7 @@ impl Replica {
         now_ms: u64,
     ) {
         let Some(home) = home else { return };
-        #[cfg(feature = "simulation")]
-        if super::fault_injection::forgets_hints() {
+        if is_broken(Mutation::HintForgotten) {
             return;
         }
         self.stats.hints_taken.fetch_add(1, Ordering::Relaxed);

@@ -15,6 +15,7 @@ use super::summary::backfill::state::Share;
 use super::summary::slot_counter::KeyState;
 use crate::domain::causality::token::ENTRIES_MAX;
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::record::{Record, is_whole, object_bytes};
@@ -188,7 +189,7 @@ impl Replica {
             }
             let dots = object.restamp(old, timestamp, name);
             #[cfg(feature = "simulation")]
-            super::fault_injection::note_restamped(key, &object, dots);
+            super::inspection::note_restamped(key, &object, dots);
             Ok(dots.map(|_| Record { actor_epoch: Some(actor_epoch), object }))
         })?;
         let stored = Stored { counted: written.counted, edited: written.edited, first, ..stored };
@@ -312,16 +313,19 @@ impl Replica {
         let sibling =
             Sibling::new(Dot { hlc: timestamp, actor }, self.tag, put.value.clone().map(Held::Here), put.expiry);
         #[cfg(feature = "simulation")]
-        super::fault_injection::note_minted(key, &sibling, &object, given);
+        super::inspection::note_minted(key, &sibling, &object, given);
         let object = match given {
             None => object.overwritten(sibling),
             Some(context) => {
-                #[cfg(feature = "simulation")]
-                let broken = super::fault_injection::put_as_merge(&object, context, &sibling);
                 let mut object = object.into_owned();
-                object.put(context, sibling, conflict);
-                #[cfg(feature = "simulation")]
-                let object = broken.unwrap_or(object);
+                if is_broken(Mutation::PutIsMerge) {
+                    let mut put =
+                        Object { context: context.clone(), siblings: vec![sibling], lifetime: object.lifetime };
+                    put.context.add(put.siblings[0].dot);
+                    object = object.merge(put, Conflict::Siblings);
+                } else {
+                    object.put(context, sibling, conflict);
+                }
                 self.check_siblings(&object)?;
                 object
             }

@@ -4,7 +4,6 @@
 //! the ring that serves reads coordinates writes, because it holds the values that they overwrite. A node that is in
 //! neither ring coordinates no writes and takes part in none.
 
-#[cfg(feature = "simulation")]
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{Partition, StorageKey};
 use crate::domain::policy::Policy;
@@ -46,7 +45,6 @@ pub fn policy(view: &View, operation: &Operation) -> Policy {
 /// What a write needs: in the ring that is read, and in the other one while the ring changes. `policy`: as [`policy`] gives it.
 pub fn wanted(view: &View, key: &StorageKey, policy: Policy, w: Option<u8>) -> put::Wanted {
     let needs = |policy: Policy| put::Thresholds { n: policy.n, w: policy.w, dw: policy.dw };
-    #[cfg(feature = "simulation")]
     if is_broken(Mutation::WriteToOneRing) {
         return put::Wanted { needs: needs(policy), other: None, sloppy: policy.sloppy };
     }
@@ -133,7 +131,6 @@ pub fn candidates(
     let candidate = |(at, node)| Candidate { node, home: at < homes, other_home: false, reachable: reachable(node) };
     let mut candidates: Candidates = listed.map(candidate).collect();
     let takes_part = view.is_in_ring(view.me);
-    #[cfg(feature = "simulation")]
     let takes_part = takes_part || is_broken(Mutation::UnplacedServes);
     if takes_part && !candidates.iter().any(|candidate| candidate.node == me) {
         candidates.push(Candidate { node: me, home: false, other_home: false, reachable: true });
@@ -149,7 +146,6 @@ pub fn candidates(
 
 /// Leaves out who must not be read: homes of the next ring, which still copy.
 pub fn readable(view: &View, mut candidates: Candidates) -> Candidates {
-    #[cfg(feature = "simulation")]
     if is_broken(Mutation::ReadWhileCopying) {
         return candidates;
     }

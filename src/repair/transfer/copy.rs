@@ -3,6 +3,7 @@
 use super::ctx::{AGAIN, Ctx};
 use super::stale;
 use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::change::Progress;
@@ -52,8 +53,11 @@ enum Ended {
 /// Copies what this node is to be a home of, and says when it is complete. Ends with that.
 pub(super) async fn run(ctx: &Ctx, view: &View, mut progress: Progress) {
     let planned = planned(view);
-    #[cfg(feature = "simulation")]
-    let planned = if fault_injection::is_complete_for_ever(ctx) { Vec::new() } else { planned };
+    let planned = if is_broken(Mutation::CompleteForEver) && ctx.was_complete.load(Ordering::Relaxed) {
+        Vec::new()
+    } else {
+        planned
+    };
     let mut transfer = Transfer::new(SETTINGS, planned.into());
     progress.partitions = partitions(transfer.shares());
     progress.complete = transfer.is_complete();
@@ -111,7 +115,6 @@ pub(super) async fn run(ctx: &Ctx, view: &View, mut progress: Progress) {
         ctx.membership.report(progress.clone());
         tokio::time::sleep(AGAIN).await;
     }
-    #[cfg(feature = "simulation")]
     ctx.was_complete.store(true, Ordering::Relaxed);
     (progress.complete, progress.trouble) = (true, String::new());
     let seconds = begun.elapsed().as_secs_f32();
@@ -140,8 +143,13 @@ fn planned(view: &View) -> Vec<Share> {
     let next = Placement { ring: &next.ring, policies: &next.policies };
     let living = |node: u16| Some(&view.nodes[usize::from(node)]).filter(|node| !node.is_dead).map(|node| node.tag);
     let planned = shares(view.me as u16, old, next, living);
-    #[cfg(feature = "simulation")]
-    let planned = fault_injection::shares(planned);
+    let mut planned = planned;
+    if is_broken(Mutation::CopyFromOne) {
+        planned.iter_mut().for_each(|share| share.needed = 1);
+    }
+    if is_broken(Mutation::StaysWithoutComparing) {
+        planned.retain(|share| share.is_new);
+    }
     planned
 }
 
@@ -162,8 +170,7 @@ fn estimate(progress: &mut Progress, transfer: &Transfer, bytes: u64, took: Dura
 
 /// Whether this node forgets no less than any other member. Until all of them have heard of this version that is not known.
 fn has_adopted(ctx: &Ctx) -> bool {
-    #[cfg(feature = "simulation")]
-    if super::fault_injection::copies_early() {
+    if is_broken(Mutation::CopyBeforeAllKnow) {
         return true;
     }
     ctx.stability.has_adopted()
@@ -171,8 +178,7 @@ fn has_adopted(ctx: &Ctx) -> bool {
 
 /// Whether all that was taken in so far is on this node's disk.
 async fn is_durable(ctx: &Ctx) -> bool {
-    #[cfg(feature = "simulation")]
-    if fault_injection::forgets_to_sync() {
+    if is_broken(Mutation::CompleteBeforeSync) {
         return true;
     }
     let (told, hear) = oneshot::channel();
@@ -309,34 +315,4 @@ fn merge(
         }
     }
     Ok(Some(batch))
-}
-
-/// Where a simulation breaks copying on purpose. Not part of a server.
-#[cfg(feature = "simulation")]
-mod fault_injection {
-    use super::Ctx;
-    use crate::domain::fault_injection::{Mutation, is_broken};
-    use crate::dynamo::transfer::Share;
-    use std::sync::atomic::Ordering;
-
-    /// Whether nothing is copied, since this node was complete before.
-    pub(super) fn is_complete_for_ever(ctx: &Ctx) -> bool {
-        is_broken(Mutation::CompleteForEver) && ctx.was_complete.load(Ordering::Relaxed)
-    }
-
-    /// What is copied instead.
-    pub(super) fn shares(mut shares: Vec<Share>) -> Vec<Share> {
-        if is_broken(Mutation::CopyFromOne) {
-            shares.iter_mut().for_each(|share| share.needed = 1);
-        }
-        if is_broken(Mutation::StaysWithoutComparing) {
-            shares.retain(|share| share.is_new);
-        }
-        shares
-    }
-
-    /// Whether copies count that are not on the disk.
-    pub(super) fn forgets_to_sync() -> bool {
-        is_broken(Mutation::CompleteBeforeSync)
-    }
 }

@@ -1,5 +1,6 @@
 //! The context that the steps of one ring change share.
 
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::membership::Membership;
 use crate::membership::view::View;
 use crate::repair::stability::StabilityDriver;
@@ -20,7 +21,6 @@ pub(super) struct Ctx {
     /// The version it is about.
     pub(super) version: u64,
     /// Whether it was complete by some version, in this incarnation.
-    #[cfg(feature = "simulation")]
     pub(super) was_complete: Arc<std::sync::atomic::AtomicBool>,
 }
 
@@ -34,8 +34,7 @@ impl Ctx {
         let mut news = self.membership.change_news();
         loop {
             let change = news.borrow_and_update().clone();
-            #[cfg(feature = "simulation")]
-            if super::fault_injection::copies_early() {
+            if is_broken(Mutation::CopyBeforeAllKnow) {
                 return;
             }
             if change.version == self.version && change.all_know {

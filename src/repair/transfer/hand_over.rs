@@ -11,6 +11,7 @@
 
 use super::copy::PAUSED;
 use super::ctx::{AGAIN, Ctx};
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{DATABASES, Partition, StorageKey};
 use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::change::Progress;
@@ -94,10 +95,8 @@ async fn hand_over(ctx: &Ctx, progress: &mut Progress) -> Result<(), String> {
         }
         give(ctx, &view, &strays, peer).await?;
     }
-    #[cfg(feature = "simulation")]
-    let is_latest = fault_injection::deletes_unasked() || ctx.membership.is_latest(ctx.version).await;
-    #[cfg(not(feature = "simulation"))]
-    let is_latest = ctx.membership.is_latest(ctx.version).await;
+    let is_latest = is_broken(Mutation::DeletesUnasked) || ctx.membership.is_latest(ctx.version).await;
+
     if !is_latest {
         return Err("too few members have confirmed that this is the latest ring".to_owned());
     }
@@ -127,9 +126,13 @@ async fn give(ctx: &Ctx, view: &View, strays: &Strays, peer: usize) -> Result<()
     if (0..DATABASES).all(|database| shared(database).is_empty()) {
         return Ok(());
     }
-    #[cfg(feature = "simulation")]
-    if fault_injection::gives_to_one(view, strays, peer) {
-        return Ok(());
+    if is_broken(Mutation::HandsOverToOne) {
+        let first = strays.iter().find_map(|(database, partitions)| {
+            homes_of(view, Partition(*partitions.first()? as u16), *database).first().copied()
+        });
+        if first != Some(peer) {
+            return Ok(());
+        }
     }
     let node = &view.nodes[peer];
     let says = |why: &dyn std::fmt::Display| format!("{}: {why}", node.address());
@@ -174,27 +177,4 @@ fn strays(ctx: &Ctx, view: &View) -> Strays {
         }
     }
     strays
-}
-
-/// Where a simulation breaks handing over on purpose. Not part of a server.
-#[cfg(feature = "simulation")]
-mod fault_injection {
-    use super::Strays;
-    use crate::domain::fault_injection::{Mutation, is_broken};
-    use crate::domain::key::Partition;
-    use crate::membership::view::View;
-    use crate::repair::homes::homes_of;
-
-    /// Whether nobody is asked which ring is the latest.
-    pub(super) fn deletes_unasked() -> bool {
-        is_broken(Mutation::DeletesUnasked)
-    }
-
-    /// Whether this home is given nothing, since another one is.
-    pub(super) fn gives_to_one(view: &View, strays: &Strays, peer: usize) -> bool {
-        let first = strays.iter().find_map(|(database, partitions)| {
-            homes_of(view, Partition(*partitions.first()? as u16), *database).first().copied()
-        });
-        is_broken(Mutation::HandsOverToOne) && first != Some(peer)
-    }
 }

@@ -11,6 +11,7 @@
 
 use super::ctx::Ctx;
 use crate::domain::causality::Dot;
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::record::SLOW_BYTES;
@@ -31,8 +32,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Does it for one share. An error says who does not answer; then nothing of what is left was dropped.
 pub(super) async fn drop_forgotten(ctx: &Ctx, share: &Share) -> Result<(), String> {
-    #[cfg(feature = "simulation")]
-    if crate::domain::fault_injection::is_broken(crate::domain::fault_injection::Mutation::StaleCopiesStay) {
+    if is_broken(Mutation::StaleCopiesStay) {
         return Ok(());
     }
     let (replica, gc_watermark, databases) = (ctx.replica.clone(), ctx.replica.gc_watermark(), share.databases);

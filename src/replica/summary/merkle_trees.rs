@@ -14,6 +14,7 @@
 
 pub mod state;
 
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::indexed::Indexed;
@@ -93,8 +94,9 @@ impl Replica {
     pub fn list(&self, database: u8, leaves: &[u32], after: Option<&StorageKey>) -> Result<Listing, StorageError> {
         self.store.commit_barrier()?;
         let (mut listing, mut bytes) = (Listing::default(), 0);
-        #[cfg(feature = "simulation")]
-        let leaves = &crate::replica::fault_injection::leaves(leaves)[..];
+        let fewer = is_broken(Mutation::ExchangeSkipsLeaves)
+            .then(|| leaves.iter().copied().filter(|leaf| leaf % 3 != 0).collect::<Vec<_>>());
+        let leaves = fewer.as_deref().unwrap_or(leaves);
         self.visit(database, leaves, after, &mut |key, digest, length| {
             if listing.entries.len() >= LISTED_KEYS_MAX || bytes >= LISTING_BYTES {
                 listing.more = true;

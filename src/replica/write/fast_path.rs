@@ -67,7 +67,7 @@ impl Replica {
         let (hlc, actor_epoch) = self.name(kept, now_ms, held.map(Packed::highest).unwrap_or_default()).ok()?;
         let dot = Dot { hlc, actor: Actor { node: self.tag, actor_epoch } };
         #[cfg(feature = "simulation")]
-        crate::replica::fault_injection::note_overwritten(key, dot, put, held);
+        crate::replica::inspection::note_overwritten(key, dot, put, held);
         let (mut context, mut totals) = (held.map(Packed::context).unwrap_or_default(), Totals::default());
         context.add(dot);
         let new = whole_behind(key.as_bytes(), Some(actor_epoch), string_bytes(value, &context), |out| {

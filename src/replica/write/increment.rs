@@ -11,6 +11,7 @@
 
 use super::{NotStored, Stored};
 use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::counter::{Entry, Increment, NotAdded, Numbers};
 use crate::domain::object::record::Record;
@@ -94,8 +95,7 @@ impl Replica {
         let doubtful = |sibling: &Sibling<Held>| doubts.as_ref().is_some_and(|doubts| doubts.has(sibling));
         let mut object = record.object.clone().merge(reading.object.into_held(), conflict);
         let (timestamp, actor_epoch) = self.name(record.actor_epoch, now_ms, object.highest())?;
-        #[cfg(feature = "simulation")]
-        let actor_epoch = crate::replica::fault_injection::actor_epoch_to_add(record, actor_epoch);
+        let actor_epoch = record.actor_epoch.filter(|_| is_broken(Mutation::CountsUnderOldName)).unwrap_or(actor_epoch);
         let named = |actor_epoch| Increment {
             amounts,
             actor: Actor { node: self.tag, actor_epoch },

@@ -12,6 +12,7 @@ use super::edit::{Size, TOO_LONG};
 use super::{NotStored, Stored, keyed};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::{EncodedReply, Evaluation, Evaluator, Kind, MEMBER_BYTES, Member, Request, Write};
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::counter::Entry;
 use crate::domain::object::delta::{Delta, encode_changes, read_changes};
@@ -198,8 +199,7 @@ impl Replica {
                 return None;
             }
             let own = indexed.summary(key);
-            #[cfg(feature = "simulation")]
-            let before = crate::replica::fault_injection::changes_build_on(&before, &own);
+            let before = if is_broken(Mutation::ChangesAppliedUnseen) { own.clone() } else { before };
             let deltas = indexed.apply(key, &before, deltas)?;
             self.note_changes(key, (&own, indexed), &deltas)?;
             Some(((), deltas))

@@ -15,6 +15,7 @@ pub(in crate::replica) mod locks;
 
 use super::keyed;
 use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::delta;
@@ -26,8 +27,7 @@ use crate::domain::object::record::{Record, SLOW_BYTES, is_slow_collection};
 use crate::domain::object::value::{Held, Metadata, Value};
 use crate::domain::policy::Conflict;
 use crate::replica::clock::wall_ms;
-#[cfg(feature = "simulation")]
-use crate::replica::fault_injection;
+
 use crate::replica::{Refusal, Replica, refusal};
 use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
@@ -196,8 +196,8 @@ impl Replica {
     /// The caller holds the key's [turn](SlowMerges::turn) if the copy is a slow collection.
     fn merge_decoded(&self, batch: &mut Batch, key: &StorageKey, object: Object, terms: Terms) -> Result<(), Refusal> {
         self.begin_merge(batch, &object, terms)?;
-        #[cfg(feature = "simulation")]
-        let terms = Terms { conflict: fault_injection::conflict(terms.conflict), ..terms };
+        let terms =
+            if is_broken(Mutation::MergeDropsSibling) { Terms { conflict: Conflict::Newest, ..terms } } else { terms };
         let (bytes, copy) = (object.encoded_bytes(), object.into_held());
         let is_slow = bytes > SLOW_BYTES && copy.has_members();
         if self.has_index(key) && terms.home.is_none() && self.merge_over_index(batch, key, &copy, terms.conflict) {
@@ -322,19 +322,23 @@ impl Replica {
         self.flushes.drop_flushed(key.database(), &mut object);
         let (held, stored) = (&record.object, with_flushed.as_ref().unwrap_or(&record.object));
         let is_behind = is_put && object.is_stable(self.collectable_up_to()) && held.would_change(&object);
-        #[cfg(feature = "simulation")]
         let is_behind = is_behind && !crate::replica::accepts_stable_timestamps();
         if is_behind {
             return Err(Refusal::Behind);
         }
         let is_old = gc_watermark < own_gc_watermark && object.has_forgotten(own_gc_watermark, held);
-        #[cfg(feature = "simulation")]
-        let is_old = is_old && !fault_injection::takes_old_copies();
+        let is_old = is_old && !is_broken(Mutation::OldCopiesTaken);
         if is_old {
             return Err(Refusal::Old);
         }
-        #[cfg(feature = "simulation")]
-        let held = &fault_injection::with_counts_replaced(held, &object);
+        let without_counts = is_broken(Mutation::CountsReplaced).then(|| {
+            let mut held = held.clone();
+            let shared =
+                held.siblings.iter_mut().filter(|own| object.siblings.iter().any(|other| other.dot == own.dot));
+            shared.for_each(|sibling| sibling.increments.clear());
+            held
+        });
+        let held = without_counts.as_ref().unwrap_or(held);
         let mut merged = held.merged(object, conflict);
         if merged.has_members() {
             merged.end_expired(self.clock.now_ms());

@@ -52,7 +52,7 @@ impl Replica {
             self.check_siblings(&object).ok()?;
             super::check_context(&indexed.past(), &object, given.is_some()).ok()?;
             #[cfg(feature = "simulation")]
-            crate::replica::fault_injection::note_minted(key, &minted, &indexed.record()?.object, given);
+            crate::replica::inspection::note_minted(key, &minted, &indexed.record()?.object, given);
             Some(Record { actor_epoch: Some(actor_epoch), object })
         })
         .map_err(|error| Failure::Storage(error.to_string()).into())
