@@ -7,20 +7,20 @@
 //! - [`Membership::start`] takes the state that an earlier incarnation saved, and resumes from it immediately. Without
 //!   saved state, the node looks for its cluster (see [`bootstrap`](crate::dynamo::gossip::bootstrap)) until
 //!   [`Membership::formed`] returns. Until then the view contains only this node, no request may be served from it, and
-//!   nodes that ask to join are told to retry.
+//!   nodes that ask to join get a response that asks them to retry.
 //! - [`Membership::handle`] handles the control messages of other nodes.
-//! - [`Membership::announce`] announces a new address of this node to all members.
+//! - [`Membership::announce`] announces a new address of this node to all other nodes.
 //!
 //! # Invariants
 //! - A changed cluster state is saved *before* it is published, acted on or acknowledged. If it cannot be saved,
 //!   nothing changes.
-//! - The ring is recomputed only when the members change. The links and health records of members that did not move are
-//!   kept.
+//! - The ring is recomputed only when the membership changes. The links and health records of nodes that did not move
+//!   are kept.
 //! - A node that missed a change learns of it by comparing digests every second. Changes are also pushed, so other
 //!   nodes need not wait for that.
 //!
 //! # Out of scope
-//! A new member does not get a place in the ring immediately if the cluster holds data, or might hold some on an
+//! A new node does not get a place in the ring immediately if the cluster holds data, or might hold some on an
 //! unreachable node. In that case the ring changes by a vote, and data moves first ([`change`], [`desired_state`]). Two
 //! clusters are never merged; the node logs one message for each other cluster that it meets.
 

@@ -1,4 +1,4 @@
-//! The local replica: reads, timestamps, merges and stores this node's copies of keys (§4.4, §4.5).
+//! The local replica: reads, timestamps, merges and stores this node's copies of keys (Dynamo paper §4.4, §4.5).
 //!
 //! # Contract
 //! - A put or merge of one key is atomic on this node, under the store's lock on that key. Readers see it immediately,

@@ -105,7 +105,7 @@ fn two_that_differ_name_each_other() {
     assert_eq!(cluster.connect(0).run("GET k").text(), "later", "who has seen the other's write still wins");
     let log = cluster.nodes[1].log();
     let tag = &id(&cluster, 0)[..16];
-    assert!(log.contains("a write is stamped further ahead") && log.contains(tag), "{log}");
+    assert!(log.contains("a write's timestamp is further ahead") && log.contains(tag), "{log}");
 }
 
 /// Every write overwrites the one before it, through whichever node, whatever that node's clock says: with siblings, none

@@ -1,4 +1,4 @@
-//! Drives ring changes: collects the members' reports, proposes the next ring configuration when it is due, and votes.
+//! Drives ring changes: collects the nodes' reports, proposes the next ring configuration when it is due, and votes.
 //!
 //! # Contract
 //! - A configuration is saved locally before it is acted on or sent to any node, and so are this node's votes.

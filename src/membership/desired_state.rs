@@ -111,7 +111,7 @@ impl Driver {
                 Some(Err(Waiting::ForTheLastDeath { behind, .. })) => {
                     let behind: Vec<String> = behind.iter().map(NodeId::to_string).collect();
                     return impossible(format!(
-                        "{dead} cannot be declared dead until all other nodes know about the previous node that was; \
+                        "{dead} cannot be declared dead until all other nodes know about the previous dead node; \
                          still waiting for {}",
                         behind.join(", ")
                     ));
@@ -204,7 +204,7 @@ impl Driver {
                 let target =
                     configuration.ring.with(&desired_state, &configuration.removed, configuration.other.as_ref());
                 if target.taken().next().is_none() {
-                    return impossible(format!("{id} is the last member; to shut down the cluster, stop the node"));
+                    return impossible(format!("{id} is the last node; to shut down the cluster, stop the node"));
                 }
                 Ok(())
             }
@@ -222,7 +222,7 @@ impl Driver {
                 )
             }
             RingRequest::Replace(id) if !is_down(id) => {
-                impossible(format!("{id} is not down; only a dead member can be replaced"))
+                impossible(format!("{id} is not down; only a dead node can be replaced"))
             }
             RingRequest::Replace(id) => state.check_replaceable(self.me.id, *id),
             RingRequest::Weigh { .. } if place_wanted(&state.desired_state, &configuration, self.me.id).is_none() => {
@@ -256,7 +256,7 @@ impl Driver {
         if let Some(dead) =
             request.instead_of.filter(|dead| self.peers.get(dead).is_some_and(|peer| peer.health.is_reachable()))
         {
-            return impossible(format!("{dead} is not down; only a dead member can be replaced"));
+            return impossible(format!("{dead} is not down; only a dead node can be replaced"));
         }
         let admitted = state.admit_for_place(request)?;
         let joiner = &request.joiner;

@@ -3,7 +3,7 @@
 //! # Invariants
 //! - [`View::nodes`] is sorted by id and includes `me`, and the rings' indexes refer to it. Not every node has a place
 //!   in a ring: a joining node waits for one, and a leaving node may still be handing over its data.
-//! - A view never changes, except for the [`Health`] of its members.
+//! - A view never changes, except for the [`Health`] of its nodes.
 
 use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::key::{DATABASES, Partition, Partitions};

@@ -109,7 +109,7 @@ pub(super) fn wind_clock(config: &Config, opened: &Opened) -> Result<(NodeClock,
     opened.data_dir.write_lease(lease)?;
     clock.extend(lease);
     if opened.truncated {
-        tracing::error!("the storage has lost writes that were on disk (its journal was truncated); check this disk");
+        tracing::error!("the storage has lost writes that were on disk (its log was truncated); check this disk");
     }
     let valid_from = match opened.clean && !opened.truncated {
         true => actor_epochs_valid_from(&opened.data_dir)?,

@@ -1,4 +1,4 @@
-//! Hinted handoff (§4.6): delivers hinted copies to home nodes that have returned, then deletes them here.
+//! Hinted handoff (Dynamo paper §4.6): delivers hinted copies to home nodes that have returned, then deletes them here.
 //!
 //! # Contract
 //! - INFO and DYN.MEMBERS show the progress for each home node, and each pass over its hints is logged.
@@ -6,8 +6,9 @@
 //! - A copy counts as delivered only when its home node has fsynced it. If that node is no longer a member, or no
 //!   longer a home node of the key, the copy goes to all of the key's home nodes instead, and is deleted when all of
 //!   them have it.
-//! - Nothing is deleted if the members changed while a page was in flight, because the home nodes may have changed too.
-//!   Nothing is deleted either until more than half of the voters have confirmed that this node's ring is the latest.
+//! - Nothing is deleted if the membership changed while a page was in flight, because the home nodes may have changed
+//!   too. Nothing is deleted either until more than half of the voters have confirmed that this node's ring is the
+//!   latest.
 //! - Reads and deletes run on threads that may block, one page at a time per home node; see [`crate::dynamo::handoff`].
 
 use crate::domain::causality::{Hlc, NodeTag};

@@ -3,12 +3,12 @@
 //!
 //! # Contract
 //! - A cluster watermark is persisted before anything is collected because of it, and before it is sent with a copy.
-//! - A node that lost copies adopts the highest GC watermark of all members before it accepts copies that may be old. A
+//! - A node that lost copies adopts the highest GC watermark of all nodes before it accepts copies that may be old. A
 //!   new node moves its timestamps above that watermark before it serves clients.
 //! - When another node asks whether this node has everything on disk, the confirmation also waits for the requests that
 //!   were running when it first asked. One of them may hold a copy that is older than a deletion, and would otherwise
 //!   find no tombstone.
-//! - The cost is one report per second to each member, and about one fsync per second on each, which `appendfsync
+//! - The cost is one report per second to each node, and about one fsync per second on each, which `appendfsync
 //!   everysec` performs anyway.
 
 use crate::domain::causality::{Hlc, NodeId, NodeTag};

@@ -1,12 +1,12 @@
-//! Takes this node through a ring change (§4.9): reports its progress, copies the partitions that it gains, and hands
-//! over those that it loses. [`crate::dynamo::transfer`] decides what to copy from which node.
+//! Takes this node through a ring change (Dynamo paper §4.9): reports its progress, copies the partitions that it
+//! gains, and hands over those that it loses. [`crate::dynamo::transfer`] decides what to copy from which node.
 //!
 //! # Contract
 //! - Each version of the ring configuration starts afresh: progress and reports from another version do not count. Data
 //!   that was already copied stays, and partitions that are equal are not sent again, so copying effectively resumes
 //!   where it stopped.
 //! - A version is *known* on this node once every request that started under an earlier version has ended.
-//! - Copying starts when all members know the version, because until then a coordinator may write without the new home
+//! - Copying starts when all nodes know the version, because until then a coordinator may write without the new home
 //!   nodes. A share is complete when it has been compared leaf by leaf with enough old home nodes, and all of it is
 //!   fsynced.
 //! - All transferred data is charged to the background budget ([`crate::runtime::throttle`]) on both nodes. At most

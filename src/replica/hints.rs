@@ -1,5 +1,5 @@
-//! Hint storage for hinted handoff (§4.6). A hint records that this node holds a copy for a home node that was
-//! unreachable. It is stored separately from the object, looked up for delivery, and deleted once the copy is
+//! Hint storage for hinted handoff (Dynamo paper §4.6). A hint records that this node holds a copy for a home node that
+//! was unreachable. It is stored separately from the object, looked up for delivery, and deleted once the copy is
 //! delivered.
 //!
 //! ```text

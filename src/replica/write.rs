@@ -208,7 +208,7 @@ impl Replica {
             tracing::warn!(
                 writer,
                 ahead_ms,
-                "a write is stamped further ahead than max-clock-drift-ms allows (writer is the start of its node's \
+                "a write's timestamp is further ahead than max-clock-drift-ms allows (writer is the start of its node's \
                  id); ignoring that node's clock; this is normal for a few seconds after that node has crashed, \
                  otherwise check NTP on it"
             );

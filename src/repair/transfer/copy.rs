@@ -205,7 +205,7 @@ async fn carry_out(ctx: Ctx, effect: Effect, all: Arc<[Share]>, bytes: Arc<Atomi
             ctx.replica.throttle.allowed(Task::Transfer).await;
             let view = ctx.view();
             let Some(peer) = view.index_of_tag(source) else {
-                return Ended::NotCompared("a member has left the cluster".into());
+                return Ended::NotCompared("a node has left the cluster".into());
             };
             let of = |database: u8| partitions.get(&database).cloned().unwrap_or_default();
             let compared =
@@ -227,8 +227,8 @@ async fn stream(
     bytes: &AtomicU64,
 ) -> Result<(), String> {
     let view = ctx.view();
-    let node = view.index_of_tag(source).map(|at| &view.nodes[at]).ok_or("a member has left the cluster")?;
-    let link = node.link.as_ref().ok_or("there is no link to a member")?;
+    let node = view.index_of_tag(source).map(|at| &view.nodes[at]).ok_or("a node has left the cluster")?;
+    let link = node.link.as_ref().ok_or("there is no link to the other node")?;
     if after.is_none() {
         stale::drop_forgotten(ctx, share).await?;
         if !is_worth_it(ctx, &view, share, link).await? {

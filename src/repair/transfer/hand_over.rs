@@ -4,7 +4,7 @@
 //! - A copy is deleted only when *every* home node has it on disk, and more than half of the voters confirm that this
 //!   node's ring is the latest. Otherwise a home node might have been replaced without this node's knowledge, and the
 //!   last copies would be deleted.
-//! - The handover starts when all members know that there is a single ring again, because until then this node still
+//! - The handover starts when all nodes know that there is a single ring again, because until then this node still
 //!   receives writes.
 //! - This node compares with each home node, and sends only what that node lacks.
 //! - Copies held for other nodes have hints, and are delivered by [`handoff`](crate::repair::handoff) instead.
@@ -98,7 +98,7 @@ async fn hand_over(ctx: &Ctx, progress: &mut Progress) -> Result<(), String> {
     let is_latest = is_broken(Mutation::DeletesUnasked) || ctx.membership.is_latest(ctx.version).await;
 
     if !is_latest {
-        return Err("too few members have confirmed that this is the latest ring".to_owned());
+        return Err("too few nodes have confirmed that this is the latest ring".to_owned());
     }
     let (replica, ranges) = (ctx.replica.clone(), view.ring.partitions());
     let deleting = spawn_blocking(move || {
@@ -138,7 +138,7 @@ async fn give(ctx: &Ctx, view: &View, strays: &Strays, peer: usize) -> Result<()
     let says = |why: &dyn std::fmt::Display| format!("{}: {why}", node.address());
     let given = compare::compare_partitions(&ctx.membership, &ctx.replica, view, peer, Direction::Give, &shared);
     given.await.map_err(|error| says(&error))?;
-    let link = node.link.as_ref().ok_or("there is no link to a member")?;
+    let link = node.link.as_ref().ok_or("there is no link to the other node")?;
     let Some(key) = some_key(ctx, view, &shared).await? else { return Ok(()) };
     let conflict = view.policies[usize::from(key.database())].conflict;
     compare::give_one(link, &ctx.replica, key, conflict).await.map_err(|error| says(&error))

@@ -101,7 +101,7 @@ async fn known_elsewhere(ctx: &Ctx, share: &Share, keys: &[StorageKey]) -> Resul
     let (view, mut known) = (ctx.view(), Known::default());
     for source in &share.sources {
         let Some(node) = view.index_of_tag(*source).map(|at| &view.nodes[at]) else { continue };
-        let link = node.link.as_ref().ok_or("there is no link to a member")?;
+        let link = node.link.as_ref().ok_or("there is no link to the other node")?;
         let mut requests = Requests::default();
         keys.iter().zip(&digests).for_each(|(key, digest)| requests.read(key, *digest));
         let away = |why: &dyn std::fmt::Display| {

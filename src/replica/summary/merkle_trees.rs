@@ -1,5 +1,5 @@
 //! The Merkle trees of this node's copies, with which two home nodes find their differences without exchanging all keys
-//! (§4.7).
+//! (Dynamo paper §4.7).
 //!
 //! There is one tree for each database that has ever held data on this node. It changes atomically with the record,
 //! under the key's lock. Damaged records count as absent, so anti-entropy finds them missing and replaces them with a

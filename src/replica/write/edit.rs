@@ -60,9 +60,9 @@ impl Size {
     }
 }
 
-/// What is told to a command whose element would lie too deep between others.
-pub const TOO_DEEP: &str =
-    "ERR too many nested inserts at one place of this list; nothing was changed; rewrite the list";
+/// The error returned when too many inserts are nested at one list position.
+pub const TOO_DEEP: &str = "ERR too many inserts are nested at one position of this list; nothing was changed; \
+                            delete the list and write it again";
 
 /// What to change, and what R replicas held a moment ago.
 #[derive(Clone, Debug)]
