@@ -18,18 +18,6 @@ fn fill(connection: &mut Connection, command: &str, member: impl Fn(usize) -> St
     }
 }
 
-/// Until no node has written a page for longer than a quiet collection waits for that.
-fn wait_until_written_back(cluster: &Cluster) {
-    let (mut written, mut since) = (0, Instant::now());
-    wait::until("all is in pages", 120, || {
-        let now = info::total(cluster, "pages_written");
-        if std::mem::replace(&mut written, now) != now {
-            since = Instant::now();
-        }
-        since.elapsed().as_secs() >= 4
-    });
-}
-
 /// A command that read the whole would tell the same: the pages show it.
 fn commands_after_a_start_read_few_pages(mut cluster: Cluster) {
     let mut connection = cluster.connect(0);
@@ -42,7 +30,7 @@ fn commands_after_a_start_read_few_pages(mut cluster: Cluster) {
         .for_each(|key| fill(&mut connection, &format!("SADD {key}"), |number| number.to_string()));
     connection.done("SADD few m7 other");
     connection.done("GEOADD places 13 52 Berlin");
-    wait_until_written_back(&cluster);
+    info::wait_until_written_back(&cluster);
     cluster.nodes.iter_mut().for_each(|node| assert!(node.sigterm().success()));
     cluster.start_all();
     let (nodes, mut connection) = (cluster.nodes.len() as i64, cluster.connect(0));
@@ -135,7 +123,7 @@ fn collections_of_many_times_the_memory_are_changed_while_a_node_is_killed() {
         assert_eq!(connection.run(&format!("HSET h f{} changed", changed(step))).integer(), 0);
         assert_eq!(connection.run(&format!("ZADD z -{} m{}", step + 1, changed(step))).integer(), 0);
     }
-    wait_until_written_back(&cluster);
+    info::wait_until_written_back(&cluster);
     let first: Vec<String> = (0..900).rev().map(|step| format!("m{}", changed(step))).collect();
     for at in 0..3 {
         let mut own = cluster.connect(at);

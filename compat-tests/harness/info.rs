@@ -19,3 +19,15 @@ pub fn total(cluster: &Cluster, name: &str) -> i64 {
     let running = cluster.nodes.iter().enumerate().filter(|(_, node)| node.runs());
     running.map(|(at, _)| number(cluster, at, name)).sum()
 }
+
+/// Waits until no node has written a page for longer than a quiet collection waits for its write-back.
+pub fn wait_until_written_back(cluster: &Cluster) {
+    let (mut written, mut since) = (0, std::time::Instant::now());
+    super::wait::until("all changes are in pages", 120, || {
+        let now = total(cluster, "pages_written");
+        if std::mem::replace(&mut written, now) != now {
+            since = std::time::Instant::now();
+        }
+        since.elapsed().as_secs() >= 4
+    });
+}

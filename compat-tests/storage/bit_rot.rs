@@ -64,6 +64,8 @@ fn fill(cluster: &Cluster) {
     };
     let is_flushed = |node: &Node| files(&node.dir.join("objects/sstables")).iter().any(has_last);
     wait::until("the highest key is flushed", 20, || cluster.nodes.iter().all(is_flushed));
+    // A later write-back of the hash could fill the memtable, and its flush would take the last writes out of the log.
+    info::wait_until_written_back(cluster);
     fill_log(cluster);
 }
 
