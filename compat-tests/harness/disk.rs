@@ -35,8 +35,8 @@ impl SmallDisk {
         let mount = Command::new("mount").args(["-t", "tmpfs", "-o", &size, &name]).arg(dir).output();
         match mount {
             Ok(output) if output.status.success() => Some(SmallDisk { dir: dir.to_path_buf() }),
-            Ok(output) => skipped(String::from_utf8_lossy(&output.stderr).trim()),
-            Err(error) => skipped(&error.to_string()),
+            Ok(output) => super::skipped("a small or faulty disk", String::from_utf8_lossy(&output.stderr).trim()),
+            Err(error) => super::skipped("a small or faulty disk", &error.to_string()),
         }
     }
 
@@ -140,14 +140,7 @@ fn compile(source: &str) -> Option<(TempDir, PathBuf)> {
     compiler.args(["-shared", "-fPIC", "-O1", "-o"]).arg(&library).arg(&file);
     match compiler.output() {
         Ok(output) if output.status.success() => Some((home, library)),
-        Ok(output) => skipped(String::from_utf8_lossy(&output.stderr).trim()),
-        Err(error) => skipped(&error.to_string()),
+        Ok(output) => super::skipped("a small or faulty disk", String::from_utf8_lossy(&output.stderr).trim()),
+        Err(error) => super::skipped("a small or faulty disk", &error.to_string()),
     }
-}
-
-/// Says so straight to the terminal: what a passing test prints is swallowed otherwise.
-fn skipped<T>(why: &str) -> Option<T> {
-    let line = format!("\nSKIPPED, NOT TESTED: this machine gives no such disk: {why}\n");
-    let _ = std::io::stderr().write_all(line.as_bytes());
-    None
 }

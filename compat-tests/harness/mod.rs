@@ -29,3 +29,11 @@ pub mod resp;
 pub mod still_disk;
 pub mod table;
 pub mod wait;
+
+/// Reports a test that this machine cannot run. It writes straight to the terminal, because the test runner hides
+/// what a passing test prints.
+pub fn skipped<T>(needs: &str, why: &str) -> Option<T> {
+    let line = format!("\nSKIPPED, NOT TESTED: this test needs {needs}: {why}\n");
+    let _ = std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes());
+    None
+}

@@ -33,8 +33,10 @@ impl StillDisk {
                 std::fs::remove_dir(dir.join("lost+found")).expect("it is empty");
                 Some(disk)
             }
-            Ok(output) => skipped(String::from_utf8_lossy(&output.stderr).trim()),
-            Err(error) => skipped(&error.to_string()),
+            Ok(output) => {
+                super::skipped("a file system that can be frozen", String::from_utf8_lossy(&output.stderr).trim())
+            }
+            Err(error) => super::skipped("a file system that can be frozen", &error.to_string()),
         }
     }
 
@@ -76,10 +78,4 @@ fn clear_remains() {
             let _ = Command::new("umount").args(["--lazy", dir]).status();
         }
     }
-}
-
-/// Says so where nobody misses it.
-fn skipped<T>(why: &str) -> Option<T> {
-    eprintln!("LEFT OUT: what a disk that stands still does; this machine gives none: {why}");
-    None
 }

@@ -20,8 +20,7 @@ const SMALL_BYTES: usize = 60_000;
 /// Nodes that size their budgets for a container of 64 MiB; `None` where the test may not mount a cgroup file.
 fn start(nodes: usize) -> Option<Cluster> {
     if !std::process::Command::new("unshare").args(["--mount", "true"]).status().is_ok_and(|status| status.success()) {
-        eprintln!("skipped: a private mount namespace needs root");
-        return None;
+        return crate::harness::skipped("a private mount namespace", "run it as root");
     }
     let mut cluster = Cluster::prepared(nodes, &[("cache-bytes", "16mb"), ("request-timeout-ms", "20000")], None);
     cluster.nodes.iter_mut().for_each(|node| node.memory_limit = Some(("memory.max", 8 * LIMIT as u64)));

@@ -1,7 +1,7 @@
 //! Differential test against Redis 7. It runs random sequences of all collection commands through the evaluators on an
 //! in-memory map, and on a real Redis server, and requires the same replies.
 //!
-//! The test runs only if `COMPAT_ORACLE=host:port` is set, and it empties databases 8 and 9 of that server.
+//! The tests need `--include-ignored` and `COMPAT_ORACLE=host:port`, and they empty databases 8 and 9 of that server.
 //! `COLLECTIONS_SEQUENCES` sets the number of sequences, and `COLLECTIONS_SEED` selects the first one.
 
 pub(super) mod model;
@@ -24,8 +24,9 @@ fn number(name: &str, default: u64) -> u64 {
 }
 
 #[test]
+#[ignore = "needs a Redis server at COMPAT_ORACLE"]
 fn random_sequences_are_answered_as_redis_answers_them() {
-    let Ok(address) = std::env::var("COMPAT_ORACLE") else { return };
+    let address = std::env::var("COMPAT_ORACLE").expect("COMPAT_ORACLE is host:port");
     let first = number("COLLECTIONS_SEED", 1);
     let mut complaints = Vec::new();
     for seed in first..first + number("COLLECTIONS_SEQUENCES", SEQUENCES) {
@@ -40,8 +41,9 @@ fn random_sequences_are_answered_as_redis_answers_them() {
 
 /// Thousands of elements: sketches grow out of their first encoding.
 #[test]
+#[ignore = "needs a Redis server at COMPAT_ORACLE"]
 fn large_sketches_are_those_of_redis() {
-    let Ok(address) = std::env::var("COMPAT_ORACLE") else { return };
+    let address = std::env::var("COMPAT_ORACLE").expect("COMPAT_ORACLE is host:port");
     let (mut oracle, mut model) = (Oracle::connect(&address, Protocol::Resp2, "8"), Model::default());
     for round in 0..400 {
         let mut arguments = vec![Bytes::from("PFADD"), Bytes::from(format!("p{}", round % 3))];
