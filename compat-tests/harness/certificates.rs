@@ -1,4 +1,4 @@
-//! Certificates of authorities that live as long as a test, made by openssl.
+//! Creates temporary certificate authorities (CAs) and certificates for a test, using `openssl`.
 
 use super::clients::run;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Several nodes that know each other.
+//! Starts and controls a cluster of several nodes.
 
 use super::network::Network;
 use super::node::Node;

@@ -1,6 +1,6 @@
-//! A clock of its own for a process: libfaketime answers its questions for the time, with what a file says added.
+//! Gives a process its own clock: libfaketime intercepts the calls that read the time and adds an offset from a file.
 //!
-//! Only the wall clock lies; the steady clock, by which timers and timeouts go, does not.
+//! Only the wall clock is shifted. The monotonic clock, which timers and timeouts use, is not affected.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,4 @@
-//! Reading INFO.
+//! Parses the output of `INFO`.
 
 use super::cluster::Cluster;
 

@@ -1,9 +1,10 @@
-//! How many nodes may run at one time, whatever the number of test threads: on a busy machine a node that waits for its
-//! turn looks dead to its peers. A test that measures time has the machine for itself ([`alone`]): what it measures is then
-//! Dynamis and not the tests beside it.
+//! Limits how many nodes run at once, regardless of the number of test threads. On a busy machine, a node that is
+//! waiting for a CPU looks dead to its peers. A test that measures time runs exclusively ([`alone`]), so that it
+//! measures Dynamis and not the other tests.
 //!
-//! Who waits is served in order of coming, so that one who wants many is not passed for ever by those who want few. Who
-//! holds some already waits in no line for more: the first in it may be waiting for just those.
+//! Waiting tests are served in arrival order, so tests that need few permits cannot starve a test that needs many. A
+//! test that already holds permits bypasses the queue when it needs more, because the first test in the queue may be
+//! waiting for the permits that it holds.
 
 use std::cell::Cell;
 use std::sync::{Condvar, Mutex, PoisonError};

@@ -1,4 +1,4 @@
-//! Reads Prometheus's text format, and takes nothing that it forbids or advises against.
+//! Parses the Prometheus text format, and rejects anything that the format forbids or discourages.
 
 use std::collections::{BTreeMap, BTreeSet};
 

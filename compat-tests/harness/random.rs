@@ -1,4 +1,4 @@
-//! Random numbers that can be had again: a seed is printed with every failure.
+//! Reproducible random numbers. Every failure prints its seed.
 
 /// A xorshift generator.
 pub struct Random(u64);

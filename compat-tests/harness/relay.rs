@@ -1,7 +1,8 @@
-//! A slow road to a node: what others send it arrives later, what it answers does not.
+//! A TCP proxy that delays the traffic sent to a node, but not the node's responses.
 //!
-//! The node tells the others the relay's address as its own. The relay takes their connections and passes on every byte after
-//! the delay, in order, without holding up those behind it. Threads end with their connections.
+//! The node announces the relay's address as its own. The relay accepts connections from the other nodes and forwards
+//! every byte after the delay, in order. Delaying one byte adds no further delay to the bytes behind it. The relay's
+//! threads exit when their connections close.
 
 use super::network::Network;
 use super::node::Node;

@@ -1,7 +1,8 @@
-//! Requests and the replies they must get, as tables one can read.
+//! Readable tables of requests and their expected replies.
 //!
-//! `("SET k v EX 10", "+OK")`: the request as in a terminal, the reply in the text form of [`Value`]. A reply that ends
-//! in `…` need only begin so; `(:1..10)` is an integer between the two, both included; `*` is anything but an error.
+//! In a row such as `("SET k v EX 10", "+OK")`, the request is written as in a terminal and the reply in the text form
+//! of [`Value`]. An expected reply that ends in `…` matches as a prefix, `(:1..10)` matches an integer in that
+//! inclusive range, and `*` matches anything except an error.
 
 use super::resp::{Connection, Value};
 

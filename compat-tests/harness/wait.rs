@@ -1,4 +1,4 @@
-//! Waiting by looking.
+//! Waits for a condition by polling it.
 
 use std::time::{Duration, Instant};
 

@@ -1,8 +1,9 @@
-//! What must hold when everything is healed, whatever went wrong before.
+//! Checks the invariants that must hold after all faults have healed, whatever the faults were.
 //!
-//! The replicas note every write event as they name it ([`Minted`]): its dot, the siblings it replaced, the context it
-//! was given. With what the clients remember, that is the whole truth about who had seen what; nothing is guessed from
-//! contexts that lie in the replicas now, which may be wrong or, where the past is settled, gone.
+//! Replicas record every write event when they assign its dot ([`Minted`]): the dot, the siblings that it replaced, and
+//! the context that it was given. Together with the clients' records, this is the complete causal history. The checker
+//! infers nothing from the contexts currently stored in the replicas, which may be wrong, or garbage-collected once
+//! they are causally stable.
 
 use crate::clients::{History, Outcome, Written};
 use crate::machine::Machine;

@@ -1,4 +1,4 @@
-//! Clients that write values nobody else writes, and remember what they were told.
+//! Simulated clients that write unique values and record the replies.
 
 use crate::connection::Connection;
 use crate::counting::{AMOUNTS, Addition, COUNTERS};

@@ -1,4 +1,4 @@
-//! Histories written by hand for the rules of collections. A, B and C are the homes of the hash `k`.
+//! Scripted histories that test the rules of collections. A, B and C are the home nodes of the hash `k`.
 
 use crate::faults::{End, Fault};
 use crate::histories::{History, three};

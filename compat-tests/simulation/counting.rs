@@ -1,7 +1,8 @@
-//! What clients added to counters, and what must come out when everything is healed.
+//! Records the increments that clients send, and checks the counters after all faults have healed.
 //!
-//! No client knows the number; each knows what it asked to be added and what it was told. So the number lies between what
-//! was acknowledged and what was sent, and what was refused is not in it.
+//! No client knows a counter's value; each knows only its own increments and their replies. The value must therefore be
+//! between the sum of the acknowledged increments and the sum of all that were sent, and must not include rejected
+//! increments.
 
 use crate::clients::Outcome;
 use dynamis::domain::key::StorageKey;

@@ -1,4 +1,4 @@
-//! A disk as a crash leaves it: what was not synced may be gone, and sometimes what was synced as well.
+//! A simulated disk. A crash may lose data that was not fsynced, and sometimes fsynced data as well.
 
 use bytes::Bytes;
 use dynamis::storage::engine::{Engine, Keyspace, Visit, Write};

@@ -1,8 +1,9 @@
-//! What goes wrong, and when: drawn from the seed before the run begins.
+//! The plan of which faults occur and when. It is generated from the seed before the run begins.
 //!
-//! The promise under test is W acknowledgements surviving what W−1 machines can do to them. So the plan never has two
-//! machines forget within the second that their logs may lag (unless every commit is synced), and at most one loses what
-//! it had synced, before any other forgot anything; everything else may happen at any time and together.
+//! The guarantee under test is that a write with W acknowledgements survives the failures of W−1 machines. The plan
+//! therefore never lets two machines lose data within the one second by which their logs may lag (unless every commit
+//! is fsynced). At most one machine loses fsynced data, and only before any other machine has lost anything. All other
+//! faults may occur at any time and in any combination.
 
 use crate::moves::{self, Move};
 use rand::rngs::StdRng;

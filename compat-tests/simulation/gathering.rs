@@ -1,7 +1,8 @@
-//! What clients put into sets and took out of them, and what must be in there when everything is healed.
+//! Records the members that clients add to and remove from sets, and checks the sets after all faults have healed.
 //!
-//! Each member is put in once, by one client, and taken out at most once, after that. So whatever was acknowledged is either in there or was taken
-//! out, and what was taken out never comes back, however late a copy of it turns up.
+//! Each member is added once, by one client, and is removed at most once afterwards. Every acknowledged member must
+//! therefore be present unless it was removed, and a removed member must never reappear, however late a copy of it
+//! arrives.
 
 use crate::clients::Outcome;
 use dynamis::domain::collection::Held;

@@ -1,4 +1,5 @@
-//! Histories written by hand, for rules that a random one hardly ever needs: each breaks a promise when its rule is left out.
+//! Scripted histories for rules that random histories rarely exercise. Each history would violate a guarantee without
+//! its rule.
 
 use crate::faults::{End, Fault, Plan};
 use crate::resp::Value;

@@ -1,4 +1,4 @@
-//! A machine: its disk and its clock stay, its software comes and goes.
+//! A simulated machine. Its disk and clock persist while the node on it stops and restarts.
 
 use crate::clients::PORT;
 use crate::disk::Disk;

@@ -1,16 +1,17 @@
-//! Whole nodes in a simulated world, drawn from seeds: networks fail, machines die, disks forget, clocks jump; and when
-//! all is healed, every promise must have been kept. See docs/developing.md.
+//! Deterministic simulation of complete nodes. A seed determines the faults: network failures, machine crashes, data
+//! loss on disks, and clock jumps. After all faults have healed, every guarantee must have held. See
+//! docs/developing.md.
 //!
 //!     cargo test --features simulation --test simulation                        every test
 //!     SIMULATION_SEED=17 cargo test --features simulation --test simulation -- seeds     one seed
 //!
 //! | variable | meaning |
 //! |---|---|
-//! | `SIMULATION_SEED` | only this seed |
-//! | `SIMULATION_SEEDS` | so many seeds, from 0 or from `SIMULATION_FROM` on |
-//! | `SIMULATION_SECONDS` | goes on with new seeds until this time is over |
-//! | `DYNAMIS_MUTATION` | breaks a rule on purpose: a name of `Mutation` |
-//! | `SIMULATION_LOG` | a filter such as `debug`: what the nodes say, with their names and the simulated time |
+//! | `SIMULATION_SEED` | runs only this seed |
+//! | `SIMULATION_SEEDS` | the number of seeds to run, starting at 0 or at `SIMULATION_FROM` |
+//! | `SIMULATION_SECONDS` | keeps running new seeds for this many seconds |
+//! | `DYNAMIS_MUTATION` | deliberately breaks a rule; the value names a `Mutation` |
+//! | `SIMULATION_LOG` | a filter such as `debug`; prints the nodes' logs with node names and the simulated time |
 
 mod checker;
 mod clients;

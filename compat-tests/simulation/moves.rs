@@ -1,8 +1,8 @@
-//! Changes of the ring while everything else goes wrong: nodes join, leave, die and are replaced, get another weight, and
-//! databases get other quorums.
+//! Ring changes that run during the other faults: nodes join, leave, die and are replaced, or change their weight, and
+//! databases change their quorums.
 //!
-//! Operators are stubborn: they ask one node after the other until one says yes, also in the middle of a cut. When all is healed
-//! every change must come to its end.
+//! The simulated operator retries a request on one node after another until a node accepts it, even during a network
+//! partition. Every change must complete after all faults have healed.
 
 use crate::clients::PORT;
 use crate::connection::Connection;

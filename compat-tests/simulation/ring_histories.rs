@@ -1,7 +1,8 @@
-//! Histories written by hand in which the ring changes: each breaks a promise when its rule is left out.
+//! Scripted histories with a ring change. Each history would violate a guarantee without its rule.
 //!
-//! Who plays which part is found from the two rings: they are known before anything changes. A moment in the middle of a change is
-//! caught by looking each millisecond, and kept by cutting off somebody whom the next step waits for.
+//! The role of each node is derived from the old and the new ring, which are both known in advance. A test detects an
+//! intermediate state of a change by polling every millisecond, and holds the change there by isolating a node that the
+//! next step waits for.
 
 use crate::faults::{End, Fault, Plan};
 use crate::histories::History;

@@ -1,4 +1,4 @@
-//! One run: a plan is carried out, everything is healed, and the promises are held against what is left.
+//! One simulation run: executes a fault plan, heals all faults, and checks the guarantees against the final state.
 
 use crate::checker;
 use crate::clients::{self, History, PORT};

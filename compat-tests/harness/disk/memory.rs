@@ -1,8 +1,8 @@
-//! What a real disk would have of what a node wrote, by what `disk.c` tells.
+//! Models which of a node's writes would be durable on a real disk, based on the calls that `disk.c` reports.
 //!
-//! As Linux does it, page by page: an fsync brings to disk what was written since the last one. One that fails brings nothing,
-//! and the pages count as written all the same: the next one leaves them out, unless they are written to once more. Names of files are
-//! taken for durable.
+//! The model works page by page, as Linux does. An fsync persists the pages written since the previous fsync. A failed
+//! fsync persists nothing but still marks the pages as clean, so the next fsync skips them unless they are written
+//! again. File names are assumed to be durable.
 
 use std::collections::HashMap;
 use std::fs::File;
