@@ -1,6 +1,7 @@
-//! What sixteen keys cost on the way between two nodes: packed, framed, read, unpacked, and the answers back.
+//! Measures the cost of sending sixteen keys between two nodes: encoding, framing, reading and decoding the requests,
+//! and returning the responses.
 //!
-//! Sixteen is a pipeline's worth: what one client's read buffer sends to each peer in one frame.
+//! Sixteen is a typical pipeline: the requests from one client's read buffer go to each peer in one frame.
 
 mod inputs;
 

@@ -1,4 +1,4 @@
-//! What the benches of the hot parts are fed: requests as a client sends them, keys and objects as they leave.
+//! Inputs for the hot-path benchmarks: requests as a client sends them, and the resulting keys and objects.
 #![allow(dead_code, reason = "each bench uses some of it")]
 
 use bytes::Bytes;

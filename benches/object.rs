@@ -1,7 +1,8 @@
-//! What a key's object costs: writing over it, writing beside it, merging two replicas' copies, to bytes and back.
+//! Measures the operations on a key's object: overwriting it, adding a sibling, merging the copies of two replicas,
+//! encoding and decoding.
 //!
-//! Two shapes: `plain` is what SET leaves, one value by one actor. `siblings` is a busy shopping cart: three nodes have
-//! written it, two values are waiting to be merged, one of them expires.
+//! There are two shapes. `plain` is the result of `SET`: one value written by one actor. `siblings` models a busy
+//! shopping cart: three nodes have written it, and it has two unmerged values, one of which has an expiry time.
 
 mod inputs;
 

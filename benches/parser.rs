@@ -1,7 +1,7 @@
-//! What parsing and encoding cost, beside redis-protocol doing the same: requests in, replies out.
+//! Measures parsing requests and encoding replies, and compares both with `redis-protocol`.
 //!
-//! The batches are those of a client that pipelines sixteen commands. The parser stays hand-written, and so do the
-//! replies, for as long as these numbers say that it is worth it.
+//! Each batch is a pipeline of sixteen commands. Dynamis keeps its own parser and encoder as long as these numbers
+//! justify them.
 
 mod inputs;
 

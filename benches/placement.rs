@@ -1,7 +1,7 @@
-//! How evenly keys are spread, and what a change of the members moves: the paper's Figure 8 (§6.2), and joins and leaves of clusters
-//! of 1 to 64 nodes.
+//! Measures how evenly keys are distributed and how much data a membership change moves. It covers Figure 8 of the
+//! Dynamo paper (§6.2), and joins and leaves in clusters of 1 to 64 nodes.
 //!
-//! It measures no time, so any build will do: `cargo test --bench placement`.
+//! It measures no time, so any build profile works: `cargo test --bench placement`.
 
 use dynamis::domain::causality::NodeId;
 use dynamis::domain::key::{Partition, Partitions};

@@ -1,4 +1,5 @@
-//! What counting costs: one GET and one SET from start to verdict, N=3 R=W=2, and what a dead home adds.
+//! Measures the quorum logic for one `GET` and one `SET` from start to outcome, with N=3 and R=W=2, and the extra cost
+//! when a home node is down.
 
 mod inputs;
 

@@ -1,4 +1,5 @@
-//! What a changed member list costs: every node computes the whole ring anew. And what each request pays to use it.
+//! Measures the cost of a membership change, for which every node recomputes the whole ring, and the cost of a ring
+//! lookup, which every request pays.
 
 use criterion::{Criterion, criterion_group, criterion_main};
 use dynamis::domain::causality::NodeId;

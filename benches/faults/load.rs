@@ -1,4 +1,4 @@
-//! Clients whose every operation is timed, each with keys of its own.
+//! Clients that time every operation. Each client uses its own keys.
 
 use crate::harness::resp::{Connection, Value};
 use crate::standstill::Standstills;

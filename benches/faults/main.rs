@@ -1,23 +1,26 @@
-//! What faults cost, measured: prints a Markdown table.
+//! Measures the cost of faults and prints a Markdown table.
 //!
 //! ```text
 //! benches/faults/run [--keys 200000] [--million 1000000] [--seconds 10] [--only kill,wipe,cut,difference]
 //! ```
 //!
-//! Three nodes (N=3, R=W=2), each in a network of its own, release build. Clients of every node set and get keys that all hold
-//! a value already; the third node is killed, killed and wiped, or cut off for three times `--seconds`, and comes back
-//! while they go on.
+//! The benchmark runs three nodes of a release build (N=3, R=W=2), each in its own network namespace. Clients of every
+//! node set and get keys that already hold a value. The third node is killed, killed and wiped, or partitioned for
+//! three times `--seconds`, and it returns while the clients continue.
 //!
-//! - *failed*: operations that were answered by an error or not at all, of the clients of the other two nodes, and of its own.
-//! - *longest gap*: between two good answers that one client of the other two nodes got, from the fault to the end; beside it
-//!   the same for as long a time just before the fault: what load and disk cost anyway. Times in which the whole (virtual)
-//!   machine stood still are left out; how long those were, at the longest within one gap, is a column of its own.
-//! - *lost*: keys whose last acknowledged version, or a later one, is on no node's disk in the end.
-//! - *whole after*: from its return (it answers PING; the cut is healed) until its own disk holds, of every key, what
-//!   was acknowledged before that. Looking takes time, too, which is in it.
+//! - *failed*: the operations that got an error or no reply, counted separately for the clients of the other two nodes
+//!   and for the clients of the third node.
+//! - *longest gap*: the longest time between two successful replies to one client of the other two nodes, from the
+//!   fault to the end of the run. The same figure for an equally long period just before the fault shows the baseline
+//!   cost of the load and the disk. Pauses of the whole (virtual) machine are subtracted; a separate column shows the
+//!   most paused time within one gap.
+//! - *lost*: the keys for which no node's disk holds the last acknowledged version, or a later one, at the end.
+//! - *whole after*: the time from the node's return (it answers PING, or the partition heals) until its own disk holds
+//!   every write that was acknowledged before the return. This includes the time that the check takes.
 //!
-//! The last row: `--million` keys in a database that keeps no hints (strict); one of a thousand is changed while the third node
-//! is down; how long comparing takes to make it whole, and how many bytes all nodes' comparisons cost in that time.
+//! The last row uses `--million` keys in a strict database, which stores no hints. One key in a thousand is changed
+//! while the third node is down. The row shows how long anti-entropy takes to repair that node, and how many bytes the
+//! exchanges of all nodes transfer in that time.
 
 #[path = "../../compat-tests/harness/mod.rs"]
 #[expect(dead_code, reason = "shared with the tests, `cargo test --test compat`, which use the rest of it")]

@@ -1,6 +1,7 @@
-//! When the whole machine stood still: a virtual one is taken off its processors now and then, for tens of milliseconds.
+//! Detects pauses of the whole machine. A virtual machine is occasionally descheduled for tens of milliseconds.
 //!
-//! A watchman who outranks everybody looks at the clock each millisecond. When he looks late, nobody else was awake either.
+//! A thread with the highest priority reads the clock every millisecond. If it wakes late, no other thread was running
+//! either.
 
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};

@@ -1,12 +1,13 @@
-//! How many instructions the hot parts take: the same on a busy machine as on a quiet one, so that a regression shows anywhere.
+//! Counts the instructions that the hot paths execute. The counts do not depend on the machine's load, so they reveal a
+//! regression on any machine.
 //!
 //! ```text
-//! benches/instructions/run            counts, and fails where a count has grown by more than a twentieth
-//! benches/instructions/run --accept   counts, and keeps the counts as what is expected
+//! benches/instructions/run            counts, and fails if a count has grown by more than 5%
+//! benches/instructions/run --accept   counts, and saves the counts as the new baseline
 //! ```
 //!
-//! What is kept is in `expected.txt`. Each part is what the bench of its name times; what it is fed is made beforehand and is
-//! not counted.
+//! The baseline is in `expected.txt`. Each part runs the code that the benchmark of the same name times. Its input is
+//! prepared beforehand and is not counted.
 
 #![allow(missing_docs, reason = "the macros make items that nobody can document")]
 

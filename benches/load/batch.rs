@@ -1,4 +1,4 @@
-//! The requests of one write: P commands, and the WAITs that go with them.
+//! The requests sent in one socket write: P pipelined commands and their `WAIT` commands.
 
 /// What is asked of the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

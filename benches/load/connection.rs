@@ -1,4 +1,4 @@
-//! One connection in a closed loop: a batch out, all its replies in, the next batch.
+//! One connection in a closed loop: it sends a batch, reads all the replies, and then sends the next batch.
 
 use crate::batch::{Batches, Plan};
 use crate::replies::Tally;

@@ -1,7 +1,7 @@
-//! Which keys are asked of whom: what a client knows that has read CLUSTER NODES.
+//! Assigns keys to nodes, as a client does after reading `CLUSTER NODES`.
 //!
-//! Letters sorted by street before the postmen leave. Each node says on its cluster view which slots it is master of; its
-//! connections then ask for keys of these slots only, as the cluster clients of Redis do.
+//! Each node's cluster view reports the slots for which the node is master. The connections to that node then request
+//! only keys in those slots, as Redis Cluster clients do.
 
 use crate::batch::key;
 use crate::resp::{Connection, Value};

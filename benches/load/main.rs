@@ -1,23 +1,23 @@
-//! A load generator that asks every system the same way, and costs little itself.
+//! A low-overhead load generator that sends the same requests to every system under test.
 //!
-//! A row of customers, each of whom hands in a slip, waits for the answer, and hands in the next: a closed loop. One
-//! customer is one connection; a slip carries P commands. redis-benchmark does the same, but knows no p99.9, cannot send
-//! WAIT behind its SETs, and talks to one address.
+//! Each connection runs a closed loop: it sends a batch of P commands, waits for the replies, and sends the next batch.
+//! redis-benchmark does the same, but it does not report p99.9, cannot send `WAIT` after its `SET` commands, and
+//! connects to only one address.
 //!
 //! ```text
 //! load --addresses HOST:PORT,… --task set|get|mixed|fill [--requests 100000] [--clients 50] [--threads 1] [--pipeline 1]
 //!      [--command "HSET hash:{key} field:{digit} {value}"] [--keys 100000] [--value-bytes 100] [--wait none|each|batch] [--replicas 1] [--routed] [--seconds-max 120]
 //! ```
 //!
-//! `--command` is sent instead of SET and GET: at the end of a word `{key}` is a key's number, `{digit}` and `{score}` are one or six digits by chance, and
-//! `{value}` is a value.
+//! `--command` is sent instead of `SET` and `GET`. At the end of an argument, `{key}` is replaced by a key's number,
+//! `{digit}` by one random digit, `{score}` by six random digits, and `{value}` by a value.
 //!
-//! Connections are dealt out over the addresses in turn; with `--routed`, which wants the addresses of a cluster view, each
-//! asks for its node's keys only. One line of JSON goes to standard output: what was done, in which time, and latencies in
-//! microseconds. It ends with an error when an answer is missing, but not when one is an error reply: those are counted, and
-//! it is for the caller to judge them.
+//! Connections are assigned to the addresses round-robin. With `--routed`, which requires the addresses of a cluster
+//! view, each connection requests only the keys of its node. The tool prints one line of JSON to standard output with
+//! the work done, the elapsed time, and the latencies in microseconds. It exits with an error if a reply is missing.
+//! Error replies are only counted, and the caller must evaluate them.
 //!
-//! What it refuses to do: check values, follow redirections, run longer than it was told.
+//! The tool does not check values, follow redirections, or run past its time limit.
 
 mod batch;
 mod connection;

@@ -1,7 +1,7 @@
-//! Counting replies without looking inside them.
+//! Counts replies and error replies without decoding their contents.
 //!
-//! A turnstile: it counts who passes and notices who complains. Replies may be cut anywhere; what is incomplete waits
-//! for the next read. An array counts as one reply once all its items are there; arrays in arrays are refused, for no command of this tool gets one.
+//! A read may end anywhere in a reply; the incomplete part is kept for the next read. An array counts as one reply once
+//! all its elements have arrived. Nested arrays are rejected, because no command that this tool sends returns one.
 
 /// What was counted. Fields only grow.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

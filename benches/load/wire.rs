@@ -1,4 +1,4 @@
-//! A connection that never blocks: requests queue up to go out, replies are counted as they come in.
+//! A non-blocking connection that queues outgoing requests and counts replies as they arrive.
 
 use crate::replies::{Counter, Tally};
 use std::io::{ErrorKind, Read, Write};

@@ -1,14 +1,17 @@
-//! An open loop: requests go out when they are due, whether or not those before them were answered.
+//! An open-loop load generator: it sends each request at its scheduled time, whether or not earlier requests have been
+//! answered.
 //!
-//! A postman who posts a letter every so many minutes by the church clock, and notes for each how long after its time the answer
-//! lay in the box. When the office is shut for a second he does not politely stop writing: those letters wait, too, and count.
+//! This avoids coordinated omission. If a server stalls for a second, the generator keeps sending, and the waiting time
+//! of those requests is measured too.
 //!
 //! # Contract
-//! - Latency counts from when a request was due. What the generator itself is late is in it, and is noted beside it.
-//! - One thread, so that load and servers share few cores evenly; connections in turn, [`CONNECTIONS`] in all, over all nodes.
-//! - A connection that breaks fails what was under way on it. Its requests then go to the next node that takes one, until
-//!   [`Control::call_home`].
-//! - At most [`UNANSWERED_MAX`] requests are under way; one that is due beyond that fails.
+//! - Latency is measured from a request's scheduled time. It includes the generator's own lag, which is also reported
+//!   separately.
+//! - The generator uses one thread, so that it shares a few cores evenly with the servers. It uses [`CONNECTIONS`]
+//!   connections round-robin, spread over all nodes.
+//! - When a connection breaks, its in-flight requests fail. Its later requests go to the next node that accepts a
+//!   connection, until [`Control::call_home`] is called.
+//! - At most [`UNANSWERED_MAX`] requests are in flight. A request that is due beyond that limit fails.
 
 use crate::batch::{Batches, Plan};
 use crate::reckoning::sample::{Outcome, Sample, microseconds};

@@ -1,4 +1,4 @@
-//! What this was measured on.
+//! Describes the machine that the benchmark runs on.
 
 use std::process::Command;
 

@@ -1,15 +1,16 @@
-//! How late the last one in a thousand is, while nothing happens and while everything does: prints a Markdown table.
+//! Measures tail latency (p99.9) in steady state and during faults and background work, and prints a Markdown table.
 //!
 //! ```text
 //! benches/tail/run [--record] [--quick] [--rate REQUESTS_PER_SECOND] [--svg docs/latency.svg]
 //! ```
 //!
-//! Four nodes (N=3, R=W=2, everysec, real processes on 127.0.0.1; with three nobody could keep a hint), half SETs and half GETs of 100 B values, first in a closed
-//! loop, which gives the top rate, then in an open loop at half of it ([`generator`]), while one thing after the other is done
-//! to the nodes ([`stage`]). What is due in a phase belongs to it. See [`reckoning`] for what the figures are.
+//! The benchmark runs four nodes as real processes on 127.0.0.1 (N=3, R=W=2, everysec); with only three, no node could
+//! store a hint. The load is half `SET` and half `GET`, with 100 B values. A closed loop first finds the maximum rate.
+//! An open loop ([`generator`]) then runs at half that rate while a sequence of events is applied to the nodes
+//! ([`stage`]). A request belongs to the phase in which it was scheduled. [`reckoning`] defines the figures.
 //!
-//! The third node's directory is an ext4 file system on a loop device, so that it can be frozen; where the system does not
-//! give one (it takes root), the phase of the standing disk is left out, loudly.
+//! The third node's directory is an ext4 file system on a loop device, so that it can be frozen. This requires root. If
+//! the file system cannot be created, the benchmark prints a warning and skips the stalled-disk phase.
 
 #[path = "../load/batch.rs"]
 #[expect(dead_code, reason = "the load generator uses more of it; its tests are run there")]

@@ -1,6 +1,7 @@
-//! What is done to the nodes, one thing after the other, while the load goes on.
+//! The sequence of events that is applied to the nodes while the load runs.
 //!
-//! Each phase checks that what it is named for did happen: a backlog that is never there drains very smoothly.
+//! Each phase verifies that its event really occurred. Otherwise a phase could, for example, report good latency for
+//! draining a backlog that never existed.
 
 use crate::batch::Plan;
 use crate::generator::{Control, Load};

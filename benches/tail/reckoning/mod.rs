@@ -1,9 +1,8 @@
-//! What the tail's measuring comes down to when sockets and processes are taken away: times in, a table and a picture out.
+//! The parts of the tail latency benchmark that need no sockets or processes. They schedule the requests at fixed
+//! times, record the latency of each, and turn the samples into a table and a chart.
 //!
-//! A railway's office: the timetable says when trains leave whether or not the last one has arrived, clerks note how late each
-//! came in, and at the month's end somebody draws the chart. Nobody here has ever seen a train.
-//!
-//! These modules are a test program of their own (`cargo test --test tail`), for a program that measures has none.
+//! These modules are also built as a separate test program (`cargo test --test tail`), because the benchmark program
+//! has no test harness.
 
 pub mod marked;
 pub mod phase;

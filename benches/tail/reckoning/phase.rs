@@ -1,4 +1,4 @@
-//! The parts of a run, and what each came to.
+//! The phases of a run, and the results of each phase.
 
 use super::sample::{Outcome, Sample, microseconds};
 use hdrhistogram::Histogram;

@@ -1,4 +1,4 @@
-//! Latency over time, drawn: three lines, a band for each phase, a mark for each thing that was done to a node.
+//! Plots latency over time, with three lines, a band for each phase, and a marker for each event applied to a node.
 
 use super::phase::Phase;
 use super::sample::{Outcome, Sample};

@@ -1,4 +1,4 @@
-//! When each request is due: at fixed times, whatever became of those before it.
+//! Schedules the requests at fixed times, regardless of the outcome of earlier requests.
 
 use std::time::Duration;
 

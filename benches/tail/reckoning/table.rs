@@ -1,4 +1,4 @@
-//! The figures as Markdown.
+//! Formats the results as a Markdown table.
 
 use super::phase::{Figures, Phase};
 
