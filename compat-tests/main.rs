@@ -1,7 +1,8 @@
-//! The black box tests: the real binary, several processes, real clients, and only sockets in between.
+//! The black box tests. They run the real binary as several processes with real clients, and communicate only through
+//! sockets.
 //!
-//! One test program, so that it is linked once. `cargo test --test compat quorum::` runs the tests of one file.
-//! `compat-tests/run` installs the clients these tests need and runs everything.
+//! All tests form one program, so that it is linked only once. `cargo test --test compat quorum::` runs the tests of
+//! one file. `compat-tests/run` installs the clients that the tests need and runs everything.
 
 mod harness;
 

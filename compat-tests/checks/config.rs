@@ -1,4 +1,5 @@
-//! The files of `config/` are meant to be started with as they are: each must load and hold what it promises.
+//! Checks that each file in `config/` loads and contains the settings that it promises, because users run these files
+//! unmodified.
 
 use dynamis::config::{Asked, Config, Conflict, Loaded, load};
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! The pages (README.md and docs/) name what is there: every link leads somewhere, every path exists, and every command is listed.
+//! Checks README.md and docs/: every link resolves, every path exists, and every command is listed.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -1,9 +1,10 @@
-//! Clocks that are wrong: they lose nothing, decide nothing, and are named.
+//! Tests that a wrong clock loses no data, does not decide the order of writes, and is reported.
 //!
-//! What holds, with three members or more of which most have right clocks: a node whose clock is further off than
-//! `max-clock-drift-ms` goes by the middle of all clocks instead, so that the times by which any two nodes stamp and expire
-//! differ by that bound at most. A later write that has seen an earlier one wins whatever the clocks. Of two that have
-//! not seen each other and lie further apart than the bound, the later is shown (and, under `newest`, kept).
+//! These guarantees hold with three or more nodes, a majority of which have correct clocks. A node whose clock is off
+//! by more than `max-clock-drift-ms` follows the median of all clocks instead, so the times that any two nodes use for
+//! timestamps and expiry differ by at most that bound. A write that has seen an earlier write supersedes it regardless
+//! of the clocks. Of two concurrent writes that are further apart than the bound, the later one is returned (and, under
+//! `newest`, kept).
 
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::request;

@@ -1,8 +1,8 @@
-//! Counters: what was acknowledged counts, once, whatever coordinators, partitions and crashes.
+//! Tests that every acknowledged increment counts exactly once, across coordinators, network partitions and crashes.
 //!
-//! Clients add one and know two things of it: it was acknowledged, or it may have counted. What a node refuses ("nothing was
-//! changed") they ask for again elsewhere. So the number must lie between all acknowledged and all sent, on every node's own
-//! disk.
+//! Clients increment by one, and each increment is either acknowledged or has an unknown outcome. If a node rejects an
+//! increment ("nothing was changed"), the client retries it on another node. On every node's own disk, the counter must
+//! therefore be between the number of acknowledged increments and the number sent.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::random::Random;

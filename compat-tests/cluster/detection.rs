@@ -1,4 +1,4 @@
-//! Failure detection (§4.8.3): soon enough, and calm where a link is cut one way or flaps.
+//! Tests that failure detection (§4.8.3) is fast enough, and stays stable when a link fails in one direction or flaps.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::permits::alone;

@@ -1,4 +1,5 @@
-//! A node that was away becomes whole by itself: no client reads, no operator acts, and its own disk is what the others' are.
+//! Tests that anti-entropy repairs a node that was down. Its disk converges with the other nodes' disks without client
+//! reads or operator action.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::Connection;

@@ -1,5 +1,6 @@
-//! Expiry converges: an absolute moment inside the value, the same on every node, set anew by the newest word
-//! (§2 of the design; commands about it answer as Redis's do, see `commands`).
+//! Tests that expiry converges. The expiry time is an absolute time stored in the value, it is the same on every node,
+//! and the latest change wins (see docs/design.md). The tests in `commands` check that the expiry commands reply as in
+//! Redis.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::Connection;

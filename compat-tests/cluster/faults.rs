@@ -1,12 +1,14 @@
-//! Whatever fails, writes are taken and nothing acknowledged is lost: five real processes, each in a network of its own, under
-//! a load that knows what every key may hold, and every fault one machine can play.
+//! Tests that the cluster accepts writes and loses no acknowledged write, whatever fails. Five real processes, each in
+//! its own network namespace, are subjected to every fault that one machine can inject, under a load that tracks the
+//! permitted values of every key.
 //!
-//! What counts is each node's own copy, not what the nodes answer together: `DYN.GET key LOCAL` at every home. When all is
-//! healed all homes hold the same; what was acknowledged is there, or was overwritten by a later write of the same client;
-//! what was overwritten or deleted is not; and nothing is there that nobody wrote.
+//! The tests check each node's own copy, with `DYN.GET key LOCAL` on every home node, rather than the result of a
+//! quorum read. After all faults have healed, all home nodes must hold the same data. Every acknowledged write must be
+//! present, unless a later write of the same client overwrote it. Overwritten and deleted values must be absent, as
+//! must values that no client wrote.
 //!
-//! A run is named by its seed, which fixes the faults, their nodes and their order, but not the moment at which a packet
-//! meets a fault. `compat-tests/soak-processes` runs on with ever new seeds.
+//! A run is identified by its seed. The seed determines the faults, their nodes and their order, but not their timing
+//! relative to individual packets. `compat-tests/soak-processes` keeps running these tests with new seeds.
 
 mod history;
 mod load;

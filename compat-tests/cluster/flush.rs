@@ -1,4 +1,5 @@
-//! FLUSHDB and FLUSHALL: gone everywhere at once, whoever was away, and nothing comes back.
+//! Tests that `FLUSHDB` and `FLUSHALL` take effect on the whole cluster at once, even if nodes were down, and that no
+//! flushed key reappears.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::node::Node;

@@ -1,4 +1,5 @@
-//! Hinted handoff (§4.6): what fallbacks took in for a home that was away reaches that home's own disk, and they let go of it.
+//! Tests hinted handoff (§4.6). Writes that fallback nodes accepted for a home node that was down reach that node's
+//! disk, and the fallback nodes then delete their copies.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::wait;

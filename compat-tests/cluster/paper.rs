@@ -1,4 +1,5 @@
-//! One test per claim of the paper (DeCandia et al., SOSP 2007) that stands so far; the section is in each test's doc.
+//! One test for each claim of the Dynamo paper (DeCandia et al., SOSP 2007) that holds for Dynamis. Each test's doc
+//! comment names the section.
 
 mod membership;
 mod placement;

@@ -1,4 +1,4 @@
-//! Retries (§4.4, §4.5): what a coordinator does again on its own makes no second version of one request.
+//! Tests that a coordinator's internal retries (§4.4, §4.5) never create a second version from one request.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::wait;

@@ -1,7 +1,7 @@
-//! The ring changes while clients read and write: nodes join, leave, die and are replaced (§4.8, §4.9).
+//! Tests ring changes while clients read and write: nodes join, leave, die and are replaced (§4.8, §4.9).
 //!
-//! Nothing acknowledged is lost, nothing is hidden from a read at any moment, and no client sees an error but for connections to
-//! a node that was killed. `MOVING_RING_KEYS=200000` runs the same with so many keys more.
+//! No acknowledged write may be lost, or missed by a read at any time. Clients may see errors only on connections to a
+//! node that was killed. `MOVING_RING_KEYS=200000` runs the same tests with that many additional keys.
 
 mod load;
 

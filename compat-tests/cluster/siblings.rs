@@ -1,4 +1,4 @@
-//! Concurrent writes are kept side by side until someone who has seen them settles it (§4.4).
+//! Tests that concurrent writes are kept as siblings until a write that has seen them resolves the conflict (§4.4).
 
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value, request};

@@ -1,4 +1,4 @@
-//! Slow replicas (§4.5, §6.1): reads go round them, and nobody holds them for dead.
+//! Tests that reads avoid slow replicas (§4.5, §6.1), and that no node marks a slow replica as down.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::network::Network;

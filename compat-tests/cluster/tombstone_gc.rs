@@ -1,5 +1,5 @@
-//! The past is forgotten, and stays past: deletes and expiries leave no record once they are settled, and whoever was away
-//! or asleep meanwhile brings nothing back (docs/design.md, "Causal stability").
+//! Tests the garbage collection of tombstones. Deleted and expired keys leave no record once they are causally stable,
+//! and a node that was down or paused in the meantime does not resurrect them (docs/design.md, "Causal stability").
 
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::Value;

@@ -1,5 +1,5 @@
-//! Nodes that listen on every address (`bind *`) and were told none to announce: others, and clients, are told one that they can
-//! reach.
+//! Tests nodes that listen on every address (`bind *`) and have no announce address configured. They must give other
+//! nodes and clients a reachable address.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};

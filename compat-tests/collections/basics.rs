@@ -1,4 +1,5 @@
-//! Hashes, sets, sorted sets and lists on several nodes: what is written at two of them at once, while one is away, and what all of that leaves.
+//! Tests hashes, sets, sorted sets and lists on several nodes: concurrent writes on two nodes, writes while a node is
+//! down, and the resulting state.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};

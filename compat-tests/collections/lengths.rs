@@ -1,5 +1,5 @@
-//! Short and long collections answer alike: whatever a command makes of three members it makes of thousands, through any node, also one that
-//! keeps no copy and asks a single home.
+//! Tests that commands behave the same on small and large collections, with three members or thousands. This holds
+//! through any node, including one that stores no copy and queries a single home node.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};

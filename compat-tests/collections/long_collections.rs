@@ -1,4 +1,5 @@
-//! Long lists, hashes, sets and sorted sets, which are changed and read by index: beside a model, through crashes, on one node and on several.
+//! Tests large lists, hashes, sets and sorted sets, which are read and modified through their index. The tests compare
+//! them with a model, across crashes, on one node and on several.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};

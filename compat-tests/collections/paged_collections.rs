@@ -1,4 +1,5 @@
-//! Long collections lie in pages: a command reads those that it needs, after a start as well, and no more stay in memory than there is room for.
+//! Tests that large collections are stored in pages. A command reads only the pages that it needs, even after a
+//! restart, and the cached pages stay within their memory limit.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};

@@ -1,4 +1,5 @@
-//! A collection of megabytes that is being changed all the time reaches new homes, those that have lost it, and those that were away.
+//! Tests that a continuously modified collection of several megabytes reaches new home nodes, nodes that lost it, and
+//! nodes that were down.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::Connection;

@@ -1,6 +1,7 @@
-//! What must hold for any bytes whatever: that come from clients, from other nodes, and off the disk.
+//! Properties that must hold for arbitrary bytes from clients, from other nodes and from disk.
 //!
-//! Nothing panics, and what is understood is understood in one way: however the bytes come, and written anew.
+//! No input may cause a panic. Input that parses must give the same result however it is split, and after it is encoded
+//! again.
 
 #![allow(dead_code, reason = "each fuzz target uses one of them")]
 

@@ -1,7 +1,7 @@
-//! The fuzz targets on any Rust: each is given its corpus, and changes of it that follow from a seed.
+//! Runs the fuzz targets on any Rust toolchain. Each target receives its corpus and seeded mutations of it.
 //!
-//! `FUZZ_SEED` chooses other changes, `FUZZ_ROUNDS` how many there are. The corpus is made by `cargo test --test fuzz -- --ignored`:
-//! what this release writes itself, and requests written by hand.
+//! `FUZZ_SEED` selects different mutations, and `FUZZ_ROUNDS` sets their number. `cargo test --test fuzz -- --ignored`
+//! generates the corpus from data that this release encodes and from a fixed list of requests.
 
 mod properties;
 

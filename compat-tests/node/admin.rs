@@ -1,4 +1,4 @@
-//! The admin port: metrics that say what INFO says, and whether a node lives and serves.
+//! Tests the admin port: metrics that agree with `INFO`, and the liveness and readiness checks.
 
 use crate::harness::cluster::{Cluster, free_port};
 use crate::harness::prometheus;

@@ -1,4 +1,5 @@
-//! What the system allows is less than what a setting may say: the node fits itself to it, or says so, and serves.
+//! Tests settings that exceed the operating system's limits. The node adapts to the limit or reports it, and keeps
+//! serving.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::Connection;

@@ -1,6 +1,6 @@
-//! Protected mode: who comes from another machine is let in only if somebody has decided so.
+//! Tests protected mode: a node accepts clients from other machines only if an operator has allowed that.
 //!
-//! Each node has a machine of its own, and the tests come from yet another one, or from within the node's.
+//! Each node runs on its own simulated machine. The tests connect from another machine or from the node's own.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::node::Node;

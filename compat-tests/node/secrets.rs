@@ -1,4 +1,5 @@
-//! Secrets are nowhere to be seen: not in logs, INFO, CONFIG GET, errors, SLOWLOG, MONITOR, ACL LOG, metrics or the process list.
+//! Tests that secrets never appear in logs, INFO, CONFIG GET, errors, SLOWLOG, MONITOR, ACL LOG, metrics or the process
+//! list.
 
 use crate::harness::cluster::{Cluster, free_port};
 use crate::harness::wait;

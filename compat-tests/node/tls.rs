@@ -1,6 +1,7 @@
-//! TLS: for clients, on the cluster view, and between nodes; with good, expired, foreign and missing certificates.
+//! Tests TLS for clients, on the cluster view and between nodes, with valid, expired, untrusted and missing
+//! certificates.
 //!
-//! Real clients speak it: redis-cli, redis-py and openssl.
+//! The tests use real clients: redis-cli, redis-py and openssl.
 
 use crate::harness::certificates::{Authority, Identity};
 use crate::harness::clients::{Said, python, run};

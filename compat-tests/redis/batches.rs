@@ -1,9 +1,11 @@
-//! Commands that come in one write, or in one MULTI, answer and leave behind what they do when they come one by one.
+//! Tests that pipelined commands, and commands in one `MULTI`, produce the same replies and data as when they are sent
+//! one by one.
 //!
-//! Random sequences of every command there is are sent in each way, to one node, to three and to five. With
-//! `COMPAT_ORACLE=host:port` set, a real Redis gets those it understands, too; it is emptied each time.
+//! Random sequences of all commands are sent in each way to clusters of one, three and five nodes. If
+//! `COMPAT_ORACLE=host:port` is set, the commands that Redis supports are also sent to that Redis server, which is
+//! emptied each time.
 //!
-//! `DYNAMIS_BATCHES_SECONDS` says how long it takes, `DYNAMIS_BATCHES_SEED` with which sequence it begins.
+//! `DYNAMIS_BATCHES_SECONDS` sets how long the test runs, and `DYNAMIS_BATCHES_SEED` selects the first sequence.
 
 mod collections;
 mod commands;

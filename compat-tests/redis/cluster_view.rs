@@ -1,5 +1,5 @@
-//! The second face (docs/cluster.md): `cluster-view-port` has Redis Cluster's manners, `port` has none of them, and both show the
-//! same data.
+//! Tests the cluster view (docs/cluster.md). `cluster-view-port` behaves like Redis Cluster, `port` does not, and both
+//! serve the same data.
 
 use crate::harness::cluster::{Cluster, VIEW_SECONDS};
 use crate::harness::resp::{Connection, Value};

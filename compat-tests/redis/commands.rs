@@ -1,7 +1,8 @@
-//! Commands answer as Redis 7 does: replies, options, arity and error texts, to the byte, in RESP2 and RESP3.
+//! Tests that commands match Redis 7 byte for byte in RESP2 and RESP3: replies, options, arity and error messages.
 //!
-//! The tables can be held against a real Redis: with `COMPAT_ORACLE=host:port` set, the tables of Redis's commands run there
-//! (its databases are emptied key by key as the tables go). What only Dynamis has stands in tables of its own.
+//! The tables can be verified against a real Redis. If `COMPAT_ORACLE=host:port` is set, the tables of Redis commands
+//! run on that server, and its databases are emptied key by key as they run. Features that only Dynamis has are in
+//! separate tables.
 
 mod acl;
 mod bits;

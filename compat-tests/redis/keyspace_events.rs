@@ -1,5 +1,5 @@
-//! Keyspace events on several nodes: who subscribes at any node hears what happens at all of them, and that a key has expired once. Which
-//! events there are is in `commands/keyspace_events.rs`.
+//! Tests keyspace events on several nodes. A subscriber on any node receives the events of all nodes, and receives each
+//! expiry event once. `commands/keyspace_events.rs` tests the individual event types.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};

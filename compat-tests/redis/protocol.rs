@@ -1,4 +1,5 @@
-//! The door's manners: whatever bytes come in, in whatever pieces, a node answers as Redis does, or closes, and lives on.
+//! Tests protocol handling. For any input, however it is split, a node replies as Redis does or closes the connection,
+//! and keeps running.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::node::Node;

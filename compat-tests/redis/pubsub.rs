@@ -1,5 +1,5 @@
-//! Channels over several nodes: a message published anywhere is heard everywhere, in order, and nobody who does not listen
-//! any more costs the others anything.
+//! Tests pub/sub on several nodes. A message published on any node reaches the subscribers on all nodes in order, and a
+//! subscriber that stops reading does not affect the others.
 
 use crate::harness::clients::{node, python, redis_cli};
 use crate::harness::cluster::Cluster;

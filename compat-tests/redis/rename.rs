@@ -1,4 +1,4 @@
-//! What RENAME, COPY and MOVE keep: every sibling, its expiry, and what is written while they run (§4.4).
+//! Tests that `RENAME`, `COPY` and `MOVE` preserve every sibling, its expiry time, and concurrent writes (§4.4).
 
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};

@@ -1,5 +1,5 @@
-//! SCAN, KEYS, RANDOMKEY and DBSIZE: the whole cluster from any node, and whoever is there from start to end is told, whatever
-//! happens to nodes and to other keys meanwhile.
+//! Tests that `SCAN`, `KEYS`, `RANDOMKEY` and `DBSIZE` cover the whole cluster from any node. A scan returns every key
+//! that exists for its whole duration, whatever happens to nodes and other keys in the meantime.
 
 use crate::harness::clients::redis_cli;
 use crate::harness::cluster::Cluster;

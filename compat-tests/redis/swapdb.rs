@@ -1,4 +1,5 @@
-//! SWAPDB: the same databases behind the same indexes at every node, whoever swapped them, wherever, and whoever was away.
+//! Tests that after `SWAPDB` every node maps the same indexes to the same databases, regardless of which clients and
+//! nodes ran the swaps and which nodes were down.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::node::Node;

@@ -1,5 +1,6 @@
-//! Transactions over several nodes, through real clients, and while nodes die: what was queued runs whole and in order or not
-//! at all, nil means that nothing ran, and what failed is told in its place.
+//! Tests transactions on several nodes, through real clients, and while nodes crash. The queued commands all run in
+//! order or none runs, a nil reply means that nothing ran, and a failed command's error appears at its position in the
+//! reply.
 
 use crate::harness::clients::python;
 use crate::harness::cluster::Cluster;

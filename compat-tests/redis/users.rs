@@ -1,4 +1,5 @@
-//! Users of the whole cluster: what each may do, on every node, through restarts, and where connections are cut.
+//! Tests cluster-wide ACL users: their permissions on every node and across restarts, and when their connections are
+//! closed.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::Connection;

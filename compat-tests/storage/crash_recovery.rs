@@ -1,4 +1,5 @@
-//! What was acknowledged is there: after kill -9 under load, after a restart, and a node that must not start says why.
+//! Tests that acknowledged writes survive `kill -9` under load and restarts, and that a node that refuses to start
+//! explains why.
 
 mod damage;
 pub mod load;

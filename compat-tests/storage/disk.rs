@@ -1,5 +1,5 @@
-//! A node's disk fills up, fails, or is slow: writes go on at the other nodes, reads everywhere, and when the disk is well
-//! again so is the node, without a human.
+//! Tests a node whose disk fills up, fails or is slow. Writes continue on the other nodes and reads continue on all
+//! nodes. When the disk recovers, the node recovers without operator action.
 
 mod set_aside;
 mod start_errors;

@@ -1,4 +1,5 @@
-//! A node whose disk has less free space than it must keep: it refuses what takes room, and takes what makes some.
+//! Tests a node whose free disk space is below its required reserve. It rejects writes that use space and accepts
+//! writes that free space.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::info::number as info;

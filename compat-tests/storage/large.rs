@@ -1,4 +1,5 @@
-//! Large values cost nothing to those who do not read them, and give their room back when they are gone.
+//! Tests that large values add no cost to commands that do not read them, and that their space is reclaimed once they
+//! are removed.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::node::Node;

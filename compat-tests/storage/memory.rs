@@ -1,4 +1,5 @@
-//! Large values fit the memory there is for them: who asks for more waits, and no process grows without end, or dies of it.
+//! Tests that large values stay within their memory budget. Requests that exceed the budget wait, and no process grows
+//! without bound or runs out of memory.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::info::number as info;

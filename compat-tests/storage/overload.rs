@@ -1,4 +1,5 @@
-//! More than a node can do: it slows its clients down, and does not grow, fail or fall over; work in the background yields.
+//! Tests an overloaded node. It applies backpressure to its clients instead of growing in memory, failing requests or
+//! crashing, and its background work yields to client requests.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::info::number as info;

@@ -1,11 +1,11 @@
-//! What one key may hold, judged by what its only writer was told.
+//! Determines which values a key may hold, from the replies that its only writer received.
 //!
 //! # Contract
-//! A writer writes one key after the other value, never two at a time, and notes what became of each write. In a *chain* each
-//! write names the context of the last acknowledged one, so it replaces that and all before; writes of unknown outcome
-//! may stay beside it. In a *row* of plain SETs each replaces what its coordinator happens to hold at that moment, and the
-//! moment of one whose outcome is unknown may come late: it may lie in the socket of a node that stands still, and overwrite
-//! what was acknowledged since.
+//! The writer writes values to the key one at a time and records the outcome of each write. In a *chain*, each write
+//! passes the context of the last acknowledged write, so it replaces that write and all earlier ones; writes with an
+//! unknown outcome may remain as siblings. In a *row* of plain `SET` commands, each write replaces whatever its
+//! coordinator holds when the write runs. A write with an unknown outcome may run late: it can wait in the socket of a
+//! paused node and then overwrite writes that were acknowledged in the meantime.
 
 /// What the writer was told of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Clients that write through whichever node answers, and know afterwards what every key may hold.
+//! Clients that write through any node that responds, and track which values every key may hold.
 
 use super::history::{History, Told};
 use crate::harness::cluster::Cluster;

@@ -1,4 +1,4 @@
-//! What can happen to a node of a cluster, and its end.
+//! The faults that can be injected into a node of a cluster, and how each one is healed.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::random::Random;

@@ -1,4 +1,4 @@
-//! §4.8: who belongs to the ring, and who is only away.
+//! §4.8: ring membership, and how it differs from a temporary failure.
 
 use crate::harness::cluster::{Cluster, members_of};
 use crate::harness::resp::Connection;

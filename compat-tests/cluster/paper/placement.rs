@@ -1,4 +1,4 @@
-//! §4.2, §4.3 and §6.2: who keeps what.
+//! §4.2, §4.3 and §6.2: which nodes store which keys.
 
 use super::local;
 use crate::harness::cluster::Cluster;

@@ -1,4 +1,4 @@
-//! §4.6 and §4.7: who stands in for a home that is away, and how it becomes whole again.
+//! §4.6 and §4.7: which fallback node replaces a home node that is down, and how the home node is repaired.
 
 use super::local;
 use crate::harness::cluster::Cluster;

@@ -1,4 +1,4 @@
-//! §4.4 and §6.3: deleted items, and how often a reader meets more than one version.
+//! §4.4 and §6.3: deleted items, and how often a read returns more than one version.
 
 use super::{context_and_values, local};
 use crate::harness::cluster::Cluster;

@@ -1,10 +1,13 @@
-//! Clients that write, and read back at once what they were told is written, through any node there is.
+//! Clients that write and immediately read back each acknowledged write, through any available node.
 //!
 //! # Contract
-//! - Each worker has keys of its own and sets each to ever greater numbers, so a read must show the last number that was acknowledged,
-//!   or a later one that was sent since. A smaller one is *hidden*: some acknowledged write was not seen at that moment.
-//! - It writes through one node as long as that answers: two nodes may stamp within the same millisecond.
-//! - A broken connection is no error of the node's; what it was to write may be written. An error reply is one, with the node's place.
+//! - Each worker has its own keys and sets each key to increasing numbers. A read must therefore return the last
+//!   acknowledged number, or a later one that has been sent since. A smaller number counts as *hidden*: the read missed
+//!   an acknowledged write.
+//! - A worker writes through one node for as long as that node responds, because two nodes may assign timestamps within
+//!   the same millisecond.
+//! - A broken connection does not count as an error of the node, and its write may have been applied. An error reply
+//!   counts as an error, and is recorded with the node's index.
 
 use crate::harness::random::Random;
 use crate::harness::resp::{Connection, Value};

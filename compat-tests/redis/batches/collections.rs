@@ -1,4 +1,4 @@
-//! What is sent of the commands on hashes, sets, sorted sets and lists.
+//! The request templates for the hash, set, sorted set and list commands.
 
 use super::commands::{Row, Told, row};
 

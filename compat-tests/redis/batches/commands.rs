@@ -1,6 +1,6 @@
-//! What is sent of each command, and which commands are not sent.
+//! The request templates for each command, and the list of commands that are not sent.
 //!
-//! Together they name every command that `COMMAND LIST` does. The forms' placeholders are those of [`super::forms`].
+//! Together they cover every command in `COMMAND LIST`. [`super::forms`] defines the placeholders.
 
 use super::collections;
 

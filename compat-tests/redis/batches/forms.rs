@@ -1,8 +1,8 @@
-//! Forms of commands, and the requests that chance makes of them.
+//! Request templates (forms), and the random requests generated from them.
 //!
-//! `SET $key $value EX $s`: each placeholder becomes one word, `$keys` and `$pairs` several. Few keys, values and databases, so
-//! that commands meet; times so far apart that one cannot be taken for another, and so far ahead that nothing expires
-//! meanwhile.
+//! In `SET $key $value EX $s`, each placeholder becomes one argument; `$keys` and `$pairs` become several. There are
+//! only a few keys, values and databases, so that commands interact. Expiry times are far enough apart to be
+//! distinguishable, and far enough in the future that nothing expires during a test.
 
 use super::commands::{Row, rows};
 use crate::harness::random::Random;

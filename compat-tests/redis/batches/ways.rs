@@ -1,4 +1,4 @@
-//! The ways in which one sequence of commands is sent, and what each leaves behind.
+//! The ways to send a sequence of commands, and the state that results from each.
 
 use super::commands::Told;
 use super::forms::{DATABASES, KEYS, KEYS_OF_ONE_TYPE, Request};

@@ -1,4 +1,4 @@
-//! Redis Cluster's client libraries under load while a node stops or dies under them.
+//! Tests Redis Cluster client libraries under load while a node stops or crashes.
 
 use super::is_listed;
 use crate::harness::clients::{folder, rust_clients};

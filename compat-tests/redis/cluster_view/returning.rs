@@ -1,4 +1,4 @@
-//! What cluster clients learn when a node comes back that others stood in for.
+//! Tests what cluster clients see when a node returns after other nodes have served its slots.
 
 use super::{is_listed, listing, owners};
 use crate::harness::clients::folder;

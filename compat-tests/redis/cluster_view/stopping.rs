@@ -1,4 +1,4 @@
-//! Nodes that stop, die or fall silent, and how soon the listing says so.
+//! Tests how soon the cluster view reports a node that stops, crashes or no longer responds.
 
 use super::{is_listed, key_with};
 use crate::harness::cluster::Cluster;

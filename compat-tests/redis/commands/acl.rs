@@ -1,4 +1,4 @@
-//! ACL answers as in Redis 7.
+//! Tests that `ACL` replies as in Redis 7.
 
 use super::hold;
 use crate::harness::table::Row;

@@ -1,4 +1,4 @@
-//! What Redis 7 answers about strings as bits; checked against 7.0.15.
+//! Redis 7's replies to the bitmap commands, checked against 7.0.15.
 
 use crate::harness::table::Row;
 

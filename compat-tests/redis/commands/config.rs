@@ -1,4 +1,4 @@
-//! CONFIG: several settings at once or none, Redis's names, and the file rewritten.
+//! Tests `CONFIG`: changing several settings atomically, Redis's setting names, and rewriting the file.
 
 use super::hold;
 use crate::harness::cluster::Cluster;

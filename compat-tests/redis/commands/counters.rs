@@ -1,4 +1,4 @@
-//! What Redis 7 answers to INCR and its kin; checked against 7.0.15.
+//! Redis 7's replies to `INCR` and related commands, checked against 7.0.15.
 
 use crate::harness::table::Row;
 

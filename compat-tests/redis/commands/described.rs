@@ -1,8 +1,8 @@
-//! What COMMAND INFO and COMMAND DOCS say of each command that Redis 7.0 has, too: the same, line by line.
+//! Tests that `COMMAND INFO` and `COMMAND DOCS` match Redis 7.0 line by line for every command that both servers have.
 //!
-//! `described.txt` is what redis-server 7.0.15 says of the commands of the groups that we have a part in, one block for
-//! each command and subcommand. With `COMPAT_ORACLE` set, the file is held against that server. Summaries, complexities
-//! and histories are our own words or none: they say what is true here.
+//! `described.txt` holds the output of redis-server 7.0.15 for the command groups that Dynamis implements at least in
+//! part, with one block for each command and subcommand. If `COMPAT_ORACLE` is set, the file is compared with that
+//! server. Summaries, complexities and histories describe Dynamis, so they have their own wording or are omitted.
 
 use super::Subject;
 use crate::harness::resp::{Connection, Value};

@@ -1,4 +1,4 @@
-//! What only Dynamis has, and what its documentation promises to have.
+//! Tests the features that only Dynamis has, and those that its documentation promises.
 
 use crate::harness::table::Row;
 

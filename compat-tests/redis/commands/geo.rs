@@ -1,4 +1,4 @@
-//! Places on earth: what Redis 7 answers; checked against 7.0.15.
+//! Redis 7's replies to the geospatial commands, checked against 7.0.15.
 
 use crate::harness::table::Row;
 

@@ -1,4 +1,4 @@
-//! HyperLogLogs: what Redis 7 answers; checked against 7.0.15.
+//! Redis 7's replies to the HyperLogLog commands, checked against 7.0.15.
 
 use crate::harness::table::Row;
 

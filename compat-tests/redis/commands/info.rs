@@ -1,4 +1,4 @@
-//! INFO: Redis's sections and fields, and figures that are measured.
+//! Tests that `INFO` has Redis's sections and fields, and that its figures are real measurements.
 
 use super::Subject;
 use crate::harness::cluster::Cluster;

@@ -1,4 +1,4 @@
-//! What Redis 7 answers about keys and their expiry; checked against 7.0.15.
+//! Redis 7's replies to the key and expiry commands, checked against 7.0.15.
 
 use crate::harness::table::Row;
 

@@ -1,4 +1,4 @@
-//! Lists, and SORT: what Redis 7 answers; checked against 7.0.15.
+//! Redis 7's replies to the list commands and `SORT`, checked against 7.0.15.
 
 use crate::harness::table::Row;
 

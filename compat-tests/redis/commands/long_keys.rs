@@ -1,4 +1,4 @@
-//! Keys that are longer than those that can be stored: reads find nothing, writes say so, and the connection goes on.
+//! Tests keys that are too long to store: reads find nothing, writes return an error, and the connection stays usable.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};

@@ -1,4 +1,5 @@
-//! SUBSCRIBE and its kin, PUBLISH and PUBSUB answer as in Redis 7: each request with all it is answered with.
+//! Tests that `SUBSCRIBE` and related commands, `PUBLISH` and `PUBSUB` reply as in Redis 7. Each request is listed with
+//! all its replies.
 
 use super::Subject;
 use crate::harness::resp::Connection;

@@ -1,4 +1,4 @@
-//! What Redis 7 answers about which keys there are; checked against 7.0.15.
+//! Redis 7's replies to the commands that enumerate keys, checked against 7.0.15.
 
 use crate::harness::table::Row;
 

@@ -1,4 +1,4 @@
-//! Commands about the server and the cluster whose replies have shapes rather than fixed texts.
+//! Tests the server and cluster commands whose replies have a fixed structure but variable contents.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::permits::alone;

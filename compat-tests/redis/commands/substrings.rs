@@ -1,4 +1,4 @@
-//! What Redis 7 answers about parts of strings, and what two have in common; checked against 7.0.15.
+//! Redis 7's replies to the substring commands and `LCS`, checked against 7.0.15.
 
 use crate::harness::table::Row;
 

@@ -1,4 +1,4 @@
-//! What Redis 7 answers; checked against 7.0.15.
+//! Tables of Redis 7's replies, checked against 7.0.15.
 
 use crate::harness::table::Row;
 

@@ -1,4 +1,4 @@
-//! What Redis 7 answers about transactions and about the state of connections; checked against 7.0.15.
+//! Redis 7's replies to the transaction and connection state commands, checked against 7.0.15.
 
 use crate::harness::table::Row;
 

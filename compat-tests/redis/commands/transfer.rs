@@ -1,5 +1,5 @@
-//! What Redis 7 answers to RENAME, RENAMENX, COPY, MOVE and SWAPDB; checked against 7.0.15. Keys share a hash tag, so that a
-//! cluster would take them, too.
+//! Redis 7's replies to `RENAME`, `RENAMENX`, `COPY`, `MOVE` and `SWAPDB`, checked against 7.0.15. The keys share a
+//! hash tag, so that Redis Cluster would accept them too.
 
 use crate::harness::table::Row;
 

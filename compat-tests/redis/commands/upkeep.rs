@@ -1,4 +1,5 @@
-//! Saving, stopping, MEMORY, DEBUG, FUNCTION FLUSH: what operators and tests do with a node.
+//! Tests the maintenance commands that operators and tests use: saving, shutdown, `MEMORY`, `DEBUG` and `FUNCTION
+//! FLUSH`.
 
 use super::{Subject, hold};
 use crate::harness::cluster::Cluster;

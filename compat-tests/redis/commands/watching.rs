@@ -1,4 +1,4 @@
-//! MONITOR, SLOWLOG and LATENCY answer as in Redis 7.
+//! Tests that `MONITOR`, `SLOWLOG` and `LATENCY` reply as in Redis 7.
 
 use super::Subject;
 use crate::harness::resp::{Connection, Value};

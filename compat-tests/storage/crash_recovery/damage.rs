@@ -1,5 +1,5 @@
-//! A disk that lost or changed what was written: the node comes up, never says that a key it lost is not there, and fills up
-//! from the others.
+//! Tests a disk that lost or corrupted data. The node starts, never reports a lost key as absent, and rebuilds its data
+//! from the other nodes.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::info;

@@ -1,4 +1,5 @@
-//! A queue under pushes and pops, while nodes are killed: no element is lost but those that a pop without an answer may have taken.
+//! Tests a queue under pushes and pops while nodes are killed. An element may be missing only if a pop that got no
+//! reply could have taken it.
 
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};

@@ -1,4 +1,5 @@
-//! What a node refuses to start with: one sentence, that names the thing and says what to do.
+//! Tests the conditions under which a node refuses to start. Each error is one sentence that names the cause and says
+//! what to do.
 
 use crate::harness::cluster::{Cluster, free_port};
 use crate::harness::node::command;

@@ -1,4 +1,4 @@
-//! What the checks share: collect every difference, print them, end with their number.
+//! Shared code for the checks: collects every mismatch, prints them, and exits with their count.
 
 use std::fmt::{Debug, Display};
 use std::process::ExitCode;

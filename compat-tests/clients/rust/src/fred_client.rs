@@ -1,4 +1,4 @@
-//! fred, one node and its cluster client.
+//! Checks the `fred` crate's single-node and cluster clients.
 
 use crate::check::{Checks, Failure};
 use crate::load::{self, Store};

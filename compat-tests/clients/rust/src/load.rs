@@ -1,6 +1,6 @@
-//! A cluster client under load, as view-load.py: writes and reads keys in turn until a line comes on standard input. Prints
-//! "ready" once every key was written, and at the end how many operations it ran, how long it was without a success at
-//! most, and every failure.
+//! Runs a cluster client under load, like view-load.py. It alternately writes and reads keys until a line arrives on
+//! standard input. It prints "ready" once every key has been written. At the end it prints the number of operations,
+//! the longest time without a successful operation, and every failure.
 
 use crate::check::Failure;
 use std::fmt::Display;

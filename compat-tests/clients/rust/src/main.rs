@@ -1,6 +1,11 @@
-//! Rust's client libraries against Dynamis: dynamis-compat-clients fred|redis single|cluster|load 2|3 host:port [host:port ...]
+//! Tests Rust client libraries against Dynamis.
 //!
-//! Every difference between what is expected and what came is printed; the exit code is the number of differences.
+//! ```text
+//! dynamis-compat-clients fred|redis single|cluster|load 2|3 host:port [host:port ...]
+//! ```
+//!
+//! The program prints every mismatch between an expected and an actual reply. The exit code is the number of
+//! mismatches.
 
 mod check;
 mod fred_client;

@@ -1,4 +1,4 @@
-//! redis, one node and its cluster clients.
+//! Checks the `redis` crate's single-node and cluster clients.
 
 use crate::check::{Checks, Failure};
 use crate::load::{self, Store};

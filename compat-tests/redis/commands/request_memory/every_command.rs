@@ -1,5 +1,5 @@
-//! Walks the command table, so that a new command is covered as soon as it has a row. Requests are made from `COMMAND DOCS`: whatever may be
-//! repeated is repeated, and every number is huge.
+//! Iterates over the command table, so that a new command is covered as soon as it has a row. Requests are generated
+//! from `COMMAND DOCS`: every repeatable argument is repeated, and every number is huge.
 
 use super::{GROWTH_MAX, LIMIT, MIB, SMALL_BYTES, is_oom, peak_bytes, start, transaction, wait_until_nothing_is_held};
 use crate::harness::resp::{Connection, Value};
