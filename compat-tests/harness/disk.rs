@@ -1,10 +1,9 @@
-//! Small disks, full disks, slow and failing ones.
+//! Simulates small, full, slow and failing disks.
 //!
-//! A stage set with a cellar that can be filled with sand, and a trap door that sticks when the director says so.
-//!
-//! A [`SmallDisk`] is a file system of its own in memory (tmpfs): it needs root. A [`BadDisk`] is a library laid under one
-//! node's process (`LD_PRELOAD`) that makes its fsyncs slow or fail, and knows what a real disk would have then: it needs a C
-//! compiler. Where either is missing, they say so loudly and give none.
+//! A [`SmallDisk`] is a separate in-memory file system (tmpfs), and requires root. A [`BadDisk`] is a library preloaded
+//! into one node's process (`LD_PRELOAD`) that makes its fsyncs slow or fail, and tracks which data a real disk would
+//! have persisted; it requires a C compiler. If a requirement is missing, the constructor prints a warning and returns
+//! `None`.
 
 pub mod calls;
 mod memory;

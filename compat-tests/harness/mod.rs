@@ -1,17 +1,17 @@
-//! What the tests stand on: real processes, real sockets, real cuts.
+//! The test harness: real processes, real sockets and real network partitions.
 //!
-//! A film crew's stage hands: they build a street of houses (nodes), turn off the power in one of them without warning,
-//! block the road between two, and have everything cleared away before the next scene, also when the scene went wrong.
+//! The harness starts nodes, kills them without warning, and partitions the network between them. It cleans up after
+//! each test, even if the test fails.
 //!
 //! # Contract
-//! - [`cluster::Cluster`] starts the built `dynamis-server` as processes of their own, each with a directory of its own, and
-//!   ends them when dropped, also by a panic. A node whose test process dies is killed by the kernel.
-//! - [`network::Network`] gives every node a network namespace, so that the road between any two can be blocked without a
-//!   word to either ([`network::Network::cut`]) while the test still reaches both.
-//! - [`faketime`] gives a node a clock that is wrong, and can be set while the node runs.
-//! - [`relay::Relay`] makes the road to a node slow.
-//! - [`resp`] is a client written for these tests, so that no client library's leniency hides an error.
-//! - Nothing sleeps for a guessed time: [`wait::until`] looks again and again until a deadline.
+//! - [`cluster::Cluster`] starts the built `dynamis-server` as separate processes, each with its own directory, and
+//!   stops them when it is dropped, including during a panic. If the test process dies, the kernel kills its nodes.
+//! - [`network::Network`] gives every node a network namespace, so that traffic between any two nodes can be dropped
+//!   silently ([`network::Network::cut`]) while the test still reaches both.
+//! - [`faketime`] gives a node a wrong clock, which can be changed while the node runs.
+//! - [`relay::Relay`] delays the traffic to a node.
+//! - [`resp`] is a client written for these tests, so that a lenient client library cannot hide an error.
+//! - Tests do not sleep for a guessed time: [`wait::until`] polls a condition until a deadline.
 
 pub mod clients;
 pub mod certificates;

@@ -1,10 +1,12 @@
-//! A network of one's own for each node, with roads that can be blocked.
+//! Gives each node its own network namespace, so that tests can create network partitions.
 //!
-//! Every node lives in a network namespace with one cable to a common switch, on which the test itself sits too. A road from
-//! one node to another is blocked by telling the one a hardware address for the other that nobody has: its packets leave and
-//! arrive nowhere, as with a pulled cable. Nobody is told, no connection is reset, and clients still reach both sides.
+//! Each namespace has one link to a shared bridge, to which the test is also connected. To block traffic from one node
+//! to another, the harness gives the sender a nonexistent MAC address for the receiver. Its packets are then dropped
+//! silently, as if a cable were unplugged. Neither node is notified, no connection is reset, and clients still reach
+//! both sides.
 //!
-//! It needs root and the kernel's consent; where either is missing, [`Network::new`] says so loudly and gives none.
+//! This requires root and a kernel that permits network namespaces. If either is missing, [`Network::new`] prints a
+//! warning and returns `None`.
 
 use std::io::Write;
 use std::net::Ipv4Addr;

@@ -1,4 +1,4 @@
-//! A disk that stands still when told: an ext4 file system on a loop device, frozen for a while. It takes root.
+//! A disk that stalls on demand: an ext4 file system on a loop device that can be frozen temporarily. It requires root.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Handles the section of a text between two markers.
+//! Replaces the section of a text between two markers.
 
 /// The text with the lines given in place of what stands between the marks; none where the marks are missing.
 pub fn replaced(text: &str, begin: &str, end: &str, lines: &[String]) -> Option<String> {
