@@ -97,7 +97,7 @@ fn del_live(targets: Vec<Target>, objects: Vec<Metadata>, now_ms: u64) -> Step {
     if let ([target], [head]) = (&targets[..], &objects[..])
         && head.may_stand_for_more(now_ms)
     {
-        let deletion = target.clone().operation(Edit::exclusive_kind(Work::deletion()));
+        let deletion = target.clone().operation(Edit::kind(Work::deletion()));
         return Step::Ask(smallvec![deletion], Then::Plain(count_changed));
     }
     let alone = targets.len() == 1;

@@ -199,12 +199,7 @@ impl Way {
             // A digest will do for all members, unless the home that decides has missed one: then it has to be told them.
             if self.pass == 1 && old.has_members() && old.encoded_bytes() >= LONG_BYTES {
                 let seen = Some(WatchVersion::of_live(self.from.key(), &old, now_ms));
-                return OperationKind::Edit(Box::new(Edit {
-                    work: Work::deletion(),
-                    seen,
-                    is_exclusive: true,
-                    is_atomic: false,
-                }));
+                return OperationKind::Edit(Box::new(Edit { work: Work::deletion(), seen, is_atomic: false }));
             }
             put(None, None, Basis::seen(old))
         })

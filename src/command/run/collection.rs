@@ -164,9 +164,7 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
     let request = request(entry, arguments, needs, context.session.protocol);
     match (writes, &places[..]) {
         (true, [place]) if further_keys.is_none() || !has_pattern(arguments) => {
-            let work = Work::Run(vec![request]);
-            let kind = if is_exclusive(entry) { Edit::exclusive_kind(work) } else { Edit::kind(work) };
-            let operation = context.operation(&arguments[*place], kind)?;
+            let operation = context.operation(&arguments[*place], Edit::kind(Work::Run(vec![request])))?;
             if !context.may_wait {
                 context.session.changed = Some(operation.key.clone());
             }
@@ -174,14 +172,14 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
         }
         // Whoever asks in one transaction how many there are now is told another number than anybody else who adds one.
         (false, [place]) if !context.may_wait && further_keys.is_none() && has_changed(context, &arguments[*place]) => {
-            let operation = context.operation(&arguments[*place], Edit::exclusive_kind(Work::Run(vec![request])))?;
+            let operation = context.operation(&arguments[*place], Edit::kind(Work::Run(vec![request])))?;
             Ok(Step::Ask(smallvec![operation], Then::Plain(answer)))
         }
         // An element that goes from one end of a list to the other.
         (true, [from, to])
             if matches!(&entry.name[..], "lmove" | "rpoplpush") && arguments[*from] == arguments[*to] =>
         {
-            let operation = context.operation(&arguments[*from], Edit::exclusive_kind(Work::Run(vec![request])))?;
+            let operation = context.operation(&arguments[*from], Edit::kind(Work::Run(vec![request])))?;
             Ok(Step::Ask(smallvec![operation], Then::Plain(answer)))
         }
         _ => {
@@ -232,11 +230,6 @@ fn without_repeats<'a>(
     let (own, sources) = places.split_at(first_source.min(places.len()));
     let mut seen = HashSet::new();
     own.iter().chain(sources.iter().filter(move |place| seen.insert(&arguments[**place])))
-}
-
-/// Whether only one of several clients may be told the same: who takes a member, and who adds a field that was not there.
-pub fn is_exclusive(entry: &Entry) -> bool {
-    !entry.command.is(flag::DENYOOM) || entry.name == "hsetnx"
 }
 
 /// Whether it takes members from one of the keys that it names.

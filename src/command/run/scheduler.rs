@@ -331,7 +331,6 @@ fn gather(going: &mut [Task]) -> (Vec<Operation>, Vec<Share>) {
                             shares
                                 .push(Share::Amounts { operation: at, amounts: behind(requests.len(), others.len()) });
                             requests.append(others);
-                            edit.is_exclusive |= more.is_exclusive;
                         }
                         _ => debug_assert!(false, "only commands of one key answer after an edit"),
                     }

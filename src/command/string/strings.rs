@@ -5,7 +5,7 @@
 //! - An unconditional write uses [`Basis::Local`], which replaces every sibling that its coordinator holds. A
 //!   conditional write uses [`Basis::Seen`].
 //! - A write that depends on the current value is decided by the key's first home node, the first of its N replicas
-//!   ([`OperationKind::is_exclusive`]). During a network partition, two nodes may each grant an `NX` (see
+//!   ([`OperationKind::depends_on_state`]). During a network partition, two nodes may each grant an `NX` (see
 //!   docs/consistency.md), so these commands cannot be used as locks.
 
 use crate::command::arguments::target::{

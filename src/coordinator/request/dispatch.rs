@@ -129,7 +129,7 @@ impl<'a> Dispatch<'a> {
         };
         let is_long = self.is_long(&operation, policy.n);
         // Where not every read meets every write, this node's clients see theirs only if it makes them itself.
-        let is_exclusive = operation.kind.is_exclusive();
+        let is_exclusive = operation.kind.depends_on_state();
         // What takes the place of a collection may be long itself, and does not depend on it.
         let replaces = matches!(&operation.kind, OperationKind::Edit(edit) if edit.work.replaces());
         let to_first = ((is_long && !replaces) || is_exclusive) && asked && policy.quorums_overlap();

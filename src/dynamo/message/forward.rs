@@ -409,7 +409,6 @@ mod tests {
                     if_absent: true,
                 },
                 seen: Some(WatchVersion::of(&StorageKey::new(1, b"key").unwrap(), &object(), 7, Hlc(5))),
-                is_exclusive: false,
                 is_atomic: false,
             })),
         ];

@@ -61,9 +61,6 @@ pub struct Edit {
     pub work: Work,
     /// What the key looked like to a transaction that watches it: touched since, and the outcome is [`Outcome::Raced`].
     pub seen: Option<WatchVersion>,
-    /// Whether only one of several clients is to succeed, or to be told the same: see [`OperationKind::is_exclusive`].
-    #[serde(skip)]
-    pub is_exclusive: bool,
     /// Whether it is one step however long it is: it overwrites what it was made of, which a first chunk alone would lose.
     #[serde(skip)]
     pub is_atomic: bool,
@@ -153,12 +150,7 @@ impl Work {
 impl Edit {
     /// The operation that does this, whatever was seen before.
     pub fn kind(work: Work) -> OperationKind {
-        OperationKind::Edit(Box::new(Edit { work, seen: None, is_exclusive: false, is_atomic: false }))
-    }
-
-    /// The same, [exclusively](OperationKind::is_exclusive).
-    pub fn exclusive_kind(work: Work) -> OperationKind {
-        OperationKind::Edit(Box::new(Edit { work, seen: None, is_exclusive: true, is_atomic: false }))
+        OperationKind::Edit(Box::new(Edit { work, seen: None, is_atomic: false }))
     }
 
     /// Whether it may be done by the index of a long collection: it changes members or their expiry, or removes or replaces all.
@@ -221,13 +213,13 @@ impl OperationKind {
         }
     }
 
-    /// Whether only one of several clients is to succeed with it, or to be told the same: who puts a value where there was none, who takes
-    /// an element. All such operations on a key go to its first home, which decides one after the other.
-    pub fn is_exclusive(&self) -> bool {
+    /// Whether it is a write whose effect or reply depends on the key's current state. Such writes run at the key's
+    /// [first home](crate::dynamo::first_home). A write with a client's context depends only on that context.
+    pub fn depends_on_state(&self) -> bool {
         match self {
-            OperationKind::Put(put) => matches!(put.basis, Basis::Seen(_)),
-            OperationKind::Edit(edit) => edit.is_exclusive,
-            _ => false,
+            OperationKind::Put(put) => put.basis.may_race(),
+            OperationKind::Edit(edit) => !matches!(edit.work, Work::Settle { .. }),
+            kind => !kind.is_read(),
         }
     }
 

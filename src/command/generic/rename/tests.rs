@@ -173,7 +173,7 @@ fn a_long_collection_is_deleted_by_its_digest_and_if_that_differs_as_it_was_seen
     let OperationKind::Edit(edit) = deletion.kind else { panic!("{:?}", deletion.kind) };
     let (seen, mut later) = (edit.seen.unwrap(), long.clone());
     later.siblings.pop();
-    assert!(edit.work.deletes() && edit.is_exclusive);
+    assert!(edit.work.deletes());
     assert_eq!([&long, &later].map(|held| seen.is_touched(&deletion.key, held, NOW_MS)), [false, true]);
 
     let read_again = feed(then.run(smallvec![Outcome::Raced], NOW_MS), [Outcome::Got(long.clone())]);

@@ -59,7 +59,7 @@ impl Changing {
         }
         let operation = |(target, writes): &Change| {
             let work = Work::Write { writes: writes.clone(), expiry: None, if_absent: false };
-            let edit = Edit { work, seen: None, is_exclusive: takes(writes), is_atomic: self.names_a_key_twice };
+            let edit = Edit { work, seen: None, is_atomic: self.names_a_key_twice };
             target.clone().operation(OperationKind::Edit(Box::new(edit)))
         };
         let operations: Operations = changes.iter().map(operation).collect();

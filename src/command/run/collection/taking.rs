@@ -76,7 +76,7 @@ impl Taking {
         let alone = [arguments[0].clone(), Bytes::from_static(b"1"), arguments[2 + place].clone()];
         let arguments: Vec<Bytes> = alone.into_iter().chain(rest.cloned()).collect();
         let request = Request { needs: needs::popped_of_any(&arguments), arguments, ..self.many.request.clone() };
-        let operation = self.many.targets[place].clone().operation(Edit::exclusive_kind(Work::Run(vec![request])));
+        let operation = self.many.targets[place].clone().operation(Edit::kind(Work::Run(vec![request])));
         let then = move |outcomes: Outcomes, now_ms| match &outcomes[..] {
             [Outcome::Edited(edited)] if matches!(edited.told.first(), Some(Ok(told)) if is_null(told)) => self.read(),
             [Outcome::Raced] => self.read(),
@@ -109,7 +109,7 @@ impl Taking {
     }
 
     fn take_added(mut self, mut added: Added) -> Step {
-        let operation = self.target(0).operation(Edit::exclusive_kind(writing(added.taken.clone())));
+        let operation = self.target(0).operation(Edit::kind(writing(added.taken.clone())));
         let then = move |outcomes: Outcomes, _| {
             if let [Outcome::Failed(Failure::ForwardLost | Failure::WriteUnsure { .. })] = &outcomes[..]
                 && !added.is_unsure
@@ -135,7 +135,7 @@ impl Taking {
     fn withdraw(mut self, withdrawal: Request) -> Step {
         self.attempts += 1;
         // Of several that withdraw equal elements, each has to take another one.
-        let operation = self.target(1).operation(Edit::exclusive_kind(Work::Run(vec![withdrawal.clone()])));
+        let operation = self.target(1).operation(Edit::kind(Work::Run(vec![withdrawal.clone()])));
         let then = move |outcomes: Outcomes, _| match outcome(outcomes) {
             Ok(Some(_)) => self.read(),
             Ok(None) if self.attempts < ATTEMPTS_MAX => self.withdraw(withdrawal),

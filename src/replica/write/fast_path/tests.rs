@@ -165,12 +165,8 @@ fn an_edit_writes_the_same_bytes() {
     on_histories(|twins, states| {
         let compare = |(state, lines): (_, &[&'static str])| {
             let (key, now_ms) = (twins.holding(state), wall_ms());
-            let edit = &Edit {
-                work: Work::Run(lines.iter().copied().map(request).collect()),
-                seen: None,
-                is_exclusive: false,
-                is_atomic: false,
-            };
+            let edit =
+                &Edit { work: Work::Run(lines.iter().copied().map(request).collect()), seen: None, is_atomic: false };
             let change = Change { edit, reading: Reading::own(Hlc(1)) };
             // The general way may take a stamp though it changes nothing.
             twins.fast.clock.raise(twins.general.clock.last());
@@ -191,7 +187,7 @@ fn an_edit_takes_in_a_record_that_was_read_and_is_not_here_any_more() {
     let key = twins.holding(&home.object);
     home.edit(&[], &trial::put("b", "2"), 2);
     let record = Some(Record { actor_epoch: None, object: home.object.into_held() }.encode());
-    let edit = &Edit { work: Work::Run(vec![request("set k c 3")]), seen: None, is_exclusive: false, is_atomic: false };
+    let edit = &Edit { work: Work::Run(vec![request("set k c 3")]), seen: None, is_atomic: false };
     let change = Change { edit, reading: Reading { record, ..Reading::own(Hlc(1)) } };
     twins.fast.edit(&mut Batch::new(), &key, change, Siblings, None, wall_ms()).unwrap();
     assert_eq!(twins.fast.read(&key).unwrap().siblings.len(), 3);

@@ -108,7 +108,7 @@ proptest! {
         let write = Write::Replace(collection::Held::Collection(Collection { kind: Kind::Set, members: members.collect() }));
         let expiry = new_expires.then(|| wall_ms() + 60_000);
         let work = Work::Write { writes: vec![write.clone()], expiry, if_absent: false };
-        let edit = Edit { work, seen: None, is_exclusive: false, is_atomic: false };
+        let edit = Edit { work, seen: None, is_atomic: false };
         let stored = committed(&writer, |batch| writer.edit_indexed(batch, &key(), &edit, wall_ms()));
         let stored = stored.unwrap().unwrap();
         let copy = Object::decode(&stored.object.unwrap()).unwrap();
@@ -139,10 +139,8 @@ fn a_watched_collection_is_changed_or_deleted_only_as_it_was_seen() {
     let string = vec![Write::Replace(collection::Held::String("string".into()))];
     for work in [change, Work::deletion(), Work::Write { writes: string, expiry: None, if_absent: false }] {
         for (object, is_touched) in [(&untouched, false), (&later, true), (&seen, true)] {
-            let (replica, edit) = (
-                holding(object),
-                Edit { work: work.clone(), seen: Some(watched.clone()), is_exclusive: false, is_atomic: false },
-            );
+            let (replica, edit) =
+                (holding(object), Edit { work: work.clone(), seen: Some(watched.clone()), is_atomic: false });
             let edited = committed(&replica, |batch| replica.edit_indexed(batch, &key(), &edit, wall_ms()));
             assert_eq!(matches!(edited, Some(Ok(_))), !is_touched, "{work:?}");
             assert_eq!(held(&replica) == *object, is_touched);

@@ -72,12 +72,7 @@ fn operation(session: &Session, requests: &[Request], entry: &Entry, group: &Gro
     let work = Work::Run(group.iter().map(arguments).map(request).collect());
     Operation {
         key: StorageKey::any(session.stored(), &arguments(&group[0])[1]),
-        kind: OperationKind::Edit(Box::new(Edit {
-            work,
-            seen: None,
-            is_exclusive: collection::is_exclusive(entry),
-            is_atomic: false,
-        })),
+        kind: OperationKind::Edit(Box::new(Edit { work, seen: None, is_atomic: false })),
         r: session.r,
         w: session.w,
     }
