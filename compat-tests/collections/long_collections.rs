@@ -78,6 +78,22 @@ fn a_long_list_is_what_its_changes_make_of_it_also_after_a_crash() {
 }
 
 #[test]
+fn a_paged_set_of_512_integers_is_listed_in_ascending_order() {
+    let cluster = Cluster::single(&[]);
+    let mut connection = cluster.connect(0);
+    // Long numbers make the set large enough to be paged.
+    let ascending: Vec<String> = (-256..256_i64).map(|number| (number << 54).to_string()).collect();
+    for number in ascending.iter().rev() {
+        assert_eq!(connection.run(&format!("SADD s {number}")).integer(), 1);
+    }
+    let scanned = connection.run("SSCAN s 0");
+    assert_eq!((scanned.items()[0].text().as_str(), &texts(&scanned.items()[1])), ("0", &ascending));
+    for line in ["SMEMBERS s", "SRANDMEMBER s 512", "SORT s BY nosort", "SINTER s s", "SPOP s 512"] {
+        assert_eq!(texts(&connection.run(line)), ascending, "{line}");
+    }
+}
+
+#[test]
 fn members_of_long_collections_are_found_by_name() {
     let cluster = Cluster::single(&[]);
     let mut connection = cluster.connect(0);

@@ -92,7 +92,7 @@ fn counters() {
 #[test]
 fn hashes_and_sets() {
     hold(&[collections::HASHES, collections::SETS, collections::WRONG_TYPES]);
-    check(&mut Subject::start().connect(2), collections::HASH_MAPS_RESP2);
+    check(&mut Subject::start().connect(2), &[collections::HASH_MAPS_RESP2, collections::INTEGER_SETS_RESP2].concat());
     check(&mut Subject::start().connect(3), collections::HASH_MAPS_RESP3);
 }
 

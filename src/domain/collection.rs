@@ -6,9 +6,11 @@
 //!   This module knows nothing about siblings, contexts or nodes.
 //! - A command never rewrites a collection in order to change part of it. It lists the members that change
 //!   ([`Change`]), so concurrent writes to other members are preserved.
-//! - Members are ordered by their last write, except that list elements are in list order.
+//! - List elements are in list order, and a small set of integers is in [ascending order](sort_integer_set). All other
+//!   members are ordered by their last write.
 
 use crate::domain::allowance::Allowance;
+use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -345,6 +347,16 @@ impl Write {
 
 /// What a member takes beside its name and value, at most.
 pub const MEMBER_BYTES: usize = 64;
+
+/// The maximum size of a set that Redis stores as a sorted array of integers, by default (`set-max-intset-entries`).
+pub const INTEGER_SET_MEMBERS_MAX: usize = 512;
+
+/// Sorts the members of a set in ascending order if Redis would, because they are few and all integers.
+pub fn sort_integer_set<T>(members: &mut [T], name: impl Fn(&T) -> &[u8]) {
+    if members.len() <= INTEGER_SET_MEMBERS_MAX && members.iter().all(|member| parse_integer(name(member)).is_some()) {
+        members.sort_by_cached_key(|member| parse_integer(name(member)));
+    }
+}
 
 /// A score as it is kept: the bits of an IEEE 754 double, big-endian.
 pub fn score_bytes(score: f64) -> Bytes {

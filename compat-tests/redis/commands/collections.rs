@@ -291,3 +291,19 @@ pub const WRONG_TYPES: &[Row] = &[
     ("SORT q FOO", "-ERR syntax error"),
     ("DEL h q s z", ":4"),
 ];
+
+/// A small set of integers is listed in ascending order. RESP2 shows a set as an array.
+pub const INTEGER_SETS_RESP2: &[Row] = &[
+    ("SADD i 30 -5 100 9", ":4"),
+    ("SADD j 100 7 30", ":3"),
+    ("SMEMBERS i", "[\"-5\", \"9\", \"30\", \"100\"]"),
+    ("SSCAN i 0 COUNT 1", "[\"0\", [\"-5\", \"9\", \"30\", \"100\"]]"),
+    ("SRANDMEMBER i 4", "[\"-5\", \"9\", \"30\", \"100\"]"),
+    ("SORT i BY nosort", "[\"-5\", \"9\", \"30\", \"100\"]"),
+    ("SINTER j i", "[\"30\", \"100\"]"),
+    ("SUNION j i", "[\"-5\", \"7\", \"9\", \"30\", \"100\"]"),
+    ("SDIFF i none", "[\"-5\", \"9\", \"30\", \"100\"]"),
+    ("SUNIONSTORE j j i", ":5"),
+    ("SPOP j 5", "[\"-5\", \"7\", \"9\", \"30\", \"100\"]"),
+    ("DEL i", ":1"),
+];

@@ -251,7 +251,10 @@ impl Indexed {
         if self.kind != Kind::List {
             members.sort_unstable_by_key(|(dot, _)| *dot);
         }
-        let members = members.into_iter().map(|(_, member)| member).collect();
+        let mut members: Vec<Member> = members.into_iter().map(|(_, member)| member).collect();
+        if self.kind == Kind::Set {
+            collection::sort_integer_set(&mut members, |member| &member.name[..]);
+        }
         self.sound(collection::Held::Collection(Collection { kind: self.kind, members }))
     }
 

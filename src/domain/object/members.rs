@@ -81,8 +81,10 @@ impl<V: Value> Object<V> {
         newest.extend(self.live(now_ms).filter(|sibling| is_wanted(sibling)));
         keep_last_of_each_name(&mut newest);
         let mut members: Vec<Member> = newest.into_iter().map(|sibling| self.member(sibling, now_ms)).collect();
-        if kind == Kind::List {
-            members.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        match kind {
+            Kind::List => members.sort_unstable_by(|a, b| a.name.cmp(&b.name)),
+            Kind::Set => collection::sort_integer_set(&mut members, |member| &member.name[..]),
+            Kind::Hash | Kind::SortedSet => {}
         }
         Collection { kind, members }
     }

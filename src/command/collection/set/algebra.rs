@@ -5,7 +5,7 @@ use crate::command::arguments::{integer_from, is, syntax_error};
 use crate::command::collection::held::{bulks, members, number, store};
 use crate::command::collection::names::{Lookup, Names};
 use crate::command::collection::{Call, Effect};
-use crate::domain::collection::{Held, Kind, Member};
+use crate::domain::collection::{Held, Kind, Member, sort_integer_set};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
@@ -62,7 +62,9 @@ pub fn sintercard(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 }
 
 fn answer(join: Join, keys: &[Held]) -> Result<Effect, Reply> {
-    Effect::reply(Reply::Set(bulks(join(&sets(keys, 0)?, usize::MAX))))
+    let mut names = join(&sets(keys, 0)?, usize::MAX);
+    sort_integer_set(&mut names, |name| &name[..]);
+    Effect::reply(Reply::Set(bulks(names)))
 }
 
 fn answer_stored(join: Join, keys: &[Held]) -> Result<Effect, Reply> {

@@ -20,6 +20,8 @@ pub struct Listing {
     ranks: Range<usize>,
     by_score: bool,
     is_reverse: bool,
+    /// Whether the members must be sorted, because the pages hold them in the order of their hashes.
+    is_integer_set: bool,
     /// Is let go of with it.
     _kept: Bytes,
 }
@@ -56,7 +58,15 @@ impl Indexed {
                 false => self.members.range(ranks.clone()).for_each(drop),
             }
         }
-        self.sound(Listing { indexed: Arc::new(self.snapshot()), ranks, by_score, is_reverse, _kept: Bytes::new() })
+        let is_integer_set = self.is_integer_set();
+        self.sound(Listing {
+            indexed: Arc::new(self.snapshot()),
+            ranks,
+            by_score,
+            is_reverse,
+            is_integer_set,
+            _kept: Bytes::new(),
+        })
     }
 }
 
@@ -91,6 +101,9 @@ impl Listing {
         let (from, to) = (from.min(self.len()), from.saturating_add(count).min(self.len()));
         let Range { start, end } = self.ranks;
         let ranks = if self.is_reverse { end - to..end - from } else { start + from..start + to };
+        if self.is_integer_set {
+            return self.indexed.sound(self.indexed.integers())?.get(ranks).map(<[Member]>::to_vec);
+        }
         let (indexed, mut members) = (&self.indexed, Vec::with_capacity(ranks.len()));
         match self.by_score {
             true => indexed.scores.visit(ranks, |_, pair| members.push(pair.member()))?,

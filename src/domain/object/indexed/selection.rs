@@ -4,7 +4,11 @@
 use super::Indexed;
 use super::entry;
 use crate::domain::allowance::DECODED_MEMBER_BYTES;
-use crate::domain::collection::{AccessPattern, Collection, Ends, FindRanges, Held, Kind, Member, Request, Selection};
+use crate::domain::collection::{
+    AccessPattern, Collection, Ends, FindRanges, Held, INTEGER_SET_MEMBERS_MAX, Kind, Member, Request, Selection,
+    sort_integer_set,
+};
+use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -79,6 +83,7 @@ impl Indexed {
                 *all.get_mut(2)? = count.to_string().into();
                 arguments = Some(all);
             }
+            AccessPattern::Drawn(count) if count >= length && self.is_integer_set() => members = self.integers(),
             AccessPattern::Drawn(count) if count.min(length) <= SHOWN_MAX => {
                 let ranks = drawn(request.seed, count, length);
                 members.extend(ranks.into_iter().flat_map(|rank| self.members(rank..rank + 1)));
@@ -106,6 +111,8 @@ impl Indexed {
                 beside = Some(if is_reverse && member.is_some() { length - 1 - rank } else { rank });
                 members.extend(member);
             }
+            // As in Redis, the first call of a scan returns all of it.
+            AccessPattern::Page { from: 0, .. } if self.is_integer_set() => members = self.integers(),
             AccessPattern::Page { from, count } => {
                 let (mut rest, mut last) = (self.members.from((from, &[])).peekable(), None);
                 // Names of one hash are told together.
@@ -147,6 +154,20 @@ impl Indexed {
         let mut elements = Vec::with_capacity(ranks.len());
         elements.extend(self.members.range(ranks).map(|(_, entry)| entry.pair.value()));
         self.sound(elements)
+    }
+
+    /// Whether this is a set whose members are listed in [ascending order](sort_integer_set).
+    pub(super) fn is_integer_set(&self) -> bool {
+        self.kind == Kind::Set
+            && self.len() <= INTEGER_SET_MEMBERS_MAX
+            && self.members(0..self.len()).all(|member| parse_integer(&member.name).is_some())
+    }
+
+    /// All members of an [integer set](Indexed::is_integer_set), in ascending order.
+    pub(super) fn integers(&self) -> Vec<Member> {
+        let mut members: Vec<Member> = self.members(0..self.len()).collect();
+        sort_integer_set(&mut members, |member| &member.name[..]);
+        members
     }
 
     /// The members of these names, each once.
