@@ -35,6 +35,11 @@ pub fn is(argument: &[u8], option: &str) -> bool {
     argument.eq_ignore_ascii_case(option.as_bytes())
 }
 
+/// Whether any argument from position `from` on is this option.
+pub fn has_option(arguments: &[Bytes], from: usize, option: &str) -> bool {
+    arguments.iter().skip(from).any(|argument| is(argument, option))
+}
+
 /// [`parse_integer`], or Redis's error.
 pub fn integer(argument: &[u8]) -> Result<i64, Reply> {
     parse_integer(argument).ok_or_else(|| Reply::error("ERR value is not an integer or out of range"))

@@ -19,7 +19,7 @@ pub mod list;
 pub mod sort;
 pub mod geo;
 pub mod hyperloglog;
-pub mod evaluators;
+pub mod in_place;
 
 use crate::domain::allowance::Allowance;
 use crate::domain::collection::{Held, Write};

@@ -9,7 +9,7 @@ use super::observe::{background, info, latency, memory, monitor, slowlog};
 use super::run::collection;
 use super::step::Step;
 use super::string::{bits, counters, lcs, strings, substrings};
-use super::table::{EVALUATED, Entry, table};
+use super::table::{Entry, table};
 use super::{CommandContext, acl, cluster, connection, dynamis};
 use bytes::Bytes;
 use std::sync::LazyLock;
@@ -17,7 +17,7 @@ use std::sync::LazyLock;
 /// Runs a command. The first word is its name.
 pub type Handler = for<'a, 'b, 'c> fn(&'a mut CommandContext<'b>, &'c [Bytes]) -> Step;
 
-/// Those of the commands on collections are missing: [`collection::run`] runs them all.
+/// Commands with an evaluator are not listed, because [`collection::run`] runs them all.
 const HANDLERS: &[(&str, Handler)] = &[
     // strings
     ("get", strings::get),
@@ -255,14 +255,13 @@ const HANDLERS: &[(&str, Handler)] = &[
 
 /// By the commands' numbers.
 static BY_NUMBER: LazyLock<Vec<Option<Handler>>> = LazyLock::new(|| {
-    let mut handlers = vec![None; table().entries.len()];
-    let mut bind = |name: &str, handler: Handler| {
+    let evaluated = |entry: &Entry| entry.command.evaluate.map(|_| collection::run as Handler);
+    let mut handlers: Vec<Option<Handler>> = table().entries.iter().map(evaluated).collect();
+    for (name, handler) in HANDLERS {
         if let Some(entry) = table().whole_name(name.as_bytes()) {
-            handlers[usize::from(entry.number)] = Some(handler);
+            handlers[usize::from(entry.number)] = Some(*handler);
         }
-    };
-    HANDLERS.iter().for_each(|(name, handler)| bind(name, *handler));
-    EVALUATED.iter().copied().flatten().for_each(|command| bind(command.name, collection::run));
+    }
     handlers
 });
 

@@ -1,5 +1,6 @@
-//! The command table: the name, arguments and keys of each command. It holds only metadata and refers to no handler;
-//! [`super::handlers`] maps commands to the functions that run them.
+//! The command table: one [row](Command) per command, with its name, arguments, keys and keyspace events. The row of a
+//! collection command also names its evaluator and access pattern. Other handlers use the server and therefore this
+//! table, so [`super::handlers`] binds them instead.
 //!
 //! # Contract
 //! - Names are lowercase. [`find`] is case-insensitive and does not allocate.
@@ -9,8 +10,11 @@
 
 pub mod argument;
 pub mod build;
+pub mod event;
+pub mod execution;
 pub mod flag;
 pub mod group;
+pub mod lookups;
 pub mod place;
 pub mod row;
 pub mod sort;
@@ -100,10 +104,6 @@ const GROUPS: &[&[Command]] = &[
     cluster::COMMANDS,
     transactions::COMMANDS,
     dynamis::COMMANDS,
-];
-
-/// The commands that are functions of what their keys hold.
-pub const EVALUATED: &[&[Command]] = &[
     hash::COMMANDS,
     set::COMMANDS,
     sorted_set::COMMANDS,
@@ -151,7 +151,7 @@ impl Table {
     fn build() -> Table {
         let mut entries = Vec::new();
         let mut containers = Vec::new();
-        for command in GROUPS.iter().chain(EVALUATED).flat_map(|group| group.iter()) {
+        for command in GROUPS.iter().flat_map(|group| group.iter()) {
             let at = entries.len() as u16;
             let first = at + 1;
             let subcommands = (first, first + command.subcommands.len() as u16);

@@ -4,7 +4,6 @@
 //! command if no selector allows the command, and otherwise the last argument that a selector rejected.
 
 use crate::command::admin::command_info::access;
-use crate::command::collection::evaluators::further_keys;
 use crate::command::table::{Entry, flag, sort};
 use crate::resp::reply::Reply;
 use crate::session::user::{KeyAccess, Rules, Selector};
@@ -75,7 +74,7 @@ fn channels(name: &str, arguments: &[Bytes]) -> (std::ops::Range<usize>, bool) {
 
 /// SORT reads keys that no word names, so whoever uses BY or GET must be allowed to read them all. The refusal, if there is one.
 pub fn refused_patterns(rules: &Rules, entry: &Entry, arguments: &[Bytes]) -> Option<Reply> {
-    further_keys(entry)?;
+    entry.command.further_keys?;
     let reading = KeyAccess { reads: true, writes: false };
     let allows =
         |selector: &Selector| selector.allows_all_keys(reading) && check_selector(selector, entry, arguments).is_ok();

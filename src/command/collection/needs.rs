@@ -4,8 +4,9 @@
 //! The rows of the command table refer to these functions, and reads of large collections use the result
 //! ([`crate::domain::object::indexed`]).
 
+use super::geo;
 use super::many::Pop;
-use super::{geo, sorted_set};
+use super::sorted_set::range::{self, By};
 use crate::command::arguments::is;
 use crate::domain::collection::{AccessPattern, FindRanges};
 use crate::util::codec::integer::parse_integer;
@@ -70,16 +71,21 @@ pub fn moved(arguments: &[Bytes]) -> AccessPattern {
     if arguments.get(3).is_some_and(|end| is(end, "LEFT")) { AccessPattern::First(1) } else { AccessPattern::Last(1) }
 }
 
-/// What LMPOP and ZMPOP take of their only key; of several keys, whether they hold anything.
-pub fn popped_of_any(arguments: &[Bytes]) -> AccessPattern {
-    match Pop::read(&arguments[1..], |end| Some(is(end, "RIGHT") || is(end, "MAX"))) {
-        Ok(Pop { keys: [_], from_end, count }) => match (is(&arguments[0], "ZMPOP"), from_end) {
-            (true, false) => AccessPattern::Least(count),
-            (true, true) => AccessPattern::Greatest(count),
-            _ if count > ELEMENTS_MAX => AccessPattern::All,
-            (false, false) => AccessPattern::First(count),
-            (false, true) => AccessPattern::Last(count),
-        },
+/// The elements that `LMPOP` takes from its only key. Of several keys, it needs to know only which are empty.
+pub fn popped_of_first_list(arguments: &[Bytes]) -> AccessPattern {
+    match Pop::read(&arguments[1..], |end| Some(is(end, "RIGHT"))) {
+        Ok(Pop { keys: [_], count, .. }) if count > ELEMENTS_MAX => AccessPattern::All,
+        Ok(Pop { keys: [_], from_end: false, count }) => AccessPattern::First(count),
+        Ok(Pop { keys: [_], from_end: true, count }) => AccessPattern::Last(count),
+        _ => AccessPattern::First(1),
+    }
+}
+
+/// The members that `ZMPOP` takes from its only key. Of several keys, it needs to know only which are empty.
+pub fn popped_of_first_sorted_set(arguments: &[Bytes]) -> AccessPattern {
+    match Pop::read(&arguments[1..], |end| Some(is(end, "MAX"))) {
+        Ok(Pop { keys: [_], from_end: false, count }) => AccessPattern::Least(count),
+        Ok(Pop { keys: [_], from_end: true, count }) => AccessPattern::Greatest(count),
         _ => AccessPattern::First(1),
     }
 }
@@ -147,14 +153,53 @@ pub fn page(arguments: &[Bytes]) -> AccessPattern {
     }
 }
 
-/// A range of a sorted set.
+/// The range of a sorted set that the options of `ZRANGE` describe.
 pub fn span(arguments: &[Bytes]) -> AccessPattern {
-    sorted_set::range::needs(arguments)
+    range::needs(arguments, None, None)
 }
 
-/// What ZCOUNT and ZLEXCOUNT count.
-pub fn between_ends(arguments: &[Bytes]) -> AccessPattern {
-    match span(arguments) {
+/// A range of ranks in a sorted set, in ascending order.
+pub fn ranks(arguments: &[Bytes]) -> AccessPattern {
+    range::needs(arguments, Some(By::Rank), Some(false))
+}
+
+/// A range of ranks in a sorted set, in descending order.
+pub fn reversed_ranks(arguments: &[Bytes]) -> AccessPattern {
+    range::needs(arguments, Some(By::Rank), Some(true))
+}
+
+/// A range of scores in a sorted set, in ascending order.
+pub fn scores(arguments: &[Bytes]) -> AccessPattern {
+    range::needs(arguments, Some(By::Score), Some(false))
+}
+
+/// A range of scores in a sorted set, in descending order.
+pub fn reversed_scores(arguments: &[Bytes]) -> AccessPattern {
+    range::needs(arguments, Some(By::Score), Some(true))
+}
+
+/// A range of names in a sorted set, in ascending order.
+pub fn names(arguments: &[Bytes]) -> AccessPattern {
+    range::needs(arguments, Some(By::Name), Some(false))
+}
+
+/// A range of names in a sorted set, in descending order.
+pub fn reversed_names(arguments: &[Bytes]) -> AccessPattern {
+    range::needs(arguments, Some(By::Name), Some(true))
+}
+
+/// The number of members in a range of scores.
+pub fn count_of_scores(arguments: &[Bytes]) -> AccessPattern {
+    count_of(scores(arguments))
+}
+
+/// The number of members in a range of names.
+pub fn count_of_names(arguments: &[Bytes]) -> AccessPattern {
+    count_of(names(arguments))
+}
+
+fn count_of(range: AccessPattern) -> AccessPattern {
+    match range {
         AccessPattern::Span { ends, .. } => AccessPattern::Between(ends),
         refused => refused,
     }

@@ -1,7 +1,7 @@
 //! Test helpers for evaluators: run a command line, and render its reply and changes as text.
 
 use super::beside_redis::wire::Value;
-use super::{Call, Effect, evaluators};
+use super::{Call, Effect};
 use crate::command::arguments::wrong_number_of_arguments;
 use crate::command::table::{Found, find, flag};
 use crate::domain::collection::{Change, Collection, Held, Kind, Member, Write, score, score_bytes};
@@ -24,14 +24,14 @@ pub fn evaluate(
     let places: Vec<usize> = command.key_places(arguments).collect();
     let mut keys: Vec<Held> = places.iter().map(|place| held(&arguments[*place])).collect();
     let call = Call { arguments, now_ms: 0, resp3: protocol == Protocol::Resp3, seed, allowance: &Default::default() };
-    while let Some(further_keys) = evaluators::further_keys(entry) {
+    while let Some(further_keys) = command.further_keys {
         let further = further_keys(&call, &keys)?;
         if further.is_empty() {
             break;
         }
         keys.extend(further.iter().map(&held));
     }
-    let effect = evaluators::evaluator(entry).expect("it is evaluated")(&call, &keys)?;
+    let effect = command.evaluate.expect("it is evaluated")(&call, &keys)?;
     assert!(effect.writes.is_empty() || command.is(flag::WRITE), "{} writes", command.name);
     Ok((places, effect))
 }

@@ -89,7 +89,9 @@ impl Watching {
         }
         let trace = Arc::new(Mutex::new(Trace { needs_names: writes, ..Trace::default() }));
         let step = match step {
-            Step::Wait(waiting) if entry.command.name == "sort" => sorted(waiting, arguments, database, &trace),
+            Step::Wait(waiting) if writes && entry.command.further_keys.is_some() => {
+                sorted(waiting, arguments, database, &trace)
+            }
             Step::Wait(_) | Step::Start(_) | Step::Reply(_) => return step,
             Step::Ask(..) => trace::listen(step, &trace, writes && self.wanted.has(b'n') && !is_guarded),
         };

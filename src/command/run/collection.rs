@@ -11,16 +11,13 @@
 //! - A command with several keys reads only an [excerpt] of a large collection, if that is sufficient.
 
 use crate::command::CommandContext;
-use crate::command::arguments::is;
 use crate::command::arguments::target::{Target, got, or_reply, told};
-use crate::command::collection::evaluators::{evaluator, further_keys};
-use crate::command::collection::held::places;
-use crate::command::collection::list::search::lpos_among;
 use crate::command::collection::listed::listed;
 use crate::command::collection::{Call, Evaluate, FurtherKeys};
 use crate::command::failure;
 use crate::command::step::{Outcomes, Step, Then};
-use crate::command::table::{Command, Entry, Found, Keys, find, flag, sort};
+use crate::command::table::execution::MultiKey;
+use crate::command::table::{Command, Entry, Found, Group, Keys, find, flag, sort};
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::acks::AckLog;
 use crate::coordinator::request::read_budget::{READS_AT_ONCE, ReadBudget};
@@ -29,15 +26,14 @@ use crate::domain::collection::{AccessPattern, Evaluation, Held, Request, Select
 use crate::domain::key::StorageKey;
 use crate::domain::object::indexed::listing::Listing;
 use crate::dynamo::message::operation::{Edit, Operation, OperationKind, Outcome, Work};
-use crate::resp::encode::{Protocol, array_of_bulks};
+use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::runtime::env::random_u64;
-use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use changing::Changing;
 use excerpt::Excerpt;
 use joining::Join;
-use many::{Many, answer, without_members};
+use many::{Many, answer};
 use smallvec::{SmallVec, smallvec};
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -63,8 +59,8 @@ pub fn evaluate_request(request: &Request, selection: &Selection, now_ms: u64) -
     let effect = match evaluated(arguments) {
         Some((entry, evaluate)) => evaluate(&call, std::slice::from_ref(held)).map(|mut effect| {
             match &mut effect.reply {
-                Reply::Integer(length) if entry.command.tells_length => *length += *beside as i64,
-                Reply::Array(parts) if entry.command.tells_length => {
+                Reply::Integer(length) if entry.command.counts_omitted => *length += *beside as i64,
+                Reply::Array(parts) if matches!(request.needs, AccessPattern::Page { .. }) => {
                     parts.iter_mut().take(1).for_each(|cursor| *cursor = Reply::text(beside.to_string()));
                 }
                 _ => {}
@@ -96,28 +92,18 @@ fn protocol(request: &Request) -> Protocol {
     if request.resp3 { Protocol::Resp3 } else { Protocol::Resp2 }
 }
 
-/// The fast path of LRANGE and LPOS: elements are encoded or compared where they lie.
+/// Builds a reply directly from the elements of a large list, if the command supports that.
 pub fn tell(request: &Request, elements: &[&[u8]]) -> Option<Bytes> {
-    if request.needs == AccessPattern::Elements {
-        return Some(lpos_among(&request.arguments, elements)?.encoded(protocol(request)));
-    }
-    let [name, _, start, end] = &request.arguments[..] else { return None };
-    let told = match request.needs {
-        _ if !is(name, "LRANGE") => return None,
-        AccessPattern::Ranks { .. } => 0..elements.len(),
-        _ => places(parse_integer(start)?, parse_integer(end)?, elements.len()),
-    };
-    let elements = &elements[told];
-    // Without memory the request takes the general path, which returns the error.
-    let claim =
-        request.allowance.claim(elements.iter().map(|element| element.len() + size_of::<Reply>()).sum()).ok()?;
-    Some(claim.cover(array_of_bulks(elements)))
+    let (entry, _) = evaluated(&request.arguments)?;
+    entry.command.in_place?(request, elements, protocol(request))
 }
 
 /// What a request with these words has to see of its key.
 pub fn needs(arguments: &[Bytes]) -> AccessPattern {
     match find(arguments) {
-        Found::Command(entry) if entry.command.key_places(arguments).count() == 1 || moves(entry) => {
+        Found::Command(entry)
+            if entry.command.key_places(arguments).count() == 1 || entry.command.multi_key.reads_excerpts() =>
+        {
             (entry.command.needs)(arguments)
         }
         _ => excerpt::needs(arguments).unwrap_or_default(),
@@ -126,7 +112,7 @@ pub fn needs(arguments: &[Bytes]) -> AccessPattern {
 
 fn evaluated(arguments: &[Bytes]) -> Option<(&'static Entry, Evaluate)> {
     match find(arguments) {
-        Found::Command(entry) => evaluator(entry).map(|evaluate| (entry, evaluate)),
+        Found::Command(entry) => entry.command.evaluate.map(|evaluate| (entry, evaluate)),
         _ => None,
     }
 }
@@ -148,7 +134,7 @@ pub fn request(entry: &Entry, arguments: &[Bytes], needs: AccessPattern, protoco
 pub fn edits_one_key(entry: &Entry) -> bool {
     let Command { keys, .. } = entry.command;
     entry.command.is(flag::WRITE)
-        && evaluator(entry).is_some()
+        && entry.command.evaluate.is_some()
         && Keys::range(keys) == (1, 1, 1)
         && !keys.iter().flatten().any(Keys::move_about)
 }
@@ -156,11 +142,15 @@ pub fn edits_one_key(entry: &Entry) -> bool {
 fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let (entry, evaluate) = evaluated(arguments).ok_or_else(failure::out_of_step)?;
     let command = entry.command;
-    let further_keys = further_keys(entry);
+    let further_keys = command.further_keys;
     let writes = command.is(flag::WRITE);
     let mut places = SmallVec::<[usize; 2]>::new();
     command.key_places(arguments).for_each(|place| places.push(place));
-    let needs = if places.len() == 1 || moves(entry) { (command.needs)(arguments) } else { AccessPattern::All };
+    let needs = if places.len() == 1 || command.multi_key.reads_excerpts() {
+        (command.needs)(arguments)
+    } else {
+        AccessPattern::All
+    };
     let request = request(entry, arguments, needs, context.session.protocol);
     match (writes, &places[..]) {
         (true, [place]) if further_keys.is_none() || !has_pattern(arguments) => {
@@ -176,23 +166,20 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
             Ok(Step::Ask(smallvec![operation], Then::Plain(answer)))
         }
         // An element that goes from one end of a list to the other.
-        (true, [from, to])
-            if matches!(&entry.name[..], "lmove" | "rpoplpush") && arguments[*from] == arguments[*to] =>
-        {
+        (true, [from, to]) if command.multi_key == MultiKey::MovesElement && arguments[*from] == arguments[*to] => {
             let operation = context.operation(&arguments[*from], Edit::kind(Work::Run(vec![request])))?;
             Ok(Step::Ask(smallvec![operation], Then::Plain(answer)))
         }
         _ => {
-            let targets = without_repeats(entry, arguments, &places).map(|place| {
+            let targets = without_repeats(command, arguments, &places).map(|place| {
                 if writes {
                     crate::command::storable(&arguments[*place])?;
                 }
                 Target::named(context, &arguments[*place])
             });
             let targets = targets.collect::<Result<Vec<Target>, Reply>>()?;
-            let (excerpt, without_members) = (moves(entry).then_some(needs), without_members(entry));
             let request = Request { allowance: Allowance::deferring(context.session.read_budget.clone()), ..request };
-            let many = Many { request, evaluate, targets, excerpt, without_members };
+            let many = Many { command, evaluate, request, targets };
             match further_keys.filter(|_| has_pattern(arguments)) {
                 Some(further) => {
                     let read_budget = context.session.read_budget.clone();
@@ -203,8 +190,10 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
                         others.run(many, &coordinator, &acks).await.unwrap_or_else(|error| error)
                     })))
                 }
-                None if takes(entry) => Ok(Taking::begin(many)),
-                None => match Join::of(entry, &many, &context.server.coordinator) {
+                None if matches!(command.multi_key, MultiKey::PopsFirst | MultiKey::MovesElement) => {
+                    Ok(Taking::begin(many))
+                }
+                None => match Join::of(&many, &context.server.coordinator) {
                     Some(join) => Ok(join.begin(many)),
                     None if !writes && many.asks(&context.server.coordinator) => Ok(many.ask()),
                     None => read_all(many, writes, context.now_ms),
@@ -216,30 +205,19 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
 
 /// The places of the keys that a command has to read. A source that is named again adds nothing to a union, an intersection or a difference of sets.
 fn without_repeats<'a>(
-    entry: &Entry,
+    command: &Command,
     arguments: &'a [Bytes],
     places: &'a [usize],
 ) -> impl Iterator<Item = &'a usize> + use<'a> {
     // Destinations and the first key of a difference have a role of their own.
-    let first_source = match &entry.name[..] {
-        "sunion" | "sinter" | "sintercard" => 0,
-        "sunionstore" | "sinterstore" | "sdiff" => 1,
-        "sdiffstore" => 2,
+    let first_source = match (command.group, command.multi_key) {
+        (Group::Set, MultiKey::Union | MultiKey::Intersection) => command.without_members.end,
+        (Group::Set, MultiKey::Difference) => command.without_members.end + 1,
         _ => places.len(),
     };
     let (own, sources) = places.split_at(first_source.min(places.len()));
     let mut seen = HashSet::new();
     own.iter().chain(sources.iter().filter(move |place| seen.insert(&arguments[**place])))
-}
-
-/// Whether it takes members from one of the keys that it names.
-fn takes(entry: &Entry) -> bool {
-    matches!(&entry.name[..], "lmove" | "rpoplpush" | "lmpop" | "zmpop")
-}
-
-/// Whether it may name several keys, and needs the same few members of each.
-fn moves(entry: &Entry) -> bool {
-    takes(entry) || entry.name == "smove"
 }
 
 /// Whether the EXEC being run has changed this key last.
@@ -328,7 +306,7 @@ impl Many {
         let operations = self.targets.iter().map(|target| target.clone().operation(kind())).collect();
         let then = move |outcomes: Outcomes, now_ms| match &outcomes[..] {
             [Outcome::Edited(_)] => answer(outcomes, now_ms),
-            [Outcome::Listed(listing)] => told(listed(&self.request, Listing::clone(listing))),
+            [Outcome::Listed(listing)] => told(listed(self.command, &self.request.arguments, Listing::clone(listing))),
             _ => told(self.evaluate(outcomes, now_ms).map(|effect| effect.reply)),
         };
         Step::Ask(operations, Then::Answer(Box::new(then)))

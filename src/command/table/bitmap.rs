@@ -3,7 +3,10 @@
 use super::argument::{Argument, block, integer, key, one_of, string, token};
 use super::build::command;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
-use super::{Command, Group};
+use super::{Command, Group, lookups};
+use crate::command::arguments::has_option;
+use bytes::Bytes;
+use std::ops::Range;
 
 const KEY: Argument = key("key");
 const UNIT: Argument = one_of("index_unit", &[token("byte", "BYTE"), token("bit", "BIT")]).optional();
@@ -11,6 +14,7 @@ const GET: Argument = block("encoding_offset", &[string("encoding"), integer("of
 
 pub(super) const COMMANDS: &[Command] = &[
     command("setbit", 4, WRITE | DENYOOM, Group::Bitmap)
+        .emits(b'$', "setbit")
         .one_key(&["RW", "access", "update"])
         .costs("O(N) in the length of the value, which is read and written whole")
         .help("2.2.0", "Sets or clears one bit of a string and returns its previous value.")
@@ -34,12 +38,16 @@ pub(super) const COMMANDS: &[Command] = &[
             block("index", &[integer("start"), block("end_index", &[integer("end"), UNIT]).optional()]).optional(),
         ]),
     command("bitop", -4, WRITE | DENYOOM, Group::Bitmap)
+        .looks_up(lookups::all_but_first)
+        .emits(b'$', "set")
         .keys_from(2, 2, 1, &["OW", "update"])
         .keys_from(3, -1, 1, &["RO", "access"])
         .costs("O(N) in the length of the values")
         .help("2.6.0", "Performs a bitwise operation (AND, OR, XOR, NOT) on strings and stores the result.")
         .takes_arguments(&[string("operation"), key("destkey"), key("key").of_second_keys().multiple()]),
     command("bitfield", -2, WRITE | DENYOOM, Group::Bitmap)
+        .looks_up(looks_up_unless_writing)
+        .emits(b'$', "setbit")
         .one_key(&["RW", "access", "update", "variable_flags"])
         .note("This command allows both access and modification of the key")
         .costs("O(N) in the length of the value, which is read and written whole")
@@ -70,3 +78,8 @@ const CHANGE: Argument = block(
         ),
     ],
 );
+
+/// `BITFIELD` counts as a read if it has only `GET` operations.
+fn looks_up_unless_writing(arguments: &[Bytes]) -> Range<usize> {
+    0..usize::from(!has_option(arguments, 2, "SET") && !has_option(arguments, 2, "INCRBY"))
+}

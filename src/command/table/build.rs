@@ -1,9 +1,15 @@
 //! Builder functions for the rows of the command table: start with a command, then add its specific properties.
 
 use super::argument::Argument;
+use super::event::{Emits, Event};
+use super::execution::{FastPath, MultiKey};
+use super::lookups::{self, FindLookups};
 use super::place::{Find, Options};
-use super::{Command, Group, Keys};
+use super::{Command, Group, Keys, flag};
+use crate::command::collection::in_place::InPlace;
 use crate::command::collection::needs::{self, FindAccessPattern};
+use crate::command::collection::{Evaluate, FurtherKeys};
+use crate::resp::listed::Shape;
 
 /// A command.
 pub const fn command(name: &'static str, arity: i8, flags: u16, group: Group) -> Command {
@@ -45,21 +51,115 @@ const fn blank(name: &'static str, arity: i8, flags: u16, group: Group) -> Comma
         complexity: "O(1)",
         arguments: &[],
         subcommands: &[],
+        evaluate: None,
         needs: needs::all,
-        tells_length: false,
+        counts_omitted: false,
+        further_keys: None,
+        multi_key: MultiKey::Whole,
+        without_members: 0..0,
+        streams: None,
+        in_place: None,
+        fast_path: None,
+        lookups: if flags & flag::READONLY == 0 { lookups::none } else { lookups::all },
+        emits: Emits::Nothing,
+        emits_if_unchanged: false,
     }
 }
 
 impl Command {
-    /// It has to see only a part of its collection.
+    /// Makes it a collection command with this evaluator.
+    pub const fn evaluates(mut self, evaluate: Evaluate) -> Command {
+        self.evaluate = Some(evaluate);
+        self
+    }
+
+    /// Its evaluator needs only these members of a large collection.
     pub const fn needs(mut self, needs: FindAccessPattern) -> Command {
         self.needs = needs;
         self
     }
 
-    /// It answers how many members there are.
-    pub const fn tells_length(mut self) -> Command {
-        self.tells_length = true;
+    /// Its reply is a count, to which the members that the evaluator did not receive are added.
+    pub const fn counts_omitted(mut self) -> Command {
+        self.counts_omitted = true;
+        self
+    }
+
+    /// Its evaluator also needs keys that no argument names.
+    pub const fn reads_further_keys(mut self, find: FurtherKeys) -> Command {
+        self.further_keys = Some(find);
+        self
+    }
+
+    /// It combines several keys in this way.
+    pub const fn multi_key(mut self, multi_key: MultiKey) -> Command {
+        self.multi_key = multi_key;
+        self
+    }
+
+    /// Its first key is a destination that it overwrites, and the others are sources.
+    pub const fn stores_in_first_key(mut self) -> Command {
+        self.without_members = 0..1;
+        self.lookups = lookups::all_but_first;
+        self
+    }
+
+    /// Its first key is the source, and an option may name a destination that it overwrites.
+    pub const fn stores_in_last_key(mut self) -> Command {
+        self.without_members = 1..usize::MAX;
+        self.lookups = lookups::first;
+        self
+    }
+
+    /// Its evaluator works on strings, so it never needs the members of a collection.
+    pub const fn reads_strings(mut self) -> Command {
+        self.without_members = 0..usize::MAX;
+        self
+    }
+
+    /// Its reply can be streamed from a large collection. [`Shape::Scores`] applies only with `WITHSCORES`.
+    pub const fn streams(mut self, shape: Shape) -> Command {
+        self.streams = Some(shape);
+        self
+    }
+
+    /// Its reply can be built directly from the pages of a large list.
+    pub const fn answers_in_place(mut self, answer: InPlace) -> Command {
+        self.in_place = Some(answer);
+        self
+    }
+
+    /// A batch that repeats it takes this fast path. Collection writes with one key take [`FastPath::Edit`] by default.
+    pub const fn fast_path(mut self, fast_path: FastPath) -> Command {
+        self.fast_path = Some(fast_path);
+        self
+    }
+
+    /// It reads these keys for the client.
+    pub const fn looks_up(mut self, lookups: FindLookups) -> Command {
+        self.lookups = lookups;
+        self
+    }
+
+    /// It publishes this event for each key that it changes.
+    pub const fn emits(self, class: u8, name: &'static str) -> Command {
+        self.emits_as(Emits::Fixed(Event::change(class, name)))
+    }
+
+    /// It publishes this event for each key from which it removes members.
+    pub const fn emits_removal(self, class: u8, name: &'static str) -> Command {
+        self.emits_as(Emits::Fixed(Event::removal(class, name)))
+    }
+
+    /// It publishes events that are not the same for every request or key.
+    pub const fn emits_as(mut self, emits: Emits) -> Command {
+        self.emits = emits;
+        self
+    }
+
+    /// It publishes its event for an existing key even if nothing changed.
+    pub const fn even_if_unchanged(mut self) -> Command {
+        self.emits_if_unchanged = true;
         self
     }
 

@@ -40,6 +40,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("2.6.0", "Returns the value of a key in Redis's serialization format.")
         .takes_arguments(&[KEY]),
     command("restore", -4, WRITE | DENYOOM, Group::Generic)
+        .emits(b'g', "restore")
         .one_key(&["OW", "update"])
         .categories(&["keyspace", "dangerous"])
         .costs("O(N) in the length of the value")

@@ -20,6 +20,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .help(SINCE, "Returns all siblings of a key and their causal context.")
         .takes_arguments(&[KEY, FIELD, R, token("local", "LOCAL").optional()]),
     command("dyn.set", -3, WRITE | DENYOOM, Group::Dynamis)
+        .emits(b'$', "set")
         .one_key(&["OW", "update"])
         .help(
             SINCE,

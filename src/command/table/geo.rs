@@ -5,7 +5,7 @@ use super::build::command;
 use super::flag::{DENYOOM, READONLY, WRITE};
 use super::place::Options;
 use super::{Command, Group, cost};
-use crate::command::collection::needs;
+use crate::command::collection::{geo, needs};
 
 const KEY: Argument = key("key");
 const RADIUS_OPTIONS: Options = Options(&[("COUNT", 1), ("STORE", 1), ("STOREDIST", 1)]);
@@ -33,7 +33,9 @@ const HASH: Argument = token("withhash", "WITHHASH").optional();
 
 pub(super) const COMMANDS: &[Command] = &[
     command("geoadd", -5, WRITE | DENYOOM, Group::Geo)
+        .evaluates(geo::geoadd)
         .needs(needs::named)
+        .emits(b'z', "zadd")
         .one_key(&["RW", "update"])
         .costs(cost::EACH)
         .help("3.2.0", "Adds members with their coordinates to a geospatial index.")
@@ -44,30 +46,37 @@ pub(super) const COMMANDS: &[Command] = &[
             block("longitude_latitude_member", &[double("longitude"), double("latitude"), string("member")]).multiple(),
         ]),
     command("geopos", -2, READONLY, Group::Geo)
+        .evaluates(geo::geopos)
         .needs(needs::named)
         .one_key(&["RO", "access"])
         .costs(cost::EACH)
         .help("3.2.0", "Returns the longitude and latitude of members.")
         .takes_arguments(&[KEY, string("member").multiple()]),
     command("geohash", -2, READONLY, Group::Geo)
+        .evaluates(geo::geohash)
         .needs(needs::named)
         .one_key(&["RO", "access"])
         .costs(cost::EACH)
         .help("3.2.0", "Returns the positions of members as geohashes.")
         .takes_arguments(&[KEY, string("member").multiple()]),
     command("geodist", -4, READONLY, Group::Geo)
+        .evaluates(geo::geodist)
         .needs(needs::named)
         .one_key(&["RO", "access"])
         .costs(cost::EACH)
         .help("3.2.0", "Returns the distance between two members.")
         .takes_arguments(&[KEY, string("member1"), string("member2"), UNIT.optional()]),
     command("geosearch", -7, READONLY, Group::Geo)
+        .evaluates(geo::search::geosearch)
         .needs(needs::near)
         .one_key(&["RO", "access"])
         .costs(NEAR)
         .help("6.2.0", "Returns the members within a circle or a box.")
         .takes_arguments(&[KEY, FROM, BY, ORDER, COUNT, COORDINATES, DISTANCE, HASH]),
     command("geosearchstore", -8, WRITE | DENYOOM, Group::Geo)
+        .evaluates(geo::search::geosearchstore)
+        .stores_in_first_key()
+        .emits(b'z', "geosearchstore")
         .one_key(&["OW", "update"])
         .keys_from(2, 2, 1, &["RO", "access"])
         .costs(cost::ALL)
@@ -82,7 +91,10 @@ pub(super) const COMMANDS: &[Command] = &[
             token("storedist", "STOREDIST").optional(),
         ]),
     command("georadius", -6, WRITE | DENYOOM, Group::Geo)
+        .evaluates(geo::search::georadius)
         .needs(needs::near)
+        .stores_in_last_key()
+        .emits(b'z', "georadiusstore")
         .one_key(&["RO", "access"])
         .key_behind("STORE", RADIUS_OPTIONS, 6, &["OW", "update"])
         .key_behind("STOREDIST", RADIUS_OPTIONS, 6, &["OW", "update"])
@@ -104,6 +116,7 @@ pub(super) const COMMANDS: &[Command] = &[
             key("key").of_third_keys().after("STOREDIST").optional(),
         ]),
     command("georadius_ro", -6, READONLY, Group::Geo)
+        .evaluates(geo::search::georadius_ro)
         .needs(needs::near)
         .one_key(&["RO", "access"])
         .deprecated("6.2.0", "`GEOSEARCH` with the `BYRADIUS` argument")
@@ -122,7 +135,10 @@ pub(super) const COMMANDS: &[Command] = &[
             ORDER,
         ]),
     command("georadiusbymember", -5, WRITE | DENYOOM, Group::Geo)
+        .evaluates(geo::search::georadius)
         .needs(needs::near)
+        .stores_in_last_key()
+        .emits(b'z', "georadiusstore")
         .one_key(&["RO", "access"])
         .key_behind("STORE", RADIUS_OPTIONS, 5, &["OW", "update"])
         .key_behind("STOREDIST", RADIUS_OPTIONS, 5, &["OW", "update"])
@@ -143,6 +159,7 @@ pub(super) const COMMANDS: &[Command] = &[
             key("key").of_third_keys().after("STOREDIST").optional(),
         ]),
     command("georadiusbymember_ro", -5, READONLY, Group::Geo)
+        .evaluates(geo::search::georadius_ro)
         .needs(needs::near)
         .one_key(&["RO", "access"])
         .deprecated("6.2.0", "`GEOSEARCH` with the `BYRADIUS` and `FROMMEMBER` arguments")

@@ -1,5 +1,7 @@
 //! The groups into which the documentation divides commands.
 
+use crate::domain::collection::Kind;
+
 /// The group of a command in the documentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Group {
@@ -38,6 +40,17 @@ pub enum Group {
 }
 
 impl Group {
+    /// The type of collection that its commands work on.
+    pub fn kind(self) -> Option<Kind> {
+        match self {
+            Group::Hash => Some(Kind::Hash),
+            Group::Set => Some(Kind::Set),
+            Group::SortedSet | Group::Geo => Some(Kind::SortedSet),
+            Group::List => Some(Kind::List),
+            _ => None,
+        }
+    }
+
     /// Its name in `COMMAND DOCS`.
     pub fn name(self) -> &'static str {
         match self {

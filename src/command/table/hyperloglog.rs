@@ -3,24 +3,32 @@
 use super::argument::{Argument, key, string};
 use super::build::command;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
-use super::{Command, Group};
-use crate::command::collection::needs;
+use super::{Command, Group, lookups};
+use crate::command::collection::{hyperloglog, needs};
 
 const KEY: Argument = key("key");
 
 pub(super) const COMMANDS: &[Command] = &[
     command("pfadd", -2, WRITE | DENYOOM | FAST, Group::Hyperloglog)
+        .evaluates(hyperloglog::pfadd)
+        .emits(b'$', "pfadd")
         .one_key(&["RW", "insert"])
         .needs(needs::existence)
         .costs("O(N) in the number of elements")
         .help("2.8.9", "Adds elements to a HyperLogLog.")
         .takes_arguments(&[KEY, string("element").optional().multiple()]),
     command("pfcount", -2, READONLY, Group::Hyperloglog)
+        .evaluates(hyperloglog::pfcount)
+        .reads_strings()
         .keys(-1, 1, &["RO", "access"])
         .costs("O(N) in the number of keys, with a large constant")
         .help("2.8.9", "Estimates the number of distinct elements in one or more HyperLogLogs.")
         .takes_arguments(&[key("key").multiple()]),
     command("pfmerge", -2, WRITE | DENYOOM, Group::Hyperloglog)
+        .evaluates(hyperloglog::pfmerge)
+        .reads_strings()
+        .looks_up(lookups::all)
+        .emits(b'$', "pfadd")
         .one_key(&["RW", "access", "insert"])
         .keys_from(2, -1, 1, &["RO", "access"])
         .costs("O(N) in the number of keys, with a large constant")

@@ -2,43 +2,59 @@
 
 use super::argument::{Argument, integer, key, one_of, string, token};
 use super::build::command;
+use super::event::{Emits, Event};
+use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, cost};
-use crate::command::collection::needs;
+use crate::command::arguments::is;
+use crate::command::collection::many::Pop;
+use crate::command::collection::{in_place, list, needs};
+use crate::resp::listed::Shape;
+use bytes::Bytes;
 
 const KEY: Argument = key("key");
 
 pub(super) const COMMANDS: &[Command] = &[
     command("lpush", -3, WRITE | DENYOOM | FAST, Group::List)
+        .evaluates(list::lpush)
         .needs(needs::existence)
-        .tells_length()
+        .counts_omitted()
+        .emits(b'l', "lpush")
         .one_key(&["RW", "insert"])
         .costs(cost::EACH)
         .help("1.0.0", "Prepends elements to a list and returns its length.")
         .takes_arguments(&[KEY, string("element").multiple()]),
     command("rpush", -3, WRITE | DENYOOM | FAST, Group::List)
+        .evaluates(list::rpush)
         .needs(needs::existence)
-        .tells_length()
+        .counts_omitted()
+        .emits(b'l', "rpush")
         .one_key(&["RW", "insert"])
         .costs(cost::EACH)
         .help("1.0.0", "Appends elements to a list and returns its length.")
         .takes_arguments(&[KEY, string("element").multiple()]),
     command("lpushx", -3, WRITE | DENYOOM | FAST, Group::List)
+        .evaluates(list::lpushx)
         .needs(needs::existence)
-        .tells_length()
+        .counts_omitted()
+        .emits(b'l', "lpush")
         .one_key(&["RW", "insert"])
         .costs(cost::EACH)
         .help("2.2.0", "Prepends elements to a list only if the list exists.")
         .takes_arguments(&[KEY, string("element").multiple()]),
     command("rpushx", -3, WRITE | DENYOOM | FAST, Group::List)
+        .evaluates(list::rpushx)
         .needs(needs::existence)
-        .tells_length()
+        .counts_omitted()
+        .emits(b'l', "rpush")
         .one_key(&["RW", "insert"])
         .costs(cost::EACH)
         .help("2.2.0", "Appends elements to a list only if the list exists.")
         .takes_arguments(&[KEY, string("element").multiple()]),
     command("lpop", -2, WRITE | FAST, Group::List)
+        .evaluates(list::lpop)
         .needs(needs::popped_head)
+        .emits_removal(b'l', "lpop")
         .one_key(&["RW", "access", "delete"])
         .costs(cost::EACH)
         .help(
@@ -48,7 +64,9 @@ pub(super) const COMMANDS: &[Command] = &[
         )
         .takes_arguments(&[KEY, integer("count").optional()]),
     command("rpop", -2, WRITE | FAST, Group::List)
+        .evaluates(list::rpop)
         .needs(needs::popped_tail)
+        .emits_removal(b'l', "rpop")
         .one_key(&["RW", "access", "delete"])
         .costs(cost::EACH)
         .help(
@@ -58,37 +76,50 @@ pub(super) const COMMANDS: &[Command] = &[
         )
         .takes_arguments(&[KEY, integer("count").optional()]),
     command("llen", 2, READONLY | FAST, Group::List)
+        .evaluates(list::llen)
         .needs(needs::number)
-        .tells_length()
+        .counts_omitted()
         .one_key(&["RO"])
         .help("1.0.0", "Counts the elements of a list.")
         .takes_arguments(&[KEY]),
     command("lrange", 4, READONLY, Group::List)
+        .evaluates(list::lrange)
         .needs(needs::range)
+        .streams(Shape::Values)
+        .answers_in_place(in_place::lrange)
         .one_key(&["RO", "access"])
         .costs(cost::RANGE)
         .help("1.0.0", "Returns the elements between two indexes.")
         .takes_arguments(&[KEY, integer("start"), integer("stop")]),
     command("lindex", 3, READONLY, Group::List)
+        .evaluates(list::lindex)
         .needs(needs::at_index)
         .one_key(&["RO", "access"])
         .costs(cost::RANK)
         .help("1.0.0", "Returns the element at an index.")
         .takes_arguments(&[KEY, integer("index")]),
     command("lset", 4, WRITE | DENYOOM, Group::List)
+        .evaluates(list::lset)
         .needs(needs::at_index)
+        .emits(b'l', "lset")
+        .even_if_unchanged()
         .one_key(&["RW", "update"])
         .costs(cost::RANK)
         .help("1.0.0", "Replaces the element at an index.")
         .takes_arguments(&[KEY, integer("index"), string("element")]),
     command("ltrim", 4, WRITE, Group::List)
+        .evaluates(list::ltrim)
         .needs(needs::trimmed)
+        .emits_removal(b'l', "ltrim")
+        .even_if_unchanged()
         .one_key(&["RW", "delete"])
         .costs("O(log N) for each element that is removed")
         .help("1.0.0", "Trims a list to the elements between two indexes.")
         .takes_arguments(&[KEY, integer("start"), integer("stop")]),
     command("lpos", -3, READONLY, Group::List)
+        .evaluates(list::search::lpos)
         .needs(needs::elements)
+        .answers_in_place(in_place::lpos)
         .one_key(&["RO", "access"])
         .costs(cost::ALL)
         .help("6.0.6", "Returns the indexes of matching elements in a list.")
@@ -100,8 +131,10 @@ pub(super) const COMMANDS: &[Command] = &[
             integer("len").after("MAXLEN").optional(),
         ]),
     command("linsert", 5, WRITE | DENYOOM, Group::List)
+        .evaluates(list::search::linsert)
         .needs(needs::pivot)
-        .tells_length()
+        .counts_omitted()
+        .emits(b'l', "linsert")
         .one_key(&["RW", "insert"])
         .costs(cost::ALL)
         .help("2.2.0", "Inserts an element before or after another element.")
@@ -112,13 +145,17 @@ pub(super) const COMMANDS: &[Command] = &[
             string("element"),
         ]),
     command("lrem", 4, WRITE, Group::List)
+        .evaluates(list::search::lrem)
         .needs(needs::equal)
+        .emits_removal(b'l', "lrem")
         .one_key(&["RW", "delete"])
         .costs(cost::ALL)
         .help("1.0.0", "Removes matching elements from a list and returns the number removed.")
         .takes_arguments(&[KEY, integer("count"), string("element")]),
     command("lmove", 5, WRITE | DENYOOM, Group::List)
+        .evaluates(list::transfer::lmove)
         .needs(needs::moved)
+        .multi_key(MultiKey::MovesElement)
         .one_key(&["RW", "access", "delete"])
         .keys_from(2, 2, 1, &["RW", "insert"])
         .costs(cost::RANK)
@@ -130,7 +167,9 @@ pub(super) const COMMANDS: &[Command] = &[
             one_of("whereto", &[token("left", "LEFT"), token("right", "RIGHT")]),
         ]),
     command("rpoplpush", 3, WRITE | DENYOOM, Group::List)
+        .evaluates(list::transfer::rpoplpush)
         .needs(needs::moved)
+        .multi_key(MultiKey::MovesElement)
         .one_key(&["RW", "access", "delete"])
         .keys_from(2, 2, 1, &["RW", "insert"])
         .deprecated("6.2.0", "`LMOVE` with the `RIGHT` and `LEFT` arguments")
@@ -138,7 +177,10 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.2.0", "Moves the last element of a list to the head of another list, in two writes.")
         .takes_arguments(&[key("source"), key("destination").of_second_keys()]),
     command("lmpop", -4, WRITE, Group::List)
-        .needs(needs::popped_of_any)
+        .evaluates(list::transfer::lmpop)
+        .needs(needs::popped_of_first_list)
+        .multi_key(MultiKey::PopsFirst)
+        .emits_as(Emits::Chosen(lmpop_event))
         .counted_keys(1, &["RW", "access", "delete"])
         .costs(cost::EACH)
         .help("7.0.0", "Removes and returns elements from the first non-empty list.")
@@ -149,3 +191,8 @@ pub(super) const COMMANDS: &[Command] = &[
             integer("count").after("COUNT").optional(),
         ]),
 ];
+
+fn lmpop_event(arguments: &[Bytes]) -> Option<Event> {
+    let pop = Pop::read(&arguments[1..], |end| Some(is(end, "RIGHT"))).ok()?;
+    Some(Event::removal(b'l', if pop.from_end { "rpop" } else { "lpop" }))
+}

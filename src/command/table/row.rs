@@ -1,11 +1,18 @@
 //! A row of the command table: the metadata of one command.
 
 use super::argument::Argument;
+use super::event::Emits;
+use super::execution::{FastPath, MultiKey};
 use super::flag;
 use super::group::Group;
+use super::lookups::FindLookups;
 use super::place::Keys;
+use crate::command::collection::in_place::InPlace;
 use crate::command::collection::needs::FindAccessPattern;
+use crate::command::collection::{Evaluate, FurtherKeys};
+use crate::resp::listed::Shape;
 use bytes::Bytes;
+use std::ops::Range;
 
 /// A command, or a subcommand of one.
 #[derive(Debug)]
@@ -36,10 +43,30 @@ pub struct Command {
     pub arguments: &'static [Argument],
     /// Its subcommands, if it is a container.
     pub subcommands: &'static [Command],
-    /// What it has to see of the only collection it names, if it is a function of what its keys hold.
+    /// The evaluator of a collection command.
+    pub evaluate: Option<Evaluate>,
+    /// Which members of a large collection the evaluator needs.
     pub needs: FindAccessPattern,
-    /// Whether it answers how many members there are then, also of those it was not shown.
-    pub tells_length: bool,
+    /// Whether its integer reply is a count that must include the members that the evaluator did not receive.
+    pub counts_omitted: bool,
+    /// Finds the keys that the evaluator needs but that no argument names.
+    pub further_keys: Option<FurtherKeys>,
+    /// How it combines several keys.
+    pub multi_key: MultiKey,
+    /// The positions, among its keys, of those whose members it does not need: destinations and strings.
+    pub without_members: Range<usize>,
+    /// The shape of its reply when that is streamed from a large collection.
+    pub streams: Option<Shape>,
+    /// Builds its reply from the elements of a large list without copying them first.
+    pub in_place: Option<InPlace>,
+    /// How a batch that repeats it runs on the fast path.
+    pub fast_path: Option<FastPath>,
+    /// The keys that it reads for the client.
+    pub lookups: FindLookups,
+    /// Its keyspace events.
+    pub emits: Emits,
+    /// Whether it publishes its event for an existing key even if nothing changed.
+    pub emits_if_unchanged: bool,
 }
 
 impl Command {

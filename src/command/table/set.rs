@@ -2,59 +2,74 @@
 
 use super::argument::{Argument, integer, key, pattern, string};
 use super::build::command;
+use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, cost};
-use crate::command::collection::needs;
+use crate::command::collection::{needs, random, set};
+use crate::resp::listed::Shape;
 
 const KEY: Argument = key("key");
 
 pub(super) const COMMANDS: &[Command] = &[
     command("sadd", -3, WRITE | DENYOOM | FAST, Group::Set)
+        .evaluates(set::sadd)
         .needs(needs::named)
+        .emits(b's', "sadd")
         .one_key(&["RW", "insert"])
         .costs(cost::EACH)
         .help("1.0.0", "Adds members to a set and returns the number of new members.")
         .takes_arguments(&[KEY, string("member").multiple()]),
     command("srem", -3, WRITE | FAST, Group::Set)
+        .evaluates(set::srem)
         .needs(needs::named)
+        .emits_removal(b's', "srem")
         .one_key(&["RW", "delete"])
         .costs(cost::EACH)
         .help("1.0.0", "Removes members from a set and returns the number removed.")
         .takes_arguments(&[KEY, string("member").multiple()]),
     command("smembers", 2, READONLY, Group::Set)
+        .evaluates(set::smembers)
         .needs(needs::each)
+        .streams(Shape::Set)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output_order"])
         .costs(cost::ALL)
         .help("1.0.0", "Returns all members of a set.")
         .takes_arguments(&[KEY]),
     command("scard", 2, READONLY | FAST, Group::Set)
+        .evaluates(set::scard)
         .needs(needs::number)
-        .tells_length()
+        .counts_omitted()
         .one_key(&["RO"])
         .help("1.0.0", "Counts the members of a set.")
         .takes_arguments(&[KEY]),
     command("sismember", 3, READONLY | FAST, Group::Set)
+        .evaluates(set::sismember)
         .needs(needs::named)
         .one_key(&["RO"])
         .costs(cost::EACH)
         .help("1.0.0", "Checks whether a member belongs to a set.")
         .takes_arguments(&[KEY, string("member")]),
     command("smismember", -3, READONLY | FAST, Group::Set)
+        .evaluates(set::smismember)
         .needs(needs::named)
         .one_key(&["RO", "access"])
         .costs(cost::EACH)
         .help("6.2.0", "Checks whether each of several members belongs to a set.")
         .takes_arguments(&[KEY, string("member").multiple()]),
     command("smove", 4, WRITE | FAST, Group::Set)
+        .evaluates(set::smove)
         .needs(needs::named)
+        .multi_key(MultiKey::MovesMember)
         .one_key(&["RW", "access", "delete"])
         .keys_from(2, 2, 1, &["RW", "insert"])
         .costs(cost::EACH)
         .help("1.0.0", "Moves a member from one set to another, in two writes.")
         .takes_arguments(&[key("source"), key("destination").of_second_keys(), string("member")]),
     command("spop", -2, WRITE | FAST, Group::Set)
+        .evaluates(random::spop)
         .needs(needs::drawn)
+        .emits_removal(b's', "spop")
         .one_key(&["RW", "access", "delete"])
         .tips(&["nondeterministic_output"])
         .costs(cost::EACH)
@@ -65,6 +80,7 @@ pub(super) const COMMANDS: &[Command] = &[
         )
         .takes_arguments(&[KEY, integer("count").optional()]),
     command("srandmember", -2, READONLY, Group::Set)
+        .evaluates(random::srandmember)
         .needs(needs::sampled)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
@@ -72,49 +88,69 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.0", "Returns random members of a set.")
         .takes_arguments(&[KEY, integer("count").optional()]),
     command("sinter", -2, READONLY, Group::Set)
+        .evaluates(set::algebra::sinter)
+        .multi_key(MultiKey::Intersection)
         .keys(-1, 1, &["RO", "access"])
         .tips(&["nondeterministic_output_order"])
         .costs(cost::INTERSECTION)
         .help("1.0.0", "Returns the intersection of sets.")
         .takes_arguments(&[key("key").multiple()]),
     command("sunion", -2, READONLY, Group::Set)
+        .evaluates(set::algebra::sunion)
+        .multi_key(MultiKey::Union)
         .keys(-1, 1, &["RO", "access"])
         .tips(&["nondeterministic_output_order"])
         .costs(cost::ALL_KEYS)
         .help("1.0.0", "Returns the union of sets.")
         .takes_arguments(&[key("key").multiple()]),
     command("sdiff", -2, READONLY, Group::Set)
+        .evaluates(set::algebra::sdiff)
+        .multi_key(MultiKey::Difference)
         .keys(-1, 1, &["RO", "access"])
         .tips(&["nondeterministic_output_order"])
         .costs(cost::DIFFERENCE)
         .help("1.0.0", "Returns the difference between the first set and the others.")
         .takes_arguments(&[key("key").multiple()]),
     command("sinterstore", -3, WRITE | DENYOOM, Group::Set)
+        .evaluates(set::algebra::sinterstore)
+        .multi_key(MultiKey::Intersection)
+        .stores_in_first_key()
+        .emits(b's', "sinterstore")
         .one_key(&["RW", "update"])
         .keys_from(2, -1, 1, &["RO", "access"])
         .costs(cost::INTERSECTION)
         .help("1.0.0", "Stores the intersection of sets in a key.")
         .takes_arguments(&[key("destination"), key("key").of_second_keys().multiple()]),
     command("sunionstore", -3, WRITE | DENYOOM, Group::Set)
+        .evaluates(set::algebra::sunionstore)
+        .multi_key(MultiKey::Union)
+        .stores_in_first_key()
+        .emits(b's', "sunionstore")
         .one_key(&["OW", "update"])
         .keys_from(2, -1, 1, &["RO", "access"])
         .costs(cost::ALL_KEYS)
         .help("1.0.0", "Stores the union of sets in a key.")
         .takes_arguments(&[key("destination"), key("key").of_second_keys().multiple()]),
     command("sdiffstore", -3, WRITE | DENYOOM, Group::Set)
+        .evaluates(set::algebra::sdiffstore)
+        .multi_key(MultiKey::Difference)
+        .stores_in_first_key()
+        .emits(b's', "sdiffstore")
         .one_key(&["OW", "update"])
         .keys_from(2, -1, 1, &["RO", "access"])
         .costs(cost::DIFFERENCE)
         .help("1.0.0", "Stores the difference between the first set and the others in a key.")
         .takes_arguments(&[key("destination"), key("key").of_second_keys().multiple()]),
     command("sintercard", -3, READONLY, Group::Set)
+        .evaluates(set::algebra::sintercard)
+        .multi_key(MultiKey::Intersection)
         .counted_keys(1, &["RO", "access"])
         .costs(cost::INTERSECTION)
         .help("7.0.0", "Counts the members in the intersection of sets.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), integer("limit").after("LIMIT").optional()]),
     command("sscan", -3, READONLY, Group::Set)
+        .evaluates(set::sscan)
         .needs(needs::page)
-        .tells_length()
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
         .costs(cost::EACH)

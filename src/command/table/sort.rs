@@ -2,9 +2,11 @@
 
 use super::argument::{Argument, block, integer, key, one_of, pattern, token};
 use super::build::command;
+use super::event::{Emits, Event};
 use super::flag::{DENYOOM, READONLY, WRITE};
 use super::place::Options;
 use super::{Command, Group};
+use crate::command::collection::sort;
 use bytes::Bytes;
 
 const KEY: Argument = key("key");
@@ -22,6 +24,10 @@ pub fn arguments_of<'a>(option: &'a str, arguments: &'a [Bytes]) -> impl Iterato
 
 pub(super) const COMMANDS: &[Command] = &[
     command("sort", -2, WRITE | DENYOOM, Group::Generic)
+        .evaluates(sort::sort)
+        .reads_further_keys(sort::further_keys)
+        .stores_in_last_key()
+        .emits_as(Emits::Chosen(sort_event))
         .one_key(&["RO", "access"])
         .hidden_keys(&["RO", "access"], PATTERNS)
         .hidden_key_behind("STORE", OPTIONS, &["OW", "update"], DESTINATION)
@@ -38,6 +44,8 @@ pub(super) const COMMANDS: &[Command] = &[
             key("destination").of_third_keys().after("STORE").optional(),
         ]),
     command("sort_ro", -2, READONLY, Group::Generic)
+        .evaluates(sort::sort_ro)
+        .reads_further_keys(sort::further_keys)
         .one_key(&["RO", "access"])
         .hidden_keys(&["RO", "access"], PATTERNS)
         .categories(&["set", "sortedset", "list", "dangerous"])
@@ -52,3 +60,7 @@ pub(super) const COMMANDS: &[Command] = &[
             token("sorting", "ALPHA").optional(),
         ]),
 ];
+
+fn sort_event(arguments: &[Bytes]) -> Option<Event> {
+    arguments_of("STORE", arguments).next().map(|_| Event::change(b'l', "sortstore"))
+}

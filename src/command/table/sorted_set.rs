@@ -2,9 +2,14 @@
 
 use super::argument::{Argument, block, double, integer, key, one_of, pattern, string, token};
 use super::build::command;
+use super::event::{Emits, Event};
+use super::execution::MultiKey;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
 use super::{Command, Group, cost};
-use crate::command::collection::needs;
+use crate::command::arguments::{has_option, is};
+use crate::command::collection::many::Pop;
+use crate::command::collection::{needs, random, sorted_set};
+use bytes::Bytes;
 
 const KEY: Argument = key("key");
 const WEIGHTS: Argument = integer("weight").after("WEIGHTS").optional().multiple();
@@ -14,7 +19,9 @@ const WITH_SCORES: Argument = token("withscores", "WITHSCORES").optional();
 
 pub(super) const COMMANDS: &[Command] = &[
     command("zadd", -4, WRITE | DENYOOM | FAST, Group::SortedSet)
+        .evaluates(sorted_set::add::zadd)
         .needs(needs::named_with_scores)
+        .emits_as(Emits::Chosen(zadd_event))
         .one_key(&["RW", "update"])
         .costs(cost::EACH)
         .help("1.2.0", "Sets the scores of members and returns the number of new members.")
@@ -27,51 +34,62 @@ pub(super) const COMMANDS: &[Command] = &[
             block("score_member", &[double("score"), string("member")]).multiple(),
         ]),
     command("zincrby", 4, WRITE | DENYOOM | FAST, Group::SortedSet)
+        .evaluates(sorted_set::add::zincrby)
         .needs(needs::named_with_scores)
+        .emits(b'z', "zincr")
         .one_key(&["RW", "access", "update"])
         .costs(cost::EACH)
         .help("1.2.0", "Increments the score of a member. Concurrent integer increments on different nodes all count.")
         .takes_arguments(&[KEY, integer("increment"), string("member")]),
     command("zrem", -3, WRITE | FAST, Group::SortedSet)
+        .evaluates(sorted_set::zrem)
         .needs(needs::named)
+        .emits_removal(b'z', "zrem")
         .one_key(&["RW", "delete"])
         .costs(cost::EACH)
         .help("1.2.0", "Removes members from a sorted set and returns the number removed.")
         .takes_arguments(&[KEY, string("member").multiple()]),
     command("zcard", 2, READONLY | FAST, Group::SortedSet)
+        .evaluates(sorted_set::zcard)
         .needs(needs::number)
-        .tells_length()
+        .counts_omitted()
         .one_key(&["RO"])
         .help("1.2.0", "Counts the members of a sorted set.")
         .takes_arguments(&[KEY]),
     command("zscore", 3, READONLY | FAST, Group::SortedSet)
+        .evaluates(sorted_set::zscore)
         .needs(needs::named)
         .one_key(&["RO", "access"])
         .costs(cost::EACH)
         .help("1.2.0", "Returns the score of a member.")
         .takes_arguments(&[KEY, string("member")]),
     command("zmscore", -3, READONLY | FAST, Group::SortedSet)
+        .evaluates(sorted_set::zmscore)
         .needs(needs::named)
         .one_key(&["RO", "access"])
         .costs(cost::EACH)
         .help("6.2.0", "Returns the scores of several members.")
         .takes_arguments(&[KEY, string("member").multiple()]),
     command("zrank", 3, READONLY | FAST, Group::SortedSet)
+        .evaluates(sorted_set::zrank)
         .needs(needs::rank)
-        .tells_length()
+        .counts_omitted()
         .one_key(&["RO", "access"])
         .costs(cost::RANK)
         .help("2.0.0", "Returns the rank of a member, by ascending score.")
         .takes_arguments(&[KEY, string("member")]),
     command("zrevrank", 3, READONLY | FAST, Group::SortedSet)
+        .evaluates(sorted_set::zrevrank)
         .needs(needs::reverse_rank)
-        .tells_length()
+        .counts_omitted()
         .one_key(&["RO", "access"])
         .costs(cost::RANK)
         .help("2.0.0", "Returns the rank of a member, by descending score.")
         .takes_arguments(&[KEY, string("member")]),
     command("zpopmin", -2, WRITE | FAST, Group::SortedSet)
+        .evaluates(sorted_set::pop::zpopmin)
         .needs(needs::least)
+        .emits_removal(b'z', "zpopmin")
         .one_key(&["RW", "access", "delete"])
         .costs(cost::EACH)
         .help(
@@ -81,7 +99,9 @@ pub(super) const COMMANDS: &[Command] = &[
         )
         .takes_arguments(&[KEY, integer("count").optional()]),
     command("zpopmax", -2, WRITE | FAST, Group::SortedSet)
+        .evaluates(sorted_set::pop::zpopmax)
         .needs(needs::greatest)
+        .emits_removal(b'z', "zpopmax")
         .one_key(&["RW", "access", "delete"])
         .costs(cost::EACH)
         .help(
@@ -91,7 +111,10 @@ pub(super) const COMMANDS: &[Command] = &[
         )
         .takes_arguments(&[KEY, integer("count").optional()]),
     command("zmpop", -4, WRITE, Group::SortedSet)
-        .needs(needs::popped_of_any)
+        .evaluates(sorted_set::pop::zmpop)
+        .needs(needs::popped_of_first_sorted_set)
+        .multi_key(MultiKey::PopsFirst)
+        .emits_as(Emits::Chosen(zmpop_event))
         .counted_keys(1, &["RW", "access", "delete"])
         .costs(cost::EACH)
         .help("7.0.0", "Removes and returns members from the first non-empty sorted set.")
@@ -102,6 +125,7 @@ pub(super) const COMMANDS: &[Command] = &[
             integer("count").after("COUNT").optional(),
         ]),
     command("zrandmember", -2, READONLY, Group::SortedSet)
+        .evaluates(random::zrandmember)
         .needs(needs::sampled)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
@@ -109,8 +133,8 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("6.2.0", "Returns random members of a sorted set.")
         .takes_arguments(&[KEY, block("options", &[integer("count"), WITH_SCORES]).optional()]),
     command("zscan", -3, READONLY, Group::SortedSet)
+        .evaluates(sorted_set::zscan)
         .needs(needs::page)
-        .tells_length()
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
         .costs(cost::EACH)
@@ -122,21 +146,31 @@ pub(super) const COMMANDS: &[Command] = &[
             integer("count").after("COUNT").optional(),
         ]),
     command("zunion", -3, READONLY, Group::SortedSet)
+        .evaluates(sorted_set::algebra::zunion)
+        .multi_key(MultiKey::Union)
         .counted_keys(1, &["RO", "access"])
         .costs(cost::ALL_KEYS)
         .help("6.2.0", "Returns the union of sorted sets.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), WEIGHTS, AGGREGATE, WITH_SCORES]),
     command("zinter", -3, READONLY, Group::SortedSet)
+        .evaluates(sorted_set::algebra::zinter)
+        .multi_key(MultiKey::Intersection)
         .counted_keys(1, &["RO", "access"])
         .costs(cost::INTERSECTION)
         .help("6.2.0", "Returns the intersection of sorted sets.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), WEIGHTS, AGGREGATE, WITH_SCORES]),
     command("zdiff", -3, READONLY, Group::SortedSet)
+        .evaluates(sorted_set::algebra::zdiff)
+        .multi_key(MultiKey::Difference)
         .counted_keys(1, &["RO", "access"])
         .costs(cost::DIFFERENCE)
         .help("6.2.0", "Returns the difference between the first sorted set and the others.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), WITH_SCORES]),
     command("zunionstore", -4, WRITE | DENYOOM, Group::SortedSet)
+        .evaluates(sorted_set::algebra::zunionstore)
+        .multi_key(MultiKey::Union)
+        .stores_in_first_key()
+        .emits(b'z', "zunionstore")
         .one_key(&["OW", "update"])
         .counted_keys(2, &["RO", "access"])
         .costs(cost::ALL_KEYS)
@@ -149,6 +183,10 @@ pub(super) const COMMANDS: &[Command] = &[
             AGGREGATE,
         ]),
     command("zinterstore", -4, WRITE | DENYOOM, Group::SortedSet)
+        .evaluates(sorted_set::algebra::zinterstore)
+        .multi_key(MultiKey::Intersection)
+        .stores_in_first_key()
+        .emits(b'z', "zinterstore")
         .one_key(&["OW", "update"])
         .counted_keys(2, &["RO", "access"])
         .costs(cost::INTERSECTION)
@@ -161,14 +199,29 @@ pub(super) const COMMANDS: &[Command] = &[
             AGGREGATE,
         ]),
     command("zdiffstore", -4, WRITE | DENYOOM, Group::SortedSet)
+        .evaluates(sorted_set::algebra::zdiffstore)
+        .multi_key(MultiKey::Difference)
+        .stores_in_first_key()
+        .emits(b'z', "zdiffstore")
         .one_key(&["OW", "update"])
         .counted_keys(2, &["RO", "access"])
         .costs(cost::DIFFERENCE)
         .help("6.2.0", "Stores the difference between the first sorted set and the others in a key.")
         .takes_arguments(&[key("destination"), integer("numkeys"), key("key").of_second_keys().multiple()]),
     command("zintercard", -3, READONLY, Group::SortedSet)
+        .evaluates(sorted_set::algebra::zintercard)
+        .multi_key(MultiKey::Intersection)
         .counted_keys(1, &["RO", "access"])
         .costs(cost::INTERSECTION)
         .help("7.0.0", "Counts the members in the intersection of sorted sets.")
         .takes_arguments(&[integer("numkeys"), key("key").multiple(), integer("limit").after("LIMIT").optional()]),
 ];
+
+fn zadd_event(arguments: &[Bytes]) -> Option<Event> {
+    Some(Event::change(b'z', if has_option(arguments, 2, "INCR") { "zincr" } else { "zadd" }))
+}
+
+fn zmpop_event(arguments: &[Bytes]) -> Option<Event> {
+    let pop = Pop::read(&arguments[1..], |end| Some(is(end, "MAX"))).ok()?;
+    Some(Event::removal(b'z', if pop.from_end { "zpopmax" } else { "zpopmin" }))
+}

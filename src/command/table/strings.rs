@@ -2,8 +2,12 @@
 
 use super::argument::{Argument, block, integer, key, one_of, string, token, unix_time};
 use super::build::command;
+use super::execution::FastPath;
 use super::flag::{DENYOOM, FAST, READONLY, WRITE};
-use super::{Command, Group};
+use super::{Command, Group, lookups};
+use crate::command::arguments::has_option;
+use bytes::Bytes;
+use std::ops::Range;
 
 const KEY: Argument = key("key");
 const VALUE: Argument = string("value");
@@ -17,10 +21,14 @@ const EXPIRATION: [Argument; 5] = [
 
 pub(super) const COMMANDS: &[Command] = &[
     command("get", 2, READONLY | FAST, Group::String)
+        .fast_path(FastPath::GetString)
         .one_key(&["RO", "access"])
         .help("1.0.0", "Returns the value of a key, or the newest value if the key has siblings.")
         .takes_arguments(&[KEY]),
     command("set", -3, WRITE | DENYOOM, Group::String)
+        .fast_path(FastPath::SetString)
+        .looks_up(looks_up_with_get)
+        .emits(b'$', "set")
         .one_key(&["RW", "access", "update", "variable_flags"])
         .note("RW and ACCESS due to the optional `GET` argument")
         .help("1.0.0", "Sets the value of a key, replacing all siblings that the coordinator holds.")
@@ -32,27 +40,34 @@ pub(super) const COMMANDS: &[Command] = &[
             one_of("expiration", &EXPIRATION).optional(),
         ]),
     command("setnx", 3, WRITE | DENYOOM | FAST, Group::String)
+        .emits(b'$', "set")
         .one_key(&["OW", "insert"])
         .help("1.0.0", "Sets a key only if it does not exist.")
         .takes_arguments(&[KEY, VALUE]),
     command("setex", 4, WRITE | DENYOOM, Group::String)
+        .emits(b'$', "set")
         .one_key(&["OW", "update"])
         .help("2.0.0", "Sets a key and its time to live in seconds.")
         .takes_arguments(&[KEY, integer("seconds"), VALUE]),
     command("psetex", 4, WRITE | DENYOOM, Group::String)
+        .emits(b'$', "set")
         .one_key(&["OW", "update"])
         .help("2.6.0", "Sets a key and its time to live in milliseconds.")
         .takes_arguments(&[KEY, integer("milliseconds"), VALUE]),
     command("getset", 3, WRITE | DENYOOM | FAST, Group::String)
+        .looks_up(lookups::first)
+        .emits(b'$', "set")
         .one_key(&["RW", "access", "update"])
         .help("1.0.0", "Sets a key and returns its previous value.")
         .deprecated("6.2.0", "`SET` with the `!GET` argument")
         .takes_arguments(&[KEY, VALUE]),
     command("getdel", 2, WRITE | FAST, Group::String)
+        .looks_up(lookups::first)
         .one_key(&["RW", "access", "delete"])
         .help("6.2.0", "Returns the value of a key and deletes the key.")
         .takes_arguments(&[KEY]),
     command("getex", -2, WRITE | FAST, Group::String)
+        .looks_up(lookups::first)
         .one_key(&["RW", "access", "update"])
         .note("RW and UPDATE because it changes the TTL")
         .help("6.2.0", "Returns the value of a key and sets or removes its expiry.")
@@ -71,12 +86,14 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.0", "Returns the values of several keys.")
         .takes_arguments(&[key("key").multiple()]),
     command("mset", -3, WRITE | DENYOOM, Group::String)
+        .emits(b'$', "set")
         .keys(-1, 2, &["OW", "update"])
         .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
         .costs("O(N) in the number of keys")
         .help("1.0.1", "Sets several keys. Not atomic: each key is written separately.")
         .takes_arguments(&[block("key_value", &[KEY, VALUE]).multiple()]),
     command("msetnx", -3, WRITE | DENYOOM, Group::String)
+        .emits(b'$', "set")
         .keys(-1, 2, &["OW", "insert"])
         .tips(&["request_policy:multi_shard", "response_policy:agg_min"])
         .costs("O(N) in the number of keys")
@@ -87,3 +104,8 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("2.2.0", "Returns the length in bytes of a key's value.")
         .takes_arguments(&[KEY]),
 ];
+
+/// `SET` reads its key for the client only with the `GET` option.
+fn looks_up_with_get(arguments: &[Bytes]) -> Range<usize> {
+    0..usize::from(has_option(arguments, 3, "GET"))
+}

@@ -9,6 +9,7 @@ const KEY: Argument = key("key");
 
 pub(super) const COMMANDS: &[Command] = &[
     command("append", 3, WRITE | DENYOOM | FAST, Group::String)
+        .emits(b'$', "append")
         .one_key(&["RW", "insert"])
         .costs("O(N) in the length of the value, which is read and written whole")
         .help("2.0.0", "Appends to a key's value and returns its new length.")
@@ -25,6 +26,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .deprecated("2.0.0", "`GETRANGE`")
         .takes_arguments(&[KEY, integer("start"), integer("end")]),
     command("setrange", 4, WRITE | DENYOOM, Group::String)
+        .emits(b'$', "setrange")
         .one_key(&["RW", "update"])
         .costs("O(N) in the length of the value, which is read and written whole")
         .help("2.2.0", "Overwrites part of a value and returns its new length. A gap is padded with zero bytes.")

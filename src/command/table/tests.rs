@@ -76,6 +76,17 @@ fn keys_and_flags_agree() {
 }
 
 #[test]
+fn every_collection_command_has_an_evaluator_and_every_write_an_event() {
+    use execution::MultiKey::{MovesElement, MovesMember};
+    for Entry { command, name, .. } in table().entries.iter().filter(|entry| entry.command.group.kind().is_some()) {
+        assert!(command.evaluate.is_some(), "{name}");
+        let emits =
+            !matches!(command.emits, event::Emits::Nothing) || matches!(command.multi_key, MovesElement | MovesMember);
+        assert_eq!(emits, command.is(flag::WRITE), "{name}");
+    }
+}
+
+#[test]
 fn words_are_counted_as_redis_counts_them() {
     let takes = |name: &str, count| table().whole_name(name.as_bytes()).unwrap().command.takes(count);
     assert!(takes("get", 2) && !takes("get", 1) && !takes("get", 3));

@@ -2,8 +2,9 @@
 
 use super::argument::{Argument, integer, key, token};
 use super::build::command;
+use super::event::Emits;
 use super::flag::{DENYOOM, FAST, WRITE};
-use super::{Command, Group};
+use super::{Command, Group, lookups};
 
 const KEY: Argument = key("key");
 const NEW_KEY: Argument = key("newkey").of_second_keys();
@@ -11,18 +12,22 @@ const COST: &str = "O(N) in the length of the values, which are read and written
 
 pub(super) const COMMANDS: &[Command] = &[
     command("rename", 3, WRITE, Group::Generic)
+        .emits_as(Emits::Transfer { from: Some("rename_from"), to: "rename_to" })
         .one_key(&["RW", "access", "delete"])
         .keys_from(2, 2, 1, &["OW", "update"])
         .costs(COST)
         .help("1.0.0", "Renames a key. Not atomic: the new key is written, and then the old key is deleted.")
         .takes_arguments(&[KEY, NEW_KEY]),
     command("renamenx", 3, WRITE | FAST, Group::Generic)
+        .emits_as(Emits::Transfer { from: Some("rename_from"), to: "rename_to" })
         .one_key(&["RW", "access", "delete"])
         .keys_from(2, 2, 1, &["OW", "insert"])
         .costs(COST)
         .help("1.0.0", "Renames a key like RENAME, but only if the new key does not exist.")
         .takes_arguments(&[KEY, NEW_KEY]),
     command("copy", -3, WRITE | DENYOOM, Group::Generic)
+        .looks_up(lookups::first)
+        .emits_as(Emits::Transfer { from: None, to: "copy_to" })
         .one_key(&["RO", "access"])
         .keys_from(2, 2, 1, &["OW", "update"])
         .costs(COST)
@@ -34,6 +39,7 @@ pub(super) const COMMANDS: &[Command] = &[
             token("replace", "REPLACE").optional(),
         ]),
     command("move", 3, WRITE | FAST, Group::Generic)
+        .emits_as(Emits::Transfer { from: Some("move_from"), to: "move_to" })
         .one_key(&["RW", "access", "update"])
         .costs(COST)
         .help("1.0.0", "Moves a key to another database. Not atomic.")

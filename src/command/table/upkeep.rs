@@ -3,7 +3,7 @@
 use super::argument::{integer, key, one_of, token};
 use super::build::{command, container};
 use super::flag::{ADMIN, ALLOW_BUSY, FAST, LOADING, NO_ASYNC_LOADING, NO_MULTI, NOSCRIPT, READONLY, STALE, WRITE};
-use super::{Command, Group};
+use super::{Command, Group, lookups};
 
 const OPERATOR: u16 = ADMIN | NOSCRIPT | LOADING | STALE;
 const SAVING: u16 = ADMIN | NOSCRIPT | NO_ASYNC_LOADING;
@@ -60,6 +60,7 @@ const MEMORY: &[Command] = &[
         .tips(OF_EACH_NODE)
         .help("4.0.0", "Returns a breakdown of this node's memory usage."),
     command("usage", -3, READONLY, Group::Server)
+        .looks_up(lookups::none)
         .keys_from(2, 2, 1, &["RO"])
         .costs("O(N) in the key's siblings")
         .help("4.0.0", "Returns the size in bytes of one replica of a key.")

@@ -12,9 +12,12 @@ use bytes::Bytes;
 
 /// What a range is a range of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum By {
+pub enum By {
+    /// Positions.
     Rank,
+    /// Scores.
     Score,
+    /// Member names.
     Name,
 }
 
@@ -100,31 +103,11 @@ fn window(members: Vec<Scored<'_>>, start: usize, count: usize, reverse: bool) -
     found
 }
 
-/// What the name of a command on ranges leaves open: by what, and whether the last comes first. `None` if it is another command.
-fn fixed(name: &[u8]) -> Option<(Option<By>, Option<bool>)> {
-    const FORMS: [(&str, By, bool); 10] = [
-        ("ZRANGEBYSCORE", By::Score, false),
-        ("ZREVRANGE", By::Rank, true),
-        ("ZREVRANGEBYSCORE", By::Score, true),
-        ("ZRANGEBYLEX", By::Name, false),
-        ("ZREVRANGEBYLEX", By::Name, true),
-        ("ZREMRANGEBYRANK", By::Rank, false),
-        ("ZREMRANGEBYSCORE", By::Score, false),
-        ("ZREMRANGEBYLEX", By::Name, false),
-        ("ZCOUNT", By::Score, false),
-        ("ZLEXCOUNT", By::Name, false),
-    ];
-    if is(name, "ZRANGE") {
-        return Some((None, None));
-    }
-    FORMS.iter().find(|(form, ..)| is(name, form)).map(|(_, by, reverse)| (Some(*by), Some(*reverse)))
-}
-
 /// What a command on a range has to see. One that is refused whatever its key holds needs no member.
-pub fn needs(arguments: &[Bytes]) -> AccessPattern {
+/// `by` and `reverse` are `None` if the options choose them.
+pub fn needs(arguments: &[Bytes], by: Option<By>, reverse: Option<bool>) -> AccessPattern {
     let needs = || {
-        let [name, _, first, second, options @ ..] = arguments else { return None };
-        let (by, reverse) = fixed(name)?;
+        let [_, _, first, second, options @ ..] = arguments else { return None };
         let Options { by, reverse: is_reverse, offset, limit, .. } = Options::read(options, by, reverse, false).ok()?;
         let (min, max) = if is_reverse { (second, first) } else { (first, second) };
         let bounds = match by {
@@ -144,12 +127,6 @@ pub fn needs(arguments: &[Bytes]) -> AccessPattern {
         Some(AccessPattern::Span { ends: bounds.ends(), is_reverse, skipped, count })
     };
     needs().unwrap_or(AccessPattern::Number)
-}
-
-/// Whether a command tells the scores of a range, too; or why it tells nothing. `None` if it tells no range.
-pub fn tells_scores(arguments: &[Bytes]) -> Option<Result<bool, Reply>> {
-    let (by, reverse) = fixed(arguments.first()?)?;
-    Some(Options::read(arguments.get(4..)?, by, reverse, false).map(|options| options.with_scores))
 }
 
 fn answer(call: &Call<'_>, keys: &[Held], by: Option<By>, reverse: Option<bool>) -> Result<Effect, Reply> {

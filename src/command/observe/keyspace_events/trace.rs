@@ -6,11 +6,11 @@
 //! - If a command is evaluated on a node that stores its key, the members are counted before and after the command, in
 //!   the same step.
 
-use crate::command::arguments::is;
+use crate::command::arguments::has_option;
 use crate::command::run::collection;
 use crate::command::run::collection::excerpt::{self, Excerpt};
 use crate::command::step::{Operations, Outcomes, Step, Then};
-use crate::command::table::{Found, Group, find};
+use crate::command::table::{Found, find};
 use crate::domain::collection::{Change, Held, Kind, Request, Write};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::{NewExpiry, Operation, OperationKind, Outcome, Work};
@@ -297,13 +297,13 @@ fn surround(requests: &mut Vec<Request>) -> What {
     let Found::Command(entry) = find(&arguments) else {
         return What::Counts { counts: false, told: Notification::Itself };
     };
-    let name = entry.command.name;
-    let counting = match entry.command.group {
-        Group::Hash => "hlen",
-        Group::Set => "scard",
-        Group::SortedSet | Group::Geo => "zcard",
-        Group::List => "llen",
-        _ => return What::Counts { counts: false, told: Notification::Itself },
+    let event = entry.command.emits.event(&arguments).map(|event| event.name);
+    let counting = match entry.command.group.kind() {
+        Some(Kind::Hash) => "hlen",
+        Some(Kind::Set) => "scard",
+        Some(Kind::SortedSet) => "zcard",
+        Some(Kind::List) => "llen",
+        None => return What::Counts { counts: false, told: Notification::Itself },
     };
     let key =
         entry.command.key_places(&arguments).next().and_then(|place| arguments.get(place)).cloned().unwrap_or_default();
@@ -317,16 +317,14 @@ fn surround(requests: &mut Vec<Request>) -> What {
         allowance: Default::default(),
     };
     let counts = || asks(vec![Bytes::from_static(counting.as_bytes()), key.clone()]);
-    let tells_score =
-        name == "zincrby" || (name == "zadd" && arguments.iter().skip(2).any(|argument| is(argument, "INCR")));
     let (before, after) = (counts(), counts());
-    let (told, mut all) = match (name, arguments.last()) {
-        (_, Some(member)) if tells_score => {
+    let (told, mut all) = match (event, arguments.last()) {
+        (Some("zincr"), Some(member)) => {
             let score = asks(vec![Bytes::from_static(b"zscore"), key.clone(), member.clone()]);
             (Notification::Score, vec![before, score])
         }
-        ("zadd" | "geoadd", _) => {
-            let are_asked_for = arguments.iter().skip(2).any(|argument| is(argument, "CH"));
+        (Some("zadd"), _) => {
+            let are_asked_for = has_option(&arguments, 2, "CH");
             request.arguments.insert(2, Bytes::from_static(b"CH"));
             request.needs = collection::needs(&request.arguments);
             (Notification::Changes { are_asked_for }, vec![before])
@@ -380,9 +378,7 @@ fn is_counted(operation: &Operation) -> bool {
     let OperationKind::Edit(edit) = &operation.kind else { return false };
     let Work::Run(requests) = &edit.work else { return false };
     let counted = |request: &Request| match find(&request.arguments) {
-        Found::Command(entry) => {
-            matches!(entry.command.group, Group::Hash | Group::Set | Group::SortedSet | Group::Geo | Group::List)
-        }
+        Found::Command(entry) => entry.command.group.kind().is_some(),
         _ => false,
     };
     requests.iter().all(counted)

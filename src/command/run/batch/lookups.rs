@@ -4,7 +4,6 @@
 //! visible value. A key that is read only in order to modify it does not count (`INCR`, `APPEND`, `EXPIRE`, `DEL` and
 //! so on).
 
-use crate::command::arguments::is;
 use crate::command::observe::stats::Stats;
 use crate::command::step::Outcomes;
 use crate::command::table::{Entry, flag};
@@ -18,18 +17,13 @@ pub struct Lookups {
     misses: u64,
 }
 
-/// Which of the keys that a command reads count.
-enum Counted {
-    None,
-    First,
-    /// The first is where the command writes.
-    AllButFirst,
-    All,
-}
-
 impl Lookups {
     /// A command's operations came to this.
     pub fn came(&mut self, entry: &Entry, arguments: &[Bytes], outcomes: &Outcomes, now_ms: u64) {
+        // A collection write may read its keys in several rounds, so an outcome's position does not identify its key.
+        if entry.command.evaluate.is_some() && entry.command.is(flag::WRITE) {
+            return;
+        }
         let found = outcomes.iter().filter_map(|outcome| match outcome {
             Outcome::Got(object) => Some(object.live(now_ms).next().is_some()),
             Outcome::GotMetadata(head) => Some(head.live(now_ms).next().is_some()),
@@ -42,13 +36,8 @@ impl Lookups {
         if found.peek().is_none() {
             return;
         }
-        let (skipped, most) = match counted(entry, arguments) {
-            Counted::None => (0, 0),
-            Counted::First => (0, 1),
-            Counted::AllButFirst => (1, usize::MAX),
-            Counted::All => (0, usize::MAX),
-        };
-        for is_found in found.skip(skipped).take(most) {
+        let lookups = (entry.command.lookups)(arguments);
+        for is_found in found.take(lookups.end).skip(lookups.start) {
             self.hits += u64::from(is_found);
             self.misses += u64::from(!is_found);
         }
@@ -61,20 +50,6 @@ impl Lookups {
                 counter.add(amount);
             }
         }
-    }
-}
-
-fn counted(entry: &Entry, arguments: &[Bytes]) -> Counted {
-    let names = |name: &str, from: usize| arguments.iter().skip(from).any(|argument| is(argument, name));
-    match entry.command.name {
-        // MEMORY USAGE.
-        "usage" => Counted::None,
-        _ if entry.command.is(flag::READONLY) => Counted::All,
-        "getset" | "getdel" | "getex" | "copy" => Counted::First,
-        "set" if names("GET", 3) => Counted::First,
-        "bitop" => Counted::AllButFirst,
-        "bitfield" if !names("SET", 2) && !names("INCRBY", 2) => Counted::All,
-        _ => Counted::None,
     }
 }
 
@@ -104,10 +79,10 @@ mod tests {
 
     #[test]
     fn what_is_read_for_its_own_sake_counts() {
-        for line in ["GET a", "MGET a b", "EXISTS a b", "TTL a", "OBJECT ENCODING a", "BITFIELD a GET u8 0"] {
+        for line in ["GET a", "MGET a b", "EXISTS a b", "TTL a", "OBJECT ENCODING a"] {
             assert_eq!(of(line), (1, 1), "{line}");
         }
-        for line in ["SET a GET GET", "GETEX a", "GETDEL a", "GETSET a v", "COPY a b"] {
+        for line in ["SET a GET GET", "GETEX a", "GETDEL a", "GETSET a v", "COPY a b", "BITFIELD a GET u8 0"] {
             assert_eq!(of(line), (1, 0), "{line}");
         }
         assert_eq!(of("BITOP OR d a"), (0, 1), "but for where it writes");

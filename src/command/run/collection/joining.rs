@@ -14,7 +14,7 @@ use super::many::Many;
 use crate::command::arguments::target::or_reply;
 use crate::command::collection::needs;
 use crate::command::step::{Outcomes, Step, Then};
-use crate::command::table::{Entry, flag};
+use crate::command::table::execution::MultiKey;
 use crate::coordinator::Coordinator;
 use crate::domain::collection::{AccessPattern, Held};
 use crate::dynamo::message::operation::OperationKind;
@@ -50,14 +50,14 @@ struct Joining {
 
 impl Join {
     /// `None` if the command needs all of its keys, or none of them can be long.
-    pub(super) fn of(entry: &Entry, many: &Many, coordinator: &Coordinator) -> Option<Join> {
-        let kind = match &entry.name[..] {
-            "sinter" | "sinterstore" | "sintercard" | "zinter" | "zinterstore" | "zintercard" => JoinKind::Intersection,
-            "sdiff" | "sdiffstore" | "zdiff" | "zdiffstore" => JoinKind::Difference,
-            "zrangestore" => JoinKind::Range(range(&many.request.arguments)?),
+    pub(super) fn of(many: &Many, coordinator: &Coordinator) -> Option<Join> {
+        let kind = match many.command.multi_key {
+            MultiKey::Intersection => JoinKind::Intersection,
+            MultiKey::Difference => JoinKind::Difference,
+            MultiKey::Range => JoinKind::Range(range(&many.request.arguments)?),
             _ => return None,
         };
-        let first = usize::from(entry.command.is(flag::WRITE));
+        let first = many.command.without_members.end;
         let may_be_long = many.targets.get(first..)?.iter().any(|target| coordinator.asks(target.key()));
         may_be_long.then_some(Join { kind, first })
     }

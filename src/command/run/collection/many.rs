@@ -6,33 +6,30 @@ use crate::command::arguments::target::Target;
 use crate::command::collection::{Call, Effect, Evaluate};
 use crate::command::failure;
 use crate::command::step::{Operations, Outcomes};
-use crate::command::table::Entry;
+use crate::command::table::Command;
 use crate::domain::collection::{AccessPattern, Held, Request};
 use crate::dynamo::message::operation::{OperationKind, Outcome};
 use crate::resp::reply::Reply;
-use std::ops::Range;
 
 /// A command that looks at all its keys before it does anything.
 pub(super) struct Many {
-    pub(super) request: Request,
+    pub(super) command: &'static Command,
     pub(super) evaluate: Evaluate,
+    pub(super) request: Request,
     pub(super) targets: Vec<Target>,
-    /// What it has to see of each key, if an excerpt will do.
-    pub(super) excerpt: Option<AccessPattern>,
-    /// The places of the keys whose members it has no use for: [`without_members`].
-    pub(super) without_members: Range<usize>,
 }
 
 impl Many {
     /// Reads its keys.
     pub(super) fn reads(&self) -> Operations {
-        let kind = || match self.excerpt {
+        let kind = || match self.command.multi_key.reads_excerpts().then_some(self.request.needs) {
             Some(needs) => {
                 excerpt::ask(needs, self.request.arguments.last().filter(|_| needs == AccessPattern::Named).cloned())
             }
             None => OperationKind::Get,
         };
-        let kind = |place| if self.without_members.contains(&place) { OperationKind::GetString } else { kind() };
+        let kind =
+            |place| if self.command.without_members.contains(&place) { OperationKind::GetString } else { kind() };
         self.targets.iter().enumerate().map(|(place, target)| target.clone().operation(kind(place))).collect()
     }
 
@@ -46,15 +43,6 @@ impl Many {
     pub(super) fn evaluate_held(&self, held: &[Held], now_ms: u64) -> Result<Effect, Reply> {
         let Request { arguments, resp3, seed, allowance, .. } = &self.request;
         (self.evaluate)(&Call { arguments, now_ms, resp3: *resp3, seed: *seed, allowance }, held)
-    }
-}
-
-/// The places, among a command's keys, of destinations, of which it only matters whether they hold anything, and of strings.
-pub(super) fn without_members(entry: &Entry) -> Range<usize> {
-    match &entry.name[..] {
-        "pfcount" | "pfmerge" => 0..usize::MAX,
-        "sort" | "georadius" | "georadiusbymember" => 1..usize::MAX,
-        name => 0..usize::from(name.ends_with("store")),
     }
 }
 

@@ -75,7 +75,7 @@ impl Taking {
         let rest = arguments.iter().skip(2 + self.many.targets.len());
         let alone = [arguments[0].clone(), Bytes::from_static(b"1"), arguments[2 + place].clone()];
         let arguments: Vec<Bytes> = alone.into_iter().chain(rest.cloned()).collect();
-        let request = Request { needs: needs::popped_of_any(&arguments), arguments, ..self.many.request.clone() };
+        let request = Request { needs: (self.many.command.needs)(&arguments), arguments, ..self.many.request.clone() };
         let operation = self.many.targets[place].clone().operation(Edit::kind(Work::Run(vec![request])));
         let then = move |outcomes: Outcomes, now_ms| match &outcomes[..] {
             [Outcome::Edited(edited)] if matches!(edited.told.first(), Some(Ok(told)) if is_null(told)) => self.read(),
@@ -174,7 +174,6 @@ fn is_null(told: &[u8]) -> bool {
 mod tests {
     use super::*;
     use crate::command::arguments::target::trial::{arguments, asks, asks_many, replies, target_named};
-    use crate::command::collection::evaluators::evaluator;
     use crate::command::table::{Found, find};
     use crate::domain::causality::Context;
     use crate::domain::collection::{AccessPattern, Kind};
@@ -183,7 +182,7 @@ mod tests {
     fn taking(line: &str, keys: &[&str]) -> Taking {
         let arguments = arguments(line);
         let Found::Command(entry) = find(&arguments) else { panic!("{line}") };
-        let evaluate = evaluator(entry).unwrap();
+        let evaluate = entry.command.evaluate.unwrap();
         let request = Request {
             arguments,
             resp3: false,
@@ -195,11 +194,10 @@ mod tests {
         };
         Taking {
             many: Many {
-                without_members: 0..0,
+                command: entry.command,
                 request,
                 evaluate,
                 targets: keys.iter().map(|key| target_named(key)).collect(),
-                excerpt: None,
             },
             attempts: 1,
         }
