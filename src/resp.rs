@@ -17,5 +17,6 @@ pub mod listed;
 pub mod reply;
 pub mod request;
 pub mod encode;
+pub mod scalar;
 pub mod inline;
 pub mod request_parser;

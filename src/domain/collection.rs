@@ -238,9 +238,23 @@ impl AccessPattern {
     }
 }
 
+/// What a [`Request`] asks for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Query {
+    /// The reply to the command that its arguments form.
+    #[default]
+    Command,
+    /// The members that its access pattern selects. Its first two arguments are unused, so that the names to which the
+    /// pattern refers have the same positions as in a command.
+    Excerpt,
+}
+
 /// A command of one key, as it travels to where the key is kept: there it is judged by what lies there, and carried out, in one step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
+    /// What it asks for.
+    #[serde(skip)]
+    pub query: Query,
     /// The request's words, the command's name first. Slices of a read buffer: copy what is to be kept.
     pub arguments: Vec<Bytes>,
     /// Whether the client speaks RESP3.
@@ -260,6 +274,26 @@ pub struct Request {
 }
 
 impl Request {
+    /// A request for a command that draws no random members, with a reply in RESP2.
+    pub fn new(arguments: Vec<Bytes>, needs: AccessPattern) -> Request {
+        Request {
+            query: Query::Command,
+            arguments,
+            resp3: false,
+            seed: 0,
+            frees_space: false,
+            needs,
+            reserved: 0,
+            allowance: Allowance::default(),
+        }
+    }
+
+    /// A request for an [excerpt](Query::Excerpt). `names` are the members or bounds to which the pattern refers.
+    pub fn excerpt(needs: AccessPattern, names: impl IntoIterator<Item = Bytes>) -> Request {
+        let arguments = [Bytes::new(), Bytes::new()].into_iter().chain(names).collect();
+        Request { query: Query::Excerpt, ..Request::new(arguments, needs) }
+    }
+
     /// The names of the members that it has to see; `None` if it does not go by names.
     pub fn names(&self) -> Option<impl ExactSizeIterator<Item = &Bytes> + Clone> {
         let (skipped, step) = match self.needs {
@@ -276,15 +310,34 @@ impl Request {
 pub struct Selection {
     /// What the key holds, perhaps without some members.
     pub held: Held,
-    /// How many of those count for it. For a [page](AccessPattern::Page) where the next one begins.
-    pub beside: usize,
+    /// What the reply needs to know about the other members.
+    pub rest: Rest,
     /// The words that ask for the same among the members that are shown, if those are not its own.
     pub arguments: Option<Vec<Bytes>>,
 }
 
+/// The members that a [`Selection`] leaves out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rest {
+    /// The number of them that count for the reply: all for a length, or the preceding ones for a rank.
+    Count(usize),
+    /// The cursor of the next [page](AccessPattern::Page), or 0 after the last page.
+    Cursor(u64),
+}
+
+impl Selection {
+    /// The number of omitted members that count for the reply.
+    pub fn omitted(&self) -> usize {
+        match self.rest {
+            Rest::Count(count) => count,
+            Rest::Cursor(_) => 0,
+        }
+    }
+}
+
 impl From<Held> for Selection {
     fn from(held: Held) -> Selection {
-        Selection { held, beside: 0, arguments: None }
+        Selection { held, rest: Rest::Count(0), arguments: None }
     }
 }
 

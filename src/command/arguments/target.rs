@@ -15,7 +15,7 @@ use crate::domain::collection::{Held, Write};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::value::Metadata;
-use crate::dynamo::message::operation::{Basis, Edit, Operation, OperationKind, Outcome, Put, Work};
+use crate::dynamo::message::operation::{Basis, Edit, EditResult, Operation, OperationKind, Outcome, Put, Work};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
@@ -183,7 +183,7 @@ pub fn written_one(mut outcomes: Outcomes) -> Result<Context, Reply> {
 
 /// 1 if the only edit of a step changed anything, else 0: where the key lies it may have been gone.
 pub fn count_changed(outcomes: Outcomes, _now_ms: u64) -> Reply {
-    let is_changed = matches!(&outcomes[..], [Outcome::Edited(edited)] if edited.told.is_empty());
+    let is_changed = matches!(&outcomes[..], [Outcome::Edited(edited)] if edited.result == EditResult::Changed);
     told(written_one(outcomes).map(|_| Reply::Integer(is_changed.into())))
 }
 

@@ -59,7 +59,12 @@ pub fn get(coordinator: &Coordinator, target: Target, name: Bytes) -> Step {
 /// What was read: all that the key holds, or enough of a long collection.
 fn object(outcomes: Outcomes) -> Result<Object, Reply> {
     let [Outcome::Edited(edited)] = &outcomes[..] else { return got_one(outcomes) };
-    edited.told.first().and_then(|told| Object::decode(told.as_ref().ok()?).ok()).ok_or_else(failure::out_of_step)
+    edited
+        .result
+        .replies()
+        .first()
+        .and_then(|told| Object::decode(told.as_ref().ok()?).ok())
+        .ok_or_else(failure::out_of_step)
 }
 
 /// The reply to `DYN.GET key FIELD name` for this copy of the key.

@@ -197,8 +197,8 @@ mod tests {
     use crate::domain::causality::Context;
     use crate::domain::object::Object;
     use crate::domain::object::trial::{self, Home};
-    use crate::dynamo::message::operation::Edited;
     use crate::dynamo::message::operation::Outcome;
+    use crate::dynamo::message::operation::{EditResult, Edited};
 
     fn expiring(left_ms: u64) -> Object {
         object(&[(1, Some("v"), Some(NOW_MS + left_ms))])
@@ -246,10 +246,10 @@ mod tests {
         let mut home = Home::new(1);
         home.edit(&[], &trial::put("f", "1"), NOW_MS);
         let work = Work::Expire(NewExpiry::In(10_000));
-        for (told, reply) in [(Vec::new(), 1), (work.told_unchanged(Vec::new()), 0)] {
+        for (result, reply) in [(EditResult::Changed, 1), (EditResult::Unchanged, 0)] {
             let (operation, then) = asks(after_get(expire_step("expire k 10"), home.object.clone()));
             assert_eq!(format!("{:?}", operation.kind), format!("{:?}", Edit::kind(work.clone())));
-            let outcome = Outcome::Edited(Box::new(Edited { told, context: Context::new(), entry: None }));
+            let outcome = Outcome::Edited(Box::new(Edited { result, context: Context::new(), entry: None }));
             assert_eq!(replies(then.run(smallvec![outcome], NOW_MS)), Reply::Integer(reply));
         }
     }

@@ -38,8 +38,8 @@ const NOT_LFU: &str = "ERR An LFU maxmemory policy is not selected, access frequ
 /// `OBJECT ENCODING key`: `int`, `embstr` or `raw`; of collections what the settings say.
 pub fn encoding(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let config = context.server.config.load_full();
-    tell(context, arguments, move |Excerpt { held, beside }| {
-        Reply::Bulk(Bytes::from_static(encoding_of(held, *beside, &config).as_bytes()))
+    tell(context, arguments, move |Excerpt { held, omitted }| {
+        Reply::Bulk(Bytes::from_static(encoding_of(held, *omitted, &config).as_bytes()))
     })
 }
 
@@ -108,8 +108,8 @@ fn tell_by(read: Operation, what: impl FnOnce(&Excerpt) -> Reply + Send + 'stati
     Step::Ask(smallvec![read], Then::Answer(Box::new(then)))
 }
 
-/// How Redis 7.0 would hold it, where a collection has so many members `beside` these.
-pub fn encoding_of(held: &Held, beside: usize, config: &Config) -> &'static str {
+/// How Redis 7.0 would hold it, if a collection has `omitted` members in addition to these.
+pub fn encoding_of(held: &Held, omitted: usize, config: &Config) -> &'static str {
     let Collection { kind, members } = match held {
         Held::Nothing => return "none",
         Held::String(value) => return encoding_of_string(value),
@@ -121,13 +121,13 @@ pub fn encoding_of(held: &Held, beside: usize, config: &Config) -> &'static str 
             Kind::Hash => member.name.len().max(member.value.len()),
             _ => member.name.len(),
         });
-        members.len() + beside <= limit(entries) && longest.max().unwrap_or(0) <= limit(bytes)
+        members.len() + omitted <= limit(entries) && longest.max().unwrap_or(0) <= limit(bytes)
     };
     match kind {
         Kind::List => "quicklist",
         Kind::Set => {
             let are_numbers = members.iter().all(|member| parse_integer(&member.name).is_some());
-            if are_numbers && members.len() + beside <= limit("set-max-intset-entries") {
+            if are_numbers && members.len() + omitted <= limit("set-max-intset-entries") {
                 "intset"
             } else {
                 "hashtable"

@@ -13,7 +13,7 @@
 use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, got, or_reply, told};
 use crate::command::collection::listed::listed;
-use crate::command::collection::{Call, Evaluate, FurtherKeys};
+use crate::command::collection::{Call, Effect, Evaluate, FurtherKeys};
 use crate::command::failure;
 use crate::command::step::{Outcomes, Step, Then};
 use crate::command::table::execution::MultiKey;
@@ -22,7 +22,7 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::request::acks::AckLog;
 use crate::coordinator::request::read_budget::{READS_AT_ONCE, ReadBudget};
 use crate::domain::allowance::{Allowance, Meter};
-use crate::domain::collection::{AccessPattern, Evaluation, Held, Request, Selection};
+use crate::domain::collection::{AccessPattern, Evaluation, Held, Query, Request, Rest, Selection};
 use crate::domain::key::StorageKey;
 use crate::domain::object::indexed::listing::Listing;
 use crate::dynamo::message::operation::{Edit, Operation, OperationKind, Outcome, Work};
@@ -52,26 +52,9 @@ pub fn run(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 
 /// What a request of one key comes to, by what that key holds.
 pub fn evaluate_request(request: &Request, selection: &Selection, now_ms: u64) -> Evaluation {
-    let Selection { held, beside, arguments } = selection;
-    let Request { resp3, seed, allowance, .. } = request;
-    let arguments = arguments.as_ref().unwrap_or(&request.arguments);
-    let call = Call { arguments, now_ms, resp3: *resp3, seed: *seed, allowance };
-    let effect = match evaluated(arguments) {
-        Some((entry, evaluate)) => evaluate(&call, std::slice::from_ref(held)).map(|mut effect| {
-            match &mut effect.reply {
-                Reply::Integer(length) if entry.command.counts_omitted => *length += *beside as i64,
-                Reply::Array(parts) if matches!(request.needs, AccessPattern::Page { .. }) => {
-                    parts.iter_mut().take(1).for_each(|cursor| *cursor = Reply::text(beside.to_string()));
-                }
-                _ => {}
-            }
-            effect
-        }),
-        None if excerpt::needs(arguments).is_some() => Err(Reply::Encoded(Excerpt::told(selection))),
-        // Another release sent it.
-        None => {
-            Err(Reply::error("ERR the node that stores this key does not support this command; nothing was changed"))
-        }
+    let effect = match request.query {
+        Query::Command => evaluate_command(request, selection, now_ms),
+        Query::Excerpt => Effect::reply(Reply::Encoded(Excerpt::told(selection))),
     };
     let (reply, writes) = match effect {
         Ok(effect) => (effect.reply, effect.writes),
@@ -79,13 +62,33 @@ pub fn evaluate_request(request: &Request, selection: &Selection, now_ms: u64) -
         Err(reply) => (reply, Vec::new()),
     };
     // A reply shares its values, however often it names them; encoding copies each.
-    match allowance.claim(reply.bytes()) {
+    match request.allowance.claim(reply.bytes()) {
         Ok(claim) => Evaluation {
             told: Ok(claim.cover(reply.encoded(protocol(request)))),
             writes: writes.into_iter().map(|(_, write)| write).collect(),
         },
         Err(refused) => Evaluation { told: Err(refused.line().to_owned()), writes: Vec::new() },
     }
+}
+
+/// Runs a command's evaluator on a selection, and completes the reply with what is known of the other members.
+fn evaluate_command(request: &Request, selection: &Selection, now_ms: u64) -> Result<Effect, Reply> {
+    let Request { resp3, seed, allowance, .. } = request;
+    let arguments = selection.arguments.as_ref().unwrap_or(&request.arguments);
+    // A node of a later release may have sent it.
+    let (entry, evaluate) = evaluated(arguments).ok_or_else(|| {
+        Reply::error("ERR the node that stores this key does not support this command; nothing was changed")
+    })?;
+    let call = Call { arguments, now_ms, resp3: *resp3, seed: *seed, allowance };
+    let mut effect = evaluate(&call, std::slice::from_ref(&selection.held))?;
+    match (&mut effect.reply, selection.rest) {
+        (Reply::Integer(count), Rest::Count(omitted)) if entry.command.counts_omitted => *count += omitted as i64,
+        (Reply::Array(parts), Rest::Cursor(next)) => {
+            parts.iter_mut().take(1).for_each(|cursor| *cursor = Reply::text(next.to_string()));
+        }
+        _ => {}
+    }
+    Ok(effect)
 }
 
 fn protocol(request: &Request) -> Protocol {
@@ -106,7 +109,7 @@ pub fn needs(arguments: &[Bytes]) -> AccessPattern {
         {
             (entry.command.needs)(arguments)
         }
-        _ => excerpt::needs(arguments).unwrap_or_default(),
+        _ => AccessPattern::All,
     }
 }
 
@@ -120,13 +123,10 @@ fn evaluated(arguments: &[Bytes]) -> Option<(&'static Entry, Evaluate)> {
 /// A command as it travels.
 pub fn request(entry: &Entry, arguments: &[Bytes], needs: AccessPattern, protocol: Protocol) -> Request {
     Request {
-        arguments: arguments.to_vec(),
         resp3: protocol == Protocol::Resp3,
         seed: random_u64(),
         frees_space: !entry.command.is(flag::DENYOOM),
-        needs,
-        reserved: 0,
-        allowance: Default::default(),
+        ..Request::new(arguments.to_vec(), needs)
     }
 }
 

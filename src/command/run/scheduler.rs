@@ -46,9 +46,8 @@
 //! - When a command replies immediately or after a wait, the host may insert more commands directly after it (`EXEC`).
 
 use crate::command::step::{Operations, Outcomes, Step, Then, Waiting};
-use crate::domain::causality::Context;
 use crate::domain::key::Token;
-use crate::dynamo::message::operation::{Counted, Edited, Failure, Operation, OperationKind, Outcome, Work};
+use crate::dynamo::message::operation::{Counted, Failure, Operation, OperationKind, Outcome, Work};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use foldhash::{HashMap, HashMapExt, HashSet};
@@ -376,13 +375,13 @@ fn of_amounts(outcome: Option<&mut Outcome>, amounts: Range<usize>) -> Outcome {
             let numbers = counted.numbers.get(amounts).into_iter().flatten().copied().collect();
             Outcome::Counted(Box::new(Counted { numbers, context: counted.context.clone(), entry: counted.entry }))
         }
-        Some(whole) if matches!(&*whole, Outcome::Edited(edited) if edited.told.len() == amounts.len()) => {
+        Some(whole) if matches!(&*whole, Outcome::Edited(edited) if edited.result.replies().len() == amounts.len()) => {
             take_outcome(whole)
         }
         Some(Outcome::Edited(edited)) => {
-            let own = edited.told.get_mut(amounts).unwrap_or_default();
+            let own = edited.result.replies_mut().get_mut(amounts).unwrap_or_default();
             let told = own.iter_mut().map(|told| std::mem::replace(told, Ok(Bytes::new()))).collect();
-            Outcome::Edited(Box::new(Edited { told, context: Context::new(), entry: None }))
+            Outcome::told(told)
         }
         Some(outcome) => outcome.clone(),
         None => Outcome::Failed(Failure::ForwardLost),

@@ -186,7 +186,7 @@ impl ReadBudget {
     pub(super) fn take_in_outcome(&self, mut outcome: Outcome, is_read: bool) -> Outcome {
         let bytes = match &outcome {
             Outcome::Got(object) => object.decoded_bytes(),
-            Outcome::Edited(edited) => edited.told.iter().flatten().map(|told| told.len() as u64).sum(),
+            Outcome::Edited(edited) => edited.result.replies().iter().flatten().map(|told| told.len() as u64).sum(),
             _ => 0,
         };
         let Some(mut share) = self.arrived(bytes) else { return outcome };
@@ -194,7 +194,7 @@ impl ReadBudget {
             _ if is_read && !self.is_within_limit(0) => return Outcome::Deferred,
             Outcome::Got(object) => *object = covered(std::mem::take(object), share),
             Outcome::Edited(edited) => {
-                for told in edited.told.iter_mut().flatten() {
+                for told in edited.result.replies_mut().iter_mut().flatten() {
                     *told = share.part(told.len() as u64).cover(std::mem::take(told));
                 }
             }

@@ -28,13 +28,15 @@
 //!                               flag, then the counter entry as in 4, if there is one
 //! ```
 //!
-//! A context is encoded as an object without siblings.
+//! A context is encoded as an object without siblings. An ask for an excerpt has an empty first argument, and its access
+//! pattern (postcard) as the second. [`EditResult::Changed`] is encoded as no replies, and [`EditResult::Unchanged`] as
+//! one empty reply.
 
 use super::data::read_key;
 use super::data_plane::{DATA, RequestKind};
-use super::operation::{Basis, Counted, Edit, Edited, Failure, Operation, OperationKind, Outcome, Put};
+use super::operation::{Basis, Counted, Edit, EditResult, Edited, Failure, Operation, OperationKind, Outcome, Put};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
-use crate::domain::collection::Request;
+use crate::domain::collection::{Query, Request};
 use crate::domain::object::Object;
 use crate::domain::object::counter::{Amounts, Entry, Numbers};
 use crate::domain::object::value::Metadata;
@@ -73,7 +75,9 @@ pub fn read_request(body: &Bytes) -> Result<Vec<Operation>, Damaged> {
 /// The body that answers.
 pub fn answer_body(outcomes: &[Outcome]) -> Vec<u8> {
     let told_bytes = |outcome: &Outcome| match outcome {
-        Outcome::Edited(edited) => edited.told.iter().flatten().map(|reply| TOLD_BYTES_MIN + reply.len()).sum(),
+        Outcome::Edited(edited) => {
+            edited.result.replies().iter().flatten().map(|reply| TOLD_BYTES_MIN + reply.len()).sum()
+        }
         _ => 0,
     };
     let mut out = Vec::with_capacity(outcomes.iter().map(|outcome| OUTCOME_BYTES + told_bytes(outcome)).sum());
@@ -144,7 +148,7 @@ fn put_operation(out: &mut Vec<u8>, operation: &Operation) {
     match &operation.kind {
         OperationKind::Ask(request) => {
             put_u8(out, 7);
-            put_bytes(out, &postcard::to_allocvec(request).unwrap_or_default());
+            put_bytes(out, &encode_ask(request).unwrap_or_default());
         }
         OperationKind::GetString => put_u8(out, 9),
         OperationKind::Get => put_u8(out, 0),
@@ -172,10 +176,35 @@ fn put_operation(out: &mut Vec<u8>, operation: &Operation) {
     }
 }
 
+fn encode_ask(request: &Request) -> postcard::Result<Vec<u8>> {
+    match request.query {
+        Query::Command => postcard::to_allocvec(request),
+        Query::Excerpt => {
+            let marker = [Bytes::new(), postcard::to_allocvec(&request.needs)?.into()];
+            let arguments = marker.into_iter().chain(request.arguments.iter().skip(2).cloned()).collect();
+            postcard::to_allocvec(&Request::new(arguments, request.needs))
+        }
+    }
+}
+
+fn decode_ask(bytes: &[u8]) -> postcard::Result<Request> {
+    let request: Request = postcard::from_bytes(bytes)?;
+    // An access pattern from a later release is refused like an unknown command.
+    if let [first, pattern, names @ ..] = &request.arguments[..]
+        && first.is_empty()
+        && let Ok(needs) = postcard::from_bytes(pattern)
+    {
+        return Ok(Request::excerpt(needs, names.iter().cloned()));
+    }
+    Ok(request)
+}
+
 fn put_edited(out: &mut Vec<u8>, edited: &Edited) {
     put_context(out, &edited.context);
-    put_count(out, edited.told.len());
-    for told in &edited.told {
+    let unchanged = [Ok(Bytes::new())];
+    let replies = if edited.result == EditResult::Unchanged { &unchanged[..] } else { edited.result.replies() };
+    put_count(out, replies.len());
+    for told in replies {
         put_flag(out, told.is_ok());
         match told {
             Ok(reply) => put_bytes(out, reply),
@@ -195,9 +224,14 @@ fn read_edited(reader: &mut Reader<'_>) -> Result<Edited, Damaged> {
             false => Err(String::from_utf8_lossy(reader.bytes()?).into_owned()),
         })
     };
-    let told = (0..count).map(told).collect::<Result<_, Damaged>>()?;
+    let replies = (0..count).map(told).collect::<Result<Vec<_>, Damaged>>()?;
+    let result = match &replies[..] {
+        [] => EditResult::Changed,
+        [Ok(reply)] if reply.is_empty() => EditResult::Unchanged,
+        _ => EditResult::Replies(replies),
+    };
     let entry = if reader.flag()? { Some(read_entry(reader)?) } else { None };
-    Ok(Edited { told, context, entry })
+    Ok(Edited { result, context, entry })
 }
 
 fn put_counted(out: &mut Vec<u8>, counted: &Counted) {
@@ -266,10 +300,7 @@ fn read_operation(reader: &mut Reader<'_>) -> Result<Operation, Damaged> {
             let edit = postcard::from_bytes::<Edit>(reader.bytes()?);
             OperationKind::Edit(Box::new(edit.map_err(|_| Damaged::Malformed("edit"))?))
         }
-        7 => {
-            let request = postcard::from_bytes::<Request>(reader.bytes()?);
-            OperationKind::Ask(Box::new(request.map_err(|_| Damaged::Malformed("request"))?))
-        }
+        7 => OperationKind::Ask(Box::new(decode_ask(reader.bytes()?).map_err(|_| Damaged::Malformed("request"))?)),
         3 => {
             let count = reader.count(AMOUNT_BYTES)?;
             OperationKind::Increment((0..count).map(|_| reader.i64()).collect::<Result<Amounts, _>>()?)
@@ -355,15 +386,7 @@ mod tests {
 
     fn request(needs: AccessPattern) -> Request {
         let arguments = vec![Bytes::from_static(b"hset"), Bytes::from_static(b"key")];
-        Request {
-            arguments,
-            resp3: true,
-            seed: 7,
-            frees_space: false,
-            needs,
-            reserved: 0,
-            allowance: Default::default(),
-        }
+        Request { resp3: true, seed: 7, ..Request::new(arguments, needs) }
     }
 
     #[test]
@@ -380,6 +403,21 @@ mod tests {
             [read(AccessPattern::Least(1)), read(AccessPattern::Drawn(1))],
             [AccessPattern::All, AccessPattern::All]
         );
+    }
+
+    #[test]
+    fn excerpts_and_edit_results_have_the_bytes_of_release_36286b7() {
+        let excerpt = Request::excerpt(AccessPattern::Least(3), [Bytes::from_static(b"m")]);
+        let bytes = [3, 0, 2, 7, 3, 1, b'm', 0, 0, 0, 0, 0];
+        assert_eq!(encode_ask(&excerpt).unwrap(), bytes);
+        assert_eq!(decode_ask(&bytes).unwrap(), excerpt);
+
+        for (result, replies) in [(EditResult::Changed, vec![]), (EditResult::Unchanged, vec![Ok(Bytes::new())])] {
+            let body = Bytes::from(answer_body(&[Outcome::told(replies)]));
+            let outcomes = read_answer(&body, 1).unwrap();
+            assert!(matches!(&outcomes[..], [Outcome::Edited(edited)] if edited.result == result), "{outcomes:?}");
+            assert_eq!(answer_body(&outcomes), body);
+        }
     }
 
     #[test]
@@ -428,7 +466,7 @@ mod tests {
             Outcome::Written(object().context),
             Outcome::Counted(Box::new(counted())),
             Outcome::Edited(Box::new(Edited {
-                told: vec![Ok(Bytes::from_static(b":1\r\n")), Err("ERR no".into())],
+                result: EditResult::Replies(vec![Ok(Bytes::from_static(b":1\r\n")), Err("ERR no".into())]),
                 context: object().context,
                 entry: Some(counted().entry),
             })),

@@ -140,10 +140,13 @@ impl Work {
             && !self.deletes()
     }
 
-    /// What is told where this changed nothing. Writes that did change something tell nothing: who takes an element away learns by that
-    /// whether somebody else was quicker.
-    pub fn told_unchanged(&self, told: Vec<EncodedReply>) -> Vec<EncodedReply> {
-        if matches!(self, Work::Write { .. } | Work::Expire(_)) { vec![Ok(Bytes::new())] } else { told }
+    /// The result of this work, given the replies of its commands and whether it changed the key.
+    pub fn result(&self, replies: Vec<EncodedReply>, is_changed: bool) -> EditResult {
+        match self {
+            Work::Run(_) => EditResult::Replies(replies),
+            _ if is_changed => EditResult::Changed,
+            _ => EditResult::Unchanged,
+        }
     }
 }
 
@@ -317,7 +320,7 @@ pub enum Outcome {
 impl Outcome {
     /// That of commands which have changed nothing.
     pub fn told(told: Vec<EncodedReply>) -> Outcome {
-        Outcome::Edited(Box::new(Edited { told, context: Context::new(), entry: None }))
+        Outcome::Edited(Box::new(Edited { result: EditResult::Replies(told), context: Context::new(), entry: None }))
     }
 }
 
@@ -335,12 +338,40 @@ pub struct Counted {
 /// What an [`OperationKind::Edit`] came to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Edited {
-    /// What each request's client is told.
-    pub told: Vec<EncodedReply>,
+    /// The replies, or whether the key changed.
+    pub result: EditResult,
     /// Covers everything the coordinator had seen.
     pub context: Context,
     /// Where a number was added last.
     pub entry: Option<Entry>,
+}
+
+/// What the caller of an [`Edit`] learns.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum EditResult {
+    /// The reply to each request of a [`Work::Run`] or an [`OperationKind::Ask`].
+    Replies(Vec<EncodedReply>),
+    /// Any other work changed the key.
+    Changed,
+    /// Any other work changed nothing, for example because another client had already removed the member.
+    Unchanged,
+}
+
+impl EditResult {
+    /// The replies. Work that runs no commands has none.
+    pub fn replies(&self) -> &[EncodedReply] {
+        if let EditResult::Replies(replies) = self { replies } else { &[] }
+    }
+
+    /// The replies, for modification.
+    pub fn replies_mut(&mut self) -> &mut [EncodedReply] {
+        if let EditResult::Replies(replies) = self { replies } else { &mut [] }
+    }
+
+    /// Takes the replies.
+    pub fn into_replies(self) -> Vec<EncodedReply> {
+        if let EditResult::Replies(replies) = self { replies } else { Vec::new() }
+    }
 }
 
 /// Why an operation failed, and whether state changed. `command` turns it into Redis's words.

@@ -12,7 +12,7 @@
 use super::increment::Reading;
 use super::{NotStored, Stored, Written};
 use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
-use crate::domain::collection::{EncodedReply, Evaluation, Evaluator, MEMBER_BYTES, Request, Write};
+use crate::domain::collection::{EncodedReply, Evaluation, Evaluator, MEMBER_BYTES, Query, Request, Write};
 use crate::domain::key::StorageKey;
 use crate::domain::object::counter::Entry;
 use crate::domain::object::delta::{Delta, encode_changes};
@@ -22,7 +22,7 @@ use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Held;
 use crate::domain::object::{LONG_BYTES, Object, Sibling};
 use crate::domain::policy::Conflict;
-use crate::dynamo::message::operation::{self, Edit, Failure, NewExpiry, Work};
+use crate::dynamo::message::operation::{self, Edit, EditResult, Failure, NewExpiry, Work};
 use crate::replica::Replica;
 use crate::replica::clock::FUTURE_MS_MAX;
 use crate::storage::commit::batch::Batch;
@@ -94,7 +94,7 @@ impl Replica {
 
     /// Finds out what a request of another node has to see: that one may know less of the commands.
     pub fn find_access_pattern(&self, request: &mut Request) {
-        if let Some(evaluator) = self.evaluator.get() {
+        if let (Query::Command, Some(evaluator)) = (request.query, self.evaluator.get()) {
             request.needs = (evaluator.needs)(&request.arguments);
         }
     }
@@ -138,8 +138,8 @@ impl Replica {
             made = Some(what);
             Ok(Some(record))
         });
-        if let (Ok(stored), Some(Made { told, entry, first, changes })) = (&mut stored, made) {
-            stored.edited = Some(Box::new(operation::Edited { told, context: stored.context.clone(), entry }));
+        if let (Ok(stored), Some(Made { result, entry, first, changes })) = (&mut stored, made) {
+            stored.edited = Some(Box::new(operation::Edited { result, context: stored.context.clone(), entry }));
             (stored.first, stored.changes) = (first, changes);
         }
         (stored, new)
@@ -211,9 +211,10 @@ impl Replica {
             Work::Expire(expiry) => editing.expire(*expiry).map(|()| Vec::new())?,
         };
         let RecordEdit { object, first, is_changed, entry, .. } = editing;
+        let result = edit.work.result(told, is_changed);
         if !is_changed {
             return Err(NotStored::Unchanged(Box::new(operation::Edited {
-                told: edit.work.told_unchanged(told),
+                result,
                 context: object.context,
                 entry: None,
             })));
@@ -222,7 +223,7 @@ impl Replica {
             let delta = Delta::between(&before, &object)?;
             Some(encode_changes(&Summary::of(&before, key), &[delta]))
         });
-        let made = Made { told, entry, first: first.unwrap_or_default(), changes };
+        let made = Made { result, entry, first: first.unwrap_or_default(), changes };
         Ok((Record { actor_epoch: Some(actor.actor_epoch), object }, made))
     }
 }
@@ -235,7 +236,7 @@ fn adds_other_kind(writes: &[Write], object: &Object<Held>, now_ms: u64) -> bool
 
 /// What an edit has come to.
 struct Made {
-    told: Vec<EncodedReply>,
+    result: EditResult,
     /// Where a number was added last.
     entry: Option<Entry>,
     /// The first stamp.

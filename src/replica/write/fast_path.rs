@@ -22,7 +22,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::LONG_BYTES;
 use crate::domain::object::packed::{Packed, Totals, put_string, string_bytes};
 use crate::domain::object::record::{self, Record, whole_behind};
-use crate::dynamo::message::operation::{Basis, Edited, Put, Work};
+use crate::dynamo::message::operation::{Basis, EditResult, Edited, Put, Work};
 use crate::replica::Replica;
 use crate::replica::summary::backfill::state::Share;
 use crate::replica::summary::slot_counter::KeyState;
@@ -102,7 +102,8 @@ impl Replica {
         for request in requests {
             told.push(self.evaluate_packed(request, (old, &held, kind), &mut puts, now_ms)?);
         }
-        let edited = |context: &Context| Box::new(Edited { told, context: context.clone(), entry: None });
+        let result = EditResult::Replies(told);
+        let edited = |context: &Context| Box::new(Edited { result, context: context.clone(), entry: None });
         if puts.is_empty() {
             return Some((Err(NotStored::Unchanged(edited(&context))), None));
         }

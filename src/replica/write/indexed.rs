@@ -142,8 +142,8 @@ impl Replica {
                 Stop::NeedsAll | Stop::Full => return None,
             },
             Ok(Some(Made { told, context, first, entry, changed })) => {
-                let told = if changed.is_none() { edit.work.told_unchanged(told) } else { told };
-                let edited = Box::new(Edited { told, context: context.clone(), entry });
+                let result = edit.work.result(told, changed.is_some());
+                let edited = Box::new(Edited { result, context: context.clone(), entry });
                 match changed {
                     None => Err(NotStored::Unchanged(edited)),
                     Some((newest, changes)) => Ok(Stored {

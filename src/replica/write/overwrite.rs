@@ -18,7 +18,7 @@ use crate::domain::object::value::Held;
 use crate::domain::object::watch_version::WatchVersion;
 use crate::domain::object::{Object, Sibling};
 use crate::domain::policy::Conflict;
-use crate::dynamo::message::operation::{Basis, Edit, Edited, Failure, Put, Work};
+use crate::dynamo::message::operation::{Basis, Edit, EditResult, Edited, Failure, Put, Work};
 use crate::replica::Replica;
 use crate::replica::clock::FUTURE_MS_MAX;
 use crate::storage::commit::batch::Batch;
@@ -199,7 +199,7 @@ impl Replica {
 /// What an edit that has overwritten a collection, from the stamp `first` on, comes to.
 fn edited(overwritten: Result<Option<Stored>, StorageError>, first: Hlc) -> Option<Result<Stored, NotStored>> {
     let edited = |stored: Stored| {
-        let edited = Edited { told: Vec::new(), context: stored.context.clone(), entry: None };
+        let edited = Edited { result: EditResult::Changed, context: stored.context.clone(), entry: None };
         Stored { edited: Some(Box::new(edited)), first, ..stored }
     };
     overwritten.map(|stored| stored.map(edited)).map_err(|error| Failure::Storage(error.to_string()).into()).transpose()

@@ -8,12 +8,13 @@
 
 use crate::command::arguments::has_option;
 use crate::command::run::collection;
-use crate::command::run::collection::excerpt::{self, Excerpt};
+use crate::command::run::collection::excerpt::Excerpt;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::table::{Found, find};
-use crate::domain::collection::{Change, Held, Kind, Request, Write};
+use crate::domain::collection::{Change, EncodedReply, Held, Kind, Query, Request, Write};
 use crate::domain::key::StorageKey;
-use crate::dynamo::message::operation::{NewExpiry, Operation, OperationKind, Outcome, Work};
+use crate::dynamo::message::operation::{EditResult, NewExpiry, Operation, OperationKind, Outcome, Work};
+use crate::resp::scalar::Scalar;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::HashSet;
@@ -107,10 +108,10 @@ impl Trace {
         let key = &plan.key;
         match (&plan.what, &mut *outcome) {
             (What::ReadsExcerpt, Outcome::Edited(edited)) => {
-                if let Ok(Excerpt { held, beside }) = Excerpt::read(edited) {
+                if let Ok(Excerpt { held, omitted }) = Excerpt::read(edited) {
                     self.read(key, Some(&held));
                     let traced = self.of(key);
-                    (traced.unread, traced.members) = (beside, Some(traced.names.len() + beside));
+                    (traced.unread, traced.members) = (omitted, Some(traced.names.len() + omitted));
                 }
             }
             (What::Reads | What::ReadsExcerpt, Outcome::Got(object)) => {
@@ -125,8 +126,8 @@ impl Trace {
                 self.read(key, held.as_ref());
             }
             (What::Counts { counts, told }, Outcome::Edited(edited)) => {
-                let all = std::mem::take(&mut edited.told);
-                let (answer, is_changed) = told.of(&all);
+                let all = edited.result.replies();
+                let (answer, is_changed) = told.of(all);
                 if answer.is_ok() {
                     let traced = self.of(key);
                     let (members, differs) = match counts {
@@ -141,7 +142,7 @@ impl Trace {
                     let is_changed = is_changed.unwrap_or(differs);
                     traced.written = Some(Written::Holds { members, expires: false, is_changed });
                 }
-                edited.told = vec![answer];
+                edited.result = EditResult::Replies(vec![answer]);
             }
             (What::Puts { is_value, expires }, Outcome::Written(_)) => {
                 self.of(key).written = Some(holds(usize::from(*is_value), *expires));
@@ -151,12 +152,11 @@ impl Trace {
                 let traced = self.of(key);
                 (traced.settled, traced.written) = (Some(*kind), Some(holds(1, false)));
             }
-            (What::Sets { .. }, Outcome::Edited(edited)) if !edited.told.is_empty() => {}
+            (What::Sets { .. }, Outcome::Edited(edited)) if edited.result == EditResult::Unchanged => {}
             (What::Sets { expires }, Outcome::Written(_) | Outcome::Edited(_)) => {
                 self.of(key).written = Some(if *expires { Written::Expires } else { Written::Persists });
             }
-            // Where it tells anything it has changed nothing.
-            (What::Writes(writes), Outcome::Edited(edited)) if edited.told.is_empty() => {
+            (What::Writes(writes), Outcome::Edited(edited)) if edited.result == EditResult::Changed => {
                 let traced = self.of(key);
                 if writes.iter().any(|write| !matches!(write, Write::Change(..))) {
                     traced.unread = 0;
@@ -234,10 +234,7 @@ enum Notification {
 
 impl Notification {
     /// The answer, and whether anything has changed, if that is known by it.
-    fn of(
-        &self,
-        all: &[crate::domain::collection::EncodedReply],
-    ) -> (crate::domain::collection::EncodedReply, Option<bool>) {
+    fn of(&self, all: &[EncodedReply]) -> (EncodedReply, Option<bool>) {
         let own = if all.len() > 1 { all.len() - 2 } else { 0 };
         let Some(answer) = all.get(own).cloned() else { return (Err("ERR no answer".to_owned()), None) };
         match (self, &answer) {
@@ -249,7 +246,8 @@ impl Notification {
                 (told, Some(changed > 0))
             }
             (Notification::Score, Ok(score)) => {
-                let is_changed = !is_null(score) && all.get(1).is_none_or(|before| before.as_ref() != Ok(score));
+                let is_changed = Scalar::decode(score) != Some(Scalar::Null)
+                    && all.get(1).is_none_or(|before| before.as_ref() != Ok(score));
                 (answer, Some(is_changed))
             }
             _ => (answer, None),
@@ -257,20 +255,19 @@ impl Notification {
     }
 }
 
-fn is_null(reply: &[u8]) -> bool {
-    matches!(reply, b"$-1\r\n" | b"_\r\n" | b"*-1\r\n")
-}
-
-/// The number that a request was told.
-fn count(told: Option<&crate::domain::collection::EncodedReply>) -> Option<usize> {
-    std::str::from_utf8(told?.as_ref().ok()?).ok()?.strip_prefix(':')?.trim_end().parse().ok()
+/// The value of a reply that is a count.
+fn count(reply: Option<&EncodedReply>) -> Option<usize> {
+    match Scalar::decode(reply?.as_ref().ok()?)? {
+        Scalar::Integer(count) => usize::try_from(count).ok(),
+        Scalar::Null => None,
+    }
 }
 
 impl Plan {
     /// What is to be learnt of an operation, which may be given more to tell.
     fn of(operation: &mut Operation) -> Plan {
         let what = match &mut operation.kind {
-            OperationKind::Ask(request) if excerpt::needs(&request.arguments).is_some() => What::ReadsExcerpt,
+            OperationKind::Ask(request) if request.query == Query::Excerpt => What::ReadsExcerpt,
             OperationKind::Get
             | OperationKind::GetString
             | OperationKind::GetMetadata
@@ -307,14 +304,9 @@ fn surround(requests: &mut Vec<Request>) -> What {
     };
     let key =
         entry.command.key_places(&arguments).next().and_then(|place| arguments.get(place)).cloned().unwrap_or_default();
-    let asks = |arguments: Vec<Bytes>| Request {
-        needs: collection::needs(&arguments),
-        arguments,
-        resp3: request.resp3,
-        seed: request.seed,
-        frees_space: true,
-        reserved: 0,
-        allowance: Default::default(),
+    let asks = |arguments: Vec<Bytes>| {
+        let needs = collection::needs(&arguments);
+        Request { resp3: request.resp3, frees_space: true, ..Request::new(arguments, needs) }
     };
     let counts = || asks(vec![Bytes::from_static(counting.as_bytes()), key.clone()]);
     let (before, after) = (counts(), counts());
@@ -415,28 +407,22 @@ mod tests {
     use super::*;
     use crate::command::arguments::target::trial::{NOW_MS, arguments, asks, one, replies, target, target_named};
     use crate::domain::causality::Context;
-    use crate::dynamo::message::operation::{Edit, Edited};
+    use crate::dynamo::message::operation::Edit;
     use crate::resp::reply::Reply;
     use smallvec::smallvec;
 
     fn request(line: &str) -> Request {
         let arguments = arguments(line);
-        Request {
-            needs: collection::needs(&arguments),
-            arguments,
-            resp3: false,
-            seed: 0,
-            frees_space: false,
-            reserved: 0,
-            allowance: Default::default(),
-        }
+        Request::new(arguments.clone(), collection::needs(&arguments))
     }
 
     /// What a command that is judged where its key lies asks for, what its client is told when that is answered so, and what is known then.
     fn evaluated(line: &str, told: &[&'static str]) -> (Vec<String>, Reply, Option<Traced>) {
         let operation = target().operation(Edit::kind(Work::Run(vec![request(line)])));
         let answer = |mut outcomes: Outcomes, _| match outcomes.pop() {
-            Some(Outcome::Edited(mut edited)) => edited.told.pop().unwrap().map_or_else(Reply::Error, Reply::Encoded),
+            Some(Outcome::Edited(edited)) => {
+                edited.result.into_replies().pop().unwrap().map_or_else(Reply::Error, Reply::Encoded)
+            }
             outcome => panic!("{outcome:?}"),
         };
         let trace = Arc::new(Mutex::new(Trace::default()));
@@ -452,7 +438,7 @@ mod tests {
                 .join(" ")
         };
         let told = told.iter().map(|told| Ok(Bytes::from(format!("{told}\r\n")))).collect();
-        let edited = Outcome::Edited(Box::new(Edited { told, context: Context::new(), entry: None }));
+        let edited = Outcome::told(told);
         let reply = replies(then.run(smallvec![edited], NOW_MS));
         (requests.into_iter().map(line).collect(), reply, trace.lock().keys.pop())
     }

@@ -5,7 +5,7 @@ use crate::command::collection::Effect;
 use crate::command::failure;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::domain::collection::Write;
-use crate::dynamo::message::operation::{Edit, OperationKind, Outcome, Work};
+use crate::dynamo::message::operation::{Edit, EditResult, OperationKind, Outcome, Work};
 use crate::resp::reply::Reply;
 
 /// How often a key is tried that was read anew meanwhile.
@@ -71,7 +71,7 @@ impl Changing {
         for (change, outcome) in changes.into_iter().zip(outcomes) {
             match outcome {
                 // Somebody else was quicker.
-                Outcome::Edited(edited) if takes(&change.1) && !edited.told.is_empty() => {
+                Outcome::Edited(edited) if takes(&change.1) && edited.result == EditResult::Unchanged => {
                     self.reply = Reply::Integer(0)
                 }
                 Outcome::Edited(_) => self.changed += 1,

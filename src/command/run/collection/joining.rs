@@ -69,7 +69,7 @@ impl Join {
             _ => excerpt::ask(AccessPattern::Number, []),
         };
         let reads = (0..many.targets.len()).map(|place| (place, kind(place))).collect();
-        let read = many.targets.iter().map(|_| Excerpt { held: Held::Nothing, beside: 0 }).collect();
+        let read = many.targets.iter().map(|_| Excerpt { held: Held::Nothing, omitted: 0 }).collect();
         Joining { many, join: self, read }.read(reads, Joining::read_driver)
     }
 }
@@ -108,13 +108,13 @@ impl Joining {
             JoinKind::Intersection => self.sources().min_by_key(|place| self.read[*place].length()).unwrap_or(first),
             JoinKind::Difference => first,
             JoinKind::Range(needs) => {
-                if self.read[first].beside > 0 {
+                if self.read[first].omitted > 0 {
                     self.ask_for_all(needs);
                 }
                 return self.evaluate(now_ms);
             }
         };
-        match self.read[driver].beside {
+        match self.read[driver].omitted {
             0 => self.read_others(now_ms),
             _ => Ok(self.read(vec![(driver, OperationKind::Get)], Joining::read_others)),
         }
@@ -130,7 +130,7 @@ impl Joining {
     }
 
     fn read_others(self, now_ms: u64) -> Result<Step, Reply> {
-        let (unread, whole): (Vec<usize>, Vec<usize>) = self.sources().partition(|place| self.read[*place].beside > 0);
+        let (unread, whole): (Vec<usize>, Vec<usize>) = self.sources().partition(|place| self.read[*place].omitted > 0);
         let driver = match self.join.kind {
             JoinKind::Intersection => whole.into_iter().min_by_key(|place| self.read[*place].length()),
             _ => whole.first().copied(),

@@ -49,7 +49,7 @@ impl Many {
 /// What became of a request of one key.
 pub(super) fn answer(mut outcomes: Outcomes, _now_ms: u64) -> Reply {
     match outcomes.pop() {
-        Some(Outcome::Edited(mut edited)) => match edited.told.pop() {
+        Some(Outcome::Edited(edited)) => match edited.result.into_replies().pop() {
             Some(Ok(reply)) => Reply::Encoded(reply),
             Some(Err(line)) => Reply::Error(line),
             None => failure::out_of_step(),

@@ -14,8 +14,9 @@ use crate::command::failure;
 use crate::command::run::scheduler::RACED_OUT;
 use crate::command::step::{Outcomes, Step, Then};
 use crate::domain::collection::{Change, Request, Write};
-use crate::dynamo::message::operation::{Edit, Failure, Outcome, Work};
+use crate::dynamo::message::operation::{Edit, EditResult, Failure, Outcome, Work};
 use crate::resp::reply::Reply;
+use crate::resp::scalar::Scalar;
 use bytes::Bytes;
 use smallvec::smallvec;
 
@@ -78,7 +79,9 @@ impl Taking {
         let request = Request { needs: (self.many.command.needs)(&arguments), arguments, ..self.many.request.clone() };
         let operation = self.many.targets[place].clone().operation(Edit::kind(Work::Run(vec![request])));
         let then = move |outcomes: Outcomes, now_ms| match &outcomes[..] {
-            [Outcome::Edited(edited)] if matches!(edited.told.first(), Some(Ok(told)) if is_null(told)) => self.read(),
+            [Outcome::Edited(edited)] if matches!(edited.result.replies(), [Ok(reply)] if Scalar::decode(reply) == Some(Scalar::Null)) => {
+                self.read()
+            }
             [Outcome::Raced] => self.read(),
             _ => Step::Reply(answer(outcomes, now_ms)),
         };
@@ -158,16 +161,11 @@ fn writing(write: Write) -> Work {
 /// Whether the only write of a step changed something; `None`: it is to be tried again.
 fn outcome(mut outcomes: Outcomes) -> Result<Option<bool>, Reply> {
     match outcomes.pop() {
-        Some(Outcome::Edited(edited)) => Ok(Some(edited.told.is_empty())),
+        Some(Outcome::Edited(edited)) => Ok(Some(edited.result == EditResult::Changed)),
         Some(Outcome::Raced) => Ok(None),
         Some(Outcome::Failed(failure)) => Err(failure::reply(failure)),
         _ => Err(failure::out_of_step()),
     }
-}
-
-/// Whether a reply is that of a pop that found nothing, in either protocol.
-fn is_null(told: &[u8]) -> bool {
-    told.starts_with(b"*-1") || told.starts_with(b"_")
 }
 
 #[cfg(test)]
@@ -183,15 +181,7 @@ mod tests {
         let arguments = arguments(line);
         let Found::Command(entry) = find(&arguments) else { panic!("{line}") };
         let evaluate = entry.command.evaluate.unwrap();
-        let request = Request {
-            arguments,
-            resp3: false,
-            seed: 0,
-            frees_space: false,
-            needs: AccessPattern::All,
-            reserved: 0,
-            allowance: Default::default(),
-        };
+        let request = Request::new(arguments, AccessPattern::All);
         Taking {
             many: Many {
                 command: entry.command,
@@ -203,9 +193,12 @@ mod tests {
         }
     }
 
-    fn edited(told: &[&'static str]) -> Outcomes {
-        let told = told.iter().map(|told| Ok(Bytes::from_static(told.as_bytes()))).collect();
-        smallvec![Outcome::Edited(Box::new(Edited { told, context: Context::new(), entry: None }))]
+    fn edited(result: EditResult) -> Outcomes {
+        smallvec![Outcome::Edited(Box::new(Edited { result, context: Context::new(), entry: None }))]
+    }
+
+    fn replied(reply: &'static str) -> Outcomes {
+        edited(EditResult::Replies(vec![Ok(reply.into())]))
     }
 
     /// What a step writes to which key, and how it goes on.
@@ -233,19 +226,19 @@ mod tests {
         for (is_late, is_unsure) in [(false, false), (true, false), (true, true)] {
             let (key, added, then) = writes(taking("RPOPLPUSH from to", &["from", "to"]).take(effect()));
             assert!(key == "to" && added.contains("PushHead"), "{key}: {added}");
-            let (key, taken, mut then) = writes(then.run(edited(&[]), 0));
+            let (key, taken, mut then) = writes(then.run(edited(EditResult::Changed), 0));
             assert!(key == "from" && taken.contains("Remove"), "{key}: {taken}");
             if is_unsure {
                 (_, _, then) = writes(then.run(smallvec![Outcome::Failed(Failure::ForwardLost)], 0));
             }
-            let step = then.run(edited(if is_late { &[""] } else { &[] }), 0);
+            let step = then.run(edited(if is_late { EditResult::Unchanged } else { EditResult::Changed }), 0);
             if !is_late || is_unsure {
                 assert_eq!(replies(step), Reply::Bulk(Bytes::from_static(b"v")));
                 continue;
             }
             let (key, withdrawn, then) = writes(step);
             assert_eq!((key.as_str(), withdrawn.as_str()), ("to", r#"[b"lrem", b"to", b"1", b"v"]"#));
-            let (reads, _) = asks_many(then.run(edited(&[":1\r\n"]), 0));
+            let (reads, _) = asks_many(then.run(replied(":1\r\n"), 0));
             assert!(reads.len() == 2 && reads.iter().all(|read| read.kind.is_read()));
         }
     }
@@ -255,7 +248,7 @@ mod tests {
         let effect = Effect { reply: Reply::Null, writes: vec![(1, Write::Change(Kind::List, Vec::new()))] };
         let (key, popped, then) = writes(taking("LMPOP 2 a b LEFT COUNT 3", &["a", "b"]).take(effect));
         assert_eq!((key.as_str(), popped.as_str()), ("b", r#"[b"LMPOP", b"1", b"b", b"LEFT", b"COUNT", b"3"]"#));
-        let (reads, _) = asks_many(then.run(edited(&["*-1\r\n"]), 0));
+        let (reads, _) = asks_many(then.run(replied("*-1\r\n"), 0));
         assert_eq!(reads.len(), 2, "somebody else has emptied it");
     }
 }

@@ -5,7 +5,7 @@ use super::Indexed;
 use super::entry;
 use crate::domain::allowance::DECODED_MEMBER_BYTES;
 use crate::domain::collection::{
-    AccessPattern, Collection, Ends, FindRanges, Held, INTEGER_SET_MEMBERS_MAX, Kind, Member, Request, Selection,
+    AccessPattern, Collection, Ends, FindRanges, Held, INTEGER_SET_MEMBERS_MAX, Kind, Member, Request, Rest, Selection,
     sort_integer_set,
 };
 use crate::util::codec::integer::parse_integer;
@@ -30,7 +30,7 @@ impl Indexed {
 
     /// What a command has to see. `None` if it has to see more.
     pub fn select(&self, request: &Request) -> Option<Selection> {
-        let (mut members, mut beside, mut arguments) = (Vec::new(), None, None);
+        let (mut members, mut rest, mut arguments) = (Vec::new(), None, None);
         let is_scored = self.kind == Kind::SortedSet;
         let length = self.len();
         match request.needs {
@@ -73,7 +73,7 @@ impl Indexed {
                     members.extend(self.members(rank.saturating_sub(1)..rank + 2));
                 }
                 // It is told that there is none, and no length.
-                None => (members, beside) = (self.members(0..1).collect(), Some(0)),
+                None => (members, rest) = (self.members(0..1).collect(), Some(Rest::Count(0))),
             },
             AccessPattern::Repeated(count) if count <= SHOWN_MAX => {
                 let mut random = random(request.seed);
@@ -102,27 +102,29 @@ impl Indexed {
                 arguments = (skipped > 0).then(|| [&request.arguments[..], &no_limit].concat());
             }
             AccessPattern::Between(ends) if is_scored => {
-                beside = Some(self.ranks(ends, &request.arguments, false)?.len())
+                rest = Some(Rest::Count(self.ranks(ends, &request.arguments, false)?.len()))
             }
             AccessPattern::Ranges(find) if is_scored => members = self.in_ranges(find, &request.arguments)?,
             AccessPattern::Place { is_reverse } if is_scored => {
                 let member = request.arguments.get(2).and_then(|name| self.member(name));
                 let rank = member.as_ref().map_or(0, |one| self.scores.rank((super::order(&one.value), &one.name)));
-                beside = Some(if is_reverse && member.is_some() { length - 1 - rank } else { rank });
+                rest = Some(Rest::Count(if is_reverse && member.is_some() { length - 1 - rank } else { rank }));
                 members.extend(member);
             }
             // As in Redis, the first call of a scan returns all of it.
-            AccessPattern::Page { from: 0, .. } if self.is_integer_set() => members = self.integers(),
+            AccessPattern::Page { from: 0, .. } if self.is_integer_set() => {
+                (members, rest) = (self.integers(), Some(Rest::Cursor(0)))
+            }
             AccessPattern::Page { from, count } => {
-                let (mut rest, mut last) = (self.members.from((from, &[])).peekable(), None);
+                let (mut entries, mut last) = (self.members.from((from, &[])).peekable(), None);
                 // Names of one hash are told together.
                 while let Some((hash, entry)) =
-                    rest.next_if(|(hash, _)| members.len() < count.clamp(1, SHOWN_MAX) || last == Some(*hash))
+                    entries.next_if(|(hash, _)| members.len() < count.clamp(1, SHOWN_MAX) || last == Some(*hash))
                 {
                     last = Some(hash);
                     members.push(self.shown(entry));
                 }
-                beside = Some(rest.peek().map_or(0, |(hash, _)| *hash as usize));
+                rest = Some(Rest::Cursor(entries.peek().map_or(0, |(hash, _)| *hash)));
             }
             // It wants too much.
             AccessPattern::Drawn(_) | AccessPattern::Repeated(_) => return None,
@@ -134,8 +136,8 @@ impl Indexed {
             | AccessPattern::Between(_) => {}
             AccessPattern::Place { .. } | AccessPattern::Ranges(_) | AccessPattern::Pivot => {}
         }
-        let beside = beside.unwrap_or(length.saturating_sub(members.len()));
-        self.sound(Selection { held: Held::Collection(Collection { kind: self.kind, members }), beside, arguments })
+        let rest = rest.unwrap_or(Rest::Count(length.saturating_sub(members.len())));
+        self.sound(Selection { held: Held::Collection(Collection { kind: self.kind, members }), rest, arguments })
     }
 
     /// The elements of a list that a command needs, as they lie here. `None` if they do not lie side by side, or many are to be told.

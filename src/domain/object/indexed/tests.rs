@@ -358,15 +358,7 @@ fn names(indexed: &Indexed) -> Vec<Bytes> {
 }
 
 fn request(needs: AccessPattern) -> Request {
-    Request {
-        arguments: Vec::new(),
-        resp3: false,
-        seed: 0,
-        frees_space: false,
-        needs,
-        reserved: 0,
-        allowance: Default::default(),
-    }
+    Request::new(Vec::new(), needs)
 }
 
 /// A collection of so many members.
@@ -433,7 +425,8 @@ fn a_client_that_keeps_cursors_in_a_double_is_told_each_member_once() {
         let selection = indexed.select(&request(AccessPattern::Page { from, count: 3 })).unwrap();
         let collection::Held::Collection(page) = selection.held else { panic!("a hash") };
         told.extend(page.members.into_iter().map(|member| member.name));
-        from = selection.beside as f64 as u64;
+        let collection::Rest::Cursor(next) = selection.rest else { panic!("a page has a cursor") };
+        from = next as f64 as u64;
     }
     assert_eq!(told, names(&indexed));
 }

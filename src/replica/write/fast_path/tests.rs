@@ -71,7 +71,7 @@ fn evaluate(request: &Request, selection: &Selection, _: u64) -> Evaluation {
 
 fn request(line: &'static str) -> Request {
     let (arguments, needs) = (line.split(' ').map(Bytes::from).collect(), AccessPattern::Paired { is_second: false });
-    Request { arguments, resp3: false, seed: 0, frees_space: false, needs, reserved: 0, allowance: Default::default() }
+    Request::new(arguments, needs)
 }
 
 /// Two replicas that hold the same: one for the fast path, one for the general way.

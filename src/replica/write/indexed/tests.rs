@@ -23,7 +23,7 @@ fn evaluate(request: &Request, selection: &crate::domain::collection::Selection,
         crate::domain::collection::Held::Collection(collection) => &collection.members[..],
         _ => &[],
     };
-    let length = members.len() + selection.beside;
+    let length = members.len() + selection.omitted();
     let (told, changes) = match (&request.arguments[0][..], members.first()) {
         (b"push" | b"rush", _) => {
             ((length + 1).to_string().into(), vec![Change::PushTail(request.arguments[1].clone())])
@@ -47,21 +47,13 @@ fn request_of(arguments: &[Bytes]) -> Request {
         b"rush" => AccessPattern::All,
         _ => AccessPattern::First(1),
     };
-    Request {
-        arguments: arguments.to_vec(),
-        resp3: false,
-        seed: 0,
-        frees_space: false,
-        needs,
-        reserved: 0,
-        allowance: Default::default(),
-    }
+    Request::new(arguments.to_vec(), needs)
 }
 
 /// Runs a command as a home does that has read the others; whether that was done by index.
 fn run(replica: &Arc<Replica>, line: &str) -> (String, bool) {
     let (stored, is_indexed) = store(replica, line);
-    (String::from_utf8(stored.told[0].clone().unwrap().to_vec()).unwrap(), is_indexed)
+    (String::from_utf8(stored.result.replies()[0].clone().unwrap().to_vec()).unwrap(), is_indexed)
 }
 
 fn store(replica: &Arc<Replica>, line: &str) -> (Edited, bool) {

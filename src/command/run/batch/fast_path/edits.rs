@@ -29,8 +29,8 @@ pub async fn run(server: &Server, session: &Session, requests: &[Request], entry
         let mut raced = Vec::new();
         for (group, outcome) in groups.into_iter().zip(outcomes) {
             let error = match outcome {
-                Outcome::Edited(edited) if edited.told.len() == group.len() => {
-                    for (at, told) in group.into_iter().zip(edited.told) {
+                Outcome::Edited(edited) if edited.result.replies().len() == group.len() => {
+                    for (at, told) in group.into_iter().zip(edited.result.into_replies()) {
                         replies[at as usize] = told.map_or_else(Reply::Error, Reply::Encoded);
                     }
                     continue;
