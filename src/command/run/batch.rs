@@ -77,8 +77,8 @@ pub async fn run<P: Presence + Sync>(
 ) -> Batched {
     let timings = Timings::start();
     session.client.heard(timings.started());
-    if let Some(entry) = fast_path::only(server, session, requests) {
-        let answers = fast_path::run(server, session, requests, entry, timings.started()).await;
+    if let Some(repeated) = fast_path::only(server, session, requests) {
+        let answers = fast_path::run(server, session, requests, repeated, timings.started()).await;
         // Large values may have left others out: those come next.
         requests.drain(..answers.len());
         if !answers.is_empty() {

@@ -57,13 +57,14 @@ fn add(context: &mut CommandContext, key: &Bytes, amount: i64) -> Step {
     }
 }
 
+/// The reply to an increment that resulted in this number, or that would have overflowed.
+pub fn reply(number: Option<i64>) -> Reply {
+    number.map_or_else(|| failure::reply(Failure::Overflow), Reply::Integer)
+}
+
 fn counted(mut outcomes: Outcomes, _now_ms: u64) -> Reply {
     match outcomes.pop() {
-        Some(Outcome::Counted(counted)) => match counted.numbers.first() {
-            Some(Some(number)) => Reply::Integer(*number),
-            Some(None) => failure::reply(Failure::Overflow),
-            None => failure::out_of_step(),
-        },
+        Some(Outcome::Counted(counted)) => counted.numbers.first().copied().map_or_else(failure::out_of_step, reply),
         Some(Outcome::Failed(failure)) => failure::reply(failure),
         _ => failure::out_of_step(),
     }

@@ -1,5 +1,5 @@
 //! The fast path for a read buffer whose requests are all the same command: `GET key`, `HGETALL key`, `SET key value`,
-//! or a command that [changes a collection](edits).
+//! or a command that [changes a collection or a counter](edits).
 //!
 //! Contract: [`run`] produces the same replies, statistics and records as the general path ([`super::run`]). It leaves
 //! a batch to the general path if it could involve a transaction, a pause, a subscription, disabled replies or the
@@ -8,6 +8,7 @@
 mod edits;
 mod reads;
 
+use super::lookups::Lookups;
 use super::pending_reply::ClientReply;
 use crate::command::Server;
 use crate::command::arguments::target::{told, written};
@@ -15,6 +16,7 @@ use crate::command::failure::WRONG_TYPE;
 use crate::command::observe::executed::Executed;
 use crate::command::observe::observers;
 use crate::command::run::collection;
+use crate::command::table::execution::FastPath;
 use crate::command::table::{self, Entry, Found, flag};
 use crate::coordinator::Asker;
 use crate::coordinator::request::fast_path;
@@ -29,39 +31,36 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::time::Instant;
 
-/// The command of which there is nothing else among the requests; `None` if they are for the general way.
-pub fn only(server: &Server, session: &Session, requests: &[Request]) -> Option<&'static Entry> {
+/// The command that all requests repeat, and its fast path; `None` if they must take the general path.
+pub fn only(server: &Server, session: &Session, requests: &[Request]) -> Option<(&'static Entry, FastPath)> {
     let is_plain = fast_path::is_open() && is_plain_session(session) && !server.pause.is_on() && !server.is_loading();
-    let entry = if is_plain { common(requests) } else { None };
-    let is_long = |request: &Request| {
+    let (entry, path) = if is_plain { common(requests)? } else { return None };
+    let is_paged = |request: &Request| {
         let database = server.coordinator.databases().stored(session.database);
         server.coordinator.replica().has_index(&StorageKey::any(database, &request.arguments[1]))
     };
     // A long hash is sent as it is read.
-    let is_listed = |entry: &Entry| entry.name == "hgetall" && requests.iter().any(is_long);
-    entry.filter(|entry| !server.keyspace_events.concerns(entry) && !is_listed(entry))
+    let is_listed = path == FastPath::GetHash && requests.iter().any(is_paged);
+    (!server.keyspace_events.concerns(entry) && !is_listed).then_some((entry, path))
 }
 
 /// The plain command that all requests are.
-fn common(requests: &[Request]) -> Option<&'static Entry> {
+fn common(requests: &[Request]) -> Option<(&'static Entry, FastPath)> {
     let first = &requests.first()?.arguments;
     let Found::Command(entry) = table::find(first) else { return None };
-    let plain_words = match &entry.name[..] {
-        "get" | "hgetall" => Some(2),
-        "set" => Some(3),
-        _ if collection::edits_one_key(entry) => None,
-        _ => return None,
-    };
-    let takes =
-        |arguments: usize| plain_words.map_or_else(|| entry.command.takes(arguments), |plain| arguments == plain);
+    let path = entry.command.fast_path.or_else(|| collection::edits_one_key(entry).then_some(FastPath::Edit))?;
     let alike = |Request { arguments }: &Request| {
-        takes(arguments.len()) && arguments[0].eq_ignore_ascii_case(&first[0]) && arguments[1].len() <= KEY_BYTES_MAX
+        let is_plain = match path {
+            FastPath::SetString => arguments.len() == 3,
+            FastPath::Increment { sign } => edits::amount(arguments, sign).is_some(),
+            FastPath::GetString | FastPath::GetHash | FastPath::Edit => true,
+        };
+        is_plain
+            && entry.command.takes(arguments.len())
+            && arguments[0].eq_ignore_ascii_case(&first[0])
+            && arguments[1].len() <= KEY_BYTES_MAX
     };
-    requests.iter().all(alike).then_some(entry)
-}
-
-fn is_of_strings(entry: &Entry) -> bool {
-    matches!(&entry.name[..], "get" | "set")
+    requests.iter().all(alike).then_some((entry, path))
 }
 
 fn is_plain_session(session: &Session) -> bool {
@@ -79,16 +78,15 @@ pub async fn run(
     server: &Arc<Server>,
     session: &mut Session,
     requests: &[Request],
-    entry: &'static Entry,
+    (entry, path): (&'static Entry, FastPath),
     started: Instant,
 ) -> Vec<ClientReply> {
     session.databases = server.coordinator.databases();
     session.take_reply();
     session.client.last_command.store(entry.number, Relaxed);
     session.client.database.store(session.database, Relaxed);
-    let (is_read, is_of_strings) = (entry.command.is(flag::READONLY), is_of_strings(entry));
-    if !is_read && !is_of_strings {
-        let (replies, waits) = edits::run(server, session, requests, entry).await;
+    if matches!(path, FastPath::Edit | FastPath::Increment { .. }) {
+        let (replies, waits) = edits::run(server, session, requests, (entry, path)).await;
         let answers: Vec<_> =
             replies.into_iter().map(|reply| ClientReply { reply, protocol: session.protocol, after: 0 }).collect();
         count(server, session, entry, requests, &answers, (started.elapsed().as_micros() as u64, waits));
@@ -96,7 +94,7 @@ pub async fn run(
     }
     // Not collected: that would not know how many there are.
     let mut operations = Vec::with_capacity(requests.len());
-    operations.extend(requests.iter().map(|request| operation(session, request, is_of_strings)));
+    operations.extend(requests.iter().map(|request| operation(session, request, path)));
     let asker = Asker { acks: Some(&session.acks), read_budget: Some(&session.read_budget), takes_packed: true };
     let (mut outcomes, Times { ended, waits, .. }) = server.coordinator.run_from(operations, asker, started).await;
     if session.read_budget.is_over() {
@@ -105,10 +103,10 @@ pub async fn run(
     }
     let took = ended - started;
     let now_ms = LazyCell::new(|| server.coordinator.now_ms());
-    let reply = |outcome| match (is_read, is_of_strings) {
-        (true, true) => reads::get(outcome, || *now_ms),
-        (true, false) => reads::hgetall(outcome, session.protocol, || *now_ms),
-        (false, _) => told(written(outcome).map(|_| Reply::Ok)),
+    let reply = |outcome| match path {
+        FastPath::GetString => reads::get(outcome, || *now_ms),
+        FastPath::GetHash => reads::hgetall(outcome, session.protocol, || *now_ms),
+        _ => told(written(outcome).map(|_| Reply::Ok)),
     };
     let answer = |outcome| ClientReply { reply: reply(outcome), protocol: session.protocol, after: 0 };
     // Not collected: that would shrink the outcomes' memory to what answers need.
@@ -119,9 +117,9 @@ pub async fn run(
 }
 
 /// What a request asks for. Its key is no longer than keys may be.
-fn operation(session: &Session, request: &Request, is_of_strings: bool) -> Operation {
+fn operation(session: &Session, request: &Request, path: FastPath) -> Operation {
     let kind = match request.arguments.get(2) {
-        None if is_of_strings => OperationKind::GetString,
+        None if path == FastPath::GetString => OperationKind::GetString,
         None => OperationKind::Get,
         Some(value) => {
             OperationKind::Put(Put { value: Some(value.clone()), expiry: None, basis: Basis::Local, id: None })
@@ -148,26 +146,22 @@ fn count(
         command.times.get_or_init(Box::default).add(took_us, runs);
         stats.phases.round(took_us, waits);
     }
-    let (mut hits, mut misses) = (0, 0);
+    let mut lookups = Lookups::default();
     for answer in answers {
         match &answer.reply {
-            Reply::Map(fields) if fields.is_empty() => misses += 1,
-            Reply::Bulk(_) | Reply::Map(_) | Reply::Encoded(_) if entry.command.is(flag::READONLY) => hits += 1,
-            Reply::Null => misses += 1,
+            Reply::Map(fields) if fields.is_empty() => lookups.misses += 1,
+            Reply::Bulk(_) | Reply::Map(_) | Reply::Encoded(_) if entry.command.is(flag::READONLY) => lookups.hits += 1,
+            Reply::Null => lookups.misses += 1,
             Reply::Error(line) => {
                 // What a key holds was found, if of another kind than the command's.
-                hits += u64::from(line == WRONG_TYPE && entry.command.is(flag::READONLY));
+                lookups.hits += u64::from(line == WRONG_TYPE && entry.command.is(flag::READONLY));
                 stats.error(line);
                 command.failed.add(1);
             }
             _ => {}
         }
     }
-    for (counter, amount) in [(&stats.hits, hits), (&stats.misses, misses)] {
-        if amount > 0 {
-            counter.add(amount);
-        }
-    }
+    lookups.count(stats);
     let executed = requests[..answers.len()].iter().map(|request| Executed {
         entry,
         arguments: &request.arguments,
@@ -189,7 +183,7 @@ mod tests {
         let arguments =
             |line: &&str| line.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect();
         let requests: Vec<Request> = lines.iter().map(|line| Request { arguments: arguments(line) }).collect();
-        common(&requests).map(|entry| &*entry.name)
+        common(&requests).map(|(entry, _)| &*entry.name)
     }
 
     #[test]
@@ -198,6 +192,8 @@ mod tests {
         assert_eq!(name(&["get a", "GET b", "Get a"]), Some("get"));
         assert_eq!(name(&["set a get", "SET b v"]), Some("set"));
         assert_eq!(name(&["lpop a", "LPOP b 2"]), Some("lpop"));
+        assert_eq!(name(&["incr a", "INCR b"]), Some("incr"));
+        assert_eq!(name(&["decrby a 2", "DECRBY a -3"]), Some("decrby"));
         let long = format!("get {}", "k".repeat(KEY_BYTES_MAX + 1));
         for others in [
             &["set a v", "get a"][..],
@@ -206,6 +202,9 @@ mod tests {
             &["set a v nx"],
             &["set a v", "set a v ex 1"],
             &["get a", &long],
+            &["incr a 1"],
+            &["incrby a 1", "incrby a x"],
+            &["decrby a -9223372036854775808"],
             &["mget a"],
             &["sadd a m", "sadd a"],
             &["sadd a m", "srem a m"],

@@ -13,8 +13,8 @@ use bytes::Bytes;
 /// What was looked up so far.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Lookups {
-    hits: u64,
-    misses: u64,
+    pub(super) hits: u64,
+    pub(super) misses: u64,
 }
 
 impl Lookups {

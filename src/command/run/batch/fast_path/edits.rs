@@ -1,9 +1,11 @@
-//! The fast path for a pipeline that repeats one collection write command, such as `HSET`. It combines all requests for
-//! the same key directly into one operation.
+//! The fast path for a pipeline that repeats one collection write or increment, such as `HSET` or `INCR`. It combines
+//! all requests for the same key directly into one operation.
 
 use crate::command::run::collection;
 use crate::command::run::scheduler::{ATTEMPTS_MAX, RACED_OUT};
+use crate::command::string::counters;
 use crate::command::table::Entry;
+use crate::command::table::execution::FastPath;
 use crate::command::{Server, failure};
 use crate::coordinator::request::waits::Waits;
 use crate::domain::key::StorageKey;
@@ -11,6 +13,8 @@ use crate::dynamo::message::operation::{Edit, Operation, OperationKind, Outcome,
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::session::Session;
+use crate::util::codec::integer::parse_integer;
+use bytes::Bytes;
 use foldhash::{HashMap, HashMapExt};
 use smallvec::SmallVec;
 
@@ -18,12 +22,17 @@ use smallvec::SmallVec;
 type Group = SmallVec<[u32; 4]>;
 
 /// The replies to the requests, and what was waited for.
-pub async fn run(server: &Server, session: &Session, requests: &[Request], entry: &Entry) -> (Vec<Reply>, Waits) {
+pub async fn run(
+    server: &Server,
+    session: &Session,
+    requests: &[Request],
+    repeated: (&Entry, FastPath),
+) -> (Vec<Reply>, Waits) {
     let (mut replies, mut waits) = (vec![Reply::Null; requests.len()], Waits::default());
     let (mut groups, mut attempts) = (by_key(requests), 0);
     while !groups.is_empty() {
         attempts += 1;
-        let operations = groups.iter().map(|group| operation(session, requests, entry, group)).collect();
+        let operations = groups.iter().map(|group| operation(session, requests, repeated, group)).collect();
         let (outcomes, times) = server.coordinator.run_timed(operations, &session.acks, &session.read_budget).await;
         waits = waits.and(times.waits);
         let mut raced = Vec::new();
@@ -32,6 +41,12 @@ pub async fn run(server: &Server, session: &Session, requests: &[Request], entry
                 Outcome::Edited(edited) if edited.result.replies().len() == group.len() => {
                     for (at, told) in group.into_iter().zip(edited.result.into_replies()) {
                         replies[at as usize] = told.map_or_else(Reply::Error, Reply::Encoded);
+                    }
+                    continue;
+                }
+                Outcome::Counted(counted) if counted.numbers.len() == group.len() => {
+                    for (at, number) in group.into_iter().zip(&counted.numbers) {
+                        replies[at as usize] = counters::reply(*number);
                     }
                     continue;
                 }
@@ -66,14 +81,19 @@ fn by_key(requests: &[Request]) -> Vec<Group> {
     groups
 }
 
-fn operation(session: &Session, requests: &[Request], entry: &Entry, group: &Group) -> Operation {
+/// The amount that an increment adds, or `None` if the general path must report an error.
+pub fn amount(arguments: &[Bytes], sign: i64) -> Option<i64> {
+    arguments.get(2).map_or(Some(1), |amount| parse_integer(amount))?.checked_mul(sign)
+}
+
+fn operation(session: &Session, requests: &[Request], (entry, path): (&Entry, FastPath), group: &Group) -> Operation {
     let arguments = |at: &u32| &requests[*at as usize].arguments[..];
     let request = |arguments| collection::request(entry, arguments, (entry.command.needs)(arguments), session.protocol);
-    let work = Work::Run(group.iter().map(arguments).map(request).collect());
-    Operation {
-        key: StorageKey::any(session.stored(), &arguments(&group[0])[1]),
-        kind: OperationKind::Edit(Box::new(Edit { work, seen: None, is_atomic: false })),
-        r: session.r,
-        w: session.w,
-    }
+    let kind = match path {
+        FastPath::Increment { sign } => {
+            OperationKind::Increment(group.iter().filter_map(|at| amount(arguments(at), sign)).collect())
+        }
+        _ => Edit::kind(Work::Run(group.iter().map(arguments).map(request).collect())),
+    };
+    Operation { key: StorageKey::any(session.stored(), &arguments(&group[0])[1]), kind, r: session.r, w: session.w }
 }
