@@ -97,9 +97,20 @@ impl<V: Value> Object<V> {
         }
         Ok(session.edited)
     }
-}
 
-impl<V: Value> Object<V> {
+    /// Applies several writes in order, like [`Object::edit`].
+    pub fn edit_all(
+        &mut self,
+        writes: &[Write],
+        expiry: Option<u64>,
+        editor: &mut Editor<'_, V>,
+    ) -> Result<Edited, NotEdited> {
+        writes.iter().try_fold(Edited::default(), |all, write| {
+            let edited = self.edit(write, expiry, editor)?;
+            Ok(Edited { is_changed: all.is_changed || edited.is_changed, entry: edited.entry.or(all.entry) })
+        })
+    }
+
     /// Gives a member a value beside those of its siblings that were not `seen`.
     pub fn settle_member(
         &mut self,

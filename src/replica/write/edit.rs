@@ -281,13 +281,7 @@ impl RecordEdit<'_> {
             return Ok(Ok(()));
         }
         self.change(writes.iter().map(Write::bytes).sum(), inserts(writes), |object, editor| {
-            let mut all = Edited::default();
-            for write in writes {
-                let edited = object.edit(write, expiry, editor)?;
-                all.is_changed |= edited.is_changed;
-                all.entry = edited.entry.or(all.entry);
-            }
-            Ok(all)
+            object.edit_all(writes, expiry, editor)
         })
     }
 

@@ -335,12 +335,7 @@ impl IndexEdit<'_> {
         self.deltas.extend(self.indexed.delta_of(std::mem::take(&mut self.unlogged)));
         let before = self.indexed.part(writes).ok_or(Stop::NeedsAll)?;
         let mut after: Object<Held> = before.clone();
-        let (mut is_changed, mut entry) = (false, self.entry);
-        for write in writes {
-            let edited = after.edit(write, None, &mut editor)?;
-            is_changed |= edited.is_changed;
-            entry = edited.entry.or(entry);
-        }
+        let edited = after.edit_all(writes, None, &mut editor)?;
         let members = |part: &Object<Held>| part.siblings.len() - part.strings();
         let size_after = Size {
             bytes: (size.bytes + after.encoded_bytes()).saturating_sub(before.encoded_bytes()),
@@ -350,8 +345,8 @@ impl IndexEdit<'_> {
         if size_after.outgrows(size) && !writes.iter().all(Write::frees_space) {
             return Err(Stop::Full);
         }
-        self.entry = entry;
-        if is_changed {
+        self.entry = edited.entry.or(self.entry);
+        if edited.is_changed {
             self.deltas.push(self.indexed.take(actor.actor_epoch, &before, after).ok_or(Stop::NeedsAll)?);
         }
         Ok(())
