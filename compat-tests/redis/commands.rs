@@ -88,6 +88,29 @@ fn counters() {
     hold(&[counters::COUNTERS, counters::COUNTERS_EXPIRY, counters::COUNTERS_ERRORS, counters::FLOATS]);
 }
 
+/// A pipeline of increments is grouped by key, and each request still gets its own reply.
+#[test]
+fn pipelined_increments() {
+    let subject = Subject::start();
+    let mut connection = subject.connect(2);
+    connection.done("MSET up 10 text t low -9223372036854775807");
+    let pipeline = [
+        ("up -1", "11"),
+        ("low 2", "ERR increment or decrement would overflow"),
+        ("text 1", "ERR value is not an integer or out of range"),
+        ("up -5", "16"),
+        ("low 1", "-9223372036854775808"),
+    ];
+    let requests: String = pipeline.iter().map(|(arguments, _)| format!("DECRBY {arguments}\r\n")).collect();
+    connection.write(requests.as_bytes()).unwrap();
+    for (arguments, expected) in pipeline {
+        let reply = connection.receive().unwrap();
+        let text = if reply.is_error() { reply.error().to_owned() } else { reply.integer().to_string() };
+        assert_eq!(text, expected, "DECRBY {arguments}");
+    }
+    connection.done("DEL up text low");
+}
+
 /// Hashes and sets answer as in Redis 7, and so do commands of one type on a key of another.
 #[test]
 fn hashes_and_sets() {
