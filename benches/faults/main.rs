@@ -1,7 +1,7 @@
 //! Measures the cost of faults and prints a Markdown table.
 //!
 //! ```text
-//! benches/faults/run [--keys 200000] [--million 1000000] [--seconds 10] [--only kill,wipe,cut,difference]
+//! benches/faults/run [--keys 200000] [--million 1000000] [--seconds 10] [--only kill,wipe,cut,difference,takeover]
 //! ```
 //!
 //! The benchmark runs three nodes of a release build (N=3, R=W=2), each in its own network namespace. Clients of every
@@ -18,15 +18,18 @@
 //! - *whole after*: the time from the node's return (it answers PING, or the partition heals) until its own disk holds
 //!   every write that was acknowledged before the return. This includes the time that the check takes.
 //!
-//! The last row uses `--million` keys in a strict database, which stores no hints. One key in a thousand is changed
+//! The `difference` row uses `--million` keys in a strict database, which stores no hints. One key in a thousand is changed
 //! while the third node is down. The row shows how long anti-entropy takes to repair that node, and how many bytes the
 //! exchanges of all nodes transfer in that time.
+//!
+//! A further table shows how soon another node takes over from a first home node: see [`takeover`].
 
 #[path = "../../compat-tests/harness/mod.rs"]
 #[expect(dead_code, reason = "shared with the tests, `cargo test --test compat`, which use the rest of it")]
 mod harness;
 mod load;
 mod standstill;
+mod takeover;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use harness::cluster::Cluster;
@@ -74,6 +77,9 @@ fn main() {
     if wanted(&matches, "difference") {
         converge(number("million"));
     }
+    if wanted(&matches, "takeover") {
+        takeover::measure(Duration::from_secs(seconds), &standstills);
+    }
 }
 
 fn command() -> Command {
@@ -84,9 +90,9 @@ fn command() -> Command {
         Arg::new("measure").long("measure").action(ArgAction::SetTrue).help("Does it"),
         Arg::new("bench").long("bench").action(ArgAction::SetTrue).hide(true),
         number("keys", "200000").help("Keys that are there before the fault"),
-        number("million", "1000000").help("Keys of the last row"),
+        number("million", "1000000").help("Keys of the difference row"),
         number("seconds", "10").help("How long the node is away; cut off: three times that"),
-        Arg::new("only").long("only").default_value("kill,wipe,cut,difference"),
+        Arg::new("only").long("only").default_value("kill,wipe,cut,difference,takeover"),
     ])
 }
 
