@@ -5,15 +5,12 @@
 
 mod load;
 
-use crate::harness::cluster::Cluster;
+use crate::harness::cluster::{CHANGE_SECONDS, Cluster};
 use crate::harness::disk::BadDisk;
 use crate::harness::resp::Connection;
 use crate::harness::wait;
 use load::{Load, Told};
 use std::net::SocketAddr;
-
-/// How long a change may take, in seconds.
-const CHANGE_SECONDS: u64 = 60;
 
 /// Keys that lie there before anything changes, and stay as they are.
 fn keys() -> usize {
@@ -44,26 +41,6 @@ fn info(connection: &mut Connection, name: &str) -> String {
     let info = connection.done("INFO dynamo").text();
     let line = info.lines().find_map(|line| line.strip_prefix(&format!("{name}:")));
     line.unwrap_or_else(|| panic!("no {name} in {info}")).to_owned()
-}
-
-/// Waits until these nodes know one ring, of which exactly they are the members.
-fn wait_until_stable(cluster: &Cluster, nodes: &[usize]) {
-    let mut wanted: Vec<String> = addresses(cluster, nodes).iter().map(SocketAddr::to_string).collect();
-    wanted.sort();
-    wait::until(&format!("the ring is stable with nodes {nodes:?}"), CHANGE_SECONDS, || {
-        let is_there = |at: &usize| {
-            let Ok(mut connection) = cluster.nodes[*at].try_connect() else { return false };
-            let members = connection.run("DYN.MEMBERS");
-            if members.is_error() || info(&mut connection, "ring_phase") != "stable" {
-                return false;
-            }
-            let mut members: Vec<String> =
-                members.items().iter().map(|member| member.field("address").text()).collect();
-            members.sort();
-            members == wanted
-        };
-        nodes.iter().all(is_there)
-    });
 }
 
 /// Every key shows on every node what it should.
@@ -97,7 +74,7 @@ fn a_node_joins_under_load() {
     cluster.add(&seeds, &[]).start();
     cluster.nodes[3].wait_until_serving();
     load.turn_to(addresses(&cluster, &[0, 1, 2, 3]));
-    wait_until_stable(&cluster, &[0, 1, 2, 3]);
+    cluster.wait_until_stable(&[0, 1, 2, 3]);
     load.wait_for(400);
     let told = load.stop();
     check(&cluster, &[0, 1, 2, 3], &told);
@@ -126,7 +103,7 @@ fn a_full_disk_on_a_new_home_holds_the_change_and_nothing_else() {
     assert!(log.contains("is blocked") && log.contains("disk is full"), "{log}");
     cluster.nodes[3].wait_until_serving();
     cluster.connect(3).done("CONFIG SET free-space-min-bytes 1mb");
-    wait_until_stable(&cluster, &[0, 1, 2, 3]);
+    cluster.wait_until_stable(&[0, 1, 2, 3]);
     load.wait_for(200);
     let told = load.stop();
     check(&cluster, &[0, 1, 2, 3], &told);
@@ -164,12 +141,12 @@ fn three_nodes_become_five_and_then_four_whoever_dies_meanwhile() {
     load.wait_for(100);
     cluster.nodes[1].restart();
     load.turn_to(addresses(&cluster, &[0, 1, 2]));
-    wait_until_stable(&cluster, &[0, 1, 2, 3, 4]);
+    cluster.wait_until_stable(&[0, 1, 2, 3, 4]);
     load.turn_to(addresses(&cluster, &[1, 2, 3, 4]));
     load.wait_for(200);
     cluster.connect(0).done("DYN.LEAVE");
     cluster.nodes[0].wait_until_ended();
-    wait_until_stable(&cluster, &[1, 2, 3, 4]);
+    cluster.wait_until_stable(&[1, 2, 3, 4]);
     load.wait_for(200);
     let told = load.stop();
     check(&cluster, &[1, 2, 3, 4], &told);
@@ -189,7 +166,7 @@ fn five_nodes_join_at_once() {
         node.start();
     }
     let all: Vec<usize> = (0..8).collect();
-    wait_until_stable(&cluster, &all);
+    cluster.wait_until_stable(&all);
     load.turn_to(addresses(&cluster, &all));
     load.wait_for(200);
     let told = load.stop();
@@ -205,7 +182,7 @@ fn a_dead_node_is_made_up_for() {
     cluster.nodes[3].kill9();
     let forgotten = || cluster.connect(1).run(&format!("CLUSTER FORGET {id}")).to_string() == "+OK";
     wait::until("the dead node may be forgotten", CHANGE_SECONDS, forgotten);
-    wait_until_stable(&cluster, &[0, 1, 2]);
+    cluster.wait_until_stable(&[0, 1, 2]);
     load.wait_for(200);
     let told = load.stop();
     check(&cluster, &[0, 1, 2], &told);
@@ -225,7 +202,7 @@ fn a_dead_node_is_replaced() {
     let seeds = cluster.nodes[1].bus.to_string();
     cluster.add(&seeds, &[("replace", &id)]).start();
     cluster.nodes[4].wait_until_serving();
-    wait_until_stable(&cluster, &[0, 1, 2, 4]);
+    cluster.wait_until_stable(&[0, 1, 2, 4]);
     load.wait_for(200);
     let told = load.stop();
     check(&cluster, &[0, 1, 2, 4], &told);

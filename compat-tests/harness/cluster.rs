@@ -15,6 +15,8 @@ const FIRST_PORT: u16 = 21_000;
 const PORTS: u16 = 10_000;
 /// How long a cluster may take to form, or to see a member die or return.
 pub const VIEW_SECONDS: u64 = 30;
+/// How long a ring change may take.
+pub const CHANGE_SECONDS: u64 = 60;
 
 static NEXT_PORT: AtomicU16 = AtomicU16::new(0);
 
@@ -113,6 +115,20 @@ impl Cluster {
             let seen = self.nodes[at].try_connect().and_then(|mut connection| connection.try_ask(&["DYN.MEMBERS"]));
             seen.is_ok_and(|members| !members.is_error() && members_of(&members) == wanted)
         });
+    }
+
+    /// Waits until these nodes agree on a stable ring that consists of exactly these nodes.
+    pub fn wait_until_stable(&self, nodes: &[usize]) {
+        let mut wanted: Vec<String> = nodes.iter().map(|at| self.nodes[*at].address.to_string()).collect();
+        wanted.sort();
+        let agrees = |at: &usize| {
+            let Ok(mut connection) = self.nodes[*at].try_connect() else { return false };
+            let members = connection.run("DYN.MEMBERS");
+            !members.is_error()
+                && connection.done("INFO dynamo").text().contains("ring_phase:stable")
+                && members_of(&members).iter().map(|(address, _)| address).eq(&wanted)
+        };
+        wait::until(&format!("the ring is stable with nodes {nodes:?}"), CHANGE_SECONDS, || nodes.iter().all(agrees));
     }
 
     /// A number from a node's INFO.
