@@ -55,8 +55,9 @@ use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::Kind;
 use bytes::Bytes;
 
-/// A collection whose record has at least so many bytes may be changed by [deltas](delta) behind it. In a simulation a few members are enough.
-pub const LONG_BYTES: usize = if cfg!(feature = "simulation") { 200 } else { 8 << 10 };
+/// The record size from which a collection is stored in pages and changed by [deltas](delta). The simulation uses a small
+/// value, so that a few members reach it.
+pub const PAGED_BYTES_MIN: usize = if cfg!(feature = "simulation") { 200 } else { 8 << 10 };
 
 /// A key's replica: its siblings and what they have seen. The context covers every sibling's dot. What stands for the values is
 /// said in [`value`].

@@ -1,6 +1,6 @@
 //! The send queue of one connection. Frames accumulate while a write is in progress, and then go out in one write.
 //!
-//! A frame that shares large buffers ([`Body::is_long`]) is sent in chunks ([`Chunker`]), one after each write of the
+//! A frame that shares large buffers ([`Body::has_shared_pieces`]) is sent in chunks ([`Chunker`]), one after each write of the
 //! other frames.
 //!
 //! # Invariants
@@ -47,7 +47,7 @@ pub struct OutgoingFrame {
 impl OutgoingFrame {
     /// A frame of this body.
     pub fn new(kind: Kind, id: u64, body: Body) -> OutgoingFrame {
-        let head = (!body.is_long()).then(|| head(kind, id, &body));
+        let head = (!body.has_shared_pieces()).then(|| head(kind, id, &body));
         OutgoingFrame { kind, id, head, body, share: None }
     }
 

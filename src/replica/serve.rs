@@ -11,7 +11,9 @@ use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::record::{SLOW_BYTES, is_slow_collection};
 use crate::domain::policy::Policy;
-use crate::dynamo::message::data::{LONG_BYTES, ONE_OF_SEVERAL, Refusal, Request, Response, looking, looks_for};
+use crate::dynamo::message::data::{
+    ONE_OF_SEVERAL, Refusal, Request, Response, SEND_ONCE_BYTES_MIN, looking, looks_for,
+};
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::paged::deltas::IndexState;
 use std::cell::LazyCell;
@@ -117,7 +119,7 @@ impl Replica {
     pub fn is_slow(&self, request: &Request) -> bool {
         match request {
             Request::Write { key, object, .. } => is_slow_collection(object) || self.long_bytes(key) > SLOW_BYTES,
-            Request::Read { key, known } => self.long_bytes(key) > SLOW_BYTES && !self.is_too_long(key, *known),
+            Request::Read { key, known } => self.long_bytes(key) > SLOW_BYTES && !self.refuses_paged_copy(key, *known),
             Request::Compare { .. } | Request::WriteMetadata { .. } | Request::WriteChanges { .. } => false,
         }
     }
@@ -138,7 +140,7 @@ impl Replica {
             {
                 Response::Refused(Refusal::Unwritable)
             }
-            Request::Read { key, known } if self.is_too_long(key, *known) => Response::Refused(Refusal::Long),
+            Request::Read { key, known } if self.refuses_paged_copy(key, *known) => Response::Refused(Refusal::Long),
             Request::Read { key, known } if self.is_same_packed(key, *known) || self.is_same_by_index(key, *known) => {
                 Response::Same
             }
@@ -175,10 +177,10 @@ impl Replica {
     }
 
     /// Whether who has no copy asks for a long collection: that is refused without a look at its members.
-    fn is_too_long(&self, key: &StorageKey, known: Digest) -> bool {
+    fn refuses_paged_copy(&self, key: &StorageKey, known: Digest) -> bool {
         (known == ONE_OF_SEVERAL || known == looking(ONE_OF_SEVERAL))
             && !self.is_incomplete(key)
-            && matches!(self.index_state(key), IndexState::Cold | IndexState::Warm(LONG_BYTES..))
+            && matches!(self.index_state(key), IndexState::Cold | IndexState::Warm(SEND_ONCE_BYTES_MIN..))
     }
 
     /// Whether the asker has the same, as far as that shows without decoding.
@@ -198,7 +200,7 @@ impl Replica {
 
     /// What to answer whoever has what bears the digest `known`.
     fn tell(&self, key: &StorageKey, copy: Copied, known: Digest) -> Response {
-        if known == ONE_OF_SEVERAL && copy.bytes() >= LONG_BYTES {
+        if known == ONE_OF_SEVERAL && copy.bytes() >= SEND_ONCE_BYTES_MIN {
             return Response::Refused(Refusal::Long);
         }
         let digest = copy.digest(key);

@@ -22,7 +22,7 @@ use crate::domain::object::record::Record;
 use crate::domain::object::value::Metadata;
 use crate::domain::policy::{Conflict, Policy};
 use crate::dynamo::message::data::{
-    LONG_BYTES, ONE_OF_SEVERAL, Refusal, Request, Response, looking, read_responses, responses_body,
+    ONE_OF_SEVERAL, Refusal, Request, Response, SEND_ONCE_BYTES_MIN, looking, read_responses, responses_body,
 };
 use crate::dynamo::message::operation::{Basis, Failure, Put};
 use crate::storage::commit::batch::Batch;
@@ -288,7 +288,7 @@ fn a_long_object_is_not_sent_to_who_asks_several() {
     assert_eq!(serve(&replica, read()), [Response::Object(Object::default())]);
     put(&replica, &value("short", Basis::Local)).unwrap();
     assert_eq!(serve(&replica, read()), [Response::Object(replica.read(&key()).unwrap())]);
-    put(&replica, &value("long".repeat(LONG_BYTES / 4).leak(), Basis::Local)).unwrap();
+    put(&replica, &value("long".repeat(SEND_ONCE_BYTES_MIN / 4).leak(), Basis::Local)).unwrap();
     assert_eq!(serve(&replica, read()), [Response::Refused(Refusal::Long)]);
     let alone = Request::Read { key: key(), known: Digest(0) };
     assert_eq!(serve(&replica, vec![alone]), [Response::Object(replica.read(&key()).unwrap())]);

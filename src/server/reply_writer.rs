@@ -153,7 +153,7 @@ impl ReplyWriter {
         if self.output.is_empty() {
             return Ok(());
         }
-        let is_large = self.output.is_long() || self.is_unfinished;
+        let is_large = self.output.has_shared_pieces() || self.is_unfinished;
         if is_large {
             self.progress.begin();
         }

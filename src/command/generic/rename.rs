@@ -24,7 +24,7 @@ use crate::domain::causality::Context;
 use crate::domain::collection::{Collection, Held};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::object::watch_version::WatchVersion;
-use crate::domain::object::{LONG_BYTES, Object};
+use crate::domain::object::{Object, PAGED_BYTES_MIN};
 use crate::dynamo::message::operation::{Basis, Edit, OperationKind, Outcome, Work};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
@@ -197,7 +197,7 @@ impl Way {
                 return put(None, None, Basis::Local);
             }
             // A digest will do for all members, unless the home that decides has missed one: then it has to be told them.
-            if self.pass == 1 && old.has_members() && old.encoded_bytes() >= LONG_BYTES {
+            if self.pass == 1 && old.has_members() && old.encoded_bytes() >= PAGED_BYTES_MIN {
                 let seen = Some(WatchVersion::of_live(self.from.key(), &old, now_ms));
                 return OperationKind::Edit(Box::new(Edit { work: Work::deletion(), seen, is_atomic: false }));
             }

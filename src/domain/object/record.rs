@@ -15,7 +15,7 @@
 use super::encode::{VERSION_OF_MEMBERS, has_members};
 use super::packed::Packed;
 use super::value::{BlobRef, Held, Value};
-use super::{LONG_BYTES, Object};
+use super::{Object, PAGED_BYTES_MIN};
 use crate::domain::causality::Hlc;
 use crate::util::codec::small_bytes::build;
 use crate::util::codec::{self, Damaged, Reader, put_u8, put_u64};
@@ -123,7 +123,7 @@ pub fn packed_unchecked(record: &[u8]) -> Option<Packed<'_>> {
 }
 
 /// To look at all members of a longer one takes more than a few milliseconds: that is done on a thread that serves nobody, and without the key's lock.
-pub const SLOW_BYTES: usize = if cfg!(feature = "simulation") { 2 * LONG_BYTES } else { 256 << 10 };
+pub const SLOW_BYTES: usize = if cfg!(feature = "simulation") { 2 * PAGED_BYTES_MIN } else { 256 << 10 };
 
 /// Whether these are the bytes of an object with members, and [many](SLOW_BYTES).
 pub fn is_slow_collection(object: &[u8]) -> bool {
@@ -132,7 +132,8 @@ pub fn is_slow_collection(object: &[u8]) -> bool {
 
 /// Whether it is the record of a long collection: one that has all members, or the root of their pages.
 pub fn is_large_collection(record: &[u8]) -> bool {
-    is_root(record) || (record.len() >= LONG_BYTES && record[0] == WHOLE && record[HEADER_BYTES] == VERSION_OF_MEMBERS)
+    is_root(record)
+        || (record.len() >= PAGED_BYTES_MIN && record[0] == WHOLE && record[HEADER_BYTES] == VERSION_OF_MEMBERS)
 }
 
 /// Whether it is a [root record](super::indexed::root). That is no [`Record`]: only the store sees it.

@@ -64,8 +64,9 @@ pub fn looks_for(known: Digest, own: Digest) -> Option<bool> {
     ((known.0 >> 64) as u64 == LOOKING).then_some(known.0 as u64 == own.0 as u64)
 }
 
-/// From so many bytes on it costs more to send an object once more than to ask once more.
-pub const LONG_BYTES: usize = 16 * 1024;
+/// The size from which a read fetches an object from only one replica, because a second copy costs more than a second
+/// request.
+pub const SEND_ONCE_BYTES_MIN: usize = 16 * 1024;
 
 /// Room for a short write or two.
 const BYTES_TYPICAL: usize = 512;

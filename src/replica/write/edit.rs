@@ -20,7 +20,7 @@ use crate::domain::object::edit::{Edited, Editor, NotEdited};
 use crate::domain::object::record::Record;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Held;
-use crate::domain::object::{LONG_BYTES, Object, Sibling};
+use crate::domain::object::{Object, PAGED_BYTES_MIN, Sibling};
 use crate::domain::policy::Conflict;
 use crate::dynamo::message::operation::{self, Edit, EditResult, Failure, NewExpiry, Work};
 use crate::replica::Replica;
@@ -167,7 +167,7 @@ impl Replica {
         }
         let actor = self.actor(record.actor_epoch, now_ms, object.highest())?;
         // Others need not be sent the whole of a long collection.
-        let before = (object.has_members() && object.encoded_bytes() >= LONG_BYTES).then(|| object.clone());
+        let before = (object.has_members() && object.encoded_bytes() >= PAGED_BYTES_MIN).then(|| object.clone());
         let mut editing = RecordEdit {
             replica: self,
             object,

@@ -19,7 +19,7 @@ use crate::domain::causality::{Actor, Context, Dot, Hlc};
 use crate::domain::collection::{self, Collection, EncodedReply, Evaluation, Held, Kind, Member, Request, Write};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
-use crate::domain::object::LONG_BYTES;
+use crate::domain::object::PAGED_BYTES_MIN;
 use crate::domain::object::packed::{Packed, Totals, put_string, string_bytes};
 use crate::domain::object::record::{self, Record, whole_behind};
 use crate::dynamo::message::operation::{Basis, EditResult, Edited, Put, Work};
@@ -115,7 +115,7 @@ impl Replica {
             members.push((dot, member));
         }
         // Far below any limit of collections: those are for the general way to enforce.
-        let bytes = Some(held.bytes_with(&members)).filter(|bytes| *bytes < 2 * LONG_BYTES)?;
+        let bytes = Some(held.bytes_with(&members)).filter(|bytes| *bytes < 2 * PAGED_BYTES_MIN)?;
         let mut totals = Totals::default();
         let new = whole_behind(key.as_bytes(), Some(actor.actor_epoch), bytes, |out| {
             totals = held.put_members(key, (kind, &members), &context, out);

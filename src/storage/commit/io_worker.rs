@@ -18,7 +18,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::runtime::env::Instant;
 
-use super::queue::{LARGE_BYTES, Submission};
+use super::queue::{INLINE_RECORD_BYTES_MAX, Submission};
 use super::settings::Fsync;
 use super::shared::Shared;
 use crate::storage::data_dir::commit_id::CommitId;
@@ -79,7 +79,7 @@ pub(super) fn write_blobs_ahead(shared: &Shared, submission: &Submission) {
     let records = touched.filter_map(|entry_id| shared.pending_writes.peek(*entry_id));
     let sync = submission.sync || shared.fsync() == Fsync::Always;
     records
-        .filter(|record| record.bytes() > LARGE_BYTES)
+        .filter(|record| record.bytes() > INLINE_RECORD_BYTES_MAX)
         .for_each(|record| shared.engine.write_blobs_ahead(&record, sync));
 }
 

@@ -21,8 +21,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 /// More than this, together, is no light work: it takes two milliseconds.
 const LIGHT_BYTES_MAX: u64 = 1 << 20;
 
-/// A larger record takes the disk some milliseconds.
-pub(super) const LARGE_BYTES: usize = 1 << 20;
+/// A larger record takes milliseconds to write, so the I/O worker writes it before the commit.
+pub(super) const INLINE_RECORD_BYTES_MAX: usize = 1 << 20;
 
 /// A batch on its way.
 pub(super) struct Submission {
@@ -73,7 +73,7 @@ impl Submission {
 
     /// One of its records takes the disk long.
     pub(super) fn is_large(&self) -> bool {
-        self.parts.largest_bytes > LARGE_BYTES
+        self.parts.largest_bytes > INLINE_RECORD_BYTES_MAX
     }
 }
 

@@ -78,7 +78,7 @@ impl Body {
 
     /// Whether pieces are kept apart.
     #[inline]
-    pub fn is_long(&self) -> bool {
+    pub fn has_shared_pieces(&self) -> bool {
         !self.apart.is_empty()
     }
 
@@ -105,7 +105,7 @@ impl Body {
 
     /// All bytes in one piece.
     pub fn into_bytes(self) -> Bytes {
-        if self.is_long() { self.parts().collect::<Vec<_>>().concat().into() } else { self.flat.into() }
+        if self.has_shared_pieces() { self.parts().collect::<Vec<_>>().concat().into() } else { self.flat.into() }
     }
 
     /// The bytes, part by part.
@@ -142,8 +142,8 @@ mod tests {
         #[test]
         fn it_holds_what_was_put_in(pieces in proptest::collection::vec((any::<u8>(), any::<bool>(), 0usize..3), 0..6)) {
             let (mut body, mut plain) = (Body::default(), Vec::new());
-            for (byte, is_long, more) in pieces {
-                let piece = Bytes::from(vec![byte; if is_long { BLOB_BYTES_MIN - 1 + more } else { more }]);
+            for (byte, is_shared, more) in pieces {
+                let piece = Bytes::from(vec![byte; if is_shared { BLOB_BYTES_MIN - 1 + more } else { more }]);
                 body.put_bytes(&piece);
                 put_bytes(&mut plain, &piece);
                 body.end().push(byte);

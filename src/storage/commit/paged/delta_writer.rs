@@ -10,7 +10,7 @@
 use super::delta_chain::{Chain, Strays, block_key, note, note_key};
 use super::pages::PagesOf;
 use super::write_back::WriteBack;
-use crate::domain::object::LONG_BYTES;
+use crate::domain::object::PAGED_BYTES_MIN;
 use crate::domain::object::delta::{self, Block, Delta};
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::root::Layout;
@@ -22,13 +22,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 /// A block has about so many bytes when the next one is begun.
-const BLOCK_BYTES: usize = LONG_BYTES / 2;
+const BLOCK_BYTES: usize = PAGED_BYTES_MIN / 2;
 
 /// So many bytes of deltas are not worth a write-back, however few pages they have changed.
-const LOGGED_BYTES_MIN: usize = 4 * LONG_BYTES;
+const LOGGED_BYTES_MIN: usize = 4 * PAGED_BYTES_MIN;
 
 /// So many bytes of pages are written at once, and with their deltas are soon done again.
-pub(in crate::storage::commit) const PIECE_BYTES: usize = 8 * LONG_BYTES;
+pub(in crate::storage::commit) const PIECE_BYTES: usize = 8 * PAGED_BYTES_MIN;
 
 /// For each byte of deltas so many bytes of pages are written.
 const WRITTEN_PER_LOGGED: usize = 8;
@@ -171,7 +171,7 @@ impl Open {
     }
 
     fn has_shrunk(&self) -> bool {
-        self.indexed.bytes() < LONG_BYTES
+        self.indexed.bytes() < PAGED_BYTES_MIN
     }
 
     pub(in crate::storage::commit) fn is_wasteful(&self) -> bool {
