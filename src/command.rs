@@ -217,6 +217,8 @@ pub struct CommandContext<'a> {
     pub now_ms: u64,
     /// Whether it may keep the connection waiting: not inside EXEC.
     pub may_wait: bool,
+    /// Whether the command starts again, usually because it has lost a race for its key.
+    pub is_retry: bool,
 }
 
 impl CommandContext<'_> {
@@ -232,7 +234,7 @@ impl CommandContext<'_> {
             storable(key)?;
         }
         let key = StorageKey::any(self.session.stored(), key);
-        Ok(Operation { key, kind, r: self.session.r, w: self.session.w })
+        Ok(Operation { key, kind, r: self.session.r, w: self.session.w, is_for_write: false })
     }
 }
 

@@ -6,10 +6,9 @@
 //!   one frame to each peer and makes one storage batch. Operations on one key take effect in order, so a read sees the
 //!   writes before it. It may also see the writes after it, because a home node that is asked late has already received
 //!   them. A caller that must not see them runs them in a later batch, as is done for the commands of a connection.
-//! - A node that is not a home node of a key forwards a write once; the receiver never forwards it again. It
-//!   coordinates reads itself, sending each home node one frame for the whole batch. It forwards a read only if the
-//!   read follows a forwarded write, finds a large value
-//!   ([`Refusal::Long`](crate::dynamo::message::data::Refusal::Long)), or cannot reach enough home nodes.
+//! - [`request::plan`] decides where each operation runs. Writes that depend on the key's state run at its
+//!   [first home](first_homes), and those of different connections [share rounds](request::combine).
+//! - A read is also forwarded if it finds a large value ([`Refusal::Long`](crate::dynamo::message::data::Refusal::Long)).
 //! - When any home node will do, a read prefers one that is already being sent a frame.
 //! - The counting rules are in `quorum` and the merge rules in `object`. This module only drives them and performs the
 //!   I/O.
@@ -21,6 +20,7 @@
 //! There is no isolation across keys, and a write that may have been applied is never retried.
 
 pub mod request;
+pub mod first_homes;
 pub mod peer_service;
 pub mod expiry_events;
 pub mod explain;
@@ -42,10 +42,12 @@ use crate::runtime::memory_budget::Memory;
 use crate::runtime::memory_budget::policy::Lane;
 use crate::util::striped::StripedCounter;
 use arc_swap::Guard;
+use first_homes::FirstHomes;
 use parking_lot::ReentrantMutex;
 use pubsub::Subscribers;
 use request::acks::AckLog;
 use request::catch_up::CatchUps;
+use request::combine::BusyKeys;
 use request::hedge_timer::HedgeTimer;
 use request::large_write_limiter::LargeWriteLimiter;
 use request::last_coordinators::LastCoordinators;
@@ -110,6 +112,9 @@ pub struct Coordinator {
     large_writes: LargeWriteLimiter,
     catch_ups: CatchUps,
     last_coordinators: LastCoordinators,
+    /// Chooses where writes run that depend on the state of their key.
+    pub first_homes: Arc<FirstHomes>,
+    busy_keys: BusyKeys,
     /// Held from when members of a collection are changed here until that is handed to the links.
     edits_in_order: ReentrantMutex<()>,
     /// The memory for large values.
@@ -133,6 +138,8 @@ impl Coordinator {
         registers: Arc<SharedRegisters>,
     ) -> Arc<Coordinator> {
         Arc::new(Coordinator {
+            first_homes: FirstHomes::new(membership.clone(), replica.clone()),
+            busy_keys: BusyKeys::default(),
             membership,
             replica,
             stability,

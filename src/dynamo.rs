@@ -5,6 +5,7 @@ pub mod merkle;
 pub mod message;
 pub mod gossip;
 pub mod quorum;
+pub mod first_home;
 pub mod scan;
 pub mod handoff;
 pub mod stability;

@@ -198,6 +198,11 @@ settings! {
              when replicas stall, but abandons writes that would have succeeded; a higher one makes clients wait \
              longer for the error. A request gets one extra second for every 16 MB that it writes or finds in the \
              coordinator's copy, and for every 4 MB of a collection that it finds there.";
+        first_home_timeout_ms("first-home-timeout-ms"): u64 = "200", "ms", Range::Between(20, 60_000), mutable,
+            "How long a key's first home may be silent before the next home node takes over its writes. A lower value \
+             fails over sooner when a node hangs, but a node that only stalls for this long may then run a command at \
+             the same time as its successor. Keep it above four times the round-trip time between nodes. A write \
+             never waits for more than half of request-timeout-ms. Use the same value on every node.";
         hedge_percentile("hedge-percentile"): u8 = "99", "%", Range::Between(0, 99), mutable,
             "The latency percentile at which a read is hedged; 0 disables hedging. If a replica responds more slowly \
              than this percentile of the last few seconds' responses, the read is also sent to the next replica, and \

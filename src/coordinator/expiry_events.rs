@@ -9,7 +9,7 @@
 
 use super::Coordinator;
 use super::request::acks::AckLog;
-use super::request::route::first_home;
+use super::request::route::first_reachable_home;
 use crate::domain::key::StorageKey;
 use crate::domain::object::value::Metadata;
 use crate::dynamo::expiry_events::{Expiry, ExpiryEvents};
@@ -63,7 +63,7 @@ impl Coordinator {
             let view = self.glance();
             let is_first = |key: &StorageKey| {
                 let n = view.policies[usize::from(key.database())].n;
-                first_home(&view, key, n, &[]).is_some_and(|home| usize::from(home) == view.me)
+                first_reachable_home(&view, key, n, &[]).is_some_and(|home| usize::from(home) == view.me)
             };
             events.due(is_first)
         };
@@ -89,6 +89,7 @@ impl Coordinator {
             kind: OperationKind::GetMetadata,
             r: None,
             w: None,
+            is_for_write: false,
         };
         let outcomes = match looked_at.is_empty() {
             true => Vec::new(),

@@ -15,6 +15,7 @@ use crate::dynamo::message::exchange::ExchangeRequest;
 use crate::dynamo::message::forward;
 use crate::dynamo::message::keys::{Count, KeysPage, KeysRequest, counts_body};
 use crate::dynamo::message::operation::{Failure, Outcome};
+use crate::dynamo::message::probe::Probe;
 use crate::dynamo::message::publish::{Published, Survey, surveyed_body};
 use crate::dynamo::message::rebuild::RebuildRequest;
 use crate::dynamo::message::reconcile::ReconcileRequest;
@@ -92,6 +93,7 @@ fn not_yet(body: &Bytes, answer: Responder) {
             }
         }
         // There is nothing to count, list, compare or copy yet.
+        Some(RequestKind::Probe) => answer.send(Vec::new()),
         Some(RequestKind::Count | RequestKind::Keys | RequestKind::Reconcile | RequestKind::Rebuild) => {
             answer.send(Vec::new())
         }
@@ -192,6 +194,9 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
                 answer.send(forward::answer_body(&coordinator.run_here(operations).await));
             });
         }),
+        Some(RequestKind::Probe) => {
+            Probe::read(&rest).map(|probe| answer.send(coordinator.first_homes.probed(from, &probe).body()))
+        }
         Some(RequestKind::Count) => Count::read(&rest).map(|count| {
             tokio::spawn(async move {
                 let counts = coordinator.count_own(count).await;

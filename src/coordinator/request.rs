@@ -1,12 +1,15 @@
-//! The request path: takes a batch of operations from routing (`route`) to its outcomes.
+//! The request path: takes a batch of operations from routing to its outcomes.
 //!
 //! `run` takes a batch through its rounds. A batch in flight (`in_flight_batch`) holds an [`op`] with a quorum machine
-//! for each operation. `dispatch` starts each operation, `fast_path` serves those that need no quorum, and
+//! for each operation. `dispatch` starts each operation as [`plan`] decides, `fast_path` serves those that need no quorum, and
 //! `hedge_timer` and `overdue` handle those that take too long.
 
 pub mod acks;
 pub(super) mod catch_up;
-pub mod fast_path;
+pub mod combine;
+mod fast_path;
+pub mod fast_path_switch;
+pub mod plan;
 mod read_op;
 pub(super) mod overdue;
 pub mod hedge_timer;

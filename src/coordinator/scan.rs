@@ -140,8 +140,13 @@ impl Scan {
         let read_budget = ReadBudget::new(self.coordinator.memory.holder(Lane::Client));
         while !unsure.is_empty() {
             let read = unsure.split_off(unsure.len().saturating_sub(READS_MAX));
-            let operation =
-                |key: &StorageKey| Operation { key: key.clone(), kind: OperationKind::Probe, r: self.r, w: None };
+            let operation = |key: &StorageKey| Operation {
+                key: key.clone(),
+                kind: OperationKind::Probe,
+                r: self.r,
+                w: None,
+                is_for_write: false,
+            };
             let operations = read.iter().map(|(_, key)| operation(key)).collect();
             let asker = Asker { read_budget: Some(&read_budget), ..Asker::default() };
             let deadline = Instant::now() + self.coordinator.request_timeout();

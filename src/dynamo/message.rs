@@ -15,5 +15,6 @@ pub mod reconcile;
 pub mod forward;
 pub mod keys;
 pub mod operation;
+pub mod probe;
 pub mod publish;
 pub mod stability;

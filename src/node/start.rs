@@ -134,6 +134,7 @@ impl Node {
         let coordinator =
             Coordinator::new(membership.clone(), replica.clone(), stability.clone(), memory, timeout_ms, shared);
         coordinator.set_hedge_percentile(config.hedge_percentile);
+        coordinator.first_homes.set_timeout_ms(config.first_home_timeout_ms);
         let watcher = coordinator.clone();
         tasks.push(for_ever("watching requests", move || {
             let watcher = watcher.clone();
@@ -418,6 +419,7 @@ fn apply_settings(
         protection.set(config);
         coordinator.set_request_timeout_ms(config.request_timeout_ms);
         coordinator.set_hedge_percentile(config.hedge_percentile);
+        coordinator.first_homes.set_timeout_ms(config.first_home_timeout_ms);
         coordinator.replica().set_hint_limits(hint_limits(config));
         coordinator.replica().set_siblings_max(config.max_siblings);
         let throttle = &coordinator.replica().throttle;

@@ -5,7 +5,7 @@ use super::*;
 use crate::command::run::batch::{ClientReply, Presence, run};
 use crate::command::table::table;
 use crate::config::Config;
-use crate::coordinator::request::fast_path;
+use crate::coordinator::request::fast_path_switch;
 use crate::coordinator::request::read_budget::ReadBudget;
 use crate::domain::key::{KEY_BYTES_MAX, StorageKey};
 use crate::resp::encode::Protocol;
@@ -69,7 +69,7 @@ impl Side {
 
     /// What a batch comes to.
     async fn replies(&mut self, lines: &[Vec<Bytes>]) -> Vec<Reply> {
-        fast_path::set_open(self.takes_fast_paths);
+        fast_path_switch::set_open(self.takes_fast_paths);
         // As after each write to a client: a value that finds no room would be read anew.
         self.session.read_budget = ReadBudget::unlimited();
         let mut requests: Vec<Request> =
@@ -82,7 +82,7 @@ impl Side {
             answers.extend(batched.answers);
             assert!(batched.is_here);
         }
-        fast_path::set_open(true);
+        fast_path_switch::set_open(true);
         answers.into_iter().map(|answer| answer.reply).collect()
     }
 
@@ -171,7 +171,7 @@ fn fast_paths_come_to_the_same_as_the_general_way() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let mut sides = runtime.block_on(async { [Side::start(true).await, Side::start(false).await] });
     let mut runner = TestRunner::new(Cases { cases: 300, failure_persistence: None, ..Cases::default() });
-    let taken_before = fast_path::taken();
+    let taken_before = fast_path_switch::taken();
     let sides_cell = std::cell::RefCell::new(&mut sides);
     let compared = runner.run(&batch(), |lines| {
         let mut sides = sides_cell.borrow_mut();
@@ -192,7 +192,7 @@ fn fast_paths_come_to_the_same_as_the_general_way() {
         })
     });
     compared.unwrap_or_else(|error| panic!("{error}"));
-    assert!(fast_path::taken() > taken_before + 100, "the fast paths were taken");
+    assert!(fast_path_switch::taken() > taken_before + 100, "the fast paths were taken");
     runtime.block_on(async {
         for side in sides {
             side.node.stop().await;

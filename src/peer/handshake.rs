@@ -31,9 +31,12 @@ use subtle::ConstantTimeEq;
 /// The protocol this program speaks.
 pub const PROTOCOL_VERSION: u16 = 1;
 
-/// The protocol level that this release sends and requires: that of release 36286b7. That release tests each of the 14
-/// bits separately, so all of them must stay set. Release 179e777 sends no level.
-const PROTOCOL_LEVEL: u32 = (1 << 14) - 1;
+/// The oldest protocol level that this release accepts: that of release 36286b7. That release tests each of the 14 bits
+/// separately, so all of them must stay set. Release 179e777 sends no level.
+const PROTOCOL_LEVEL_MIN: u32 = (1 << 14) - 1;
+
+/// The protocol level of this release, which adds [probes](crate::dynamo::message::probe).
+const PROTOCOL_LEVEL: u32 = (1 << 15) - 1;
 
 type Seal = [u8; 32];
 
@@ -54,6 +57,16 @@ pub struct Hello {
     pub cluster_port: u16,
     /// Random, never used twice.
     pub nonce: [u8; 16],
+    /// The node's protocol level, which is sent after the other fields.
+    #[serde(skip)]
+    level: u32,
+}
+
+impl Hello {
+    /// Whether the node knows [probes](crate::dynamo::message::probe).
+    pub fn answers_probes(&self) -> bool {
+        self.level >= PROTOCOL_LEVEL
+    }
 }
 
 /// Why a node will not talk to another. Nothing was exchanged but greetings.
@@ -211,6 +224,7 @@ fn hello_bytes(identity: &Identity, nonce: [u8; 16]) -> Vec<u8> {
         host: identity.host.clone(),
         cluster_port: identity.cluster_port,
         nonce,
+        level: PROTOCOL_LEVEL,
     });
     hello.extend(encode(&PROTOCOL_LEVEL));
     hello
@@ -230,10 +244,10 @@ fn read_hello(identity: &Identity, bytes: &[u8]) -> Result<Hello, Refusal> {
         return Err(Refusal::SameNode);
     }
     let level = postcard::take_from_bytes::<u32>(rest).map_or(0, |(level, _)| level);
-    if level & PROTOCOL_LEVEL != PROTOCOL_LEVEL {
+    if level & PROTOCOL_LEVEL_MIN != PROTOCOL_LEVEL_MIN {
         return Err(Refusal::OldRelease(format!("{}:{}", hello.host, hello.cluster_port)));
     }
-    Ok(hello)
+    Ok(Hello { level, ..hello })
 }
 
 fn seal_of(identity: &Identity, label: &[u8], dialer: &[u8], acceptor: &[u8]) -> Seal {
@@ -313,9 +327,11 @@ mod tests {
     }
 
     #[test]
-    fn the_hello_is_that_of_release_36286b7_and_later_levels_are_accepted() {
-        assert_eq!(hello_bytes(&identity(2), [2; 16]), released_hello(&[0xff, 0x7f]));
-        assert!(read_hello(&identity(1), &released_hello(&encode(&0x7fffu32))).is_ok());
+    fn the_hello_extends_that_of_release_36286b7_and_later_levels_are_accepted() {
+        assert_eq!(hello_bytes(&identity(2), [2; 16]), released_hello(&encode(&0x7fffu32)));
+        let answers_probes =
+            |level: u32| read_hello(&identity(1), &released_hello(&encode(&level))).unwrap().answers_probes();
+        assert_eq!([0x3fff, 0x7fff, 0xffff].map(answers_probes), [false, true, true]);
     }
 
     #[test]

@@ -8,7 +8,7 @@
 //!   than the requester ([`Replica::compare`]).
 
 use super::Replica;
-use crate::domain::collection::{AccessPattern, EncodedReply, Evaluation, Evaluator, Request};
+use crate::domain::collection::{AccessPattern, EncodedReply, Evaluator, Request};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::indexed::Indexed;
@@ -16,7 +16,7 @@ use crate::domain::object::indexed::listing::Listing;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Metadata, Value};
 use crate::dynamo::message::data::{Refusal, Response};
-use crate::dynamo::message::operation::{Edit, OperationKind, Outcome, Work};
+use crate::dynamo::message::operation::{OperationKind, Outcome};
 use std::collections::BTreeSet;
 
 /// Many times as long as a change takes to reach all homes: a copy that has had none for so long is seldom behind.
@@ -37,25 +37,17 @@ impl Replica {
         self.read_indexed(key, now_ms, |indexed| answer(indexed, key, request, evaluator, now_ms))?
     }
 
-    /// What an operation comes to by this node's copy, and that copy summed up. `None` unless it changes nothing, and nothing was written for [`QUIET_MS`].
+    /// Answers a read from this node's copy, and returns that copy's summary. `None` if it was written in the last [`QUIET_MS`].
     pub fn evaluate_quiet(&self, key: &StorageKey, kind: &OperationKind, now_ms: u64) -> Option<(Outcome, Summary)> {
         let evaluator = *self.evaluator.get()?;
         self.read_indexed(key, now_ms, |indexed| {
             if indexed.highest().ms() + QUIET_MS > now_ms {
                 return None;
             }
-            let unchanging = |request| {
-                let Evaluation { told, writes } = (evaluator.evaluate)(request, &indexed.select(request)?, now_ms);
-                writes.is_empty().then_some(told)
-            };
             let outcome = match kind {
                 OperationKind::GetString => Outcome::Got(one_for_all(indexed)?),
                 OperationKind::Probe => Outcome::GotMetadata(Box::new(indexed.part(&[])?.into_metadata())),
                 OperationKind::Ask(request) => Outcome::told(vec![answer(indexed, key, request, evaluator, now_ms)?]),
-                OperationKind::Edit(edit) => {
-                    let Edit { work: Work::Run(requests), seen: None, .. } = &**edit else { return None };
-                    Outcome::told(requests.iter().map(unchanging).collect::<Option<_>>()?)
-                }
                 _ => return None,
             };
             Some((outcome, indexed.summary(key)))

@@ -1,6 +1,7 @@
 //! Local writes: a put creates a new dot, and an expiry sets a register. See [`increment`] for increments, and
 //! [`merge`] for copies that arrive from other replicas.
 
+pub mod apply;
 pub mod increment;
 pub mod edit;
 pub mod indexed;

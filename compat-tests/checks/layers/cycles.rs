@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{modules, sources, without_comments};
 
-/// The only exception. The steps of a request call each other and the `Coordinator`, which in turn holds their timers
-/// and queues. Imports made by the files of this module are not checked.
+/// The only exception. The files of this module may import their parent, whose `Coordinator` holds their timers and
+/// queues. Their other imports are checked.
 const EXEMPT: &str = "coordinator::request";
 
 /// The path of a module or an item, starting from the crate root.
@@ -219,7 +219,9 @@ fn no_files_import_each_other_in_a_cycle() {
     let mut faults = Vec::new();
     for module in modules() {
         let mut imports = imports(&files_of(&module));
-        imports.iter_mut().filter(|(from, _)| from.starts_with(&path(EXEMPT))).for_each(|(_, named)| named.clear());
+        for (_, named) in imports.iter_mut().filter(|(from, _)| from.starts_with(&path(EXEMPT))) {
+            named.retain(|to| *to != path("coordinator"));
+        }
         for (from, to) in cycles(&imports) {
             let to: Vec<String> = to.iter().map(|module| module.join("::")).collect();
             faults.push(format!("{} imports {}", from.join("::"), to.join(", ")));

@@ -30,18 +30,32 @@ pub struct Target {
     pub w: Option<u8>,
     /// Where a step that follows a read of the key claims memory.
     pub allowance: Allowance,
+    /// Whether the command has lost a race for the key. It should then use an [`Edit`], which costs another read but cannot race.
+    pub is_contended: bool,
 }
 
 impl Target {
     /// The target of an operation.
     pub fn of(operation: Operation) -> Target {
-        Target { key: operation.key, r: operation.r, w: operation.w, allowance: Allowance::default() }
+        Target {
+            key: operation.key,
+            r: operation.r,
+            w: operation.w,
+            allowance: Allowance::default(),
+            is_contended: false,
+        }
     }
 
     /// The key a client named. One that is too long to be stored can be read, and holds nothing; writing it fails.
     pub fn named(context: &mut CommandContext, key: &Bytes) -> Result<Target, Reply> {
         let Operation { key, r, w, .. } = context.operation(key, OperationKind::Get)?;
-        Ok(Target { key, r, w, allowance: Allowance::deferring(context.session.read_budget.clone()) })
+        Ok(Target {
+            key,
+            r,
+            w,
+            allowance: Allowance::deferring(context.session.read_budget.clone()),
+            is_contended: context.is_retry,
+        })
     }
 
     /// The key a client named, in another database than its own.
@@ -59,7 +73,7 @@ impl Target {
 
     /// The operation that does this to the key.
     pub fn operation(self, kind: OperationKind) -> Operation {
-        Operation { key: self.key, kind, r: self.r, w: self.w }
+        Operation { key: self.key, kind, r: self.r, w: self.w, is_for_write: false }
     }
 
     /// Reads the key, then goes on with what R replicas hold, at the coordinator's wall clock in Unix milliseconds.
@@ -192,7 +206,7 @@ pub fn acknowledged(outcomes: Outcomes) -> Result<usize, Reply> {
     let (keys, mut written, mut failures) = (outcomes.len(), 0, Vec::new());
     for outcome in outcomes {
         match outcome {
-            Outcome::Written(_) => written += 1,
+            Outcome::Written(_) | Outcome::Edited(_) => written += 1,
             Outcome::Failed(failure) => failures.push(failure),
             _ => return Err(failure::out_of_step()),
         }
@@ -221,6 +235,7 @@ pub mod trial {
     /// A key of database 0.
     pub fn target_named(key: &str) -> Target {
         Target {
+            is_contended: false,
             key: StorageKey::new(0, key.as_bytes()).unwrap(),
             r: None,
             w: None,

@@ -192,8 +192,13 @@ impl WatchedState {
     /// Whether none of the keys was touched.
     async fn compare(self, watched: Vec<Watched>) -> Reply {
         let Some(watched) = Watched::follow(watched, &self.places) else { return Reply::NullArray };
-        let get =
-            |watched: &Watched| Operation { key: watched.key.clone(), kind: OperationKind::Get, r: watched.r, w: None };
+        let get = |watched: &Watched| Operation {
+            key: watched.key.clone(),
+            kind: OperationKind::Get,
+            r: watched.r,
+            w: None,
+            is_for_write: false,
+        };
         let outcomes = self
             .coordinator
             .run(watched.iter().map(|watched| self.by_version(get(watched))).collect(), &self.acks)

@@ -107,7 +107,7 @@ fn change_at(
         let Some(shown) = head.shown(now_ms).filter(|_| conditions.hold(at, current)) else {
             return Ok(Step::Reply(Reply::Integer(0)));
         };
-        if let Some(at) = shown.kind().and(edited) {
+        if let Some(at) = edited.filter(|_| shown.kind().is_some() || writer.is_contended) {
             let expiry = match form {
                 _ if conditions != Conditions::default() => NewExpiry::Instead { of: current, at },
                 Form::Ex | Form::Px => NewExpiry::In(at - begun_ms),
@@ -133,7 +133,7 @@ fn persist_at(target: Target) -> Step {
         if !head.expires(now_ms) {
             return Ok(Step::Reply(Reply::Integer(0)));
         }
-        if head.may_stand_for_more(now_ms) {
+        if head.may_stand_for_more(now_ms) || writer.is_contended {
             let edit = Edit::kind(Work::Expire(NewExpiry::Never));
             return Ok(Step::Ask(smallvec![writer.operation(edit)], Then::Plain(count_changed)));
         }

@@ -8,14 +8,15 @@
 //! - If any key cannot be read, the command fails and deletes nothing.
 
 use crate::command::CommandContext;
-use crate::command::arguments::target::{Target, acknowledged, as_read, count_changed, looked, or_reply, put, told};
+use crate::command::arguments::target::{Target, acknowledged, as_read, looked, or_reply, put, told};
 use crate::command::failure;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::domain::collection::Kind;
 use crate::domain::object::Object;
 use crate::domain::object::value::{Metadata, Value};
-use crate::dynamo::message::operation::{Basis, Edit, OperationKind, Work};
+use crate::dynamo::message::operation::{Basis, Edit, EditResult, OperationKind, Outcome, Work};
 use crate::resp::reply::Reply;
+use crate::runtime::memory_budget::LARGE_BYTES;
 use bytes::Bytes;
 use smallvec::smallvec;
 use std::collections::HashSet;
@@ -93,31 +94,29 @@ fn del_at(targets: Vec<Target>) -> Step {
 }
 
 fn del_live(targets: Vec<Target>, objects: Vec<Metadata>, now_ms: u64) -> Step {
-    // That may be one member for all, and nothing can be written on it. Nor does a busy collection hold still between a read and a write.
-    if let ([target], [head]) = (&targets[..], &objects[..])
-        && head.may_stand_for_more(now_ms)
-    {
-        let deletion = target.clone().operation(Edit::kind(Work::deletion()));
-        return Step::Ask(smallvec![deletion], Then::Plain(count_changed));
-    }
-    let alone = targets.len() == 1;
+    let is_alone = targets.len() == 1;
+    let delete = |(target, head): (Target, Metadata)| {
+        let is_large =
+            head.siblings.iter().flat_map(|sibling| &sibling.value).any(|value| value.bytes() >= LARGE_BYTES);
+        // A write that is conditional on `head` is the cheapest, but it can race, and a command of several keys cannot
+        // start again. An edit cannot race, but it reads a string's value.
+        let kind = if target.is_contended || head.may_stand_for_more(now_ms) || (!is_alone && !is_large) {
+            Edit::kind(Work::deletion())
+        } else {
+            put(None, None, if is_alone { Basis::GotMetadata(Box::new(head)) } else { as_read(head) })
+        };
+        target.operation(kind)
+    };
     let live = targets.into_iter().zip(objects).filter(|(_, object)| object.shown(now_ms).is_some());
-    let puts: Operations = live
-        .map(|(target, object)| {
-            target.operation(put(
-                None,
-                None,
-                if alone { Basis::GotMetadata(Box::new(object)) } else { as_read(object) },
-            ))
-        })
-        .collect();
-    if puts.is_empty() {
+    let deletions: Operations = live.map(delete).collect();
+    if deletions.is_empty() {
         return Step::Reply(Reply::Integer(0));
     }
-    Step::Ask(puts, Then::Plain(count_deleted))
+    Step::Ask(deletions, Then::Plain(count_deleted))
 }
 
-fn count_deleted(outcomes: Outcomes, _now_ms: u64) -> Reply {
+fn count_deleted(mut outcomes: Outcomes, _now_ms: u64) -> Reply {
+    outcomes.retain(|outcome| !matches!(outcome, Outcome::Edited(edited) if edited.result == EditResult::Unchanged));
     told(acknowledged(outcomes).map(|deleted| Reply::Integer(deleted as i64)))
 }
 
@@ -128,7 +127,7 @@ mod tests {
         NOW_MS, after_get, arguments, asks_many, feed, object, one, replies, target_named, writes,
     };
     use crate::domain::causality::Context;
-    use crate::dynamo::message::operation::{Failure, Outcome};
+    use crate::dynamo::message::operation::Failure;
 
     fn seen(object: Object) -> Outcome {
         Outcome::GotMetadata(Box::new(object.into_metadata()))
@@ -159,16 +158,13 @@ mod tests {
     }
 
     #[test]
-    fn several_keys_are_deleted_as_they_were_read_and_only_live_ones_count() {
+    fn several_keys_are_deleted_by_edits_and_only_live_ones_count() {
         let got = [seen(one("v")), seen(Object::default()), seen(one("w"))];
         let (puts, then) = asks_many(feed(del_of(&["a", "b", "c"]), got));
         let keys: Vec<&[u8]> = puts.iter().map(|put| put.key.user_key()).collect();
         assert_eq!(keys, [b"a", b"c"]);
         for operation in &puts {
-            let OperationKind::Put(put) = &operation.kind else { panic!("{operation:?}") };
-            assert!(
-                put.value.is_none() && matches!(&put.basis, Basis::Given(context) if **context == one("v").context)
-            );
+            assert!(matches!(&operation.kind, OperationKind::Edit(edit) if edit.work.deletes()), "{operation:?}");
         }
         let written = || Outcome::Written(Context::new());
         assert_eq!(replies(then.run(smallvec![written(), written()], NOW_MS)), Reply::Integer(2));

@@ -124,6 +124,7 @@ impl OfType {
                     kind: OperationKind::Probe,
                     r: self.r,
                     w: None,
+                    is_for_write: false,
                 }),
                 _ => None,
             };

@@ -158,6 +158,8 @@ struct Batch<'a, P> {
     sub_commands: Vec<SubCommand>,
     /// What the EXEC that runs saw of its watched keys.
     watch_guard: WatchGuard,
+    /// Whether the command that is being started has been started before.
+    is_retry: bool,
     lookups: Lookups,
     /// Whose keyspace events are to be published.
     watching: Option<Watching>,
@@ -203,6 +205,7 @@ impl<'a, P> Batch<'a, P> {
             pending,
             sub_commands,
             watch_guard: WatchGuard::default(),
+            is_retry: false,
             lookups: Lookups::default(),
             watching: Watching::begin(&server.keyspace_events),
             accounted_us: 0,
@@ -279,7 +282,13 @@ impl<'a, P> Batch<'a, P> {
             return Step::Reply(Refused::NoMemory.into());
         }
         let (may_wait, writes) = (!pending_reply.child, pending_reply.is(flag::WRITE));
-        let mut context = CommandContext { session: self.session, server: self.server, now_ms: self.now_ms, may_wait };
+        let mut context = CommandContext {
+            session: self.session,
+            server: self.server,
+            now_ms: self.now_ms,
+            may_wait,
+            is_retry: self.is_retry,
+        };
         let step = match sub_command.argument {
             0 => handler(&mut context, arguments),
             argument => handler(&mut context, &[arguments[0].clone(), arguments[argument].clone()]),
@@ -377,6 +386,7 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
     fn begin(&mut self, number: usize, again: bool) -> Begun {
         let sub_command = self.sub_commands[number];
         let reads_only = self.pending[sub_command.pending_reply].is(flag::READONLY);
+        self.is_retry = again;
         if again {
             self.server.stats.races.add(1);
             let now = self.session.swap_scope(self.pending[sub_command.pending_reply].scope);

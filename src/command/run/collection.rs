@@ -259,6 +259,7 @@ impl Others {
                 kind: OperationKind::Get,
                 r: self.r,
                 w: None,
+                is_for_write: false,
             };
             let _names = allowance.claim(keys.iter().map(|key| key.len() + size_of::<Bytes>()).sum())?;
             for keys in keys.chunks(READS_AT_ONCE) {

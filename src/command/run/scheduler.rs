@@ -47,9 +47,8 @@
 
 use crate::command::step::{Operations, Outcomes, Step, Then, Waiting};
 use crate::domain::key::Token;
-use crate::dynamo::message::operation::{Counted, Failure, Operation, OperationKind, Outcome, Work};
+use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome, Work};
 use crate::resp::reply::Reply;
-use bytes::Bytes;
 use foldhash::{HashMap, HashMapExt, HashSet};
 use smallvec::SmallVec;
 use std::collections::hash_map::Entry;
@@ -233,7 +232,10 @@ fn take<H: Host>(
         Step::Reply(reply) => host.answer(number, reply),
         Step::Wait(waiting) => return Some((number, Barrier::Wait(waiting))),
         Step::Start(start) => return Some((number, Barrier::Start(start))),
-        Step::Ask(operations, then) => {
+        Step::Ask(mut operations, then) => {
+            if !begun.reads_only {
+                operations.iter_mut().for_each(|operation| operation.is_for_write = operation.kind.is_read());
+            }
             debug_assert!(
                 !begun.reads_only || operations.iter().all(|operation| operation.kind.is_read()),
                 "a read-only command tried to write: {operations:?}"
@@ -286,7 +288,7 @@ async fn finish<H: Host + Send>(host: &mut H, mut tasks: Vec<Task>, started: &mu
             let outcomes: Outcomes = match share {
                 Share::Own(own) => outcomes.get_mut(own).into_iter().flatten().map(take_outcome).collect(),
                 Share::Amounts { operation, amounts } => {
-                    Outcomes::from_buf([of_amounts(outcomes.get_mut(operation), amounts)])
+                    outcomes.get_mut(operation).map(|outcome| outcome.take_part(amounts)).into_iter().collect()
                 }
             };
             if let Some((number, barrier)) = advance(host, &mut tasks, task, outcomes, now_ms)
@@ -309,33 +311,17 @@ fn gather(going: &mut [Task]) -> (Vec<Operation>, Vec<Share>) {
     let tasks = going.len();
     for task in going {
         if !matches!(task.access, Access::Adds | Access::Edits) {
-            shares.push(Share::Own(behind(operations.len(), task.operations.len())));
+            shares.push(Share::Own(operations.len()..operations.len() + task.operations.len()));
             operations.extend(task.operations.drain(..));
             continue;
         }
         for mut operation in task.operations.drain(..) {
-            let at = adding.get(&Place::of(&operation)).copied().filter(|at| {
-                let other = &operations[*at];
-                (&other.key, other.r, other.w) == (&operation.key, operation.r, operation.w)
-            });
-            let at = at.unwrap_or(operations.len());
-            match (operations.get_mut(at).map(|other| &mut other.kind), &mut operation.kind) {
-                (Some(OperationKind::Increment(amounts)), OperationKind::Increment(more)) => {
-                    shares.push(Share::Amounts { operation: at, amounts: behind(amounts.len(), more.len()) });
-                    amounts.extend_from_slice(more);
-                }
-                (Some(OperationKind::Edit(edit)), OperationKind::Edit(more)) => {
-                    match (&mut edit.work, &mut more.work) {
-                        (Work::Run(requests), Work::Run(others)) => {
-                            shares
-                                .push(Share::Amounts { operation: at, amounts: behind(requests.len(), others.len()) });
-                            requests.append(others);
-                        }
-                        _ => debug_assert!(false, "only commands of one key answer after an edit"),
-                    }
-                }
-                _ => {
-                    shares.push(Share::Amounts { operation: at, amounts: 0..amounts_of(&operation.kind) });
+            let earlier = adding.get(&Place::of(&operation)).copied();
+            match earlier.and_then(|at| Some((at, operations[at].absorb(&mut operation)?))) {
+                Some((at, amounts)) => shares.push(Share::Amounts { operation: at, amounts }),
+                None => {
+                    let at = operations.len();
+                    shares.push(Share::Amounts { operation: at, amounts: 0..operation.kind.parts() });
                     adding.reserve(tasks - adding.len());
                     adding.insert(Place::of(&operation), at);
                     operations.push(operation);
@@ -346,46 +332,9 @@ fn gather(going: &mut [Task]) -> (Vec<Operation>, Vec<Share>) {
     (operations, shares)
 }
 
-/// So many places behind others.
-fn behind(others: usize, count: usize) -> Range<usize> {
-    others..others + count
-}
-
-/// How many amounts or requests an operation has that may be shared.
-fn amounts_of(kind: &OperationKind) -> usize {
-    match kind {
-        OperationKind::Increment(amounts) => amounts.len(),
-        OperationKind::Edit(edit) => match &edit.work {
-            Work::Run(requests) => requests.len(),
-            Work::Write { .. } | Work::Settle { .. } | Work::Expire(_) => 1,
-        },
-        _ => 1,
-    }
-}
-
 /// Takes an outcome that nobody else will look at.
 fn take_outcome(outcome: &mut Outcome) -> Outcome {
     std::mem::replace(outcome, Outcome::Raced)
-}
-
-/// What an operation that several tasks share came to for one of them.
-fn of_amounts(outcome: Option<&mut Outcome>, amounts: Range<usize>) -> Outcome {
-    match outcome {
-        Some(Outcome::Counted(counted)) => {
-            let numbers = counted.numbers.get(amounts).into_iter().flatten().copied().collect();
-            Outcome::Counted(Box::new(Counted { numbers, context: counted.context.clone(), entry: counted.entry }))
-        }
-        Some(whole) if matches!(&*whole, Outcome::Edited(edited) if edited.result.replies().len() == amounts.len()) => {
-            take_outcome(whole)
-        }
-        Some(Outcome::Edited(edited)) => {
-            let own = edited.result.replies_mut().get_mut(amounts).unwrap_or_default();
-            let told = own.iter_mut().map(|told| std::mem::replace(told, Ok(Bytes::new()))).collect();
-            Outcome::told(told)
-        }
-        Some(outcome) => outcome.clone(),
-        None => Outcome::Failed(Failure::ForwardLost),
-    }
 }
 
 /// Goes on with a task whose operations ran.

@@ -205,7 +205,7 @@ mod tests {
     }
 
     fn operation(name: &str, kind: OperationKind) -> Operation {
-        Operation { key: seen(name).key, kind, r: None, w: None }
+        Operation { key: seen(name).key, kind, r: None, w: None, is_for_write: false }
     }
 
     #[test]

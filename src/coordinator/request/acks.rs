@@ -60,9 +60,14 @@ impl Log {
 }
 
 impl AckLog {
-    /// Rung whenever a batch of this connection gets an answer.
-    pub(super) fn wake(&self) -> Arc<Notify> {
-        self.wake.clone()
+    /// Adds the writes of a group in which this connection took part.
+    pub(super) fn include(&self, group: &AckLog) {
+        let (least, open) = {
+            let log = group.log.lock();
+            (log.least, log.open.clone())
+        };
+        self.log.lock().fold(least);
+        open.into_iter().for_each(|in_flight| self.note(in_flight));
     }
 
     /// Remembers a batch that wrote something.
@@ -75,6 +80,7 @@ impl AckLog {
         if settled {
             log.fold(acknowledged);
         } else {
+            in_flight.notify(self.wake.clone());
             log.open.push_back(in_flight);
         }
         log.prune();

@@ -130,7 +130,8 @@ impl Coordinator {
     async fn add_rest(self: &Arc<Self>, first: Operation, rest: Rest, asker: Asker<'_>) -> Result<Context, Failure> {
         let (Operation { key, r, w, .. }, mut context) = (first, Context::new());
         for work in rest {
-            let (chunk, mut attempts) = (Operation { key: key.clone(), kind: Edit::kind(work), r, w }, 1..ATTEMPTS_MAX);
+            let (chunk, mut attempts) =
+                (Operation { key: key.clone(), kind: Edit::kind(work), r, w, is_for_write: false }, 1..ATTEMPTS_MAX);
             context = loop {
                 match self.run_from(vec![chunk.clone()], asker, Instant::now()).await.0.pop() {
                     Some(Outcome::Edited(edited)) => break edited.context,
@@ -156,7 +157,7 @@ mod tests {
     fn storing(kind: Kind, members: Vec<Member>, expiry: Option<u64>) -> Operation {
         let writes = vec![Write::Replace(Held::Collection(Collection { kind, members }))];
         let kind = Edit::kind(Work::Write { writes, expiry, if_absent: true });
-        Operation { key: StorageKey::new(0, b"key").unwrap(), kind, r: None, w: None }
+        Operation { key: StorageKey::new(0, b"key").unwrap(), kind, r: None, w: None, is_for_write: false }
     }
 
     #[test]

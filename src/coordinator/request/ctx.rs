@@ -1,15 +1,12 @@
 //! The context of a running batch: its coordinator, its view of the cluster, and its budget for large values.
 
-use super::fast_path;
 use super::read_budget::ReadBudget;
-use super::route::{self, homes, policy};
 use crate::coordinator::Coordinator;
 use crate::domain::causality::NodeTag;
 use crate::domain::collection::{EncodedReply, Request};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
-use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
-use crate::dynamo::quorum::get;
+use crate::dynamo::message::operation::{Failure, OperationKind, Outcome};
 use crate::membership::view::View;
 use crate::runtime::memory_budget::LARGE_BYTES;
 use bytes::Bytes;
@@ -35,54 +32,55 @@ impl Ctx<'_> {
         self.view.nodes[usize::from(node)].tag
     }
 
-    /// What a read comes to that needs only this node's own copy, if it can be read. `None`: others are needed for it.
-    pub fn shown_here(&self, operation: &Operation) -> Option<Outcome> {
-        let Operation { key, kind, .. } = operation;
-        if !kind.is_read() || !fast_path::is_open() {
-            return None;
-        }
-        let (policy, me) = (policy(self.view, operation), self.view.me as u16);
-        if !get::needs_only(me, homes(self.view, key, policy.n), policy.r) {
-            return None;
-        }
-        if matches!(kind, OperationKind::Probe)
-            && let Some(head) = self.coordinator.replica.probe_indexed(key)
-        {
-            return Some(Outcome::GotMetadata(Box::new(head)));
-        }
-        if matches!(kind, OperationKind::GetMetadata | OperationKind::Probe) {
-            let copy = self.coordinator.replica.peek_as_home(key).ok()?;
-            return Some(Outcome::GotMetadata(Box::new(copy.into_metadata())));
-        }
-        if self.is_over() {
+    /// Answers a read from this node's copy, in its cheapest form, merged with what `others` hold. `None` if the copy
+    /// is incomplete or cannot be read.
+    pub fn read_local(&self, key: &StorageKey, kind: &OperationKind, others: Option<Object>) -> Option<Outcome> {
+        let replica = &self.coordinator.replica;
+        let is_metadata = matches!(kind, OperationKind::GetMetadata | OperationKind::Probe);
+        if !is_metadata && self.is_over() {
             return Some(Outcome::Deferred);
         }
-        if let OperationKind::Ask(request) = kind
-            && let Some(told) = self.coordinator.replica.answer_indexed(key, request, self.coordinator.now_ms())
-        {
-            return Some(self.answered(told));
+        let by_index = match kind {
+            _ if others.is_some() => None,
+            OperationKind::Probe => replica.probe_indexed(key).map(|head| Outcome::GotMetadata(Box::new(head))),
+            OperationKind::Ask(request) => match replica.answer_indexed(key, request, self.coordinator.now_ms()) {
+                Some(reply) => Some(self.answered(reply)),
+                None => self.listed(key, request),
+            },
+            _ => None,
+        };
+        if by_index.is_some() {
+            return by_index;
         }
-        if let OperationKind::Ask(request) = kind
-            && let Some(listed) = self.listed(key, request)
-        {
-            return Some(listed);
-        }
-        if !matches!(kind, OperationKind::GetString) && self.is_too_large(key) {
+        let is_string = matches!(kind, OperationKind::GetString);
+        if !is_metadata && !is_string && self.is_too_large(key) {
             return Some(Outcome::Failed(Failure::NoMemory));
         }
-        if self.takes_packed
-            && let Some((record, ())) = self.coordinator.replica.read_packed(key, |_| ())
-        {
-            return Some(record.map_or_else(|| Outcome::Got(Object::default()), Outcome::Packed));
+        let object = match others {
+            Some(others) => {
+                let conflict = self.view.policies[usize::from(key.database())].conflict;
+                replica.glance_as_home(key)?.merge(others, conflict)
+            }
+            None if is_metadata => {
+                return Some(Outcome::GotMetadata(Box::new(replica.peek_as_home(key).ok()?.into_metadata())));
+            }
+            None => {
+                if self.takes_packed
+                    && let Some((record, ())) = replica.read_packed(key, |_| ())
+                {
+                    return Some(record.map_or_else(|| Outcome::Got(Object::default()), Outcome::Packed));
+                }
+                is_string.then(|| replica.sample_indexed(key)).flatten().or_else(|| replica.glance_as_home(key))?
+            }
+        };
+        if is_metadata {
+            return Some(Outcome::GotMetadata(Box::new(object.into_metadata())));
         }
-        let sample =
-            matches!(kind, OperationKind::GetString).then(|| self.coordinator.replica.sample_indexed(key)).flatten();
-        let object = sample.or_else(|| self.coordinator.replica.glance_as_home(key))?;
         Some(self.keep(object).map_or(Outcome::Deferred, |object| Outcome::Got(self.shown(object))))
     }
 
     /// What a client of this node is told one after the other of a long collection that is here. `None` if it has to be read whole.
-    pub fn listed(&self, key: &StorageKey, request: &Request) -> Option<Outcome> {
+    fn listed(&self, key: &StorageKey, request: &Request) -> Option<Outcome> {
         let read_budget = self.read_budget.filter(|read_budget| read_budget.is_clients())?;
         let listing = self.coordinator.replica.list_indexed(key, request, self.coordinator.now_ms())?;
         let kept = if read_budget.is_over() { None } else { read_budget.keep_listing(listing) };
@@ -90,20 +88,15 @@ impl Ctx<'_> {
     }
 
     /// The outcome of a read that was evaluated here. If its claim for memory was deferred, it is left out.
-    pub fn answered(&self, told: EncodedReply) -> Outcome {
+    fn answered(&self, told: EncodedReply) -> Outcome {
         if told.is_err() && self.is_over() { Outcome::Deferred } else { Outcome::told(vec![told]) }
     }
 
     /// Whether decoding this node's copy of a large collection would take more memory than a request may use.
-    pub fn is_too_large(&self, key: &StorageKey) -> bool {
+    fn is_too_large(&self, key: &StorageKey) -> bool {
         let replica = &self.coordinator.replica;
         self.read_budget
             .is_some_and(|read_budget| replica.decoded_bytes(key) as u64 > read_budget.holder.request_bytes_max())
-    }
-
-    /// Whether this node is the only home of a key that is kept `n` times.
-    pub fn is_alone(&self, key: &StorageKey, n: u8) -> bool {
-        route::is_alone(self.view, key, n)
     }
 
     /// Whether nothing more is to be read for now.

@@ -1,10 +1,13 @@
 //! Dispatches a batch: runs this node's own reads and writes in order, and builds the frames for the other nodes.
 
 use super::ctx::Ctx;
+use super::fast_path_switch;
 use super::op::{Op, OpState};
 use super::outbound::{Behind, Outbound, Ready, UNPLACED};
+use super::plan::{KeyFacts, Plan, plan};
 use super::read_op::{Purpose, ReadOp, ReadValue, Tentative};
-use super::route::{Forwarding, Route, first_home, homes, policy, reaches, readable, route_of, typical_us, wanted};
+use super::route::{Forwarding, Route, homes, policy, readable, route_of, typical_us, wanted};
+use crate::coordinator::first_homes::Assignment;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::collection::AccessPattern;
 use crate::domain::fault_injection::{Mutation, is_broken};
@@ -18,9 +21,8 @@ use crate::dynamo::handoff::ALL_HOMES;
 use crate::dynamo::message::data::ONE_OF_SEVERAL;
 use crate::dynamo::message::operation::{Basis, Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::quorum::{Candidates, TooFew, get, put};
-use crate::replica::write::edit::Change;
-use crate::replica::write::increment::{Addition, Reading};
-use crate::replica::write::{Expiry, NotStored, Stored};
+use crate::replica::write::apply::OtherCopies;
+use crate::replica::write::{NotStored, Stored};
 use crate::storage::commit::batch::Batch;
 use bytes::Bytes;
 use std::collections::HashMap;
@@ -67,6 +69,22 @@ pub struct Dispatch<'a> {
     reads_whole: bool,
 }
 
+/// The replicas that a read asks.
+struct Readers {
+    policy: Policy,
+    candidates: Candidates,
+    /// A replica whose response is needed.
+    including: Option<u16>,
+    /// The digest that is sent while this node has no copy.
+    own: Digest,
+}
+
+impl Readers {
+    fn any(policy: Policy, candidates: Candidates) -> Readers {
+        Readers { policy, candidates, including: None, own: Digest::default() }
+    }
+}
+
 impl<'a> Dispatch<'a> {
     /// Nothing started yet.
     pub fn new(ctx: Ctx<'a>) -> Dispatch<'a> {
@@ -89,130 +107,101 @@ impl<'a> Dispatch<'a> {
     }
 
     /// Starts one operation.
-    pub fn begin(&mut self, at: u32, operation: Operation, forwarding: Forwarding, avoid: &[u16]) -> Op {
+    pub fn begin(
+        &mut self,
+        at: u32,
+        operation: Operation,
+        first_homes: &Assignment,
+        forwarding: Forwarding,
+        avoid: &[u16],
+    ) -> Op {
         if self.unleased {
             return Op::unleased(operation);
         }
-        let asked = forwarding == Forwarding::Once;
+        let Ctx { coordinator, view, .. } = self.ctx;
+        let (replica, key, is_clients) = (&coordinator.replica, &operation.key, forwarding == Forwarding::Once);
         // Only where the client is, because this failure is never sent to another node.
-        if asked && let Some(slots) = self.ctx.coordinator.replica.fenced(&operation.key) {
+        if is_clients && let Some(slots) = replica.fenced(key) {
             return Op::over(operation.key, Outcome::Failed(Failure::DataLost { slots }));
         }
-        let followed = if asked { self.followed(&operation, avoid) } else { None };
-        if followed.is_none()
-            && let Some(outcome) = self.ctx.shown_here(&operation)
-        {
-            self.ctx.coordinator.stats.gets.add(1);
-            return Op::over(operation.key, outcome);
+        let (policy, has_failed) = (policy(view, &operation), avoid.contains(&(view.me as u16)));
+        let facts = KeyFacts {
+            first_home: first_homes.of(key, view),
+            followed: if is_clients { self.followed(&operation, avoid) } else { None },
+            uses_index: self.uses_index(&operation, policy.n),
+            is_unable: has_failed || replica.is_incomplete(key) || !replica.takes(&operation.kind),
+            local_read_failed: !fast_path_switch::is_open(),
+        };
+        let mut planned = plan(&operation, facts, view, forwarding, avoid);
+        if planned == Plan::ReadLocal {
+            if let Some(outcome) = self.ctx.read_local(key, &operation.kind, None) {
+                coordinator.stats.gets.add(1);
+                return Op::over(operation.key, outcome);
+            }
+            planned = plan(&operation, KeyFacts { local_read_failed: true, ..facts }, view, forwarding, avoid);
         }
         if matches!(operation.kind, OperationKind::Get | OperationKind::GetString | OperationKind::Ask(_))
             && self.ctx.is_over()
         {
             return Op::over(operation.key, Outcome::Deferred);
         }
-        let policy = policy(self.ctx.view, &operation);
-        let replica = &self.ctx.coordinator.replica;
-        let has_failed = avoid.contains(&(self.ctx.view.me as u16));
-        let unable = has_failed || replica.is_incomplete(&operation.key) || !replica.takes(&operation.kind);
-        let is_read = operation.kind.is_read();
-        // A home node may have refused a forwarded read only for lack of memory. Avoiding too many of them would leave the read
-        // to fallback nodes, which do not have the key, so they are asked for their copies instead.
-        let asks_all_homes = is_read && !avoid.is_empty() && !reaches(self.ctx.view, &operation.key, policy, avoid);
-        let (forwarding, avoid) = if asks_all_homes { (Forwarding::Never, &[][..]) } else { (forwarding, avoid) };
-        // Any node can count a read: one frame to each home is less than what a second coordinator would send once more.
-        let counts = is_read && !unable;
-        let (forwarding, own) = match forwarding {
-            Forwarding::Once if counts && reaches(self.ctx.view, &operation.key, policy, avoid) => {
-                (Forwarding::Never, ONE_OF_SEVERAL)
-            }
-            _ => (forwarding, Digest::default()),
-        };
-        let is_long = self.is_long(&operation, policy.n);
-        // Where not every read meets every write, this node's clients see theirs only if it makes them itself.
-        let is_exclusive = operation.kind.depends_on_state();
-        // What takes the place of a collection may be long itself, and does not depend on it.
-        let replaces = matches!(&operation.kind, OperationKind::Edit(edit) if edit.work.replaces());
-        let to_first = ((is_long && !replaces) || is_exclusive) && asked && policy.quorums_overlap();
-        let first = if to_first { first_home(self.ctx.view, &operation.key, policy.n, avoid) } else { None };
-        // A first home that may be away is worth waiting for only where it saves sending a long collection.
-        let first = first.filter(|first| is_long || self.ctx.view.nodes[usize::from(*first)].is_in_service());
-        let first = first.filter(|first| usize::from(*first) != self.ctx.view.me);
-        // Where nothing changes there is no order to keep, and a hop is saved.
-        if let Some(first) = first.filter(|_| is_long && followed.is_none() && !unable)
-            && let Some((outcome, known)) = replica.evaluate_quiet(&operation.key, &operation.kind, self.now_ms)
-            && let Route::Here(candidates) =
-                route_of(self.ctx.view, &operation.key, policy.n, Forwarding::Never, avoid, false)
-        {
-            let key = operation.key.clone();
-            let purpose = Purpose::Confirm(Box::new(Tentative { operation, outcome, known, first }));
-            return self.begin_get::<Bytes>(at, key, purpose, policy, candidates, own);
-        }
-        let placed = match followed.or(first) {
-            Some(node) => Route::At(node),
-            None => route_of(self.ctx.view, &operation.key, policy.n, forwarding, avoid, unable),
-        };
-        let by_index = is_long && self.ctx.is_alone(&operation.key, policy.n);
-        if asked && !is_read {
-            let (last, token) = (&self.ctx.coordinator.last_coordinators, operation.key.token());
-            match placed {
-                Route::At(node) => {
-                    last.note(token, node, self.now_ms);
-                    self.handed_on.insert(token, node);
+        if is_clients && !operation.kind.is_read() {
+            match planned {
+                Plan::Forward(node) => {
+                    coordinator.last_coordinators.note(key.token(), node, self.now_ms);
+                    self.handed_on.insert(key.token(), node);
                 }
-                Route::Here(_) => last.forget(token, self.now_ms),
+                _ => coordinator.last_coordinators.forget(key.token(), self.now_ms),
             }
         }
-        match placed {
-            Route::At(node) => {
-                self.outbound.hand_on(node, at);
-                // Whoever else is asked what a long collection holds has missed what is on its way, and would need all of it.
-                if is_read && policy.n > 1 && !is_long {
-                    // There and back, and from there to the others.
-                    let homes = homes(self.ctx.view, &operation.key, policy.n).filter(|home| *home != node);
-                    self.hedge_after = self.hedge_after.max(self.hedge_delay(homes).map(|delay| delay * 2));
-                }
-                Op::new(operation.key.clone(), OpState::away(operation, node, &self.ctx))
+        self.may_leave = is_clients && !has_failed && matches!(planned, Plan::Write(_));
+        match planned {
+            Plan::ReadLocal => unreachable!("a failed local read is not planned again"),
+            Plan::Read { candidates, including, may_forward } => {
+                let own = if may_forward { ONE_OF_SEVERAL } else { Digest::default() };
+                self.begin_read(at, operation.key, operation.kind, Readers { policy, candidates, including, own })
             }
-            Route::Here(candidates) => match operation.kind {
-                OperationKind::Get => {
-                    self.begin_get::<Bytes>(at, operation.key, Purpose::Show, policy, candidates, own)
+            Plan::ConfirmLocal { candidates, first } => match replica.evaluate_quiet(key, &operation.kind, self.now_ms)
+            {
+                Some((outcome, known)) => {
+                    let purpose = Purpose::Confirm(Box::new(Tentative { kind: operation.kind, outcome, known, first }));
+                    self.begin_get::<Bytes>(at, operation.key, purpose, Readers::any(policy, candidates))
                 }
-                OperationKind::GetString => {
-                    self.begin_get::<Bytes>(at, operation.key, Purpose::String, policy, candidates, own)
-                }
-                OperationKind::Ask(request) => {
-                    self.begin_get::<Bytes>(at, operation.key, Purpose::Ask(request), policy, candidates, own)
-                }
-                OperationKind::Probe if self.known(&operation.key, &Purpose::Probe, policy.n).is_some() => {
-                    self.begin_get::<Bytes>(at, operation.key, Purpose::Probe, policy, candidates, Digest::default())
-                }
-                OperationKind::Probe => {
-                    self.begin_get::<Length>(at, operation.key, Purpose::Probe, policy, candidates, own)
-                }
-                OperationKind::GetMetadata => {
-                    // Heads are short: whoever is asked sends its own.
-                    self.begin_get::<Length>(at, operation.key, Purpose::Show, policy, candidates, Digest::default())
-                }
-                OperationKind::Edit(_) if by_index => {
-                    self.may_leave = false;
-                    self.begin_put(at, operation, None, policy, candidates)
-                }
-                // There is nobody to ask what else is known of it.
-                OperationKind::Edit(ref edit)
-                    if edit.goes_by_index() && !unable && self.ctx.is_alone(&operation.key, policy.n) =>
-                {
-                    self.may_leave = false;
-                    let reading = Reading::own(self.gc_watermark);
-                    self.begin_put(at, operation, Some(reading), policy, candidates)
-                }
-                OperationKind::Increment(_) | OperationKind::Edit(_) => {
-                    self.read_first(at, operation, policy, candidates, own)
-                }
-                _ => {
-                    self.may_leave = forwarding == Forwarding::Once && !has_failed;
-                    self.begin_put(at, operation, None, policy, candidates)
-                }
+                None => self.forward(at, operation, first, false),
             },
+            Plan::Write(candidates) => self.begin_put(at, operation, OtherCopies::Unread, policy, candidates),
+            Plan::WriteAlone(candidates) => self.begin_put(at, operation, OtherCopies::None, policy, candidates),
+            Plan::ReadThenWrite(candidates) => self.read_first(at, operation, policy, candidates),
+            Plan::Forward(node) => {
+                // Any other node has missed the changes to a paged collection that are in transit, and would need all of it.
+                let hedges = operation.kind.is_read() && policy.n > 1 && !facts.uses_index;
+                self.forward(at, operation, node, hedges)
+            }
+        }
+    }
+
+    fn forward(&mut self, at: u32, operation: Operation, node: u16, hedges: bool) -> Op {
+        self.outbound.hand_on(node, at);
+        if hedges {
+            // Two round trips: to that node, and from there to the others.
+            let n = policy(self.ctx.view, &operation).n;
+            let homes = homes(self.ctx.view, &operation.key, n).filter(|home| *home != node);
+            self.hedge_after = self.hedge_after.max(self.hedge_delay(homes).map(|delay| delay * 2));
+        }
+        Op::new(operation.key.clone(), OpState::away(operation, node, &self.ctx))
+    }
+
+    fn begin_read(&mut self, at: u32, key: StorageKey, kind: OperationKind, readers: Readers) -> Op {
+        // Metadata is short, so a replica sends it rather than have the read forwarded.
+        let sending = |readers| Readers { own: Digest::default(), ..readers };
+        let purpose = Purpose::Read(kind);
+        match purpose {
+            Purpose::Read(OperationKind::GetMetadata) => self.begin_get::<Length>(at, key, purpose, sending(readers)),
+            Purpose::Read(OperationKind::Probe) => match self.known(&key, &purpose, readers.policy.n) {
+                Some(_) => self.begin_get::<Bytes>(at, key, purpose, sending(readers)),
+                None => self.begin_get::<Length>(at, key, purpose, readers),
+            },
+            _ => self.begin_get::<Bytes>(at, key, purpose, readers),
         }
     }
 
@@ -234,8 +223,11 @@ impl<'a> Dispatch<'a> {
     }
 
     /// Whether an operation changes members of a long collection, sees some, or needs none, of which this node is a home.
-    fn is_long(&self, operation: &Operation, n: u8) -> bool {
+    fn uses_index(&self, operation: &Operation, n: u8) -> bool {
         let replica = &self.ctx.coordinator.replica;
+        if !replica.has_index(&operation.key) {
+            return false;
+        }
         let is_indexed = match &operation.kind {
             OperationKind::Edit(edit) => edit.goes_by_index(),
             OperationKind::GetString | OperationKind::Probe | OperationKind::Increment(_) => true,
@@ -247,15 +239,13 @@ impl<'a> Dispatch<'a> {
             _ => false,
         };
         let me = self.ctx.view.me as u16;
-        is_indexed
-            && replica.has_index(&operation.key)
-            && homes(self.ctx.view, &operation.key, n).any(|home| home == me)
+        is_indexed && homes(self.ctx.view, &operation.key, n).any(|home| home == me)
     }
 
     /// Begins a write with a read.
-    fn read_first(&mut self, at: u32, operation: Operation, policy: Policy, candidates: Candidates, own: Digest) -> Op {
-        let (key, purpose) = (operation.key.clone(), Purpose::Add(Box::new(operation)));
-        let op = self.begin_get::<Bytes>(at, key, purpose, policy, candidates, own);
+    fn read_first(&mut self, at: u32, operation: Operation, policy: Policy, candidates: Candidates) -> Op {
+        let (key, purpose) = (operation.key.clone(), Purpose::Write(Box::new(operation)));
+        let op = self.begin_get::<Bytes>(at, key, purpose, Readers::any(policy, candidates));
         // Where this node's own copy is enough, its read is done already.
         self.outbound.ready.pop().map_or(op, |ready| self.add(Ready { at, ..ready }))
     }
@@ -271,7 +261,13 @@ impl<'a> Dispatch<'a> {
         let policy = policy(self.ctx.view, &operation);
         self.may_leave = false;
         match route_of(self.ctx.view, &operation.key, policy.n, Forwarding::Never, &[], false) {
-            Route::Here(candidates) => self.begin_put(at, operation, reading, policy, candidates),
+            Route::Here(candidates) => self.begin_put(
+                at,
+                operation,
+                reading.map_or(OtherCopies::Unread, OtherCopies::Read),
+                policy,
+                candidates,
+            ),
             // It was placed here already.
             Route::At(_) => Op::over(operation.key, Outcome::Raced),
         }
@@ -298,33 +294,28 @@ impl<'a> Dispatch<'a> {
             return None;
         };
         self.slow = Some(slow);
-        let (key, own) = (operation.key.clone(), Digest::default());
-        let op = match operation.kind {
-            OperationKind::GetMetadata => self.begin_get::<Length>(at, key, Purpose::Show, policy, candidates, own),
-            OperationKind::GetString => self.begin_get::<Bytes>(at, key, Purpose::String, policy, candidates, own),
-            _ => self.begin_get::<Bytes>(at, key, Purpose::Show, policy, candidates, own),
-        };
+        let op = self.begin_read(at, operation.key.clone(), operation.kind.clone(), Readers::any(policy, candidates));
         Some(op).filter(|op| !op.is_decided())
     }
 
-    /// `own`: what others are told that this node has, while it has no copy.
-    fn begin_get<V: ReadValue>(
-        &mut self,
-        at: u32,
-        key: StorageKey,
-        purpose: Purpose,
-        policy: Policy,
-        candidates: Candidates,
-        own: Digest,
-    ) -> Op {
+    fn begin_get<V: ReadValue>(&mut self, at: u32, key: StorageKey, purpose: Purpose, readers: Readers) -> Op
+    where
+        OpState: From<Box<ReadOp<V>>>,
+    {
+        let Readers { mut policy, candidates, including, own } = readers;
         self.ctx.coordinator.stats.gets.add(1);
         let mut candidates = readable(self.ctx.view, candidates);
         let me = self.ctx.view.me as u16;
         let is_unread = match purpose {
-            Purpose::Add(_) => is_broken(Mutation::RemovesUnread),
+            Purpose::Write(_) => is_broken(Mutation::RemovesUnread),
             Purpose::Confirm(_) => is_broken(Mutation::QuietCopyUnconfirmed),
             _ => false,
         };
+        let including = including.filter(|node| *node != me);
+        if including.is_some() && candidates.iter().any(|candidate| candidate.node == me && candidate.home) {
+            // This node's own copy is always read first.
+            policy.r = policy.r.max(2);
+        }
         let wanted = get::Wanted {
             n: policy.n,
             r: if is_unread { 1 } else { policy.r },
@@ -336,15 +327,19 @@ impl<'a> Dispatch<'a> {
         // Where not every read meets every write, who wrote through this node best reads where it was written: at the first.
         let written_to = |node| policy.quorums_overlap() && self.is_written_to(node);
         get::quickest_first(&mut candidates, me, slowness, written_to);
-        let (machine, mut asks) = match get::Get::start(me, candidates, wanted) {
+        if let Some(place) = candidates.iter().position(|candidate| Some(candidate.node) == including) {
+            candidates[..=place].rotate_right(1);
+        }
+        let (mut machine, mut asks) = match get::Get::start(me, candidates, wanted) {
             Ok(started) => started,
             Err(few) => return self.refused(key, few),
         };
+        including.into_iter().for_each(|node| machine.wait_for(node));
         let known = if V::MAY_COMPARE { self.known(&key, &purpose, policy.n) } else { None };
         let own = match &known {
             Some(known) => known.digest,
             // What is shown has to come here in any case.
-            None if policy.r == 1 && matches!(purpose, Purpose::Show | Purpose::String) => Digest::default(),
+            None if policy.r == 1 && purpose.returns_values() => Digest::default(),
             None => own,
         };
         let mut read_op = Box::new(ReadOp::<V> {
@@ -370,18 +365,16 @@ impl<'a> Dispatch<'a> {
         read_op.ask(&key, asks, at, &self.ctx, &mut self.outbound);
         match read_op.conclude(&key, &self.ctx, &mut self.outbound) {
             Some(outcome) => Op::over(key, outcome),
-            None => Op::new(key, V::run(read_op)),
+            None => Op::new(key, read_op.into()),
         }
     }
 
     /// What this node has of a long collection, if that is all that is needed once others were found to know no more.
     fn known(&self, key: &StorageKey, purpose: &Purpose, n: u8) -> Option<Box<Summary>> {
         let is_indexed = match purpose {
-            Purpose::Add(operation) => self.is_long(operation, n),
+            Purpose::Write(operation) => self.uses_index(operation, n),
             Purpose::Confirm(tentative) => return Some(Box::new(tentative.known.clone())),
-            Purpose::Ask(_) | Purpose::Show | Purpose::String | Purpose::Probe => {
-                self.ctx.coordinator.replica.has_index(key)
-            }
+            Purpose::Read(_) => self.ctx.coordinator.replica.has_index(key),
         };
         let me = self.ctx.view.me as u16;
         let reads_here = is_indexed && !self.reads_whole && homes(self.ctx.view, key, n).any(|home| home == me);
@@ -408,14 +401,14 @@ impl<'a> Dispatch<'a> {
         &mut self,
         at: u32,
         operation: Operation,
-        reading: Option<Reading>,
+        others: OtherCopies,
         policy: Policy,
         candidates: Candidates,
     ) -> Op {
         self.ctx.coordinator.stats.puts.add(1);
         let wanted = wanted(self.ctx.view, &operation.key, policy, operation.w);
         let me = self.ctx.view.me as u16;
-        let key = operation.key;
+        let key = operation.key.clone();
         let is_home = candidates.iter().any(|candidate| candidate.node == me && candidate.home);
         if !candidates.iter().any(|candidate| candidate.node == me) {
             // In no ring: what it acknowledged would go with it. Whoever has forwarded it turns to another node.
@@ -430,32 +423,9 @@ impl<'a> Dispatch<'a> {
             };
         let own = sends.iter().position(|send| send.to == me).map(|place| sends.remove(place));
         let home = self.kept_for(own, is_home, policy);
+        let may_read = matches!(others, OtherCopies::Unread);
         let replica = &self.ctx.coordinator.replica;
-        let (conflict, now_ms, may_read) = (policy.conflict, self.now_ms, reading.is_none());
-        let stored = match &operation.kind {
-            OperationKind::Put(put) => replica.put(&mut self.batch, &key, put, conflict, home, now_ms),
-            OperationKind::Expire { at, seen } => {
-                let expiry = Expiry { seen, at: *at, reading: reading.as_ref().map(|reading| &reading.object) };
-                replica.expire(&mut self.batch, &key, expiry, conflict, home, now_ms)
-            }
-            OperationKind::Increment(amounts) => match reading {
-                Some(reading) => {
-                    replica.increment(&mut self.batch, &key, Addition { amounts, reading }, conflict, home, now_ms)
-                }
-                // Only a long collection is compared and not read.
-                None => Err(replica.probe_indexed(&key).map_or(NotStored::Lacks, |_| Failure::WrongType.into())),
-            },
-            OperationKind::Edit(edit) => match reading {
-                Some(reading) => replica.edit(&mut self.batch, &key, Change { edit, reading }, conflict, home, now_ms),
-                // Should it need the whole, that is read first after all.
-                None => replica.edit_indexed(&mut self.batch, &key, edit, now_ms).unwrap_or(Err(NotStored::Lacks)),
-            },
-            OperationKind::Get
-            | OperationKind::GetString
-            | OperationKind::Ask(_)
-            | OperationKind::GetMetadata
-            | OperationKind::Probe => Err(NotStored::Raced),
-        };
+        let stored = replica.apply(&mut self.batch, &operation, others, (policy.conflict, home), self.now_ms);
         let stored = match stored {
             Ok(stored) => stored,
             Err(NotStored::Lacks) if may_read => {
@@ -464,8 +434,7 @@ impl<'a> Dispatch<'a> {
                 return match route_of(view, &key, policy.n, Forwarding::Never, &[], false) {
                     Route::Here(candidates) => {
                         self.reads_whole = true;
-                        let operation = Operation { key, ..operation };
-                        let op = self.read_first(at, operation, policy, candidates, Digest::default());
+                        let op = self.read_first(at, operation, policy, candidates);
                         self.reads_whole = false;
                         op
                     }
@@ -476,11 +445,11 @@ impl<'a> Dispatch<'a> {
             Err(NotStored::Unchanged(edited)) => return Op::over(key, Outcome::Edited(edited)),
             Err(NotStored::Failed(Failure::ClockSpent)) => {
                 self.unleased = true;
-                return Op::unleased(Operation { key, ..operation });
+                return Op::unleased(operation);
             }
             // Its disk has failed since that was looked at, or has spoilt this key: another node has one.
             Err(NotStored::Failed(Failure::Storage(_) | Failure::Damaged)) if self.may_leave => {
-                return Op::unplaced(Operation { key, ..operation }, me);
+                return Op::unplaced(operation, me);
             }
             Err(NotStored::Failed(failure)) => return Op::over(key, Outcome::Failed(failure)),
         };

@@ -3,7 +3,7 @@
 //! | Path | Handles | Gain |
 //! |---|---|---|
 //! | [`read`] | batches of reads that need only this node's replicas | no batch in flight is created |
-//! | [`write`] | batches of puts and of changes to small collections, when only this node stores the keys (N = 1) | half the cost for a single key |
+//! | [`write`] | batches of puts, increments and changes to small collections, when only this node stores the keys (N = 1) | half the cost for a single key |
 //!
 //! `command::run::batch` has another fast path above these, for read buffers that contain only one kind of command:
 //! GET, HGETALL, SET, or a change to a collection. The replica's fast paths (`replica::write::fast_path`) are below
@@ -15,14 +15,15 @@
 
 use super::acks::AckLog;
 use super::ctx::Ctx;
+use super::fast_path_switch::{is_open, note_taken};
 use super::op::lone_failure;
+use super::plan::{changes_alone, reads_locally};
 use super::route::{is_alone, policy};
 use super::waits::Waits;
 use crate::coordinator::{Asker, Coordinator};
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::membership::view::View;
-use crate::replica::write::edit::Change;
-use crate::replica::write::increment::Reading;
+use crate::replica::write::apply::OtherCopies;
 use crate::replica::write::{NotStored, Stored};
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::store::Committed;
@@ -47,7 +48,8 @@ pub fn read(
     // Not collected: that would not know how many there are.
     let mut shown = Vec::with_capacity(operations.len());
     for operation in operations {
-        let Some(outcome) = ctx.shown_here(operation) else {
+        let read = || ctx.read_local(&operation.key, &operation.kind, None);
+        let Some(outcome) = reads_locally(operation, &view).then(read).flatten() else {
             // These reads are repeated on the general path. An earlier read that was deferred stays deferred.
             drop(shown);
             read_budget.filter(|_| !was_over).inspect(|read_budget| read_budget.read_again());
@@ -114,10 +116,10 @@ pub async fn write(coordinator: &Arc<Coordinator>, operations: &[Operation], ack
 fn is_lone(coordinator: &Coordinator, view: &View, operation: &Operation) -> bool {
     let policy = policy(view, operation);
     let is_taken = || match &operation.kind {
-        OperationKind::Edit(edit) => edit.goes_by_index() && !coordinator.replica.has_index(&operation.key),
-        kind => matches!(kind, OperationKind::Put(_)),
+        OperationKind::Put(_) => is_alone(view, &operation.key, 1),
+        _ => changes_alone(operation, view) && !coordinator.replica.has_index(&operation.key),
     };
-    policy.n == 1 && policy.dw == 0 && is_taken() && is_alone(view, &operation.key, 1)
+    policy.n == 1 && policy.dw == 0 && is_taken()
 }
 
 fn store(coordinator: &Coordinator, view: &View, operations: &[Operation], batch: &mut Batch) -> Written {
@@ -126,23 +128,13 @@ fn store(coordinator: &Coordinator, view: &View, operations: &[Operation], batch
     for (at, operation) in operations.iter().enumerate() {
         let conflict = view.policies[usize::from(operation.key.database())].conflict;
         // Behind one that could not be stamped none is begun, so that all keep their order.
-        let stored = match &operation.kind {
-            _ if !unleased.is_empty() => Err(NotStored::Failed(Failure::ClockSpent)),
-            OperationKind::Put(put) => replica.put(batch, &operation.key, put, conflict, None, now_ms),
-            OperationKind::Edit(edit) => {
-                let change = Change { edit, reading: Reading::own(replica.gc_watermark()) };
-                // One before it may have found the collection long.
-                let by_index = replica
-                    .has_index(&operation.key)
-                    .then(|| replica.edit_indexed(batch, &operation.key, edit, now_ms));
-                by_index
-                    .flatten()
-                    .unwrap_or_else(|| replica.edit(batch, &operation.key, change, conflict, None, now_ms))
-            }
-            _ => Err(NotStored::Raced),
+        let stored = match unleased.is_empty() {
+            true => replica.apply(batch, operation, OtherCopies::None, (conflict, None), now_ms),
+            false => Err(NotStored::Failed(Failure::ClockSpent)),
         };
         outcomes.push(match stored {
             Ok(Stored { edited: Some(edited), .. }) | Err(NotStored::Unchanged(edited)) => Outcome::Edited(edited),
+            Ok(Stored { counted: Some(counted), .. }) => Outcome::Counted(counted),
             Ok(stored) => Outcome::Written(stored.context),
             Err(NotStored::Raced | NotStored::Lacks) => Outcome::Raced,
             Err(NotStored::Failed(failure)) => {
@@ -158,51 +150,11 @@ fn store(coordinator: &Coordinator, view: &View, operations: &[Operation], batch
 
 /// This node's store has failed what it was given.
 fn fail(coordinator: &Coordinator, outcomes: &mut [Outcome], error: &StorageError) {
-    for outcome in outcomes.iter_mut().filter(|outcome| matches!(outcome, Outcome::Written(_) | Outcome::Edited(_))) {
+    for outcome in outcomes
+        .iter_mut()
+        .filter(|outcome| matches!(outcome, Outcome::Written(_) | Outcome::Counted(_) | Outcome::Edited(_)))
+    {
         *outcome = Outcome::Failed(lone_failure(error));
         coordinator.stats.quorums_missed.fetch_add(1, Ordering::Relaxed);
-    }
-}
-
-/// Whether fast paths may be taken. Only tests close them.
-#[cfg(not(test))]
-pub const fn is_open() -> bool {
-    true
-}
-
-#[cfg(not(test))]
-const fn note_taken() {}
-
-#[cfg(test)]
-pub use trial::*;
-
-/// What tests compare with.
-#[cfg(test)]
-mod trial {
-    use std::cell::Cell;
-
-    thread_local! {
-        static IS_CLOSED: Cell<bool> = const { Cell::new(false) };
-        static TAKEN: Cell<usize> = const { Cell::new(0) };
-    }
-
-    /// Opens or closes all fast paths to what runs on this thread.
-    pub fn set_open(is_open: bool) {
-        IS_CLOSED.set(!is_open);
-    }
-
-    /// Whether they may be taken.
-    pub fn is_open() -> bool {
-        !IS_CLOSED.get()
-    }
-
-    /// One was taken.
-    pub fn note_taken() {
-        TAKEN.set(TAKEN.get() + 1);
-    }
-
-    /// How many were taken on this thread.
-    pub fn taken() -> usize {
-        TAKEN.get()
     }
 }

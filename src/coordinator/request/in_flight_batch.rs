@@ -5,7 +5,6 @@
 //! machines, and sends the messages that they request after releasing the lock. An increment whose read has finished
 //! continues immediately on that thread.
 
-use super::acks::AckLog;
 use super::catch_up::{CaughtUp, Waiting};
 use super::ctx::Ctx;
 use super::dispatch::Dispatch;
@@ -14,6 +13,7 @@ use super::outbound::{Behind, Frame, Outbound, Ready, UNPLACED};
 use super::read_budget::{ReadBudget, time_to_move};
 use super::route::Forwarding;
 use super::waits::{Cause, WaitLog, Waits};
+use crate::coordinator::first_homes::{Assignment, Turn};
 use crate::coordinator::{Asker, Coordinator};
 use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
@@ -31,6 +31,7 @@ use crate::storage::commit::store::Committed;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use smallvec::SmallVec;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
@@ -49,7 +50,6 @@ pub struct InFlightBatch {
     deadline: Instant,
     /// Whether it reads all of a collection that is too long for a link's task: others would take this node for away.
     reads_long: bool,
-    wake: Option<Arc<Notify>>,
     read_budget: Option<Arc<ReadBudget>>,
     /// Alive while anything sent may still be answered: whoever waits for an answer holds it.
     epoch: Weak<EpochGuard>,
@@ -80,6 +80,20 @@ struct State {
     undecided: usize,
     waiter: Option<oneshot::Sender<()>>,
     waited: WaitLog,
+    turn: Option<Turn>,
+    /// The connections that may be waiting for more acknowledgements.
+    watchers: SmallVec<[Arc<Notify>; 1]>,
+}
+
+impl State {
+    /// Ends the turn once only forwarded operations are undecided. Returns the waiter once none is.
+    fn settle(&mut self) -> Option<oneshot::Sender<()>> {
+        let is_over_here = |op: &Op| op.is_decided() || matches!(op.state, OpState::Forwarded { .. });
+        if self.turn.is_some() && self.ops.iter().all(is_over_here) {
+            self.turn = None;
+        }
+        self.waiter.take_if(|_| self.undecided == 0)
+    }
 }
 
 impl InFlightBatch {
@@ -90,7 +104,7 @@ impl InFlightBatch {
         asker: &Asker<'_>,
         forwarding: Forwarding,
         deadline: Instant,
-        avoid: &[u16],
+        (first_homes, avoid): (Assignment, &[u16]),
     ) -> Started {
         // Before anything is read or stamped.
         let epoch = Arc::new(coordinator.replica.in_flight.enter());
@@ -115,7 +129,7 @@ impl InFlightBatch {
             {
                 longest = longest.max(edit.bytes());
             }
-            ops.push(dispatch.begin(at as u32, operation, forwarding, avoid));
+            ops.push(dispatch.begin(at as u32, operation, &first_homes, forwarding, avoid));
             longest = longest.max(if before > 0 { before } else { coordinator.replica.long_bytes(ops[at].key()) });
         }
         if dispatch.asks_nobody() && ops.iter().all(Op::is_decided) {
@@ -132,22 +146,25 @@ impl InFlightBatch {
             0 => deadline,
             bytes => deadline + time_to_move(bytes),
         };
+        let mut state = State {
+            operations: ops.len(),
+            ops,
+            undecided,
+            waiter: None,
+            waited: WaitLog::default(),
+            turn: first_homes.turn,
+            watchers: SmallVec::new(),
+        };
+        state.settle();
         let in_flight = Arc::new(InFlightBatch {
             coordinator: coordinator.clone(),
             view,
             deadline,
             reads_long,
-            wake: asker.acks.map(AckLog::wake),
             read_budget: asker.read_budget.cloned(),
             epoch: Arc::downgrade(&epoch),
             sent: OnceLock::new(),
-            state: Mutex::new(State {
-                operations: ops.len(),
-                ops,
-                undecided,
-                waiter: None,
-                waited: WaitLog::default(),
-            }),
+            state: Mutex::new(state),
         });
         if let Some(delay) = hedge_after {
             coordinator.hedge_timer.schedule(&in_flight, delay);
@@ -168,6 +185,11 @@ impl InFlightBatch {
         }
     }
 
+    /// Has `watcher` notified of every further response.
+    pub fn notify(&self, watcher: Arc<Notify>) {
+        self.state.lock().watchers.push(watcher);
+    }
+
     /// When its operations fail that are still undecided.
     pub fn deadline(&self) -> Instant {
         self.deadline
@@ -179,7 +201,7 @@ impl InFlightBatch {
             let mut state = self.state.lock();
             state.ops.iter_mut().filter(|op| !op.is_decided()).for_each(Op::give_up);
             state.undecided = 0;
-            state.waiter.take()
+            state.settle()
         };
         if let Some(waiter) = waiter {
             tracing::warn!("abandoned a request long after its deadline; check whether this node's disk has stalled");
@@ -416,7 +438,8 @@ impl InFlightBatch {
             if state.undecided < undecided || !outbound.ready.is_empty() {
                 state.waited.ended_by(cause);
             }
-            if state.undecided == 0 { state.waiter.take() } else { None }
+            state.watchers.iter().for_each(|watcher| watcher.notify_waiters());
+            state.settle()
         };
         let (ready, behind) = (std::mem::take(&mut outbound.ready), std::mem::take(&mut outbound.behind));
         std::mem::take(&mut outbound.catch_ups).into_iter().for_each(|waiting| self.catch_up(waiting));
@@ -428,9 +451,6 @@ impl InFlightBatch {
         self.go_on(ready, Vec::new());
         if !behind.is_empty() {
             self.timestamp_again(behind);
-        }
-        if let Some(wake) = &self.wake {
-            wake.notify_waiters();
         }
     }
 
@@ -488,7 +508,7 @@ impl InFlightBatch {
                 state.undecided -= usize::from(op.is_decided());
                 state.ops[at as usize] = op;
             }
-            if state.undecided == 0 { state.waiter.take() } else { None }
+            state.settle()
         };
         if let Some(waiter) = waiter {
             let _ = waiter.send(());
@@ -534,6 +554,10 @@ impl InFlightBatch {
                 Ok(outcomes) => match outcomes.next().unwrap_or(Outcome::Failed(Failure::ForwardLost)) {
                     // It did not begin, or its disk takes nothing: as good as not sent.
                     Outcome::Failed(Failure::NotHome | Failure::Storage(_)) => {
+                        op.unforwarded(node, &CallError::NotSent)
+                    }
+                    // Nothing was applied, and the next home node may do better than the first.
+                    Outcome::Failed(Failure::Damaged | Failure::NoReplicas { .. }) if op.is_at_first_home() => {
                         op.unforwarded(node, &CallError::NotSent)
                     }
                     outcome => op.end(outcome, ctx),

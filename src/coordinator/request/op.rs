@@ -7,8 +7,8 @@ use super::catch_up::{CaughtUp, Lagging, Waiting};
 use super::ctx::Ctx;
 use super::evidence::Evidence;
 use super::outbound::{Behind, Outbound, UNPLACED};
-use super::read_op::{Purpose, ReadOp, Tentative};
-use super::route::{first_home, policy};
+use super::read_op::{Purpose, ReadOp};
+use super::route::{first_reachable_home, policy};
 use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
 use crate::domain::object::value::Length;
@@ -74,6 +74,18 @@ pub enum OpState {
     },
     /// Ended before it started.
     Over,
+}
+
+impl From<Box<ReadOp>> for OpState {
+    fn from(read_op: Box<ReadOp>) -> OpState {
+        OpState::Get(read_op)
+    }
+}
+
+impl From<Box<ReadOp<Length>>> for OpState {
+    fn from(read_op: Box<ReadOp<Length>>) -> OpState {
+        OpState::GetMetadata(read_op)
+    }
 }
 
 impl OpState {
@@ -171,6 +183,11 @@ impl Op {
     /// Whether it is a write that another coordinator has not answered yet.
     pub fn is_writing_away(&self) -> bool {
         matches!(&self.state, OpState::Forwarded { operation: Some(operation), .. } if !operation.kind.is_read())
+    }
+
+    /// Whether it is a write that was forwarded because it depends on the state of its key.
+    pub fn is_at_first_home(&self) -> bool {
+        matches!(&self.state, OpState::Forwarded { operation: Some(operation), .. } if operation.kind.depends_on_state())
     }
 
     /// A write that another coordinator ran, to ask its replicas about.
@@ -315,8 +332,7 @@ impl Op {
             (OpState::Get(read_op), Response::Object(_) | Response::Refused(Refusal::Ahead | Refusal::Long))
                 if matches!(read_op.purpose, Purpose::Confirm(_)) && !self.decided =>
             {
-                let read = (std::mem::replace(&mut read_op.purpose, Purpose::Show), read_op.machine.needed());
-                self.hand_on(read, node, at, ctx, outbound);
+                self.hand_on(node, at, ctx, outbound);
             }
             (OpState::Get(_), Response::Refused(Refusal::Ahead)) if !self.decided => match self.catch_ups_left {
                 0 => outbound.read_whole(node, &self.key, at),
@@ -352,13 +368,8 @@ impl Op {
             (OpState::Get(_), Response::Refused(Refusal::Long)) if !self.decided && !ctx.expects_long() => {
                 self.conclude(Outcome::Deferred);
             }
-            (OpState::Get(read_op), Response::Refused(Refusal::Long)) if !self.decided => {
-                let read = (std::mem::replace(&mut read_op.purpose, Purpose::Show), read_op.machine.needed());
-                self.hand_on(read, node, at, ctx, outbound);
-            }
-            (OpState::GetMetadata(read_op), Response::Refused(Refusal::Long)) if !self.decided => {
-                let read = (Purpose::Probe, read_op.machine.needed());
-                self.hand_on(read, node, at, ctx, outbound);
+            (OpState::Get(_) | OpState::GetMetadata(_), Response::Refused(Refusal::Long)) if !self.decided => {
+                self.hand_on(node, at, ctx, outbound);
             }
             (OpState::Put { .. }, Response::Behind(settled)) => self.fell_behind(node, settled, at, ctx, outbound),
             // Its store failed: the copy may be there after a restart.
@@ -378,25 +389,26 @@ impl Op {
     }
 
     /// Has a home coordinate a read of what `refuser` finds too long to send, or knows more of. Of a collection the first home is never behind.
-    fn hand_on(&mut self, (purpose, r): (Purpose, u8), refuser: u16, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
+    fn hand_on(&mut self, refuser: u16, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
+        let (purpose, r) = match &mut self.state {
+            OpState::Get(read_op) => (read_op.purpose.take(), read_op.machine.needed()),
+            OpState::GetMetadata(read_op) => (Purpose::Read(OperationKind::Probe), read_op.machine.needed()),
+            _ => return,
+        };
         let n = ctx.view.policies[usize::from(self.key.database())].n;
-        let first = first_home(ctx.view, &self.key, n, &[])
+        let first = first_reachable_home(ctx.view, &self.key, n, &[])
             .filter(|first| usize::from(*first) != ctx.view.me && ctx.view.nodes[usize::from(*first)].is_in_service());
         let (kind, node) = match purpose {
-            Purpose::Confirm(tentative) => {
-                let Tentative { operation, first, .. } = *tentative;
-                if !operation.kind.is_read() {
-                    ctx.coordinator.last_coordinators.note(self.key.token(), first, ctx.coordinator.now_ms());
-                }
-                self.state = OpState::away(operation, first, ctx);
-                return outbound.hand_on(first, at);
-            }
-            Purpose::String => (OperationKind::GetString, refuser),
-            Purpose::Ask(request) => (OperationKind::Ask(request), first.unwrap_or(refuser)),
-            Purpose::Probe => (OperationKind::Probe, first.unwrap_or(refuser)),
-            Purpose::Show | Purpose::Add(_) => (OperationKind::Get, refuser),
+            Purpose::Confirm(tentative) => (tentative.kind, tentative.first),
+            Purpose::Read(kind @ (OperationKind::Ask(_) | OperationKind::Probe)) => (kind, first.unwrap_or(refuser)),
+            Purpose::Read(kind) => (kind, refuser),
+            Purpose::Write(_) => (OperationKind::Get, refuser),
         };
-        self.state = OpState::away(Operation { key: self.key.clone(), kind, r: Some(r), w: None }, node, ctx);
+        self.state = OpState::away(
+            Operation { key: self.key.clone(), kind, r: Some(r), w: None, is_for_write: false },
+            node,
+            ctx,
+        );
         outbound.hand_on(node, at);
     }
 

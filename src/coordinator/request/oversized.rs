@@ -74,7 +74,10 @@ mod tests {
     fn a_key_that_is_too_long_is_empty_and_stays_so() {
         let view = View::five();
         let of = |bytes: usize, kind| {
-            outcome(&view, &Operation { key: StorageKey::any(0, &vec![b'k'; bytes]), kind, r: None, w: None })
+            outcome(
+                &view,
+                &Operation { key: StorageKey::any(0, &vec![b'k'; bytes]), kind, r: None, w: None, is_for_write: false },
+            )
         };
         assert!(of(KEY_BYTES_MAX, OperationKind::Get).is_none() && of(KEY_BYTES_MAX, put(None)).is_none());
         assert!(
@@ -87,8 +90,13 @@ mod tests {
     fn a_value_that_no_frame_holds_is_refused_where_others_are_to_have_it() {
         let mut view = View::five();
         let value = Bytes::from(vec![0; SENT_BYTES_MAX + 1]);
-        let write =
-            |value: Bytes| Operation { key: StorageKey::any(0, b"k"), kind: put(Some(value)), r: None, w: None };
+        let write = |value: Bytes| Operation {
+            key: StorageKey::any(0, b"k"),
+            kind: put(Some(value)),
+            r: None,
+            w: None,
+            is_for_write: false,
+        };
         assert!(outcome(&view, &write(value.slice(1..))).is_none());
         assert!(matches!(outcome(&view, &write(value.clone())), Some(Outcome::Failed(Failure::ValueTooLong))));
         view.policies[0].n = 1;

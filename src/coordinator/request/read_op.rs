@@ -5,10 +5,8 @@
 
 use super::catch_up::CaughtUp;
 use super::ctx::Ctx;
-use super::op::OpState;
 use super::outbound::{Outbound, Ready, UNPLACED};
 use crate::domain::causality::Hlc;
-use crate::domain::collection::Request;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
@@ -45,16 +43,10 @@ pub struct ReadOp<V = Bytes> {
 /// What a read is for.
 #[derive(Debug)]
 pub enum Purpose {
-    /// To be shown.
-    Show,
-    /// For an [`OperationKind::GetString`].
-    String,
-    /// To be shown to a command; whoever can answers that.
-    Ask(Box<Request>),
-    /// For an [`OperationKind::Probe`].
-    Probe,
-    /// To be added to, or written on.
-    Add(Box<Operation>),
+    /// To answer this read.
+    Read(OperationKind),
+    /// To base this write on.
+    Write(Box<Operation>),
     /// To learn whether an outcome holds.
     Confirm(Box<Tentative>),
 }
@@ -62,7 +54,17 @@ pub enum Purpose {
 impl Purpose {
     /// Whether the read is not part of a write, so that it can be deferred and repeated.
     pub fn only_reads(&self) -> bool {
-        matches!(self, Purpose::Show | Purpose::String | Purpose::Ask(_))
+        matches!(self, Purpose::Read(OperationKind::Get | OperationKind::GetString | OperationKind::Ask(_)))
+    }
+
+    /// Whether the read returns the values themselves.
+    pub fn returns_values(&self) -> bool {
+        matches!(self, Purpose::Read(OperationKind::Get | OperationKind::GetString | OperationKind::GetMetadata))
+    }
+
+    /// Takes the purpose out of a read that has ended.
+    pub fn take(&mut self) -> Purpose {
+        std::mem::replace(self, Purpose::Read(OperationKind::Get))
     }
 }
 
@@ -70,7 +72,7 @@ impl Purpose {
 #[derive(Debug)]
 pub struct Tentative {
     /// What was asked.
-    pub operation: Operation,
+    pub kind: OperationKind,
     /// What it comes to.
     pub outcome: Outcome,
     /// The copy, summed up.
@@ -91,8 +93,6 @@ pub trait ReadValue: Value + Sized {
     fn keep(ctx: &Ctx<'_>, object: Object<Self>) -> Option<Object<Self>>;
     /// What becomes of a read that has reached its quorum; `None` if it goes on otherwise.
     fn won(read_op: &mut ReadOp<Self>, key: &StorageKey, ctx: &Ctx<'_>, outbound: &mut Outbound) -> Option<Outcome>;
-    /// What counts for such a read.
-    fn run(read_op: Box<ReadOp<Self>>) -> OpState;
 }
 
 impl ReadValue for Bytes {
@@ -114,17 +114,19 @@ impl ReadValue for Bytes {
         if read_op.known.is_some() {
             return read_op.compared(key, ctx, outbound);
         }
-        match std::mem::replace(&mut read_op.purpose, Purpose::Show) {
+        match read_op.purpose.take() {
             Purpose::Confirm(tentative) => Some(tentative.outcome),
-            Purpose::Show | Purpose::String | Purpose::Ask(_) => {
+            Purpose::Read(OperationKind::Probe) => {
+                Some(Outcome::GotMetadata(Box::new(read_op.machine.take_merged().into_metadata())))
+            }
+            Purpose::Read(_) => {
                 if let Some(record) = read_op.record.take() {
                     return Some(Outcome::Packed(record));
                 }
                 read_op.repair(key, ctx, outbound);
                 Some(Outcome::Got(ctx.shown(read_op.machine.take_merged())))
             }
-            Purpose::Probe => Some(Outcome::GotMetadata(Box::new(read_op.machine.take_merged().into_metadata()))),
-            Purpose::Add(operation) => {
+            Purpose::Write(operation) => {
                 if matches!(operation.kind, OperationKind::Edit(_)) {
                     // It may find that there is nothing to change.
                     read_op.repair(key, ctx, outbound);
@@ -141,10 +143,6 @@ impl ReadValue for Bytes {
                 None
             }
         }
-    }
-
-    fn run(read_op: Box<ReadOp>) -> OpState {
-        OpState::Get(read_op)
     }
 }
 
@@ -166,10 +164,6 @@ impl ReadValue for Length {
 
     fn won(read_op: &mut ReadOp<Length>, _: &StorageKey, _: &Ctx<'_>, _: &mut Outbound) -> Option<Outcome> {
         Some(Outcome::GotMetadata(Box::new(read_op.machine.take_merged())))
-    }
-
-    fn run(read_op: Box<ReadOp<Length>>) -> OpState {
-        OpState::GetMetadata(read_op)
     }
 }
 
@@ -229,9 +223,8 @@ impl<V: ReadValue> ReadOp<V> {
             return get::Asks::new();
         }
         let takes_packed = match &self.purpose {
-            Purpose::Add(operation) => matches!(operation.kind, OperationKind::Edit(_)),
-            Purpose::Show | Purpose::String => V::MAY_COMPARE && ctx.takes_packed,
-            Purpose::Ask(_) | Purpose::Probe | Purpose::Confirm(_) => false,
+            Purpose::Write(operation) => matches!(operation.kind, OperationKind::Edit(_)),
+            purpose => purpose.returns_values() && V::MAY_COMPARE && ctx.takes_packed,
         };
         if takes_packed
             && self.machine.answers() == 0
@@ -245,7 +238,7 @@ impl<V: ReadValue> ReadOp<V> {
         match V::read_here(&ctx.coordinator.replica, key) {
             Ok(object) => {
                 // What is no number is not kept anyway.
-                let kept = if matches!(self.purpose, Purpose::Add(_)) { Some(object) } else { V::keep(ctx, object) };
+                let kept = if matches!(self.purpose, Purpose::Write(_)) { Some(object) } else { V::keep(ctx, object) };
                 self.is_deferred |= kept.is_none();
                 kept.into_iter().for_each(|object| self.machine.answered(key, me, self.own, Some(object)));
                 get::Asks::new()
@@ -291,50 +284,16 @@ impl ReadOp {
             gc_watermark: self.gc_watermark_of(),
             of_home: self.machine.home_answered(),
         });
-        let (is_probe, is_string) = (matches!(self.purpose, Purpose::Probe), matches!(self.purpose, Purpose::String));
-        let request = match std::mem::replace(&mut self.purpose, Purpose::Show) {
-            Purpose::Add(operation) => {
+        let kind = match self.purpose.take() {
+            Purpose::Write(operation) => {
                 outbound.ready.push(Ready { at: UNPLACED, operation: *operation, reading });
                 return None;
             }
             Purpose::Confirm(tentative) => return Some(tentative.outcome),
-            Purpose::Ask(request) => Some(request),
-            Purpose::Show | Purpose::String | Purpose::Probe => None,
+            Purpose::Read(kind) => kind,
         };
-        let replica = &ctx.coordinator.replica;
-        if is_probe
-            && reading.is_none()
-            && let Some(head) = replica.probe_indexed(key)
-        {
-            return Some(Outcome::GotMetadata(Box::new(head)));
-        }
-        if is_string
-            && reading.is_none()
-            && let Some(sample) = replica.sample_indexed(key)
-        {
-            return Some(Outcome::Got(sample));
-        }
-        if let (Some(request), None) = (&request, &reading)
-            && let Some(told) = replica.answer_indexed(key, request, ctx.coordinator.now_ms())
-        {
-            return Some(ctx.answered(told));
-        }
-        if let (Some(request), None) = (&request, &reading)
-            && let Some(listed) = ctx.listed(key, request)
-        {
-            return Some(listed);
-        }
-        if !is_probe && !is_string && ctx.is_too_large(key) {
-            return Some(Outcome::Failed(Failure::NoMemory));
-        }
-        let Ok(mut object) = replica.read_as_home(key) else { return Some(Outcome::Failed(Failure::Damaged)) };
-        if let Some(reading) = reading {
-            object = object.merge(reading.object, ctx.view.policies[usize::from(key.database())].conflict);
-        }
-        if is_probe {
-            return Some(Outcome::GotMetadata(Box::new(object.into_metadata())));
-        }
-        Some(ctx.keep(object).map_or(Outcome::Deferred, |object| Outcome::Got(ctx.shown(object))))
+        let others = reading.map(|reading| reading.object);
+        Some(ctx.read_local(key, &kind, others).unwrap_or(Outcome::Failed(Failure::Damaged)))
     }
 
     /// A home knew more than this node, which has caught up with it since, or tried.

@@ -21,7 +21,7 @@ const FALLBACKS_MAX: usize = 8;
 pub enum Forwarding {
     /// If this node is no home of the key.
     Once,
-    /// It was forwarded already, or nobody could be reached.
+    /// Only to the first home: it was forwarded already, or no other node could be reached.
     Never,
 }
 
@@ -80,9 +80,9 @@ pub fn reaches(view: &View, key: &StorageKey, policy: Policy, avoid: &[u16]) -> 
     homes(view, key, policy.n).filter(reachable).count() >= usize::from(policy.r)
 }
 
-/// The home that coordinates what is done with a long collection, so that all see one order: the first that can be reached and is not about to stop.
-/// `None` if there is none. `avoid`: as in [`route_of`].
-pub fn first_home(view: &View, key: &StorageKey, n: u8, avoid: &[u16]) -> Option<u16> {
+/// The first home node that is reachable and not about to stop. Without a lease, this is a good guess at the first home,
+/// which is enough for reads. `avoid`: as in [`route_of`].
+pub fn first_reachable_home(view: &View, key: &StorageKey, n: u8, avoid: &[u16]) -> Option<u16> {
     let me = view.me as u16;
     let serves = |node: &u16| {
         let other = &view.nodes[usize::from(*node)];

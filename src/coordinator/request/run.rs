@@ -11,6 +11,7 @@ use super::oversized;
 use super::read_budget::{COLLECTION_READ_WEIGHT, READS_AT_ONCE, ReadBudget, time_to_move};
 use super::route::Forwarding;
 use super::waits::{Times, Waits};
+use crate::coordinator::first_homes::Assignment;
 use crate::coordinator::{Asker, Coordinator};
 use crate::domain::allowance::Allowance;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
@@ -36,11 +37,16 @@ impl Coordinator {
     /// far as the ration goes: the others are [left out](Outcome::Deferred).
     pub async fn run_timed(
         self: &Arc<Self>,
-        operations: Vec<Operation>,
+        mut operations: Vec<Operation>,
         acks: &AckLog,
         read_budget: &Arc<ReadBudget>,
     ) -> (Vec<Outcome>, Times) {
         let asker = Asker { acks: Some(acks), read_budget: Some(read_budget), takes_packed: false };
+        if operations.len() == 1
+            && let Some(operation) = operations.pop_if(|operation| self.is_combinable(operation))
+        {
+            return Box::pin(self.run_combined(operation, asker)).await;
+        }
         if operations.len() * COLLECTION_READ_WEIGHT > READS_AT_ONCE && first_slice(&operations) < operations.len() {
             return Box::pin(self.run_in_slices(operations, asker)).await;
         }
@@ -50,8 +56,7 @@ impl Coordinator {
     /// Runs at most [`READS_AT_ONCE`] reads at a time, in order. Other nodes answer all reads that they are sent, so only between two slices can the
     /// ration stop the rest.
     async fn run_in_slices(self: &Arc<Self>, operations: Vec<Operation>, asker: Asker<'_>) -> (Vec<Outcome>, Times) {
-        let now = Instant::now();
-        let mut times = Times { begun: now, ended: now, waits: Waits::default() };
+        let mut times = Times::at(Instant::now());
         let mut outcomes = Vec::with_capacity(operations.len());
         let mut rest = operations.into_iter();
         while !rest.as_slice().is_empty() {
@@ -170,13 +175,13 @@ impl Coordinator {
         }
         let mut avoid: SmallVec<[u16; 4]> = SmallVec::new();
         let (mut outcomes, mut unplaced, mut waits) =
-            self.in_flight(operations, asker, forwarding, deadline, &mut avoid).await;
+            self.in_flight(operations, asker, Some(forwarding), deadline, &mut avoid).await;
         for placing in 1..=PLACINGS_MAX {
             if unplaced.is_empty() || Instant::now() >= deadline {
                 break;
             }
             let (places, operations): (Vec<usize>, Vec<Operation>) = unplaced.into_iter().unzip();
-            let forwarding = if placing == PLACINGS_MAX { Forwarding::Never } else { forwarding };
+            let forwarding = (placing < PLACINGS_MAX).then_some(forwarding);
             let (more, still, waited) = self.in_flight(operations, asker, forwarding, deadline, &mut avoid).await;
             waits = waits.and(waited);
             for (place, outcome) in places.iter().zip(more) {
@@ -212,12 +217,12 @@ impl Coordinator {
     }
 
     /// One round; the operations that were sent to a coordinator which never got them, or could not be stamped, come back
-    /// with their places.
+    /// with their places. Without `forwarding`, everything runs here, even if another node is the first home.
     async fn in_flight(
         self: &Arc<Self>,
         operations: Vec<Operation>,
         asker: Asker<'_>,
-        forwarding: Forwarding,
+        forwarding: Option<Forwarding>,
         deadline: Instant,
         avoid: &mut SmallVec<[u16; 4]>,
     ) -> Written {
@@ -225,7 +230,12 @@ impl Coordinator {
         if let Some(written) = fast_path::write(self, &operations, asker.acks).await {
             return written;
         }
-        let (all_ended, waits) = match InFlightBatch::start(self, operations, &asker, forwarding, deadline, avoid) {
+        let (forwarding, first_homes) = match forwarding {
+            Some(forwarding) => (forwarding, self.first_homes.assign(&operations, avoid, deadline).await),
+            None => (Forwarding::Never, Assignment::default()),
+        };
+        let started = InFlightBatch::start(self, operations, &asker, forwarding, deadline, (first_homes, avoid));
+        let (all_ended, waits) = match started {
             Started::Over(ended) => (ended, Waits::default()),
             Started::Going(in_flight) => {
                 in_flight.ended().await;

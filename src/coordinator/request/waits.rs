@@ -58,6 +58,13 @@ pub struct Times {
     pub waits: Waits,
 }
 
+impl Times {
+    /// The times of a batch that took no time.
+    pub fn at(now: Instant) -> Times {
+        Times { begun: now, ended: now, waits: Waits::default() }
+    }
+}
+
 /// What an operation was brought on by.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Cause {

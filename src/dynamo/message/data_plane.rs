@@ -33,9 +33,11 @@ pub enum RequestKind {
     Put = 9,
     /// What differs of a long collection: [`super::reconcile`].
     Reconcile = 10,
+    /// A node's status, and a lease: [`super::probe`]. Release 36286b7 does not know it.
+    Probe = 11,
 }
 
-const ALL: [RequestKind; 11] = [
+const ALL: [RequestKind; 12] = [
     RequestKind::Replicate,
     RequestKind::Forward,
     RequestKind::Count,
@@ -47,6 +49,7 @@ const ALL: [RequestKind; 11] = [
     RequestKind::Keys,
     RequestKind::Put,
     RequestKind::Reconcile,
+    RequestKind::Probe,
 ];
 
 impl RequestKind {

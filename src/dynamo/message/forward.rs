@@ -1,5 +1,5 @@
-//! Forwarded operations: a node that is not a home node of a key passes them to another coordinator (Dynamo paper
-//! §4.5). An operation is forwarded at most once.
+//! Forwarded operations: a node passes them to a home node of their key (section 4.5 of the Dynamo paper). That node
+//! forwards them again only if it knows that another node is the key's first home.
 //!
 //! ```text
 //! request   0 (data), 1 (forward), then until the end, for each operation:
@@ -307,7 +307,7 @@ fn read_operation(reader: &mut Reader<'_>) -> Result<Operation, Damaged> {
         }
         _ => return Err(Damaged::Malformed("act")),
     };
-    Ok(Operation { key, kind, r, w })
+    Ok(Operation { key, kind, r, w, is_for_write: false })
 }
 
 fn read_counted(reader: &mut Reader<'_>) -> Result<Counted, Damaged> {
@@ -451,8 +451,10 @@ mod tests {
             })),
         ];
         let key = StorageKey::new(1, b"key").unwrap();
-        let operations: Vec<Operation> =
-            acts.into_iter().map(|kind| Operation { key: key.clone(), kind, r: None, w: Some(2) }).collect();
+        let operations: Vec<Operation> = acts
+            .into_iter()
+            .map(|kind| Operation { key: key.clone(), kind, r: None, w: Some(2), is_for_write: false })
+            .collect();
         let body = Bytes::from(request_body(operations.iter()));
         let read = read_request(&body.slice(2..)).unwrap();
         assert_eq!(format!("{read:?}"), format!("{operations:?}"));

@@ -1,5 +1,5 @@
-//! Operations and their outcomes: the interface between commands and the coordinator. A node that is not a home node of
-//! a key forwards the same operations, at most once, to a node that is.
+//! Operations and their outcomes: the interface between commands and the coordinator. Nodes also forward them to
+//! other coordinators.
 
 use crate::domain::causality::Context;
 use crate::domain::collection::{EncodedReply, Held, Kind, Member, Request, Write};
@@ -11,6 +11,7 @@ use crate::domain::object::value::Metadata;
 use crate::domain::object::watch_version::WatchVersion;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 
 /// One thing to do with one key.
 #[derive(Clone, Debug)]
@@ -23,6 +24,33 @@ pub struct Operation {
     pub r: Option<u8>,
     /// W for this operation; `None`: the database's.
     pub w: Option<u8>,
+    /// Whether this is a read from which a command decides what to write. It is not sent to other nodes.
+    pub is_for_write: bool,
+}
+
+impl Operation {
+    /// Whether it runs at the key's [first home](crate::dynamo::first_home), or has to read that node's copy.
+    pub fn needs_first_home(&self) -> bool {
+        self.is_for_write || self.kind.depends_on_state()
+    }
+
+    /// Appends the amounts or commands of a later operation to this one, if both can run as one. Returns their
+    /// positions, for [`Outcome::take_part`].
+    pub fn absorb(&mut self, later: &mut Operation) -> Option<Range<usize>> {
+        if (&self.key, self.r, self.w) != (&later.key, later.r, later.w) {
+            return None;
+        }
+        let start = self.kind.parts();
+        match (&mut self.kind, &mut later.kind) {
+            (OperationKind::Increment(amounts), OperationKind::Increment(more)) => amounts.extend_from_slice(more),
+            (OperationKind::Edit(edit), OperationKind::Edit(more)) => match (&mut edit.work, &mut more.work) {
+                (Work::Run(requests), Work::Run(more)) => requests.append(more),
+                _ => return None,
+            },
+            _ => return None,
+        }
+        Some(start..self.kind.parts())
+    }
 }
 
 /// What to do with a key.
@@ -89,7 +117,7 @@ pub enum Work {
         /// What was seen.
         seen: Context,
     },
-    /// Set the expiry of a collection. Where the key holds a string the outcome is [`Outcome::Raced`].
+    /// Set the key's expiry. If the key holds a string, a node of release 36286b7 answers [`Outcome::Raced`].
     Expire(NewExpiry),
 }
 
@@ -226,6 +254,18 @@ impl OperationKind {
         }
     }
 
+    /// The number of its amounts or commands.
+    pub fn parts(&self) -> usize {
+        match self {
+            OperationKind::Increment(amounts) => amounts.len(),
+            OperationKind::Edit(edit) => match &edit.work {
+                Work::Run(requests) => requests.len(),
+                Work::Write { .. } | Work::Settle { .. } | Work::Expire(_) => 1,
+            },
+            _ => 1,
+        }
+    }
+
     /// Whether it changes nothing.
     pub fn is_read(&self) -> bool {
         matches!(
@@ -318,6 +358,24 @@ pub enum Outcome {
 }
 
 impl Outcome {
+    /// Takes the outcome of some amounts or commands of a [combined](Operation::absorb) operation.
+    pub fn take_part(&mut self, part: Range<usize>) -> Outcome {
+        match self {
+            Outcome::Counted(counted) => {
+                let numbers = counted.numbers.get(part).into_iter().flatten().copied().collect();
+                Outcome::Counted(Box::new(Counted { numbers, context: counted.context.clone(), entry: counted.entry }))
+            }
+            Outcome::Edited(edited) if edited.result.replies().len() == part.len() => {
+                std::mem::replace(self, Outcome::Raced)
+            }
+            Outcome::Edited(edited) => {
+                let own = edited.result.replies_mut().get_mut(part).unwrap_or_default();
+                Outcome::told(own.iter_mut().map(|reply| std::mem::replace(reply, Ok(Bytes::new()))).collect())
+            }
+            outcome => outcome.clone(),
+        }
+    }
+
     /// That of commands which have changed nothing.
     pub fn told(told: Vec<EncodedReply>) -> Outcome {
         Outcome::Edited(Box::new(Edited { result: EditResult::Replies(told), context: Context::new(), entry: None }))

@@ -81,6 +81,8 @@ pub struct Get<V = Bytes> {
     fallback_copies: Vec<(u16, Object<V>)>,
     used_fallbacks: bool,
     needs_home: bool,
+    /// A replica that is waited for even if R others have answered.
+    awaited: Option<u16>,
     me: u16,
 }
 
@@ -101,6 +103,7 @@ impl<V: Value> Get<V> {
             fallback_copies: Vec::new(),
             used_fallbacks: false,
             needs_home: false,
+            awaited: None,
             me,
         };
         let mut asks = Asks::new();
@@ -191,6 +194,11 @@ impl<V: Value> Get<V> {
         self.needs_home = true;
     }
 
+    /// From now on, the read is not won before this replica has answered or failed, if it was asked.
+    pub fn wait_for(&mut self, node: u16) {
+        self.awaited = Some(node);
+    }
+
     /// A replica is up but cannot show its copy. If it is a home node, writes went to it and not to a fallback node, so
     /// fallback nodes alone would report the key as absent. Call [`Get::failed`] next.
     pub fn unreadable(&mut self, node: u16) {
@@ -240,6 +248,9 @@ impl<V: Value> Get<V> {
 
     /// How it stands.
     pub fn verdict(&self) -> Verdict {
+        if self.awaited.and_then(|node| self.position(node)).is_some_and(|at| self.states[at] == State::Asked) {
+            return Verdict::Pending;
+        }
         let answered = self.answers();
         if self.lacks_home() {
             let is_awaited = |(candidate, state): (&Candidate, &State)| candidate.home && *state == State::Asked;

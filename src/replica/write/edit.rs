@@ -264,9 +264,11 @@ impl RecordEdit<'_> {
     }
 
     fn expire(&mut self, expiry: NewExpiry) -> Result<(), NotStored> {
-        let Some(shown) = self.object.shown(self.now_ms) else { return Ok(()) };
+        if self.object.shown(self.now_ms).is_none() {
+            return Ok(());
+        }
         let at = expiry.at(self.object.expiry(self.now_ms), self.replica.clock.now_ms());
-        let at = at.filter(|_| shown.kind().is_some()).ok_or(NotStored::Raced)?;
+        let at = at.ok_or(NotStored::Raced)?;
         let hlc = self.replica.timestamp(self.now_ms, self.object.highest())?;
         self.object.expire(self.now_ms, hlc, at);
         // By the context WAIT knows who has it.

@@ -383,6 +383,7 @@ fn look_first(operations: Operations, then: Then, trace: &Arc<Mutex<Trace>>) -> 
         kind: OperationKind::Probe,
         r: operation.r,
         w: operation.w,
+        is_for_write: false,
     };
     let looks: Operations = operations.iter().map(look).collect();
     let trace = trace.clone();

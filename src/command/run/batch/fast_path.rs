@@ -19,7 +19,7 @@ use crate::command::run::collection;
 use crate::command::table::execution::FastPath;
 use crate::command::table::{self, Entry, Found, flag};
 use crate::coordinator::Asker;
-use crate::coordinator::request::fast_path;
+use crate::coordinator::request::fast_path_switch;
 use crate::coordinator::request::waits::{Times, Waits};
 use crate::domain::key::{KEY_BYTES_MAX, StorageKey};
 use crate::dynamo::message::operation::{Basis, Operation, OperationKind, Outcome, Put};
@@ -33,7 +33,8 @@ use tokio::time::Instant;
 
 /// The command that all requests repeat, and its fast path; `None` if they must take the general path.
 pub fn only(server: &Server, session: &Session, requests: &[Request]) -> Option<(&'static Entry, FastPath)> {
-    let is_plain = fast_path::is_open() && is_plain_session(session) && !server.pause.is_on() && !server.is_loading();
+    let is_plain =
+        fast_path_switch::is_open() && is_plain_session(session) && !server.pause.is_on() && !server.is_loading();
     let (entry, path) = if is_plain { common(requests)? } else { return None };
     let is_paged = |request: &Request| {
         let database = server.coordinator.databases().stored(session.database);
@@ -125,7 +126,13 @@ fn operation(session: &Session, request: &Request, path: FastPath) -> Operation 
             OperationKind::Put(Put { value: Some(value.clone()), expiry: None, basis: Basis::Local, id: None })
         }
     };
-    Operation { key: StorageKey::any(session.stored(), &request.arguments[1]), kind, r: session.r, w: session.w }
+    Operation {
+        key: StorageKey::any(session.stored(), &request.arguments[1]),
+        kind,
+        r: session.r,
+        w: session.w,
+        is_for_write: false,
+    }
 }
 
 fn count(

@@ -3,7 +3,7 @@ use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::counter::{Entry, Numbers};
-use crate::dynamo::message::operation::{Basis, Put};
+use crate::dynamo::message::operation::{Basis, Counted, Put};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use proptest::prelude::*;
@@ -69,11 +69,11 @@ fn key(number: u8) -> StorageKey {
 
 fn put(number: u8, value: u64, basis: Basis) -> Operation {
     let put = Put { value: Some(Bytes::from(value.to_string())), expiry: None, basis, id: None };
-    Operation { key: key(number), kind: OperationKind::Put(put), r: None, w: None }
+    Operation { key: key(number), kind: OperationKind::Put(put), r: None, w: None, is_for_write: false }
 }
 
 fn get(number: u8) -> Operation {
-    Operation { key: key(number), kind: OperationKind::Get, r: None, w: None }
+    Operation { key: key(number), kind: OperationKind::Get, r: None, w: None, is_for_write: false }
 }
 
 /// What a read saw: the fake store answers with the value as an HLC in a context of one entry.
@@ -151,7 +151,7 @@ impl Host for Fake {
             }
             Order::Add(to, amount) => {
                 let kind = OperationKind::Increment([amount.into()].into_iter().collect());
-                let operation = Operation { key: key(to), kind, r: None, w: None };
+                let operation = Operation { key: key(to), kind, r: None, w: None, is_for_write: false };
                 let then = Then::Plain(|outcomes, _| Reply::Integer(after(&outcomes[0])));
                 (Step::Ask([operation].into_iter().collect(), then), false)
             }

@@ -95,5 +95,11 @@ fn operation(session: &Session, requests: &[Request], (entry, path): (&Entry, Fa
         }
         _ => Edit::kind(Work::Run(group.iter().map(arguments).map(request).collect())),
     };
-    Operation { key: StorageKey::any(session.stored(), &arguments(&group[0])[1]), kind, r: session.r, w: session.w }
+    Operation {
+        key: StorageKey::any(session.stored(), &arguments(&group[0])[1]),
+        kind,
+        r: session.r,
+        w: session.w,
+        is_for_write: false,
+    }
 }

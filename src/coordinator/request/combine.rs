@@ -1,0 +1,142 @@
+//! Request combining: writes of different connections to one busy key share a quorum round.
+//!
+//! While a small increment or edit of a key is in flight from this node, later ones gather in a group. The group runs as
+//! one operation, with one read, one stored record and one frame per replica, as a pipeline of one connection does.
+//!
+//! # Contract
+//! - A write to a key that is not busy starts at once.
+//! - A group starts when any round of its key ends, and after [`GATHERING_MAX`] at the latest.
+//! - The members of a group succeed or fail together, apart from the errors of individual commands.
+
+use super::acks::AckLog;
+use super::waits::Times;
+use crate::coordinator::{Asker, Coordinator};
+use crate::domain::key::StorageKey;
+use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome, Work};
+use foldhash::HashMap;
+use parking_lot::Mutex;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
+
+/// The longest wait for an earlier round, which may be stuck at a node that has stopped.
+const GATHERING_MAX: Duration = Duration::from_millis(5);
+
+/// The most connections in a group.
+const MEMBERS_MAX: usize = 128;
+
+/// Larger edits run by themselves, under their connection's memory budget.
+const EDIT_BYTES_MAX: usize = 1024;
+
+type Ran = (Outcome, Times, Arc<AckLog>);
+
+/// The keys that have combinable writes in flight.
+#[derive(Default)]
+pub struct BusyKeys(Mutex<HashMap<StorageKey, BusyKey>>);
+
+#[derive(Default)]
+struct BusyKey {
+    /// The rounds in flight, including the group. The entry is removed when this reaches zero.
+    rounds: usize,
+    group: Option<Group>,
+    /// Dropped to start the group.
+    start: Option<oneshot::Sender<()>>,
+}
+
+struct Group {
+    operation: Operation,
+    /// Each connection's part of the operation.
+    members: Vec<(Range<usize>, oneshot::Sender<Ran>)>,
+}
+
+/// Counts a round until it is dropped.
+struct Round<'a> {
+    keys: &'a BusyKeys,
+    key: StorageKey,
+}
+
+impl Drop for Round<'_> {
+    fn drop(&mut self) {
+        let mut keys = self.keys.0.lock();
+        let Some(busy) = keys.get_mut(&self.key) else { return };
+        (busy.rounds, busy.start) = (busy.rounds - 1, None);
+        if busy.rounds == 0 {
+            keys.remove(&self.key);
+        }
+    }
+}
+
+impl Coordinator {
+    /// Whether a batch of this one operation gains from being combined with others.
+    pub(super) fn is_combinable(&self, operation: &Operation) -> bool {
+        let is_small = match &operation.kind {
+            OperationKind::Edit(edit) => {
+                matches!(edit.work, Work::Run(_)) && edit.seen.is_none() && edit.bytes() <= EDIT_BYTES_MAX
+            }
+            kind => matches!(kind, OperationKind::Increment(_)),
+        };
+        is_small && self.glance().nodes.len() > 1
+    }
+
+    /// Runs a [combinable](Coordinator::is_combinable) operation.
+    pub(super) async fn run_combined(
+        self: &Arc<Self>,
+        operation: Operation,
+        asker: Asker<'_>,
+    ) -> (Vec<Outcome>, Times) {
+        let begun = Instant::now();
+        match self.join_group(operation) {
+            Ok(ran) => {
+                let lost = || (Outcome::Failed(Failure::ForwardLost), Times::at(Instant::now()), Arc::default());
+                let (outcome, times, acks) = ran.await.unwrap_or_else(|_| lost());
+                asker.acks.inspect(|own| own.include(&acks));
+                (vec![outcome], Times { begun, ..times })
+            }
+            Err(operation) => {
+                let _round = Round { keys: &self.busy_keys, key: operation.key.clone() };
+                self.run_from(vec![operation], asker, begun).await
+            }
+        }
+    }
+
+    /// Adds the operation to its key's group. If it has to run by itself, counts a round for it and returns it.
+    fn join_group(self: &Arc<Self>, mut operation: Operation) -> Result<oneshot::Receiver<Ran>, Operation> {
+        let mut keys = self.busy_keys.0.lock();
+        let busy = keys.entry(operation.key.clone()).or_default();
+        if let Some(group) = busy.group.as_mut().filter(|group| group.members.len() < MEMBERS_MAX)
+            && let Some(part) = group.operation.absorb(&mut operation)
+        {
+            let (member, ran) = oneshot::channel();
+            group.members.push((part, member));
+            return Ok(ran);
+        }
+        busy.rounds += 1;
+        if busy.rounds == 1 || busy.group.is_some() {
+            return Err(operation);
+        }
+        let ((member, ran), (start, started)) = (oneshot::channel(), oneshot::channel());
+        // A task of its own, so that the group does not depend on any one connection staying open.
+        tokio::spawn(self.clone().run_group(operation.key.clone(), started));
+        busy.group = Some(Group { members: vec![(0..operation.kind.parts(), member)], operation });
+        busy.start = Some(start);
+        Ok(ran)
+    }
+
+    async fn run_group(self: Arc<Self>, key: StorageKey, started: oneshot::Receiver<()>) {
+        let round = Round { keys: &self.busy_keys, key };
+        let _ = timeout(GATHERING_MAX, started).await;
+        let group = self.busy_keys.0.lock().get_mut(&round.key).and_then(|busy| busy.group.take());
+        let Some(Group { operation, members }) = group else { return };
+        let (acks, read_budget) = (Arc::new(AckLog::default()), self.read_budget());
+        let asker = Asker { acks: Some(&acks), read_budget: Some(&read_budget), takes_packed: false };
+        let (mut outcomes, times) = self.run_from(vec![operation], asker, Instant::now()).await;
+        drop(round);
+        let mut outcome = outcomes.pop().unwrap_or(Outcome::Failed(Failure::ForwardLost));
+        for (part, member) in members {
+            // The connection may have closed; its write stands.
+            let _ = member.send((outcome.take_part(part), times, acks.clone()));
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! Decides how one operation runs. This is a pure function of the operation, the state of its key and the view.
+//!
+//! | Operation | Runs at |
+//! |---|---|
+//! | a write that depends on the key's state, and everything else on that key in the same batch | the first home |
+//! | anything that follows a forwarded write of its key | the node that got that write |
+//! | a command on part of a paged collection | the first reachable home node, which is never behind |
+//! | any other write | here, or at the fastest home node if this node is not a home node or cannot write |
+//! | any other read | here, unless too few home nodes are reachable |
+
+use super::route::{Forwarding, Route, first_reachable_home, homes, is_alone, policy, reaches, route_of};
+use crate::coordinator::first_homes::FirstHome;
+use crate::dynamo::message::operation::{Operation, OperationKind};
+use crate::dynamo::quorum::{Candidates, get};
+use crate::membership::view::View;
+
+/// What this node knows about the key of an operation.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct KeyFacts {
+    /// The key's first home, if the batch needs one.
+    pub first_home: Option<FirstHome>,
+    /// The node that has the connection's previous write, if others may not have it yet.
+    pub followed: Option<u16>,
+    /// Whether this node is a home node, and the operation can use its index of a paged collection.
+    pub uses_index: bool,
+    /// Whether this node's copy is incomplete, or this node cannot store the write.
+    pub is_unable: bool,
+    /// Whether [`Plan::ReadLocal`] has failed.
+    pub local_read_failed: bool,
+}
+
+/// How an operation runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Plan {
+    /// Answer from this node's copy.
+    ReadLocal,
+    /// Read from R replicas.
+    Read {
+        /// The nodes that may be asked.
+        candidates: Candidates,
+        /// A replica whose response is needed.
+        including: Option<u16>,
+        /// Whether a replica with a large value should have the read forwarded to it rather than send the value.
+        may_forward: bool,
+    },
+    /// Answer from this node's copy if R replicas confirm it, and otherwise forward the read.
+    ConfirmLocal {
+        /// The nodes that may be asked.
+        candidates: Candidates,
+        /// The node to forward it to.
+        first: u16,
+    },
+    /// Write to W replicas.
+    Write(Candidates),
+    /// Change this node's copy, which is the only one.
+    WriteAlone(Candidates),
+    /// Read from R replicas, change the result, and write it to W replicas.
+    ReadThenWrite(Candidates),
+    /// Send the operation to another coordinator.
+    Forward(u16),
+}
+
+/// Plans an operation. `avoid` lists the nodes that have just refused it.
+pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: Forwarding, avoid: &[u16]) -> Plan {
+    let (key, policy, me) = (&operation.key, policy(view, operation), view.me as u16);
+    let is_read = operation.kind.is_read();
+    let (first, including) = match facts.first_home {
+        Some(FirstHome::Runs(node)) => (Some(node), None),
+        Some(FirstHome::IsRead(node)) if operation.is_for_write => (None, Some(node)),
+        _ => (None, None),
+    };
+    if let Some(node) = first.or(facts.followed).filter(|node| *node != me) {
+        return Plan::Forward(node);
+    }
+    if !facts.local_read_failed && reads_locally(operation, view) {
+        return Plan::ReadLocal;
+    }
+    let may_leave = forwarding == Forwarding::Once && first.is_none();
+    if may_leave
+        && facts.uses_index
+        && policy.quorums_overlap()
+        && let Some(first) = including.or_else(|| first_reachable_home(view, key, policy.n, avoid))
+        && first != me
+    {
+        return match route_of(view, key, policy.n, Forwarding::Never, avoid, false) {
+            Route::Here(candidates) if is_read && including.is_none() && !facts.is_unable => {
+                Plan::ConfirmLocal { candidates, first }
+            }
+            _ => Plan::Forward(first),
+        };
+    }
+    let has_quorum = is_read && reaches(view, key, policy, avoid);
+    // Home nodes may have refused a forwarded read only for lack of memory. Avoiding too many of them would leave the
+    // read to fallback nodes, which do not have the key, so they are asked for their copies instead.
+    let asks_all_homes = is_read && !has_quorum && !avoid.is_empty();
+    // Any node can count a read, which takes fewer messages than a second coordinator would.
+    let counts_here = has_quorum && (!facts.is_unable || including.is_some());
+    let forwarding = if may_leave && !asks_all_homes && !counts_here { Forwarding::Once } else { Forwarding::Never };
+    let avoid = if asks_all_homes { &[] } else { avoid };
+    let candidates = match route_of(view, key, policy.n, forwarding, avoid, facts.is_unable) {
+        Route::Here(candidates) => candidates,
+        Route::At(node) => return Plan::Forward(node),
+    };
+    match &operation.kind {
+        _ if is_read => Plan::Read { candidates, including, may_forward: may_leave && counts_here },
+        OperationKind::Put(_) | OperationKind::Expire { .. } => Plan::Write(candidates),
+        _ if (facts.uses_index || !facts.is_unable) && changes_alone(operation, view) => Plan::WriteAlone(candidates),
+        _ => Plan::ReadThenWrite(candidates),
+    }
+}
+
+/// Whether the operation is a read that needs only this node's copy.
+pub fn reads_locally(operation: &Operation, view: &View) -> bool {
+    operation.kind.is_read() && {
+        let policy = policy(view, operation);
+        let needs_first_home = operation.is_for_write && policy.n > 1 && policy.quorums_overlap();
+        !needs_first_home && get::needs_only(view.me as u16, homes(view, &operation.key, policy.n), policy.r)
+    }
+}
+
+/// Whether the operation is an increment or an edit that needs no read, because this node has the only copy.
+pub fn changes_alone(operation: &Operation, view: &View) -> bool {
+    let changes = match &operation.kind {
+        OperationKind::Edit(edit) => edit.goes_by_index(),
+        kind => matches!(kind, OperationKind::Increment(_)),
+    };
+    changes && is_alone(view, &operation.key, policy(view, operation).n)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::domain::key::StorageKey;
+    use crate::dynamo::message::operation::{Basis, Put};
+
+    /// Plans an operation at the node that has `place` in the key's preference list, and names nodes by their places.
+    fn planned(place: usize, command: &str, facts: impl Fn(&[u16]) -> KeyFacts, forwarding: Forwarding) -> String {
+        let view = View::five();
+        let list = |key: &StorageKey| view.ring.preference(view.ring.partitions().of(key.token())).to_vec();
+        let key = (0..=u8::MAX).map(|at| StorageKey::new(0, &[at]).unwrap()).find(|key| list(key)[place] == 0).unwrap();
+        let nodes = list(&key);
+        let kind = match command {
+            "set" => OperationKind::Put(Put { value: None, expiry: None, basis: Basis::Local, id: None }),
+            "incr" => OperationKind::Increment([1].into_iter().collect()),
+            _ => OperationKind::GetString,
+        };
+        let (r, is_for_write) = (command.ends_with("R 1").then_some(1), command.starts_with("getset"));
+        let operation = Operation { key, kind, r, w: Some(3), is_for_write };
+        let place = |node: u16| nodes.iter().position(|other| *other == node).unwrap();
+        match plan(&operation, facts(&nodes), &view, forwarding, &[]) {
+            Plan::ReadLocal => "local".to_owned(),
+            Plan::Read { including: Some(node), .. } => format!("read with {}", place(node)),
+            Plan::Read { .. } => "read".to_owned(),
+            Plan::ConfirmLocal { first, .. } => format!("confirm or {}", place(first)),
+            Plan::Write(_) => "write".to_owned(),
+            Plan::WriteAlone(_) => "alone".to_owned(),
+            Plan::ReadThenWrite(_) => "read, write".to_owned(),
+            Plan::Forward(node) => format!("to {}", place(node)),
+        }
+    }
+
+    #[test]
+    fn routes() {
+        use Forwarding::{Never, Once};
+        type Facts = fn(&[u16]) -> KeyFacts;
+        let plain: Facts = |_| KeyFacts::default();
+        let runs: Facts = |nodes| KeyFacts { first_home: Some(FirstHome::Runs(nodes[0])), ..KeyFacts::default() };
+        let is_read: Facts = |nodes| KeyFacts { first_home: Some(FirstHome::IsRead(nodes[0])), ..KeyFacts::default() };
+        let follows: Facts = |nodes| KeyFacts { followed: Some(nodes[2]), ..KeyFacts::default() };
+        let paged: Facts = |_| KeyFacts { uses_index: true, ..KeyFacts::default() };
+        let unable: Facts = |_| KeyFacts { is_unable: true, ..KeyFacts::default() };
+        for (place, command, facts, forwarding, expected) in [
+            (1, "set", plain, Once, "write"),
+            (4, "set", plain, Once, "to 0"),
+            (4, "set", plain, Never, "write"),
+            (0, "set", unable, Once, "to 1"),
+            (1, "set", follows, Once, "to 2"),
+            (1, "set", runs, Once, "to 0"),
+            (0, "incr", runs, Once, "read, write"),
+            (1, "incr", runs, Once, "to 0"),
+            (1, "incr", runs, Never, "to 0"),
+            (1, "incr", plain, Once, "read, write"),
+            (1, "get", plain, Once, "read"),
+            (4, "get", plain, Once, "read"),
+            (1, "get", runs, Once, "to 0"),
+            (1, "get", is_read, Once, "read"),
+            (1, "get R 1", plain, Once, "local"),
+            (4, "get R 1", plain, Once, "read"),
+            (1, "get", paged, Once, "confirm or 0"),
+            (0, "get", paged, Once, "read"),
+            (1, "get", paged, Never, "read"),
+            (1, "getset", is_read, Once, "read with 0"),
+            (1, "getset R 1", is_read, Once, "read with 0"),
+        ] {
+            assert_eq!(planned(place, command, facts, forwarding), expected, "{command} at {place}");
+        }
+    }
+}

@@ -1,0 +1,314 @@
+//! Pairwise leases that give each key one *first home*: the node that runs all writes that depend on the key's state.
+//!
+//! The first home is the first available node in the key's preference list. Two nodes that know each other's
+//! [`Status`] therefore agree on which of them comes first for every key, and they only have to keep that knowledge
+//! current. Before a node runs such a write, it needs a lease from every other home node of the key. A node grants a
+//! lease once it has recorded the sender's status and has finished the writes that it started under an older one.
+//!
+//! # Contract
+//! - Two nodes never run writes of one key at the same time, as long as they answer each other's probes in time.
+//! - A node that is unreachable, or silent for the timeout, is skipped. Writes then continue without mutual exclusion,
+//!   and merge like any concurrent writes.
+//! - Leases are requested on demand and renewed while they are in use, so an idle cluster sends no probes.
+//! - Each node measures only durations on its own clock.
+
+use crate::domain::causality::NodeTag;
+use crate::dynamo::message::probe::{Probe, ProbeReply, Status};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How often a driver reports the time that a probe has waited, and how soon a refused probe is repeated.
+pub const TICK: Duration = Duration::from_millis(5);
+
+/// A node that has not answered for this long is named in probes to other nodes.
+const SUSPECT_AFTER: Duration = Duration::from_millis(15);
+
+/// A home node of a key, as the membership sees it.
+#[derive(Clone, Copy, Debug)]
+pub struct Home {
+    /// The node.
+    pub tag: NodeTag,
+    /// Whether requests can be sent to it.
+    pub is_reachable: bool,
+    /// Whether it has announced that it is about to stop.
+    pub is_leaving: bool,
+}
+
+/// Where a write runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Choice {
+    /// At this node, which may be the caller.
+    At(NodeTag),
+    /// Anywhere, because no home node responds.
+    Anywhere,
+    /// Not known until a probe is answered or times out.
+    Wait,
+}
+
+/// Identifies the knowledge under which a write started. It rises whenever this node may have lost keys to another.
+pub type Generation = u64;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Standing {
+    Skipped,
+    Unknown,
+    Known { is_available: bool, is_granted: bool },
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Lease {
+    /// Never later than the timeout after the probe was sent, which is the earliest time that the peer skips this node.
+    until: Duration,
+    is_granted: bool,
+}
+
+#[derive(Debug, Default)]
+struct Peer {
+    status: Option<Status>,
+    /// Valid only for the current statuses of both nodes; cleared when either changes.
+    lease: Option<Lease>,
+    /// When the outstanding probe was sent, and this node's serial at that time. There is at most one.
+    probe: Option<(Duration, u64)>,
+    /// When the last probe ended.
+    probed_at: Option<Duration>,
+    /// How long the outstanding probe has waited since this node last granted the peer a lease.
+    waited: Duration,
+    is_silent: bool,
+    /// Whether this node has run a write without the peer's lease since it last granted it one.
+    was_skipped: bool,
+    /// The peer gets no lease while writes of an earlier generation are running.
+    needs_generation: Generation,
+    /// A peer that has never been probed may be up although its link is not, so it is not skipped before this time.
+    connects_by: Duration,
+}
+
+/// One node's leases. All times are measured from an arbitrary origin.
+#[derive(Debug)]
+pub struct Leases {
+    me: NodeTag,
+    status: Status,
+    timeout: Duration,
+    peers: BTreeMap<NodeTag, Peer>,
+    generation: Generation,
+    /// The number of running batches of each generation; never zero.
+    running: BTreeMap<Generation, usize>,
+    to_probe: Vec<NodeTag>,
+}
+
+impl Leases {
+    /// A node that holds no leases.
+    pub fn new(me: NodeTag, incarnation: u64, timeout: Duration) -> Leases {
+        Leases {
+            me,
+            status: Status { incarnation, ..Status::default() },
+            timeout,
+            peers: BTreeMap::new(),
+            generation: 0,
+            running: BTreeMap::new(),
+            to_probe: Vec::new(),
+        }
+    }
+
+    /// Sets how long a node may be silent before it is skipped.
+    pub fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout = timeout;
+    }
+
+    /// Forgets the nodes that are no longer members.
+    pub fn retain(&mut self, is_member: impl Fn(NodeTag) -> bool) {
+        self.peers.retain(|tag, _| is_member(*tag));
+    }
+
+    /// Updates this node's status. Call it before [`Leases::choose`] and [`Leases::probed`].
+    pub fn observe(&mut self, ring: u64, is_available: bool) {
+        if (self.status.ring, self.status.is_available) == (ring, is_available) {
+            return;
+        }
+        self.status = Status { serial: self.status.serial + 1, ring, is_available, ..self.status };
+        self.generation += 1;
+        for peer in self.peers.values_mut() {
+            (peer.lease, peer.needs_generation) = (None, self.generation);
+        }
+    }
+
+    /// Chooses the first home among `homes`, which are in preference order. `other_homes` are the key's home nodes in
+    /// the other ring during a ring change. A caller that `cannot_wait` any longer never gets [`Choice::Wait`].
+    pub fn choose(&mut self, homes: &[Home], other_homes: &[Home], now: Duration, cannot_wait: bool) -> Choice {
+        let (mut first, mut standby, mut lacks_lease) = (None, None, false);
+        for home in homes {
+            match self.standing(home, now) {
+                Standing::Skipped => {}
+                Standing::Known { is_available, is_granted } => {
+                    let place = if is_available { &mut first } else { &mut standby };
+                    place.get_or_insert(Choice::At(home.tag));
+                    lacks_lease |= !is_granted;
+                }
+                Standing::Unknown => {
+                    first.get_or_insert(Choice::Wait);
+                    lacks_lease = true;
+                }
+            }
+        }
+        let mut choice = first.or(standby).unwrap_or(Choice::Anywhere);
+        if choice == Choice::At(self.me) {
+            for home in other_homes {
+                lacks_lease |= self.standing(home, now).lacks_lease();
+            }
+            choice = if lacks_lease { Choice::Wait } else { choice };
+        }
+        let me = self.me;
+        for home in homes.iter().chain(other_homes).filter(|home| home.tag != me) {
+            match choice {
+                Choice::Wait if cannot_wait && self.standing(home, now).lacks_lease() => {
+                    let peer = self.peer(home.tag, now);
+                    (peer.is_silent, peer.connects_by) = (true, now);
+                }
+                Choice::Wait if home.is_reachable && self.suspects().next().is_some() => {
+                    self.probe_after(home.tag, SUSPECT_AFTER, now);
+                }
+                Choice::At(node) if node == me => {
+                    let peer = self.peer(home.tag, now);
+                    peer.was_skipped |= peer.is_silent || !home.is_reachable;
+                }
+                _ => {}
+            }
+        }
+        if choice == Choice::Wait && cannot_wait { self.choose(homes, other_homes, now, false) } else { choice }
+    }
+
+    /// Records that writes start here. Call it before anything else changes what [`Leases::choose`] has returned.
+    pub fn enter(&mut self) -> Generation {
+        *self.running.entry(self.generation).or_default() += 1;
+        self.generation
+    }
+
+    /// Records that the writes of one [`Leases::enter`] have their outcomes.
+    pub fn leave(&mut self, generation: Generation) {
+        match self.running.get_mut(&generation) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => drop(self.running.remove(&generation)),
+        }
+    }
+
+    /// The probes to send now. Each must end with a call of [`Leases::answered`].
+    pub fn take_probes(&mut self) -> Vec<(NodeTag, Probe)> {
+        let nodes = std::mem::take(&mut self.to_probe).into_iter();
+        nodes.map(|to| (to, Probe { status: self.status, suspects: self.suspects().collect() })).collect()
+    }
+
+    /// Answers a probe. `is_reachable` says whether this node can send requests to the sender.
+    pub fn probed(&mut self, from: NodeTag, is_reachable: bool, probe: &Probe, now: Duration) -> ProbeReply {
+        let is_current = self.learn(from, probe.status, now);
+        let me = self.me;
+        probe.suspects.iter().filter(|tag| **tag != me).for_each(|tag| self.probe_after(*tag, SUSPECT_AFTER, now));
+        let is_silent = self.peer(from, now).is_silent;
+        if is_silent {
+            self.probe_after(from, TICK, now);
+        }
+        if !is_current || is_silent || !is_reachable {
+            return ProbeReply { status: self.status, is_granted: false };
+        }
+        if std::mem::take(&mut self.peer(from, now).was_skipped) {
+            self.start_generation(from, now);
+        }
+        let oldest = self.running.keys().next().copied();
+        let peer = self.peer(from, now);
+        peer.waited = Duration::ZERO;
+        let is_granted = oldest.is_none_or(|oldest| oldest >= peer.needs_generation);
+        ProbeReply { status: self.status, is_granted }
+    }
+
+    /// Adds to the time that a probe has waited. The driver reports only time during which this node was running, so
+    /// that a node that was paused does not blame its peers. Returns whether the peer has just become silent.
+    pub fn waited(&mut self, tag: NodeTag, elapsed: Duration) -> bool {
+        let Some(peer) = self.peers.get_mut(&tag) else { return false };
+        peer.waited += elapsed;
+        peer.waited >= self.timeout && !std::mem::replace(&mut peer.is_silent, true)
+    }
+
+    /// Ends a probe; `None` if it failed.
+    pub fn answered(&mut self, from: NodeTag, reply: Option<ProbeReply>, now: Duration) {
+        let is_current = reply.is_some_and(|reply| self.learn(from, reply.status, now));
+        let (own, timeout) = (self.status, self.timeout);
+        let peer = self.peer(from, now);
+        let Some((sent_at, serial)) = peer.probe.take() else { return };
+        (peer.probed_at, peer.waited, peer.connects_by) = (Some(now), Duration::ZERO, now);
+        let Some(ProbeReply { status, is_granted }) = reply else {
+            (peer.is_silent, peer.lease) = (true, None);
+            return;
+        };
+        if is_current && serial == own.serial && status.ring == own.ring && now < sent_at + timeout {
+            // The second bound limits how long requests are still forwarded to a node that has stopped.
+            peer.lease = Some(Lease { until: (sent_at + timeout).min(now + timeout / 2), is_granted });
+            peer.is_silent = false;
+        }
+    }
+
+    fn standing(&mut self, home: &Home, now: Duration) -> Standing {
+        if home.tag == self.me {
+            let known = Standing::Known { is_available: self.status.is_available, is_granted: true };
+            return if home.is_reachable { known } else { Standing::Skipped };
+        }
+        let renew_after = self.timeout / 4;
+        let peer = self.peer(home.tag, now);
+        if !home.is_reachable {
+            return if now < peer.connects_by { Standing::Unknown } else { Standing::Skipped };
+        }
+        // A node that has announced its stop has a newer status, unless it is already unavailable.
+        let status = peer.status.filter(|status| !(status.is_available && home.is_leaving));
+        let standing = match status.zip(peer.lease.filter(|lease| now < lease.until)) {
+            _ if peer.is_silent => Standing::Skipped,
+            Some((Status { is_available, .. }, Lease { is_granted, .. })) => {
+                Standing::Known { is_available, is_granted }
+            }
+            None => Standing::Unknown,
+        };
+        self.probe_after(home.tag, if standing.lacks_lease() { TICK } else { renew_after }, now);
+        standing
+    }
+
+    /// Records a peer's status. Returns false if a later one is already known.
+    fn learn(&mut self, from: NodeTag, status: Status, now: Duration) -> bool {
+        let peer = self.peer(from, now);
+        if peer.status.is_some_and(|known| known.incarnation == status.incarnation && known.serial > status.serial) {
+            return false;
+        }
+        if peer.status.replace(status) != Some(status) {
+            peer.lease = None;
+            self.start_generation(from, now);
+        }
+        true
+    }
+
+    fn start_generation(&mut self, waiter: NodeTag, now: Duration) {
+        self.generation += 1;
+        self.peer(waiter, now).needs_generation = self.generation;
+    }
+
+    /// Probes a peer, unless a probe is outstanding or the last one ended less than `pause` ago.
+    fn probe_after(&mut self, tag: NodeTag, pause: Duration, now: Duration) {
+        let serial = self.status.serial;
+        let peer = self.peer(tag, now);
+        if peer.probe.is_none() && peer.probed_at.is_none_or(|at| now >= at + pause) {
+            peer.probe = Some((now, serial));
+            self.to_probe.push(tag);
+        }
+    }
+
+    fn suspects(&self) -> impl Iterator<Item = NodeTag> {
+        self.peers.iter().filter(|(_, peer)| !peer.is_silent && peer.waited >= SUSPECT_AFTER).map(|(tag, _)| *tag)
+    }
+
+    fn peer(&mut self, tag: NodeTag, now: Duration) -> &mut Peer {
+        self.peers.entry(tag).or_insert_with(|| Peer { connects_by: now + self.timeout, ..Peer::default() })
+    }
+}
+
+impl Standing {
+    fn lacks_lease(self) -> bool {
+        matches!(self, Standing::Unknown | Standing::Known { is_granted: false, .. })
+    }
+}
+
+#[cfg(test)]
+mod tests;

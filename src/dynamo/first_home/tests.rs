@@ -1,0 +1,172 @@
+//! Runs three lease machines over a network with random delays, and checks that at most one writes at a time.
+
+use super::*;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+const TIMEOUT: Duration = Duration::from_millis(200);
+const STEP: Duration = Duration::from_millis(1);
+
+enum Message {
+    Probe(Probe),
+    Reply(ProbeReply),
+}
+
+struct World {
+    random: StdRng,
+    now: Duration,
+    nodes: Vec<Leases>,
+    /// Each node's ring. Ring `r` puts node `r % 3` first.
+    rings: [u64; 3],
+    available: [bool; 3],
+    stopped: Option<usize>,
+    /// Arrival time, sender and receiver.
+    messages: Vec<(Duration, usize, usize, Message)>,
+    /// End time and node.
+    writes: Vec<(Duration, usize, Generation)>,
+    started: [usize; 3],
+}
+
+fn tag(node: usize) -> NodeTag {
+    NodeTag(node as u64)
+}
+
+impl World {
+    fn new(seed: u64) -> World {
+        World {
+            random: StdRng::seed_from_u64(seed),
+            now: Duration::ZERO,
+            nodes: (0..3).map(|node| Leases::new(tag(node), 1, TIMEOUT)).collect(),
+            rings: [0; 3],
+            available: [true; 3],
+            stopped: None,
+            messages: Vec::new(),
+            writes: Vec::new(),
+            started: [0; 3],
+        }
+    }
+
+    fn send(&mut self, from: usize, to: usize, message: Message) {
+        let delay = STEP * self.random.random_range(0..3u32) * self.random.random_range(0..4u32);
+        self.messages.push((self.now + delay, from, to, message));
+    }
+
+    fn choose(&mut self, node: usize, cannot_wait: bool) -> Choice {
+        let home = |at| Home { tag: tag((self.rings[node] as usize + at) % 3), is_reachable: true, is_leaving: false };
+        let homes = [0, 1, 2].map(home);
+        self.nodes[node].observe(self.rings[node], self.available[node]);
+        let choice = self.nodes[node].choose(&homes, &[], self.now, cannot_wait);
+        if choice == Choice::At(tag(node)) {
+            assert!(self.writes.iter().all(|write| write.1 == node), "two nodes write at {:?}", self.now);
+            let until = self.now + STEP * self.random.random_range(1..40u32);
+            self.writes.push((until, node, self.nodes[node].enter()));
+            self.started[node] += 1;
+        }
+        choice
+    }
+
+    fn step(&mut self) {
+        self.now += STEP;
+        let (now, stopped) = (self.now, self.stopped);
+        for (_, node, generation) in self.writes.extract_if(.., |write| write.0 <= now) {
+            self.nodes[node].leave(generation);
+        }
+        let due: Vec<_> = self.messages.extract_if(.., |sent| sent.0 <= now && Some(sent.2) != stopped).collect();
+        for (_, from, to, message) in due {
+            self.nodes[to].observe(self.rings[to], self.available[to]);
+            match message {
+                Message::Probe(probe) => {
+                    let reply = self.nodes[to].probed(tag(from), true, &probe, now);
+                    self.send(to, from, Message::Reply(reply));
+                }
+                Message::Reply(reply) => self.nodes[to].answered(tag(from), Some(reply), now),
+            }
+        }
+        for node in (0..3).filter(|node| Some(*node) != stopped) {
+            for (to, probe) in self.nodes[node].take_probes() {
+                self.send(node, to.0 as usize, Message::Probe(probe));
+            }
+            for peer in (0..3).map(tag) {
+                if self.nodes[node].peers.get(&peer).is_some_and(|peer| peer.probe.is_some()) {
+                    self.nodes[node].waited(peer, STEP);
+                }
+            }
+        }
+    }
+
+    /// Runs until `node` has a choice, and returns it with the time that it took.
+    fn settle(&mut self, node: usize) -> (Choice, Duration) {
+        let since = self.now;
+        loop {
+            match self.choose(node, false) {
+                Choice::Wait => self.step(),
+                choice => return (choice, self.now - since),
+            }
+            assert!(self.now < since + 10 * TIMEOUT, "node {node} waits forever");
+        }
+    }
+}
+
+#[test]
+fn one_node_writes_at_a_time_while_rings_and_availability_change() {
+    for seed in 0..20 {
+        let mut world = World::new(seed);
+        for _ in 0..5_000 {
+            let (node, newest) = (world.random.random_range(0..3usize), world.rings.into_iter().max().unwrap());
+            match world.random.random_range(0..400u32) {
+                0 => world.rings[node] = newest + 1,
+                1..3 => world.available[node] ^= true,
+                3..60 => world.rings[node] = newest,
+                _ => drop(world.choose(node, false)),
+            }
+            world.step();
+        }
+        assert!(world.started.iter().all(|count| *count > 0), "seed {seed}: {:?}", world.started);
+    }
+}
+
+#[test]
+fn the_next_home_takes_over_within_one_timeout_and_hands_the_role_back() {
+    let mut world = World::new(1);
+    assert_eq!(world.settle(2).0, Choice::At(tag(0)));
+    (0..1_000).for_each(|_| world.step());
+    world.stopped = Some(0);
+    let (forwarded, first) = world.settle(2);
+    let (ran, second) = world.settle(1);
+    assert_eq!([forwarded, ran], [Choice::At(tag(1)); 2]);
+    assert!(first >= TIMEOUT && first + second < TIMEOUT * 5 / 4, "{first:?} and {second:?}");
+    world.stopped = None;
+    assert_eq!(world.settle(0).0, Choice::At(tag(0)));
+    assert_eq!(world.settle(1).0, Choice::At(tag(0)));
+}
+
+#[test]
+fn a_paused_first_home_does_not_trust_its_old_leases() {
+    let mut world = World::new(2);
+    assert_eq!(world.settle(0).0, Choice::At(tag(0)));
+    world.stopped = Some(0);
+    assert_eq!(world.settle(1).0, Choice::At(tag(1)));
+    world.stopped = None;
+    assert_eq!(world.choose(0, false), Choice::Wait);
+}
+
+#[test]
+fn a_node_with_another_ring_is_skipped_once_the_caller_cannot_wait() {
+    let mut world = World::new(3);
+    world.rings[2] = 1;
+    for _ in 0..500 {
+        assert_eq!(world.choose(0, false), Choice::Wait);
+        world.step();
+    }
+    assert_eq!([true, false].map(|cannot_wait| world.choose(0, cannot_wait)), [Choice::At(tag(0)); 2]);
+}
+
+#[test]
+fn a_home_whose_link_has_never_been_up_is_given_time_to_connect() {
+    let mut leases = Leases::new(tag(1), 1, TIMEOUT);
+    leases.observe(0, true);
+    let homes = [0, 1].map(|node| Home { tag: tag(node), is_reachable: node == 1, is_leaving: false });
+    assert_eq!(leases.choose(&homes, &[], Duration::ZERO, false), Choice::Wait);
+    assert_eq!(leases.choose(&homes, &[], TIMEOUT, false), Choice::At(tag(1)));
+    assert_eq!(leases.choose(&homes[..1], &[], TIMEOUT, false), Choice::Anywhere);
+}

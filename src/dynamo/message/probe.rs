@@ -1,0 +1,66 @@
+//! Probes, with which nodes agree on the [first home](crate::dynamo::first_home) of each key.
+//!
+//! ```text
+//! request   0 (data), 11 (probe), a Probe (postcard)
+//! response  a ProbeReply (postcard); empty if the node is still starting
+//! ```
+
+use super::data_plane::{DATA, RequestKind};
+use crate::domain::causality::NodeTag;
+use crate::util::codec::Damaged;
+use serde::{Deserialize, Serialize};
+
+/// The facts about a node that decide for which keys it is the first home.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Status {
+    /// The node's start number.
+    pub incarnation: u64,
+    /// Rises with every change within an incarnation, so that a delayed message cannot undo a later one.
+    pub serial: u64,
+    /// The digest of the node's ring configuration.
+    pub ring: u64,
+    /// False while the node rebuilds, refuses writes or is about to stop.
+    pub is_available: bool,
+}
+
+/// Asks a node for its status and for a lease.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Probe {
+    /// The sender's status.
+    pub status: Status,
+    /// Nodes that are slow to answer the sender. The receiver probes them too, so that both timeouts run in parallel.
+    pub suspects: Vec<NodeTag>,
+}
+
+/// The response to a [`Probe`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProbeReply {
+    /// The responder's status.
+    pub status: Status,
+    /// Whether the responder has stopped writing the keys that the two statuses assign to the sender.
+    pub is_granted: bool,
+}
+
+impl Probe {
+    /// The body of the request.
+    pub fn body(&self) -> Vec<u8> {
+        postcard::to_extend(self, vec![DATA, RequestKind::Probe as u8]).unwrap_or_default()
+    }
+
+    /// Reads a request without its first two bytes.
+    pub fn read(body: &[u8]) -> Result<Probe, Damaged> {
+        postcard::from_bytes(body).map_err(|_| Damaged::Malformed("probe"))
+    }
+}
+
+impl ProbeReply {
+    /// The body of the response.
+    pub fn body(&self) -> Vec<u8> {
+        postcard::to_allocvec(self).unwrap_or_default()
+    }
+
+    /// Reads a response.
+    pub fn read(body: &[u8]) -> Option<ProbeReply> {
+        postcard::from_bytes(body).ok()
+    }
+}

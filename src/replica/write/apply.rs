@@ -1,0 +1,70 @@
+//! The coordinator's one entry point for a local write. It chooses between the packed, decoded and paged forms.
+
+use super::edit::Change;
+use super::increment::{Addition, Reading};
+use super::{Expiry, NotStored, Stored};
+use crate::domain::causality::NodeTag;
+use crate::domain::policy::Conflict;
+use crate::dynamo::message::operation::{Failure, Operation, OperationKind};
+use crate::replica::Replica;
+use crate::storage::commit::batch::Batch;
+
+/// What a write knows about the other replicas' copies.
+#[derive(Debug)]
+pub enum OtherCopies {
+    /// They were not read, or they hold no more of a paged collection than this node.
+    Unread,
+    /// A quorum read returned this.
+    Read(Reading),
+    /// There are none.
+    None,
+}
+
+impl Replica {
+    /// Applies a write to this node's copy. `home` is the home node that this node stands in for, if it is a fallback
+    /// node. [`NotStored::Lacks`] means that the other copies have to be read first.
+    pub fn apply(
+        &self,
+        batch: &mut Batch,
+        Operation { key, kind, .. }: &Operation,
+        others: OtherCopies,
+        (conflict, home): (Conflict, Option<NodeTag>),
+        now_ms: u64,
+    ) -> Result<Stored, NotStored> {
+        let uses_index = || match others {
+            OtherCopies::Unread => true,
+            OtherCopies::Read(_) => false,
+            OtherCopies::None => self.has_index(key),
+        };
+        match kind {
+            OperationKind::Put(put) => return self.put(batch, key, put, conflict, home, now_ms),
+            OperationKind::Edit(edit) if uses_index() => {
+                if let Some(stored) = self.edit_indexed(batch, key, edit, now_ms) {
+                    return stored;
+                }
+            }
+            OperationKind::Increment(_) if uses_index() && self.probe_indexed(key).is_some() => {
+                return Err(Failure::WrongType.into());
+            }
+            _ => {}
+        }
+        let reading = match others {
+            OtherCopies::Unread => None,
+            OtherCopies::Read(reading) => Some(reading),
+            OtherCopies::None => Some(Reading::own(self.gc_watermark())),
+        };
+        match (kind, reading) {
+            (OperationKind::Expire { at, seen }, reading) => {
+                let expiry = Expiry { seen, at: *at, reading: reading.as_ref().map(|reading| &reading.object) };
+                self.expire(batch, key, expiry, conflict, home, now_ms)
+            }
+            (OperationKind::Increment(amounts), Some(reading)) => {
+                self.increment(batch, key, Addition { amounts, reading }, conflict, home, now_ms)
+            }
+            (OperationKind::Edit(edit), Some(reading)) => {
+                self.edit(batch, key, Change { edit, reading }, conflict, home, now_ms)
+            }
+            _ => Err(NotStored::Lacks),
+        }
+    }
+}
