@@ -21,15 +21,15 @@ impl Replica {
     }
 
     /// About how many bytes a long collection has that was used lately; zero for all other keys.
-    pub fn long_bytes(&self, key: &StorageKey) -> usize {
-        self.store.long_bytes(key.as_bytes())
+    pub fn paged_bytes(&self, key: &StorageKey) -> usize {
+        self.store.paged_bytes(key.as_bytes())
     }
 
     /// About how much memory a large collection takes when it is read whole; 0 for other keys, and if this node does not know yet.
     pub fn decoded_bytes(&self, key: &StorageKey) -> usize {
         let is_loaded = self.has_index(key) && self.index_state(key) != IndexState::Cold;
         let by_index = || self.store.read_indexed(key.as_bytes(), |indexed| indexed.decoded_bytes()).ok().flatten();
-        is_loaded.then(by_index).flatten().unwrap_or_else(|| self.long_bytes(key))
+        is_loaded.then(by_index).flatten().unwrap_or_else(|| self.paged_bytes(key))
     }
 
     /// Returns when a key's index is at hand, if it is to have one.

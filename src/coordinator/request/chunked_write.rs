@@ -41,16 +41,16 @@ struct Rest {
 }
 
 /// Whether an operation is to be cut. One beyond the limits is not: it is refused whole.
-pub(super) fn is_long(operation: &Operation) -> bool {
+pub(super) fn needs_chunks(operation: &Operation) -> bool {
     let OperationKind::Edit(edit) = &operation.kind else { return false };
     let Edit { work: Work::Write { writes, .. }, is_atomic: false, .. } = &**edit else { return false };
     let [write @ Write::Replace(Held::Collection(Collection { members, .. }))] = &writes[..] else { return false };
     (WHOLE_MEMBERS_MAX + 1..=COLLECTION_MEMBERS_MAX).contains(&members.len()) && write.bytes() <= COLLECTION_BYTES_MAX
 }
 
-/// Leaves the first chunk in an operation that [is long](is_long), and gives the rest.
+/// Leaves the first chunk in an operation that [needs chunks](needs_chunks), and gives the rest.
 fn cut(operation: &mut Operation) -> Option<Rest> {
-    if !is_long(operation) {
+    if !needs_chunks(operation) {
         return None;
     }
     let OperationKind::Edit(edit) = &mut operation.kind else { return None };
@@ -90,7 +90,7 @@ impl Iterator for Rest {
 }
 
 impl Coordinator {
-    /// As [`Coordinator::run_from`], where something [is long](is_long).
+    /// As [`Coordinator::run_from`], where something [needs chunks](needs_chunks).
     pub(super) fn run_in_chunks<'a>(
         self: &'a Arc<Self>,
         mut operations: Vec<Operation>,

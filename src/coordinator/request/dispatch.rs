@@ -13,7 +13,7 @@ use crate::domain::collection::AccessPattern;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::object::digest::Digest;
-use crate::domain::object::record::SLOW_BYTES;
+use crate::domain::object::record::INLINE_COLLECTION_BYTES_MAX;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Length;
 use crate::domain::policy::Policy;
@@ -37,7 +37,7 @@ const HEDGE_DELAY_MIN: Duration = Duration::from_millis(1);
 
 /// A longer collection is sent to a fallback only for a write that needs one. The fallback has to be given all of it, and gives all of it back; a home that returns
 /// needs no more than what it has missed.
-const HINTED_BYTES_MAX: usize = 16 * SLOW_BYTES;
+const HINTED_BYTES_MAX: usize = 16 * INLINE_COLLECTION_BYTES_MAX;
 
 /// What the start of a batch gathers.
 pub struct Dispatch<'a> {
@@ -462,7 +462,9 @@ impl<'a> Dispatch<'a> {
     /// Whether a write changes some members of a collection that is [too long for a hint](HINTED_BYTES_MAX).
     fn spares_fallbacks(&self, key: &StorageKey, kind: &OperationKind) -> bool {
         let OperationKind::Edit(edit) = kind else { return false };
-        self.ctx.coordinator.replica.long_bytes(key) > HINTED_BYTES_MAX && !edit.work.deletes() && !edit.work.replaces()
+        self.ctx.coordinator.replica.paged_bytes(key) > HINTED_BYTES_MAX
+            && !edit.work.deletes()
+            && !edit.work.replaces()
     }
 
     /// Goes on with a write that a replica took for older than what it has settled.

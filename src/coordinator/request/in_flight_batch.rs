@@ -18,7 +18,7 @@ use crate::coordinator::{Asker, Coordinator};
 use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
-use crate::domain::object::record::SLOW_BYTES;
+use crate::domain::object::record::INLINE_COLLECTION_BYTES_MAX;
 use crate::dynamo::message::data::read_responses;
 use crate::dynamo::message::forward;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome, Work};
@@ -122,15 +122,15 @@ impl InFlightBatch {
                 dispatch.outbound.reserve(count);
             }
             // Before, for it may be deleted; and after, for it may not have been read yet.
-            let before = coordinator.replica.long_bytes(&operation.key);
-            reads_long |= before > SLOW_BYTES && matches!(operation.kind, OperationKind::Get);
+            let before = coordinator.replica.paged_bytes(&operation.key);
+            reads_long |= before > INLINE_COLLECTION_BYTES_MAX && matches!(operation.kind, OperationKind::Get);
             if let OperationKind::Edit(edit) = &operation.kind
                 && matches!(edit.work, Work::Write { .. })
             {
                 longest = longest.max(edit.bytes());
             }
             ops.push(dispatch.begin(at as u32, operation, &first_homes, forwarding, avoid));
-            longest = longest.max(if before > 0 { before } else { coordinator.replica.long_bytes(ops[at].key()) });
+            longest = longest.max(if before > 0 { before } else { coordinator.replica.paged_bytes(ops[at].key()) });
         }
         if dispatch.asks_nobody() && ops.iter().all(Op::is_decided) {
             return Started::Over(ops.iter_mut().map(Op::take).collect());

@@ -18,7 +18,7 @@ pub const SENT_BYTES_MAX: usize = 512 << 20;
 type Ran = (Vec<Outcome>, Times);
 
 impl Coordinator {
-    /// As [`Coordinator::run_from`], where something may come to nothing ([`is_long`]): nobody is asked about that. An error: nothing
+    /// As [`Coordinator::run_from`], where something may come to nothing ([`may_be_oversized`]): nobody is asked about that. An error: nothing
     /// does, and the operations are still to be run.
     pub(in crate::coordinator) fn run_others<'a>(
         self: &'a Arc<Self>,
@@ -42,7 +42,7 @@ impl Coordinator {
 }
 
 /// Whether it may come to nothing for its length.
-pub(in crate::coordinator) fn is_long(operation: &Operation) -> bool {
+pub(in crate::coordinator) fn may_be_oversized(operation: &Operation) -> bool {
     let value = if let OperationKind::Put(put) = &operation.kind { put.value.as_ref() } else { None };
     !operation.key.is_storable() || value.is_some_and(|value| value.len() > SENT_BYTES_MAX)
 }
@@ -50,7 +50,7 @@ pub(in crate::coordinator) fn is_long(operation: &Operation) -> bool {
 /// What comes of an operation that is too long; `None` if it is not.
 fn outcome(view: &View, operation: &Operation) -> Option<Outcome> {
     match operation.kind {
-        _ if !is_long(operation) => None,
+        _ if !may_be_oversized(operation) => None,
         OperationKind::Get | OperationKind::GetString | OperationKind::Ask(_) => Some(Outcome::Got(Object::default())),
         OperationKind::GetMetadata | OperationKind::Probe => Some(Outcome::GotMetadata(Box::default())),
         _ if !operation.key.is_storable() => Some(Outcome::Failed(Failure::KeyTooLong)),

@@ -99,14 +99,14 @@ impl Coordinator {
         asker: Asker<'_>,
         now: Instant,
     ) -> (Vec<Outcome>, Times) {
-        if operations.iter().any(oversized::is_long) {
+        if operations.iter().any(oversized::may_be_oversized) {
             match self.run_others(operations, asker, now).await {
                 Ok(ran) => return ran,
                 Err(all) => operations = all,
             }
         }
         let written = large_write_limiter::written_bytes(&operations);
-        if large_write_limiter::is_large(written) && operations.iter().any(chunked_write::is_long) {
+        if large_write_limiter::is_large(written) && operations.iter().any(chunked_write::needs_chunks) {
             return self.run_in_chunks(operations, asker, now).await;
         }
         let holder =

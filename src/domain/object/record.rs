@@ -123,11 +123,12 @@ pub fn packed_unchecked(record: &[u8]) -> Option<Packed<'_>> {
 }
 
 /// To look at all members of a longer one takes more than a few milliseconds: that is done on a thread that serves nobody, and without the key's lock.
-pub const SLOW_BYTES: usize = if cfg!(feature = "simulation") { 2 * PAGED_BYTES_MIN } else { 256 << 10 };
+pub const INLINE_COLLECTION_BYTES_MAX: usize =
+    if cfg!(feature = "simulation") { 2 * PAGED_BYTES_MIN } else { 256 << 10 };
 
-/// Whether these are the bytes of an object with members, and [many](SLOW_BYTES).
+/// Whether these are the bytes of an object with members, and [many](INLINE_COLLECTION_BYTES_MAX).
 pub fn is_slow_collection(object: &[u8]) -> bool {
-    object.len() > SLOW_BYTES && object[0] == VERSION_OF_MEMBERS
+    object.len() > INLINE_COLLECTION_BYTES_MAX && object[0] == VERSION_OF_MEMBERS
 }
 
 /// Whether it is the record of a long collection: one that has all members, or the root of their pages.

@@ -141,8 +141,8 @@ impl Store {
     }
 
     /// About how many bytes a long collection has that was used lately; zero for all other keys.
-    pub fn long_bytes(&self, key: &[u8]) -> usize {
-        self.shared.indexes.long_bytes(key)
+    pub fn paged_bytes(&self, key: &[u8]) -> usize {
+        self.shared.indexes.paged_bytes(key)
     }
 
     /// Makes the index of a long collection without holding the key's lock meanwhile; in vain if somebody changes the collection. Waits for who does so already.

@@ -312,7 +312,7 @@ impl Indexes {
         })
     }
 
-    pub(in crate::storage::commit) fn long_bytes(&self, key: &[u8]) -> usize {
+    pub(in crate::storage::commit) fn paged_bytes(&self, key: &[u8]) -> usize {
         if !self.may_have(key) {
             return 0;
         }
@@ -372,14 +372,14 @@ impl Indexes {
         drop(self.change(|slots| slots.put(key, Slot::DAMAGED)));
     }
 
-    /// A record was changed without its index; `long_bytes`: to a long collection of so many. Under the key's lock.
-    pub(in crate::storage::commit) fn changed(&self, key: &[u8], long_bytes: Option<usize>) {
-        if !self.may_have(key) && long_bytes.is_none() {
+    /// A record was changed without its index; `paged_bytes`: to a long collection of so many. Under the key's lock.
+    pub(in crate::storage::commit) fn changed(&self, key: &[u8], paged_bytes: Option<usize>) {
+        if !self.may_have(key) && paged_bytes.is_none() {
             return;
         }
         let index = self.change(|slots| {
             let before = slots.remove(key);
-            match (long_bytes, &before) {
+            match (paged_bytes, &before) {
                 (None, _) => None,
                 (Some(_), Some(Slot::Unfit(changes @ 1..))) => slots.put(key, Slot::Unfit(changes - 1)),
                 (Some(bytes), _) => slots.put(key, Slot::Known(bytes)),
