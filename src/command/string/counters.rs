@@ -7,7 +7,7 @@
 //!
 //! # Contract
 //! - Replies and errors match Redis 7. A malformed command issues no operations.
-//! - The reply is the value after the increment as its coordinator sees it, so two nodes may return the same number.
+//! - The key's first home computes the reply, so two clients get the same number only during a failure.
 //! - An increment that may have been applied is never retried. If the client retries it, it counts twice.
 
 use crate::command::CommandContext;
