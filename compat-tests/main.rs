@@ -31,12 +31,14 @@ mod cluster {
     mod flush;
     mod handoff;
     mod in_doubt;
+    mod linearizable;
     mod paper;
     mod quorum;
     mod retries;
     mod ring_change;
     mod siblings;
     mod slow;
+    mod takeover;
     mod tombstone_gc;
     mod tutorial;
     mod wildcard_bind;
