@@ -12,7 +12,7 @@
 use super::frame::Frame;
 use super::outbox::Outbox;
 use crate::runtime::memory_budget::policy::Lane;
-use crate::runtime::memory_budget::{Holder, LARGE_BYTES, Memory, Share};
+use crate::runtime::memory_budget::{BUDGETED_BYTES_MIN, Holder, Memory, Share};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::task::JoinSet;
@@ -72,7 +72,7 @@ impl LongFrames {
 
     fn begin(&self, id: u64, whole_bytes: usize) -> Receiving {
         let (holder, bytes) = (self.memory.holder(Lane::Replica), whole_bytes as u64 * TIMES);
-        let has_memory = whole_bytes < LARGE_BYTES || holder.try_reserve(bytes);
+        let has_memory = whole_bytes < BUDGETED_BYTES_MIN || holder.try_reserve(bytes);
         let held_back = Mutex::new((!has_memory).then_some(0));
         let acks = Arc::new(ChunkAcks { outbox: self.outbox.clone(), id, held_back });
         let mut waiting = JoinSet::new();
@@ -96,7 +96,7 @@ impl LongFrames {
     pub(super) fn whole(&mut self, frame: &Frame) -> Option<Share> {
         let bytes = frame.payload.len();
         let arrived = self.receiving.take_if(|receiving| receiving.id == frame.id);
-        if bytes < LARGE_BYTES {
+        if bytes < BUDGETED_BYTES_MIN {
             return None;
         }
         let holder = arrived.map_or_else(|| self.memory.holder(Lane::Replica), |arrived| arrived.holder.clone());
@@ -116,20 +116,20 @@ mod tests {
 
     #[tokio::test]
     async fn receipts_wait_for_memory_and_only_those_of_a_frame_for_which_there_is_none() {
-        let memory = Memory::new(2 * LARGE_BYTES as u64);
+        let memory = Memory::new(2 * BUDGETED_BYTES_MIN as u64);
         let outbox = Arc::new(Outbox::new(1 << 20, 1 << 20));
         let sent = || outbox.unsent_bytes() / HEAD_BYTES;
         let mut first = LongFrames::new(memory.clone(), outbox.clone());
-        first.chunk(1, LARGE_BYTES);
+        first.chunk(1, BUDGETED_BYTES_MIN);
         assert_eq!(sent(), 1);
-        let held = first.whole(&frame(1, LARGE_BYTES));
-        assert_eq!(memory.stats().used_bytes, 2 * LARGE_BYTES as u64);
+        let held = first.whole(&frame(1, BUDGETED_BYTES_MIN));
+        assert_eq!(memory.stats().used_bytes, 2 * BUDGETED_BYTES_MIN as u64);
         // Beyond what there is one is let in at a time.
         let overdraft = memory.holder(Lane::Replica);
         overdraft.reserve(1).await.unwrap();
         let mut second = LongFrames::new(memory.clone(), outbox.clone());
-        second.chunk(7, LARGE_BYTES);
-        second.chunk(7, LARGE_BYTES);
+        second.chunk(7, BUDGETED_BYTES_MIN);
+        second.chunk(7, BUDGETED_BYTES_MIN);
         tokio::task::yield_now().await;
         assert_eq!((sent(), memory.stats().waiting), (1, 1));
         assert!(second.whole(&frame(8, 1)).is_none(), "short ones come in between");
@@ -137,11 +137,11 @@ mod tests {
         while memory.stats().waiting > 0 || sent() < 3 {
             tokio::task::yield_now().await;
         }
-        second.chunk(7, LARGE_BYTES);
+        second.chunk(7, BUDGETED_BYTES_MIN);
         assert_eq!(sent(), 4);
-        let held = second.whole(&frame(7, LARGE_BYTES));
+        let held = second.whole(&frame(7, BUDGETED_BYTES_MIN));
         drop(second);
-        assert_eq!(memory.stats().used_bytes, 2 * LARGE_BYTES as u64);
+        assert_eq!(memory.stats().used_bytes, 2 * BUDGETED_BYTES_MIN as u64);
         drop(held);
         assert_eq!(memory.stats().used_bytes, 0);
     }

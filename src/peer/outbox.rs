@@ -20,7 +20,7 @@ use super::settings::PeerStats;
 use super::stream::Writer;
 use crate::runtime::env::yield_to_ready;
 use crate::runtime::memory_budget::policy::Lane;
-use crate::runtime::memory_budget::{LARGE_BYTES, Memory, Share};
+use crate::runtime::memory_budget::{BUDGETED_BYTES_MIN, Memory, Share};
 use crate::util::codec::body::{BLOB_BYTES_MIN, Body};
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
@@ -54,7 +54,7 @@ impl OutgoingFrame {
     /// The same frame. What is long in it and not shared counts until it is written.
     pub fn counted(self, memory: &Arc<Memory>) -> OutgoingFrame {
         let bytes = self.body.own_len();
-        let share = (bytes >= LARGE_BYTES).then(|| memory.holder(Lane::Replica).take(bytes as u64));
+        let share = (bytes >= BUDGETED_BYTES_MIN).then(|| memory.holder(Lane::Replica).take(bytes as u64));
         OutgoingFrame { share, ..self }
     }
 }
@@ -165,7 +165,9 @@ impl Outbox {
                     None => {
                         let place = state.queued.flat.len();
                         let mut count = |part: Bytes| match &mut share {
-                            Some(share) if part.len() >= LARGE_BYTES => share.part(part.len() as u64).cover(part),
+                            Some(share) if part.len() >= BUDGETED_BYTES_MIN => {
+                                share.part(part.len() as u64).cover(part)
+                            }
                             _ => part,
                         };
                         state.queued.apart.extend(body.into_parts().into_iter().map(|part| (place, count(part))));

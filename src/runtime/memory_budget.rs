@@ -5,7 +5,7 @@
 //! admission rules.
 //!
 //! # Contract
-//! - Only values of [`LARGE_BYTES`] or more are counted, and small values when one batch has many of them. Other work
+//! - Only values of [`BUDGETED_BYTES_MIN`] or more are counted, and small values when one batch has many of them. Other work
 //!   neither reserves memory nor waits.
 //! - A wait times out after [`WAIT_MAX`] with [`NoSpace`], and reserves nothing in that case.
 //! - A value that is attached to its share ([`Share::cover`]) counts until the last reference to it is dropped,
@@ -27,7 +27,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// From so many bytes on a value is counted.
-pub const LARGE_BYTES: usize = 64 * 1024;
+pub const BUDGETED_BYTES_MIN: usize = 64 * 1024;
 
 /// How long anybody waits for memory.
 pub const WAIT_MAX: Duration = Duration::from_secs(60);

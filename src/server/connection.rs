@@ -23,7 +23,7 @@ use crate::resp::request::Request;
 use crate::resp::request_parser::{Limits, RequestParser};
 use crate::runtime::env::Instant;
 use crate::runtime::env::net::is_gone;
-use crate::runtime::memory_budget::{Holder, LARGE_BYTES, NoSpace, Share};
+use crate::runtime::memory_budget::{BUDGETED_BYTES_MIN, Holder, NoSpace, Share};
 use crate::runtime::tls::stream::Stream;
 use crate::session::Session;
 use crate::session::transaction::Transaction;
@@ -251,7 +251,7 @@ impl Connection {
         let queued = if queued >= BATCH_BYTES_MAX { queued } else { 0 };
         let coming = (self.input.len() + self.parser.wanted() + of_words + queued) as u64;
         let has = self.incoming.as_ref().map_or(0, Share::bytes);
-        if (self.parser.wanted() > 0 || arguments > 0) && coming >= LARGE_BYTES as u64 && coming > has {
+        if (self.parser.wanted() > 0 || arguments > 0) && coming >= BUDGETED_BYTES_MIN as u64 && coming > has {
             let holder = self.session.read_budget.holder.clone();
             let reserved = tokio::select! {
                 biased;

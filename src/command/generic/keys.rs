@@ -16,7 +16,7 @@ use crate::domain::object::Object;
 use crate::domain::object::value::{Metadata, Value};
 use crate::dynamo::message::operation::{Basis, Edit, EditResult, OperationKind, Outcome, Work};
 use crate::resp::reply::Reply;
-use crate::runtime::memory_budget::LARGE_BYTES;
+use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
 use bytes::Bytes;
 use smallvec::smallvec;
 use std::collections::HashSet;
@@ -97,7 +97,7 @@ fn del_live(targets: Vec<Target>, objects: Vec<Metadata>, now_ms: u64) -> Step {
     let is_alone = targets.len() == 1;
     let delete = |(target, head): (Target, Metadata)| {
         let is_large =
-            head.siblings.iter().flat_map(|sibling| &sibling.value).any(|value| value.bytes() >= LARGE_BYTES);
+            head.siblings.iter().flat_map(|sibling| &sibling.value).any(|value| value.bytes() >= BUDGETED_BYTES_MIN);
         // A write that is conditional on `head` is the cheapest, but it can race, and a command of several keys cannot
         // start again. An edit cannot race, but it reads a string's value.
         let kind = if target.is_contended || head.may_stand_for_more(now_ms) || (!is_alone && !is_large) {

@@ -8,7 +8,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::dynamo::message::operation::{Failure, OperationKind, Outcome};
 use crate::membership::view::View;
-use crate::runtime::memory_budget::LARGE_BYTES;
+use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -120,7 +120,7 @@ impl Ctx<'_> {
     /// An object on its way to other nodes: it counts until none of them needs it any more.
     pub fn sent(&self, object: Bytes) -> Bytes {
         match self.read_budget {
-            Some(read_budget) if object.len() >= LARGE_BYTES => {
+            Some(read_budget) if object.len() >= BUDGETED_BYTES_MIN => {
                 read_budget.holder.take(object.len() as u64).cover(object)
             }
             _ => object,

@@ -17,7 +17,7 @@ use crate::domain::object::Object;
 use crate::domain::object::indexed::listing::Listing;
 use crate::dynamo::message::operation::Outcome;
 use crate::runtime::memory_budget::policy::Lane;
-use crate::runtime::memory_budget::{Holder, LARGE_BYTES, Memory, Share};
+use crate::runtime::memory_budget::{BUDGETED_BYTES_MIN, Holder, Memory, Share};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -116,7 +116,8 @@ impl ReadBudget {
 
     /// Whether something is small, and among the first small things of its batch.
     fn is_free(&self, bytes: u64) -> bool {
-        bytes == 0 || (bytes < LARGE_BYTES as u64 && self.small_bytes.fetch_add(bytes, Relaxed) < SMALL_BYTES_FREE)
+        bytes == 0
+            || (bytes < BUDGETED_BYTES_MIN as u64 && self.small_bytes.fetch_add(bytes, Relaxed) < SMALL_BYTES_FREE)
     }
 
     /// Whether the client may hold `bytes` more.
@@ -167,9 +168,9 @@ impl ReadBudget {
 
     /// Whether there is room for a value that another node is about to send; how large it is will show.
     pub(super) fn expects_long(&self) -> bool {
-        let has_room = self.holder.try_reserve(LARGE_BYTES as u64);
+        let has_room = self.holder.try_reserve(BUDGETED_BYTES_MIN as u64);
         if !has_room {
-            self.wanted_bytes.fetch_add(LARGE_BYTES as u64, Relaxed);
+            self.wanted_bytes.fetch_add(BUDGETED_BYTES_MIN as u64, Relaxed);
         }
         has_room
     }
@@ -211,7 +212,7 @@ impl ReadBudget {
         let is_within_limit = self.is_within_limit(bytes);
         let share = if is_within_limit { self.holder.try_take(bytes) } else { None };
         // For a large value the budget was asked before it was sent.
-        if !is_within_limit || (share.is_none() && bytes < LARGE_BYTES as u64) {
+        if !is_within_limit || (share.is_none() && bytes < BUDGETED_BYTES_MIN as u64) {
             self.wanted_bytes.fetch_max(bytes, Relaxed);
         }
         Some(share.unwrap_or_else(|| self.holder.take(bytes)))
@@ -269,7 +270,7 @@ fn covered(mut object: Object, mut share: Share) -> Object {
         .iter_mut()
         .flat_map(|sibling| sibling.name.as_mut().map(|name| &mut name.name).into_iter().chain(sibling.value.as_mut()));
     let first = pieces.next();
-    for piece in pieces.filter(|piece| piece.len() >= LARGE_BYTES) {
+    for piece in pieces.filter(|piece| piece.len() >= BUDGETED_BYTES_MIN) {
         *piece = share.part(piece.len() as u64).cover(std::mem::take(piece));
     }
     if let Some(first) = first {
@@ -297,11 +298,11 @@ mod tests {
         let read_budget = ReadBudget::new(memory.holder(Lane::Client));
         let kept: Vec<_> = (0..9).map_while(|_| read_budget.keep(value(1 << 20))).collect();
         assert_eq!((kept.len(), memory.stats().used_bytes), (8, 8 << 20));
-        assert!(read_budget.is_over() && read_budget.keep(value(LARGE_BYTES - 1)).is_some());
+        assert!(read_budget.is_over() && read_budget.keep(value(BUDGETED_BYTES_MIN - 1)).is_some());
         drop(kept);
         assert!(read_budget.widen(true).await && !read_budget.is_over());
         assert!(read_budget.keep(value(9 << 20)).is_some(), "one alone always fits");
-        assert!(read_budget.keep(value(LARGE_BYTES)).is_none());
+        assert!(read_budget.keep(value(BUDGETED_BYTES_MIN)).is_none());
         assert!(read_budget.widen(false).await);
         let kept: Vec<_> = (0..70).map_while(|_| read_budget.keep(value(1 << 20))).collect();
         assert_eq!(kept.len(), 64, "who could not be answered gets more");

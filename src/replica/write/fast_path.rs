@@ -26,7 +26,7 @@ use crate::dynamo::message::operation::{Basis, EditResult, Edited, Put, Work};
 use crate::replica::Replica;
 use crate::replica::summary::backfill::state::Share;
 use crate::replica::summary::slot_counter::KeyState;
-use crate::runtime::memory_budget::LARGE_BYTES;
+use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
 use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
 use bytes::Bytes;
@@ -51,7 +51,7 @@ impl Replica {
         let Some(record) = self.store.get_without_deltas(key.as_bytes()).ok()? else {
             return Some((None, T::default()));
         };
-        let (_, held) = (record.len() < LARGE_BYTES).then(|| record::packed(&record))??;
+        let (_, held) = (record.len() < BUDGETED_BYTES_MIN).then(|| record::packed(&record))??;
         let found = self.flushes.spares(key.database(), held.lowest()).then(|| look(&held))?;
         Some((Some(record), found))
     }

@@ -9,7 +9,7 @@ use crate::command::table::{Entry, flag};
 use crate::coordinator::request::read_budget::ReadBudget;
 use crate::domain::allowance::{Account, Claim, Refused, UNCOUNTED_BYTES};
 use crate::resp::reply::Reply;
-use crate::runtime::memory_budget::LARGE_BYTES;
+use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
 
 /// A batch begins no further request once its replies take this much memory.
 const BATCH_BYTES_MAX: usize = 4 << 20;
@@ -39,7 +39,7 @@ impl ReplyMemory {
     pub fn count(&mut self, read_budget: &ReadBudget, entry: &Entry, is_child: bool, reply: &mut Reply) -> Claim {
         let was_waited_for = std::mem::take(&mut self.was_waited_for);
         // Large values were counted when they were read or made.
-        let bytes = if was_waited_for { reply.bytes() } else { reply.bytes_without(LARGE_BYTES) };
+        let bytes = if was_waited_for { reply.bytes() } else { reply.bytes_without(BUDGETED_BYTES_MIN) };
         if bytes < UNCOUNTED_BYTES {
             return Claim::default();
         }
