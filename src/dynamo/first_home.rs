@@ -74,6 +74,9 @@ struct Peer {
     /// How long the outstanding probe has waited since this node last granted the peer a lease.
     waited: Duration,
     is_silent: bool,
+    /// A write could not wait for the peer's lease. The peer is skipped until it grants one or asks for one, so that
+    /// a lasting disagreement delays only that write.
+    is_overruled: bool,
     /// Whether this node has run a write without the peer's lease since it last granted it one.
     was_skipped: bool,
     /// The peer gets no lease while writes of an earlier generation are running.
@@ -161,14 +164,14 @@ impl Leases {
             match choice {
                 Choice::Wait if cannot_wait && self.standing(home, now).lacks_lease() => {
                     let peer = self.peer(home.tag, now);
-                    (peer.is_silent, peer.connects_by) = (true, now);
+                    (peer.is_overruled, peer.connects_by) = (true, now);
                 }
                 Choice::Wait if home.is_reachable && self.suspects().next().is_some() => {
                     self.probe_after(home.tag, SUSPECT_AFTER, now);
                 }
                 Choice::At(node) if node == me => {
                     let peer = self.peer(home.tag, now);
-                    peer.was_skipped |= peer.is_silent || !home.is_reachable;
+                    peer.was_skipped |= peer.is_silent || peer.is_overruled || !home.is_reachable;
                 }
                 _ => {}
             }
@@ -205,7 +208,7 @@ impl Leases {
         if is_silent {
             self.probe_after(from, TICK, now);
         }
-        if !is_current || is_silent || !is_reachable {
+        if !is_current || is_silent || !is_reachable || probe.status.ring != self.status.ring {
             return ProbeReply { status: self.status, is_granted: false };
         }
         if std::mem::take(&mut self.peer(from, now).was_skipped) {
@@ -213,7 +216,7 @@ impl Leases {
         }
         let oldest = self.running.keys().next().copied();
         let peer = self.peer(from, now);
-        peer.waited = Duration::ZERO;
+        (peer.waited, peer.is_overruled) = (Duration::ZERO, false);
         let is_granted = oldest.is_none_or(|oldest| oldest >= peer.needs_generation);
         ProbeReply { status: self.status, is_granted }
     }
@@ -241,6 +244,7 @@ impl Leases {
             // The second bound limits how long requests are still forwarded to a node that has stopped.
             peer.lease = Some(Lease { until: (sent_at + timeout).min(now + timeout / 2), is_granted });
             peer.is_silent = false;
+            peer.is_overruled &= !is_granted;
         }
     }
 
@@ -257,7 +261,7 @@ impl Leases {
         // A node that has announced its stop has a newer status, unless it is already unavailable.
         let status = peer.status.filter(|status| !(status.is_available && home.is_leaving));
         let standing = match status.zip(peer.lease.filter(|lease| now < lease.until)) {
-            _ if peer.is_silent => Standing::Skipped,
+            _ if peer.is_silent || peer.is_overruled => Standing::Skipped,
             Some((Status { is_available, .. }, Lease { is_granted, .. })) => {
                 Standing::Known { is_available, is_granted }
             }

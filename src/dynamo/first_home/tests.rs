@@ -162,6 +162,20 @@ fn a_node_with_another_ring_is_skipped_once_the_caller_cannot_wait() {
 }
 
 #[test]
+fn a_node_that_answers_but_grants_nothing_delays_only_one_write() {
+    let mut leases = Leases::new(tag(0), 1, TIMEOUT);
+    leases.observe(0, true);
+    let homes = [0, 1].map(|node| Home { tag: tag(node), is_reachable: true, is_leaving: false });
+    let refusal = ProbeReply { status: Status { is_available: true, ..Status::default() }, is_granted: false };
+    for (ms, cannot_wait, expected) in
+        [(0, false, Choice::Wait), (500, true, Choice::At(tag(0))), (501, false, Choice::At(tag(0)))]
+    {
+        assert_eq!(leases.choose(&homes, &[], STEP * ms, cannot_wait), expected, "at {ms} ms");
+        leases.answered(tag(1), Some(refusal), STEP * ms);
+    }
+}
+
+#[test]
 fn a_home_whose_link_has_never_been_up_is_given_time_to_connect() {
     let mut leases = Leases::new(tag(1), 1, TIMEOUT);
     leases.observe(0, true);
