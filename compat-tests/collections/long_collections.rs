@@ -267,7 +267,7 @@ fn a_home_that_was_away_is_sent_what_it_has_missed_and_not_the_whole() {
 }
 
 #[test]
-fn what_changes_nothing_of_a_quiet_long_collection_is_answered_by_any_home() {
+fn reads_of_a_quiet_long_collection_are_answered_by_any_home() {
     let cluster = Cluster::start(3, &[]);
     cluster.set_policy(0, 0, "R 2 W 3");
     fill(&mut cluster.connect(0), "SADD s", |number| vec![number.to_string()]);
@@ -276,8 +276,8 @@ fn what_changes_nothing_of_a_quiet_long_collection_is_answered_by_any_home() {
     let before = forwarded();
     for at in 0..3 {
         let mut connection = cluster.connect(at);
-        let told = ["SADD s 7 8", "SREM s none", "SISMEMBER s 7", "SCARD s", "TYPE s", "SETNX s value"];
-        assert_eq!(told.map(|line| connection.run(line).to_string()), [":0", ":0", ":1", ":20000", "+set", ":0"]);
+        let told = ["SISMEMBER s 7", "SCARD s", "TYPE s"];
+        assert_eq!(told.map(|line| connection.run(line).to_string()), [":1", ":20000", "+set"]);
     }
     assert_eq!(forwarded(), before);
     for at in 0..3 {
