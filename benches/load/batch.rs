@@ -1,5 +1,7 @@
 //! The requests sent in one socket write: P pipelined commands and their `WAIT` commands.
 
+use std::sync::Arc;
+
 /// What is asked of the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Task {
@@ -39,6 +41,10 @@ pub struct Plan {
     pub keys: u64,
     /// Bytes of a value.
     pub value_bytes: usize,
+    /// The values to choose from, concatenated, each of `value_bytes`. Without them, values are random text.
+    pub values: Option<Arc<[u8]>>,
+    /// Runs with the same seed send the same requests.
+    pub seed: u64,
     /// What is sent instead of SET and GET.
     pub command: Option<Command>,
 }
@@ -101,7 +107,8 @@ impl Batches {
         let (replicas_length, timeout_length) = (replicas.len(), timeout.len());
         let wait =
             format!("*3\r\n$4\r\nWAIT\r\n${replicas_length}\r\n{replicas}\r\n${timeout_length}\r\n{timeout}\r\n");
-        let mut batches = Batches { random: seed, noise: Vec::new(), wait: wait.into_bytes() };
+        let random = plan.seed.wrapping_add(seed);
+        let mut batches = Batches { random, noise: Vec::new(), wait: wait.into_bytes() };
         let noise_bytes = NOISE_BYTES + plan.value_bytes;
         batches.noise = (0..noise_bytes).map(|_| b'0' + (batches.next() % 75) as u8).collect();
         batches
@@ -118,7 +125,7 @@ impl Batches {
                 None => self.next() % plan.keys,
             };
             if let Some(command) = &plan.command {
-                self.put_command(command, number, plan.value_bytes, out);
+                self.put_command(command, number, plan, out);
                 replies += self.put_wait(plan, index + 1 == first + count, out);
                 continue;
             }
@@ -131,7 +138,7 @@ impl Batches {
             out.extend_from_slice(&digits(number));
             out.extend_from_slice(b"\r\n");
             if !gets {
-                self.put_value(plan.value_bytes, out);
+                self.put_value(plan, out);
             }
             replies += self.put_wait(plan, index + 1 == first + count, out);
         }
@@ -145,7 +152,7 @@ impl Batches {
         u64::from(waits)
     }
 
-    fn put_command(&mut self, command: &Command, number: u64, value_bytes: usize, out: &mut Vec<u8>) {
+    fn put_command(&mut self, command: &Command, number: u64, plan: &Plan, out: &mut Vec<u8>) {
         out.extend_from_slice(format!("*{}\r\n", command.words.len()).as_bytes());
         for (text, slot) in &command.words {
             let bytes = match slot {
@@ -153,29 +160,33 @@ impl Batches {
                 Some(Slot::Key) => 12,
                 Some(Slot::Digit) => 1,
                 Some(Slot::Score) => 6,
-                Some(Slot::Value) => value_bytes,
+                Some(Slot::Value) => plan.value_bytes,
             };
             out.extend_from_slice(format!("${}\r\n{text}", text.len() + bytes).as_bytes());
             match slot {
                 None => {}
                 Some(Slot::Key) => out.extend_from_slice(&digits(number)),
                 Some(Slot::Digit | Slot::Score) => out.extend_from_slice(&digits(self.next())[12 - bytes..]),
-                Some(Slot::Value) => {
-                    let at = (self.next() % NOISE_BYTES as u64) as usize;
-                    out.extend_from_slice(&self.noise[at..at + bytes]);
-                }
+                Some(Slot::Value) => out.extend_from_slice(self.value(plan)),
             }
             out.extend_from_slice(b"\r\n");
         }
     }
 
-    fn put_value(&mut self, bytes: usize, out: &mut Vec<u8>) {
-        let at = (self.next() % NOISE_BYTES as u64) as usize;
+    fn put_value(&mut self, plan: &Plan, out: &mut Vec<u8>) {
         out.push(b'$');
-        out.extend_from_slice(itoa::Buffer::new().format(bytes).as_bytes());
+        out.extend_from_slice(itoa::Buffer::new().format(plan.value_bytes).as_bytes());
         out.extend_from_slice(b"\r\n");
-        out.extend_from_slice(&self.noise[at..at + bytes]);
+        out.extend_from_slice(self.value(plan));
         out.extend_from_slice(b"\r\n");
+    }
+
+    fn value<'a>(&'a mut self, plan: &'a Plan) -> &'a [u8] {
+        let (random, bytes) = (self.next() as usize, plan.value_bytes);
+        match &plan.values {
+            Some(values) => &values[random % (values.len() / bytes) * bytes..][..bytes],
+            None => &self.noise[random % NOISE_BYTES..][..bytes],
+        }
     }
 
     /// SplitMix64.
@@ -209,8 +220,12 @@ fn digits(mut number: u64) -> [u8; 12] {
 mod tests {
     use super::*;
 
+    fn plan(task: Task, waits: Waits, pipeline: u64) -> Plan {
+        Plan { task, pipeline, waits, replicas: 1, keys: 50, value_bytes: 3, values: None, seed: 1, command: None }
+    }
+
     fn text(task: Task, waits: Waits, count: u64) -> (String, u64) {
-        let plan = Plan { task, pipeline: count, waits, replicas: 1, keys: 50, value_bytes: 3, command: None };
+        let plan = plan(task, waits, count);
         let mut out = Vec::new();
         let replies = Batches::new(&plan, 7).fill(&plan, None, 41, count, &mut out);
         (String::from_utf8(out).unwrap(), replies)
@@ -235,8 +250,7 @@ mod tests {
     #[test]
     fn any_command_can_be_sent() {
         let command = Some(Command::read("ZADD set:{key} {score} {value}"));
-        let plan =
-            Plan { task: Task::Fill, pipeline: 1, waits: Waits::None, replicas: 1, keys: 50, value_bytes: 3, command };
+        let plan = Plan { command, ..plan(Task::Fill, Waits::None, 1) };
         let mut out = Vec::new();
         assert_eq!(Batches::new(&plan, 7).fill(&plan, None, 41, 1, &mut out), 1);
         let text = String::from_utf8(out).unwrap();
@@ -252,15 +266,7 @@ mod tests {
 
     #[test]
     fn keys_come_from_the_lot() {
-        let plan = Plan {
-            task: Task::Get,
-            pipeline: 9,
-            waits: Waits::None,
-            replicas: 1,
-            keys: 50,
-            value_bytes: 3,
-            command: None,
-        };
+        let plan = plan(Task::Get, Waits::None, 9);
         let mut out = Vec::new();
         Batches::new(&plan, 7).fill(&plan, Some(&[12, 34]), 0, 9, &mut out);
         let text = String::from_utf8(out).unwrap();

@@ -7,10 +7,12 @@
 //! ```text
 //! load --addresses HOST:PORT,… --task set|get|mixed|fill [--requests 100000] [--clients 50] [--threads 1] [--pipeline 1]
 //!      [--command "HSET hash:{key} field:{digit} {value}"] [--keys 100000] [--value-bytes 100] [--wait none|each|batch] [--replicas 1] [--routed] [--seconds-max 120]
+//!      [--values FILE] [--seed 1]
 //! ```
 //!
 //! `--command` is sent instead of `SET` and `GET`. At the end of an argument, `{key}` is replaced by a key's number,
-//! `{digit}` by one random digit, `{score}` by six random digits, and `{value}` by a value.
+//! `{digit}` by one random digit, `{score}` by six random digits, and `{value}` by a value. Values are random text,
+//! unless `--values` names a file of concatenated values, each of `--value-bytes`, to choose from.
 //!
 //! Connections are assigned to the addresses round-robin. With `--routed`, which requires the addresses of a cluster
 //! view, each connection requests only the keys of its node. The tool prints one line of JSON to standard output with
@@ -35,6 +37,7 @@ use crew::{Done, Run, perform};
 use lots::lots;
 use std::net::ToSocketAddrs;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 fn main() -> ExitCode {
@@ -64,6 +67,8 @@ fn command() -> Command {
         number("pipeline", "1", "Commands in one write"),
         number("keys", "100000", "Different keys"),
         number("value-bytes", "100", "Bytes of a value"),
+        Arg::new("values").long("values").help("A file of concatenated values to send instead of random text"),
+        number("seed", "1", "Runs with the same seed send the same requests"),
         Arg::new("wait").long("wait").default_value("none").value_parser(["none", "each", "batch"]),
         number("replicas", "1", "Replicas that WAIT asks for"),
         Arg::new("routed")
@@ -97,13 +102,22 @@ fn asked(matches: &ArgMatches) -> Result<Run, String> {
     let keys = number("keys");
     let command = matches.get_one::<String>("command").map(|text| batch::Command::read(text));
     let (pipeline, replicas) = (number("pipeline"), number("replicas"));
-    let plan = Plan { task, pipeline, waits, replicas, keys, value_bytes, command };
+    let values = matches.get_one::<String>("values").map(|path| read_values(path, value_bytes)).transpose()?;
+    let plan = Plan { task, pipeline, waits, replicas, keys, value_bytes, values, seed: number("seed"), command };
     let requests = if task == Task::Fill { keys } else { number("requests") };
     let clients = number("clients").min(requests);
     let threads = number("threads").min(clients);
     let lots = if matches.get_flag("routed") { lots(&addresses, keys)? } else { Vec::new() };
     let time_max = Duration::from_secs(number("seconds-max"));
     Ok(Run { plan, requests, clients, threads, addresses, lots, time_max })
+}
+
+fn read_values(path: &str, value_bytes: usize) -> Result<Arc<[u8]>, String> {
+    let values = std::fs::read(path).map_err(|error| format!("{path}: {error}"))?;
+    if values.is_empty() || !values.len().is_multiple_of(value_bytes) {
+        return Err(format!("{path} must hold one or more values of {value_bytes} bytes"));
+    }
+    Ok(values.into())
 }
 
 fn report(requests: u64, done: &Done) -> String {

@@ -151,7 +151,17 @@ fn load(extent: &Extent) -> Result<(Option<u64>, u64, Played), String> {
 }
 
 fn plan(task: Task, pipeline: u64, extent: &Extent) -> Plan {
-    Plan { task, pipeline, waits: Waits::None, replicas: 0, keys: extent.keys, value_bytes: VALUE_BYTES, command: None }
+    Plan {
+        task,
+        pipeline,
+        waits: Waits::None,
+        replicas: 0,
+        keys: extent.keys,
+        value_bytes: VALUE_BYTES,
+        values: None,
+        seed: 1,
+        command: None,
+    }
 }
 
 /// So many requests in a closed loop; gives requests a second.
