@@ -106,8 +106,13 @@ fn every_write_command_is_sent_or_exempt() {
 
 fn in_a_healthy_cluster(nodes: usize) {
     let mut test = Test::start(nodes, None);
-    test.clients.write_each_key(8);
-    assert!(info::total(&test.cluster, "indexes_bytes") > 0, "no collection is large enough to be paged");
+    // Large collections are deleted and restored at random, so at some moments there is none.
+    let mut was_paged = false;
+    for _ in 0..8 {
+        test.clients.write_each_key(1);
+        was_paged |= info::total(&test.cluster, "indexes_bytes") > 0;
+    }
+    assert!(was_paged, "no collection was large enough to be paged");
     test.check();
 }
 
