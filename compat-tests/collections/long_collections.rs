@@ -94,6 +94,17 @@ fn a_paged_set_of_512_integers_is_listed_in_ascending_order() {
 }
 
 #[test]
+fn a_range_that_is_too_long_for_an_excerpt_is_stored() {
+    let cluster = Cluster::single(&[]);
+    let mut connection = cluster.connect(0);
+    fill(&mut connection, "ZADD z", |number| vec![number.to_string(), number.to_string()]);
+    for line in ["ZRANGESTORE part z 100 5099", "ZRANGESTORE part z 0 +inf BYSCORE LIMIT 100 5000"] {
+        assert_eq!(connection.run(line).to_string(), ":5000", "{line}");
+        assert_eq!(texts(&connection.run("ZRANGE part 0 0")), ["100"], "{line}");
+    }
+}
+
+#[test]
 fn members_of_long_collections_are_found_by_name() {
     let cluster = Cluster::single(&[]);
     let mut connection = cluster.connect(0);

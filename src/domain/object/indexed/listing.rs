@@ -5,7 +5,7 @@
 
 use super::Indexed;
 use super::selection::{SHOWN_MAX, between};
-use crate::domain::collection::{AccessPattern, Kind, Member, Request};
+use crate::domain::collection::{AccessPattern, Kind, Member, Query, Request};
 use bytes::Bytes;
 use std::ops::Range;
 use std::sync::Arc;
@@ -31,6 +31,8 @@ impl Indexed {
     fn listed(&self, request: &Request) -> Option<(Range<usize>, bool, bool)> {
         let (length, is_scored) = (self.len(), self.kind == Kind::SortedSet);
         let (ranks, is_reverse) = match request.needs {
+            // Its caller works on the members, so they cannot be streamed to the client.
+            _ if request.query == Query::Excerpt => return None,
             AccessPattern::Each => return Some((0..length, false, false)),
             AccessPattern::Ranks { start, end, is_reverse, arguments: 2 } => {
                 let ranks = between(start, end, length);
