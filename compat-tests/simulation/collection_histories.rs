@@ -145,9 +145,10 @@ fn a_home_that_takes_a_long_collection_for_quiet() -> Result<(), String> {
     keys.iter().try_for_each(|key| run.ask(B, &["HDEL", key, "f"]).map(drop))?;
     run.end(&away);
     run.pass(100)?;
-    for (at, key) in keys.iter().enumerate() {
-        let (line, wanted) = if at % 2 == 0 { (&["HLEN", key][..], 9) } else { (&["HSETNX", key, "f", "2"][..], 1) };
-        match run.ask(A, line)? {
+    // EXISTS loads the index, without which HLEN would read the whole hash.
+    let reads = keys.iter().flat_map(|key| [(vec!["EXISTS", key], 1), (vec!["HLEN", key], 9)]);
+    for (line, wanted) in reads.chain(keys.iter().map(|key| (vec!["HSETNX", key, "f", "2"], 1))) {
+        match run.ask(A, &line)? {
             Value::Integer(told) if told == wanted => {}
             told => return Err(format!("{line:?}: {told:?}")),
         }

@@ -194,7 +194,13 @@ impl Replica {
                 return Err(Failure::WrongType.into());
             }
             Work::Write { writes, expiry, .. } => {
+                #[cfg(feature = "simulation")]
+                let found = editing.object.clone();
                 editing.write(writes, *expiry)?.map_err(Full::failure)?;
+                #[cfg(feature = "simulation")]
+                if editing.is_changed && edit.work.deletes() && !found.has_members() {
+                    crate::replica::inspection::note_minted(key, &editing.object.siblings[0], &found, None);
+                }
                 Vec::new()
             }
             Work::Settle { kind, member, seen } => {
