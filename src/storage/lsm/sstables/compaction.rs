@@ -222,7 +222,11 @@ impl Worker {
             Ok(Box::new(read.collect::<Result<Vec<_>, _>>()?.into_iter().flatten()))
         };
         let merge = Merge::new(runs.iter().map(entries).collect::<Result<_, _>>()?);
-        let tier = if bytes(count) < partition.bytes() / SMALL_SHARE { Tier::Small } else { Tier::Large };
+        let tier = match bytes(count) {
+            _ if is_oldest => Tier::Oldest,
+            bytes if bytes < partition.bytes() / SMALL_SHARE => Tier::Small,
+            _ => Tier::Large,
+        };
         let mut writer = RunWriter::new(&self.tree, self.tree.settings.table_bytes, tier);
         let mut size = RunSize::default();
         let (mut looked, mut told_bytes) = (Instant::now(), 0);

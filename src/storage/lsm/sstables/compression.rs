@@ -11,12 +11,6 @@ use lsm_tree::CompressionType;
 /// After a table that did not shrink, so many are written as they are.
 const PLAIN_TABLES: u32 = 15;
 
-/// A smaller table predicts nothing. It is usually the remainder of a run, and may hold a single record.
-const SAMPLE_BYTES_MIN: u64 = 64 << 10;
-
-/// Compression must save one byte in this many to be worth decompressing a block on every cold read.
-const SAVED_SHARE: u64 = 8;
-
 /// See the module.
 #[derive(Default)]
 pub(super) struct AdaptiveCompression {
@@ -32,10 +26,7 @@ impl AdaptiveCompression {
 
     /// A table of so many bytes of keys and values was compressed to a file of so many.
     pub(super) fn compressed(&self, bytes: u64, file_bytes: u64) {
-        if bytes < SAMPLE_BYTES_MIN {
-            return;
-        }
-        let is_worth_it = file_bytes < bytes - bytes / SAVED_SHARE;
+        let is_worth_it = file_bytes < bytes - bytes / 16;
         self.plain_left.store(if is_worth_it { 0 } else { PLAIN_TABLES }, Ordering::Relaxed);
     }
 }

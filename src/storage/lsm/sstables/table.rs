@@ -36,21 +36,21 @@ const MERGE_CACHE_BYTES: u64 = 1 << 20;
 /// A key and its value; `None` if the key is removed.
 pub(super) type Entry = (UserKey, Option<UserValue>);
 
-/// The kind of run that a table belongs to, which determines its Bloom filter and its compression.
+/// Where a run stands among those of its partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Tier {
-    /// A flushed memtable. It is not compressed: compaction soon rewrites it, and writes wait if flushes fall behind.
-    Flushed,
-    /// A merged run that has few of the partition's keys.
+    /// It has few of the partition's keys.
     Small,
-    /// A merged run that has many of them.
+    /// It has many, and others lie under it.
     Large,
+    /// Nothing lies under it.
+    Oldest,
 }
 
 impl Tier {
     /// A Bloom filter that errs costs a read from the disk, however small its run. Most runs are small, and there more bits take little memory.
     fn filter_bits(self) -> f32 {
-        if self == Tier::Large { 10.0 } else { 15.0 }
+        if self == Tier::Small { 15.0 } else { 10.0 }
     }
 }
 
@@ -253,11 +253,11 @@ impl TableFolder {
         self.open_at_start(Facts { id, checksum, sequence_base })
     }
 
-    /// Starts a table that will hold about `bytes` of keys and values.
+    /// Begins a table of about so many bytes. The oldest data is compressed: it is read least and lies longest.
     pub(super) fn begin(&self, bytes: u64, tier: Tier) -> Result<TableWriter<'_>, lsm_tree::Error> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let path = self.table_path(id);
-        let compression = if tier == Tier::Flushed { CompressionType::None } else { self.compression.next() };
+        let compression = if tier == Tier::Oldest { self.compression.next() } else { CompressionType::None };
         let mut writer = Writer::new(path.clone(), id, 0)?
             .use_data_block_compression(compression)
             .use_bloom_policy(BloomConstructionPolicy::BitsPerKey(tier.filter_bits()));

@@ -287,31 +287,12 @@ fn files_that_no_manifest_names_are_removed_and_a_damaged_manifest_is_told() {
 }
 
 #[test]
-fn merged_runs_are_compressed_above_older_ones_and_after_a_tiny_table() {
-    let folder = tempfile::tempdir().unwrap();
-    let settings = Settings { table_bytes: 1 << 20, partition_bytes: 1 << 30, ..TINY };
-    let (tree, mut model) = (Arc::new(SsTables::create(folder.path(), settings, &[]).unwrap()), Model::new());
-    let mut tiny = tree.folder.begin(1, super::table::Tier::Large).unwrap();
-    tiny.add([1].into(), Some([1].into())).unwrap();
-    tiny.finish().unwrap();
-    ingest(&tree, &mut model, &numbered(0, 1000, Some(300)));
-    let oldest = tree.disk_bytes();
-    (0..20).for_each(|round| ingest(&tree, &mut model, &numbered(1000 + round * 20, 20, Some(300))));
-    let newer = tree.disk_bytes() - oldest;
-    let _compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
-    wait_until("the newer runs are merged", || tree.background().runs_most == 2);
-    let merged = tree.current().partitions[0].runs[0].tables[0].bytes();
-    assert!(merged < newer / 4, "{newer} bytes were merged into {merged}");
-    assert_eq!(listing(&tree, &[], None), model.into_iter().collect::<Vec<_>>());
-}
-
-#[test]
 fn what_does_not_shrink_is_not_compressed_again_and_again() {
     let folder = tempfile::tempdir().unwrap();
     let tables = TableFolder::new(folder.path().to_path_buf(), 1 << 20, 10);
     let mut random = StdRng::seed_from_u64(1);
     let mut ratio = |is_random: bool| {
-        let mut writer = tables.begin(1 << 20, super::table::Tier::Large).unwrap();
+        let mut writer = tables.begin(1 << 20, super::table::Tier::Oldest).unwrap();
         for key in 0u32..100 {
             let mut value = [7; 1000];
             if is_random {

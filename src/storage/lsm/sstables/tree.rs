@@ -154,7 +154,7 @@ impl SsTables {
         // Partitions may be cut meanwhile: then this says too little of some, and they are looked through all the same.
         let seen = self.current();
         let mut shares = vec![RunSize::default(); seen.partitions.len()];
-        let (mut writer, mut at) = (RunWriter::new(self, self.settings.table_bytes, Tier::Flushed), 0);
+        let (mut writer, mut at) = (RunWriter::new(self, self.settings.table_bytes, Tier::Small), 0);
         for entry in entries {
             let (key, value) = read(&entry);
             while seen.end_of(at).is_some_and(|end| key >= end) {
