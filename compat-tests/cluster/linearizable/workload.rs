@@ -133,6 +133,7 @@ const LIST: &[&str] = &[
 const MIXED: &[&str] = &[
     "INCR $key",
     "SETNX $key $value",
+    "SET $key $value XX",
     "GETDEL $key",
     "HSET $key a $value",
     "HDEL $key a",
