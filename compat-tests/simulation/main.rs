@@ -60,7 +60,7 @@ const CAUGHT_BY: &[(Mutation, &[u64])] = &[
     (Mutation::HintForgotten, &[11, 13, 24, 94, 107]),
     (Mutation::ExchangeSkipsLeaves, &[0, 1, 2, 5, 6]),
     (Mutation::ReapsByTimer, &[2, 5, 13, 15, 84]),
-    (Mutation::OldCopiesTaken, &[323]),
+    (Mutation::OldCopiesTaken, &[521]),
     (Mutation::WatermarkWithoutWaiting, &[109, 139, 143, 206]),
     (Mutation::RoundSkipped, &[37, 50, 64, 70, 82, 84]),
     (Mutation::CountsUnderOldName, &[63, 127, 223, 415, 447, 479]),

@@ -264,7 +264,7 @@ fn set_at(target: Target, arguments: &[Bytes], now_ms: u64) -> Result<Step, Repl
         return Ok(write(target, value, expiry));
     }
     let writer = target.clone();
-    Ok(target.get_string(move |object, now_ms| {
+    let then = move |object: Object, now_ms| {
         let shown = object.shown(now_ms);
         let old = if options.get { string(&object, now_ms)?.map_or(Reply::Null, Reply::Bulk) } else { Reply::Null };
         let refused = match options.condition {
@@ -278,8 +278,10 @@ fn set_at(target: Target, arguments: &[Bytes], now_ms: u64) -> Result<Step, Repl
         let kept = object.expiry(now_ms);
         let expiry = if options.lifetime == Lifetime::Keep { kept } else { expiry };
         let reply = if options.get { old } else { Reply::Ok };
-        Ok(writer.change(put(Some(value), expiry, Basis::seen_string(object, now_ms)), reply))
-    }))
+        Ok(writer.change(put(Some(value), expiry, Basis::seen(object)), reply))
+    };
+    // A sample of a collection is a basis for the write only where the collection has an index, so a retry reads it all.
+    Ok(if target.is_contended { target.get(then) } else { target.get_string(then) })
 }
 
 fn setnx_at(target: Target, value: Bytes) -> Step {
