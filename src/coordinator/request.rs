@@ -1,8 +1,9 @@
 //! The request path: takes a batch of operations from routing to its outcomes.
 //!
 //! `run` takes a batch through its rounds. A batch in flight (`in_flight_batch`) holds an [`op`] with a quorum machine
-//! for each operation. `dispatch` starts each operation as [`plan`] decides, `fast_path` serves those that need no quorum, and
-//! `hedge_timer` and `overdue` handle those that take too long.
+//! for each operation. `dispatch` starts each operation as [`plan`] decides, `fast_path` serves those that need no
+//! quorum, and [`combine`] merges the writes of several connections to one key. `hedge_timer` and `overdue` handle the
+//! operations that take too long.
 
 pub mod acks;
 pub(super) mod catch_up;

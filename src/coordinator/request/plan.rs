@@ -6,6 +6,7 @@
 //! | anything that follows a forwarded write of its key | the node that got that write |
 //! | a command on part of a paged collection | the first reachable home node, which is never behind |
 //! | any other write | here, or at the fastest home node if this node is not a home node or cannot write |
+//! | a read from which a command decides what to write | here, and it includes the first home's copy |
 //! | any other read | here, unless too few home nodes are reachable |
 
 use super::route::{Forwarding, Route, first_reachable_home, homes, is_alone, policy, reaches, route_of};

@@ -372,7 +372,8 @@ impl Indexes {
         drop(self.change(|slots| slots.put(key, Slot::DAMAGED)));
     }
 
-    /// A record was changed without its index; `paged_bytes`: to a long collection of so many. Under the key's lock.
+    /// Notes that a record was changed without its index. `paged_bytes` is its new size if it now holds a paged
+    /// collection. Call it under the key's lock.
     pub(in crate::storage::commit) fn changed(&self, key: &[u8], paged_bytes: Option<usize>) {
         if !self.may_have(key) && paged_bytes.is_none() {
             return;
