@@ -9,6 +9,7 @@
 //! - A [`Pending`] completes when all its keys have been read, a reader panics, or the engine closes.
 //! - There are never more batches than callers waiting for one.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -26,7 +27,7 @@ pub(super) const READERS: usize = 8;
 /// A reader takes so many keys at a time.
 pub(super) const KEYS_A_TURN: usize = 4;
 
-/// A read of the tables that took longer came from the disk, not from the system's cache.
+/// A read of the tables that took longer came from the disk, or waited for a CPU core.
 const SLOW: Duration = Duration::from_micros(50);
 
 /// Reads are slow when one in so many was, of the last [`REMEMBERED`].
@@ -35,6 +36,35 @@ const REMEMBERED: u32 = 64;
 
 /// All reads, as [`ReadAhead::slow`] counts them.
 const ALL: u32 = 1 << 20;
+
+/// A thread asks the kernel about one in this many of its slow reads.
+const CHECK_EVERY: u32 = 8;
+
+/// Whether a read of the tables that took this long waited for the disk.
+///
+/// Time alone does not tell: the readers themselves compete for the cores, which would keep reads slow and read-ahead on.
+pub(super) fn was_from_disk(took: Duration) -> bool {
+    thread_local! {
+        /// The thread's slow reads, the bytes that it had read from disks at the last check, and whether those had grown.
+        static CHECKED: Cell<(u32, u64, bool)> = const { Cell::new((0, 0, false)) };
+    }
+    if took <= SLOW {
+        return false;
+    }
+    let (count, mut bytes, mut has_grown) = CHECKED.get();
+    if count.is_multiple_of(CHECK_EVERY) {
+        let now = disk_bytes_read();
+        (bytes, has_grown) = (now.unwrap_or(0), now != Some(bytes));
+    }
+    CHECKED.set((count.wrapping_add(1), bytes, has_grown));
+    has_grown
+}
+
+/// The bytes that this thread has read from disks; `None` if the kernel does not count them.
+fn disk_bytes_read() -> Option<u64> {
+    let counters = std::fs::read_to_string("/proc/thread-self/io").ok()?;
+    counters.lines().find_map(|line| line.strip_prefix("read_bytes: "))?.parse().ok()
+}
 
 /// Keys to be read.
 pub(super) struct Batch {
@@ -60,10 +90,10 @@ pub(super) struct ReadAhead {
 }
 
 impl ReadAhead {
-    /// A read of the tables took so long.
-    pub(super) fn note(&self, took: Duration) {
+    /// Counts a read of the tables.
+    pub(super) fn note(&self, was_from_disk: bool) {
         let slow = self.slow.load(Ordering::Relaxed);
-        let now = if took > SLOW { ALL } else { 0 };
+        let now = if was_from_disk { ALL } else { 0 };
         // Who writes at the same time is forgotten: it is a rough figure.
         self.slow.store(slow - slow / REMEMBERED + now / REMEMBERED, Ordering::Relaxed);
     }
@@ -122,14 +152,20 @@ mod tests {
     #[test]
     fn reads_are_slow_when_some_of_the_last_ones_were() {
         let read_ahead = ReadAhead::default();
-        let note = |count: usize, us: u64| (0..count).for_each(|_| read_ahead.note(Duration::from_micros(us)));
-        note(100, 5);
-        note(1, 5_000);
-        assert!(!read_ahead.is_slow(), "one may have waited for a core");
-        note(10, 90);
-        assert!(read_ahead.is_slow());
-        note(1_000, 5);
+        let note = |count: usize, was_from_disk: bool| (0..count).for_each(|_| read_ahead.note(was_from_disk));
+        note(100, false);
+        note(1, true);
         assert!(!read_ahead.is_slow());
+        note(10, true);
+        assert!(read_ahead.is_slow());
+        note(1_000, false);
+        assert!(!read_ahead.is_slow());
+    }
+
+    #[test]
+    fn a_thread_that_reads_nothing_from_a_disk_is_only_short_of_cpu_time() {
+        let verdicts = (0..3 * CHECK_EVERY).map(|_| was_from_disk(2 * SLOW));
+        assert_eq!(verdicts.collect::<Vec<_>>().pop(), Some(disk_bytes_read().is_none()));
     }
 
     #[test]

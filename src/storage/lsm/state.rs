@@ -172,7 +172,7 @@ impl EngineState {
         };
         let begun = Instant::now();
         let found = self.tables.get(Keyspace::Objects, key)?;
-        self.read_ahead.note(begun.elapsed());
+        self.read_ahead.note(super::read_ahead::was_from_disk(begun.elapsed()));
         if found.is_some() || is_ahead {
             self.memtable.remember(key, found.as_deref(), sign);
         }

@@ -413,7 +413,7 @@ fn on_a_slow_disk_a_batch_finds_its_records_in_memory() {
     let keys: Vec<[u8; 2]> = (0..30).map(|key| [key, key]).collect();
     let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
     assert!(engine.fetch_ahead(&keys).is_none(), "nobody knows that it is slow");
-    (0..64).for_each(|_| engine.state.read_ahead.note(Duration::from_millis(1)));
+    (0..64).for_each(|_| engine.state.read_ahead.note(true));
     let reading = engine.fetch_ahead(&keys).expect("all are on the disk alone");
     assert!(reading.blocking_recv().is_err(), "that is how it ends");
     assert!(engine.fetch_ahead(&keys).is_none(), "all are in memory");
