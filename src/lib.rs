@@ -31,6 +31,7 @@
 //! | [`command`] | the command table and the handlers |
 //! | [`server`] | the listeners for clients and the admin port |
 //! | [`node`] | assembling, starting and stopping a node |
+//! | [`program`] | the command line and the process's signals |
 //!
 //! # The path of a write
 //!
@@ -58,3 +59,4 @@ pub mod command;
 pub mod server;
 
 pub mod node;
+pub mod program;

@@ -15,6 +15,7 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::StableTimestampsAccepted, a_clock_that_has_forgotten_how_far_it_was),
     (Mutation::ConfirmedTooEarly, a_read_that_began_before_a_deletion_was_settled),
     (Mutation::HintGoesUnacknowledged, a_home_that_is_away_while_its_only_copies_are_kept_for_it),
+    (Mutation::OldCopiesTaken, a_hint_that_outlives_its_tombstone),
 ];
 
 /// Runs a history, with a rule broken or with all of them.
@@ -27,8 +28,12 @@ pub fn hold(history: History, mutation: Option<Mutation>) -> Result<(), String> 
 
 /// Three nodes; nothing goes wrong by itself.
 pub fn three(settings: &[(&'static str, &'static str)]) -> Result<Run, String> {
+    cluster(3, settings)
+}
+
+fn cluster(nodes: usize, settings: &[(&'static str, &'static str)]) -> Result<Run, String> {
     let plan = Plan {
-        nodes: 3,
+        nodes,
         appendfsync: "always",
         sloppy: false,
         exchange_ms: 500,
@@ -133,6 +138,37 @@ fn a_home_that_is_away_while_its_only_copies_are_kept_for_it() -> Result<(), Str
         let shown = run.ask(0, &["GET", key])?;
         if !matches!(&shown, Value::Bulk(value) if value == b"kept") {
             return Err(format!("{key} is lost: {shown:?}"));
+        }
+    }
+    Ok(())
+}
+
+/// Fallback nodes keep hints while the keys are deleted and their tombstones are collected. Only then are the hints delivered.
+fn a_hint_that_outlives_its_tombstone() -> Result<(), String> {
+    let mut run = cluster(4, &[("sloppy", "yes")])?;
+    let (away, keys): (usize, Vec<String>) = (3, (0..12).map(|key| format!("k{key}")).collect());
+    let steer = |run: &mut Run, how: &str| {
+        (0..away).try_for_each(|node| run.ask(node, &["DYN.BACKGROUND", how, "handoff"]).map(drop))
+    };
+    steer(&mut run, "PAUSE")?;
+    let down = Fault::Down(away, End::Stopped);
+    run.begin(&down);
+    run.pass(3_000)?;
+    for key in &keys {
+        run.ask(0, &["SET", key, "deleted"])?;
+    }
+    run.end(&down);
+    run.pass(5_000)?;
+    for key in &keys {
+        run.ask(0, &["DEL", key])?;
+    }
+    run.pass(15_000)?;
+    steer(&mut run, "RESUME")?;
+    run.pass(5_000)?;
+    for key in &keys {
+        let shown = run.ask(away, &["GET", key])?;
+        if shown != Value::Nil {
+            return Err(format!("{key} was deleted and has come back: {shown:?}"));
         }
     }
     Ok(())

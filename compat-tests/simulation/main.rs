@@ -38,6 +38,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::SubscriberExt;
 
 /// How many seeds run when nobody says otherwise.
 const SEEDS: u64 = 80;
@@ -60,7 +62,6 @@ const CAUGHT_BY: &[(Mutation, &[u64])] = &[
     (Mutation::HintForgotten, &[11, 13, 24, 94, 107]),
     (Mutation::ExchangeSkipsLeaves, &[0, 1, 2, 5, 6]),
     (Mutation::ReapsByTimer, &[2, 5, 13, 15, 84]),
-    (Mutation::OldCopiesTaken, &[521]),
     (Mutation::WatermarkWithoutWaiting, &[109, 139, 143, 206]),
     (Mutation::RoundSkipped, &[37, 50, 64, 70, 82, 84]),
     (Mutation::CountsUnderOldName, &[63, 127, 223, 415, 447, 479]),
@@ -104,13 +105,9 @@ fn log(filter: &str) -> impl tracing::Subscriber {
             write!(out, "{:>6}", turmoil::sim_elapsed().unwrap_or_default().as_millis())
         }
     }
-    let filter = tracing_subscriber::EnvFilter::new(filter);
-    tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_timer(Simulated)
-        .with_ansi(false)
-        .with_writer(std::io::stderr)
-        .finish()
+    let filter: Targets = filter.parse().expect("SIMULATION_LOG is a filter such as `debug`");
+    let lines = tracing_subscriber::fmt::layer().with_timer(Simulated).with_ansi(false).with_writer(std::io::stderr);
+    tracing_subscriber::registry().with(filter).with(lines)
 }
 
 /// What several seeds amounted to.

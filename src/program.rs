@@ -1,0 +1,121 @@
+//! The program: reads the command line, and runs a node, a development cluster or `--watch` until a signal ends it.
+
+use crate::config::load::{self, Asked, Loaded};
+use crate::node::logging::LogHandle;
+use crate::node::threads::Threads;
+use crate::node::{Node, StartError, dev_cluster, hidden_flags, logging, notify, watch};
+use crate::runtime::memory_budget::sizes::Sizes;
+use std::ffi::OsString;
+use std::io::Write;
+use std::os::unix::process::CommandExt;
+use std::process::{Command, ExitCode};
+use tokio::signal::unix::{SignalKind, signal};
+
+/// The smallest cache for which the process uses transparent huge pages.
+const HUGE_PAGES_FROM_BYTES: u64 = 1 << 30;
+
+/// Huge pages speed up a large cache, but each thread then takes memory 2 MiB at a time: an idle node needs 48 MB instead of 6.
+fn choose_page_size(sizes: Sizes) {
+    if sizes.cache_bytes < HUGE_PAGES_FROM_BYTES {
+        // If the kernel refuses, the node only takes more memory.
+        let _ = rustix::thread::disable_transparent_huge_pages(true);
+    }
+}
+
+/// Runs the program. `leave_memory` is called by a thread that is about to stand by, so that others can reuse its memory.
+pub fn run(leave_memory: fn()) -> ExitCode {
+    let loaded = match load::load(arguments().into_iter()) {
+        Ok(Asked::Print(text)) => {
+            // A reader such as `head` may close the pipe early.
+            let _ = std::io::stdout().write_all(text.as_bytes());
+            return ExitCode::SUCCESS;
+        }
+        Ok(Asked::Run(loaded)) => loaded,
+        Err(error) => return refuse(&error),
+    };
+    choose_page_size(Sizes::of(&loaded.config));
+    let log = logging::start(loaded.config.loglevel, loaded.config.log_format);
+    let threads = match Threads::start(loaded.config.io_threads.into(), leave_memory) {
+        Ok(threads) => threads,
+        Err(error) => {
+            log.refuse(&error);
+            return ExitCode::FAILURE;
+        }
+    };
+    let last_words = log.clone();
+    let ended = threads.block_on(async {
+        if let Some(address) = &loaded.watch {
+            return watch::run(address, &loaded.config.requirepass).await.map_err(|error| error.to_string());
+        }
+        ignore_hangups().map_err(|error| error.to_string())?;
+        match loaded.dev_cluster {
+            Some(cluster) => dev_cluster::run(cluster, &loaded).await.map_err(|error| error.to_string()),
+            None => {
+                dev_cluster::follow_parent();
+                serve(*loaded, log).await
+            }
+        }
+    });
+    match ended {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            last_words.refuse(&error);
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// The command line. Secrets on it are taken out of the process list first: the program starts itself again without them.
+fn arguments() -> Vec<OsString> {
+    let given: Vec<OsString> = std::env::args_os().collect();
+    if let Some((shown, hidden)) = hidden_flags::take_out(&given)
+        && let (Ok(program), Some((name, shown))) = (std::env::current_exe(), shown.split_first())
+    {
+        let error = Command::new(program).arg0(name).args(shown).env(hidden_flags::VARIABLE, hidden).exec();
+        eprintln!("dynamis-server: secrets on the command line stay in the process list: {error}");
+        return given;
+    }
+    hidden_flags::put_back(given, std::env::var_os(hidden_flags::VARIABLE).as_deref())
+}
+
+/// Keeps SIGHUP from ending the process, as Redis does: log rotation, certificate renewal and closing a terminal all send it.
+/// Rust already ignores SIGPIPE, the other signal that Redis ignores.
+fn ignore_hangups() -> std::io::Result<()> {
+    let mut hangups = signal(SignalKind::hangup())?;
+    tokio::spawn(async move {
+        while hangups.recv().await.is_some() {
+            tracing::info!("ignoring SIGHUP; TLS files are reloaded when they change, and CONFIG SET changes settings");
+        }
+    });
+    Ok(())
+}
+
+/// Runs a node until SIGTERM, SIGINT or SHUTDOWN.
+async fn serve(Loaded { config, file, given, .. }: Loaded, log: LogHandle) -> Result<(), String> {
+    let mut terminate = signal(SignalKind::terminate()).map_err(|error| error.to_string())?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(|error| error.to_string())?;
+    let node = tokio::select! {
+        started = Node::start(config, file, &given, Some(log)) => match started {
+            Ok(node) => node,
+            Err(StartError::ToldToStop) => return Ok(()),
+            Err(error) => return Err(error.to_string()),
+        },
+        _ = terminate.recv() => return Ok(()),
+        _ = interrupt.recv() => return Ok(()),
+    };
+    node.warn_of_ignored(&given);
+    tokio::select! {
+        _ = terminate.recv() => tracing::info!("SIGTERM: stopping"),
+        _ = interrupt.recv() => tracing::info!("SIGINT: stopping"),
+        () = node.server().shutdown.asked() => {}
+        () = node.gone() => tracing::info!("this node is no longer a member; stopping"),
+    }
+    notify::tell(notify::STOPPING);
+    node.stop().await;
+    Ok(())
+}
+
+fn refuse(error: &dyn std::fmt::Display) -> ExitCode {
+    logging::print_error(error);
+    ExitCode::FAILURE
+}
