@@ -7,6 +7,7 @@
 //!
 //! # Modules
 //! - [`table`]: one SSTable, in fjall's format.
+//! - [`compression`]: the dictionaries with which values are compressed.
 //! - [`merge`]: iterates over several tables in key order.
 //! - [`version`]: the set of tables, and the order in which reads search them.
 //! - [`manifest`]: a version stored on disk.

@@ -11,12 +11,25 @@ use std::path::Path;
 use lsm_tree::coding::Decode;
 use lsm_tree::table::block::{BlockType, Header};
 use lsm_tree::table::{Block, BlockHandle, BlockOffset, DataBlock, IndexBlock, Table};
-use lsm_tree::{CompressionType, Error, UserKey, UserValue};
+use lsm_tree::{CompressionType, Error, UserKey, UserValue, ValueType};
 
+use super::compression::Stored;
 use crate::storage::lsm::table_errors::is_corruption;
 
-/// The entries of one block, in key order. A value of `None` is a tombstone.
-type BlockEntries = Vec<(UserKey, Option<UserValue>)>;
+/// A key and its value. A value of `None` is a tombstone.
+pub(super) type Entry = (UserKey, Option<Stored>);
+
+/// The entries of one block, in key order.
+type BlockEntries = Vec<Entry>;
+
+/// The value of an entry of this type.
+pub(super) fn stored(kind: ValueType, value: UserValue) -> Option<Stored> {
+    match kind {
+        ValueType::Value => Some(Stored::Plain(value)),
+        ValueType::Indirection => Some(Stored::Compressed(value)),
+        ValueType::Tombstone | ValueType::WeakTombstone => None,
+    }
+}
 
 /// An iterator over a table's data blocks. It yields `Ok(None)` for a stretch of the file that is damaged.
 pub(super) struct Blocks {
@@ -105,7 +118,7 @@ fn entries(file: &File, handle: BlockHandle) -> Result<BlockEntries, Error> {
         let key = UserKey::from([prefix, &bytes[item.key.0..item.key.1]].concat());
         let value =
             item.value.as_ref().map_or_else(UserValue::empty, |value| UserValue::from(&bytes[value.0..value.1]));
-        (key, (!item.value_type.is_tombstone()).then_some(value))
+        (key, stored(item.value_type, value))
     });
     Ok(entries.collect())
 }

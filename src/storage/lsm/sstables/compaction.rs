@@ -222,11 +222,7 @@ impl Worker {
             Ok(Box::new(read.collect::<Result<Vec<_>, _>>()?.into_iter().flatten()))
         };
         let merge = Merge::new(runs.iter().map(entries).collect::<Result<_, _>>()?);
-        let tier = match bytes(count) {
-            _ if is_oldest => Tier::Oldest,
-            bytes if bytes < partition.bytes() / SMALL_SHARE => Tier::Small,
-            _ => Tier::Large,
-        };
+        let tier = if bytes(count) < partition.bytes() / SMALL_SHARE { Tier::Small } else { Tier::Large };
         let mut writer = RunWriter::new(&self.tree, self.tree.settings.table_bytes, tier);
         let mut size = RunSize::default();
         let (mut looked, mut told_bytes) = (Instant::now(), 0);
@@ -244,8 +240,8 @@ impl Worker {
             if value.is_none() && is_oldest {
                 continue;
             }
-            size.add(key.len() + value.as_ref().map_or(0, |value| value.len()), value.is_none());
-            writer.add(key, value)?;
+            let is_removed = value.is_none();
+            size.add(writer.add(key, value)?, is_removed);
         }
         let tables = writer.finish()?;
         let merged = (!tables.is_empty()).then(|| Run { tables: tables.clone().into(), size });

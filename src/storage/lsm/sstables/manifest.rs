@@ -4,7 +4,8 @@
 //! tables. Its body, in the terms of [`codec`](crate::util::codec), is:
 //!
 //! ```text
-//! u8    format, 1
+//! u8    format, 2; release 36286b7 wrote 1
+//! list  (format 2) compression dictionaries, each a list of pieces: its symbols
 //! u64   the id of the next table, or higher
 //! list  tables: id u64, checksum 2 × u64 (low half first), offset added to its sequence numbers u64
 //! list  partitions, in key order:
@@ -25,7 +26,7 @@ use crate::storage::error::OpenError;
 use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_u8, put_u64};
 
 const NAME: &str = "manifest";
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 const TABLE_BYTES: usize = 32;
 const PARTITION_BYTES_MIN: usize = 8;
 const RUN_BYTES_MIN: usize = 28;
@@ -37,7 +38,7 @@ pub(super) fn exists(folder: &Path) -> Result<bool, FileError> {
 
 /// Makes a version durable.
 pub(super) fn write(folder: &TableFolder, version: &Version) -> Result<(), FileError> {
-    checksummed_file::write(folder.path(), NAME, &encode(version, folder.next_id()))
+    checksummed_file::write(folder.path(), NAME, &encode(version, folder))
 }
 
 /// Reads the version that was written last and opens its tables; `None` if there is no manifest.
@@ -52,8 +53,11 @@ pub(super) fn read(folder: &TableFolder) -> Result<Option<Version>, OpenError> {
     let malformed = |error: Damaged| OpenError::corrupt(&path, error);
     let mut reader = Reader::new(&bytes);
     let format = reader.u8().map_err(malformed)?;
-    if format != FORMAT {
+    if !(1..=FORMAT).contains(&format) {
         return Err(OpenError::NewerFormat { path: path.clone(), found: format.into() });
+    }
+    if format > 1 {
+        folder.dictionaries.read(&mut reader).map_err(malformed)?;
     }
     folder.go_on_after(reader.u64().map_err(malformed)?);
     let mut tables = HashMap::new();
@@ -78,10 +82,11 @@ fn read_facts(reader: &mut Reader<'_>) -> Result<Facts, Damaged> {
     Ok(Facts { id, checksum: u128::from(low) | u128::from(high) << 64, sequence_base })
 }
 
-fn encode(version: &Version, next_id: u64) -> Vec<u8> {
+fn encode(version: &Version, folder: &TableFolder) -> Vec<u8> {
     let mut out = Vec::new();
     put_u8(&mut out, FORMAT);
-    put_u64(&mut out, next_id);
+    folder.dictionaries.encode(&mut out);
+    put_u64(&mut out, folder.next_id());
     let tables = version.tables();
     put_count(&mut out, tables.len());
     for Facts { id, checksum, sequence_base } in tables.values().map(|table| table.facts()) {

@@ -4,15 +4,17 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::collections::binary_heap::PeekMut;
 
-use super::table::{Entries, Entry};
-use lsm_tree::{UserKey, UserValue};
+use super::blocks::Entry;
+use super::compression::Stored;
+use super::table::Entries;
+use lsm_tree::UserKey;
 
 /// The next entry of a run. The least key comes first, of equal ones that of the newest run.
 struct Head {
     key: UserKey,
     /// The newest run has the least number.
     run: usize,
-    value: Option<UserValue>,
+    value: Option<Stored>,
 }
 
 impl PartialEq for Head {
@@ -105,11 +107,11 @@ mod tests {
             let mut model = BTreeMap::new();
             runs.iter().rev().for_each(|run| model.extend(run.clone()));
             let entries = |run: &BTreeMap<u8, Option<u8>>| -> Entries {
-                let run: Vec<Entry> = run.iter().map(|(key, value)| ([*key].into(), value.map(|value| [value].into()))).collect();
+                let run: Vec<Entry> = run.iter().map(|(key, value)| ([*key].into(), value.map(|value| Stored::Plain([value].into())))).collect();
                 Box::new(run.into_iter().map(Ok))
             };
             let merged: Vec<(u8, Option<u8>)> = Merge::new(runs.iter().map(entries).collect())
-                .map(|entry| entry.map(|(key, value)| (key[0], value.map(|value| value[0]))).unwrap())
+                .map(|entry| entry.map(|(key, value)| (key[0], value.map(|value| value.bytes()[0]))).unwrap())
                 .collect();
             prop_assert_eq!(merged, model.into_iter().collect::<Vec<_>>());
         }

@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering;
 
 use lsm_tree::UserKey;
 
+use super::compression::Stored;
 use super::table::{self, SsTable, Tier};
 use super::tree::{RunWriter, SsTables};
 use super::version::Version;
@@ -115,12 +116,12 @@ impl Salvage<'_> {
     }
 
     /// Writes an entry unless its key was already written. Tables of release 179e777 can hold several versions of a key.
-    fn add(&mut self, key: UserKey, value: Option<lsm_tree::UserValue>) -> Result<(), lsm_tree::Error> {
+    fn add(&mut self, key: UserKey, value: Option<Stored>) -> Result<(), lsm_tree::Error> {
         if self.last.as_ref().is_some_and(|last| *last >= key) {
             return Ok(());
         }
         self.last = Some(key.clone());
-        self.writer.add(key, value)
+        self.writer.add(key, value).map(drop)
     }
 
     /// Handles the unreadable entries between the last key that was written and `until`, inclusive.
@@ -139,7 +140,7 @@ impl Salvage<'_> {
                 let (key, Some(_)) = older? else { continue };
                 match table.get(&key, table::hash(&key)) {
                     Ok(None) => {}
-                    Ok(Some(cached)) => self.add(key, cached.map(|value| value[..].into()))?,
+                    Ok(Some(cached)) => self.add(key, cached)?,
                     Err(error) if is_corruption(&error) => self.add(key, None)?,
                     Err(error) => return Err(error),
                 }

@@ -1,6 +1,8 @@
 //! An SSTable: an immutable file of keys and values, sorted by key.
 //!
-//! It uses fjall's table format (the `lsm-tree` crate): checksummed blocks of 4 KiB, an index and a Bloom filter.
+//! It uses fjall's table format (the `lsm-tree` crate): checksummed blocks of 4 KiB, an index and a Bloom filter. The
+//! entry type that fjall uses for separated values marks a [compressed](super::compression) value here. Tables of earlier
+//! releases may have blocks that are compressed with LZ4 instead.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -9,19 +11,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::blocks::Blocks;
-use super::compression::AdaptiveCompression;
+use super::blocks::{Blocks, Entry, stored};
+use super::compression::{Dictionaries, Stored};
 use crate::storage::damage::TableCheck;
 use crate::storage::damage_log;
 use crate::storage::data_dir::checksummed_file::At;
 use crate::storage::error::OpenError;
 use crate::storage::lsm::table_errors;
-use bytes::Bytes;
 use lsm_tree::table::filter::{BloomConstructionPolicy, standard_bloom};
 use lsm_tree::table::{Table, Writer};
-use lsm_tree::{
-    Cache, Checksum, CompressionType, DescriptorTable, InternalValue, SeqNo, UserKey, UserValue, ValueType,
-};
+use lsm_tree::{Cache, Checksum, DescriptorTable, InternalValue, SeqNo, UserKey, UserValue, ValueType};
 use parking_lot::Mutex;
 
 /// All tables of this tree are one tree's to the cache, which is theirs alone.
@@ -33,18 +32,13 @@ const WHOLE_INDEX_BYTES: u64 = 8 << 20;
 /// Blocks kept while a table is read for a merge: each is needed once.
 const MERGE_CACHE_BYTES: u64 = 1 << 20;
 
-/// A key and its value; `None` if the key is removed.
-pub(super) type Entry = (UserKey, Option<UserValue>);
-
 /// Where a run stands among those of its partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Tier {
     /// It has few of the partition's keys.
     Small,
-    /// It has many, and others lie under it.
+    /// It has many.
     Large,
-    /// Nothing lies under it.
-    Oldest,
 }
 
 impl Tier {
@@ -139,7 +133,7 @@ pub(super) struct TableFolder {
     next_id: AtomicU64,
     filter_bytes: Arc<AtomicU64>,
     filter_bytes_max: u64,
-    compression: AdaptiveCompression,
+    pub(super) dictionaries: Arc<Dictionaries>,
     damaged: DamagedTables,
 }
 
@@ -155,7 +149,7 @@ impl TableFolder {
             next_id: AtomicU64::new(1),
             filter_bytes: Arc::default(),
             filter_bytes_max: cache_bytes,
-            compression: AdaptiveCompression::default(),
+            dictionaries: Arc::default(),
             damaged: DamagedTables::default(),
         }
     }
@@ -253,27 +247,19 @@ impl TableFolder {
         self.open_at_start(Facts { id, checksum, sequence_base })
     }
 
-    /// Begins a table of about so many bytes. The oldest data is compressed: it is read least and lies longest.
+    /// Begins a table of about so many bytes.
     pub(super) fn begin(&self, bytes: u64, tier: Tier) -> Result<TableWriter<'_>, lsm_tree::Error> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let path = self.table_path(id);
-        let compression = if tier == Tier::Oldest { self.compression.next() } else { CompressionType::None };
-        let mut writer = Writer::new(path.clone(), id, 0)?
-            .use_data_block_compression(compression)
-            .use_bloom_policy(BloomConstructionPolicy::BitsPerKey(tier.filter_bits()));
+        let mut writer =
+            Writer::new(path.clone(), id, 0)?.use_bloom_policy(BloomConstructionPolicy::BitsPerKey(tier.filter_bits()));
         if bytes > WHOLE_INDEX_BYTES {
             writer = writer.use_partitioned_index();
         }
         if self.filter_bytes() >= self.filter_bytes_max {
             writer = writer.use_partitioned_filter();
         }
-        Ok(TableWriter {
-            folder: self,
-            writer: Some(writer),
-            path,
-            bytes: 0,
-            is_compressed: compression != CompressionType::None,
-        })
+        Ok(TableWriter { folder: self, writer: Some(writer), path, bytes: 0 })
     }
 
     /// Removes a table's file, and closes it.
@@ -332,10 +318,7 @@ fn bounds(from: &[u8], to: Option<&[u8]>) -> (Bound<UserKey>, Bound<UserKey>) {
 }
 
 fn entry(item: Result<InternalValue, lsm_tree::Error>) -> Result<Entry, lsm_tree::Error> {
-    item.map(|item| {
-        let value = (!item.is_tombstone()).then_some(item.value);
-        (item.key.user_key, value)
-    })
+    item.map(|item| (item.key.user_key, stored(item.key.value_type, item.value)))
 }
 
 impl SsTable {
@@ -364,16 +347,10 @@ impl SsTable {
     }
 
     /// What it says of a key, if anything.
-    pub(super) fn get(&self, key: &[u8], hash: u64) -> Result<Option<Option<Bytes>>, lsm_tree::Error> {
+    pub(super) fn get(&self, key: &[u8], hash: u64) -> Result<Option<Option<Stored>>, lsm_tree::Error> {
         let found = self.table.get(key, SeqNo::MAX, hash);
         let found = found.inspect_err(|error| self.damaged.add_if_corrupted(&self.table, error))?;
-        Ok(found.map(|item| (!item.is_tombstone()).then(|| Bytes::copy_from_slice(&item.value))))
-    }
-
-    /// How its blocks are compressed.
-    #[cfg(test)]
-    pub(super) fn compression(&self) -> CompressionType {
-        self.table.metadata.data_block_compression
+        Ok(found.map(|item| stored(item.key.value_type, item.value)))
     }
 
     /// All entries between two keys (the first included, the last not; `None`: to the end).
@@ -414,16 +391,19 @@ pub(super) struct TableWriter<'a> {
     writer: Option<Writer>,
     path: PathBuf,
     bytes: u64,
-    is_compressed: bool,
 }
 
 impl TableWriter<'_> {
     /// Adds an entry; keys must rise.
-    pub(super) fn add(&mut self, key: UserKey, value: Option<UserValue>) -> Result<(), lsm_tree::Error> {
+    pub(super) fn add(&mut self, key: UserKey, value: Option<Stored>) -> Result<(), lsm_tree::Error> {
         let Some(writer) = &mut self.writer else { return Err(lsm_tree::Error::Unrecoverable) };
-        self.bytes += (key.len() + value.as_ref().map_or(0, |value| value.len())) as u64;
-        let kind = if value.is_some() { ValueType::Value } else { ValueType::Tombstone };
-        writer.write(InternalValue::from_components(key, value.unwrap_or_else(UserValue::empty), 0, kind))
+        let (kind, value) = match value {
+            Some(Stored::Plain(value)) => (ValueType::Value, value),
+            Some(Stored::Compressed(value)) => (ValueType::Indirection, value),
+            None => (ValueType::Tombstone, UserValue::empty()),
+        };
+        self.bytes += (key.len() + value.len()) as u64;
+        writer.write(InternalValue::from_components(key, value, 0, kind))
     }
 
     /// How many bytes of keys and values it has.
@@ -438,11 +418,6 @@ impl TableWriter<'_> {
             let (id, checksum) = written.ok_or(lsm_tree::Error::Unrecoverable)?;
             self.folder.open(Facts { id, checksum: checksum.into_u128(), sequence_base: 0 })
         });
-        if let Ok(table) = &finished
-            && self.is_compressed
-        {
-            self.folder.compression.compressed(self.bytes, table.bytes());
-        }
         finished.inspect_err(|_| self.remove())
     }
 

@@ -8,10 +8,6 @@ use std::time::{Duration, Instant};
 
 use proptest::prelude::*;
 
-use lsm_tree::CompressionType;
-use rand::{Rng, SeedableRng, rngs::StdRng};
-
-use super::table::TableFolder;
 use super::{Compactor, Settings, SsTables};
 use crate::domain::key::Slots;
 use crate::storage::damage::{Discard, slot_of};
@@ -287,23 +283,24 @@ fn files_that_no_manifest_names_are_removed_and_a_damaged_manifest_is_told() {
 }
 
 #[test]
-fn what_does_not_shrink_is_not_compressed_again_and_again() {
-    let folder = tempfile::tempdir().unwrap();
-    let tables = TableFolder::new(folder.path().to_path_buf(), 1 << 20, 10);
-    let mut random = StdRng::seed_from_u64(1);
-    let mut ratio = |is_random: bool| {
-        let mut writer = tables.begin(1 << 20, super::table::Tier::Oldest).unwrap();
-        for key in 0u32..100 {
-            let mut value = [7; 1000];
-            if is_random {
-                random.fill_bytes(&mut value);
-            }
-            writer.add(key.to_be_bytes().into(), Some(value.into())).unwrap();
-        }
-        writer.finish().unwrap().compression()
-    };
-    assert_eq!(ratio(true), CompressionType::Lz4, "the first is tried");
-    let next: Vec<CompressionType> = (0..16).map(|_| ratio(false)).collect();
-    assert_eq!(next.iter().position(|how| *how == CompressionType::Lz4), Some(15), "one of sixteen is tried again");
-    assert_eq!(ratio(true), CompressionType::Lz4, "the last one did shrink");
+fn compressed_values_survive_a_restart_a_repair_and_a_merge() {
+    let (folder, settings) = (tempfile::tempdir().unwrap(), Settings { table_bytes: 64 << 20, ..TINY });
+    let (tree, mut model) = (SsTables::create(folder.path(), settings, &[]).unwrap(), Model::new());
+    let document = |key: u32| format!(r#"{{"id":{key},"status":"active","note":"{}"}}"#, "some text ".repeat(50));
+    let documents =
+        |keys: std::ops::Range<u32>| keys.map(|key| (key.to_be_bytes().to_vec(), Some(document(key).into())));
+    // The first run is long enough to be sampled, and the second is compressed from its start.
+    ingest(&tree, &mut model, &documents(0..5_000).collect());
+    let before = tree.disk_bytes();
+    ingest(&tree, &mut model, &documents(4_000..9_000).collect());
+    assert!(tree.disk_bytes() - before < 5_000 * document(0).len() as u64 / 3);
+    drop(tree);
+    let tree = Arc::new(SsTables::open(folder.path(), settings).unwrap().unwrap());
+    tree.mark_damaged(2);
+    tree.repair(&mut |_, _| panic!("nothing was lost")).unwrap();
+    let _compactor = Compactor::start(tree.clone(), Box::new(|| None)).unwrap();
+    ingest(&tree, &mut model, &numbered(0, 2_000, None));
+    wait_until("all runs are merged", || tree.background().runs_most == 1);
+    assert_eq!(tree.get(&8_000u32.to_be_bytes()).unwrap().unwrap(), document(8_000));
+    assert!(listing(&tree, &[], None).into_iter().eq(model));
 }

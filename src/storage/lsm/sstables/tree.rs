@@ -10,6 +10,7 @@ use bytes::Bytes;
 use lsm_tree::{UserKey, UserValue};
 use parking_lot::{Condvar, Mutex};
 
+use super::compression::{Dictionaries, Encoder, Stored};
 use super::manifest;
 use super::policy::{self, RunSize};
 use super::table::{Adopted, SsTable, TableFolder, TableWriter, Tier};
@@ -133,12 +134,13 @@ impl SsTables {
 
     /// The value of a key.
     pub(in crate::storage) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.current.load().get(key).map_err(read_error)
+        let Some(stored) = self.current.load().get(key).map_err(read_error)? else { return Ok(None) };
+        Ok(Some(Bytes::copy_from_slice(&self.folder.dictionaries.decompress(stored).map_err(read_error)?)))
     }
 
     /// The tables as they are now, for as long as that is held.
     pub(in crate::storage) fn snapshot(&self) -> TableSnapshot {
-        TableSnapshot(self.current.load_full())
+        TableSnapshot(self.current.load_full(), self.folder.dictionaries.clone())
     }
 
     pub(super) fn current(&self) -> Arc<Version> {
@@ -160,8 +162,8 @@ impl SsTables {
             while seen.end_of(at).is_some_and(|end| key >= end) {
                 at += 1;
             }
-            shares[at].add(key.len() + value.map_or(0, <[u8]>::len), value.is_none());
-            writer.add(key.into(), value.map(Into::into)).map_err(write_error)?;
+            let bytes = writer.add(key.into(), value.map(|value| Stored::Plain(value.into()))).map_err(write_error)?;
+            shares[at].add(bytes, value.is_none());
         }
         let tables = writer.finish().map_err(write_error)?;
         if tables.is_empty() {
@@ -278,7 +280,7 @@ impl SsTables {
 }
 
 /// See [`SsTables::snapshot`].
-pub(in crate::storage) struct TableSnapshot(Arc<Version>);
+pub(in crate::storage) struct TableSnapshot(Arc<Version>, Arc<Dictionaries>);
 
 impl TableSnapshot {
     /// Entries from `from` (included) to `to` (excluded; `None`: to the end), in key order.
@@ -298,8 +300,9 @@ impl TableSnapshot {
             let to = [to.as_deref(), end].into_iter().flatten().min();
             version.range(partition, from.clone().max(own.clone()).as_ref(), to)
         });
-        entries.filter_map(|entry| match entry {
-            Ok((key, value)) => value.map(|value| Ok((key, value))),
+        let dictionaries = self.1.clone();
+        entries.filter_map(move |entry| match entry {
+            Ok((key, value)) => value.map(|value| Ok((key, dictionaries.decompress(value).map_err(read_error)?))),
             Err(error) => Some(Err(read_error(error))),
         })
     }
@@ -310,17 +313,27 @@ pub(super) struct RunWriter<'a> {
     tree: &'a SsTables,
     table_bytes: u64,
     tier: Tier,
+    encoder: Encoder<'a>,
     writing: Option<TableWriter<'a>>,
     written: Vec<Arc<SsTable>>,
 }
 
 impl<'a> RunWriter<'a> {
     pub(super) fn new(tree: &'a SsTables, table_bytes: u64, tier: Tier) -> RunWriter<'a> {
-        RunWriter { tree, table_bytes, tier, writing: None, written: Vec::new() }
+        RunWriter {
+            tree,
+            table_bytes,
+            tier,
+            encoder: Encoder::new(&tree.folder.dictionaries),
+            writing: None,
+            written: Vec::new(),
+        }
     }
 
-    /// Adds an entry; keys must rise.
-    pub(super) fn add(&mut self, key: UserKey, value: Option<UserValue>) -> Result<(), lsm_tree::Error> {
+    /// Adds an entry, and returns its stored size. Keys must rise.
+    pub(super) fn add(&mut self, key: UserKey, value: Option<Stored>) -> Result<usize, lsm_tree::Error> {
+        let value = value.map(|value| self.encoder.compress(value));
+        let bytes = key.len() + value.as_ref().map_or(0, |value| value.bytes().len());
         if self.writing.as_ref().is_some_and(|writing| writing.bytes() >= self.table_bytes) {
             self.end_table()?;
         }
@@ -328,7 +341,7 @@ impl<'a> RunWriter<'a> {
             Some(writing) => writing,
             none => none.insert(self.tree.folder.begin(self.table_bytes, self.tier)?),
         };
-        writing.add(key, value)
+        writing.add(key, value).map(|()| bytes)
     }
 
     fn end_table(&mut self) -> Result<(), lsm_tree::Error> {

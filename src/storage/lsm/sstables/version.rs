@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::compression::Stored;
 use super::merge::Merge;
 use super::policy::RunSize;
 use super::table::{Entries, SsTable};
@@ -51,7 +52,7 @@ impl Run {
         &self.tables[first..end.max(first)]
     }
 
-    fn get(&self, key: &[u8], hash: u64) -> Result<Option<Option<Bytes>>, lsm_tree::Error> {
+    fn get(&self, key: &[u8], hash: u64) -> Result<Option<Option<Stored>>, lsm_tree::Error> {
         let at = self.tables.partition_point(|table| table.last() < key);
         match self.tables.get(at) {
             Some(table) if table.first() <= key => table.get(key, hash),
@@ -102,7 +103,7 @@ impl Version {
     }
 
     /// The value of a key.
-    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, lsm_tree::Error> {
+    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Stored>, lsm_tree::Error> {
         let hash = super::table::hash(key);
         for run in &self.partitions[self.partition_of(key)].runs {
             if let Some(found) = run.get(key, hash)? {
