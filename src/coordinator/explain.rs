@@ -1,12 +1,11 @@
 //! DYN.EXPLAIN: reports what each node stores for a key.
 
 use super::Coordinator;
+use super::request::catch_up::copy_at;
 use super::request::evidence::Evidence;
 use super::request::route;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
-use crate::domain::object::digest::Digest;
-use crate::dynamo::message::data::{Requests, Response, read_responses};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -105,15 +104,6 @@ impl Coordinator {
         if usize::from(node) == view.me {
             return self.replica.read(&key).map_err(|_| "its record is damaged".to_owned());
         }
-        let link =
-            view.nodes.get(usize::from(node)).and_then(|node| node.link.clone()).ok_or("there is no link to it")?;
-        let mut requests = Requests::default();
-        requests.read(&key, Digest::default());
-        let answer = link.ask(requests.into_body(), self.request_timeout()).await.map_err(|error| error.to_string())?;
-        match read_responses(&answer, 1).map_err(|error| error.to_string())?.pop() {
-            Some(Response::Object(object)) => Ok(object),
-            Some(Response::Same) => Ok(Object::default()),
-            _ => Err("its record is damaged".to_owned()),
-        }
+        copy_at(view.nodes.get(usize::from(node)).ok_or("there is no link to it")?, &key, self.request_timeout()).await
     }
 }

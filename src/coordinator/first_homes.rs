@@ -143,6 +143,7 @@ impl FirstHomes {
             Home {
                 tag: node.tag,
                 is_reachable: node.is_reachable() && !avoid.contains(&at),
+                is_connecting: node.health.link_since_ms() == 0,
                 is_leaving: node.is_leaving(),
             }
         };

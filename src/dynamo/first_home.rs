@@ -30,6 +30,8 @@ pub struct Home {
     pub tag: NodeTag,
     /// Whether requests can be sent to it.
     pub is_reachable: bool,
+    /// Whether its link has never been up, so that it may be running although it is not reachable yet.
+    pub is_connecting: bool,
     /// Whether it has announced that it is about to stop.
     pub is_leaving: bool,
 }
@@ -81,7 +83,7 @@ struct Peer {
     was_skipped: bool,
     /// The peer gets no lease while writes of an earlier generation are running.
     needs_generation: Generation,
-    /// A peer that has never been probed may be up although its link is not, so it is not skipped before this time.
+    /// A peer that is [connecting](Home::is_connecting) is not skipped before this time.
     connects_by: Duration,
 }
 
@@ -256,7 +258,7 @@ impl Leases {
         let renew_after = self.timeout / 4;
         let peer = self.peer(home.tag, now);
         if !home.is_reachable {
-            return if now < peer.connects_by { Standing::Unknown } else { Standing::Skipped };
+            return if home.is_connecting && now < peer.connects_by { Standing::Unknown } else { Standing::Skipped };
         }
         // A node that has announced its stop has a newer status, unless it is already unavailable.
         let status = peer.status.filter(|status| !(status.is_available && home.is_leaving));

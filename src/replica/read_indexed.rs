@@ -16,7 +16,6 @@ use crate::domain::object::indexed::listing::Listing;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Metadata, Value};
 use crate::dynamo::message::data::{Refusal, Response};
-use crate::dynamo::message::operation::{OperationKind, Outcome};
 use std::collections::BTreeSet;
 
 /// Many times as long as a change takes to reach all homes: a copy that has had none for so long is seldom behind.
@@ -37,21 +36,9 @@ impl Replica {
         self.read_indexed(key, now_ms, |indexed| answer(indexed, key, request, evaluator, now_ms))?
     }
 
-    /// Answers a read from this node's copy, and returns that copy's summary. `None` if it was written in the last [`QUIET_MS`].
-    pub fn evaluate_quiet(&self, key: &StorageKey, kind: &OperationKind, now_ms: u64) -> Option<(Outcome, Summary)> {
-        let evaluator = *self.evaluator.get()?;
-        self.read_indexed(key, now_ms, |indexed| {
-            if indexed.highest().ms() + QUIET_MS > now_ms {
-                return None;
-            }
-            let outcome = match kind {
-                OperationKind::GetString => Outcome::Got(one_for_all(indexed)?),
-                OperationKind::Probe => Outcome::GotMetadata(Box::new(indexed.part(&[])?.into_metadata())),
-                OperationKind::Ask(request) => Outcome::told(vec![answer(indexed, key, request, evaluator, now_ms)?]),
-                _ => return None,
-            };
-            Some((outcome, indexed.summary(key)))
-        })?
+    /// Whether this node's copy of a large collection has not changed for [`QUIET_MS`], so that it is probably current.
+    pub fn is_quiet(&self, key: &StorageKey, now_ms: u64) -> bool {
+        self.read_indexed(key, now_ms, |indexed| indexed.highest().ms() + QUIET_MS <= now_ms) == Some(true)
     }
 
     /// What a command that changes nothing is told one after the other. `None` if that is short, or has to be judged by the whole.

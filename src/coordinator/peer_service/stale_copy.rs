@@ -11,12 +11,12 @@
 //! - The sender waits for at most the request timeout, so the check of a frame has the same limit.
 
 use crate::coordinator::Coordinator;
+use crate::coordinator::request::catch_up::copy_at;
 use crate::coordinator::request::route;
 use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
-use crate::domain::object::digest::Digest;
-use crate::dynamo::message::data::{Refusal, Requests, Response, read_responses};
+use crate::dynamo::message::data::{Refusal, Response};
 use crate::membership::view::View;
 use crate::replica::serve::OldCopy;
 use crate::storage::commit::batch::Batch;
@@ -74,19 +74,12 @@ impl Coordinator {
             return Err(Refusal::Old);
         }
         let mut held = Vec::new();
-        for home in homes.iter().map(|home| &view.nodes[usize::from(*home)]) {
-            let Some(link) = &home.link else { continue };
+        for home in homes.iter().map(|home| &view.nodes[usize::from(*home)]).filter(|home| home.link.is_some()) {
             if !home.is_reachable() {
                 return Err(Refusal::Old);
             }
-            let mut requests = Requests::default();
-            requests.read(key, Digest(0));
-            let answer = link.ask(requests.into_body(), self.request_timeout()).await.map_err(|_| Refusal::Old)?;
-            match read_responses(&answer, 1).ok().and_then(|answers| answers.into_iter().next()) {
-                Some(Response::Same) => {}
-                Some(Response::Object(object)) => held.push(object),
-                _ => return Err(Refusal::Old),
-            }
+            let copy = copy_at(home, key, self.request_timeout()).await.map_err(|_| Refusal::Old)?;
+            held.extend((copy != Object::default()).then_some(copy));
         }
         Ok(held)
     }

@@ -13,6 +13,7 @@
 use crate::coordinator::Coordinator;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::StorageKey;
+use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
 use crate::dynamo::message::data::{Requests, Response, read_responses};
 use crate::membership::view::{Node, View};
@@ -139,11 +140,8 @@ impl Coordinator {
         }
         // From before the home is asked: what it says is as good as read at it.
         let gc_watermark = self.replica.gc_watermark().max(Hlc(1));
-        let mut requests = Requests::default();
-        requests.read(key, Digest::default());
-        let Some(Response::Object(mut object)) = ask(node, requests, self.time_for(COLLECTION_BYTES_MAX)).await else {
-            return None;
-        };
+        let mut object =
+            copy_at(node, key, self.time_for(COLLECTION_BYTES_MAX)).await.ok().filter(|copy| !copy.is_empty())?;
         let conflict = view.policies[usize::from(key.database())].conflict;
         let (replica, key) = (self.replica.clone(), key.clone());
         let merged = spawn_blocking(move || {
@@ -166,16 +164,29 @@ impl Coordinator {
         let object = spawn_blocking(move || replica.object_now(&read)).await.ok()??;
         let mut requests = Requests::default();
         requests.write(key, &object, false, home, gc_watermark);
-        match ask(node, requests, self.time_for(object.len())).await? {
+        match ask(node, requests, self.time_for(object.len())).await.ok()? {
             Response::Applied { .. } => Some(()),
             _ => None,
         }
     }
 }
 
-async fn ask(node: &Node, requests: Requests, timeout: Duration) -> Option<Response> {
-    let answers = node.link.as_ref()?.ask(requests.into_body(), timeout).await.ok()?;
-    spawn_blocking(move || read_responses(&answers, 1).ok()?.pop()).await.ok()?
+/// Reads another node's whole copy of a key. The error says why that failed, for an operator.
+pub async fn copy_at(node: &Node, key: &StorageKey, timeout: Duration) -> Result<Object, String> {
+    let mut requests = Requests::default();
+    requests.read(key, Digest::default());
+    match ask(node, requests, timeout).await? {
+        Response::Object(object) => Ok(object),
+        Response::Same => Ok(Object::default()),
+        _ => Err("its record is damaged".to_owned()),
+    }
+}
+
+async fn ask(node: &Node, requests: Requests, timeout: Duration) -> Result<Response, String> {
+    let link = node.link.as_ref().ok_or("there is no link to it")?;
+    let body = link.ask(requests.into_body(), timeout).await.map_err(|error| error.to_string())?;
+    let response = spawn_blocking(move || read_responses(&body, 1).ok()?.pop()).await;
+    response.ok().flatten().ok_or_else(|| "its response is unreadable".to_owned())
 }
 
 #[cfg(test)]

@@ -77,7 +77,8 @@ impl Coordinator {
             }
             kind => matches!(kind, OperationKind::Increment(_)),
         };
-        is_small && self.glance().nodes.len() > 1
+        // On a single node, only a paged collection costs more per round than a group does per member.
+        is_small && (self.glance().nodes.len() > 1 || self.replica.has_index(&operation.key))
     }
 
     /// Runs a [combinable](Coordinator::is_combinable) operation.

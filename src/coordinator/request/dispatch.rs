@@ -2,11 +2,11 @@
 
 use super::ctx::Ctx;
 use super::fast_path_switch;
-use super::op::{Op, OpState};
+use super::op::{Ended, Op, OpState};
 use super::outbound::{Behind, Outbound, Ready, UNPLACED};
-use super::plan::{KeyFacts, Plan, plan};
-use super::read_op::{Purpose, ReadOp, ReadValue, Tentative};
-use super::route::{Forwarding, Route, homes, policy, readable, route_of, typical_us, wanted};
+use super::plan::{KeyFacts, Plan, Readers, plan};
+use super::read_op::{Purpose, ReadOp, ReadValue};
+use super::route::{Forwarding, candidates, homes, policy, readable, typical_us, wanted};
 use crate::coordinator::first_homes::Assignment;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::collection::AccessPattern;
@@ -69,22 +69,6 @@ pub struct Dispatch<'a> {
     reads_whole: bool,
 }
 
-/// The replicas that a read asks.
-struct Readers {
-    policy: Policy,
-    candidates: Candidates,
-    /// A replica whose response is needed.
-    including: Option<u16>,
-    /// The digest that is sent while this node has no copy.
-    own: Digest,
-}
-
-impl Readers {
-    fn any(policy: Policy, candidates: Candidates) -> Readers {
-        Readers { policy, candidates, including: None, own: Digest::default() }
-    }
-}
-
 impl<'a> Dispatch<'a> {
     /// Nothing started yet.
     pub fn new(ctx: Ctx<'a>) -> Dispatch<'a> {
@@ -125,10 +109,12 @@ impl<'a> Dispatch<'a> {
             return Op::over(operation.key, Outcome::Failed(Failure::DataLost { slots }));
         }
         let (policy, has_failed) = (policy(view, &operation), avoid.contains(&(view.me as u16)));
+        let uses_index = self.uses_index(&operation, policy.n);
         let facts = KeyFacts {
             first_home: first_homes.of(key, view),
             followed: if is_clients { self.followed(&operation, avoid) } else { None },
-            uses_index: self.uses_index(&operation, policy.n),
+            uses_index,
+            is_quiet: uses_index && operation.kind.is_read() && replica.is_quiet(key, self.now_ms),
             is_unable: has_failed || replica.is_incomplete(key) || !replica.takes(&operation.kind),
             local_read_failed: !fast_path_switch::is_open(),
         };
@@ -157,51 +143,40 @@ impl<'a> Dispatch<'a> {
         self.may_leave = is_clients && !has_failed && matches!(planned, Plan::Write(_));
         match planned {
             Plan::ReadLocal => unreachable!("a failed local read is not planned again"),
-            Plan::Read { candidates, including, may_forward } => {
-                let own = if may_forward { ONE_OF_SEVERAL } else { Digest::default() };
-                self.begin_read(at, operation.key, operation.kind, Readers { policy, candidates, including, own })
-            }
-            Plan::ConfirmLocal { candidates, first } => match replica.evaluate_quiet(key, &operation.kind, self.now_ms)
-            {
-                Some((outcome, known)) => {
-                    let purpose = Purpose::Confirm(Box::new(Tentative { kind: operation.kind, outcome, known, first }));
-                    self.begin_get::<Bytes>(at, operation.key, purpose, Readers::any(policy, candidates))
-                }
-                None => self.forward(at, operation, first, false),
-            },
+            Plan::Read(readers) => self.begin_read(at, operation.key, operation.kind, policy, readers),
             Plan::Write(candidates) => self.begin_put(at, operation, OtherCopies::Unread, policy, candidates),
             Plan::WriteAlone(candidates) => self.begin_put(at, operation, OtherCopies::None, policy, candidates),
             Plan::ReadThenWrite(candidates) => self.read_first(at, operation, policy, candidates),
             Plan::Forward(node) => {
                 // Any other node has missed the changes to a paged collection that are in transit, and would need all of it.
                 let hedges = operation.kind.is_read() && policy.n > 1 && !facts.uses_index;
-                self.forward(at, operation, node, hedges)
+                if hedges {
+                    // Two round trips: to that node, and from there to the others.
+                    let homes = homes(view, key, policy.n).filter(|home| *home != node);
+                    self.hedge_after = self.hedge_after.max(self.hedge_delay(homes).map(|delay| delay * 2));
+                }
+                self.outbound.hand_on(node, at);
+                Op::new(key.clone(), OpState::away(operation, node, &self.ctx))
             }
         }
     }
 
-    fn forward(&mut self, at: u32, operation: Operation, node: u16, hedges: bool) -> Op {
-        self.outbound.hand_on(node, at);
-        if hedges {
-            // Two round trips: to that node, and from there to the others.
-            let n = policy(self.ctx.view, &operation).n;
-            let homes = homes(self.ctx.view, &operation.key, n).filter(|home| *home != node);
-            self.hedge_after = self.hedge_after.max(self.hedge_delay(homes).map(|delay| delay * 2));
-        }
-        Op::new(operation.key.clone(), OpState::away(operation, node, &self.ctx))
-    }
-
-    fn begin_read(&mut self, at: u32, key: StorageKey, kind: OperationKind, readers: Readers) -> Op {
+    fn begin_read(
+        &mut self,
+        at: u32,
+        key: StorageKey,
+        kind: OperationKind,
+        policy: Policy,
+        mut readers: Readers,
+    ) -> Op {
+        let (is_probe, purpose) = (matches!(kind, OperationKind::Probe), Purpose::Read(kind));
+        let is_metadata = matches!(purpose, Purpose::Read(OperationKind::GetMetadata));
+        let compares = is_probe && self.known(&key, &purpose, policy.n).is_some();
         // Metadata is short, so a replica sends it rather than have the read forwarded.
-        let sending = |readers| Readers { own: Digest::default(), ..readers };
-        let purpose = Purpose::Read(kind);
-        match purpose {
-            Purpose::Read(OperationKind::GetMetadata) => self.begin_get::<Length>(at, key, purpose, sending(readers)),
-            Purpose::Read(OperationKind::Probe) => match self.known(&key, &purpose, readers.policy.n) {
-                Some(_) => self.begin_get::<Bytes>(at, key, purpose, sending(readers)),
-                None => self.begin_get::<Length>(at, key, purpose, readers),
-            },
-            _ => self.begin_get::<Bytes>(at, key, purpose, readers),
+        readers.may_forward &= !is_metadata && !compares;
+        match is_metadata || (is_probe && !compares) {
+            true => self.begin_get::<Length>(at, key, purpose, policy, readers),
+            false => self.begin_get::<Bytes>(at, key, purpose, policy, readers),
         }
     }
 
@@ -245,7 +220,7 @@ impl<'a> Dispatch<'a> {
     /// Begins a write with a read.
     fn read_first(&mut self, at: u32, operation: Operation, policy: Policy, candidates: Candidates) -> Op {
         let (key, purpose) = (operation.key.clone(), Purpose::Write(Box::new(operation)));
-        let op = self.begin_get::<Bytes>(at, key, purpose, Readers::any(policy, candidates));
+        let op = self.begin_get::<Bytes>(at, key, purpose, policy, Readers { candidates, ..Readers::default() });
         // Where this node's own copy is enough, its read is done already.
         self.outbound.ready.pop().map_or(op, |ready| self.add(Ready { at, ..ready }))
     }
@@ -260,17 +235,8 @@ impl<'a> Dispatch<'a> {
         debug_assert!(at != UNPLACED);
         let policy = policy(self.ctx.view, &operation);
         self.may_leave = false;
-        match route_of(self.ctx.view, &operation.key, policy.n, Forwarding::Never, &[], false) {
-            Route::Here(candidates) => self.begin_put(
-                at,
-                operation,
-                reading.map_or(OtherCopies::Unread, OtherCopies::Read),
-                policy,
-                candidates,
-            ),
-            // It was placed here already.
-            Route::At(_) => Op::over(operation.key, Outcome::Raced),
-        }
+        let candidates = candidates(self.ctx.view, &operation.key, policy.n, &[]);
+        self.begin_put(at, operation, reading.map_or(OtherCopies::Unread, OtherCopies::Read), policy, candidates)
     }
 
     /// Coordinates here a read that another coordinator is slow to answer; `None` if nothing is gained by it.
@@ -283,33 +249,31 @@ impl<'a> Dispatch<'a> {
             return None;
         }
         let policy = policy(self.ctx.view, operation);
-        let Route::Here(candidates) = route_of(
-            self.ctx.view,
-            &operation.key,
-            policy.n,
-            Forwarding::Never,
-            &[],
-            self.ctx.coordinator.replica.is_incomplete(&operation.key),
-        ) else {
-            return None;
-        };
+        let readers =
+            Readers { candidates: candidates(self.ctx.view, &operation.key, policy.n, &[]), ..Readers::default() };
         self.slow = Some(slow);
-        let op = self.begin_read(at, operation.key.clone(), operation.kind.clone(), Readers::any(policy, candidates));
+        let op = self.begin_read(at, operation.key.clone(), operation.kind.clone(), policy, readers);
         Some(op).filter(|op| !op.is_decided())
     }
 
-    fn begin_get<V: ReadValue>(&mut self, at: u32, key: StorageKey, purpose: Purpose, readers: Readers) -> Op
+    fn begin_get<V: ReadValue>(
+        &mut self,
+        at: u32,
+        key: StorageKey,
+        purpose: Purpose,
+        mut policy: Policy,
+        readers: Readers,
+    ) -> Op
     where
         OpState: From<Box<ReadOp<V>>>,
     {
-        let Readers { mut policy, candidates, including, own } = readers;
+        let Readers { candidates, including, may_forward, if_behind } = readers;
         self.ctx.coordinator.stats.gets.add(1);
         let mut candidates = readable(self.ctx.view, candidates);
         let me = self.ctx.view.me as u16;
         let is_unread = match purpose {
             Purpose::Write(_) => is_broken(Mutation::RemovesUnread),
-            Purpose::Confirm(_) => is_broken(Mutation::QuietCopyUnconfirmed),
-            _ => false,
+            Purpose::Read(_) => if_behind.is_some() && is_broken(Mutation::QuietCopyUnconfirmed),
         };
         let including = including.filter(|node| *node != me);
         if including.is_some() && candidates.iter().any(|candidate| candidate.node == me && candidate.home) {
@@ -338,9 +302,9 @@ impl<'a> Dispatch<'a> {
         let known = if V::MAY_COMPARE { self.known(&key, &purpose, policy.n) } else { None };
         let own = match &known {
             Some(known) => known.digest,
-            // What is shown has to come here in any case.
-            None if policy.r == 1 && purpose.returns_values() => Digest::default(),
-            None => own,
+            // At R = 1, a value has to come here in any case.
+            None if may_forward && !(policy.r == 1 && purpose.returns_values()) => ONE_OF_SEVERAL,
+            None => Digest::default(),
         };
         let mut read_op = Box::new(ReadOp::<V> {
             machine,
@@ -349,6 +313,7 @@ impl<'a> Dispatch<'a> {
             purpose,
             is_deferred: false,
             known,
+            if_behind,
             record: None,
         });
         if asks.first() == Some(&me) {
@@ -373,7 +338,6 @@ impl<'a> Dispatch<'a> {
     fn known(&self, key: &StorageKey, purpose: &Purpose, n: u8) -> Option<Box<Summary>> {
         let is_indexed = match purpose {
             Purpose::Write(operation) => self.uses_index(operation, n),
-            Purpose::Confirm(tentative) => return Some(Box::new(tentative.known.clone())),
             Purpose::Read(_) => self.ctx.coordinator.replica.has_index(key),
         };
         let me = self.ctx.view.me as u16;
@@ -430,16 +394,15 @@ impl<'a> Dispatch<'a> {
             Ok(stored) => stored,
             Err(NotStored::Lacks) if may_read => {
                 // What is to be written on is at other homes: it comes here first.
-                let view = self.ctx.view;
-                return match route_of(view, &key, policy.n, Forwarding::Never, &[], false) {
-                    Route::Here(candidates) => {
-                        self.reads_whole = true;
-                        let op = self.read_first(at, operation, policy, candidates);
-                        self.reads_whole = false;
-                        op
-                    }
-                    Route::At(_) => Op::over(key, Outcome::Raced),
-                };
+                self.reads_whole = true;
+                let op = self.read_first(
+                    at,
+                    operation,
+                    policy,
+                    super::route::candidates(self.ctx.view, &key, policy.n, &[]),
+                );
+                self.reads_whole = false;
+                return op;
             }
             Err(NotStored::Raced | NotStored::Lacks) => return Op::over(key, Outcome::Raced),
             Err(NotStored::Unchanged(edited)) => return Op::over(key, Outcome::Edited(edited)),
@@ -449,7 +412,7 @@ impl<'a> Dispatch<'a> {
             }
             // Its disk has failed since that was looked at, or has spoilt this key: another node has one.
             Err(NotStored::Failed(Failure::Storage(_) | Failure::Damaged)) if self.may_leave => {
-                return Op::unplaced(operation, me);
+                return Op::ended(key, Ended::Unplaced(Box::new(operation), me));
             }
             Err(NotStored::Failed(failure)) => return Op::over(key, Outcome::Failed(failure)),
         };

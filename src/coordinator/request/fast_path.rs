@@ -3,7 +3,7 @@
 //! | Path | Handles | Gain |
 //! |---|---|---|
 //! | [`read`] | batches of reads that need only this node's replicas | no batch in flight is created |
-//! | [`write`] | batches of puts, increments and changes to small collections, when only this node stores the keys (N = 1) | half the cost for a single key |
+//! | [`write`] | batches of puts, increments and changes to collections, when only this node stores the keys (N = 1) | half the cost for a single key |
 //!
 //! `command::run::batch` has another fast path above these, for read buffers that contain only one kind of command:
 //! GET, HGETALL, SET, or a change to a collection. The replica's fast paths (`replica::write::fast_path`) are below
@@ -73,7 +73,7 @@ pub async fn write(coordinator: &Arc<Coordinator>, operations: &[Operation], ack
     let (mut written, batch, epoch) = {
         let view = coordinator.glance();
         let replica = &coordinator.replica;
-        if !operations.iter().all(|operation| is_lone(coordinator, &view, operation))
+        if !operations.iter().all(|operation| is_lone(&view, operation))
             || operations.iter().any(|operation| replica.is_incomplete(&operation.key))
             || !operations.iter().all(|operation| replica.takes(&operation.kind))
         {
@@ -113,11 +113,11 @@ pub async fn write(coordinator: &Arc<Coordinator>, operations: &[Operation], ack
 }
 
 /// Whether it is such a write, its key has one home, this node, and it asks for nothing but that home's word.
-fn is_lone(coordinator: &Coordinator, view: &View, operation: &Operation) -> bool {
+fn is_lone(view: &View, operation: &Operation) -> bool {
     let policy = policy(view, operation);
     let is_taken = || match &operation.kind {
         OperationKind::Put(_) => is_alone(view, &operation.key, 1),
-        _ => changes_alone(operation, view) && !coordinator.replica.has_index(&operation.key),
+        _ => changes_alone(operation, view),
     };
     policy.n == 1 && policy.dw == 0 && is_taken()
 }

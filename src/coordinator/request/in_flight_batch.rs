@@ -432,7 +432,7 @@ impl InFlightBatch {
                 if let Some(place) = place {
                     *place = next;
                     let key = state.ops[*at as usize].continue_at(next);
-                    state.ops.push(Op::kept(key));
+                    state.ops.push(Op::new(key, OpState::Over));
                 }
             }
             if state.undecided < undecided || !outbound.ready.is_empty() {

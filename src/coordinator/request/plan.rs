@@ -4,12 +4,14 @@
 //! |---|---|
 //! | a write that depends on the key's state, and everything else on that key in the same batch | the first home |
 //! | anything that follows a forwarded write of its key | the node that got that write |
-//! | a command on part of a paged collection | the first reachable home node, which is never behind |
+//! | a command on part of a paged collection | the first reachable home node, which is never behind; a read tries here first if the collection is quiet |
 //! | any other write | here, or at the fastest home node if this node is not a home node or cannot write |
 //! | a read from which a command decides what to write | here, and it includes the first home's copy |
 //! | any other read | here, unless too few home nodes are reachable |
 
-use super::route::{Forwarding, Route, first_reachable_home, homes, is_alone, policy, reaches, route_of};
+use super::route::{
+    Forwarding, candidates, fastest_other_home, first_reachable_home, homes, is_alone, policy, reaches,
+};
 use crate::coordinator::first_homes::FirstHome;
 use crate::dynamo::message::operation::{Operation, OperationKind};
 use crate::dynamo::quorum::{Candidates, get};
@@ -24,6 +26,8 @@ pub struct KeyFacts {
     pub followed: Option<u16>,
     /// Whether this node is a home node, and the operation can use its index of a paged collection.
     pub uses_index: bool,
+    /// Whether that collection has not changed here recently.
+    pub is_quiet: bool,
     /// Whether this node's copy is incomplete, or this node cannot store the write.
     pub is_unable: bool,
     /// Whether [`Plan::ReadLocal`] has failed.
@@ -36,21 +40,7 @@ pub enum Plan {
     /// Answer from this node's copy.
     ReadLocal,
     /// Read from R replicas.
-    Read {
-        /// The nodes that may be asked.
-        candidates: Candidates,
-        /// A replica whose response is needed.
-        including: Option<u16>,
-        /// Whether a replica with a large value should have the read forwarded to it rather than send the value.
-        may_forward: bool,
-    },
-    /// Answer from this node's copy if R replicas confirm it, and otherwise forward the read.
-    ConfirmLocal {
-        /// The nodes that may be asked.
-        candidates: Candidates,
-        /// The node to forward it to.
-        first: u16,
-    },
+    Read(Readers),
     /// Write to W replicas.
     Write(Candidates),
     /// Change this node's copy, which is the only one.
@@ -59,6 +49,19 @@ pub enum Plan {
     ReadThenWrite(Candidates),
     /// Send the operation to another coordinator.
     Forward(u16),
+}
+
+/// The replicas that a read asks.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Readers {
+    /// The nodes that may be asked.
+    pub candidates: Candidates,
+    /// A replica whose response is needed.
+    pub including: Option<u16>,
+    /// Whether a replica with a large value should have the read forwarded to it rather than send the value.
+    pub may_forward: bool,
+    /// Where the read is forwarded if this node's copy of a paged collection turns out to be behind.
+    pub if_behind: Option<u16>,
 }
 
 /// Plans an operation. `avoid` lists the nodes that have just refused it.
@@ -77,18 +80,13 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
         return Plan::ReadLocal;
     }
     let may_leave = forwarding == Forwarding::Once && first.is_none();
-    if may_leave
-        && facts.uses_index
-        && policy.quorums_overlap()
-        && let Some(first) = including.or_else(|| first_reachable_home(view, key, policy.n, avoid))
-        && first != me
+    let if_behind = (may_leave && facts.uses_index && policy.quorums_overlap())
+        .then(|| including.or_else(|| first_reachable_home(view, key, policy.n, avoid)).filter(|first| *first != me))
+        .flatten();
+    if let Some(first) = if_behind
+        && !(is_read && facts.is_quiet && including.is_none() && !facts.is_unable)
     {
-        return match route_of(view, key, policy.n, Forwarding::Never, avoid, false) {
-            Route::Here(candidates) if is_read && including.is_none() && !facts.is_unable => {
-                Plan::ConfirmLocal { candidates, first }
-            }
-            _ => Plan::Forward(first),
-        };
+        return Plan::Forward(first);
     }
     let has_quorum = is_read && reaches(view, key, policy, avoid);
     // Home nodes may have refused a forwarded read only for lack of memory. Avoiding too many of them would leave the
@@ -96,14 +94,17 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
     let asks_all_homes = is_read && !has_quorum && !avoid.is_empty();
     // Any node can count a read, which takes fewer messages than a second coordinator would.
     let counts_here = has_quorum && (!facts.is_unable || including.is_some());
-    let forwarding = if may_leave && !asks_all_homes && !counts_here { Forwarding::Once } else { Forwarding::Never };
-    let avoid = if asks_all_homes { &[] } else { avoid };
-    let candidates = match route_of(view, key, policy.n, forwarding, avoid, facts.is_unable) {
-        Route::Here(candidates) => candidates,
-        Route::At(node) => return Plan::Forward(node),
-    };
+    if may_leave
+        && !asks_all_homes
+        && !counts_here
+        && (facts.is_unable || homes(view, key, policy.n).all(|home| home != me))
+        && let Some(node) = fastest_other_home(view, key, policy.n, avoid)
+    {
+        return Plan::Forward(node);
+    }
+    let candidates = candidates(view, key, policy.n, if asks_all_homes { &[] } else { avoid });
     match &operation.kind {
-        _ if is_read => Plan::Read { candidates, including, may_forward: may_leave && counts_here },
+        _ if is_read => Plan::Read(Readers { candidates, including, may_forward: may_leave && counts_here, if_behind }),
         OperationKind::Put(_) | OperationKind::Expire { .. } => Plan::Write(candidates),
         _ if (facts.uses_index || !facts.is_unable) && changes_alone(operation, view) => Plan::WriteAlone(candidates),
         _ => Plan::ReadThenWrite(candidates),
@@ -150,9 +151,9 @@ mod tests {
         let place = |node: u16| nodes.iter().position(|other| *other == node).unwrap();
         match plan(&operation, facts(&nodes), &view, forwarding, &[]) {
             Plan::ReadLocal => "local".to_owned(),
-            Plan::Read { including: Some(node), .. } => format!("read with {}", place(node)),
-            Plan::Read { .. } => "read".to_owned(),
-            Plan::ConfirmLocal { first, .. } => format!("confirm or {}", place(first)),
+            Plan::Read(Readers { including: Some(node), .. }) => format!("read with {}", place(node)),
+            Plan::Read(Readers { if_behind: Some(first), .. }) => format!("read or to {}", place(first)),
+            Plan::Read(_) => "read".to_owned(),
             Plan::Write(_) => "write".to_owned(),
             Plan::WriteAlone(_) => "alone".to_owned(),
             Plan::ReadThenWrite(_) => "read, write".to_owned(),
@@ -169,6 +170,7 @@ mod tests {
         let is_read: Facts = |nodes| KeyFacts { first_home: Some(FirstHome::IsRead(nodes[0])), ..KeyFacts::default() };
         let follows: Facts = |nodes| KeyFacts { followed: Some(nodes[2]), ..KeyFacts::default() };
         let paged: Facts = |_| KeyFacts { uses_index: true, ..KeyFacts::default() };
+        let quiet: Facts = |_| KeyFacts { uses_index: true, is_quiet: true, ..KeyFacts::default() };
         let unable: Facts = |_| KeyFacts { is_unable: true, ..KeyFacts::default() };
         for (place, command, facts, forwarding, expected) in [
             (1, "set", plain, Once, "write"),
@@ -187,7 +189,8 @@ mod tests {
             (1, "get", is_read, Once, "read"),
             (1, "get R 1", plain, Once, "local"),
             (4, "get R 1", plain, Once, "read"),
-            (1, "get", paged, Once, "confirm or 0"),
+            (1, "get", paged, Once, "to 0"),
+            (1, "get", quiet, Once, "read or to 0"),
             (0, "get", paged, Once, "read"),
             (1, "get", paged, Never, "read"),
             (1, "getset", is_read, Once, "read with 0"),

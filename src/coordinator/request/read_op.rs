@@ -36,6 +36,8 @@ pub struct ReadOp<V = Bytes> {
     pub is_deferred: bool,
     /// What this node has of a long collection: others are only asked whether they know more. `None`: what they have is read.
     pub known: Option<Box<Summary>>,
+    /// Where the read is forwarded if another home node knows more than that. Otherwise this node catches up.
+    pub if_behind: Option<u16>,
     /// This node's own record, as long as all others have the same and it need not be decoded.
     pub record: Option<Bytes>,
 }
@@ -47,8 +49,6 @@ pub enum Purpose {
     Read(OperationKind),
     /// To base this write on.
     Write(Box<Operation>),
-    /// To learn whether an outcome holds.
-    Confirm(Box<Tentative>),
 }
 
 impl Purpose {
@@ -66,19 +66,6 @@ impl Purpose {
     pub fn take(&mut self) -> Purpose {
         std::mem::replace(self, Purpose::Read(OperationKind::Get))
     }
-}
-
-/// What an operation comes to by this node's copy of a [quiet](Replica::evaluate_quiet) long collection. It holds if no home of R knows more; else the first home decides.
-#[derive(Debug)]
-pub struct Tentative {
-    /// What was asked.
-    pub kind: OperationKind,
-    /// What it comes to.
-    pub outcome: Outcome,
-    /// The copy, summed up.
-    pub known: Summary,
-    /// The first home.
-    pub first: u16,
 }
 
 /// What a read wants of each copy: all of it, or its head.
@@ -115,7 +102,6 @@ impl ReadValue for Bytes {
             return read_op.compared(key, ctx, outbound);
         }
         match read_op.purpose.take() {
-            Purpose::Confirm(tentative) => Some(tentative.outcome),
             Purpose::Read(OperationKind::Probe) => {
                 Some(Outcome::GotMetadata(Box::new(read_op.machine.take_merged().into_metadata())))
             }
@@ -176,23 +162,26 @@ impl<V: ReadValue> ReadOp<V> {
         asked
     }
 
-    /// A replica has refused, or will not answer: asks another. `damaged`: it cannot read its record.
+    /// Asks another replica in place of one that has not shown its copy. `refusal` is absent if it has not responded.
     pub fn failed(
         &mut self,
         key: &StorageKey,
-        (node, damaged): (u16, bool),
+        (node, refusal): (u16, Option<Refusal>),
         at: u32,
         ctx: &Ctx<'_>,
         outbound: &mut Outbound,
     ) {
-        let asks = if damaged { self.machine.damaged(node) } else { self.machine.failed(node) };
+        let asks = self.replace(node, refusal);
         self.ask(key, asks, at, ctx, outbound);
     }
 
-    /// A replica has answered that it cannot show its copy: asks another.
-    pub fn refused(&mut self, key: &StorageKey, node: u16, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
-        self.machine.unreadable(node);
-        self.failed(key, (node, false), at, ctx, outbound);
+    fn replace(&mut self, node: u16, refusal: Option<Refusal>) -> get::Asks {
+        match refusal {
+            Some(Refusal::Damaged) => return self.machine.damaged(node),
+            Some(_) => self.machine.unreadable(node),
+            None => {}
+        }
+        self.machine.failed(node)
     }
 
     /// Adds questions to the frames; this node answers its own at once.
@@ -243,12 +232,13 @@ impl<V: ReadValue> ReadOp<V> {
                 kept.into_iter().for_each(|object| self.machine.answered(key, me, self.own, Some(object)));
                 get::Asks::new()
             }
-            Err(Refusal::Damaged) => self.machine.damaged(me),
-            Err(_) => {
-                self.machine.unreadable(me);
-                self.machine.failed(me)
-            }
+            Err(refusal) => self.replace(me, Some(refusal)),
         }
+    }
+
+    /// The failure of a read that cannot reach its quorum.
+    pub fn failure(&self) -> Failure {
+        Failure::ReadShort { answered: self.machine.valid_answers(), needed: self.machine.needed() }
     }
 
     /// How it ended, once the machine has a verdict; then homes that answered with less than all hold together are repaired.
@@ -259,8 +249,7 @@ impl<V: ReadValue> ReadOp<V> {
             Verdict::Pending => None,
             Verdict::Lost => {
                 ctx.coordinator.stats.quorums_missed.fetch_add(1, Ordering::Relaxed);
-                let (answered, needed) = (self.machine.valid_answers(), self.machine.needed());
-                Some(Outcome::Failed(Failure::ReadShort { answered, needed }))
+                Some(Outcome::Failed(self.failure()))
             }
             Verdict::Won => V::won(self, key, ctx, outbound),
         }
@@ -289,7 +278,6 @@ impl ReadOp {
                 outbound.ready.push(Ready { at: UNPLACED, operation: *operation, reading });
                 return None;
             }
-            Purpose::Confirm(tentative) => return Some(tentative.outcome),
             Purpose::Read(kind) => kind,
         };
         let others = reading.map(|reading| reading.object);
@@ -307,7 +295,7 @@ impl ReadOp {
     ) {
         let known = ctx.coordinator.replica.summary_indexed(key, ctx.coordinator.now_ms());
         match (caught_up, known) {
-            (CaughtUp::Failed, _) => self.failed(key, (node, false), at, ctx, outbound),
+            (CaughtUp::Failed, _) => self.failed(key, (node, None), at, ctx, outbound),
             (CaughtUp::Fully, Some(_)) => self.machine.answered(key, node, self.own, None),
             (CaughtUp::Perhaps, Some(known)) => {
                 self.known = Some(Box::new(known));

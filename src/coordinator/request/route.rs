@@ -1,4 +1,4 @@
-//! Routes an operation: chooses its coordinator and the nodes that may take part.
+//! Finds the home nodes of a key and the other nodes that may take part in a request, in a given view.
 //!
 //! During a ring change, a read uses one ring and a write uses both: see [`crate::dynamo::quorum`]. Only a home node in
 //! the ring that serves reads coordinates writes, because it holds the values that they overwrite. A node that is in
@@ -23,15 +23,6 @@ pub enum Forwarding {
     Once,
     /// Only to the first home: it was forwarded already, or no other node could be reached.
     Never,
-}
-
-/// Where an operation runs.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Route {
-    /// Here, with these candidates.
-    Here(Candidates),
-    /// At another node, by its index in the view.
-    At(u16),
 }
 
 /// The policy an operation runs under: its database's, with the R and W it asks for.
@@ -74,21 +65,16 @@ pub fn homes(view: &View, key: &StorageKey, n: u8) -> impl Iterator<Item = u16> 
     view.ring.homes(partition, usize::from(n)).iter().copied()
 }
 
-/// Whether enough homes of a key can be reached from here to read it. `avoid`: as in [`route_of`].
+/// Whether enough homes of a key can be reached from here to read it. `avoid`: as in [`candidates`].
 pub fn reaches(view: &View, key: &StorageKey, policy: Policy, avoid: &[u16]) -> bool {
-    let reachable = |node: &u16| !avoid.contains(node) && view.nodes[usize::from(*node)].is_reachable();
-    homes(view, key, policy.n).filter(reachable).count() >= usize::from(policy.r)
+    homes(view, key, policy.n).filter(|node| is_reachable(view, *node, avoid)).count() >= usize::from(policy.r)
 }
 
 /// The first home node that is reachable and not about to stop. Without a lease, this is a good guess at the first home,
-/// which is enough for reads. `avoid`: as in [`route_of`].
+/// which is enough for reads. `avoid`: as in [`candidates`].
 pub fn first_reachable_home(view: &View, key: &StorageKey, n: u8, avoid: &[u16]) -> Option<u16> {
-    let me = view.me as u16;
-    let serves = |node: &u16| {
-        let other = &view.nodes[usize::from(*node)];
-        *node == me || (!avoid.contains(node) && other.is_reachable() && !other.is_leaving())
-    };
-    homes(view, key, n).find(serves)
+    let serves = |node: u16| is_reachable(view, node, avoid) && !view.nodes[usize::from(node)].is_leaving();
+    homes(view, key, n).find(|node| usize::from(*node) == view.me || serves(*node))
 }
 
 /// How many microseconds a node takes to answer as a rule.
@@ -96,42 +82,34 @@ pub fn typical_us(view: &View, node: u16) -> u32 {
     view.nodes[usize::from(node)].health.typical_us()
 }
 
-/// Places an operation on a key kept `n` times. `avoid`: nodes found unreachable a moment ago. `unable`: this node has
-/// lost copies, or takes no writes now, so another home coordinates if there is one.
-pub fn route_of(view: &View, key: &StorageKey, n: u8, forwarding: Forwarding, avoid: &[u16], unable: bool) -> Route {
-    let me = view.me as u16;
-    let partition = view.ring.partitions().of(key.token());
-    let preference = view.ring.preference(partition);
-    let homes = usize::from(n);
-    let reachable = |node: u16| node == me || (!avoid.contains(&node) && view.nodes[usize::from(node)].is_reachable());
-    let home = preference.iter().take(homes).any(|node| *node == me);
-    if (!home || unable) && forwarding == Forwarding::Once {
-        let others = || preference.iter().take(homes).filter(|node| **node != me && reachable(**node));
-        let quickest_us = others().map(|node| typical_us(view, *node)).min().unwrap_or_default();
-        // What is handed to one that is about to stop may be cut off. Among equals the first.
-        let rank = |node: u16| (view.nodes[usize::from(node)].is_leaving(), rank(typical_us(view, node), quickest_us));
-        if let Some(node) = others().min_by_key(|node| rank(**node)) {
-            return Route::At(*node);
-        }
-    }
-    Route::Here(candidates(view, partition, key.database(), n, reachable))
+/// The fastest of the key's other home nodes that are reachable. One that is about to stop comes last, because it may cut
+/// the request off. `avoid`: as in [`candidates`].
+pub fn fastest_other_home(view: &View, key: &StorageKey, n: u8, avoid: &[u16]) -> Option<u16> {
+    let serves = |node: &u16| usize::from(*node) != view.me && is_reachable(view, *node, avoid);
+    let others = || homes(view, key, n).filter(serves);
+    let quickest_us = others().map(|node| typical_us(view, node)).min()?;
+    others()
+        .min_by_key(|node| (view.nodes[usize::from(*node)].is_leaving(), rank(typical_us(view, *node), quickest_us)))
 }
 
-/// Who may take part in a request about a partition of a database kept `n` times in the ring that is read, in the order of
-/// preference; this node is among them, unless it is in no ring.
-pub fn candidates(
-    view: &View,
-    partition: Partition,
-    database: u8,
-    n: u8,
-    reachable: impl Fn(u16) -> bool,
-) -> Candidates {
+fn is_reachable(view: &View, node: u16, avoid: &[u16]) -> bool {
+    !avoid.contains(&node) && view.nodes[usize::from(node)].is_reachable()
+}
+
+/// The nodes that may take part in a request for a key that has `n` home nodes, in preference order. This node is among
+/// them, unless it is in no ring. `avoid` lists the nodes that have just refused the request.
+pub fn candidates(view: &View, key: &StorageKey, n: u8, avoid: &[u16]) -> Candidates {
+    candidates_in(view, (view.ring.partitions().of(key.token()), key.database()), n, avoid)
+}
+
+/// The [`candidates`] for all keys of a database in one partition.
+pub fn candidates_in(view: &View, (partition, database): (Partition, u8), n: u8, avoid: &[u16]) -> Candidates {
     let (me, homes) = (view.me as u16, usize::from(n));
+    let reachable = |node: u16| node == me || is_reachable(view, node, avoid);
     let listed = view.ring.preference(partition).iter().take(homes + FALLBACKS_MAX).copied().enumerate();
     let candidate = |(at, node)| Candidate { node, home: at < homes, other_home: false, reachable: reachable(node) };
     let mut candidates: Candidates = listed.map(candidate).collect();
-    let takes_part = view.is_in_ring(view.me);
-    let takes_part = takes_part || is_broken(Mutation::UnplacedServes);
+    let takes_part = view.is_in_ring(view.me) || is_broken(Mutation::UnplacedServes);
     if takes_part && !candidates.iter().any(|candidate| candidate.node == me) {
         candidates.push(Candidate { node: me, home: false, other_home: false, reachable: true });
     }
@@ -182,15 +160,15 @@ mod tests {
             }
             forwarded += 1;
             let view = View::five();
-            let placed = || route_of(&view, &key, 3, Forwarding::Once, &[], false);
+            let placed = || fastest_other_home(&view, &key, 3, &[]);
             let leave = |home: u16| view.nodes[usize::from(home)].health.leaves(1);
-            assert_eq!(placed(), Route::At(homes[0]));
+            assert_eq!(placed(), Some(homes[0]));
             leave(homes[0]);
-            assert_eq!(placed(), Route::At(homes[1]));
+            assert_eq!(placed(), Some(homes[1]));
             leave(homes[2]);
-            assert_eq!(placed(), Route::At(homes[1]));
+            assert_eq!(placed(), Some(homes[1]));
             leave(homes[1]);
-            assert_eq!(placed(), Route::At(homes[0]), "better than none");
+            assert_eq!(placed(), Some(homes[0]), "better than none");
         }
         assert!(forwarded > 5);
     }
@@ -216,7 +194,7 @@ mod tests {
         for phase in [Phase::Transfer, Phase::Switched] {
             let view = changing(phase, &[1, 2, 3]);
             for key in keys() {
-                let Route::Here(candidates) = route_of(&view, &key, 3, Forwarding::Never, &[], false) else { panic!() };
+                let candidates = candidates(&view, &key, 3, &[]);
                 let of = |is: &dyn Fn(&Candidate) -> bool| -> Vec<u16> {
                     let mut nodes: Vec<u16> = candidates.iter().filter(|of| is(of)).map(|of| of.node).collect();
                     nodes.sort_unstable();
@@ -242,9 +220,7 @@ mod tests {
         let view = View { ring: other.ring, other: None, phase: Phase::Stable, ..View::five() };
         assert!(!view.is_in_ring(0) && view.is_in_ring(1));
         for key in keys() {
-            assert!(matches!(route_of(&view, &key, 3, Forwarding::Once, &[], false), Route::At(_)));
-            let Route::Here(candidates) = route_of(&view, &key, 3, Forwarding::Never, &[], false) else { panic!() };
-            assert!(candidates.iter().all(|candidate| candidate.node != 0));
+            assert!(candidates(&view, &key, 3, &[]).iter().all(|candidate| candidate.node != 0));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Queries nodes about ranges of the ring, by driving [`crate::dynamo::scan::range_quorum`].
 
-use crate::coordinator::request::route::{candidates, readable, typical_us};
+use crate::coordinator::request::route::{candidates_in, readable, typical_us};
 use crate::domain::causality::Hlc;
 use crate::domain::key::Slots;
 use crate::domain::policy::Policy;
@@ -73,8 +73,7 @@ fn start(
     (database, policy): (u8, Policy),
     partition_range: &PartitionRange,
 ) -> Result<(Get, Asks), Failure> {
-    let reachable = |node: u16| usize::from(node) == view.me || view.nodes[usize::from(node)].is_reachable();
-    let mut candidates = readable(view, candidates(view, partition_range.partition, database, policy.n, reachable));
+    let mut candidates = readable(view, candidates_in(view, (partition_range.partition, database), policy.n, &[]));
     if !candidates.iter().any(|candidate| candidate.home && candidate.reachable) {
         return Err(Failure::NoReplicas { reachable: 0, needed: policy.r });
     }

@@ -52,7 +52,12 @@ impl World {
     }
 
     fn choose(&mut self, node: usize, cannot_wait: bool) -> Choice {
-        let home = |at| Home { tag: tag((self.rings[node] as usize + at) % 3), is_reachable: true, is_leaving: false };
+        let home = |at| Home {
+            tag: tag((self.rings[node] as usize + at) % 3),
+            is_reachable: true,
+            is_connecting: false,
+            is_leaving: false,
+        };
         let homes = [0, 1, 2].map(home);
         self.nodes[node].observe(self.rings[node], self.available[node]);
         let choice = self.nodes[node].choose(&homes, &[], self.now, cannot_wait);
@@ -165,7 +170,7 @@ fn a_node_with_another_ring_is_skipped_once_the_caller_cannot_wait() {
 fn a_node_that_answers_but_grants_nothing_delays_only_one_write() {
     let mut leases = Leases::new(tag(0), 1, TIMEOUT);
     leases.observe(0, true);
-    let homes = [0, 1].map(|node| Home { tag: tag(node), is_reachable: true, is_leaving: false });
+    let homes = [0, 1].map(|node| Home { tag: tag(node), is_reachable: true, is_connecting: false, is_leaving: false });
     let refusal = ProbeReply { status: Status { is_available: true, ..Status::default() }, is_granted: false };
     for (ms, cannot_wait, expected) in
         [(0, false, Choice::Wait), (500, true, Choice::At(tag(0))), (501, false, Choice::At(tag(0)))]
@@ -179,7 +184,14 @@ fn a_node_that_answers_but_grants_nothing_delays_only_one_write() {
 fn a_home_whose_link_has_never_been_up_is_given_time_to_connect() {
     let mut leases = Leases::new(tag(1), 1, TIMEOUT);
     leases.observe(0, true);
-    let homes = [0, 1].map(|node| Home { tag: tag(node), is_reachable: node == 1, is_leaving: false });
+    let homes = [0, 1].map(|node| Home {
+        tag: tag(node),
+        is_reachable: node == 1,
+        is_connecting: node == 0,
+        is_leaving: false,
+    });
+    let killed = homes.map(|home| Home { is_connecting: false, ..home });
+    assert_eq!(leases.choose(&killed, &[], Duration::ZERO, false), Choice::At(tag(1)));
     assert_eq!(leases.choose(&homes, &[], Duration::ZERO, false), Choice::Wait);
     assert_eq!(leases.choose(&homes, &[], TIMEOUT, false), Choice::At(tag(1)));
     assert_eq!(leases.choose(&homes[..1], &[], TIMEOUT, false), Choice::Anywhere);

@@ -1,0 +1,236 @@
+//! The exchange between an operation and its replicas: sends copies of a write, and handles each response.
+
+use super::{CATCH_UPS_MAX, Op, OpState};
+use crate::coordinator::request::catch_up::{CaughtUp, Lagging, Waiting};
+use crate::coordinator::request::ctx::Ctx;
+use crate::coordinator::request::outbound::{Behind, Outbound, UNPLACED};
+use crate::coordinator::request::read_op::Purpose;
+use crate::coordinator::request::route::first_reachable_home;
+use crate::domain::causality::Hlc;
+use crate::dynamo::message::data::{Refusal, Response};
+use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
+use crate::dynamo::quorum::{Verdict, put};
+use crate::storage::commit::store::Committed;
+use crate::storage::error::StorageError;
+use std::sync::atomic::Ordering;
+
+impl Op {
+    /// Adds writes to the frames.
+    pub fn send(&self, sends: &[put::Send], at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
+        self.send_copies(sends, false, at, ctx, outbound);
+    }
+
+    /// `again`: they could make nothing of a head, or of changes.
+    fn send_copies(&self, sends: &[put::Send], again: bool, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
+        let OpState::Put { machine, stored: Some(stored), .. } = &self.state else { return };
+        let mut whole = stored.object.clone();
+        for send in sends {
+            let home = send.home.map(|home| ctx.tag(home));
+            if home.is_some() {
+                ctx.coordinator.stats.hints_placed.fetch_add(1, Ordering::Relaxed);
+            }
+            let frame = outbound.frame(send.to);
+            match (&stored.head, &stored.changes) {
+                (Some(head), _) if !again => {
+                    frame.requests.write_head(&self.key, head, send.sync, home, stored.gc_watermark);
+                }
+                (_, Some(changes)) if !again => {
+                    frame.requests.write_changes(&self.key, changes, send.sync, home, stored.gc_watermark);
+                }
+                _ => {
+                    // One that cannot be read is refused as malformed: nobody has got it.
+                    let read = || ctx.sent(ctx.coordinator.replica.object_now(&self.key).unwrap_or_default());
+                    frame.requests.write(
+                        &self.key,
+                        whole.get_or_insert_with(read),
+                        send.sync,
+                        home,
+                        stored.gc_watermark,
+                    );
+                }
+            }
+            frame.ops.push(at);
+            frame.hurry |= machine.has_spare();
+        }
+    }
+
+    /// This node's own store has committed the write, or not.
+    pub fn committed(
+        &mut self,
+        me: u16,
+        result: &Result<Committed, StorageError>,
+        at: u32,
+        ctx: &Ctx<'_>,
+        outbound: &mut Outbound,
+    ) {
+        let OpState::Put { machine, own_error, .. } = &mut self.state else { return };
+        let sends = match result {
+            Ok(committed) => machine.applied(me, committed.durable),
+            Err(error) => {
+                *own_error = Some(error.to_string());
+                // Whoever has it must give it back.
+                ctx.view.nodes.iter().for_each(|node| ctx.coordinator.replica.in_flight.miss(node.tag));
+                machine.failed(me, error.is_in_doubt())
+            }
+        };
+        self.send(&sends, at, ctx, outbound);
+    }
+
+    /// A replica has answered.
+    pub fn answered(&mut self, node: u16, answer: Response, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
+        if let OpState::Get(read_op) = &mut self.state
+            && !matches!(answer, Response::Same)
+        {
+            read_op.decode_own(&self.key, ctx);
+        }
+        match (&mut self.state, answer) {
+            (OpState::Put { machine, .. }, Response::Applied { durable }) => {
+                let sends = machine.applied(node, durable);
+                self.send(&sends, at, ctx, outbound);
+            }
+            (OpState::Put { machine, stored, .. }, Response::Refused(Refusal::Lacks)) => {
+                let again = machine.send_again(node);
+                let sends_changes = stored.as_ref().is_some_and(|stored| stored.changes.is_some());
+                match again {
+                    Some(send) if sends_changes && self.catch_ups_left > 0 => {
+                        let lagging = Lagging::Other(send.home.map(|home| ctx.tag(home)));
+                        let waited = CATCH_UPS_MAX - self.catch_ups_left;
+                        outbound.catch_ups.push(Waiting { at, node, key: self.key.clone(), lagging, waited });
+                        self.catch_ups_left -= 1;
+                    }
+                    _ => self.send_copies(again.as_slice(), true, at, ctx, outbound),
+                }
+            }
+            (OpState::Get(read_op), Response::Object(_) | Response::Refused(Refusal::Ahead))
+                if read_op.if_behind.is_some() && !self.decided =>
+            {
+                self.hand_on(node, at, ctx, outbound);
+            }
+            (OpState::Get(_), Response::Refused(Refusal::Ahead)) if !self.decided => match self.catch_ups_left {
+                0 => outbound.read_whole(node, &self.key, at),
+                _ => {
+                    let (lagging, waited) = (Lagging::Own, CATCH_UPS_MAX - self.catch_ups_left);
+                    outbound.catch_ups.push(Waiting { at, node, key: self.key.clone(), lagging, waited });
+                    self.catch_ups_left -= 1;
+                }
+            },
+            (OpState::Get(read_op), Response::Same) => read_op.machine.answered(&self.key, node, read_op.own, None),
+            (OpState::GetMetadata(read_op), Response::Same) => {
+                read_op.machine.answered(&self.key, node, read_op.own, None)
+            }
+            (OpState::GetMetadata(read_op), Response::Metadata(mut head)) => {
+                ctx.coordinator.replica.drop_flushed_siblings(self.key.database(), &mut head);
+                read_op.machine.answered(&self.key, node, read_op.own, Some(*head));
+            }
+            (OpState::Get(read_op), Response::Object(mut object)) => {
+                // It may not have heard of a flush yet.
+                ctx.coordinator.replica.drop_flushed_siblings(self.key.database(), &mut object);
+                let object = ctx.take_in(object);
+                if !self.decided && read_op.purpose.only_reads() && ctx.exceeds_limit() {
+                    return self.conclude(Outcome::Deferred);
+                }
+                read_op.machine.answered(&self.key, node, read_op.own, Some(object));
+            }
+            (OpState::Get(_), Response::Refused(Refusal::Long)) if !self.decided && !ctx.expects_long() => {
+                self.conclude(Outcome::Deferred);
+            }
+            (OpState::Get(_) | OpState::GetMetadata(_), Response::Refused(Refusal::Long)) if !self.decided => {
+                self.hand_on(node, at, ctx, outbound);
+            }
+            (OpState::Put { .. }, Response::Behind(settled)) => self.fell_behind(node, settled, at, ctx, outbound),
+            // Its store failed: the copy may be there after a restart.
+            (OpState::Put { .. }, Response::Refused(Refusal::Storage)) => self.failed(node, true, at, ctx, outbound),
+            // The replica may have stopped reading because of what it has sent already.
+            (OpState::Get(read_op), Response::Refused(refusal))
+                if refusal != Refusal::Damaged && !self.decided && read_op.purpose.only_reads() && ctx.is_over() =>
+            {
+                self.conclude(Outcome::Deferred);
+            }
+            (OpState::Get(read_op), Response::Refused(refusal)) => {
+                read_op.failed(&self.key, (node, Some(refusal)), at, ctx, outbound);
+            }
+            (OpState::GetMetadata(read_op), Response::Refused(refusal)) => {
+                read_op.failed(&self.key, (node, Some(refusal)), at, ctx, outbound);
+            }
+            _ => self.failed(node, false, at, ctx, outbound),
+        }
+    }
+
+    /// Has a home coordinate a read of what `refuser` finds too long to send, or knows more of. Of a collection the first home is never behind.
+    fn hand_on(&mut self, refuser: u16, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
+        let (purpose, r, if_behind) = match &mut self.state {
+            OpState::Get(read_op) => (read_op.purpose.take(), read_op.machine.needed(), read_op.if_behind),
+            OpState::GetMetadata(read_op) => (Purpose::Read(OperationKind::Probe), read_op.machine.needed(), None),
+            _ => return,
+        };
+        let n = ctx.view.policies[usize::from(self.key.database())].n;
+        let first = first_reachable_home(ctx.view, &self.key, n, &[])
+            .filter(|first| usize::from(*first) != ctx.view.me && ctx.view.nodes[usize::from(*first)].is_in_service());
+        let (kind, node) = match purpose {
+            Purpose::Read(kind @ (OperationKind::Ask(_) | OperationKind::Probe)) => (kind, if_behind.or(first)),
+            Purpose::Read(kind) => (kind, if_behind),
+            Purpose::Write(_) => (OperationKind::Get, None),
+        };
+        let operation = Operation { key: self.key.clone(), kind, r: Some(r), w: None, is_for_write: false };
+        let node = node.unwrap_or(refuser);
+        self.state = OpState::away(operation, node, ctx);
+        outbound.hand_on(node, at);
+    }
+
+    /// A home and this node were to know the same of a long collection.
+    pub fn caught_up(
+        &mut self,
+        waiting: &Waiting,
+        caught_up: CaughtUp,
+        at: u32,
+        ctx: &Ctx<'_>,
+        outbound: &mut Outbound,
+    ) {
+        match &mut self.state {
+            OpState::Get(read_op) => {
+                read_op.caught_up(&self.key, (waiting.node, caught_up), at, ctx, outbound);
+            }
+            OpState::Put { .. } if caught_up == CaughtUp::Failed => self.failed(waiting.node, true, at, ctx, outbound),
+            OpState::Put { machine, .. } => {
+                let again = machine.send_again(waiting.node);
+                self.send_copies(again.as_slice(), false, at, ctx, outbound);
+            }
+            _ => {}
+        }
+    }
+
+    /// A replica has settled everything up to `settled`, this write's stamp included: this node's clock was behind. From now on
+    /// it is not, and the write is stamped anew; unless it has been decided without that one.
+    fn fell_behind(&mut self, node: u16, settled: Hlc, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
+        ctx.coordinator.replica.pass(settled);
+        match std::mem::replace(&mut self.state, OpState::Over) {
+            OpState::Put { machine, stored: Some(written), .. } if !self.decided && self.timestamps_left > 0 => {
+                let timestamps_left = self.timestamps_left - 1;
+                outbound.behind.push(Behind { at: UNPLACED, key: self.key.clone(), machine, written, timestamps_left });
+            }
+            state => {
+                self.state = state;
+                self.failed(node, false, at, ctx, outbound);
+            }
+        }
+    }
+
+    /// A replica has refused, or will not answer. `sent`: it may have got the request all the same.
+    pub fn failed(&mut self, node: u16, sent: bool, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
+        match &mut self.state {
+            OpState::Put { machine, .. } => {
+                if machine.is_home(node) {
+                    ctx.coordinator.replica.in_flight.miss(ctx.tag(node));
+                }
+                let mut sends = machine.failed(node, sent);
+                if !self.decided && machine.verdict() == Verdict::Lost {
+                    sends.extend(machine.reach_again(|home| ctx.view.nodes[usize::from(home)].is_reachable()));
+                }
+                self.send(&sends, at, ctx, outbound);
+            }
+            OpState::Get(read_op) => read_op.failed(&self.key, (node, None), at, ctx, outbound),
+            OpState::GetMetadata(read_op) => read_op.failed(&self.key, (node, None), at, ctx, outbound),
+            OpState::Forwarded { .. } | OpState::Continued(_) | OpState::Over => {}
+        }
+    }
+}
