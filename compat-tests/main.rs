@@ -30,6 +30,7 @@ mod cluster {
     mod faults;
     mod flush;
     mod handoff;
+    mod hot_keys;
     mod in_doubt;
     mod linearizable;
     mod paper;

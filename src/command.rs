@@ -54,6 +54,7 @@ use observe::rate::Rates;
 use observe::slowlog::log::SlowLog;
 use observe::stats::Stats;
 use parking_lot::Mutex;
+use run::retry_queues::RetryQueues;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -84,6 +85,8 @@ pub struct Server {
     pub cluster_maps: ClusterMapCache,
     /// Whether they are held up.
     pub pause: Pause,
+    /// Orders the retries of commands that have lost a race.
+    pub retry_queues: RetryQueues,
     /// What was counted.
     pub stats: Stats,
     /// Which keyspace events are published.
@@ -155,6 +158,7 @@ impl Server {
             tls,
             cluster_maps: ClusterMapCache::default(),
             pause: Pause::default(),
+            retry_queues: RetryQueues::default(),
             keyspace_events: Switch::default(),
             stats: Stats::new(table::table().entries.len()),
             slow_log: Mutex::default(),

@@ -4,6 +4,7 @@
 //! first write to a watched key conditional on the version that `EXEC` read.
 
 pub mod timings;
+pub mod retry_queues;
 pub mod scheduler;
 pub mod watch_guard;
 pub mod batch;

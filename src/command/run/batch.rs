@@ -27,6 +27,7 @@ mod pending_reply;
 mod presence;
 mod reply_memory;
 
+use super::retry_queues::Turn;
 use super::scheduler::{self, Begun, Ended, Host};
 use super::timings::Timings;
 use super::watch_guard::{self, NOT_RUN, WatchGuard};
@@ -160,6 +161,8 @@ struct Batch<'a, P> {
     watch_guard: WatchGuard,
     /// Whether the command that is being started has been started before.
     is_retry: bool,
+    /// Held from a retry until the next reply.
+    turn: Option<Turn>,
     lookups: Lookups,
     /// Whose keyspace events are to be published.
     watching: Option<Watching>,
@@ -206,6 +209,7 @@ impl<'a, P> Batch<'a, P> {
             sub_commands,
             watch_guard: WatchGuard::default(),
             is_retry: false,
+            turn: None,
             lookups: Lookups::default(),
             watching: Watching::begin(&server.keyspace_events),
             accounted_us: 0,
@@ -439,6 +443,7 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
     }
 
     fn answer(&mut self, number: usize, mut reply: Reply) {
+        self.turn = None;
         self.early_replies.got_on = true;
         self.may_postpone = true;
         let SubCommand { pending_reply, argument } = self.sub_commands[number];
@@ -471,6 +476,12 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
     }
 
     async fn run(&mut self, operations: Vec<Operation>) -> Vec<Outcome> {
+        if self.is_retry
+            && self.turn.is_none()
+            && let Some(read) = operations.iter().find(|operation| operation.is_for_write)
+        {
+            self.turn = Box::pin(self.server.retry_queues.turn(&read.key)).await;
+        }
         let has_room = !self.session.read_budget.is_over()
             || self.early_replies.send(&mut self.pending[..self.asked], self.session, self.presence).await;
         let Session { acks, read_budget, .. } = &*self.session;

@@ -55,7 +55,7 @@ use std::collections::hash_map::Entry;
 use std::ops::Range;
 
 /// How often one command begins before it gives up.
-pub const ATTEMPTS_MAX: u8 = 64;
+pub const ATTEMPTS_MAX: u16 = 1000;
 
 /// What a command that raced [`ATTEMPTS_MAX`] times answers.
 pub const RACED_OUT: &str = "ERR key changed too often while this command ran; nothing was changed";
@@ -134,7 +134,7 @@ struct Task {
     then: Then,
     access: Access,
     reads_only: bool,
-    attempts: u8,
+    attempts: u16,
 }
 
 /// How a step goes with others on its keys.
@@ -226,7 +226,7 @@ fn take<H: Host>(
     number: usize,
     begun: Begun,
     mut declared: Declared,
-    attempts: u8,
+    attempts: u16,
 ) -> Option<(usize, Barrier)> {
     match begun.step {
         Step::Reply(reply) => host.answer(number, reply),
