@@ -29,48 +29,49 @@ use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long reads wait before they ask another home, while nobody knows how soon homes answer.
+/// How long a read waits before it is hedged, until response times have been measured.
 const HEDGE_DELAY_UNMEASURED: Duration = Duration::from_millis(20);
 
-/// The least time they wait: below it timers are too coarse.
+/// The shortest hedge delay. Timers are too coarse for less.
 const HEDGE_DELAY_MIN: Duration = Duration::from_millis(1);
 
-/// A longer collection is sent to a fallback only for a write that needs one. The fallback has to be given all of it, and gives all of it back; a home that returns
-/// needs no more than what it has missed.
+/// A larger collection goes to a fallback node only if a write needs that node for its quorum. A fallback node receives
+/// and returns the whole collection, whereas a returning home node needs only what it has missed.
 const HINTED_BYTES_MAX: usize = 16 * INLINE_COLLECTION_BYTES_MAX;
 
-/// What the start of a batch gathers.
+/// The local writes and outgoing frames that starting a batch produces.
 pub struct Dispatch<'a> {
-    /// What it works with.
+    /// The batch's context.
     pub ctx: Ctx<'a>,
     now_ms: u64,
-    /// This node's GC watermark, and what its own copies bear; both from before anything is read.
+    /// This node's GC watermark, and the watermark that is sent with its copies. Both are taken before anything is
+    /// read.
     gc_watermark: Hlc,
     gc_watermark_sent: Hlc,
     /// Frames for the peers.
     pub outbound: Outbound,
     /// This node's own writes.
     pub batch: Batch,
-    /// The places of those in the batch.
+    /// The positions of those writes among the batch's operations.
     pub own_puts: Vec<u32>,
     /// Whether one of them must be fsynced.
     pub sync: bool,
-    /// After which time reads that are not answered yet are also asked of another home; `None` if there is no such read.
+    /// When to hedge the reads that are still unanswered; `None` if no read can be hedged.
     pub hedge_after: Option<Duration>,
     /// A node that is to be asked last.
     slow: Option<u16>,
-    /// A write could not be stamped: neither is anything begun behind it, so that all keep their order.
+    /// Whether a write could not get a timestamp. No later operation starts then, so that all keep their order.
     unleased: bool,
-    /// The write that is begun may yet be handed to another coordinator.
+    /// Whether the current write may still be forwarded to another coordinator.
     may_leave: bool,
-    /// Who was handed a write of a key: all behind it of that key goes there, in order.
+    /// The node to which each key's write was forwarded. Later operations on that key follow it, in order.
     handed_on: HashMap<Token, u16>,
-    /// What is read is needed whole, however long it is.
+    /// Whether the current read needs the whole collection, however large it is.
     reads_whole: bool,
 }
 
 impl<'a> Dispatch<'a> {
-    /// Nothing started yet.
+    /// Creates an empty dispatch.
     pub fn new(ctx: Ctx<'a>) -> Dispatch<'a> {
         Dispatch {
             now_ms: ctx.coordinator.now_ms(),
@@ -180,8 +181,9 @@ impl<'a> Dispatch<'a> {
         }
     }
 
-    /// Who was handed the last write of a key, if this operation has to go there, too: another write of this batch did, or this is one that
-    /// replaces what its coordinator holds, and others may not have that one yet.
+    /// The node that this operation must follow. That is the node to which an earlier write of this batch was
+    /// forwarded, or, for a plain write, the node that coordinated the key's last write if other replicas may not have
+    /// it yet.
     fn followed(&self, operation: &Operation, avoid: &[u16]) -> Option<u16> {
         let token = operation.key.token();
         if !self.handed_on.is_empty()
@@ -197,7 +199,7 @@ impl<'a> Dispatch<'a> {
         (!avoid.contains(&node) && homes(self.ctx.view, &operation.key, n).any(serves)).then_some(node)
     }
 
-    /// Whether an operation changes members of a long collection, sees some, or needs none, of which this node is a home.
+    /// Whether this node is a home node of a paged collection, and the operation needs only some of its members.
     fn uses_index(&self, operation: &Operation, n: u8) -> bool {
         let replica = &self.ctx.coordinator.replica;
         if !replica.has_index(&operation.key) {
@@ -206,7 +208,7 @@ impl<'a> Dispatch<'a> {
         let is_indexed = match &operation.kind {
             OperationKind::Edit(edit) => edit.goes_by_index(),
             OperationKind::GetString | OperationKind::Probe | OperationKind::Increment(_) => true,
-            // What is told one after the other is told where the client is.
+            // A streamed reply is produced on the client's node.
             OperationKind::Ask(request) => {
                 !matches!(request.needs, AccessPattern::All | AccessPattern::Each)
                     && !replica.is_listed(&operation.key, request, self.now_ms)
@@ -217,20 +219,20 @@ impl<'a> Dispatch<'a> {
         is_indexed && homes(self.ctx.view, &operation.key, n).any(|home| home == me)
     }
 
-    /// Begins a write with a read.
+    /// Starts the quorum read on which a write depends.
     fn read_first(&mut self, at: u32, operation: Operation, policy: Policy, candidates: Candidates) -> Op {
         let (key, purpose) = (operation.key.clone(), Purpose::Write(Box::new(operation)));
         let op = self.begin_get::<Bytes>(at, key, purpose, policy, Readers { candidates, ..Readers::default() });
-        // Where this node's own copy is enough, its read is done already.
+        // If this node's copy is enough, the read has already finished.
         self.outbound.ready.pop().map_or(op, |ready| self.add(Ready { at, ..ready }))
     }
 
-    /// Whether this node does nothing for what was started, and nobody else is asked to.
+    /// Whether the started operations need neither a commit nor a message.
     pub fn asks_nobody(&self) -> bool {
         self.own_puts.is_empty() && self.outbound.is_empty()
     }
 
-    /// Goes on with an increment: adds to what was read.
+    /// Starts a write whose read has finished.
     pub fn add(&mut self, Ready { at, operation, reading }: Ready) -> Op {
         debug_assert!(at != UNPLACED);
         let policy = policy(self.ctx.view, &operation);
@@ -239,13 +241,13 @@ impl<'a> Dispatch<'a> {
         self.begin_put(at, operation, reading.map_or(OtherCopies::Unread, OtherCopies::Read), policy, candidates)
     }
 
-    /// Coordinates here a read that another coordinator is slow to answer; `None` if nothing is gained by it.
+    /// Runs a forwarded read here because its coordinator is slow. Returns `None` if that would not help.
     pub fn take_over(&mut self, at: u32, op: &Op) -> Option<Op> {
         let (operation, slow) = op.away_read()?;
         if matches!(operation.kind, OperationKind::Ask(_) | OperationKind::Probe)
             || self.ctx.coordinator.replica.has_index(&operation.key)
         {
-            // What it is asked about is long: it would have to come here.
+            // The whole collection would have to be sent here.
             return None;
         }
         let policy = policy(self.ctx.view, operation);
@@ -288,7 +290,7 @@ impl<'a> Dispatch<'a> {
             gc_watermark: if is_broken(Mutation::OldCopiesTaken) { Hlc(0) } else { self.gc_watermark },
         };
         let slowness = |node| if self.slow == Some(node) { u32::MAX } else { typical_us(self.ctx.view, node) };
-        // Where not every read meets every write, who wrote through this node best reads where it was written: at the first.
+        // If quorums do not overlap, a client is most likely to see its own writes at the first home node.
         let written_to = |node| policy.quorums_overlap() && self.is_written_to(node);
         get::quickest_first(&mut candidates, me, slowness, written_to);
         if let Some(place) = candidates.iter().position(|candidate| Some(candidate.node) == including) {
@@ -334,7 +336,8 @@ impl<'a> Dispatch<'a> {
         }
     }
 
-    /// What this node has of a long collection, if that is all that is needed once others were found to know no more.
+    /// The summary of this node's copy of a paged collection, if the read only has to check that no replica is ahead of
+    /// it.
     fn known(&self, key: &StorageKey, purpose: &Purpose, n: u8) -> Option<Box<Summary>> {
         let is_indexed = match purpose {
             Purpose::Write(operation) => self.uses_index(operation, n),
@@ -345,13 +348,13 @@ impl<'a> Dispatch<'a> {
         reads_here.then(|| self.ctx.coordinator.replica.summary_indexed(key, self.now_ms))?.map(Box::new)
     }
 
-    /// Whether a peer gets something from here anyway.
+    /// Whether a frame is about to be sent to this node anyway.
     fn is_written_to(&self, node: u16) -> bool {
         let link = &self.ctx.view.nodes[usize::from(node)].link;
         self.outbound.has_frame(node) || link.as_ref().is_some_and(|link| link.is_gathering())
     }
 
-    /// How long a read waits for those it has asked: about as long as the quickest of its homes takes at most.
+    /// How long a read waits before it is hedged: the lowest tail latency among its home nodes.
     fn hedge_delay(&self, homes: impl Iterator<Item = u16>) -> Option<Duration> {
         if self.ctx.coordinator.hedge_percentile() == 0 {
             return None;
@@ -375,7 +378,7 @@ impl<'a> Dispatch<'a> {
         let key = operation.key.clone();
         let is_home = candidates.iter().any(|candidate| candidate.node == me && candidate.home);
         if !candidates.iter().any(|candidate| candidate.node == me) {
-            // In no ring: what it acknowledged would go with it. Whoever has forwarded it turns to another node.
+            // This node is in no ring and would take the write with it. The sender tries another node.
             return Op::over(key, Outcome::Failed(Failure::NotHome));
         }
         let among_homes = (is_home && self.spares_fallbacks(&key, &operation.kind))
@@ -393,7 +396,7 @@ impl<'a> Dispatch<'a> {
         let stored = match stored {
             Ok(stored) => stored,
             Err(NotStored::Lacks) if may_read => {
-                // What is to be written on is at other homes: it comes here first.
+                // Only other home nodes have the values that this write builds on, so they are read first.
                 self.reads_whole = true;
                 let op = self.read_first(
                     at,
@@ -410,7 +413,7 @@ impl<'a> Dispatch<'a> {
                 self.unleased = true;
                 return Op::unleased(operation);
             }
-            // Its disk has failed since that was looked at, or has spoilt this key: another node has one.
+            // This node's disk has just failed, or its copy is damaged. Another home node can take the write.
             Err(NotStored::Failed(Failure::Storage(_) | Failure::Damaged)) if self.may_leave => {
                 return Op::ended(key, Ended::Unplaced(Box::new(operation), me));
             }
@@ -430,13 +433,13 @@ impl<'a> Dispatch<'a> {
             && !edit.work.replaces()
     }
 
-    /// Goes on with a write that a replica took for older than what it has settled.
+    /// Retries a write with a new timestamp, after a replica has refused it as older than its GC watermark.
     pub fn timestamp_again(&mut self, Behind { at, key, machine, written, timestamps_left }: Behind) -> Op {
         let me = self.ctx.view.me as u16;
         let policy = self.ctx.view.policies[usize::from(key.database())];
         let is_home = machine.is_read(me);
         let (acknowledged, needed) = (machine.acknowledged(), machine.needed());
-        // What was sent before may be there, and stay.
+        // The first attempt may have reached some replicas, and stays there.
         let unsure = |key| Op::over(key, Outcome::Failed(Failure::WriteUnsure { acknowledged, needed }));
         let Ok((machine, mut sends)) = machine.again(me) else { return unsure(key) };
         let own = sends.iter().position(|send| send.to == me).map(|place| sends.remove(place));
@@ -449,14 +452,15 @@ impl<'a> Dispatch<'a> {
         op
     }
 
-    /// For whom this node keeps its copy of a write; `None` if it is a home itself. A coordinator that is no home keeps its copy
-    /// until every home has it: its word must not rise before.
+    /// The home node for which this node keeps its copy as a hint; `None` if it is a home node itself. A coordinator
+    /// that is not a home node keeps the copy until all home nodes have it, because its watermark must not pass the
+    /// write before then.
     fn kept_for(&self, own: Option<put::Send>, is_home: bool, policy: Policy) -> Option<NodeTag> {
         let only_home = own.and_then(|own| own.home).filter(|_| policy.n == 1).map(|home| self.ctx.tag(home));
         (!is_home).then(|| only_home.unwrap_or(ALL_HOMES))
     }
 
-    /// A write lies in this node's store, and is about to be sent to others.
+    /// The state of a write that is in this node's store and is about to be sent.
     fn stored_here(
         &mut self,
         at: u32,

@@ -32,8 +32,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::oneshot;
 
-/// What a batch of nothing but reads comes to that all need only this node's own copies: there is nothing to run. `None` if some
-/// need others, or are no reads.
+/// Runs a batch of reads that need only this node's copies. Returns `None` for any other batch.
 pub fn read(
     coordinator: &Arc<Coordinator>,
     operations: &[Operation],
@@ -45,7 +44,7 @@ pub fn read(
     let view = coordinator.glance();
     let ctx = Ctx { coordinator, view: &view, read_budget, takes_packed };
     let was_over = ctx.is_over();
-    // Not collected: that would not know how many there are.
+    // `collect` would not know the length.
     let mut shown = Vec::with_capacity(operations.len());
     for operation in operations {
         let read = || ctx.read_local(&operation.key, &operation.kind, None);
@@ -62,10 +61,11 @@ pub fn read(
     Some(shown)
 }
 
-/// What came of operations, in their order; those that could not be stamped yet, with their places; and what was waited for.
+/// The outcomes in order, the operations to try again with their positions, and the time spent waiting.
 pub type Written = (Vec<Outcome>, Vec<(usize, Operation)>, Waits);
 
-/// Writes here what only this node keeps. `None` if some of it others keep, too, or this node cannot coordinate it now.
+/// Runs a batch of writes to keys that only this node stores. Returns `None` for any other batch, and if this node
+/// cannot write.
 pub async fn write(coordinator: &Arc<Coordinator>, operations: &[Operation], acks: Option<&AckLog>) -> Option<Written> {
     if !is_open() {
         return None;
@@ -79,9 +79,9 @@ pub async fn write(coordinator: &Arc<Coordinator>, operations: &[Operation], ack
         {
             return None;
         }
-        // Before anything is stamped.
+        // The epoch must be entered before any timestamp is taken.
         let epoch = replica.in_flight.enter();
-        // Whoever waits for what ran by an older ring sees only epochs that were entered before.
+        // A ring change waits only for the epochs that were entered before it.
         if !Arc::ptr_eq(&view, &coordinator.glance()) {
             return None;
         }
@@ -95,11 +95,12 @@ pub async fn write(coordinator: &Arc<Coordinator>, operations: &[Operation], ack
         let ctx = coordinator.clone();
         let done = move |result: Result<Committed, StorageError>| {
             if result.is_err() {
-                // Whoever has it must give it back. Noted before the epoch guard comes back, and also if nobody waits any more.
+                // This node has to get these keys back from any replica. That is recorded before the epoch ends, even
+                // if the client has gone.
                 ctx.view().nodes.iter().for_each(|node| ctx.replica.in_flight.miss(node.tag));
             }
             drop(epoch);
-            // If nobody waits any more, the connection is gone; the writes stand.
+            // The connection may have closed; its writes stand.
             let _ = told.send(result);
         };
         coordinator.replica.submit(batch, false, done);
@@ -112,7 +113,7 @@ pub async fn write(coordinator: &Arc<Coordinator>, operations: &[Operation], ack
     Some(written)
 }
 
-/// Whether it is such a write, its key has one home, this node, and it asks for nothing but that home's word.
+/// Whether this is a write to a key that only this node stores, and it needs no fsync.
 fn is_lone(view: &View, operation: &Operation) -> bool {
     let policy = policy(view, operation);
     let is_taken = || match &operation.kind {
@@ -127,7 +128,7 @@ fn store(coordinator: &Coordinator, view: &View, operations: &[Operation], batch
     let (mut outcomes, mut unleased) = (Vec::with_capacity(operations.len()), Vec::new());
     for (at, operation) in operations.iter().enumerate() {
         let conflict = view.policies[usize::from(operation.key.database())].conflict;
-        // Behind one that could not be stamped none is begun, so that all keep their order.
+        // No write starts after one that got no timestamp, so that all keep their order.
         let stored = match unleased.is_empty() {
             true => replica.apply(batch, operation, OtherCopies::None, (conflict, None), now_ms),
             false => Err(NotStored::Failed(Failure::ClockSpent)),
@@ -148,7 +149,7 @@ fn store(coordinator: &Coordinator, view: &View, operations: &[Operation], batch
     (outcomes, unleased, Waits::default())
 }
 
-/// This node's store has failed what it was given.
+/// Fails the writes of a batch whose commit has failed.
 fn fail(coordinator: &Coordinator, outcomes: &mut [Outcome], error: &StorageError) {
     for outcome in outcomes
         .iter_mut()

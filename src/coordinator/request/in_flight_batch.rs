@@ -39,7 +39,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-/// The bytes of a collection take so many times as long as those of a string.
+/// How much longer a byte of a collection takes to process than a byte of a string.
 const MEMBERS_COST: u64 = 4;
 
 /// The operations of a batch. See the module.
@@ -48,10 +48,11 @@ pub struct InFlightBatch {
     view: Arc<View>,
     /// When its operations fail that are still undecided.
     deadline: Instant,
-    /// Whether it reads all of a collection that is too long for a link's task: others would take this node for away.
+    /// Whether it reads a whole collection that is too large to decode on a link's task, which would make this node
+    /// look down.
     reads_long: bool,
     read_budget: Option<Arc<ReadBudget>>,
-    /// Alive while anything sent may still be answered: whoever waits for an answer holds it.
+    /// Alive while any response is outstanding, because each pending call holds it.
     epoch: Weak<EpochGuard>,
     /// When the first frame was sent.
     sent: OnceLock<Instant>,
@@ -65,11 +66,11 @@ struct Timing {
     reads: bool,
 }
 
-/// What became of operations that were started.
+/// The result of starting a batch.
 pub enum Started {
-    /// All are decided, nothing is on the way.
+    /// All operations have ended, and nothing was sent.
     Over(Vec<Ended>),
-    /// Some are not, or others are still to hear of them.
+    /// Responses or a commit are outstanding.
     Going(Arc<InFlightBatch>),
 }
 
@@ -106,7 +107,7 @@ impl InFlightBatch {
         deadline: Instant,
         (first_homes, avoid): (Assignment, &[u16]),
     ) -> Started {
-        // Before anything is read or stamped.
+        // The epoch must be entered before anything is read or gets a timestamp.
         let epoch = Arc::new(coordinator.replica.in_flight.enter());
         let view = coordinator.view();
         let mut dispatch = Dispatch::new(Ctx {
@@ -121,7 +122,8 @@ impl InFlightBatch {
             if at == 1 {
                 dispatch.outbound.reserve(count);
             }
-            // Before, for it may be deleted; and after, for it may not have been read yet.
+            // The size is checked before the operation, which may delete the key, and after it, when the key has been
+            // loaded.
             let before = coordinator.replica.paged_bytes(&operation.key);
             reads_long |= before > INLINE_COLLECTION_BYTES_MAX && matches!(operation.kind, OperationKind::Get);
             if let OperationKind::Edit(edit) = &operation.kind
@@ -137,7 +139,7 @@ impl InFlightBatch {
         }
         let Dispatch { outbound, batch, own_puts, sync, hedge_after, .. } = dispatch;
         let undecided = ops.iter().filter(|op| !op.is_decided()).count();
-        // Large values were read here, and may have to come from another home. That may have to index a collection, or to catch up.
+        // Large values take time to transfer, and a replica may have to index a collection or catch up first.
         let deadline = match asker
             .read_budget
             .map_or(0, |read_budget| read_budget.kept_bytes())
@@ -195,7 +197,7 @@ impl InFlightBatch {
         self.deadline
     }
 
-    /// Whoever should have answered will not: fails what is undecided, and says so to who waits.
+    /// Fails all undecided operations and wakes the caller.
     pub fn give_up(&self) {
         let waiter = {
             let mut state = self.state.lock();
@@ -209,7 +211,7 @@ impl InFlightBatch {
         }
     }
 
-    /// Asks another home for each read that is not decided yet. Whether any was asked.
+    /// Hedges each undecided read. Returns whether any node was asked.
     pub fn hedge(self: &Arc<Self>) -> bool {
         if (self.reads_long && self.state.is_locked()) || self.state.lock().undecided == 0 {
             return false;
@@ -217,7 +219,7 @@ impl InFlightBatch {
         let mut dispatch = Dispatch::new(self.ctx());
         let mut hedged = 0;
         let mut state = self.state.lock();
-        // A read that was handed on behind a write of its key must see that write, so all of those stay in their order.
+        // A read that was forwarded after a write of its key must see that write, so it cannot be taken over.
         let in_order = state.ops.iter().any(Op::is_writing_away);
         if let Some(late) = state.ops.iter().find_map(Op::awaited) {
             state.waited.is_late(late);
@@ -239,7 +241,7 @@ impl InFlightBatch {
         hedged > 0
     }
 
-    /// What to wait for until every operation is decided; none when they are already.
+    /// Returns a receiver that fires when every operation is decided; `None` if they already are.
     fn finished(&self) -> Option<oneshot::Receiver<()>> {
         let mut state = self.state.lock();
         (state.undecided > 0).then(|| {
@@ -331,7 +333,7 @@ impl InFlightBatch {
         for (node, frame) in outbound.frames {
             let Frame { requests, ops, hurry, reads } = frame;
             if usize::from(node) == self.view.me {
-                // Its copy is stored already: what is asked for is an fsync.
+                // This node has already stored its copy, so the frame only asks for an fsync.
                 self.commit(Batch::new(), true, ops);
                 continue;
             }
@@ -411,7 +413,7 @@ impl InFlightBatch {
         }
     }
 
-    /// Something happened to some operations: steps their machines, then does what they ask for.
+    /// Applies an event to some operations, and then sends the messages that their machines request.
     fn event(self: &Arc<Self>, ops: &[u32], cause: Cause, mut step: impl FnMut(&mut Op, &Ctx<'_>, &mut Outbound, u32)) {
         let ctx = self.ctx();
         let mut outbound = Outbound::default();
@@ -424,7 +426,7 @@ impl InFlightBatch {
                 step(op, &ctx, &mut outbound, *at);
                 op.decide(&ctx, &mut outbound);
                 state.undecided -= usize::from(!before && op.is_decided());
-                // Undecided, as the operation that it continues was.
+                // The continuation is undecided in place of the operation that it continues.
                 let next = state.ops.len() as u32;
                 let ready = outbound.ready.last_mut().filter(|ready| ready.at == UNPLACED);
                 let behind = outbound.behind.last_mut().filter(|behind| behind.at == UNPLACED);
@@ -454,7 +456,7 @@ impl InFlightBatch {
         }
     }
 
-    /// Has this node or another one catch up, then goes on with the operation that waits for it; at its deadline in any case.
+    /// Runs a catch-up, and continues the waiting operation when it ends or at the deadline.
     fn catch_up(self: &Arc<Self>, waiting: Waiting) {
         let (in_flight, epoch) = (self.clone(), self.epoch.upgrade());
         tokio::spawn(async move {
@@ -466,13 +468,13 @@ impl InFlightBatch {
                 op.caught_up(&waiting, caught_up, at, ctx, outbound);
             });
             if in_time.is_none() {
-                // Whoever asks next needs it, too.
+                // The next request needs the catch-up too.
                 catching_up.await;
             }
         });
     }
 
-    /// Stamps writes anew, once this node's clock may go as far as it was told to. On a link's task, as all that peers answer.
+    /// Gives writes new timestamps once the clock lease allows it.
     fn timestamp_again(self: &Arc<Self>, behind: Vec<Behind>) {
         let (in_flight, epoch) = (self.clone(), self.epoch.upgrade());
         tokio::spawn(async move {
@@ -483,12 +485,12 @@ impl InFlightBatch {
         });
     }
 
-    /// Writes what increments have read and added to, and what is to be stamped anew.
+    /// Starts the writes whose reads have finished, and those that need a new timestamp.
     fn go_on(self: &Arc<Self>, ready: Vec<Ready>, behind: Vec<Behind>) {
         if ready.is_empty() && behind.is_empty() {
             return;
         }
-        // Others get changes of a collection in the order in which they were made: who misses one can make nothing of the next.
+        // Deltas must reach the replicas in order, because a replica that misses one cannot apply the next.
         let is_alone = |ready: &Ready| ready.reading.is_none();
         let in_order = ready.iter().any(is_alone).then(|| self.coordinator.edits_in_order.lock());
         let mut dispatch = Dispatch::new(self.ctx());
@@ -552,7 +554,7 @@ impl InFlightBatch {
             let mut outcomes = outcomes.map(Vec::into_iter);
             in_flight.event(&ops, Cause::Peer(node, None), |op, ctx, _, _| match &mut outcomes {
                 Ok(outcomes) => match outcomes.next().unwrap_or(Outcome::Failed(Failure::ForwardLost)) {
-                    // It did not begin, or its disk takes nothing: as good as not sent.
+                    // The write did not start there, so it counts as not sent.
                     Outcome::Failed(Failure::NotHome | Failure::Storage(_)) => {
                         op.unforwarded(node, &CallError::NotSent)
                     }

@@ -23,51 +23,51 @@ use std::sync::atomic::Ordering;
 pub enum Ended {
     /// With this outcome.
     Outcome(Outcome),
-    /// The coordinator it was sent to never got it: place it anew, avoiding that node.
+    /// The node that it was sent to did not start it. Plan it again without that node.
     Unplaced(Box<Operation>, u16),
-    /// This node's clock has to be stored further ahead first; nothing was done.
+    /// This node has to renew its clock lease first. Nothing was done.
     Unleased(Box<Operation>),
 }
 
 /// One operation of a batch.
 pub struct Op {
     key: StorageKey,
-    /// What counts for it.
+    /// Its progress.
     pub state: OpState,
     ended: Option<Ended>,
     decided: bool,
-    /// How often its write may still be stamped anew.
+    /// How many more times its write may get a new timestamp.
     timestamps_left: u8,
-    /// How often others may still catch up for it.
+    /// How many more catch-ups it may wait for.
     catch_ups_left: u8,
 }
 
-/// What counts for an operation.
+/// The progress of an operation.
 pub enum OpState {
     /// A write coordinated here.
     Put {
         /// Its quorum.
         machine: put::Put,
-        /// What is sent; none once every copy is answered for.
+        /// The copy to send. It is dropped once every replica has responded.
         stored: Option<Stored>,
         /// Why this node's own store refused.
         own_error: Option<String>,
     },
     /// A read coordinated here.
     Get(Box<ReadOp>),
-    /// The same, of heads.
+    /// A metadata read coordinated here.
     GetMetadata(Box<ReadOp<Length>>),
     /// A read whose write is another operation of the batch.
     Continued(u32),
     /// At another coordinator.
     Forwarded {
-        /// Kept to be placed anew.
+        /// The operation, kept in case it has to be planned again.
         operation: Option<Box<Operation>>,
-        /// Which one.
+        /// The coordinator.
         node: u16,
         /// Replicas known to have acknowledged: W once it is written; zero for a read.
         w: u8,
-        /// By what its replicas can be asked for the write.
+        /// Lets WAIT ask the replicas whether they have the write.
         written: Option<Evidence>,
     },
     /// Ended before it started.
@@ -87,17 +87,17 @@ impl From<Box<ReadOp<Length>>> for OpState {
 }
 
 impl OpState {
-    /// That of an operation which is handed to a node.
+    /// The state of an operation that is forwarded to `node`.
     pub fn away(operation: Operation, node: u16, ctx: &Ctx<'_>) -> OpState {
         let w = if operation.kind.is_read() { 0 } else { policy(ctx.view, &operation).w };
         OpState::Forwarded { operation: Some(Box::new(operation)), node, w, written: None }
     }
 }
 
-/// How often a write is stamped anew at most: each time it is told of a replica that has settled more than the last.
+/// The most new timestamps for one write. Each attempt has met a replica with a higher watermark than the last.
 const TIMESTAMPS_MAX: u8 = 4;
 
-/// How often others catch up for one write, or this node for one read. Then whole objects are sent.
+/// The most catch-ups for one operation. After that, whole objects are sent.
 const CATCH_UPS_MAX: u8 = 8;
 
 impl Op {
@@ -106,7 +106,7 @@ impl Op {
         Op { key, state, ended: None, decided: false, timestamps_left: TIMESTAMPS_MAX, catch_ups_left: CATCH_UPS_MAX }
     }
 
-    /// A write that was stamped anew.
+    /// A write that has a new timestamp.
     pub fn restamped_copy(key: StorageKey, state: OpState, timestamps_left: u8) -> Op {
         Op { timestamps_left, ..Op::new(key, state) }
     }
@@ -121,19 +121,19 @@ impl Op {
         Op { ended: Some(ended), decided: true, ..Op::new(key, OpState::Over) }
     }
 
-    /// A write for which this node's clock is not stored far enough ahead.
+    /// A write that has to wait for a new clock lease.
     pub fn unleased(operation: Operation) -> Op {
         Op::ended(operation.key.clone(), Ended::Unleased(Box::new(operation)))
     }
 
-    /// From now on the operation at `at` stands for this one, which is decided. Gives the key.
+    /// Marks this operation as continued by the one at `at`, and returns its key.
     pub fn continue_at(&mut self, at: u32) -> StorageKey {
         self.state = OpState::Continued(at);
         self.decided = true;
         self.key.clone()
     }
 
-    /// The place of the operation that stands for this one.
+    /// The position of the operation that continues this one.
     pub fn continued_at(&self) -> Option<u32> {
         match self.state {
             OpState::Continued(at) => Some(at),
@@ -146,7 +146,7 @@ impl Op {
         &self.key
     }
 
-    /// Whether it is won or lost.
+    /// Whether it has an outcome.
     pub fn is_decided(&self) -> bool {
         self.decided
     }
@@ -160,7 +160,7 @@ impl Op {
         }
     }
 
-    /// A read that another coordinator has not answered yet, and which one.
+    /// The read and its coordinator, if it was forwarded and is unanswered.
     pub fn away_read(&self) -> Option<(&Operation, u16)> {
         match &self.state {
             OpState::Forwarded { operation: Some(operation), node, .. } if operation.kind.is_read() => {
@@ -180,7 +180,7 @@ impl Op {
         matches!(&self.state, OpState::Forwarded { operation: Some(operation), .. } if operation.kind.depends_on_state())
     }
 
-    /// A write that another coordinator ran, to ask its replicas about.
+    /// The key and the evidence of a write that another coordinator ran.
     pub fn away_write(&self) -> Option<(StorageKey, Evidence)> {
         match &self.state {
             OpState::Forwarded { written: Some(evidence), .. } => Some((self.key.clone(), evidence.clone())),
@@ -188,7 +188,7 @@ impl Op {
         }
     }
 
-    /// So many of `homes` replicas hold the write that another coordinator ran.
+    /// Records how many of the home nodes have a write that another coordinator ran.
     pub fn confirmed(&mut self, holders: u8, homes: u8) {
         if let OpState::Forwarded { w, written, .. } = &mut self.state {
             *w = (*w).max(holders);
@@ -198,7 +198,7 @@ impl Op {
         }
     }
 
-    /// How many replicas beside the coordinator acknowledged the write; none for a read.
+    /// How many replicas other than the coordinator have acknowledged the write; `None` for a read.
     pub fn acknowledged(&self) -> Option<usize> {
         let acknowledged = match &self.state {
             OpState::Put { machine, .. } => machine.acknowledged(),
@@ -213,7 +213,7 @@ impl Op {
         self.ended.take().unwrap_or(Ended::Outcome(Outcome::Failed(Failure::ForwardLost)))
     }
 
-    /// Who is awaited, if this is a read that is not decided yet.
+    /// The node that an undecided read is waiting for.
     pub fn awaited(&self) -> Option<u16> {
         match &self.state {
             _ if self.decided => None,
@@ -224,7 +224,7 @@ impl Op {
         }
     }
 
-    /// Asks one more home if this is a read that is not decided yet. Gives how many it asked.
+    /// Sends an undecided read to one more home node. Returns how many nodes it asked.
     pub fn hedge(&mut self, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) -> u64 {
         match &mut self.state {
             OpState::Get(read_op) => read_op.hedge(&self.key, at, ctx, outbound),
@@ -233,8 +233,8 @@ impl Op {
         }
     }
 
-    /// The other coordinator has answered. It may be too late, or of no use, when others were asked meanwhile; and that
-    /// one may not have heard of a flush yet.
+    /// Takes the outcome from another coordinator. It is ignored if a hedged read has made it useless. That node may
+    /// not know of a recent flush, so flushed siblings are dropped here.
     pub fn end(&mut self, mut outcome: Outcome, ctx: &Ctx<'_>) {
         let is_shown = matches!(outcome, Outcome::Got(_) | Outcome::GotMetadata(_));
         let is_taken_over = matches!(self.state, OpState::Get(_) | OpState::GetMetadata(_) | OpState::Over);
@@ -255,7 +255,7 @@ impl Op {
         let outcome = ctx.take_in_outcome(outcome, is_read);
         if let OpState::Forwarded { operation, written, w, .. } = &mut self.state {
             *written = Evidence::of(operation.take().as_deref(), &outcome, ctx.coordinator.now_ms());
-            // What failed is not waited for.
+            // WAIT ignores failed writes.
             if written.is_none() {
                 *w = 0;
             }
@@ -273,7 +273,7 @@ impl Op {
         self.decided = true;
     }
 
-    /// The other coordinator did not answer. A write it may have got is not repeated.
+    /// Handles a forwarded request that got no response. A write that may have arrived is not repeated.
     pub fn unforwarded(&mut self, node: u16, error: &CallError) {
         let OpState::Forwarded { operation, w, .. } = &mut self.state else { return };
         let again = *w == 0 || matches!(error, CallError::NotSent);
@@ -284,7 +284,7 @@ impl Op {
         self.decided = true;
     }
 
-    /// Nobody will answer any more.
+    /// Fails the operation, because no more responses will come.
     pub fn give_up(&mut self) {
         let failure = match &self.state {
             OpState::Put { machine, own_error, .. } => put_failure(machine, own_error.as_deref()),
@@ -295,7 +295,7 @@ impl Op {
         self.conclude(Outcome::Failed(failure));
     }
 
-    /// Draws the outcome as soon as the machine has a verdict.
+    /// Records the outcome as soon as the quorum machine has a verdict.
     pub fn decide(&mut self, ctx: &Ctx<'_>, outbound: &mut Outbound) {
         let outcome = match &mut self.state {
             OpState::Put { machine, stored, own_error } => {
@@ -317,7 +317,7 @@ impl Op {
     }
 }
 
-/// What is known of a write that only this node was to keep, whose store failed.
+/// The failure of a write to a key's only copy.
 pub fn lone_failure(error: &StorageError) -> Failure {
     match error.is_in_doubt() {
         true => Failure::WriteUnsure { acknowledged: 0, needed: 1 },
@@ -338,7 +338,7 @@ fn written(machine: &put::Put, stored: Option<&mut Stored>, own_error: Option<&s
     })
 }
 
-/// What is known of a write that missed its quorum.
+/// The failure of a write that missed its quorum.
 fn put_failure(machine: &put::Put, own_error: Option<&str>) -> Failure {
     let (acknowledged, needed) = (machine.acknowledged(), machine.needed());
     match own_error {

@@ -26,19 +26,20 @@ use std::sync::atomic::Ordering;
 pub struct ReadOp<V = Bytes> {
     /// Its quorum.
     pub machine: get::Get<V>,
-    /// What others are told that this node has.
+    /// The digest of this node's copy, which is sent with the requests.
     pub own: Digest,
-    /// This node's GC watermark before anyone was asked.
+    /// This node's GC watermark from before the requests were sent.
     pub gc_watermark: Hlc,
-    /// What is to be done with what it gets.
+    /// What the result is used for.
     pub purpose: Purpose,
-    /// This node's own copy is large, and there is no room for it.
+    /// Whether this node's copy is too large for the read budget.
     pub is_deferred: bool,
-    /// What this node has of a long collection: others are only asked whether they know more. `None`: what they have is read.
+    /// The summary of this node's copy of a paged collection. If it is present, the replicas only report whether they
+    /// are ahead.
     pub known: Option<Box<Summary>>,
     /// Where the read is forwarded if another home node knows more than that. Otherwise this node catches up.
     pub if_behind: Option<u16>,
-    /// This node's own record, as long as all others have the same and it need not be decoded.
+    /// This node's undecoded record. It is decoded only if a replica's copy differs.
     pub record: Option<Bytes>,
 }
 
@@ -68,17 +69,17 @@ impl Purpose {
     }
 }
 
-/// What a read wants of each copy: all of it, or its head.
+/// What a read needs from each copy: the values, or only the metadata.
 pub trait ReadValue: Value + Sized {
     /// Whether [`ReadOp::known`] or [`ReadOp::record`] is enough for it.
     const MAY_COMPARE: bool;
-    /// The digest to ask with, by what this node has.
+    /// The digest to send, given that of this node's copy.
     fn known(own: Digest) -> Digest;
     /// This node's own copy.
     fn read_here(replica: &Replica, key: &StorageKey) -> Result<Object<Self>, Refusal>;
-    /// Keeps what was read here; `None` if there is no room for it.
+    /// Charges a local copy to the read budget. Returns `None` if it does not fit.
     fn keep(ctx: &Ctx<'_>, object: Object<Self>) -> Option<Object<Self>>;
-    /// What becomes of a read that has reached its quorum; `None` if it goes on otherwise.
+    /// The outcome of a read that has reached its quorum; `None` if a write continues it.
     fn won(read_op: &mut ReadOp<Self>, key: &StorageKey, ctx: &Ctx<'_>, outbound: &mut Outbound) -> Option<Outcome>;
 }
 
@@ -114,7 +115,7 @@ impl ReadValue for Bytes {
             }
             Purpose::Write(operation) => {
                 if matches!(operation.kind, OperationKind::Edit(_)) {
-                    // It may find that there is nothing to change.
+                    // The edit may change nothing, and would then repair no replica.
                     read_op.repair(key, ctx, outbound);
                 }
                 let object = read_op.machine.take_merged();
@@ -124,7 +125,7 @@ impl ReadValue for Bytes {
                     gc_watermark: read_op.gc_watermark_of(),
                     of_home: read_op.machine.home_answered(),
                 };
-                // What it writes repairs whoever holds less.
+                // The write repairs any replica that is behind.
                 outbound.ready.push(Ready { at: UNPLACED, operation: *operation, reading: Some(reading) });
                 None
             }
@@ -133,7 +134,7 @@ impl ReadValue for Bytes {
 }
 
 impl ReadValue for Length {
-    // Heads are short, and not sent by who has the same.
+    // Metadata is short, and a replica with the same digest does not send it.
     const MAY_COMPARE: bool = false;
 
     fn known(own: Digest) -> Digest {
@@ -154,7 +155,7 @@ impl ReadValue for Length {
 }
 
 impl<V: ReadValue> ReadOp<V> {
-    /// Asks one more home if there is one. Gives how many it asked.
+    /// Asks one more home node if there is one. Returns how many it asked.
     pub fn hedge(&mut self, key: &StorageKey, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) -> u64 {
         let asks = self.machine.hedge();
         let asked = asks.len() as u64;
@@ -184,7 +185,7 @@ impl<V: ReadValue> ReadOp<V> {
         self.machine.failed(node)
     }
 
-    /// Adds questions to the frames; this node answers its own at once.
+    /// Adds requests to the frames. This node's own copy is read at once.
     pub fn ask(&mut self, key: &StorageKey, mut asks: get::Asks, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
         let mut asked = 0;
         while let Some(node) = asks.get(asked).copied() {
@@ -204,7 +205,7 @@ impl<V: ReadValue> ReadOp<V> {
         }
     }
 
-    /// Counts this node's own copy. Gives whom to ask instead if it has none to show.
+    /// Counts this node's copy. Returns the nodes to ask instead if it cannot be read.
     pub fn look_here(&mut self, key: &StorageKey, ctx: &Ctx<'_>) -> get::Asks {
         let me = ctx.view.me as u16;
         if self.known.is_some() {
@@ -226,7 +227,7 @@ impl<V: ReadValue> ReadOp<V> {
         }
         match V::read_here(&ctx.coordinator.replica, key) {
             Ok(object) => {
-                // What is no number is not kept anyway.
+                // A read for a write is not charged, because it is not returned to the client.
                 let kept = if matches!(self.purpose, Purpose::Write(_)) { Some(object) } else { V::keep(ctx, object) };
                 self.is_deferred |= kept.is_none();
                 kept.into_iter().for_each(|object| self.machine.answered(key, me, self.own, Some(object)));
@@ -241,8 +242,8 @@ impl<V: ReadValue> ReadOp<V> {
         Failure::ReadShort { answered: self.machine.valid_answers(), needed: self.machine.needed() }
     }
 
-    /// How it ended, once the machine has a verdict; then homes that answered with less than all hold together are repaired.
-    /// What is to be added to goes on instead. Call it until it has given an outcome, no longer.
+    /// Returns the outcome once the quorum machine has a verdict, and repairs stale replicas. A read for a write starts
+    /// that write instead. Do not call this again after it has returned an outcome.
     pub fn conclude(&mut self, key: &StorageKey, ctx: &Ctx<'_>, outbound: &mut Outbound) -> Option<Outcome> {
         match self.machine.verdict() {
             _ if self.is_deferred => Some(Outcome::Deferred),
@@ -257,7 +258,7 @@ impl<V: ReadValue> ReadOp<V> {
 }
 
 impl ReadOp {
-    /// Another node has not the same as this one: what both hold is merged after all.
+    /// Decodes this node's record, because a replica's copy differs and has to be merged with it.
     pub fn decode_own(&mut self, key: &StorageKey, ctx: &Ctx<'_>) {
         if let Some(record) = self.record.take() {
             self.machine.answered(key, ctx.view.me as u16, self.own, Record::decode_whole(&record).ok());
@@ -284,7 +285,7 @@ impl ReadOp {
         Some(ctx.read_local(key, &kind, others).unwrap_or(Outcome::Failed(Failure::Damaged)))
     }
 
-    /// A home knew more than this node, which has caught up with it since, or tried.
+    /// Continues after this node has tried to catch up with a home node that was ahead.
     pub fn caught_up(
         &mut self,
         key: &StorageKey,
@@ -301,12 +302,12 @@ impl ReadOp {
                 self.known = Some(Box::new(known));
                 self.ask(key, get::Asks::from_slice(&[node]), at, ctx, outbound);
             }
-            // What this node holds now has no index: what the other one holds is read.
+            // The collection is no longer paged, so the other node's whole copy is read.
             (_, None) => outbound.read_whole(node, key, at),
         }
     }
 
-    /// Sends what all hold together to homes that answered with less (§5).
+    /// Read repair (Dynamo paper §5): sends the merged object to the home nodes whose copies were stale.
     fn repair(&self, key: &StorageKey, ctx: &Ctx<'_>, outbound: &mut Outbound) {
         let stale = self.machine.stale(key);
         if stale.is_empty() {
@@ -326,8 +327,8 @@ impl ReadOp {
         }
     }
 
-    /// What its result bears. Homes were asked after the GC watermark was known, so what they said is as good as read at it; a fallback copy
-    /// is not.
+    /// The watermark of the result. Home nodes were asked after the watermark was taken, so their copies are no older
+    /// than it. A fallback node's copy may be.
     fn gc_watermark_of(&self) -> Hlc {
         if self.machine.has_fallback_copies() { Hlc(0) } else { self.gc_watermark.max(Hlc(1)) }
     }

@@ -13,7 +13,7 @@ use crate::dynamo::quorum::latency::rank;
 use crate::dynamo::quorum::{Candidate, Candidates, put};
 use crate::membership::view::View;
 
-/// Fallbacks listed beyond the homes. More could be asked only if all these fail within one request.
+/// The most fallback nodes for one request. More would be needed only if all of these failed during it.
 const FALLBACKS_MAX: usize = 8;
 
 /// Whether an operation may be handed to another coordinator.
@@ -33,7 +33,8 @@ pub fn policy(view: &View, operation: &Operation) -> Policy {
     Policy { r: r.min(capped.n), w, dw: capped.dw.min(w), ..capped }
 }
 
-/// What a write needs: in the ring that is read, and in the other one while the ring changes. `policy`: as [`policy`] gives it.
+/// The thresholds of a write in the ring that serves reads, and in the other ring during a change. `policy` comes from
+/// [`policy`].
 pub fn wanted(view: &View, key: &StorageKey, policy: Policy, w: Option<u8>) -> put::Wanted {
     let needs = |policy: Policy| put::Thresholds { n: policy.n, w: policy.w, dw: policy.dw };
     if is_broken(Mutation::WriteToOneRing) {
@@ -47,25 +48,25 @@ pub fn wanted(view: &View, key: &StorageKey, policy: Policy, w: Option<u8>) -> p
     put::Wanted { needs: needs(policy), other, sloppy: policy.sloppy }
 }
 
-/// Whether this node is the only home of a key that is kept `n` times, in every ring that is written to.
+/// Whether this node is the key's only home node, in every ring that takes writes.
 pub fn is_alone(view: &View, key: &StorageKey, n: u8) -> bool {
     let (me, partition) = ([view.me as u16], view.ring.partitions().of(key.token()));
     homes(view, key, n).eq(me) && other_homes(view, partition, key.database()).is_none_or(|homes| homes == me)
 }
 
-/// The homes of a partition in the ring that is written to as well, if there is one.
+/// During a ring change, the partition's home nodes in the ring that takes only writes.
 pub fn other_homes(view: &View, partition: Partition, database: u8) -> Option<&[u16]> {
     let other = view.other.as_ref()?;
     Some(other.ring.homes(partition, usize::from(other.policies[usize::from(database)].n)))
 }
 
-/// The homes of a key that is kept `n` times, in the ring that is read.
+/// The key's `n` home nodes in the ring that serves reads.
 pub fn homes(view: &View, key: &StorageKey, n: u8) -> impl Iterator<Item = u16> {
     let partition = view.ring.partitions().of(key.token());
     view.ring.homes(partition, usize::from(n)).iter().copied()
 }
 
-/// Whether enough homes of a key can be reached from here to read it. `avoid`: as in [`candidates`].
+/// Whether R of the key's home nodes are reachable. `avoid`: as in [`candidates`].
 pub fn reaches(view: &View, key: &StorageKey, policy: Policy, avoid: &[u16]) -> bool {
     homes(view, key, policy.n).filter(|node| is_reachable(view, *node, avoid)).count() >= usize::from(policy.r)
 }
@@ -77,7 +78,7 @@ pub fn first_reachable_home(view: &View, key: &StorageKey, n: u8, avoid: &[u16])
     homes(view, key, n).find(|node| usize::from(*node) == view.me || serves(*node))
 }
 
-/// How many microseconds a node takes to answer as a rule.
+/// A node's usual response time in microseconds.
 pub fn typical_us(view: &View, node: u16) -> u32 {
     view.nodes[usize::from(node)].health.typical_us()
 }
@@ -122,7 +123,7 @@ pub fn candidates_in(view: &View, (partition, database): (Partition, u8), n: u8,
     candidates
 }
 
-/// Leaves out who must not be read: homes of the next ring, which still copy.
+/// Removes the home nodes of the next ring while they are still copying, because they must not be read.
 pub fn readable(view: &View, mut candidates: Candidates) -> Candidates {
     if is_broken(Mutation::ReadWhileCopying) {
         return candidates;
@@ -133,7 +134,7 @@ pub fn readable(view: &View, mut candidates: Candidates) -> Candidates {
     candidates
 }
 
-/// Whether this node is a home of a key in the ring that is written to as well, and none in the one that is read.
+/// Whether this node is the key's home node only in the ring that takes only writes.
 pub fn is_other_home(view: &View, key: &StorageKey) -> bool {
     let (me, partition) = (view.me as u16, view.ring.partitions().of(key.token()));
     let is_other = other_homes(view, partition, key.database()).is_some_and(|homes| homes.contains(&me));
@@ -173,7 +174,7 @@ mod tests {
         assert!(forwarded > 5);
     }
 
-    /// Five members seen from the first, while the ring changes to one of which the others are members.
+    /// The first of five nodes' view, during a change to a ring of `members`.
     fn changing(phase: Phase, members: &[u8]) -> View {
         let view = View::five();
         let ids: Vec<NodeId> = view.nodes.iter().map(|node| node.id).collect();

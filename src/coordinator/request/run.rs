@@ -24,17 +24,17 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often operations whose coordinator could not be reached, or could not stamp them, are placed anew.
+/// How often an operation is planned again because its coordinator was unreachable or had no clock lease.
 const PLACINGS_MAX: usize = 4;
 
 impl Coordinator {
-    /// Runs a batch. `acks` is the connection's record of what its writes were acknowledged by, for WAIT.
+    /// Runs a batch. `acks` records the acknowledgements of the connection's writes, for WAIT.
     pub async fn run(self: &Arc<Self>, operations: Vec<Operation>, acks: &AckLog) -> Vec<Outcome> {
         self.run_from(operations, Asker { acks: Some(acks), ..Asker::default() }, Instant::now()).await.0
     }
 
-    /// As [`Coordinator::run`]; says when it began, its turn having come, when it ended, and what it waited for. Large values that are read are kept as
-    /// far as the ration goes: the others are [left out](Outcome::Deferred).
+    /// Like [`Coordinator::run`], but also returns the batch's times. Reads that exceed the read budget are
+    /// [deferred](Outcome::Deferred).
     pub async fn run_timed(
         self: &Arc<Self>,
         mut operations: Vec<Operation>,
@@ -53,8 +53,8 @@ impl Coordinator {
         self.run_from(operations, asker, Instant::now()).await
     }
 
-    /// Runs at most [`READS_AT_ONCE`] reads at a time, in order. Other nodes answer all reads that they are sent, so only between two slices can the
-    /// ration stop the rest.
+    /// Runs at most [`READS_AT_ONCE`] reads at a time, in order. Replicas respond to every read that they receive, so
+    /// the read budget can stop a batch only between two slices.
     async fn run_in_slices(self: &Arc<Self>, operations: Vec<Operation>, asker: Asker<'_>) -> (Vec<Outcome>, Times) {
         let mut times = Times::at(Instant::now());
         let mut outcomes = Vec::with_capacity(operations.len());
@@ -92,7 +92,7 @@ impl Coordinator {
         outcomes
     }
 
-    /// As [`Coordinator::run_timed`], for who has read the clock just now.
+    /// Like [`Coordinator::run_timed`], for a caller that has just read the clock.
     pub async fn run_from(
         self: &Arc<Self>,
         mut operations: Vec<Operation>,
@@ -111,7 +111,7 @@ impl Coordinator {
         }
         let holder =
             asker.read_budget.map(|read_budget| &read_budget.holder).filter(|_| large_write_limiter::is_large(written));
-        // Before its turn: whoever has one never waits for memory.
+        // Memory is reserved first, so that a batch never waits for it while it holds a turn.
         if let Some(holder) = holder
             && (written as u64 > holder.request_bytes_max() || holder.ensure(written as u64).await.is_err())
         {
@@ -122,7 +122,7 @@ impl Coordinator {
         let turn = self.large_writes.take(written).await;
         let mut begun = now;
         if turn.is_some() {
-            // What could be written when its client was heard may be behind by now.
+            // The store or a link may have fallen behind while this batch waited.
             self.writable(Size::Long).await;
             begun = Instant::now();
         }
@@ -146,7 +146,7 @@ impl Coordinator {
         self.stats.forwarded_in.fetch_add(operations.len() as u64, Ordering::Relaxed);
         let holder = self.memory.holder(Lane::Forwarded);
         let written = large_write_limiter::written_bytes(&operations);
-        // Whoever forwarded it must not wait for others that do: it is run elsewhere.
+        // Waiting here could deadlock with other forwarded batches, so the sender tries another node.
         if large_write_limiter::is_large(written) && !holder.try_reserve(written as u64) {
             return vec![Outcome::Failed(Failure::NotHome); operations.len()];
         }
@@ -167,7 +167,7 @@ impl Coordinator {
             let _ = reading.await;
         }
         if operations.iter().any(|operation| self.needs_loading(operation)) {
-            // Another home may need as long again.
+            // Another home node may take as long to load its own indexes.
             deadline += 2 * Box::pin(self.load_indexes(&operations)).await;
         }
         if let Some(outcomes) = fast_path::read(self, &operations, asker) {
@@ -194,7 +194,7 @@ impl Coordinator {
 
     fn needs_loading(&self, operation: &Operation) -> bool {
         let has_index = || self.replica.has_index(&operation.key);
-        // Among several nodes it is worth a look at the record, but not for what is nearly always a string.
+        // In a cluster it pays to check the record, except for commands that nearly always find a string.
         let may_be_long = || has_index() || self.glance().nodes.len() > 1;
         let uses_index = match &operation.kind {
             OperationKind::Edit(edit) => edit.goes_by_index() && may_be_long(),
@@ -205,7 +205,7 @@ impl Coordinator {
         uses_index && self.replica.index_state(&operation.key) == IndexState::Cold
     }
 
-    /// Loads the indexes of long collections. Gives how long that has taken.
+    /// Loads the indexes of paged collections, and returns how long that took.
     async fn load_indexes(&self, operations: &[Operation]) -> Duration {
         let begun = Instant::now();
         for operation in operations {
@@ -216,8 +216,8 @@ impl Coordinator {
         begun.elapsed()
     }
 
-    /// One round; the operations that were sent to a coordinator which never got them, or could not be stamped, come back
-    /// with their places. Without `forwarding`, everything runs here, even if another node is the first home.
+    /// Runs one round. Also returns the operations that have to be planned again, with their positions. Without
+    /// `forwarding`, everything runs here, even if another node is the first home.
     async fn in_flight(
         self: &Arc<Self>,
         operations: Vec<Operation>,
@@ -265,7 +265,8 @@ impl Coordinator {
         (outcomes, unplaced, waits)
     }
 
-    /// How long operations that write so much may take: on a slow network large values need more than `request-timeout-ms`.
+    /// The time allowed for a batch that writes this many bytes. Large values need more than `request-timeout-ms` on a
+    /// slow network.
     pub(in crate::coordinator) fn time_for(&self, written_bytes: usize) -> Duration {
         self.request_timeout() + time_to_move(written_bytes as u64)
     }
@@ -284,8 +285,8 @@ fn first_slice(operations: &[Operation]) -> usize {
     operations.iter().position(is_beyond).unwrap_or(operations.len())
 }
 
-/// Lets the commands among the operations claim memory from a ration. One that is part of an edit cannot be deferred: those behind it would
-/// overtake it.
+/// Lets the commands in these operations claim memory from a read budget. A command in an edit cannot be deferred,
+/// because later ones would overtake it.
 fn set_allowances(operations: &mut [Operation], read_budget: &Arc<ReadBudget>) {
     for operation in operations {
         let allowance =

@@ -21,16 +21,16 @@ use tokio::sync::oneshot;
 
 use crate::storage::engine::Pending;
 
-/// How many records are read at a time. A disk without moving parts gives four times as many then as one by one.
+/// How many records are read in parallel. This quadruples the throughput of an SSD.
 pub(super) const READERS: usize = 8;
 
-/// A reader takes so many keys at a time.
+/// The number of keys that a reader takes at a time.
 pub(super) const KEYS_A_TURN: usize = 4;
 
 /// A read of the tables that took longer came from the disk, or waited for a CPU core.
 const SLOW: Duration = Duration::from_micros(50);
 
-/// Reads are slow when one in so many was, of the last [`REMEMBERED`].
+/// Read-ahead is on while more than one in this many of the last [`REMEMBERED`] reads came from the disk.
 const SLOW_SHARE: u32 = 25;
 const REMEMBERED: u32 = 64;
 
@@ -69,13 +69,13 @@ fn disk_bytes_read() -> Option<u64> {
 /// Keys to be read.
 pub(super) struct Batch {
     pub(super) keys: Vec<Bytes>,
-    /// Goes with the last reader who is at it: that ends the [`Pending`].
+    /// Dropped by the last reader, which completes the [`Pending`].
     _done: oneshot::Sender<()>,
 }
 
 #[derive(Default)]
 struct Queue {
-    /// With the place of the next key that nobody reads. Batches leave with their last one.
+    /// Each batch, with the position of its next unread key. A batch is removed when its last key is taken.
     batches: VecDeque<(Arc<Batch>, usize)>,
     is_closed: bool,
 }
@@ -94,7 +94,7 @@ impl ReadAhead {
     pub(super) fn note(&self, was_from_disk: bool) {
         let slow = self.slow.load(Ordering::Relaxed);
         let now = if was_from_disk { ALL } else { 0 };
-        // Who writes at the same time is forgotten: it is a rough figure.
+        // Concurrent updates may be lost, which is acceptable for an estimate.
         self.slow.store(slow - slow / REMEMBERED + now / REMEMBERED, Ordering::Relaxed);
     }
 
@@ -103,7 +103,7 @@ impl ReadAhead {
         self.slow.load(Ordering::Relaxed) > ALL / SLOW_SHARE
     }
 
-    /// Has keys read.
+    /// Queues keys for the readers.
     pub(super) fn begin(&self, keys: Vec<Bytes>) -> Pending {
         let (done, pending) = oneshot::channel();
         let readers = keys.len().div_ceil(KEYS_A_TURN);
@@ -135,7 +135,7 @@ impl ReadAhead {
         }
     }
 
-    /// Nothing is read any more.
+    /// Stops the readers.
     pub(super) fn close(&self) {
         let mut queue = self.queue.lock();
         queue.is_closed = true;

@@ -56,7 +56,7 @@ pub(super) struct Wal {
 }
 
 /// A record that was longer leaves no room behind, in bytes.
-const KEPT_RECORD_BYTES: usize = 256 << 10;
+const KEPT_RECORD_BYTES: usize = 2 << 20;
 
 /// A segment by its number, or a value with the number of its segment; to be synced.
 pub(super) type Unsynced = (u64, Arc<File>);

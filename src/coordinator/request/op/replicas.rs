@@ -20,7 +20,7 @@ impl Op {
         self.send_copies(sends, false, at, ctx, outbound);
     }
 
-    /// `again`: they could make nothing of a head, or of changes.
+    /// `again` means that the replicas could not apply metadata or a delta, and need the whole object.
     fn send_copies(&self, sends: &[put::Send], again: bool, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
         let OpState::Put { machine, stored: Some(stored), .. } = &self.state else { return };
         let mut whole = stored.object.clone();
@@ -38,7 +38,7 @@ impl Op {
                     frame.requests.write_changes(&self.key, changes, send.sync, home, stored.gc_watermark);
                 }
                 _ => {
-                    // One that cannot be read is refused as malformed: nobody has got it.
+                    // If the object cannot be read, the replica refuses the empty copy as malformed.
                     let read = || ctx.sent(ctx.coordinator.replica.object_now(&self.key).unwrap_or_default());
                     frame.requests.write(
                         &self.key,
@@ -123,7 +123,7 @@ impl Op {
                 read_op.machine.answered(&self.key, node, read_op.own, Some(*head));
             }
             (OpState::Get(read_op), Response::Object(mut object)) => {
-                // It may not have heard of a flush yet.
+                // The replica may not know of a recent flush.
                 ctx.coordinator.replica.drop_flushed_siblings(self.key.database(), &mut object);
                 let object = ctx.take_in(object);
                 if !self.decided && read_op.purpose.only_reads() && ctx.exceeds_limit() {
@@ -156,7 +156,8 @@ impl Op {
         }
     }
 
-    /// Has a home coordinate a read of what `refuser` finds too long to send, or knows more of. Of a collection the first home is never behind.
+    /// Forwards a read because `refuser` has a large value or a newer copy. A read of a collection goes to the first
+    /// home, which is never behind.
     fn hand_on(&mut self, refuser: u16, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
         let (purpose, r, if_behind) = match &mut self.state {
             OpState::Get(read_op) => (read_op.purpose.take(), read_op.machine.needed(), read_op.if_behind),
@@ -177,7 +178,7 @@ impl Op {
         outbound.hand_on(node, at);
     }
 
-    /// A home and this node were to know the same of a long collection.
+    /// Continues after a catch-up between this node and another home node.
     pub fn caught_up(
         &mut self,
         waiting: &Waiting,
@@ -199,8 +200,8 @@ impl Op {
         }
     }
 
-    /// A replica has settled everything up to `settled`, this write's stamp included: this node's clock was behind. From now on
-    /// it is not, and the write is stamped anew; unless it has been decided without that one.
+    /// Handles a replica whose watermark, `settled`, is above this write's timestamp, because this node's clock was
+    /// behind. Advances the clock, and gives the write a new timestamp unless it is already decided.
     fn fell_behind(&mut self, node: u16, settled: Hlc, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
         ctx.coordinator.replica.pass(settled);
         match std::mem::replace(&mut self.state, OpState::Over) {
@@ -215,7 +216,7 @@ impl Op {
         }
     }
 
-    /// A replica has refused, or will not answer. `sent`: it may have got the request all the same.
+    /// Handles a refusal or a missing response. `sent` means that the replica may have applied the request anyway.
     pub fn failed(&mut self, node: u16, sent: bool, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
         match &mut self.state {
             OpState::Put { machine, .. } => {

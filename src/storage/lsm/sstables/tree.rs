@@ -21,24 +21,24 @@ use crate::storage::engine::Background;
 use crate::storage::error::{OpenError, StorageError};
 use crate::storage::lsm::table_errors::read_error;
 
-/// With so many runs in a partition memtables wait before they are written out: compaction is behind.
+/// Flushes wait for compaction while a partition has more runs than this.
 const RUNS_BEHIND: usize = RUNS_PAUSED_MAX + policy::RUNS_MAX;
 
-/// With more runs in a partition it is merged even if compaction is paused, and as fast as that goes.
+/// A partition with more runs than this is merged at full speed, even if compaction is paused.
 pub(super) const RUNS_PAUSED_MAX: usize = 3 * policy::RUNS_MAX / 2;
 
-/// How large things become.
+/// The size limits of a tree.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::storage) struct Settings {
     /// Bytes for cached blocks.
     pub cache_bytes: u64,
     /// How many files are kept open.
     pub open_files: usize,
-    /// A table ends after so many bytes.
+    /// The size at which a run starts a new table.
     pub table_bytes: u64,
-    /// A larger partition is cut in two, if there may be more.
+    /// A larger partition is split, up to `partitions_max`.
     pub partition_bytes: u64,
-    /// How many partitions there may be for that reason. A memtable that is written out is cut into as many parts by and by.
+    /// The most partitions that splitting by size creates.
     pub partitions_max: usize,
 }
 
@@ -47,9 +47,9 @@ pub(in crate::storage) struct SsTables {
     pub(super) folder: TableFolder,
     pub(super) settings: Settings,
     current: ArcSwap<Version>,
-    /// Held while the version is exchanged. In it: tables that no version has any more, but perhaps a reader.
+    /// Locked while the version is replaced. It lists the tables that no version names but a reader may still use.
     obsolete: Mutex<Vec<Arc<SsTable>>>,
-    /// Tables of versions whose manifest could not be written for sure: a crash may still bring it back.
+    /// Tables of a manifest whose write failed. A crash may still bring that manifest back.
     in_doubt: Mutex<Vec<Arc<SsTable>>>,
     pub(super) counters: Counters,
     /// Guards nothing but the waiting of the compaction thread.
@@ -60,7 +60,7 @@ pub(in crate::storage) struct SsTables {
     pub(super) is_paused: AtomicBool,
     /// The most bytes a second that merges write; 0: no limit.
     pub(super) bytes_per_s_max: AtomicU64,
-    /// The least keys of partitions that cannot be merged, for a damaged block perhaps.
+    /// The first keys of the partitions whose merges fail, for example because of a damaged block.
     pub(super) stuck: Mutex<HashSet<Bytes>>,
     /// Held by a merge and by the repair of a table, because each replaces runs that the other may be reading.
     pub(super) merging: Mutex<()>,
@@ -99,7 +99,7 @@ impl SsTables {
     ) -> Result<SsTables, OpenError> {
         directories::create(folder)?;
         let folder = TableFolder::new(folder.to_path_buf(), settings.cache_bytes, settings.open_files);
-        // What an attempt that did not end has left.
+        // An interrupted attempt may have left tables behind.
         folder.remove_others(|_| false).at(folder.path())?;
         let mut partition = Partition { from: Bytes::new(), runs: Vec::new() };
         for run in runs {
@@ -138,7 +138,7 @@ impl SsTables {
         Ok(Some(Bytes::copy_from_slice(&self.folder.dictionaries.decompress(stored).map_err(read_error)?)))
     }
 
-    /// The tables as they are now, for as long as that is held.
+    /// A snapshot of the current tables.
     pub(in crate::storage) fn snapshot(&self) -> TableSnapshot {
         TableSnapshot(self.current.load_full(), self.folder.dictionaries.clone())
     }
@@ -153,7 +153,7 @@ impl SsTables {
         entries: impl Iterator<Item = E>,
         read: impl Fn(&E) -> (&[u8], Option<&[u8]>),
     ) -> Result<(), StorageError> {
-        // Partitions may be cut meanwhile: then this says too little of some, and they are looked through all the same.
+        // If partitions are split meanwhile, these sizes are only estimates. Reads are not affected.
         let seen = self.current();
         let mut shares = vec![RunSize::default(); seen.partitions.len()];
         let (mut writer, mut at) = (RunWriter::new(self, self.settings.table_bytes, Tier::Small), 0);
@@ -179,7 +179,7 @@ impl SsTables {
         Ok(())
     }
 
-    /// Puts the next version in place of the present one, once it is on disk.
+    /// Writes the next version's manifest, and then makes that version current.
     pub(super) fn exchange(&self, next: impl FnOnce(&Version) -> Version) -> Result<(), StorageError> {
         let mut obsolete = self.obsolete.lock();
         let now = self.current.load_full();
@@ -195,7 +195,7 @@ impl SsTables {
         Ok(())
     }
 
-    /// Tables of a version that [`SsTables::exchange`] could not put in place: they stay until another one is.
+    /// Keeps the tables of a failed [`SsTables::exchange`] until the next one succeeds.
     pub(super) fn doubt(&self, tables: Vec<Arc<SsTable>>) {
         self.in_doubt.lock().extend(tables);
     }
@@ -221,8 +221,8 @@ impl SsTables {
         left
     }
 
-    /// Compaction is so far behind that no run should be added now. Where it fails nobody waits for it: reads of that partition become
-    /// slower, and nothing else.
+    /// Whether flushes should wait for compaction. They never wait for a partition whose merges fail; its reads only
+    /// get slower.
     pub(in crate::storage) fn is_behind(&self) -> bool {
         let version = self.current.load();
         if version.most_runs() <= RUNS_BEHIND {
@@ -247,7 +247,7 @@ impl SsTables {
         }
     }
 
-    /// Whether some partition has so many runs that it is merged whatever an operator wants.
+    /// Whether a partition has enough runs to override an operator's pause or rate limit.
     pub(super) fn is_urgent(&self) -> bool {
         self.current.load().most_runs() > RUNS_PAUSED_MAX
     }
@@ -359,7 +359,7 @@ impl<'a> RunWriter<'a> {
 }
 
 impl Drop for RunWriter<'_> {
-    /// What was written of a run that was given up goes.
+    /// Discards the tables of an unfinished run.
     fn drop(&mut self) {
         if !self.written.is_empty() {
             self.tree.forget(std::mem::take(&mut self.written));
@@ -367,13 +367,13 @@ impl Drop for RunWriter<'_> {
     }
 }
 
-/// What a table has.
+/// The size of a table.
 pub(super) fn size_of(table: &SsTable) -> RunSize {
     let (entries, removed) = table.counts();
     RunSize { bytes: table.bytes(), entries, removed }
 }
 
-/// Shares of the partitions of an older version, among those of now: each goes to the first that begins there or behind.
+/// Spreads the sizes for an older version's partitions evenly over the partitions that they were split into.
 fn shares_in(now: &Version, seen: &Version, shares: &[RunSize]) -> Vec<RunSize> {
     let mut parts: HashMap<usize, Vec<usize>> = HashMap::new();
     for (at, partition) in now.partitions.iter().enumerate() {
