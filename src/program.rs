@@ -4,6 +4,7 @@ use crate::config::load::{self, Asked, Loaded};
 use crate::node::logging::LogHandle;
 use crate::node::threads::Threads;
 use crate::node::{Node, StartError, dev_cluster, hidden_flags, logging, notify, watch};
+use crate::runtime::env::spawn;
 use crate::runtime::memory_budget::sizes::Sizes;
 use std::ffi::OsString;
 use std::io::Write;
@@ -82,7 +83,7 @@ fn arguments() -> Vec<OsString> {
 /// Rust already ignores SIGPIPE, the other signal that Redis ignores.
 fn ignore_hangups() -> std::io::Result<()> {
     let mut hangups = signal(SignalKind::hangup())?;
-    tokio::spawn(async move {
+    spawn(async move {
         while hangups.recv().await.is_some() {
             tracing::info!("ignoring SIGHUP; TLS files are reloaded when they change, and CONFIG SET changes settings");
         }

@@ -6,6 +6,7 @@ use super::request::evidence::Evidence;
 use super::request::route;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
+use crate::runtime::env::spawn;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -64,7 +65,7 @@ impl Coordinator {
         let listed: Vec<u16> = homes.iter().copied().chain(fallbacks).collect();
         let asking: Vec<_> = listed.iter().map(|node| self.clone().copy_at(*node, key.clone())).collect();
         let mut answers = Vec::with_capacity(asking.len());
-        for asked in asking.into_iter().map(tokio::spawn).collect::<Vec<_>>() {
+        for asked in asking.into_iter().map(spawn).collect::<Vec<_>>() {
             answers.push(asked.await.unwrap_or_else(|error| Err(error.to_string())));
         }
         let whole = answers.iter().flatten().cloned().fold(Object::default(), |a, b| a.merge(b, policy.conflict));
@@ -88,7 +89,7 @@ impl Coordinator {
         let view = self.view();
         let homes = usize::from(view.policies[usize::from(key.database())].n);
         let homes = view.ring.homes(view.ring.partitions().of(key.token()), homes);
-        let asking: Vec<_> = homes.iter().map(|node| tokio::spawn(self.clone().copy_at(*node, key.clone()))).collect();
+        let asking: Vec<_> = homes.iter().map(|node| spawn(self.clone().copy_at(*node, key.clone()))).collect();
         let mut holders = 0;
         for asked in asking {
             holders += u8::from(matches!(asked.await, Ok(Ok(object)) if write.is_in(&object)));

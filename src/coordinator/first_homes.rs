@@ -16,6 +16,7 @@ use crate::dynamo::message::probe::{Probe, ProbeReply, Status};
 use crate::membership::Membership;
 use crate::membership::view::View;
 use crate::replica::Replica;
+use crate::runtime::env::spawn;
 use foldhash::HashMap;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
@@ -202,7 +203,7 @@ impl FirstHomes {
     fn send(self: &Arc<Self>, probes: Vec<(NodeTag, Probe)>) {
         for (to, probe) in probes {
             let first_homes = self.clone();
-            tokio::spawn(async move {
+            spawn(async move {
                 let reply = first_homes.ask(to, probe).await;
                 first_homes.state.lock().leases.answered(to, reply, first_homes.origin.elapsed());
                 first_homes.changed.notify_waiters();

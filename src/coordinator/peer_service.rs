@@ -24,7 +24,7 @@ use crate::peer::listener::{Responder, Service};
 use crate::repair::exchange::serve;
 use crate::repair::{rebuild, reconcile};
 use crate::replica::serve::Terms;
-use crate::runtime::env::spawn_blocking;
+use crate::runtime::env::{boxed, spawn, spawn_blocking};
 use crate::storage::commit::paged::deltas::IndexState;
 use crate::util::codec::Damaged;
 use bytes::Bytes;
@@ -123,7 +123,7 @@ fn replicate(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_p
         return serve(coordinator, requests, (are_puts, false), answer);
     }
     let (epoch, coordinator) = (replica.in_flight.enter(), coordinator.clone());
-    tokio::spawn(async move {
+    spawn(async move {
         let _epoch = epoch;
         if let Some(reading) = reading {
             let _ = reading.await;
@@ -167,14 +167,14 @@ fn serve(
     coordinator.replica.serve(requests, are_puts, terms, move |mut answers, old| {
         if old.is_empty() {
             let body = data::responses_body(&answers);
-            return if is_slow { drop(runtime.spawn(answer.send_copies(body))) } else { answer.send(body) };
+            return if is_slow { drop(runtime.spawn(boxed(answer.send_copies(body)))) } else { answer.send(body) };
         }
         let epoch = served.replica.in_flight.enter();
-        runtime.spawn(async move {
+        runtime.spawn(boxed(async move {
             let _epoch = epoch;
             stale_copy::check_stale_copies(served, &mut answers, old).await;
             answer.send(data::responses_body(&answers));
-        });
+        }));
     });
 }
 
@@ -189,7 +189,7 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
         Some(RequestKind::Forward) => forward::read_request(&rest).map(|operations| {
             // What they have seen was read by the asker: from here on it is under way here.
             let epoch = coordinator.replica.in_flight.enter();
-            tokio::spawn(async move {
+            spawn(async move {
                 let _epoch = epoch;
                 answer.send(forward::answer_body(&coordinator.run_here(operations).await));
             });
@@ -198,40 +198,40 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
             Probe::read(&rest).map(|probe| answer.send(coordinator.first_homes.probed(from, &probe).body()))
         }
         Some(RequestKind::Count) => Count::read(&rest).map(|count| {
-            tokio::spawn(async move {
+            spawn(async move {
                 let counts = coordinator.count_own(count).await;
                 answer.send(counts.as_deref().map(counts_body).unwrap_or_default());
             });
         }),
         Some(RequestKind::Keys) => KeysRequest::read(&rest).map(|request| {
-            tokio::spawn(async move {
+            spawn(async move {
                 // Nobody waits for it any longer; what has not begun by then need not.
                 let page = tokio::time::timeout(coordinator.request_timeout(), coordinator.keys_own(request)).await;
                 answer.send(page.ok().flatten().map(KeysPage::into_body).unwrap_or_default());
             });
         }),
         Some(RequestKind::Rebuild) => RebuildRequest::read(&rest).map(|request| {
-            tokio::spawn(async move {
+            spawn(async move {
                 let page = rebuild::serve(&coordinator.membership, coordinator.replica.clone(), from, request).await;
                 // Nothing is no page: whoever asked turns to another home at once.
                 answer.send_copies(page.unwrap_or_default()).await;
             });
         }),
         Some(RequestKind::Exchange) => ExchangeRequest::read(&rest).map(|request| {
-            tokio::spawn(async move {
+            spawn(async move {
                 if let Some(body) = serve::serve(coordinator.replica.clone(), from, request).await {
                     answer.send(body);
                 }
             });
         }),
         Some(RequestKind::Reconcile) => ReconcileRequest::read(&rest).map(|request| {
-            tokio::spawn(async move {
+            spawn(async move {
                 let body = reconcile::serve(&coordinator.replica, &coordinator.view(), from, request).await;
                 answer.send_copies(body.unwrap_or_default()).await;
             });
         }),
         Some(RequestKind::Durable) => {
-            tokio::spawn(async move {
+            spawn(async move {
                 if coordinator.stability.make_durable(from).await {
                     answer.send(Vec::new());
                 }
@@ -243,7 +243,7 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
             answer.send(coordinator.publish_here(&published).to_le_bytes().to_vec());
         }),
         Some(RequestKind::Subscriptions) => Survey::read(&rest).map(|survey| {
-            tokio::spawn(async move { answer.send(surveyed_body(&coordinator.survey_here(&survey))) });
+            spawn(async move { answer.send(surveyed_body(&coordinator.survey_here(&survey))) });
         }),
         None => Err(Damaged::Malformed("question")),
     };

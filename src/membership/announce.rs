@@ -15,6 +15,7 @@ use super::announced_address::AnnouncedAddress;
 use super::driver::Driver;
 use super::{Command, Membership, broadcast};
 use crate::dynamo::message::control::Refusal;
+use crate::runtime::env::spawn;
 use tokio::sync::oneshot;
 
 impl Membership {
@@ -69,7 +70,7 @@ impl Driver {
         self.me = me;
         tracing::info!(address = self.me.host, port = self.me.cluster_port, ?admitted, "announced anew");
         // Also to those that cannot be reached by what was announced before: the way from here to there may stand.
-        tokio::spawn(broadcast::push(self.peers.iter().cloned().collect(), self.news()));
+        spawn(broadcast::push(self.peers.iter().cloned().collect(), self.news()));
         Ok(())
     }
 }

@@ -7,6 +7,7 @@ use crate::membership::peer_table::Peer;
 use crate::membership::{Command, Done, Membership, NotDone, Responder};
 use crate::peer::link::{CallError, Link};
 use crate::replica::clock::NodeClock;
+use crate::runtime::env::boxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -85,7 +86,7 @@ pub(super) async fn announce_leaving(members: Vec<Peer>, message: Control, done:
     let mut tasks = JoinSet::new();
     for Peer { link, .. } in members {
         let message = message.clone();
-        tasks.spawn(async move { drop(ask(&link, message, LEAVE_TIMEOUT).await) });
+        tasks.spawn(boxed(async move { drop(ask(&link, message, LEAVE_TIMEOUT).await) }));
     }
     tasks.join_all().await;
     // Whoever stops may have stopped waiting.
@@ -97,14 +98,14 @@ async fn send_all(members: Vec<Peer>, state: LongRequest) -> Vec<String> {
     let mut tasks = JoinSet::new();
     for Peer { id, link, .. } in members {
         let state = state.clone();
-        tasks.spawn(async move {
+        tasks.spawn(boxed(async move {
             match state.ask(&link, TIMEOUT).await {
                 Ok(Control::Taken(_)) => None,
                 Ok(Control::Refused(refusal)) => Some(format!("{id}: {refusal}")),
                 Ok(_) => Some(format!("{id}: unexpected response")),
                 Err(sentence) => Some(format!("{id}: {sentence}")),
             }
-        });
+        }));
     }
     tasks.join_all().await.into_iter().flatten().collect()
 }
@@ -140,10 +141,10 @@ pub(super) async fn survey(members: Vec<Peer>, request: JoinRequest, answer: Res
 pub(super) async fn hold_data(members: Vec<Peer>) -> Vec<Result<bool, Refusal>> {
     let mut tasks = JoinSet::new();
     for Peer { id, link, .. } in members {
-        tasks.spawn(async move {
+        tasks.spawn(boxed(async move {
             let answer = timeout(SURVEY_TIMEOUT, ask_soon(&link, Control::Survey)).await;
             answer.ok().flatten().ok_or(Refusal::MemberDown(id))
-        });
+        }));
     }
     tasks.join_all().await
 }

@@ -22,6 +22,7 @@ use crate::dynamo::message::change::{
     Ballot, ChangeReport, Progress, Proposal, TROUBLE_BYTES_MAX, VoteRequest, VoteResponse,
 };
 use crate::dynamo::message::control::{Control, Refusal};
+use crate::runtime::env::{boxed, spawn};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -255,7 +256,7 @@ impl Driver {
         let (proposer, request) = Proposer::start(voters, configuration, ballot, proposed);
         self.changes.is_proposing = true;
         let known = self.encoded();
-        tokio::spawn(propose(proposer, request, (self.me.id, known), others, self.membership.clone()));
+        spawn(propose(proposer, request, (self.me.id, known), others, self.membership.clone()));
     }
 
     /// Answers as a voter. What it says is on disk.
@@ -294,7 +295,7 @@ impl Driver {
         // Whoever is let go hears of it, too: afterwards nobody speaks to it any more.
         let all: Vec<Peer> = self.reachable();
         match self.adopt(state).await {
-            Ok(()) => drop(tokio::spawn(broadcast::push(all, self.news()))),
+            Ok(()) => drop(spawn(broadcast::push(all, self.news()))),
             // It is decided all the same, and will be heard from others, or voted about again.
             Err(refusal) => self.mention(&refusal),
         }
@@ -316,10 +317,12 @@ impl Driver {
         let (voters, digest) = (configuration.voters(), configuration.digest());
         let mut agreed = usize::from(voters.contains(&self.me.id) && self.is_latest(version, digest));
         let others: Vec<Peer> = self.peers.iter().filter(|peer| voters.contains(&peer.id)).cloned().collect();
-        tokio::spawn(async move {
+        spawn(async move {
             let mut asked = JoinSet::new();
             for Peer { link, .. } in others {
-                asked.spawn(async move { call::ask(&link, Control::IsLatest(version, digest), VOTE_TIMEOUT).await });
+                asked.spawn(boxed(
+                    async move { call::ask(&link, Control::IsLatest(version, digest), VOTE_TIMEOUT).await },
+                ));
             }
             while 2 * agreed <= voters.len()
                 && let Some(answer) = asked.join_next().await
@@ -399,7 +402,7 @@ async fn ask_all(
     let question = LongRequest::new(&Control::Vote(request.clone()), known);
     for Peer { id, link, .. } in others.iter().cloned() {
         let question = question.clone();
-        asked.spawn(async move { (id, question.ask(&link, VOTE_TIMEOUT).await) });
+        asked.spawn(boxed(async move { (id, question.ask(&link, VOTE_TIMEOUT).await) }));
     }
     while counted == Counted::Pending
         && let Some(answer) = asked.join_next().await

@@ -5,6 +5,7 @@ use crate::dynamo::message::control::{Control, JoinRequest, Patched, Refusal};
 use crate::membership::driver::Driver;
 use crate::membership::{Command, Membership, Responder, broadcast};
 use crate::replica::clock::wall_ms;
+use crate::runtime::env::spawn;
 use std::sync::atomic::Ordering;
 
 /// Answers a request that cannot be carried out; messages that want no answer get none.
@@ -136,7 +137,7 @@ impl Driver {
             Err(refusal) => answer(Control::JoinResponse(Err(refusal)).encode()),
             Ok(_) if state.is_stranger(&request) => {
                 let others = self.peers.iter().cloned().collect();
-                tokio::spawn(broadcast::survey(others, request, answer, self.membership.clone()));
+                spawn(broadcast::survey(others, request, answer, self.membership.clone()));
             }
             Ok(_) => {
                 let outcome = self.admit(&request, holds_data).await;

@@ -16,6 +16,7 @@ use crate::domain::ring_config::{Configuration, Phase, Quorums};
 use crate::dynamo::gossip::change::Waiting;
 use crate::dynamo::gossip::state::ClusterState;
 use crate::dynamo::message::control::{Control, PlaceRequest, Refusal};
+use crate::runtime::env::spawn;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -72,7 +73,7 @@ impl Driver {
             return;
         }
         let others = self.peers.iter().cloned().collect();
-        tokio::spawn(async move {
+        spawn(async move {
             let answers = broadcast::hold_data(others).await;
             // What was acknowledged lies on W members: on one that can be asked, if fewer are away.
             let away = answers.iter().filter(|answer| answer.is_err()).count();
@@ -127,7 +128,7 @@ impl Driver {
         }
         self.adopt(state).await?;
         self.is_weighed |= is_weighed;
-        tokio::spawn(broadcast::push(self.reachable(), self.news()));
+        spawn(broadcast::push(self.reachable(), self.news()));
         Ok(())
     }
 
@@ -262,7 +263,7 @@ impl Driver {
         let joiner = &request.joiner;
         tracing::info!(member = %joiner.id, address = joiner.host, port = joiner.cluster_port, ?admitted, "a node requested a place in the ring");
         self.adopt(state).await?;
-        tokio::spawn(broadcast::push(self.reachable(), self.news()));
+        spawn(broadcast::push(self.reachable(), self.news()));
         Ok(self.encoded())
     }
 }

@@ -13,7 +13,7 @@ use crate::membership::seeds::SeedClient;
 use crate::membership::view::{Rings, View};
 use crate::membership::{Command, Counters, Done, Hooks, Membership, NotDone, Settings, StartError, broadcast};
 use crate::peer::own_address::OwnAddress;
-use crate::runtime::env::{catch_panic, restart_on_panic};
+use crate::runtime::env::{catch_panic, restart_on_panic, spawn};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -133,13 +133,13 @@ async fn start(
         membership: Arc::downgrade(&membership),
         instead_of: driver.settings.instead_of.filter(|_| !returning),
     };
-    tokio::spawn(async move {
+    spawn(async move {
         match returning {
             true => restart_on_panic("returning to the cluster", || seeds.return_to_cluster()).await,
             false => restart_on_panic("looking for the cluster", || seeds.find_cluster()).await,
         }
     });
-    tokio::spawn(driver.run(queue));
+    spawn(driver.run(queue));
     Ok(())
 }
 
@@ -234,8 +234,8 @@ impl Driver {
     fn compare_with(&self, partners: Vec<Peer>) {
         let Some(ours) = self.state.as_ref().map(ClusterState::summary) else { return };
         for peer in partners {
-            tokio::spawn(broadcast::look_at_clock(peer.clone(), self.hooks.clock.clone()));
-            tokio::spawn(broadcast::compare(peer, ours, self.membership.clone()));
+            spawn(broadcast::look_at_clock(peer.clone(), self.hooks.clock.clone()));
+            spawn(broadcast::compare(peer, ours, self.membership.clone()));
         }
     }
 
@@ -340,7 +340,7 @@ impl Driver {
             }
             Command::Leave(done) => {
                 let message = Control::Leaving(self.me.start_number);
-                drop(tokio::spawn(broadcast::announce_leaving(self.reachable(), message, done)));
+                drop(spawn(broadcast::announce_leaving(self.reachable(), message, done)));
             }
             Command::Flush { databases, done } => self.begin_flush(databases, done),
             Command::Collected { databases, collected, done } => {
@@ -364,7 +364,7 @@ impl Driver {
         let admitted = state.admit(request, holds_data || (self.hooks.holds_data)())?;
         tracing::info!(member = %request.id, address = request.host, port = request.cluster_port, ?admitted, "join");
         self.adopt(state).await?;
-        tokio::spawn(broadcast::push(self.reachable(), self.news()));
+        spawn(broadcast::push(self.reachable(), self.news()));
         Ok(self.encoded())
     }
 
@@ -428,7 +428,7 @@ impl Driver {
         if self.state.as_ref() != Some(&theirs) {
             let sender = from.and_then(|id| self.peers.get(&id)).cloned().into_iter().collect();
             let state = LongRequest::new(&Control::SetState(self.encoded()), bytes);
-            tokio::spawn(broadcast::push(sender, state));
+            spawn(broadcast::push(sender, state));
         }
         self.compared();
         Ok(())
@@ -503,7 +503,7 @@ impl Driver {
 
     /// Has every member that can be reached save what is saved here, then tells whoever asked.
     pub(super) fn broadcast(&self, done: Done) {
-        tokio::spawn(broadcast::broadcast(self.reachable(), self.news(), done));
+        spawn(broadcast::broadcast(self.reachable(), self.news(), done));
     }
 
     pub(super) fn reachable(&self) -> Vec<Peer> {

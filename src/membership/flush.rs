@@ -21,6 +21,7 @@ use crate::domain::causality::NodeTag;
 use crate::domain::key::DATABASES;
 use crate::dynamo::message::control::{Control, Reached, Refusal};
 use crate::membership::health::LATE_MAX;
+use crate::runtime::env::{boxed, spawn};
 use std::sync::Weak;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -49,7 +50,7 @@ impl Driver {
             return drop(done.send(Err(NotDone::NothingChanged(Refusal::NoClusterYet.to_string()))));
         }
         let own = (self.me.id.tag(), (self.hooks.reached)(databases));
-        tokio::spawn(collect(self.reachable(), databases, own, self.membership.clone(), done));
+        spawn(collect(self.reachable(), databases, own, self.membership.clone(), done));
     }
 
     /// Draws the line below what was collected, and has everyone save it.
@@ -85,7 +86,7 @@ async fn collect(
 ) {
     let mut tasks = JoinSet::new();
     for member in members {
-        tasks.spawn(async move { (member.id.tag(), ask_reach(member, databases).await) });
+        tasks.spawn(boxed(async move { (member.id.tag(), ask_reach(member, databases).await) }));
     }
     let mut collected = Ok(vec![own]);
     for (node, answer) in tasks.join_all().await {

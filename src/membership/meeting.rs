@@ -12,6 +12,7 @@ use crate::dynamo::gossip::bootstrap::SeedResponse;
 use crate::dynamo::gossip::state::address;
 use crate::dynamo::message::control::{Control, JoinRequest, Refusal};
 use crate::peer::dial::{AskError, ask_address};
+use crate::runtime::env::spawn;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -61,7 +62,7 @@ impl Driver {
     pub(super) fn meet(&self, other: String, done: Done) {
         let client = self.seed_client();
         let (is_fresh, own) = (self.is_fresh(), address(&self.me.host, self.me.cluster_port));
-        tokio::spawn(async move {
+        spawn(async move {
             let request = Control::Invite(own).encode();
             let invited = ask_address(&client.peers, &other, request, MEETING_TIMEOUT).await;
             let is_reached = !matches!(invited, Err(AskError::Dial(_)));
@@ -92,7 +93,7 @@ impl Driver {
             return answer(Control::Invited(Err(Refusal::Impossible(why.to_owned()))).encode());
         }
         let client = self.seed_client();
-        tokio::spawn(async move {
+        spawn(async move {
             let outcome = client.come_to(&from).await.map_err(|why| Refusal::Impossible(why.to_string()));
             answer(Control::Invited(outcome).encode());
         });

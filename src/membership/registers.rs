@@ -18,6 +18,7 @@ use crate::dynamo::gossip::registers::{Registers, RegistersError};
 use crate::dynamo::message::control::{Control, Refusal};
 use crate::membership::Responder;
 use crate::peer::link::Link;
+use crate::runtime::env::{boxed, spawn};
 use arc_swap::ArcSwap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -96,14 +97,14 @@ impl SharedRegisters {
         let mut tasks = JoinSet::new();
         for (id, link) in self.others() {
             let request = Control::SetRegisters(encoded.clone());
-            tasks.spawn(async move {
+            tasks.spawn(boxed(async move {
                 match ask(&link, request, TIMEOUT).await {
                     Ok(Control::Same) => None,
                     Ok(Control::Refused(refusal)) => Some(format!("{id}: {refusal}")),
                     Ok(_) => Some(format!("{id}: unexpected response")),
                     Err(sentence) => Some(format!("{id}: {sentence}")),
                 }
-            });
+            }));
         }
         let failed: Vec<String> = tasks.join_all().await.into_iter().flatten().collect();
         if failed.is_empty() {
@@ -164,7 +165,7 @@ impl SharedRegisters {
             }
             Control::SetRegisters(bytes) => {
                 let registers = self.clone();
-                tokio::spawn(async move {
+                spawn(async move {
                     let merged = registers.merge(&bytes).await;
                     answer(merged.map_or_else(Control::Refused, |()| Control::Same).encode());
                 });

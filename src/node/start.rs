@@ -27,7 +27,7 @@ use crate::repair::stability::{self, StabilityDriver};
 use crate::repair::{backfill, damage, exchange, flush_purge, handoff, pauses, reap, scrub, transfer};
 use crate::replica::Replica;
 use crate::replica::clock::LEASE_RENEW_MS;
-use crate::runtime::env::{restart_on_panic, spawn_blocking};
+use crate::runtime::env::{restart_on_panic, spawn, spawn_blocking};
 use crate::runtime::memory_budget::Memory;
 use crate::runtime::memory_budget::sizes::Sizes;
 use crate::runtime::tls::Tls;
@@ -115,7 +115,7 @@ impl Node {
         let writing = replica.clone();
         tasks.push(for_ever("writing back collections", move || writing.clone().write_back()));
         #[cfg(not(feature = "simulation"))]
-        tasks.push(tokio::spawn(replica.store().run_inline()));
+        tasks.push(spawn(replica.store().run_inline()));
         // The simulated disk has no files that could rot.
         let has_files = !cfg!(feature = "simulation");
         if has_files {
@@ -123,7 +123,7 @@ impl Node {
             tasks.push(for_ever("repairing damaged data", move || damage::run(damaged.clone())));
         }
         for socket in nodes {
-            tasks.push(tokio::spawn(listener::serve(socket, peers.clone(), peer_service.clone())));
+            tasks.push(spawn(listener::serve(socket, peers.clone(), peer_service.clone())));
         }
         let stability = StabilityDriver::new(tag, peers.clone(), replica.clone());
         let protection = Protection::new(peers.clone(), data_dir.clone(), is_exposed);
@@ -185,7 +185,7 @@ impl Node {
             tls.clone().watch(move || watched.config.load_full())
         }));
         for socket in admin {
-            tasks.push(tokio::spawn(admin::serve(socket, server.clone())));
+            tasks.push(spawn(admin::serve(socket, server.clone())));
         }
         // Also one that was started anew while it waited for its place.
         let newcomer = newcomer || !membership.is_formed();
@@ -237,7 +237,7 @@ fn for_ever<F>(what: &'static str, work: impl Fn() -> F + Send + Sync + 'static)
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    tokio::spawn(async move { restart_on_panic(what, work).await })
+    spawn(async move { restart_on_panic(what, work).await })
 }
 
 /// What makes copies whole again, and forgets what is settled.

@@ -24,6 +24,7 @@ use super::inbound_connections::InboundStats;
 use super::outbox::{NotQueued, Outbox, OutgoingFrame, Size};
 use super::settings::{PeerSettings, PeerStats};
 use crate::domain::causality::NodeId;
+use crate::runtime::env::spawn;
 use crate::util::codec::body::Body;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -119,7 +120,7 @@ impl Link {
             sweep: Notify::new(),
             stop: watch::Sender::new(false),
         });
-        tokio::spawn(link.clone().run());
+        spawn(link.clone().run());
         link
     }
 

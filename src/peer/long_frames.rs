@@ -11,6 +11,7 @@
 
 use super::frame::Frame;
 use super::outbox::Outbox;
+use crate::runtime::env::boxed;
 use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::memory_budget::{BUDGETED_BYTES_MIN, Holder, Memory, Share};
 use parking_lot::Mutex;
@@ -78,11 +79,11 @@ impl LongFrames {
         let mut waiting = JoinSet::new();
         if !has_memory {
             let (holder, acks) = (holder.clone(), acks.clone());
-            waiting.spawn(async move {
+            waiting.spawn(boxed(async move {
                 let waited = holder.reserve(bytes).await;
                 tracing::debug!(bytes, ?waited, "a large frame had to wait for memory");
                 acks.admit();
-            });
+            }));
         }
         Receiving { id, holder, acks, _waiting: waiting }
     }

@@ -22,7 +22,7 @@ use crate::repair::homes::{homes, is_home, is_reachable};
 use crate::repair::{hint_limits, time_to_merge};
 use crate::replica::Replica;
 use crate::replica::hints::{HintedCopy, HintedPage};
-use crate::runtime::env::{spawn_blocking, wall_ms};
+use crate::runtime::env::{boxed, spawn_blocking, wall_ms};
 use crate::runtime::throttle::task::Task;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
@@ -96,7 +96,7 @@ async fn deliver_hints(membership: Arc<Membership>, replica: Arc<Replica>) {
                 let bytes = replica.hinted_bytes(home);
                 tracing::info!(home = format!("{:016x}", home.0), bytes, "hinted handoff started");
             }
-            let id = pages.spawn(deliver_page(membership.clone(), replica.clone(), page)).id();
+            let id = pages.spawn(boxed(deliver_page(membership.clone(), replica.clone(), page))).id();
             homes.insert(id, home);
         }
     }

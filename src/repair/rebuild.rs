@@ -26,7 +26,7 @@ use crate::membership::registers::SharedRegisters;
 use crate::membership::view::View;
 use crate::peer::link::Link;
 use crate::replica::Replica;
-use crate::runtime::env::spawn_blocking;
+use crate::runtime::env::{boxed, spawn_blocking};
 use crate::runtime::throttle::task::Task;
 use bytes::Bytes;
 use copy::{Given, Wanted};
@@ -269,7 +269,7 @@ impl Rebuilder {
             let mut tasks = JoinSet::new();
             for partition in some.iter().copied() {
                 let (rebuilder, view) = (self.clone(), view.clone());
-                tasks.spawn(async move { rebuilder.survey(&view, partition).await });
+                tasks.spawn(boxed(async move { rebuilder.survey(&view, partition).await }));
             }
             surveys.extend(tasks.join_all().await);
         }

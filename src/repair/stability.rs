@@ -23,7 +23,7 @@ use crate::membership::view::View;
 use crate::peer::settings::PeerSettings;
 use crate::replica::Replica;
 use crate::replica::gc::in_flight::EarlierEpochs;
-use crate::runtime::env::spawn_blocking;
+use crate::runtime::env::{boxed, spawn_blocking};
 use crate::storage::commit::batch::Batch;
 use crate::storage::data_dir::DataDir;
 use parking_lot::Mutex;
@@ -332,13 +332,13 @@ impl Driver {
                 continue;
             }
             let (link, replica) = (node.link.clone(), self.stability.replica.clone());
-            self.syncs.spawn(async move {
+            self.syncs.spawn(boxed(async move {
                 let done = match link {
                     Some(link) => link.ask(vec![DATA, RequestKind::Durable as u8], SYNC_TIMEOUT).await.is_ok(),
                     None => fsynced(&replica).await,
                 };
                 (generation, tag, done)
-            });
+            }));
         }
     }
 

@@ -4,7 +4,7 @@
 //! # Contract
 //! - All node and client sockets, wall-clock time, elapsed time, randomness and blocking work come from this module.
 //!   The exception is tokio's timers, which follow the runtime that they are used on.
-//! - Without the `simulation` feature, every name here is the real implementation, with no layer in between.
+//! - Without the `simulation` feature, every name here is the real implementation.
 //! - With that feature, a whole node runs on one thread inside turmoil, and the same seed always produces the same
 //!   history. See the `simulation` submodule.
 //!
@@ -15,9 +15,10 @@ pub mod open_files;
 
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::task::Poll;
 use std::time::Duration;
+use tokio::task::JoinHandle;
 
 #[cfg(feature = "simulation")]
 pub mod simulation;
@@ -25,9 +26,15 @@ pub mod simulation;
 #[cfg(not(feature = "simulation"))]
 mod real {
     use std::time::{SystemTime, UNIX_EPOCH};
+    use tokio::task::JoinHandle;
 
     pub use std::time::Instant;
-    pub use tokio::task::spawn_blocking;
+
+    /// Runs work that blocks on a thread of its own. It is boxed for the reason given at [`boxed`](super::boxed).
+    pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+        let work: Box<dyn FnOnce() -> T + Send> = Box::new(work);
+        tokio::task::spawn_blocking(work)
+    }
 
     /// The wall clock, in Unix milliseconds.
     pub fn wall_ms() -> u64 {
@@ -45,6 +52,17 @@ mod real {
 pub use real::{Instant, random_bytes, spawn_blocking, wall_ms};
 #[cfg(feature = "simulation")]
 pub use simulation::{Instant, random_bytes, spawn_blocking, wall_ms};
+
+/// Erases the type of a task before it is spawned. Tokio compiles its task machinery again for each type, which would be a
+/// tenth of all the code in this crate.
+pub fn boxed<T>(task: impl Future<Output = T> + Send + 'static) -> Pin<Box<dyn Future<Output = T> + Send>> {
+    Box::pin(task)
+}
+
+/// Spawns a [`boxed`] task.
+pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    tokio::spawn(boxed(task))
+}
 
 /// Lets every task go first that is ready now. Unlike after `yield_now`, any thread may go on with the caller.
 pub async fn yield_to_ready() {

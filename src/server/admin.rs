@@ -16,6 +16,7 @@ use crate::command::observe::metrics;
 use crate::command::observe::metrics::Format;
 use crate::command::{Server, table};
 use crate::config::Config;
+use crate::runtime::env::boxed;
 use crate::runtime::env::net::{TcpListener, TcpStream};
 use crate::session::user::Rules;
 use request::{Refusal, Request};
@@ -89,11 +90,11 @@ pub async fn serve(listener: TcpListener, server: Arc<Server>) {
         match accepted {
             Ok((stream, from)) => {
                 let server = server.clone();
-                connections.spawn(async move {
+                connections.spawn(boxed(async move {
                     // Whoever is too slow, or has gone, asks again.
                     let _ = timeout(CONNECTION_MAX, converse(stream, from, &server)).await;
                     drop(place);
-                });
+                }));
             }
             Err(why) => {
                 tracing::warn!(

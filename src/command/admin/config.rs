@@ -24,7 +24,7 @@ use crate::membership::NotDone;
 use crate::membership::announced_address::AnnouncedAddress;
 use crate::membership::ring_request::RingRequest;
 use crate::resp::reply::Reply;
-use crate::runtime::env::spawn_blocking;
+use crate::runtime::env::{spawn, spawn_blocking};
 use crate::runtime::tls;
 use crate::session::PortKind;
 use crate::session::user::DEFAULT_USER;
@@ -63,7 +63,7 @@ pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             let (server, pairs) = (context.server.clone(), arguments[2..].to_vec());
             Step::Wait(Box::pin(async move {
                 // Also when the client goes away meanwhile: what all are told must be what is set here.
-                let told = tokio::spawn(async move {
+                let told = spawn(async move {
                     match announce(&server, &pairs).await {
                         Ok(()) => Reply::Ok,
                         Err(refusal) => refusal,

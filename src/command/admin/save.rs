@@ -13,7 +13,7 @@ use crate::command::arguments::{is, syntax_error};
 use crate::command::step::Step;
 use crate::command::{CommandContext, Server, done};
 use crate::resp::reply::Reply;
-use crate::runtime::env::{Instant, spawn_blocking};
+use crate::runtime::env::{Instant, spawn, spawn_blocking};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -33,7 +33,7 @@ pub fn save(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
             return Reply::error(IN_PROGRESS);
         }
         // A task of its own: a client that goes away does not leave the save begun for ever.
-        match tokio::spawn(run(server)).await {
+        match spawn(run(server)).await {
             Ok(Ok(())) => Reply::Ok,
             Ok(Err(why)) => Reply::error(format!("ERR {why}")),
             Err(_) => Reply::error("ERR the node is stopping; it saves all data as it shuts down"),
@@ -67,7 +67,7 @@ fn begin_behind(server: &Arc<Server>) -> bool {
     let begun = server.saves.begin();
     if begun {
         let server = server.clone();
-        tokio::spawn(async move {
+        spawn(async move {
             if let Err(why) = run(server).await {
                 tracing::error!("BGSAVE failed: {why}; check this node's disk");
             }

@@ -13,6 +13,7 @@ use super::waits::Times;
 use crate::coordinator::{Asker, Coordinator};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome, Work};
+use crate::runtime::env::spawn;
 use foldhash::HashMap;
 use parking_lot::Mutex;
 use std::ops::Range;
@@ -119,7 +120,7 @@ impl Coordinator {
         }
         let ((member, ran), (start, started)) = (oneshot::channel(), oneshot::channel());
         // A task of its own, so that the group does not depend on any one connection staying open.
-        tokio::spawn(self.clone().run_group(operation.key.clone(), started));
+        spawn(self.clone().run_group(operation.key.clone(), started));
         busy.group = Some(Group { members: vec![(0..operation.kind.parts(), member)], operation });
         busy.start = Some(start);
         Ok(ran)

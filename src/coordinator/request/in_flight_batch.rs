@@ -25,7 +25,7 @@ use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outco
 use crate::membership::view::View;
 use crate::peer::link::CallError;
 use crate::replica::gc::in_flight::EpochGuard;
-use crate::runtime::env::spawn_blocking;
+use crate::runtime::env::{spawn, spawn_blocking};
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::store::Committed;
 use crate::storage::error::StorageError;
@@ -459,7 +459,7 @@ impl InFlightBatch {
     /// Runs a catch-up, and continues the waiting operation when it ends or at the deadline.
     fn catch_up(self: &Arc<Self>, waiting: Waiting) {
         let (in_flight, epoch) = (self.clone(), self.epoch.upgrade());
-        tokio::spawn(async move {
+        spawn(async move {
             let _epoch = epoch;
             let mut catching_up = pin!(in_flight.coordinator.catch_up(&in_flight.view, &waiting));
             let in_time = timeout_at(in_flight.deadline, &mut catching_up).await.ok();
@@ -477,7 +477,7 @@ impl InFlightBatch {
     /// Gives writes new timestamps once the clock lease allows it.
     fn timestamp_again(self: &Arc<Self>, behind: Vec<Behind>) {
         let (in_flight, epoch) = (self.clone(), self.epoch.upgrade());
-        tokio::spawn(async move {
+        spawn(async move {
             let _epoch = epoch;
             in_flight.coordinator.replica.clock.leased().await;
             in_flight.coordinator.stats.restamped_copy.fetch_add(behind.len() as u64, Ordering::Relaxed);

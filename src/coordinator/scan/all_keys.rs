@@ -5,7 +5,7 @@ use crate::coordinator::Coordinator;
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::scan::slot_ranges::SlotRanges;
-use crate::runtime::env::random_u64;
+use crate::runtime::env::{boxed, random_u64};
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::task::JoinSet;
@@ -55,7 +55,7 @@ impl Coordinator {
         for part in cover.split(SCANS as u32) {
             let mut scan = Scan::new(self, database, r, part, 0).wide(wide);
             let keep = keep.clone();
-            walkers.spawn(async move {
+            walkers.spawn(boxed(async move {
                 let mut kept = Vec::new();
                 let mut retries = Retries::default();
                 while !scan.is_over() {
@@ -71,7 +71,7 @@ impl Coordinator {
                     kept.extend(wanted.map(Bytes::copy_from_slice));
                 }
                 Ok(kept)
-            });
+            }));
         }
         let mut keys = Vec::new();
         while let Some(walked) = walkers.join_next().await {

@@ -9,6 +9,7 @@ use crate::dynamo::quorum::get::{Asks, Get, Wanted, quickest_first};
 use crate::dynamo::scan::range_quorum::{RangeQuorum, RangeRequest};
 use crate::dynamo::scan::slot_ranges::PartitionRange;
 use crate::membership::view::View;
+use crate::runtime::env::boxed;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -49,7 +50,7 @@ where
             // Leave time to turn to another node, if there is one.
             let timeout = if question.has_spare { left * 2 / 5 } else { left };
             let answer = ask(question.clone(), timeout);
-            asked.spawn(async move { (question, answer.await) });
+            asked.spawn(boxed(async move { (question, answer.await) }));
         }
         match asked.join_next().await {
             Some(Ok((question, Some(answer)))) => {

@@ -6,6 +6,7 @@ use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::peer::frame::Kind;
 use crate::peer::outbox::{Outbox, OutgoingFrame};
 use crate::runtime::env::simulation::sent_again_after;
+use crate::runtime::env::spawn;
 use crate::util::codec::body::Body;
 use std::sync::Arc;
 
@@ -22,7 +23,7 @@ pub(super) fn send_again(outbox: Option<Arc<Outbox>>, body: &Body) {
     let (Some(outbox), true) = (outbox, is_copies) else { return };
     let Some(after) = sent_again_after() else { return };
     let body = body.clone();
-    tokio::spawn(async move {
+    spawn(async move {
         tokio::time::sleep(after).await;
         // Refused when the connection is gone by then.
         let _ = outbox.push(OutgoingFrame::new(Kind::Call, NOBODY, body));

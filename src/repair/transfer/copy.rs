@@ -16,7 +16,7 @@ use crate::repair::exchange::compare;
 use crate::repair::exchange::peer::Direction;
 use crate::repair::{ASKED_MAX, COPIES_TIMEOUT};
 use crate::replica::Replica;
-use crate::runtime::env::spawn_blocking;
+use crate::runtime::env::{boxed, spawn_blocking};
 use crate::runtime::throttle::task::Task;
 use crate::storage::commit::batch::Batch;
 use std::collections::BTreeMap;
@@ -77,7 +77,7 @@ pub(super) async fn run(ctx: &Ctx, view: &View, mut progress: Progress) {
         let (now_ms, view) = (begun.elapsed().as_millis() as u64, ctx.view());
         let reachable = |node: NodeTag| view.index_of_tag(node).is_some_and(|at| view.nodes[at].is_reachable());
         for effect in transfer.next(now_ms, reachable) {
-            work.spawn(carry_out(ctx.clone(), effect, transfer.shares().clone(), bytes.clone()));
+            work.spawn(boxed(carry_out(ctx.clone(), effect, transfer.shares().clone(), bytes.clone())));
         }
         let ended = timeout(TELL_EVERY, work.join_next()).await.ok().flatten();
         let now_ms = begun.elapsed().as_millis() as u64;
