@@ -30,7 +30,6 @@ use tokio::sync::Notify;
 
 use crate::domain::object::record;
 use crate::domain::object::value::BlobRef;
-use crate::runtime::env::spawn;
 
 use super::batch::{Batch, Edit};
 use super::committer::Committer;
@@ -91,7 +90,7 @@ impl Store {
         let threads = if has_threads { Some(start_committing(&committer)?) } else { None };
         #[cfg(feature = "simulation")]
         if !inline && !has_threads {
-            drop(spawn(committer.clone().run_as_task()));
+            drop(tokio::spawn(committer.clone().run_as_task()));
         }
         Ok(Store { shared, committer, threads: Mutex::new(threads), hint_count: Mutex::new(hint_count) })
     }
