@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
-TURNS = 3
+TURNS = 6
 PIPELINE = 16
 HASHES = 10_000
 FIELD_BYTES = 100
