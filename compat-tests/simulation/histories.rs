@@ -6,6 +6,7 @@ use crate::resp::Value;
 use crate::run::Run;
 use dynamis::domain::fault_injection::{Mutation, mutate};
 use dynamis::runtime::env::simulation;
+use std::sync::atomic::Ordering;
 
 /// A history. An error tells which promise was broken.
 pub type History = fn() -> Result<(), String>;
@@ -15,7 +16,7 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::StableTimestampsAccepted, a_clock_that_has_forgotten_how_far_it_was),
     (Mutation::ConfirmedTooEarly, a_read_that_began_before_a_deletion_was_settled),
     (Mutation::HintGoesUnacknowledged, a_home_that_is_away_while_its_only_copies_are_kept_for_it),
-    (Mutation::OldCopiesTaken, a_hint_that_outlives_its_tombstone),
+    (Mutation::OldCopiesTaken, a_read_repair_that_outlives_the_tombstone),
 ];
 
 /// Runs a history, with a rule broken or with all of them.
@@ -28,12 +29,8 @@ pub fn hold(history: History, mutation: Option<Mutation>) -> Result<(), String> 
 
 /// Three nodes; nothing goes wrong by itself.
 pub fn three(settings: &[(&'static str, &'static str)]) -> Result<Run, String> {
-    cluster(3, settings)
-}
-
-fn cluster(nodes: usize, settings: &[(&'static str, &'static str)]) -> Result<Run, String> {
     let plan = Plan {
-        nodes,
+        nodes: 3,
         appendfsync: "always",
         sloppy: false,
         exchange_ms: 500,
@@ -143,33 +140,29 @@ fn a_home_that_is_away_while_its_only_copies_are_kept_for_it() -> Result<(), Str
     Ok(())
 }
 
-/// Fallback nodes keep hints while the keys are deleted and their tombstones are collected. Only then are the hints delivered.
-fn a_hint_that_outlives_its_tombstone() -> Result<(), String> {
-    let mut run = cluster(4, &[("sloppy", "yes")])?;
-    let (away, keys): (usize, Vec<String>) = (3, (0..12).map(|key| format!("k{key}")).collect());
-    let steer = |run: &mut Run, how: &str| {
-        (0..away).try_for_each(|node| run.ask(node, &["DYN.BACKGROUND", how, "handoff"]).map(drop))
-    };
-    steer(&mut run, "PAUSE")?;
-    let down = Fault::Down(away, End::Stopped);
-    run.begin(&down);
-    run.pass(3_000)?;
-    for key in &keys {
-        run.ask(0, &["SET", key, "deleted"])?;
+/// B's read repair for C is held up in the network while A deletes the key and C collects the tombstone. The clocks of B and C
+/// are ahead, so their watermarks are past the deletion although they cannot reach each other.
+fn a_read_repair_that_outlives_the_tombstone() -> Result<(), String> {
+    let mut run = three(&[("max-clock-drift-ms", "120000")])?;
+    let (a, b, c) = (0, 1, 2);
+    [b, c].iter().for_each(|fast| run.machines[*fast].host.set_skew_ms(20_000));
+    run.ask(a, &["SET", "waits", "v", "EX", "3000"])?;
+    run.pass(6_000)?;
+    run.begin(&Fault::Hold(a, c));
+    run.begin(&Fault::Slow(b, c, 100));
+    run.ask(a, &["SET", "k", "deleted"])?;
+    run.ask(b, &["DYN.GET", "k", "R", "3"])?;
+    run.begin(&Fault::Hold(b, c));
+    run.end(&Fault::Hold(a, c));
+    run.ask(a, &["DYN.DEL", "k"])?;
+    let node = run.machines[c].node.borrow().clone().expect("it serves");
+    if !run.wait(4_500, |_| node.replica().stats.tombstones_reaped.load(Ordering::Relaxed) > 0)? {
+        return Err("the history has not come about: the tombstone was not collected".to_owned());
     }
-    run.end(&down);
-    run.pass(5_000)?;
-    for key in &keys {
-        run.ask(0, &["DEL", key])?;
+    run.end(&Fault::Hold(b, c));
+    run.pass(2_000)?;
+    match run.ask(c, &["GET", "k"])? {
+        Value::Nil => Ok(()),
+        shown => Err(format!("the deleted key has come back: {shown:?}")),
     }
-    run.pass(15_000)?;
-    steer(&mut run, "RESUME")?;
-    run.pass(5_000)?;
-    for key in &keys {
-        let shown = run.ask(away, &["GET", key])?;
-        if shown != Value::Nil {
-            return Err(format!("{key} was deleted and has come back: {shown:?}"));
-        }
-    }
-    Ok(())
 }
