@@ -53,7 +53,7 @@ struct Group {
 }
 
 /// Counts a round until it is dropped.
-struct Round<'a> {
+pub(super) struct Round<'a> {
     keys: &'a BusyKeys,
     key: StorageKey,
 }
@@ -66,6 +66,20 @@ impl Drop for Round<'_> {
         if busy.rounds == 0 {
             keys.remove(&self.key);
         }
+    }
+}
+
+/// A connection's place in a group.
+pub(super) struct Member(oneshot::Receiver<Ran>);
+
+impl Member {
+    /// Waits for this connection's part of the outcome.
+    pub(super) async fn ran(self, acks: &AckLog) -> (Vec<Outcome>, Times) {
+        let begun = Instant::now();
+        let lost = || (Outcome::Failed(Failure::ForwardLost), Times::at(Instant::now()), Arc::default());
+        let (outcome, times, of_group) = self.0.await.unwrap_or_else(|_| lost());
+        acks.include(&of_group);
+        (vec![outcome], Times { begun, ..times })
     }
 }
 
@@ -82,29 +96,10 @@ impl Coordinator {
         is_small && (self.glance().nodes.len() > 1 || self.replica.has_index(&operation.key))
     }
 
-    /// Runs a [combinable](Coordinator::is_combinable) operation.
-    pub(super) async fn run_combined(
-        self: &Arc<Self>,
-        operation: Operation,
-        asker: Asker<'_>,
-    ) -> (Vec<Outcome>, Times) {
-        let begun = Instant::now();
-        match self.join_group(operation) {
-            Ok(ran) => {
-                let lost = || (Outcome::Failed(Failure::ForwardLost), Times::at(Instant::now()), Arc::default());
-                let (outcome, times, acks) = ran.await.unwrap_or_else(|_| lost());
-                asker.acks.inspect(|own| own.include(&acks));
-                (vec![outcome], Times { begun, ..times })
-            }
-            Err(operation) => {
-                let _round = Round { keys: &self.busy_keys, key: operation.key.clone() };
-                self.run_from(vec![operation], asker, begun).await
-            }
-        }
-    }
-
-    /// Adds the operation to its key's group. If it has to run by itself, counts a round for it and returns it.
-    fn join_group(self: &Arc<Self>, mut operation: Operation) -> Result<oneshot::Receiver<Ran>, Operation> {
+    /// Adds a [combinable](Coordinator::is_combinable) operation to its key's group. If it has to run by itself, returns
+    /// it together with its round.
+    #[expect(clippy::result_large_err, reason = "boxing it would cost an allocation per write")]
+    pub(super) fn join_group(self: &Arc<Self>, mut operation: Operation) -> Result<Member, (Operation, Round<'_>)> {
         let mut keys = self.busy_keys.0.lock();
         let busy = keys.entry(operation.key.clone()).or_default();
         if let Some(group) = busy.group.as_mut().filter(|group| group.members.len() < MEMBERS_MAX)
@@ -112,18 +107,19 @@ impl Coordinator {
         {
             let (member, ran) = oneshot::channel();
             group.members.push((part, member));
-            return Ok(ran);
+            return Ok(Member(ran));
         }
         busy.rounds += 1;
         if busy.rounds == 1 || busy.group.is_some() {
-            return Err(operation);
+            let round = Round { keys: &self.busy_keys, key: operation.key.clone() };
+            return Err((operation, round));
         }
         let ((member, ran), (start, started)) = (oneshot::channel(), oneshot::channel());
         // A task of its own, so that the group does not depend on any one connection staying open.
         spawn(self.clone().run_group(operation.key.clone(), started));
         busy.group = Some(Group { members: vec![(0..operation.kind.parts(), member)], operation });
         busy.start = Some(start);
-        Ok(ran)
+        Ok(Member(ran))
     }
 
     async fn run_group(self: Arc<Self>, key: StorageKey, started: oneshot::Receiver<()>) {

@@ -42,10 +42,17 @@ impl Coordinator {
         read_budget: &Arc<ReadBudget>,
     ) -> (Vec<Outcome>, Times) {
         let asker = Asker { acks: Some(acks), read_budget: Some(read_budget), takes_packed: false };
+        let mut _round = None;
         if operations.len() == 1
             && let Some(operation) = operations.pop_if(|operation| self.is_combinable(operation))
         {
-            return Box::pin(self.run_combined(operation, asker)).await;
+            match self.join_group(operation) {
+                Ok(member) => return member.ran(acks).await,
+                Err((operation, round)) => {
+                    operations.push(operation);
+                    _round = Some(round);
+                }
+            }
         }
         if operations.len() * COLLECTION_READ_WEIGHT > READS_AT_ONCE && first_slice(&operations) < operations.len() {
             return Box::pin(self.run_in_slices(operations, asker)).await;
