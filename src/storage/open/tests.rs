@@ -181,8 +181,8 @@ fn a_removed_lock_file_is_no_corruption() {
 fn a_manifest_of_a_later_release_is_no_corruption() {
     let dir = stopped_with_a_key();
     let tables = dir.path().join("objects/sstables");
-    crate::storage::data_dir::checksummed_file::write(&tables, "manifest", &[2]).unwrap();
-    assert!(matches!(open(settings(dir.path())), Err(OpenError::NewerFormat { found: 2, .. })));
+    crate::storage::data_dir::checksummed_file::write(&tables, "manifest", &[3]).unwrap();
+    assert!(matches!(open(settings(dir.path())), Err(OpenError::NewerFormat { found: 3, .. })));
 }
 
 #[test]
