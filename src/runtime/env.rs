@@ -30,7 +30,7 @@ mod real {
 
     pub use std::time::Instant;
 
-    /// Runs work that blocks on a thread of its own. It is boxed for the reason given at [`boxed`](super::boxed).
+    /// Runs blocking work on another thread. The work is boxed for the same reason as a [task](super::boxed).
     pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
         let work: Box<dyn FnOnce() -> T + Send> = Box::new(work);
         tokio::task::spawn_blocking(work)

@@ -5,7 +5,7 @@
 //!
 //! # Contract
 //! - Turns affect only timing. A command that runs without one is still correct.
-//! - A command waits only while its queue moves, so one stuck command delays the others by [`PATIENCE`] at most.
+//! - A command waits only while its queue moves, so a stuck command delays each retry by at most twice [`PATIENCE`].
 
 use crate::domain::key::StorageKey;
 use std::pin::pin;

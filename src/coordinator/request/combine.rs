@@ -92,7 +92,7 @@ impl Coordinator {
             }
             kind => matches!(kind, OperationKind::Increment(_)),
         };
-        // On a single node, only a paged collection costs more per round than a group does per member.
+        // On a single node, most rounds are cheaper than joining a group. Those of a paged collection are not.
         is_small && (self.glance().nodes.len() > 1 || self.replica.has_index(&operation.key))
     }
 

@@ -55,7 +55,7 @@ pub(super) struct Wal {
     record: Vec<u8>,
 }
 
-/// A record that was longer leaves no room behind, in bytes.
+/// The record buffer is freed after a larger commit. A busy node's group commits fit, so they reuse it.
 const KEPT_RECORD_BYTES: usize = 2 << 20;
 
 /// A segment by its number, or a value with the number of its segment; to be synced.

@@ -68,7 +68,7 @@ impl Op {
             Ok(committed) => machine.applied(me, committed.durable),
             Err(error) => {
                 *own_error = Some(error.to_string());
-                // Whoever has it must give it back.
+                // This node has to get the write back from any replica that stored it.
                 ctx.view.nodes.iter().for_each(|node| ctx.coordinator.replica.in_flight.miss(node.tag));
                 machine.failed(me, error.is_in_doubt())
             }

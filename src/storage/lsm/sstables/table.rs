@@ -247,7 +247,7 @@ impl TableFolder {
         self.open_at_start(Facts { id, checksum, sequence_base })
     }
 
-    /// Begins a table of about so many bytes.
+    /// Starts a table. `bytes` is its expected size.
     pub(super) fn begin(&self, bytes: u64, tier: Tier) -> Result<TableWriter<'_>, lsm_tree::Error> {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let path = self.table_path(id);
