@@ -211,6 +211,9 @@ mod tests {
             prop_assert_eq!(before.choose(&values), Some(0));
             before.encode(&mut saved);
             after.read(&mut Reader::new(&saved)).unwrap();
+            let longest = values.iter().max_by_key(|value| value.len()).unwrap();
+            let stored = Encoder::new(&after).compress(Stored::Plain(longest[..].into()));
+            prop_assert!(matches!(stored, Stored::Compressed(_)));
             for value in &values {
                 for writer in [&before, &after] {
                     prop_assert_eq!(&after.decompress(Encoder::new(writer).compress(Stored::Plain(value[..].into()))).unwrap()[..], &value[..]);
