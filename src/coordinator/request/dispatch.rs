@@ -207,6 +207,7 @@ impl<'a> Dispatch<'a> {
         }
         let is_indexed = match &operation.kind {
             OperationKind::Edit(edit) => edit.goes_by_index(),
+            OperationKind::Put(put) => put.basis.may_race(),
             OperationKind::GetString | OperationKind::Probe | OperationKind::Increment(_) => true,
             // A streamed reply is produced on the client's node.
             OperationKind::Ask(request) => {
@@ -221,10 +222,25 @@ impl<'a> Dispatch<'a> {
 
     /// Starts the quorum read on which a write depends.
     fn read_first(&mut self, at: u32, operation: Operation, policy: Policy, candidates: Candidates) -> Op {
+        let needs_values =
+            !operation.kind.is_conditional() || self.reads_whole || self.uses_index(&operation, policy.n);
         let (key, purpose) = (operation.key.clone(), Purpose::Write(Box::new(operation)));
-        let op = self.begin_get::<Bytes>(at, key, purpose, policy, Readers { candidates, ..Readers::default() });
+        let readers = Readers { candidates, ..Readers::default() };
+        let op = match needs_values {
+            true => self.begin_get::<Bytes>(at, key, purpose, policy, readers),
+            false => self.begin_get::<Length>(at, key, purpose, policy, readers),
+        };
         // If this node's copy is enough, the read has already finished.
         self.outbound.ready.pop().map_or(op, |ready| self.add(Ready { at, ..ready }))
+    }
+
+    /// Like [`Dispatch::read_first`], but reads all values, even those of a paged collection.
+    fn read_whole_first(&mut self, at: u32, operation: Operation, policy: Policy) -> Op {
+        self.reads_whole = true;
+        let candidates = candidates(self.ctx.view, &operation.key, policy.n, &[]);
+        let op = self.read_first(at, operation, policy, candidates);
+        self.reads_whole = false;
+        op
     }
 
     /// Whether the started operations need neither a commit nor a message.
@@ -233,10 +249,13 @@ impl<'a> Dispatch<'a> {
     }
 
     /// Starts a write whose read has finished.
-    pub fn add(&mut self, Ready { at, operation, reading }: Ready) -> Op {
+    pub fn add(&mut self, Ready { at, operation, reading, is_stale }: Ready) -> Op {
         debug_assert!(at != UNPLACED);
         let policy = policy(self.ctx.view, &operation);
         self.may_leave = false;
+        if is_stale {
+            return self.read_whole_first(at, operation, policy);
+        }
         let candidates = candidates(self.ctx.view, &operation.key, policy.n, &[]);
         self.begin_put(at, operation, reading.map_or(OtherCopies::Unread, OtherCopies::Read), policy, candidates)
     }
@@ -395,18 +414,8 @@ impl<'a> Dispatch<'a> {
         let stored = replica.apply(&mut self.batch, &operation, others, (policy.conflict, home), self.now_ms);
         let stored = match stored {
             Ok(stored) => stored,
-            Err(NotStored::Lacks) if may_read => {
-                // Only other home nodes have the values that this write builds on, so they are read first.
-                self.reads_whole = true;
-                let op = self.read_first(
-                    at,
-                    operation,
-                    policy,
-                    super::route::candidates(self.ctx.view, &key, policy.n, &[]),
-                );
-                self.reads_whole = false;
-                return op;
-            }
+            // Only other home nodes have the values that this write builds on, so they are read first.
+            Err(NotStored::Lacks) if may_read => return self.read_whole_first(at, operation, policy),
             Err(NotStored::Raced | NotStored::Lacks) => return Op::over(key, Outcome::Raced),
             Err(NotStored::Unchanged(edited)) => return Op::over(key, Outcome::Edited(edited)),
             Err(NotStored::Failed(Failure::ClockSpent)) => {

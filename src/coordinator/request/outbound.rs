@@ -26,6 +26,8 @@ pub struct Ready {
     pub operation: Operation,
     /// What was read; `None` if others know no more than this node.
     pub reading: Option<Reading>,
+    /// Whether a metadata read has found this node's copy stale, so that the values have to be read first.
+    pub is_stale: bool,
 }
 
 /// A write that a replica did not take, because it is stamped in a past which that one has settled.

@@ -105,6 +105,8 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
     let candidates = candidates(view, key, policy.n, if asks_all_homes { &[] } else { avoid });
     match &operation.kind {
         _ if is_read => Plan::Read(Readers { candidates, including, may_forward: may_leave && counts_here, if_behind }),
+        // The command may have read while another node was the first home, so this node can lack a later write.
+        kind if kind.is_conditional() && first.is_some() => Plan::ReadThenWrite(candidates),
         OperationKind::Put(_) | OperationKind::Expire { .. } => Plan::Write(candidates),
         _ if (facts.uses_index || !facts.is_unable) && changes_alone(operation, view) => Plan::WriteAlone(candidates),
         _ => Plan::ReadThenWrite(candidates),
@@ -143,6 +145,9 @@ mod tests {
         let nodes = list(&key);
         let kind = match command {
             "set" => OperationKind::Put(Put { value: None, expiry: None, basis: Basis::Local, id: None }),
+            "set nx" => {
+                OperationKind::Put(Put { value: None, expiry: None, basis: Basis::Seen(Box::default()), id: None })
+            }
             "incr" => OperationKind::Increment([1].into_iter().collect()),
             _ => OperationKind::GetString,
         };
@@ -179,6 +184,8 @@ mod tests {
             (0, "set", unable, Once, "to 1"),
             (1, "set", follows, Once, "to 2"),
             (1, "set", runs, Once, "to 0"),
+            (0, "set", runs, Once, "write"),
+            (0, "set nx", runs, Once, "read, write"),
             (0, "incr", runs, Once, "read, write"),
             (1, "incr", runs, Once, "to 0"),
             (1, "incr", runs, Never, "to 0"),

@@ -114,8 +114,8 @@ impl ReadValue for Bytes {
                 Some(Outcome::Got(ctx.shown(read_op.machine.take_merged())))
             }
             Purpose::Write(operation) => {
-                if matches!(operation.kind, OperationKind::Edit(_)) {
-                    // The edit may change nothing, and would then repair no replica.
+                if !matches!(operation.kind, OperationKind::Increment(_)) {
+                    // An edit may change nothing, and a conditional write is checked against this node's copy.
                     read_op.repair(key, ctx, outbound);
                 }
                 let object = read_op.machine.take_merged();
@@ -126,7 +126,8 @@ impl ReadValue for Bytes {
                     of_home: read_op.machine.home_answered(),
                 };
                 // The write repairs any replica that is behind.
-                outbound.ready.push(Ready { at: UNPLACED, operation: *operation, reading: Some(reading) });
+                let (operation, reading) = (*operation, Some(reading));
+                outbound.ready.push(Ready { at: UNPLACED, operation, reading, is_stale: false });
                 None
             }
         }
@@ -149,8 +150,13 @@ impl ReadValue for Length {
         Some(head)
     }
 
-    fn won(read_op: &mut ReadOp<Length>, _: &StorageKey, _: &Ctx<'_>, _: &mut Outbound) -> Option<Outcome> {
-        Some(Outcome::GotMetadata(Box::new(read_op.machine.take_merged())))
+    fn won(read_op: &mut ReadOp<Length>, key: &StorageKey, ctx: &Ctx<'_>, outbound: &mut Outbound) -> Option<Outcome> {
+        let Purpose::Write(operation) = read_op.purpose.take() else {
+            return Some(Outcome::GotMetadata(Box::new(read_op.machine.take_merged())));
+        };
+        let is_stale = read_op.machine.stale(key).contains(&(ctx.view.me as u16));
+        outbound.ready.push(Ready { at: UNPLACED, operation: *operation, reading: None, is_stale });
+        None
     }
 }
 
@@ -276,7 +282,7 @@ impl ReadOp {
         });
         let kind = match self.purpose.take() {
             Purpose::Write(operation) => {
-                outbound.ready.push(Ready { at: UNPLACED, operation: *operation, reading });
+                outbound.ready.push(Ready { at: UNPLACED, operation: *operation, reading, is_stale: false });
                 return None;
             }
             Purpose::Read(kind) => kind,

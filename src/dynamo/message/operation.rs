@@ -254,6 +254,14 @@ impl OperationKind {
         }
     }
 
+    /// Whether it is a write that takes effect only if the key is still as its command has read it.
+    pub fn is_conditional(&self) -> bool {
+        match self {
+            OperationKind::Put(put) => put.basis.may_race(),
+            kind => matches!(kind, OperationKind::Expire { .. }),
+        }
+    }
+
     /// The number of its amounts or commands.
     pub fn parts(&self) -> usize {
         match self {
