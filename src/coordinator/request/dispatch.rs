@@ -182,8 +182,8 @@ impl<'a> Dispatch<'a> {
     }
 
     /// The node that this operation must follow. That is the node to which an earlier write of this batch was
-    /// forwarded, or, for a plain write, the node that coordinated the key's last write if other replicas may not have
-    /// it yet.
+    /// forwarded, or, for a write without a context, the node that coordinated the key's last write if other replicas
+    /// may not have it yet. Only that node is certain to replace that write, or to add a sibling that is newer.
     fn followed(&self, operation: &Operation, avoid: &[u16]) -> Option<u16> {
         let token = operation.key.token();
         if !self.handed_on.is_empty()
@@ -191,7 +191,8 @@ impl<'a> Dispatch<'a> {
         {
             return Some(*node);
         }
-        let is_plain = matches!(&operation.kind, OperationKind::Put(put) if matches!(put.basis, Basis::Local));
+        let is_plain =
+            matches!(&operation.kind, OperationKind::Put(put) if matches!(put.basis, Basis::Local | Basis::Nothing));
         let last = &self.ctx.coordinator.last_coordinators;
         let node = last.of(token, self.now_ms).filter(|_| is_plain)?;
         let n = policy(self.ctx.view, operation).n;
