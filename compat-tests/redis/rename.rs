@@ -42,8 +42,16 @@ fn siblings_move_together() {
 /// acknowledged is under one of the two names.
 #[test]
 fn what_is_written_while_it_is_renamed_is_not_lost() {
-    const WRITES: usize = 300;
     let cluster = Cluster::start(3, &[]);
+    for _ in 0..5 {
+        cluster.connect(0).done("DEL old new");
+        write_while_renaming(&cluster);
+    }
+}
+
+fn write_while_renaming(cluster: &Cluster) {
+    // In a cluster, RENAME gives up if its key changes 64 times while it runs.
+    const WRITES: usize = 60;
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
