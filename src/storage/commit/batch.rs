@@ -5,6 +5,7 @@
 //!   [`Store::submit`](super::store::Store::submit) queues it. A changed object is visible as soon as it is edited.
 //! - A batch is committed atomically, with one exception: if another batch touches one of its keys before it is
 //!   submitted, that key's newest value may be committed earlier, with the other batch.
+//!   [`Store::atomically`](super::store::Store::atomically) rules that out.
 //! - A dropped batch is still committed, because other callers may have read its values. Its outcome is not reported.
 
 use std::sync::Arc;

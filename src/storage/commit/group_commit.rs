@@ -22,7 +22,7 @@ use bytes::Bytes;
 use crate::runtime::env::Instant;
 
 use super::io_worker::{IoDone, IoTask, IoWorker};
-use super::pending_writes::{Place, Version};
+use super::pending_writes::{EntryId, Place, Version};
 use super::queue::Submission;
 use super::recovery::{OnReopened, Recovery};
 use super::settings::{Committed, Fsync};
@@ -182,19 +182,24 @@ impl GroupCommit {
     fn gather(&mut self, shared: &Shared, group: &[Submission]) {
         self.group += 1;
         let mut gone = Vec::new();
+        let mut atomic_batches = shared.atomic_batches.lock();
         // A refused batch's objects are on the pending writes and must come off it like any others.
         for entry_id in group.iter().flat_map(|submission| &submission.parts.touched) {
-            let offered = Place { group: self.group, index: self.writes.len() };
-            let Some(taken) = shared.pending_writes.take(*entry_id, offered) else { continue };
-            gone.extend(taken.gone);
-            if taken.index == self.writes.len() {
-                self.writes.push(Write { space: Keyspace::Objects, keyed: taken.keyed });
-                self.versions.push(taken.version);
-            } else {
-                self.writes[taken.index].keyed = taken.keyed;
-                self.versions[taken.index] = taken.version;
-            }
+            self.take(shared, *entry_id, &mut gone);
         }
+        // The group takes all of an atomic batch if it has any of it, and may thereby overlap another one.
+        let mut left = usize::MAX;
+        while atomic_batches.len() < std::mem::replace(&mut left, atomic_batches.len()) {
+            atomic_batches.retain(|entries| {
+                let groups = || entries.iter().filter_map(|entry_id| shared.pending_writes.group_of(*entry_id));
+                let overlaps = groups().any(|group| group == self.group);
+                if overlaps {
+                    entries.iter().for_each(|entry_id| self.take(shared, *entry_id, &mut gone));
+                }
+                !overlaps && groups().next().is_some()
+            });
+        }
+        drop(atomic_batches);
         // After all objects: whatever was to be written there is in what they go with.
         for key in gone {
             self.versions.extend(shared.pending_writes.version_of(&key));
@@ -210,6 +215,22 @@ impl GroupCommit {
             }
         }
         self.places.clear();
+    }
+
+    /// Adds the newest value of an entry to the group, and the keys that it makes obsolete to `gone`.
+    fn take(&mut self, shared: &Shared, entry_id: EntryId, gone: &mut Vec<Bytes>) {
+        let offered = Place { group: self.group, index: self.writes.len() };
+        let Some(taken) = shared.pending_writes.take(entry_id, offered) else { return };
+        if taken.index == self.writes.len() {
+            self.writes.push(Write { space: Keyspace::Objects, keyed: taken.keyed });
+            self.versions.push(taken.version);
+        } else if self.versions[taken.index] == taken.version {
+            return;
+        } else {
+            self.writes[taken.index].keyed = taken.keyed;
+            self.versions[taken.index] = taken.version;
+        }
+        gone.extend(taken.gone);
     }
 
     fn write(&mut self, shared: &Shared, sync: bool) -> Result<(), StorageError> {

@@ -80,7 +80,7 @@ pub(super) struct Taken {
 }
 
 /// Which version of which entry.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Version {
     hash: u64,
     version: u64,
@@ -200,6 +200,12 @@ impl PendingWrites {
         let version = Version { hash: entry_id.hash, version: entry.version };
         let gone = entry.gone.clone();
         Some(Taken { index: entry.taken.index, version, keyed: entry.keyed.clone(), gone })
+    }
+
+    /// The last group that took an entry, or zero if none has. `None` if the entry has been written.
+    pub(super) fn group_of(&self, entry_id: EntryId) -> Option<u64> {
+        let entries = self.stripe(entry_id.hash).entries.lock();
+        entries.entries.find(entry_id.hash, |entry| entry.first == entry_id.first).map(|entry| entry.taken.group)
     }
 
     /// Removes an entry if nothing newer has replaced it. No two of a stripe ever have one version.

@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::outcomes::Outcomes;
 use super::paged::indexes::Indexes;
 use super::paged::pages::PageStore;
 use super::pending_meta::PendingMeta;
-use super::pending_writes::PendingWrites;
+use super::pending_writes::{EntryId, PendingWrites};
 use super::settings::{Fsync, StoreSettings};
 use super::stall::WriteStall;
 use crate::storage::data_dir::DataDir;
@@ -26,6 +27,9 @@ pub(super) struct Shared {
     pub engine: Arc<dyn Engine>,
     pub data_dir: Option<Arc<DataDir>>,
     pub pending_writes: Arc<PendingWrites>,
+    /// The entries of each [atomic](super::store::Store::atomically) batch that no group has taken yet. Locked while
+    /// such a batch is edited, and while a group is gathered.
+    pub atomic_batches: Mutex<Vec<Vec<EntryId>>>,
     pub pages: Arc<PageStore>,
     pub indexes: Indexes,
     pub meta: PendingMeta,
@@ -61,6 +65,7 @@ impl Shared {
             engine,
             data_dir,
             pending_writes,
+            atomic_batches: Mutex::default(),
             indexes: Indexes::new(settings.index_bytes),
             meta: PendingMeta::default(),
             counters: Counters::starting_at(last, dirty),

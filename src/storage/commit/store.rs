@@ -199,6 +199,22 @@ impl Store {
         Ok(answer)
     }
 
+    /// Makes edits that are committed together even if another batch touches some of their keys first. No group is
+    /// gathered meanwhile, so `edit` must not submit a batch or wait for one.
+    pub fn atomically<T>(&self, batch: &mut Batch, edit: impl FnOnce(&mut Batch) -> T) -> T {
+        let mut atomic_batches = self.shared.atomic_batches.lock();
+        let answer = edit(batch);
+        if batch.parts.touched.len() > 1 {
+            atomic_batches.push(batch.parts.touched.to_vec());
+        }
+        answer
+    }
+
+    /// How many pages of large collections have been read.
+    pub fn pages_read(&self) -> u64 {
+        self.shared.pages.read.load(Ordering::Relaxed)
+    }
+
     /// A batch is about to change something.
     pub(super) fn begin_edit(&self, batch: &mut Batch) -> Result<(), StorageError> {
         let shared = &*self.shared;
@@ -369,7 +385,7 @@ impl Store {
         StoreStats {
             index_bytes,
             indexes_evicted,
-            pages_read: self.shared.pages.read.load(Ordering::Relaxed),
+            pages_read: self.pages_read(),
             pages_written: self.shared.pages.written.load(Ordering::Relaxed),
             uncommitted_keys: self.shared.pending_writes.len() as u64,
             disk_full: self.shared.disk_full.load(Ordering::Relaxed),

@@ -471,3 +471,22 @@ fn a_stop_waits_for_large_records() {
 
 #[cfg(test)]
 mod model;
+
+#[test]
+fn a_batch_that_touches_part_of_an_atomic_batch_commits_all_of_it() {
+    let engine = Arc::new(MemoryEngine::new());
+    let store = store(engine.clone(), Fsync::No, true);
+    let mut unsubmitted = Vec::new();
+    for keys in [["c", "d"], ["b", "c"], ["a", "b"], ["x", "y"]] {
+        let mut batch = Batch::new();
+        store.atomically(&mut batch, |batch| keys.into_iter().for_each(|key| put(&store, batch, key, "new")));
+        unsubmitted.push(batch);
+    }
+    let mut other = Batch::new();
+    keep(&store, &mut other, "a");
+    heard(&submit(&store, other, false)).unwrap();
+    let is_committed = |key: &str| engine.get(Keyspace::Objects, key.as_bytes()).unwrap().is_some();
+    assert_eq!(["a", "b", "c", "d", "x", "y"].map(is_committed), [true, true, true, true, false, false]);
+    drop(unsubmitted);
+    assert!(store.shared.atomic_batches.lock().is_empty());
+}
