@@ -17,7 +17,7 @@
 //! - Outcomes are returned as soon as they are decided. Late responses still count for WAIT and trigger read repair.
 //!
 //! # Out of scope
-//! There is no isolation across keys, and a write that may have been applied is never retried.
+//! Only a [transaction] is isolated across keys. A write that may have been applied is never retried.
 
 pub mod request;
 pub mod first_homes;
@@ -26,6 +26,7 @@ pub mod expiry_events;
 pub mod explain;
 pub mod pubsub;
 pub mod scan;
+pub mod transaction;
 
 use crate::domain::key::StorageKey;
 use crate::domain::key::databases::Databases;
@@ -58,6 +59,7 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use transaction::locks::Locks;
 
 /// How often a client that waits for a peer's link looks whether that peer can still be reached.
 const HANGING_CHECK: Duration = Duration::from_millis(20);
@@ -85,6 +87,10 @@ pub struct CoordinatorStats {
     pub restamped_copy: AtomicU64,
     /// Reads asked of one more home because others were slow.
     pub hedged_reads: AtomicU64,
+    /// Transactions that ran under locks.
+    pub transactions: StripedCounter,
+    /// Those of them that wrote directly to the store.
+    pub transactions_in_place: AtomicU64,
 }
 
 /// Who asks.
@@ -115,6 +121,8 @@ pub struct Coordinator {
     /// Chooses where writes run that depend on the state of their key.
     pub first_homes: Arc<FirstHomes>,
     busy_keys: BusyKeys,
+    /// The keys that transactions hold.
+    pub locks: Arc<Locks>,
     /// Held from when members of a collection are changed here until that is handed to the links.
     edits_in_order: ReentrantMutex<()>,
     /// The memory for large values.
@@ -140,6 +148,7 @@ impl Coordinator {
         Arc::new(Coordinator {
             first_homes: FirstHomes::new(membership.clone(), replica.clone()),
             busy_keys: BusyKeys::default(),
+            locks: Arc::default(),
             membership,
             replica,
             stability,

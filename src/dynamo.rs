@@ -6,6 +6,7 @@ pub mod message;
 pub mod gossip;
 pub mod quorum;
 pub mod first_home;
+pub mod lock_table;
 pub mod scan;
 pub mod handoff;
 pub mod stability;

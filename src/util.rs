@@ -3,6 +3,7 @@
 pub mod codec;
 pub mod glob;
 pub mod striped;
+pub mod grace_period;
 pub mod histogram;
 pub mod btree;
 pub mod prefetch;

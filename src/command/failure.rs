@@ -10,11 +10,13 @@
 //! - `NOQUORUM`: something was changed, or may still be. No client library retries this error automatically.
 //! - `LOADING`: the node has not found its cluster yet. Nothing was changed.
 //! - `OOM`: there was not enough memory for large values. Nothing was changed.
+//! - `BUSY`: a transaction held a key for too long. Nothing was changed.
 //! - `MISCONF` (Redis's prefix for a disk that refuses writes) and `ERR`: nothing was changed.
 //!
 //! A failed read changes nothing, so it never returns `NOQUORUM`. No error contains a line break.
 
 use crate::coordinator::request::oversized::SENT_BYTES_MAX;
+use crate::coordinator::transaction::locks::WAIT_MAX;
 use crate::domain::key::KeyTooLong;
 use crate::dynamo::message::operation::Failure;
 use crate::membership::NotDone;
@@ -128,6 +130,7 @@ fn prefix(failure: &Failure, too_few: &'static str) -> &'static str {
         Failure::CollectionFull { .. } | Failure::PositionFull => "ERR",
         Failure::KeyTooLong | Failure::ValueTooLong => "ERR",
         Failure::NoMemory => "OOM",
+        Failure::Busy => "BUSY",
     }
 }
 
@@ -142,6 +145,7 @@ fn known(failure: &Failure) -> String {
         Failure::DataLost { slots } => {
             format!("data was lost in slots {slots}, and no complete replica remains to restore it")
         }
+        Failure::Busy => format!("transactions have held a key of this request for {} seconds", WAIT_MAX.as_secs()),
         Failure::RacedOut => "the key changed too often while this command ran".to_owned(),
         Failure::SiblingsFull { limit } => {
             format!("the key holds {limit} concurrent values, the most that max-siblings allows")
@@ -193,6 +197,7 @@ fn advice(failure: &Failure) -> &'static str {
         Failure::Storage(_) => "write through another node, and check this node's disk and log",
         Failure::Damaged => "try again when the other nodes are up, and check this node's disk and log",
         Failure::NotHome | Failure::RacedOut => "try again in a moment",
+        Failure::Busy => "try again, and look for slow commands in SLOWLOG",
         Failure::InPart(_) => "delete the destination and repeat the command",
         Failure::NotInteger | Failure::Overflow | Failure::WrongType => "check the value",
         Failure::CollectionFull { .. } => "spread it over several keys",
@@ -235,6 +240,7 @@ mod tests {
             Failure::NoMemory,
             Failure::InPart(Box::new(TOO_FEW)),
             Failure::RacedOut,
+            Failure::Busy,
             Failure::DataLost { slots: "0-99".to_owned() },
         ]
     }

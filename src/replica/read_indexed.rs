@@ -101,7 +101,8 @@ impl Replica {
     }
 }
 
-fn answer(
+/// Evaluates a read on an index. `None` if it needs the whole collection.
+pub(super) fn answer(
     indexed: &Indexed,
     key: &StorageKey,
     request: &Request,

@@ -9,6 +9,7 @@ mod difference;
 mod fast_path;
 pub(super) mod merge;
 mod overwrite;
+pub mod workspace;
 
 use super::Replica;
 use super::clock::FUTURE_MS_MAX;

@@ -10,7 +10,7 @@
 //! This module does not run commands. [`crate::domain::object::watch_version`] decides whether a watched key has
 //! changed.
 
-use crate::domain::key::StorageKey;
+use crate::domain::key::{StorageKey, Token};
 use crate::domain::object::Object;
 use crate::domain::object::watch_version::WatchVersion;
 use crate::dynamo::gossip::swaps::{Place, Places};
@@ -191,6 +191,11 @@ impl WatchList {
     /// How many keys are watched.
     pub fn len(&self) -> usize {
         self.0.lock().keys.len()
+    }
+
+    /// The tokens of the watched keys.
+    pub fn tokens(&self) -> Vec<Token> {
+        self.0.lock().keys.iter().map(|watched| watched.key.token()).collect()
     }
 
     /// Whether no key is watched.

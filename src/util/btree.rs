@@ -26,7 +26,7 @@ pub use page::{Unwritten, entries_in};
 pub use pager::{Pages, Size};
 
 use crate::util::codec::{Damaged, Reader, put_u64};
-use node::{Around, Child};
+use node::{Around, Child, Node};
 use pager::Pager;
 use std::ops::Range;
 use std::sync::Arc;
@@ -131,7 +131,24 @@ impl<T: Entry> RankedMap<T> {
         self.pager.pages = Some(pages);
     }
 
-    /// A clone to be read, whose pages are kept for it elsewhere.
+    /// Counts the nodes in memory again. A clone loads pages into the branches that it shares with this map, and this
+    /// map does not notice that.
+    pub fn recount_memory(&mut self) {
+        self.pager.dropped(usize::MAX, usize::MAX);
+        let mut children = vec![&self.root];
+        while let Some(child) = children.pop() {
+            match child.node.get().map(|node| &**node) {
+                Some(Node::Branch(branch)) => {
+                    self.pager.loaded(0, branch.children.len());
+                    children.extend(&branch.children);
+                }
+                Some(leaf) => self.pager.loaded(leaf.size().memory_bytes, 0),
+                None => {}
+            }
+        }
+    }
+
+    /// A clone whose pages are kept for it elsewhere.
     pub fn snapshot(&self, pages: Option<Arc<dyn Pages>>) -> RankedMap<T> {
         RankedMap { root: self.root.clone(), pager: self.pager.for_snapshot(pages), hand: 0 }
     }

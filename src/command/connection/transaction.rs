@@ -15,10 +15,10 @@
 //! - `EXEC` never blocks: a `WAIT` inside it returns the current count.
 //!
 //! # Limitations
-//! Transactions are not isolated. Other clients' commands can run between those of an `EXEC`, on this node and on
-//! others.
+//! Transactions are [isolated](crate::coordinator::transaction) only on a single node. In a cluster, other clients'
+//! commands can run between those of an `EXEC`.
 //!
-//! `WATCH` detects every write that was acknowledged before `EXEC` began. A write can also arrive after `EXEC` has
+//! There, `WATCH` detects every write that was acknowledged before `EXEC` began. A write can also arrive after `EXEC` has
 //! checked the watched keys but before it first writes one of them. [`crate::command::run::watch_guard`] detects such a
 //! write if it goes through the same coordinator. `EXEC` then returns nil if it has only read so far. Otherwise its own
 //! write returns an error, and the remaining commands do not run. A concurrent write through another coordinator is not

@@ -83,6 +83,7 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }
     let of_type = options.kind.clone().map(|kind| OfType {
         coordinator: context.server.coordinator.clone(),
+        acks: context.session.acks.clone(),
         database: context.session.stored(),
         r: context.session.r,
         kind,
@@ -106,6 +107,7 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 /// Keys of one type.
 struct OfType {
     coordinator: Arc<Coordinator>,
+    acks: Arc<AckLog>,
     database: u8,
     r: Option<u8>,
     kind: Bytes,
@@ -128,7 +130,7 @@ impl OfType {
                 }),
                 _ => None,
             };
-            let outcomes = self.coordinator.run(some.iter().filter_map(look).collect(), &AckLog::default()).await;
+            let outcomes = self.coordinator.run(some.iter().filter_map(look).collect(), &self.acks).await;
             let now_ms = self.coordinator.now_ms();
             for (key, outcome) in some.into_iter().zip(outcomes) {
                 match outcome {

@@ -10,8 +10,8 @@
 //!
 //! # Transactions
 //! Between `MULTI` and `EXEC`, requests are queued in the session. An `EXEC` that may proceed inserts them into the
-//! batch directly after itself, as its *children*. They start like any other request, and share rounds with each other
-//! and with later requests. Their replies form the array that `EXEC` returns.
+//! batch directly after itself, as its *children*. They start like any other request, and share rounds with each other.
+//! Their replies form the array that `EXEC` returns. On a single node they run in [isolation].
 //!
 //! `CLIENT PAUSE` blocks the requests of a batch but never a child, so an `EXEC` waits either as a whole or not at all.
 //! All children use the database mapping that applied when `EXEC` checked its watched keys. A concurrent `SWAPDB` does
@@ -20,6 +20,7 @@
 mod admit;
 mod permission;
 mod count;
+mod isolation;
 mod lookups;
 mod fast_path;
 mod early_replies;
@@ -49,6 +50,7 @@ use crate::session::{PortKind, Session};
 use admit::admit;
 use bytes::Bytes;
 use early_replies::EarlyReplies;
+use isolation::Isolation;
 use lookups::Lookups;
 pub use pending_reply::ClientReply;
 use pending_reply::{PendingReply, SubCommand, add_request, answers};
@@ -89,6 +91,7 @@ pub async fn run<P: Presence + Sync>(
     let now_ms = server.coordinator.now_ms();
     let mut batch = Batch::new(server, session, std::mem::take(requests), presence, now_ms, timings);
     let ended = scheduler::run(&mut batch).await;
+    batch.settle().await;
     batch.account();
     if let Some(watching) = &mut batch.watching {
         let rest = watching.rest();
@@ -159,6 +162,7 @@ struct Batch<'a, P> {
     sub_commands: Vec<SubCommand>,
     /// What the EXEC that runs saw of its watched keys.
     watch_guard: WatchGuard,
+    isolation: Isolation,
     /// Whether the command that is being started has been started before.
     is_retry: bool,
     /// Held from a retry until the next reply.
@@ -208,11 +212,19 @@ impl<'a, P> Batch<'a, P> {
             pending,
             sub_commands,
             watch_guard: WatchGuard::default(),
+            isolation: Isolation::default(),
             is_retry: false,
             turn: None,
             lookups: Lookups::default(),
             watching: Watching::begin(&server.keyspace_events),
             accounted_us: 0,
+        }
+    }
+
+    /// Waits until the transactions so far may be acknowledged.
+    async fn settle(&mut self) {
+        if self.isolation.has_commits() {
+            Box::pin(self.isolation.settle(&mut self.pending)).await;
         }
     }
 
@@ -350,7 +362,8 @@ impl<'a, P> Batch<'a, P> {
     /// Puts what the transaction has queued into the batch, right behind its EXEC.
     fn unfold(&mut self, number: usize) {
         let queue = self.session.end_transaction().map_or_else(Vec::new, Transaction::into_requests);
-        self.watch_guard = WatchGuard::new(self.session.watches.take_seen());
+        let seen = self.session.watches.take_seen();
+        self.watch_guard = if self.isolation.is_open() { WatchGuard::default() } else { WatchGuard::new(seen) };
         self.session.changed = None;
         let first = self.pending.len();
         self.pending[self.sub_commands[number].pending_reply].children = Some((first, queue.len()));
@@ -361,6 +374,7 @@ impl<'a, P> Batch<'a, P> {
             add_request(&mut self.pending, &mut sub_commands, child, request.arguments.len());
         }
         self.requests.extend(queue);
+        self.isolation.end = number + 1 + sub_commands.len();
         self.sub_commands.splice(number + 1..number + 1, sub_commands);
     }
 
@@ -382,7 +396,38 @@ impl<'a, P> Batch<'a, P> {
     }
 }
 
+impl<P: Presence + Sync> Batch<'_, P> {
+    /// Whether a subcommand is about to start, and needs a transaction.
+    fn starts_transaction(&self, next: usize) -> bool {
+        let Some(SubCommand { pending_reply, .. }) = self.sub_commands.get(next) else { return false };
+        let (request, pending_reply) = (&self.requests[*pending_reply], &self.pending[*pending_reply]);
+        pending_reply.found.is_some_and(|entry| isolation::is_wanted(self.session, entry, request))
+            && pending_reply.refusal.is_none()
+            && self.server.coordinator.isolates()
+            && !self.server.is_loading()
+            && !self.is_closing(next)
+            && !self.is_held(next)
+    }
+}
+
 impl<P: Presence + Sync> Host for Batch<'_, P> {
+    fn is_boundary(&self, next: usize) -> bool {
+        next >= self.isolation.end && (self.isolation.is_open() || self.starts_transaction(next))
+    }
+
+    async fn cross_boundary(&mut self, next: usize) {
+        self.isolation.commit();
+        if !self.starts_transaction(next) {
+            return;
+        }
+        self.isolation.end = next + 1;
+        let at = self.sub_commands[next].pending_reply;
+        let begun = self.isolation.begin(&self.server.coordinator, self.session, (at, &self.requests[at])).await;
+        self.pending[at].refusal = begun.err().map(Box::new);
+        self.timings.read();
+        self.now_ms();
+    }
+
     fn count(&self) -> usize {
         self.sub_commands.len()
     }
@@ -482,8 +527,13 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
         {
             self.turn = Box::pin(self.server.retry_queues.turn(&read.key)).await;
         }
-        let has_room = !self.session.read_budget.is_over()
-            || self.early_replies.send(&mut self.pending[..self.asked], self.session, self.presence).await;
+        let has_room = !self.session.read_budget.is_over() || {
+            let may_send = if self.isolation.is_open() { 0 } else { self.asked };
+            if may_send > 0 {
+                self.settle().await;
+            }
+            self.early_replies.send(&mut self.pending[..may_send], self.session, self.presence).await
+        };
         let Session { acks, read_budget, .. } = &*self.session;
         // Writes release their memory when they are done, so what was left out gets another try after them.
         let is_postponed =

@@ -43,6 +43,7 @@
 //!   end.
 //! - If the host blocks a command ([`Host::is_held`]), the rounds end there, once all earlier commands have their
 //!   replies.
+//! - At a [boundary](Host::is_boundary) of a transaction, all earlier commands get their replies first.
 //! - When a command replies immediately or after a wait, the host may insert more commands directly after it (`EXEC`).
 
 use crate::command::step::{Operations, Outcomes, Step, Then, Waiting};
@@ -84,6 +85,12 @@ pub trait Host {
 
     /// Whether what a command does or answers depends on more than the connection and keys that it names.
     fn looks_around(&self, next: usize) -> bool;
+
+    /// Whether a transaction ends or starts before this command, which may be one past the last.
+    fn is_boundary(&self, next: usize) -> bool;
+
+    /// Ends or starts that transaction. There is no boundary before the command afterwards.
+    fn cross_boundary(&mut self, next: usize) -> impl Future<Output = ()> + Send;
 
     /// Takes a command's answer. Called once for each command that began.
     fn answer(&mut self, number: usize, reply: Reply);
@@ -173,11 +180,17 @@ pub enum Ended {
 pub async fn run<H: Host + Send>(host: &mut H) -> Ended {
     let mut next = 0;
     let mut started = Started::new();
-    while next < host.count() && !host.is_closing(next) && !host.is_held(next) {
+    loop {
+        if host.is_boundary(next) {
+            Box::pin(host.cross_boundary(next)).await;
+        }
+        if next >= host.count() || host.is_closing(next) || host.is_held(next) {
+            break;
+        }
         let mut tasks = Vec::with_capacity(host.count() - next);
         let mut barrier = None;
         while barrier.is_none() && next < host.count() && !host.is_closing(next) && !host.is_held(next) {
-            if !tasks.is_empty() && host.looks_around(next) {
+            if (!tasks.is_empty() && host.looks_around(next)) || host.is_boundary(next) {
                 break;
             }
             let begun = host.begin(next, false);

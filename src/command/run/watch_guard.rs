@@ -1,5 +1,5 @@
 //! The `WATCH` guard: inside `EXEC`, the first write to a watched key is a compare-and-set against the version that
-//! `EXEC` read.
+//! `EXEC` read. A single node does not need it, because it locks the watched keys.
 //!
 //! # Contract
 //! - The first command of an `EXEC` that writes a watched key runs alone. Its writes to watched keys use

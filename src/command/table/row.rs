@@ -86,6 +86,13 @@ impl Command {
         self.is(flag::AT_ONCE) && self.name == "exec"
     }
 
+    /// Whether it runs as a transaction by itself, because it has to change several keys together.
+    pub fn is_transaction(&self) -> bool {
+        self.is(flag::WRITE)
+            && (matches!(self.multi_key, MultiKey::MovesElement | MultiKey::MovesMember)
+                || matches!(self.name, "rename" | "renamenx" | "move" | "msetnx"))
+    }
+
     /// Whether other nodes hear of it though it changes nothing: PUBLISH and SPUBLISH.
     pub fn publishes(&self) -> bool {
         self.is(flag::PUBSUB) && matches!(self.name, "publish" | "spublish")

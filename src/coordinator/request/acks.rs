@@ -4,6 +4,7 @@
 //! that all N home nodes have acknowledged counts as N−1.
 
 use super::in_flight_batch::InFlightBatch;
+use crate::coordinator::transaction::open::Open;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,6 +24,8 @@ const CONFIRM_EVERY: Duration = Duration::from_millis(20);
 pub struct AckLog {
     wake: Arc<Notify>,
     log: Mutex<Log>,
+    /// The connection's open transaction. It is kept here because the log accompanies all operations of a connection.
+    pub(in crate::coordinator) transaction: Mutex<Option<Open>>,
 }
 
 #[derive(Default)]
@@ -87,7 +90,7 @@ impl AckLog {
     }
 
     /// Remembers writes of which only their coordinator keeps a copy.
-    pub(super) fn note_alone(&self) {
+    pub(in crate::coordinator) fn note_alone(&self) {
         self.log.lock().fold(Some(0));
     }
 

@@ -41,7 +41,7 @@ struct Rest {
 }
 
 /// Whether an operation is to be cut. One beyond the limits is not: it is refused whole.
-pub(super) fn needs_chunks(operation: &Operation) -> bool {
+pub fn needs_chunks(operation: &Operation) -> bool {
     let OperationKind::Edit(edit) = &operation.kind else { return false };
     let Edit { work: Work::Write { writes, .. }, is_atomic: false, .. } = &**edit else { return false };
     let [write @ Write::Replace(Held::Collection(Collection { members, .. }))] = &writes[..] else { return false };

@@ -20,6 +20,7 @@ use super::op::lone_failure;
 use super::plan::{changes_alone, reads_locally};
 use super::route::{is_alone, policy};
 use super::waits::Waits;
+use crate::coordinator::transaction::locks::Pass;
 use crate::coordinator::{Asker, Coordinator};
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::membership::view::View;
@@ -32,13 +33,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::oneshot;
 
-/// Runs a batch of reads that need only this node's copies. Returns `None` for any other batch.
+/// Runs a batch of reads. Returns `None` unless they need only this node's copies.
 pub fn read(
     coordinator: &Arc<Coordinator>,
     operations: &[Operation],
     Asker { read_budget, takes_packed, .. }: Asker<'_>,
 ) -> Option<Vec<Outcome>> {
-    if !is_open() || !operations.iter().all(|operation| operation.kind.is_read()) {
+    if !is_open() {
         return None;
     }
     let view = coordinator.glance();
@@ -66,7 +67,12 @@ pub type Written = (Vec<Outcome>, Vec<(usize, Operation)>, Waits);
 
 /// Runs a batch of writes to keys that only this node stores. Returns `None` for any other batch, and if this node
 /// cannot write.
-pub async fn write(coordinator: &Arc<Coordinator>, operations: &[Operation], acks: Option<&AckLog>) -> Option<Written> {
+pub async fn write(
+    coordinator: &Arc<Coordinator>,
+    operations: &[Operation],
+    acks: Option<&AckLog>,
+    pass: Pass<'_>,
+) -> Option<Written> {
     if !is_open() {
         return None;
     }
@@ -88,6 +94,7 @@ pub async fn write(coordinator: &Arc<Coordinator>, operations: &[Operation], ack
         let mut batch = Batch::new();
         (store(coordinator, &view, operations, &mut batch), batch, epoch)
     };
+    drop(pass);
     note_taken();
     coordinator.stats.puts.add((operations.len() - written.1.len()) as u64);
     if !batch.is_empty() {

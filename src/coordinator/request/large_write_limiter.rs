@@ -10,7 +10,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::dynamo::message::operation::{Operation, OperationKind};
+use crate::dynamo::message::operation::Operation;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Batches that write at most so many bytes are not counted.
@@ -79,19 +79,14 @@ pub fn is_large(written_bytes: usize) -> bool {
 
 /// What a batch writes.
 pub fn written_bytes(operations: &[Operation]) -> usize {
-    let written = |operation: &Operation| match &operation.kind {
-        OperationKind::Put(put) => put.value.as_ref().map_or(0, |value| value.len()),
-        OperationKind::Edit(edit) => edit.bytes(),
-        _ => 0,
-    };
-    operations.iter().map(written).sum()
+    operations.iter().map(|operation| operation.kind.written_bytes()).sum()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::domain::key::StorageKey;
-    use crate::dynamo::message::operation::{Basis, Put};
+    use crate::dynamo::message::operation::{Basis, OperationKind, Put};
     use bytes::Bytes;
     use std::future::Future;
     use std::pin::pin;

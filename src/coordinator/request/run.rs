@@ -44,6 +44,7 @@ impl Coordinator {
         let asker = Asker { acks: Some(acks), read_budget: Some(read_budget), takes_packed: false };
         let mut _round = None;
         if operations.len() == 1
+            && !self.is_in_transaction(Some(acks))
             && let Some(operation) = operations.pop_if(|operation| self.is_combinable(operation))
         {
             match self.join_group(operation) {
@@ -112,6 +113,8 @@ impl Coordinator {
                 Err(all) => operations = all,
             }
         }
+        let transaction = asker.acks.filter(|acks| self.is_in_transaction(Some(acks)));
+        transaction.inspect(|acks| self.leave_workspace_unless_fit(&operations, acks));
         let written = large_write_limiter::written_bytes(&operations);
         if large_write_limiter::is_large(written) && operations.iter().any(chunked_write::needs_chunks) {
             return self.run_in_chunks(operations, asker, now).await;
@@ -126,7 +129,8 @@ impl Coordinator {
             let waits = Waits { turn_us: (ended - now).as_micros() as u64, ..Waits::default() };
             return (vec![Outcome::Failed(Failure::NoMemory); operations.len()], Times { begun: now, ended, waits });
         }
-        let turn = self.large_writes.take(written).await;
+        // The batches that hold the turns may be waiting for this transaction.
+        let turn = if transaction.is_some() { None } else { self.large_writes.take(written).await };
         let mut begun = now;
         if turn.is_some() {
             // The store or a link may have fallen behind while this batch waited.
@@ -177,8 +181,19 @@ impl Coordinator {
             // Another home node may take as long to load its own indexes.
             deadline += 2 * Box::pin(self.load_indexes(&operations)).await;
         }
-        if let Some(outcomes) = fast_path::read(self, &operations, asker) {
+        if self.is_in_transaction(asker.acks)
+            && let Some(outcomes) = Box::pin(self.run_in_workspace(&operations, asker)).await
+        {
             return (outcomes, Waits::default());
+        }
+        if operations.iter().all(|operation| operation.kind.is_read()) {
+            let outcomes = match self.admit(&operations, asker.acks).await {
+                Ok(_pass) => fast_path::read(self, &operations, asker),
+                Err(failure) => Some(refused(&operations, failure).0),
+            };
+            if let Some(outcomes) = outcomes {
+                return (outcomes, Waits::default());
+            }
         }
         let mut avoid: SmallVec<[u16; 4]> = SmallVec::new();
         let (mut outcomes, mut unplaced, mut waits) =
@@ -234,14 +249,21 @@ impl Coordinator {
         avoid: &mut SmallVec<[u16; 4]>,
     ) -> Written {
         self.replica.clock.leased().await;
-        if let Some(written) = fast_path::write(self, &operations, asker.acks).await {
+        let written = match self.admit(&operations, asker.acks).await {
+            Ok(pass) => fast_path::write(self, &operations, asker.acks, pass).await,
+            Err(failure) => Some(refused(&operations, failure)),
+        };
+        if let Some(written) = written {
             return written;
         }
         let (forwarding, first_homes) = match forwarding {
             Some(forwarding) => (forwarding, self.first_homes.assign(&operations, avoid, deadline).await),
             None => (Forwarding::Never, Assignment::default()),
         };
-        let started = InFlightBatch::start(self, operations, &asker, forwarding, deadline, (first_homes, avoid));
+        let started = match self.admit(&operations, asker.acks).await {
+            Ok(_pass) => InFlightBatch::start(self, operations, &asker, forwarding, deadline, (first_homes, avoid)),
+            Err(failure) => return refused(&operations, failure),
+        };
         let (all_ended, waits) = match started {
             Started::Over(ended) => (ended, Waits::default()),
             Started::Going(in_flight) => {
@@ -277,6 +299,11 @@ impl Coordinator {
     pub(in crate::coordinator) fn time_for(&self, written_bytes: usize) -> Duration {
         self.request_timeout() + time_to_move(written_bytes as u64)
     }
+}
+
+/// The result of a round in which no operation started.
+fn refused(operations: &[Operation], failure: Failure) -> Written {
+    (vec![Outcome::Failed(failure); operations.len()], Vec::new(), Waits::default())
 }
 
 /// How many of the operations may be in flight together.

@@ -154,6 +154,11 @@ impl Indexed {
         self.actor_epoch
     }
 
+    /// Sets that epoch, before [applying](Indexed::apply) changes that this node has made to a snapshot.
+    pub fn set_actor_epoch(&mut self, actor_epoch: Option<Hlc>) {
+        self.actor_epoch = actor_epoch;
+    }
+
     /// What it has seen.
     pub fn context(&self) -> &Context {
         &self.context

@@ -254,6 +254,15 @@ impl OperationKind {
         }
     }
 
+    /// About how many bytes it writes.
+    pub fn written_bytes(&self) -> usize {
+        match self {
+            OperationKind::Put(put) => put.value.as_ref().map_or(0, Bytes::len),
+            OperationKind::Edit(edit) => edit.bytes(),
+            _ => 0,
+        }
+    }
+
     /// Whether it is a write that takes effect only if the key is still as its command has read it.
     pub fn is_conditional(&self) -> bool {
         match self {
@@ -514,4 +523,6 @@ pub enum Failure {
         /// The affected slots of the database, as text.
         slots: String,
     },
+    /// A transaction held a key for longer than a request waits; nothing was applied.
+    Busy,
 }

@@ -145,7 +145,8 @@ impl Replica {
         (stored, new)
     }
 
-    fn apply_edit(
+    /// Edits a decoded record, and returns the new one.
+    pub(super) fn apply_edit(
         &self,
         (key, record): (&StorageKey, &Record),
         Change { edit, mut reading }: Change<'_>,
@@ -241,10 +242,10 @@ fn adds_other_kind(writes: &[Write], object: &Object<Held>, now_ms: u64) -> bool
 }
 
 /// What an edit has come to.
-struct Made {
-    result: EditResult,
+pub(super) struct Made {
+    pub(super) result: EditResult,
     /// Where a number was added last.
-    entry: Option<Entry>,
+    pub(super) entry: Option<Entry>,
     /// The first stamp.
     first: Hlc,
     /// As of [`Stored::changes`].

@@ -77,7 +77,8 @@ impl Replica {
         Ok(Stored { counted, ..stored })
     }
 
-    fn add(
+    /// Adds amounts to a decoded record, and returns the new one.
+    pub(super) fn add(
         &self,
         (key, record): (&StorageKey, &Record),
         Addition { amounts, mut reading }: Addition<'_>,

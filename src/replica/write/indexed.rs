@@ -34,7 +34,7 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 
 /// Why nothing was changed.
-enum Stop {
+pub(super) enum Stop {
     /// It needs the whole collection.
     NeedsAll,
     /// The collection would be too long.
@@ -67,6 +67,17 @@ struct IndexEdit<'a> {
     entry: Option<Entry>,
 }
 
+/// What an edit has done to an index.
+pub(super) struct IndexChanges {
+    /// The replies of its commands.
+    pub(super) told: Vec<EncodedReply>,
+    pub(super) deltas: Vec<Delta>,
+    /// Its first timestamp.
+    first: Option<Hlc>,
+    /// The counter entry that it added to last.
+    pub(super) entry: Option<Entry>,
+}
+
 /// What commands have come to.
 struct Made {
     told: Vec<EncodedReply>,
@@ -86,7 +97,6 @@ impl Replica {
         edit: &Edit,
         now_ms: u64,
     ) -> Option<Result<Stored, NotStored>> {
-        let evaluator = *self.evaluator.get()?;
         if !edit.goes_by_index() || self.is_incomplete(key) {
             return None;
         }
@@ -108,19 +118,8 @@ impl Replica {
                 return None;
             }
             let before = indexed.summary(key);
-            let unlogged =
-                Unlogged::with_capacity(if let Work::Run(requests) = &edit.work { requests.len() } else { 1 });
-            let mut editing =
-                IndexEdit { replica: self, indexed, now_ms, first: None, deltas: Vec::new(), unlogged, entry: None };
-            let told: Result<Vec<EncodedReply>, Stop> = match &edit.work {
-                Work::Run(requests) => requests.iter().map(|request| editing.run(request, evaluator)).collect(),
-                Work::Write { writes, .. } => editing.write(writes).map(|()| Vec::new()),
-                Work::Expire(expiry) => editing.expire(*expiry).map(|()| Vec::new()),
-                Work::Settle { kind, member, seen } => editing.settle((*kind, member), seen).map(|()| Vec::new()),
-            };
-            let IndexEdit { indexed, first, mut deltas, unlogged, entry, .. } = editing;
-            deltas.extend(indexed.delta_of(unlogged));
-            let told = told.map_err(|why| stop = why).ok()?;
+            let IndexChanges { told, deltas, first, entry } =
+                self.edit_index(indexed, &edit.work, now_ms).map_err(|why| stop = why).ok()?;
             let changed = deltas.last().map(|delta| {
                 let sent = if matches!(edit.work, Work::Expire(_)) { std::slice::from_ref(delta) } else { &deltas };
                 let changes = encode_changes(&before, sent);
@@ -161,6 +160,24 @@ impl Replica {
                 }
             }
         })
+    }
+
+    /// Does work on an index. After an error, the index has to be discarded if it has [changed](Indexed::changes).
+    #[inline]
+    pub(super) fn edit_index(&self, indexed: &mut Indexed, work: &Work, now_ms: u64) -> Result<IndexChanges, Stop> {
+        let evaluator = *self.evaluator.get().ok_or(Stop::NeedsAll)?;
+        let unlogged = Unlogged::with_capacity(if let Work::Run(requests) = work { requests.len() } else { 1 });
+        let mut editing =
+            IndexEdit { replica: self, indexed, now_ms, first: None, deltas: Vec::new(), unlogged, entry: None };
+        let told: Result<Vec<EncodedReply>, Stop> = match work {
+            Work::Run(requests) => requests.iter().map(|request| editing.run(request, evaluator)).collect(),
+            Work::Write { writes, .. } => editing.write(writes).map(|()| Vec::new()),
+            Work::Expire(expiry) => editing.expire(*expiry).map(|()| Vec::new()),
+            Work::Settle { kind, member, seen } => editing.settle((*kind, member), seen).map(|()| Vec::new()),
+        };
+        let IndexEdit { indexed, first, mut deltas, unlogged, entry, .. } = editing;
+        deltas.extend(indexed.delta_of(unlogged));
+        Ok(IndexChanges { told: told?, deltas, first, entry })
     }
 
     /// As [`Replica::merge_put`], of changes without the object that they were made to. [`Refusal::Lacks`]: what they build on is not all here, and nothing

@@ -62,6 +62,14 @@ section! {
         => counter("dynamis_forwarded_total", "Operations forwarded to another coordinator."),
     "forwarded_in": stats.forwarded_in.load(Relaxed)
         => counter("dynamis_forwarded_in_total", "Operations received from another coordinator."),
+    "transactions": stats.transactions.sum()
+        => counter("dynamis_transactions_total", "Transactions that ran with their keys locked."),
+    "transactions_in_place": stats.transactions_in_place.load(Relaxed)
+        => counter("dynamis_transactions_in_place_total", "Transactions that a crash could have left incomplete."),
+    "lock_waits": server.coordinator.locks.waits.load(Relaxed)
+        => counter("dynamis_lock_waits_total", "Times a request waited for a transaction."),
+    "lock_timeouts": server.coordinator.locks.timeouts.load(Relaxed)
+        => counter("dynamis_lock_timeouts_total", "Times such a wait ended with BUSY."),
     "hedged_reads": stats.hedged_reads.load(Relaxed)
         => counter("dynamis_hedged_reads_total", "Reads sent to an additional home node because another was slow."),
     "read_repairs": stats.read_repairs.load(Relaxed)

@@ -224,6 +224,8 @@ pub fn answers(mut pending: Vec<PendingReply>, asked: usize) -> Vec<ClientReply>
             pending_reply.protocol = whole.last().map_or(pending_reply.protocol, |last| last.protocol);
             pending_reply.after = whole.iter().map(|answer| answer.after).fold(pending_reply.after, u64::max);
             pending_reply.reply = match whole.len() == count {
+                // The commit has failed.
+                true if pending_reply.reply.is_some() => pending_reply.reply.take(),
                 true if came_late => Some(Reply::NullArray),
                 true => Some(Reply::Array(whole.into_iter().map(|answer| answer.reply).collect())),
                 // The client was gone before the end.

@@ -128,6 +128,12 @@ impl Host for Fake {
         self.orders.len()
     }
 
+    fn is_boundary(&self, _next: usize) -> bool {
+        false
+    }
+
+    async fn cross_boundary(&mut self, _next: usize) {}
+
     fn came(&mut self, _number: usize, _outcomes: &Outcomes, _now_ms: u64) {}
 
     fn begin(&mut self, number: usize, _again: bool) -> Begun {

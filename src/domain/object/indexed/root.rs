@@ -99,6 +99,12 @@ impl Indexed {
         }
     }
 
+    /// Accounts for the pages that a [snapshot](Indexed::snapshot) has loaded.
+    pub fn recount_memory(&mut self) {
+        self.members.recount_memory();
+        self.scores.recount_memory();
+    }
+
     /// About how much memory it takes.
     pub fn memory_bytes(&self) -> usize {
         let rivals: usize = self.rivals.iter().map(Sibling::encoded_bytes).sum();

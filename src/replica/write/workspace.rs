@@ -1,0 +1,406 @@
+//! The private workspace of a transaction: draft copies of the keys that it writes, which no other reader sees.
+//!
+//! A draft is a decoded record, or a copy-on-write snapshot of a paged collection's index together with its deltas.
+//! Both are edited by the same code as the store's own copies.
+//!
+//! # Contract
+//! - The caller holds the locks of all keys from their first read until [`Workspace::apply`] returns. The conditions of
+//!   conditional writes therefore hold, and are not checked.
+//! - A write that fails leaves its draft unchanged.
+//! - Drafts are merged into the store like another replica's copies, so garbage collection and compaction may change
+//!   the stored copies in the meantime.
+
+use super::NotStored;
+use super::edit::Change;
+use super::increment::{Addition, Reading};
+use super::indexed::{IndexChanges, Stop};
+use crate::domain::collection::AccessPattern;
+use crate::domain::key::StorageKey;
+use crate::domain::object::delta::Delta;
+use crate::domain::object::indexed::Indexed;
+use crate::domain::object::record::Record;
+use crate::domain::object::summary::Summary;
+use crate::domain::object::value::{Held, Value};
+use crate::domain::object::{Object, PAGED_BYTES_MIN};
+use crate::domain::policy::{Conflict, Policy};
+use crate::dynamo::message::operation::{
+    Basis, Counted, Edit, Edited, Failure, Operation, OperationKind, Outcome, Put, Work,
+};
+use crate::replica::Replica;
+use crate::replica::read_indexed::answer;
+use crate::storage::commit::batch::Batch;
+use crate::storage::error::StorageError;
+use indexmap::IndexMap;
+use indexmap::map::Entry;
+
+/// The drafts of one transaction.
+pub struct Workspace {
+    drafts: IndexMap<StorageKey, Draft, foldhash::fast::RandomState>,
+    /// The bytes of all records that were loaded and of all values that were written.
+    bytes: usize,
+    needs_fsync: bool,
+    /// The store's count of page reads when the transaction began.
+    pages_read: u64,
+}
+
+struct Draft {
+    form: Form,
+    conflict: Conflict,
+    is_changed: bool,
+}
+
+enum Form {
+    Decoded(Record),
+    Paged(Box<Paged>),
+}
+
+struct Paged {
+    indexed: Indexed,
+    /// Each edit's deltas, with the state that they build on. `None` if the index was built in the workspace.
+    edits: Option<Vec<(Summary, Vec<Delta>)>>,
+}
+
+impl Workspace {
+    /// An empty workspace.
+    pub fn new(replica: &Replica) -> Workspace {
+        Workspace { drafts: IndexMap::default(), bytes: 0, needs_fsync: false, pages_read: replica.store.pages_read() }
+    }
+
+    /// The number of keys that have a draft.
+    pub fn len(&self) -> usize {
+        self.drafts.len()
+    }
+
+    /// Whether no key has a draft.
+    pub fn is_empty(&self) -> bool {
+        self.drafts.is_empty()
+    }
+
+    /// An estimate of the drafts' encoded size.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Whether a write's policy asks for an fsync.
+    pub fn needs_fsync(&self) -> bool {
+        self.needs_fsync
+    }
+
+    /// Answers a read; `None` if the key is unchanged. A collection is not decoded if that takes more than `bytes_max`.
+    pub fn read(
+        &self,
+        replica: &Replica,
+        (key, kind): (&StorageKey, &OperationKind),
+        bytes_max: u64,
+        now_ms: u64,
+    ) -> Option<Outcome> {
+        let draft = self.drafts.get(key).filter(|draft| draft.is_changed)?;
+        let object = match (&draft.form, kind) {
+            (Form::Decoded(record), _) => Some(record.object.clone()),
+            (Form::Paged(paged), OperationKind::GetString | OperationKind::Probe) if !paged.indexed.is_over(now_ms) => {
+                paged.indexed.part(&[])
+            }
+            (Form::Paged(paged), kind) => {
+                if let OperationKind::Ask(request) = kind
+                    && !matches!(request.needs, AccessPattern::All | AccessPattern::Each)
+                    && !paged.indexed.is_over(now_ms)
+                    && let Some(reply) = answer(&paged.indexed, key, request, *replica.evaluator.get()?, now_ms)
+                    && !paged.indexed.has_failed()
+                {
+                    return Some(Outcome::told(vec![reply]));
+                }
+                if paged.indexed.decoded_bytes() as u64 > bytes_max {
+                    return Some(Outcome::Failed(Failure::NoMemory));
+                }
+                paged.indexed.record().map(|record| record.object)
+            }
+        };
+        let outcome = object.and_then(|object| match kind {
+            OperationKind::GetMetadata | OperationKind::Probe => {
+                Some(Outcome::GotMetadata(Box::new(object.into_metadata())))
+            }
+            _ => with_values(replica, key, object, draft.conflict).map(Outcome::Got),
+        });
+        Some(outcome.unwrap_or(Outcome::Failed(Failure::Damaged)))
+    }
+
+    /// Runs a write on the key's draft, which is loaded first if necessary.
+    pub fn write(&mut self, replica: &Replica, operation: &Operation, policy: Policy, now_ms: u64) -> Outcome {
+        let Operation { key, kind, .. } = operation;
+        let draft = match self.drafts.entry(key.clone()) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => match load(replica, key) {
+                Ok((form, bytes)) => {
+                    self.bytes += bytes;
+                    entry.insert(Draft { form, conflict: policy.conflict, is_changed: false })
+                }
+                Err(failure) => return Outcome::Failed(failure),
+            },
+        };
+        self.needs_fsync |= policy.dw > 0;
+        self.bytes += kind.written_bytes();
+        match draft.write(replica, key, kind, now_ms) {
+            Ok(outcome) => {
+                draft.is_changed = true;
+                outcome
+            }
+            Err(NotStored::Unchanged(edited)) => Outcome::Edited(edited),
+            Err(NotStored::Raced | NotStored::Lacks) => Outcome::Raced,
+            Err(NotStored::Failed(failure)) => Outcome::Failed(failure),
+        }
+    }
+
+    /// Makes all drafts visible, and adds them to a batch that survives a crash completely or not at all. If a stored
+    /// copy cannot be read, the other drafts are still applied, unless none has been yet.
+    pub fn apply(self, replica: &Replica, batch: &mut Batch, now_ms: u64) -> Result<(), Failure> {
+        // Each write was admitted when it ran. A disk that has become full since must not split the transaction.
+        batch.removing(true);
+        let has_read_pages = replica.store.pages_read() != self.pages_read;
+        replica.store.atomically(batch, |batch| {
+            let (mut result, mut has_changed) = (Ok(()), false);
+            for (key, draft) in self.drafts {
+                let is_changed = draft.is_changed;
+                match draft.apply(replica, batch, &key, has_read_pages, now_ms) {
+                    Ok(()) => has_changed |= is_changed,
+                    Err(_) if has_changed => result = Err(Failure::WriteUnsure { acknowledged: 0, needed: 1 }),
+                    Err(failure) => return Err(failure),
+                }
+            }
+            result
+        })
+    }
+}
+
+/// The stored copy of a key, and how many bytes were decoded for it.
+fn load(replica: &Replica, key: &StorageKey) -> Result<(Form, usize), Failure> {
+    if let Some(indexed) = replica.snapshot_indexed(key) {
+        return Ok((Form::Paged(Box::new(Paged { indexed, edits: Some(Vec::new()) })), 0));
+    }
+    let stored = replica.store.get(key.as_bytes()).map_err(storage_failure)?;
+    let record = stored.as_ref().map(Record::decode).transpose().map_err(|damage| {
+        replica.note_damage(key, &damage);
+        Failure::Damaged
+    });
+    let mut record = record?.unwrap_or_default();
+    replica.drop_flushed_siblings(key.database(), &mut record.object);
+    Ok((Form::Decoded(record), stored.map_or(0, |bytes| bytes.len())))
+}
+
+/// Replaces references to blob files with the values. They are looked up again, because compaction may have moved them.
+fn with_values(replica: &Replica, key: &StorageKey, mut object: Object<Held>, conflict: Conflict) -> Option<Object> {
+    if object.apart().next().is_some() {
+        object = replica.read(key).ok()?.into_held().merged(object, conflict);
+    }
+    object.with(|value| value.shared().ok_or(())).ok()
+}
+
+fn storage_failure(error: StorageError) -> Failure {
+    Failure::Storage(error.to_string())
+}
+
+impl Draft {
+    /// Returns `Ok` only if the draft may have changed.
+    fn write(
+        &mut self,
+        replica: &Replica,
+        key: &StorageKey,
+        kind: &OperationKind,
+        now_ms: u64,
+    ) -> Result<Outcome, NotStored> {
+        if let OperationKind::Edit(edit) = kind
+            && edit.goes_by_index()
+            && !edit.work.deletes()
+            && !edit.work.replaces()
+            && let Some(paged) = self.paged()
+            && let Some(result) = paged.edit(replica, key, &edit.work, now_ms)
+        {
+            return result;
+        }
+        let (record, outcome) = match &self.form {
+            Form::Decoded(record) => write_record(replica, (key, record), kind, self.conflict, now_ms)?,
+            Form::Paged(paged) => {
+                write_record(replica, (key, &paged.part_for(kind, now_ms)?), kind, self.conflict, now_ms)?
+            }
+        };
+        self.form = Form::Decoded(record);
+        Ok(outcome)
+    }
+
+    /// The draft's index. A collection that has grown large in the workspace gets one, or each edit would copy it.
+    fn paged(&mut self) -> Option<&mut Paged> {
+        if let Form::Decoded(Record { actor_epoch, object }) = &self.form
+            && self.is_changed
+            && object.has_members()
+            && object.encoded_bytes() >= PAGED_BYTES_MIN
+        {
+            self.form =
+                Form::Paged(Box::new(Paged { indexed: Indexed::of_object(object, *actor_epoch)?, edits: None }));
+        }
+        if let Form::Paged(paged) = &mut self.form { Some(paged) } else { None }
+    }
+
+    fn apply(
+        self,
+        replica: &Replica,
+        batch: &mut Batch,
+        key: &StorageKey,
+        has_read_pages: bool,
+        now_ms: u64,
+    ) -> Result<(), Failure> {
+        let Record { actor_epoch, mut object } = match self.form {
+            // The reply depends on the stored copy, so the batch has to wait until that is committed.
+            Form::Decoded(_) if !self.is_changed => {
+                return replica.store.update(batch, key.as_bytes(), |_| ((), None)).map_err(storage_failure);
+            }
+            Form::Decoded(record) => record,
+            Form::Paged(mut paged) => {
+                if paged.apply_edits(replica, batch, key, has_read_pages, now_ms)? || !self.is_changed {
+                    return Ok(());
+                }
+                paged.indexed.record().ok_or(Failure::Damaged)?
+            }
+        };
+        replica.drop_flushed_siblings(key.database(), &mut object);
+        if replica.has_index(key) && replica.merge_over_index(batch, key, &object, self.conflict) {
+            return Ok(());
+        }
+        let merged = replica.change(batch, key, (None, now_ms), |_, stored| {
+            Ok(Some(Record { actor_epoch, object: stored.object.merged(object, self.conflict) }))
+        });
+        match merged {
+            Err(NotStored::Failed(failure)) => Err(failure),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Paged {
+    /// Runs an edit through the index. Returns `None` if it needs the whole collection.
+    fn edit(
+        &mut self,
+        replica: &Replica,
+        key: &StorageKey,
+        work: &Work,
+        now_ms: u64,
+    ) -> Option<Result<Outcome, NotStored>> {
+        // An edit that stops halfway spoils the index that it ran on.
+        let mut indexed = Some(&self.indexed).filter(|indexed| !indexed.is_over(now_ms))?.clone();
+        let IndexChanges { told, mut deltas, entry, .. } = match replica.edit_index(&mut indexed, work, now_ms) {
+            Ok(changes) if !indexed.has_failed() => changes,
+            Err(Stop::ClockSpent) => return Some(Err(Failure::ClockSpent.into())),
+            Err(Stop::Raced) => return Some(Err(NotStored::Raced)),
+            Ok(_) | Err(Stop::NeedsAll | Stop::Full) => return None,
+        };
+        let result = work.result(told, !deltas.is_empty());
+        let edited = Box::new(Edited { result, context: indexed.context().clone(), entry });
+        if deltas.is_empty() {
+            return Some(Err(NotStored::Unchanged(edited)));
+        }
+        if matches!(work, Work::Expire(_)) {
+            // As on any replica, applying the last delta produces the others.
+            deltas.drain(..deltas.len() - 1);
+        }
+        let before = std::mem::replace(&mut self.indexed, indexed);
+        if let Some(edits) = &mut self.edits {
+            edits.push((before.summary(key), deltas));
+        }
+        Some(Ok(Outcome::Edited(edited)))
+    }
+
+    /// As much of the collection as a write needs. One that overwrites it needs no more than one member.
+    fn part_for(&self, kind: &OperationKind, now_ms: u64) -> Result<Record, Failure> {
+        let indexed = &self.indexed;
+        let object = match kind {
+            _ if indexed.is_over(now_ms) => None,
+            OperationKind::Increment(_) => return Err(Failure::WrongType),
+            OperationKind::Put(Put { basis, id: None, .. }) => match basis {
+                Basis::Given(context) => indexed.unseen_by(context),
+                Basis::Nothing => None,
+                Basis::Local | Basis::Seen(_) | Basis::GotMetadata(_) => Some(indexed.past()),
+            },
+            OperationKind::Edit(edit) if edit.work.deletes() => indexed.part(&[]),
+            OperationKind::Edit(edit) if edit.work.replaces() && !indexed.may_have_passed_register(now_ms) => {
+                indexed.part(&[])
+            }
+            _ => None,
+        };
+        let part = object.map(|object| Record { actor_epoch: indexed.actor_epoch(), object });
+        part.or_else(|| indexed.record()).ok_or(Failure::Damaged)
+    }
+
+    /// Applies the deltas to the store's index. Returns false if the whole collection has to be merged instead.
+    fn apply_edits(
+        &mut self,
+        replica: &Replica,
+        batch: &mut Batch,
+        key: &StorageKey,
+        has_read_pages: bool,
+        now_ms: u64,
+    ) -> Result<bool, Failure> {
+        let Some(edits) = self.edits.take() else { return Ok(false) };
+        let flushed = replica.flushes.version();
+        let applied = replica.store.edit_indexed(batch, key.as_bytes(), |stored| {
+            if has_read_pages {
+                // The snapshot has loaded pages into nodes that it shares with this index.
+                stored.recount_memory();
+            }
+            if !replica.is_current(key, stored, now_ms) {
+                return None;
+            }
+            let (own, mut applied) = (stored.summary(key), Vec::new());
+            if !edits.is_empty() {
+                stored.set_actor_epoch(self.indexed.actor_epoch());
+            }
+            for (before, deltas) in edits {
+                applied.extend(stored.apply(key, &before, deltas)?);
+            }
+            replica.note_changes(key, (&own, stored), &applied)?;
+            Some(((), applied))
+        });
+        replica.drop_flushed_since(flushed, batch, key);
+        Ok(applied.map_err(storage_failure)?.is_some())
+    }
+}
+
+/// Runs a write on a decoded record, and returns the new one.
+fn write_record(
+    replica: &Replica,
+    (key, record): (&StorageKey, &Record),
+    kind: &OperationKind,
+    conflict: Conflict,
+    now_ms: u64,
+) -> Result<(Record, Outcome), NotStored> {
+    let written = |record: Record| {
+        let context = record.object.context.clone();
+        (record, Outcome::Written(context))
+    };
+    let reading = Reading::own(replica.gc_watermark());
+    match kind {
+        OperationKind::Put(put) => {
+            let basis = if put.basis.may_race() { Basis::Local } else { put.basis.clone() };
+            let put = Put { value: put.value.clone(), expiry: put.expiry, basis, id: put.id.clone() };
+            let new = replica.apply_put(record, key, &put, (conflict, None), now_ms)?;
+            Ok(written(new.unwrap_or_else(|| record.clone())))
+        }
+        OperationKind::Expire { at, .. } => {
+            let mut record = record.clone();
+            let timestamp = replica.timestamp(now_ms, record.object.highest())?;
+            record.object.expire(now_ms, timestamp, *at);
+            Ok(written(record))
+        }
+        OperationKind::Increment(amounts) => {
+            let addition = Addition { amounts, reading };
+            let (record, (numbers, entry)) = replica.add((key, record), addition, conflict, true, now_ms)?;
+            let context = record.object.context.clone();
+            Ok((record, Outcome::Counted(Box::new(Counted { numbers, context, entry }))))
+        }
+        OperationKind::Edit(edit) => {
+            let unconditional = edit.seen.as_ref().map(|_| Edit { seen: None, ..Edit::clone(edit) });
+            let change = Change { edit: unconditional.as_ref().unwrap_or(edit), reading };
+            let (record, made) = replica.apply_edit((key, record), change, conflict, true, now_ms)?;
+            let edited = Edited { result: made.result, context: record.object.context.clone(), entry: made.entry };
+            Ok((record, Outcome::Edited(Box::new(edited))))
+        }
+        _ => unreachable!("reads are answered by Workspace::read"),
+    }
+}
