@@ -18,11 +18,11 @@
 //! Transactions are [isolated](crate::coordinator::transaction) only on a single node. In a cluster, other clients'
 //! commands can run between those of an `EXEC`.
 //!
-//! There, `WATCH` detects every write that was acknowledged before `EXEC` began. A write can also arrive after `EXEC` has
-//! checked the watched keys but before it first writes one of them. [`crate::command::run::watch_guard`] detects such a
-//! write if it goes through the same coordinator. `EXEC` then returns nil if it has only read so far. Otherwise its own
-//! write returns an error, and the remaining commands do not run. A concurrent write through another coordinator is not
-//! detected, and the two writes become siblings.
+//! In a cluster, `WATCH` detects every write that was acknowledged before `EXEC` began. A write can also arrive after
+//! `EXEC` has checked the watched keys but before it first writes one of them. [`crate::command::run::watch_guard`]
+//! detects such a write if it goes through the same coordinator. `EXEC` then returns nil if it has only read so far.
+//! Otherwise its own write returns an error, and the remaining commands do not run. A concurrent write through another
+//! coordinator is not detected, and the two writes become siblings.
 //!
 //! `CLIENT REPLY` inside an `EXEC` differs from Redis: it takes effect after the `EXEC`. Redis omits replies from an
 //! array whose length it has already sent, which no client can parse.

@@ -10,9 +10,9 @@
 //! - The previous value of the new key is replaced as by `SET`, except where Redis would reject the command.
 //! - A collection is copied whole, with every live sibling of each member. This takes one write unless it is very
 //!   large.
-//! - In a cluster the commands are not atomic. Other clients may briefly see both keys, but never neither. A write to the old key
-//!   through another coordinator, which this coordinator has not seen, stays under the old key. An unseen increment or
-//!   expiry is deleted with the old value.
+//! - In a cluster the commands are not atomic. Other clients may briefly see both keys, but never neither. A write to
+//!   the old key through another coordinator, which this coordinator has not seen, stays under the old key. An unseen
+//!   increment or expiry is deleted with the old value.
 //! - An error says how far the command got. The old key is not modified until the new key is acknowledged.
 
 use crate::command::CommandContext;

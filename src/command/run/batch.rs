@@ -397,7 +397,7 @@ impl<'a, P> Batch<'a, P> {
 }
 
 impl<P: Presence + Sync> Batch<'_, P> {
-    /// Whether a subcommand is about to start, and needs a transaction.
+    /// Whether a subcommand needs a transaction of its own.
     fn starts_transaction(&self, next: usize) -> bool {
         let Some(SubCommand { pending_reply, .. }) = self.sub_commands.get(next) else { return false };
         let (request, pending_reply) = (&self.requests[*pending_reply], &self.pending[*pending_reply]);
@@ -405,8 +405,6 @@ impl<P: Presence + Sync> Batch<'_, P> {
             && pending_reply.refusal.is_none()
             && self.server.coordinator.isolates()
             && !self.server.is_loading()
-            && !self.is_closing(next)
-            && !self.is_held(next)
     }
 }
 
@@ -417,7 +415,7 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
 
     async fn cross_boundary(&mut self, next: usize) {
         self.isolation.commit();
-        if !self.starts_transaction(next) {
+        if !self.starts_transaction(next) || self.is_closing(next) || self.is_held(next) {
             return;
         }
         self.isolation.end = next + 1;

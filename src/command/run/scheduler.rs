@@ -89,7 +89,7 @@ pub trait Host {
     /// Whether a transaction ends or starts before this command, which may be one past the last.
     fn is_boundary(&self, next: usize) -> bool;
 
-    /// Ends or starts that transaction. There is no boundary before the command afterwards.
+    /// Ends or starts that transaction. Afterwards there is no boundary before the command, unless it may not begin.
     fn cross_boundary(&mut self, next: usize) -> impl Future<Output = ()> + Send;
 
     /// Takes a command's answer. Called once for each command that began.
