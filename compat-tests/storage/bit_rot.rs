@@ -176,17 +176,24 @@ fn heals(seed: u64, prefixes: &[&[&str]]) {
     for round in prefixes {
         fill_log(&cluster);
         cluster.nodes[2].sigterm();
+        let mut tables = Vec::new();
         for prefix in *round {
             let is_of_kind = |path: &&PathBuf| path.strip_prefix(&dir).unwrap().to_str().unwrap().starts_with(prefix);
             let all = files(&dir);
             let path = all.iter().find(is_of_kind).unwrap_or_else(|| panic!("there is no {prefix}"));
             flip(path, random.below(size(path)));
+            if ["objects/sstables/", "objects/keyspaces/2/tables/"].contains(prefix) {
+                tables.push((path.clone(), std::fs::read(path).unwrap()));
+            }
         }
         cluster.nodes[2].restart();
         (0..3).for_each(|node| cluster.wait_until_reachable(node, &[0, 1, 2]));
         errors_of_reads(&cluster, 2);
         scrub(&cluster, 2);
         assert!(info::number(&cluster, 2, "records_damaged") > 0, "{round:?} is not counted");
+        // The scrub only marks a table. If the node stopped before replacing it, the next scrub would find it again.
+        let is_replaced = |(path, damaged): &(PathBuf, Vec<u8>)| std::fs::read(path).ok().as_ref() != Some(damaged);
+        wait::until("the damaged tables are replaced", 30, || tables.iter().all(is_replaced));
         wait_until_correct(&cluster, 2);
     }
     // After a restart no cache hides what is on the disk.
