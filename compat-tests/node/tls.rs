@@ -42,9 +42,9 @@ fn cli(port: u16, authority: &Authority, identity: Option<&Identity>, arguments:
 
 /// What openssl hears after a PING.
 fn openssl(port: u16, arguments: &str) -> String {
-    let talk = format!(
-        "(printf 'PING\\r\\n'; sleep 1) | openssl s_client -connect 127.0.0.1:{port} -servername localhost {arguments} 2>&1"
-    );
+    // The node closes the connection after QUIT, and openssl waits for that.
+    let client = format!("timeout 20 openssl s_client -ign_eof -connect 127.0.0.1:{port} -servername localhost");
+    let talk = format!("printf 'PING\\r\\nQUIT\\r\\n' | {client} {arguments} 2>&1");
     run("sh", &["-c", &talk]).output
 }
 
