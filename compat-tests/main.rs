@@ -17,6 +17,7 @@ mod redis {
     mod pubsub;
     mod rename;
     mod scan;
+    mod scripts;
     mod swapdb;
     mod transactions;
     mod users;
@@ -42,6 +43,7 @@ mod cluster {
     mod slow;
     mod takeover;
     mod tombstone_gc;
+    mod transaction_faults;
     mod tutorial;
     mod wildcard_bind;
 }

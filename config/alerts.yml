@@ -30,6 +30,11 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Requests at {{ $labels.instance }} are failing because too few replicas respond; check for nodes that are down and for slow disks"
+      - alert: DynamisTransactionsUnisolated
+        expr: increase(dynamis_transactions_unisolated_total[5m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Transactions at {{ $labels.instance }} ran without isolation because most home nodes of their keys were unreachable; check for nodes that are down"
       - alert: DynamisNothingForgotten
         expr: dynamis_cluster_watermark_lag_seconds > 6 * 3600
         labels: { severity: warning }

@@ -26,6 +26,7 @@ pub mod observe;
 pub mod acl;
 pub mod connection;
 pub mod cluster;
+pub mod script;
 pub mod table;
 pub mod handlers;
 
@@ -35,6 +36,7 @@ use crate::domain::allowance::Allowance;
 use crate::domain::key::{KEY_BYTES_MAX, StorageKey};
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind};
 use crate::resp::reply::Reply;
+use crate::resp::request::Request;
 use crate::runtime::env::{Instant, random_bytes};
 use crate::runtime::tls::Tls;
 use crate::session::Session;
@@ -55,7 +57,9 @@ use observe::slowlog::log::SlowLog;
 use observe::stats::Stats;
 use parking_lot::Mutex;
 use run::retry_queues::RetryQueues;
+use script::cache::Scripts;
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use step::Step;
@@ -66,8 +70,15 @@ pub const REDIS_VERSION: &str = "7.2.4";
 /// Our own version.
 pub const DYNAMIS_VERSION: &str = env!("CARGO_PKG_VERSION");
 
+/// The most memory that a script may use, unless a request may use less.
+const SCRIPT_BYTES_MAX: u64 = 256 << 20;
+
 /// What else is to be done when settings changed.
 pub type Apply = Box<dyn Fn(&Config) + Send + Sync>;
+
+/// Runs one command for a script; `None` if the client was killed meanwhile.
+pub type RunCommand =
+    for<'a> fn(&'a Arc<Server>, &'a mut Session, Request) -> Pin<Box<dyn Future<Output = Option<Reply>> + Send + 'a>>;
 
 /// What all connections share.
 pub struct Server {
@@ -87,6 +98,9 @@ pub struct Server {
     pub pause: Pause,
     /// Orders the retries of commands that have lost a race.
     pub retry_queues: RetryQueues,
+    /// Lua scripts.
+    pub scripts: Scripts,
+    run_command: RunCommand,
     /// What was counted.
     pub stats: Stats,
     /// Which keyspace events are published.
@@ -147,10 +161,13 @@ impl Server {
         config_file: Option<PathBuf>,
         tls: Arc<Tls>,
         apply: Apply,
+        run_command: RunCommand,
     ) -> Arc<Server> {
         let run_id = random_bytes::<20>().iter().map(|byte| format!("{byte:02x}")).collect();
         let saves = Saves::new(coordinator.now_ms() / 1000);
         Arc::new(Server {
+            scripts: Scripts::new(coordinator.memory.request_bytes_max().min(SCRIPT_BYTES_MAX) as usize),
+            run_command,
             coordinator,
             users: Users::new(&config),
             config: ArcSwap::from_pointee(config),
@@ -219,7 +236,7 @@ pub struct CommandContext<'a> {
     pub server: &'a Arc<Server>,
     /// The wall clock in Unix milliseconds, one reading for all that begin together.
     pub now_ms: u64,
-    /// Whether it may keep the connection waiting: not inside EXEC.
+    /// Whether it may keep the connection waiting: not inside EXEC or a script.
     pub may_wait: bool,
     /// Whether the command starts again, usually because it has lost a race for its key.
     pub is_retry: bool,

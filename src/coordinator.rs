@@ -26,6 +26,7 @@ pub mod expiry_events;
 pub mod explain;
 pub mod pubsub;
 pub mod scan;
+pub mod scripts;
 pub mod transaction;
 
 use crate::domain::key::StorageKey;
@@ -33,6 +34,7 @@ use crate::domain::key::databases::Databases;
 use crate::domain::object::Object;
 use crate::domain::policy::Policy;
 use crate::dynamo::message::operation::Failure;
+use crate::dynamo::message::script::ScriptRequest;
 use crate::membership::registers::SharedRegisters;
 use crate::membership::view::View;
 use crate::membership::{Membership, NotDone};
@@ -59,7 +61,9 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use transaction::executor::Executor;
 use transaction::locks::Locks;
+use transaction::participant::Participant;
 
 /// How often a client that waits for a peer's link looks whether that peer can still be reached.
 const HANGING_CHECK: Duration = Duration::from_millis(20);
@@ -87,11 +91,22 @@ pub struct CoordinatorStats {
     pub restamped_copy: AtomicU64,
     /// Reads asked of one more home because others were slow.
     pub hedged_reads: AtomicU64,
-    /// Transactions that ran under locks.
+    /// Transactions that committed.
     pub transactions: StripedCounter,
-    /// Those of them that wrote directly to the store.
+    /// Transactions that wrote directly to the store.
     pub transactions_in_place: AtomicU64,
+    /// Transactions that held their locks but did not commit.
+    pub transactions_aborted: AtomicU64,
+    /// Transactions that ran as plain commands, because their keys could not be locked at a majority.
+    pub transactions_unisolated: AtomicU64,
+    /// Groups of cluster transactions that this node has committed.
+    pub transaction_groups: AtomicU64,
+    /// Groups whose outcome this node has decided by a recovery.
+    pub transactions_recovered: AtomicU64,
 }
+
+/// Serves another node's request about scripts. It is called on the links' tasks, and must not block.
+pub type ServeScripts = Box<dyn Fn(ScriptRequest) -> Vec<u8> + Send + Sync>;
 
 /// Who asks.
 #[derive(Clone, Copy, Default)]
@@ -115,6 +130,7 @@ pub struct Coordinator {
     pub hedge_timer: HedgeTimer,
     overdue: Overdue,
     subscribers: OnceLock<Box<dyn Subscribers>>,
+    scripts: OnceLock<ServeScripts>,
     large_writes: LargeWriteLimiter,
     catch_ups: CatchUps,
     last_coordinators: LastCoordinators,
@@ -123,6 +139,8 @@ pub struct Coordinator {
     busy_keys: BusyKeys,
     /// The keys that transactions hold.
     pub locks: Arc<Locks>,
+    executor: Executor,
+    participant: Participant,
     /// Held from when members of a collection are changed here until that is handed to the links.
     edits_in_order: ReentrantMutex<()>,
     /// The memory for large values.
@@ -149,6 +167,8 @@ impl Coordinator {
             first_homes: FirstHomes::new(membership.clone(), replica.clone()),
             busy_keys: BusyKeys::default(),
             locks: Arc::default(),
+            executor: Executor::default(),
+            participant: Participant::default(),
             membership,
             replica,
             stability,
@@ -157,6 +177,7 @@ impl Coordinator {
             hedge_timer: HedgeTimer::default(),
             overdue: Overdue::default(),
             subscribers: OnceLock::new(),
+            scripts: OnceLock::new(),
             large_writes: LargeWriteLimiter::default(),
             catch_ups: CatchUps::default(),
             last_coordinators: LastCoordinators::default(),
@@ -169,8 +190,8 @@ impl Coordinator {
     }
 
     /// Watches the requests that are under way, for ever: asks others where homes are slow, and gives up what nobody will answer.
-    pub async fn watch(&self) {
-        tokio::join!(self.hedge_timer.watch(), self.overdue.watch());
+    pub async fn watch(self: &Arc<Self>) {
+        tokio::join!(self.hedge_timer.watch(), self.overdue.watch(), self.watch_groups());
     }
 
     /// The ration of a client that holds nothing yet.

@@ -3,10 +3,12 @@
 
 pub mod merkle;
 pub mod message;
+pub mod paxos;
 pub mod gossip;
 pub mod quorum;
 pub mod first_home;
 pub mod lock_table;
+pub mod transaction;
 pub mod scan;
 pub mod handoff;
 pub mod stability;

@@ -25,8 +25,9 @@
 //! | [`replica`] | this node's copies: reading, timestamping, merging and storing them |
 //! | [`membership`] | the cluster's nodes and ring; it drives gossip and failure detection |
 //! | [`repair`] | hinted handoff, anti-entropy, rebuilding and garbage collection |
-//! | [`coordinator`] | quorum reads and writes |
+//! | [`coordinator`] | quorum reads and writes, and transactions |
 //! | [`resp`] | the Redis protocol |
+//! | [`lua`] | the sandboxed interpreter for scripts |
 //! | [`session`] | the state of client connections |
 //! | [`command`] | the command table and the handlers |
 //! | [`server`] | the listeners for clients and the admin port |
@@ -54,6 +55,7 @@ pub mod repair;
 pub mod coordinator;
 
 pub mod resp;
+pub mod lua;
 pub mod session;
 pub mod command;
 pub mod server;

@@ -124,11 +124,31 @@ pub struct Session {
     pub changed: Option<StorageKey>,
     /// The keys that must not have been touched by EXEC.
     pub watches: Arc<WatchList>,
+    /// Whether it runs the commands of a script.
+    pub is_script: bool,
 }
 
 impl Session {
     /// A fresh connection at `port` that may do everything; `authenticated` when no password is asked for.
     pub fn new(client: Entry, authenticated: bool) -> Session {
+        Session::with(client, (User::anybody(authenticated), authenticated), Arc::default(), ReadBudget::unlimited())
+    }
+
+    /// A session for a script of this connection, with the same user, database and quorums.
+    pub fn for_script(&self) -> Session {
+        let mut session =
+            Session::with(self.client.alias(), (self.user.clone(), true), self.acks.clone(), self.read_budget.clone());
+        session.swap_scope(self.scope());
+        (session.protocol, session.is_script) = (self.protocol, true);
+        session
+    }
+
+    fn with(
+        client: Entry,
+        (user, authenticated): (Arc<User>, bool),
+        acks: Arc<AckLog>,
+        read_budget: Arc<ReadBudget>,
+    ) -> Session {
         Session {
             port_kind: PortKind::Plain,
             cluster_session: ClusterSession::default(),
@@ -138,7 +158,7 @@ impl Session {
             r: None,
             w: None,
             protocol: Protocol::Resp2,
-            user: User::anybody(authenticated),
+            user,
             authenticated,
             replies: Replies::On,
             muted: false,
@@ -147,11 +167,12 @@ impl Session {
             subscriptions: Counts::default(),
             is_monitor: false,
             after: 0,
-            acks: Arc::new(AckLog::default()),
-            read_budget: ReadBudget::unlimited(),
+            acks,
+            read_budget,
             transaction: None,
             changed: None,
             watches: Arc::default(),
+            is_script: false,
         }
     }
 

@@ -62,10 +62,10 @@ enum Slot {
     Value,
 }
 
-/// Any command, as `HSET hash:{key} field:{digit} {value}`.
+/// Any command, as `HSET hash:{key} field:{digit} {value}`, or several that are separated by ` ; `.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command {
-    words: Vec<(String, Option<Slot>)>,
+    commands: Vec<Vec<(String, Option<Slot>)>>,
 }
 
 impl Command {
@@ -77,7 +77,7 @@ impl Command {
             let found = slots.iter().find_map(|(name, slot)| Some((word.strip_suffix(name)?, *slot)));
             found.map_or((word.to_owned(), None), |(text, slot)| (text.to_owned(), Some(slot)))
         };
-        Command { words: text.split_whitespace().map(word).collect() }
+        Command { commands: text.split(" ; ").map(|command| command.split_whitespace().map(word).collect()).collect() }
     }
 }
 
@@ -125,7 +125,11 @@ impl Batches {
                 None => self.next() % plan.keys,
             };
             if let Some(command) = &plan.command {
-                self.put_command(command, number, plan, out);
+                for (at, words) in command.commands.iter().enumerate() {
+                    let number = if at == 0 { number } else { self.next() % plan.keys };
+                    self.put_command(words, number, plan, out);
+                }
+                replies += command.commands.len() as u64 - 1;
                 replies += self.put_wait(plan, index + 1 == first + count, out);
                 continue;
             }
@@ -152,9 +156,9 @@ impl Batches {
         u64::from(waits)
     }
 
-    fn put_command(&mut self, command: &Command, number: u64, plan: &Plan, out: &mut Vec<u8>) {
-        out.extend_from_slice(format!("*{}\r\n", command.words.len()).as_bytes());
-        for (text, slot) in &command.words {
+    fn put_command(&mut self, words: &[(String, Option<Slot>)], number: u64, plan: &Plan, out: &mut Vec<u8>) {
+        out.extend_from_slice(format!("*{}\r\n", words.len()).as_bytes());
+        for (text, slot) in words {
             let bytes = match slot {
                 None => 0,
                 Some(Slot::Key) => 12,
@@ -256,6 +260,14 @@ mod tests {
         let text = String::from_utf8(out).unwrap();
         assert!(text.starts_with("*4\r\n$4\r\nZADD\r\n$16\r\nset:000000000041\r\n$6\r\n"), "{text}");
         assert!(text.lines().map(str::len).eq([2, 2, 4, 3, 16, 2, 6, 2, 3]), "{text}");
+    }
+
+    #[test]
+    fn each_of_several_commands_has_a_reply() {
+        let plan = Plan { command: Some(Command::read("MULTI ; GET {key} ; EXEC")), ..plan(Task::Set, Waits::Each, 1) };
+        let mut out = Vec::new();
+        assert_eq!(Batches::new(&plan, 7).fill(&plan, None, 0, 2, &mut out), 8);
+        assert_eq!(out.iter().filter(|byte| **byte == b'*').count(), 8);
     }
 
     #[test]

@@ -12,7 +12,8 @@
 //!
 //! `--command` is sent instead of `SET` and `GET`. At the end of an argument, `{key}` is replaced by a key's number,
 //! `{digit}` by one random digit, `{score}` by six random digits, and `{value}` by a value. Values are random text,
-//! unless `--values` names a file of concatenated values, each of `--value-bytes`, to choose from.
+//! unless `--values` names a file of concatenated values, each of `--value-bytes`, to choose from. Several commands are
+//! separated by ` ; `. They count as one request, and each gets a key of its own.
 //!
 //! Connections are assigned to the addresses round-robin. With `--routed`, which requires the addresses of a cluster
 //! view, each connection requests only the keys of its node. The tool prints one line of JSON to standard output with

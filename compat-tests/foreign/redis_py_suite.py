@@ -22,9 +22,11 @@ PLAIN = {
     "test_monitor": 6,
     "test_encoding": 11,
     "test_cluster": 28,
+    "test_scripting": 18,
+    "test_lock": 32,
 }
 # And how many by a cluster client, of so many nodes.
-CLUSTER = {"test_cluster": 275}
+CLUSTER = {"test_cluster": 275, "test_scripting": 18, "test_lock": 32}
 CLUSTER_NODES = 3
 # Marks of tests that need other servers than one Redis, or a cluster of them.
 OTHER_SERVERS = ["redismod", "ssl", "replica", "cp_integration", "multidb_integration"]

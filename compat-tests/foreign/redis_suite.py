@@ -31,6 +31,7 @@ FILES = {
     "unit/quit": (3, 3),
     "unit/querybuf": (2, 2),
     "unit/multi": (60, 53),
+    "unit/scripting": (154, 152),
     "unit/other": (22, 22),
     "unit/introspection": (28, 28),
     "unit/introspection-2": (43, 43),

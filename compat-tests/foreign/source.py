@@ -20,6 +20,10 @@ CHANGED = [
     ("unit/pubsubshard.tcl", '"pubsubshard external:skip"}} {\n    test "SPUBLISH/SSUBSCRIBE basics', '"pubsubshard"}} {\n    test "SPUBLISH/SSUBSCRIBE basics'),
     # Said before every file, and functions are no subject here: a server that does not know the command can be tested all the same.
     ("support/server.tcl", "\n    r function flush\n", "\n    catch {r function flush}\n"),
+    # Its first pass runs every script as a function, and Dynamis has none.
+    ("unit/scripting.tcl", "foreach is_eval {0 1} {", "foreach is_eval {1} {"),
+    # It reads the replication stream outside any test.
+    ("unit/scripting.tcl", '"scripting"}} {\n            set repl', '"scripting external:skip"}} {\n            set repl'),
     # They publish on one connection before they know that the other's request has been read: where connections are served side by
     # side, its replies must be waited for.
     *(

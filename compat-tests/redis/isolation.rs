@@ -1,7 +1,7 @@
-//! On a single node, `EXEC` and the commands that move data between keys are isolated, and survive a crash completely
-//! or not at all.
+//! `EXEC` and the commands that move data between keys are isolated, and survive a crash completely or not at all.
 
 use crate::harness::cluster::Cluster;
+use crate::harness::node::Node;
 use crate::harness::random::Random;
 use crate::harness::resp::{Connection, Value, request};
 use crate::harness::{info, wait};
@@ -31,9 +31,10 @@ fn exec(connection: &mut Connection, commands: &[impl AsRef<str>]) -> Value {
     try_exec(connection, commands).unwrap()
 }
 
-/// Runs `work` on several connections at once, and collects the results.
+/// Runs `work` on several connections at once, through all nodes, and collects the results.
 fn clients<T: Send>(cluster: &Cluster, work: impl Fn(usize, &mut Connection) -> T + Sync) -> Vec<T> {
-    let (work, connections) = (&work, (0..CLIENTS).map(|client| (client, cluster.connect(0))));
+    let (work, connections) =
+        (&work, (0..CLIENTS).map(|client| (client, cluster.connect(client % cluster.nodes.len()))));
     scope(|scope| {
         let threads: Vec<_> =
             connections.map(|(client, mut own)| scope.spawn(move || work(client, &mut own))).collect();
@@ -48,42 +49,56 @@ fn fill(connection: &mut Connection, command: &str, count: usize, member: impl F
     }
 }
 
+/// Runs a test on one node, and on five, where most keys are remote for two of them.
+fn on_each_size(test: impl Fn(&Cluster)) {
+    for nodes in [1, 5] {
+        test(&Cluster::start(nodes, &[]));
+    }
+}
+
 fn number(value: &Value) -> i64 {
     value.text().parse().unwrap()
 }
 
 #[test]
 fn watched_transfers_keep_their_total() {
-    let cluster = Cluster::single(&[]);
+    on_each_size(watched_transfers);
+}
+
+fn watched_transfers(cluster: &Cluster) {
     cluster.connect(0).done("MSET a 1000 b 1000 c 1000");
-    let transfers = clients(&cluster, |client, connection| {
+    let transfers = clients(cluster, |client, connection| {
         let (mut random, mut transfers) = (Random::new(client as u64), 0);
-        for _ in 0..300 {
+        for _ in 0..100 {
             let (from, to) = *random.pick(&[("a", "b"), ("b", "c"), ("c", "a")]);
             connection.done(&format!("WATCH {from} {to}"));
             let [have, had] = [from, to].map(|key| number(&connection.done(&format!("GET {key}"))));
             let reply = exec(connection, &[format!("SET {from} {}", have - 7), format!("SET {to} {}", had + 7)]);
             assert!(["nil", "[+OK, +OK]"].contains(&&*reply.to_string()), "{reply}");
             transfers += usize::from(reply != Value::Nil);
-            for balances in [exec(connection, &["GET a", "GET b", "GET c"]), connection.done("MGET a b c")] {
+            let plain = (cluster.nodes.len() == 1).then(|| connection.done("MGET a b c"));
+            for balances in plain.into_iter().chain([exec(connection, &["GET a", "GET b", "GET c"])]) {
                 assert_eq!(balances.items().iter().map(number).sum::<i64>(), 3000);
             }
         }
         transfers
     });
-    assert!(transfers.iter().sum::<usize>() > 100);
-    assert_eq!(info::number(&cluster, 0, "transactions_in_place"), 0);
+    assert!(transfers.iter().sum::<usize>() > 30);
+    assert_eq!(["transactions_in_place", "transactions_unisolated"].map(|name| info::total(cluster, name)), [0, 0]);
 }
 
 #[test]
 fn plain_writes_do_not_fall_between_the_commands_of_a_transaction() {
-    let cluster = Cluster::single(&[]);
+    on_each_size(pushes_beside_transactions);
+}
+
+fn pushes_beside_transactions(cluster: &Cluster) {
     fill(&mut cluster.connect(0), "RPUSH queue", PAGED, |job| format!("job-{job}"));
-    let taken = clients(&cluster, |client, connection| {
+    let taken = clients(cluster, |client, connection| {
         let mut taken = Vec::new();
-        for job in 0..300 {
+        for job in 0..100 {
             connection.done(&format!("LPUSH queue job-{client}-{job}"));
-            let reply = exec(connection, &["LRANGE queue 0 1", "LTRIM queue 2 -1"]);
+            let reply = exec(connection, &["LRANGE queue 0 3", "LTRIM queue 4 -1"]);
             taken.extend(reply.items()[0].items().iter().map(Value::text));
         }
         taken
@@ -91,27 +106,30 @@ fn plain_writes_do_not_fall_between_the_commands_of_a_transaction() {
     let mut taken = taken.concat();
     taken.sort_unstable();
     assert_eq!(cluster.connect(0).done("LLEN queue").integer(), 0);
-    assert_eq!(taken.len(), PAGED + CLIENTS * 300);
+    assert_eq!(taken.len(), PAGED + CLIENTS * 100);
     assert!(taken.windows(2).all(|pair| pair[0] != pair[1]), "a job was taken twice");
 }
 
 #[test]
 fn a_moved_member_is_always_in_exactly_one_key() {
-    let cluster = Cluster::single(&[]);
+    on_each_size(opposite_moves);
+}
+
+fn opposite_moves(cluster: &Cluster) {
     let mut connection = cluster.connect(0);
     fill(&mut connection, "RPUSH {list}a", PAGED, |job| format!("job-{job}"));
     connection.done("SADD {set}a member");
     connection.done("SET {string}a value");
-    clients(&cluster, |client, connection| {
+    clients(cluster, |client, connection| {
         let (from, to) = if client % 2 == 0 { ("a", "b") } else { ("b", "a") };
-        for _ in 0..200 {
+        for _ in 0..50 {
             connection.done(&format!("RPOPLPUSH {{list}}{from} {{list}}{to}"));
             connection.done(&format!("SMOVE {{set}}{from} {{set}}{to} member"));
             let renamed = connection.run(&format!("RENAME {{string}}{from} {{string}}{to}")).to_string();
             assert!(["+OK", "-ERR no such key"].contains(&&*renamed), "{renamed}");
             let lengths = exec(connection, &["LLEN {list}a", "LLEN {list}b"]);
             assert_eq!(lengths.items().iter().map(Value::integer).sum::<i64>(), PAGED as i64);
-            assert_eq!(connection.done("EXISTS {set}a {set}b {string}a {string}b").integer(), 2);
+            assert_eq!(exec(connection, &["EXISTS {set}a {set}b {string}a {string}b"]).to_string(), "[:2]");
         }
     });
 }
@@ -149,6 +167,11 @@ fn a_crash_leaves_each_transaction_complete_or_absent() {
 /// Database 0 gets each sequence as a transaction, and database 1 gets it as plain commands.
 #[test]
 fn a_workspace_treats_large_values_as_the_store_does() {
+    compare_with_plain_commands(1, 12);
+    compare_with_plain_commands(4, 4);
+}
+
+fn compare_with_plain_commands(nodes: usize, rounds: usize) {
     const COMMANDS: &str = "RPUSH l #,LPUSH l #,LPOP l 2,RPOP l,LSET l 3 #,LINSERT l BEFORE element-# x,LREM l 1 element-#,\
         LTRIM l 1 -2,LRANGE l 0 3,LLEN l,LMOVE l m LEFT RIGHT,HSET h field-# x,HDEL h field-#,HINCRBY h field-7 #,HLEN h,\
         HGET h field-7,ZADD z # member-#,ZINCRBY z 5 member-3,ZPOPMIN z,ZRANK z member-3,ZRANGE z 0 2 WITHSCORES,ZCARD z,\
@@ -158,7 +181,7 @@ fn a_workspace_treats_large_values_as_the_store_does() {
     const CONTENTS: [&str; 4] = ["LRANGE ? 0 -1", "HGETALL ?", "ZRANGE ? 0 -1 WITHSCORES", "GET ?"];
     const KEYS: [&str; 5] = ["l", "h", "z", "s", "m"];
     let (commands, rare): (Vec<_>, Vec<_>) = (COMMANDS.split(',').collect(), RARE.split(',').collect());
-    let (mut cluster, mut random) = (Cluster::single(&[]), Random::new(1));
+    let (mut cluster, mut random) = (Cluster::start(nodes, &[]), Random::new(nodes as u64));
     let connect = |cluster: &Cluster| {
         let mut connections = [cluster.connect(0), cluster.connect(0)];
         connections[1].done("SELECT 1");
@@ -169,7 +192,7 @@ fn a_workspace_treats_large_values_as_the_store_does() {
             KEYS.iter().flat_map(|key| CONTENTS.iter().chain(&["PEXPIRETIME ?"]).map(|read| read.replace('?', key)));
         reads.map(|read| connection.run(&read)).collect::<Vec<_>>()
     };
-    for round in 0..12 {
+    for round in 0..rounds {
         let [mut isolated, mut plain] = connect(&cluster);
         for connection in [&mut isolated, &mut plain] {
             connection.done("DEL l h z s m");
@@ -189,11 +212,53 @@ fn a_workspace_treats_large_values_as_the_store_does() {
             assert_eq!(exec(&mut isolated, &sequence), Value::Array(expected), "{sequence:?}");
         }
         if round % 4 == 3 {
-            cluster.nodes[0].kill9();
-            cluster.nodes[0].restart();
+            cluster.nodes.iter_mut().for_each(Node::kill9);
+            cluster.start_all();
         }
         let [isolated, plain] = connect(&cluster).each_mut().map(contents);
         assert!(isolated == plain, "the databases differ after round {round}");
+    }
+}
+
+#[test]
+fn one_client_wins_each_conditional_write_in_a_pipeline() {
+    let cluster = Cluster::start(3, &[]);
+    let won = clients(&cluster, |client, connection| {
+        let forms = |key| {
+            [format!("SET s{key} {client} PX 600000 NX"), format!("SETNX n{key} {client}"), format!("HSETNX h {key} x")]
+        };
+        let lines: Vec<String> = (0..300).flat_map(forms).collect();
+        connection
+            .write(&lines.iter().flat_map(|line| request(&line.split(' ').collect::<Vec<_>>())).collect::<Vec<u8>>())
+            .unwrap();
+        lines
+            .iter()
+            .map(|_| connection.receive().unwrap().to_string())
+            .filter(|reply| !["nil", ":0"].contains(&&**reply))
+            .count()
+    });
+    assert_eq!(won.iter().sum::<usize>(), 900);
+    assert!(info::total(&cluster, "transactions") < 900, "the commands of a pipeline did not share transactions");
+}
+
+#[test]
+fn without_a_majority_a_transaction_is_refused_unless_its_own_quorums_can_be_met() {
+    let mut cluster = Cluster::start(4, &[]);
+    cluster.set_policy(0, 1, "SLOPPY no");
+    let homes = cluster.homes(0, 0, "key");
+    let up = [homes[0], (0..4).find(|node| !homes.contains(node)).unwrap()];
+    homes[1..].iter().for_each(|home| cluster.nodes[*home].kill9());
+    cluster.wait_until_reachable(up[0], &[up[0].min(up[1]), up[0].max(up[1])]);
+    let mut connection = cluster.connect(up[0]);
+    assert_eq!(exec(&mut connection, &["SET key 1"]).to_string(), "[+OK]");
+    assert_eq!(info::number(&cluster, up[0], "transactions_unisolated"), 1);
+    assert!(connection.ask(&["EVAL", "return 1", "1", "key"]).error().starts_with("NOREPLICAS "));
+    connection.done("SELECT 1");
+    for refusal in [exec(&mut connection, &["SET key 1"]), connection.run("SET key 1 NX")] {
+        assert!(
+            refusal.error().contains("NOREPLICAS ") && refusal.error().contains("nothing was changed"),
+            "{refusal}"
+        );
     }
 }
 

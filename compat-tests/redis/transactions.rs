@@ -193,10 +193,8 @@ fn compare_and_set_at_one_node_loses_nothing() {
     assert_eq!(cluster.connect(0).done("GET n").text(), won.to_string());
 }
 
-/// Where a quorum is missed inside EXEC that command's error stands in its place, and the others run. Where the watched keys
-/// cannot be read, nothing runs.
 #[test]
-fn a_missed_quorum_is_told_in_its_place() {
+fn a_missed_quorum_aborts_a_transaction_unless_it_runs_as_plain_commands() {
     let mut cluster = Cluster::start(3, &[("sloppy", "no")]);
     cluster.set_policy(0, 1, "N 3 R 1 W 1 SLOPPY no");
     let mut connection = cluster.connect(0);
@@ -207,13 +205,13 @@ fn a_missed_quorum_is_told_in_its_place() {
     }
     cluster.wait_until_reachable(0, &[0]);
     let got = replies(&mut connection, &["MULTI", "SET l 1", "EXEC"]);
-    let start =
-        "-EXECABORT Transaction discarded because a watched key could not be read: NOREPLICAS Not enough good replicas";
+    let start = "-EXECABORT Transaction discarded because of: NOREPLICAS Not enough good replicas";
     assert!(got[2].starts_with(start) && got[2].contains("nothing was changed"), "{}", got[2]);
     assert!(connection.run("WATCH k").to_string().starts_with("-NOREPLICAS "));
     let got = replies(&mut connection, &["MULTI", "SET l 1", "EXEC"]);
-    assert!(got[2].starts_with("-EXECABORT Transaction discarded because a WATCH before it failed"), "{}", got[2]);
+    assert!(got[2].starts_with("-EXECABORT "), "{}", got[2]);
 
+    // The quorums of database 1 do not overlap, so these run as plain commands.
     let got =
         replies(&mut connection, &["MULTI", "SET k 2", "SELECT 1", "SET k 2", "GET k", "SELECT 0", "GET k", "EXEC"]);
     let refused =

@@ -5,6 +5,7 @@ use crate::counting::{AMOUNTS, Addition, COUNTERS};
 use crate::faults::Plan;
 use crate::gathering::{Gathered, SETS};
 use crate::resp::Value;
+use crate::serializability::{KEYS, Transaction};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::cell::{Cell, RefCell};
@@ -58,6 +59,8 @@ pub struct History {
     pub additions: RefCell<Vec<Addition>>,
     /// Everything that was to be put into sets.
     pub gathered: RefCell<Vec<Gathered>>,
+    /// Every transaction that was sent, and the plain commands on their keys.
+    pub transactions: RefCell<Vec<Transaction>>,
     /// Reads that were answered.
     pub reads: Cell<u64>,
     next_value: Cell<u64>,
@@ -79,13 +82,14 @@ impl History {
 
 /// Runs the clients of a plan until they are stopped.
 pub async fn run(plan: Rc<Plan>, history: Rc<History>) -> turmoil::Result {
-    for number in 0..plan.clients + plan.counting + plan.gathering {
+    for number in 0..plan.clients + plan.counting + plan.gathering + plan.transacting {
         history.running.set(history.running.get() + 1);
         let random = StdRng::seed_from_u64(plan.seed.wrapping_mul(1_000) + number as u64);
         let counts = (plan.clients..plan.clients + plan.counting).contains(&number);
-        let gathers = number >= plan.clients + plan.counting;
+        let transacts = number >= plan.clients + plan.counting + plan.gathering;
+        let gathers = number >= plan.clients + plan.counting && !transacts;
         let (plan, history) = (plan.clone(), history.clone());
-        let client = Client { plan, history, random, counts, gathers, at: None, contexts: Vec::new() };
+        let client = Client { plan, history, random, counts, gathers, transacts, at: None, contexts: Vec::new() };
         tokio::task::spawn_local(client.run());
     }
     while !history.is_over() {
@@ -102,6 +106,8 @@ struct Client {
     counts: bool,
     /// Whether it does nothing but put members into sets and take them out.
     gathers: bool,
+    /// Whether it does nothing but run transactions, and plain commands on their keys.
+    transacts: bool,
     at: Option<(usize, Connection)>,
     /// Contexts it was given and has not used: key, context.
     contexts: Vec<(String, String)>,
@@ -112,6 +118,8 @@ impl Client {
         while !self.history.stopped.get() {
             if self.counts {
                 self.count().await;
+            } else if self.transacts {
+                self.transact().await;
             } else if self.gathers {
                 self.gather().await;
             } else {
@@ -184,6 +192,27 @@ impl Client {
         if at.is_multiple_of(3) {
             // Longer than any run, and now and then shorter than before.
             self.ask(&words(&["EXPIRE", &key, if at.is_multiple_of(5) { "100000" } else { "200000" }])).await;
+        }
+    }
+
+    /// Reads some keys and appends a new token to some of them, in a transaction or with one plain command.
+    async fn transact(&mut self) {
+        let is_plain = self.random.random_bool(0.3);
+        let (count, writes) =
+            (if is_plain { 1 } else { self.random.random_range(1..=3) }, self.random.random_bool(0.75));
+        let keys: BTreeSet<&str> = (0..count).map(|_| KEYS[self.random.random_range(0..KEYS.len())]).collect();
+        let mut transaction = Transaction::new(self.new_value(), is_plain, now_ms());
+        for key in keys {
+            transaction.add(key, writes && self.random.random_bool(0.8));
+        }
+        let (commands, at) = (transaction.commands(), self.history.transactions.borrow().len());
+        self.history.transactions.borrow_mut().push(transaction);
+        let asked = self.ask_all(&commands).await;
+        let transaction = &mut self.history.transactions.borrow_mut()[at];
+        match asked {
+            Asked::Replied(_, reply) => transaction.end(reply, now_ms()),
+            Asked::NotSent => transaction.outcome = Outcome::Refused("not sent".to_owned()),
+            Asked::NoReply(_) => {}
         }
     }
 
@@ -303,6 +332,10 @@ impl Client {
     }
 
     async fn ask(&mut self, words: &[String]) -> Asked {
+        self.ask_all(&[words.to_vec()]).await
+    }
+
+    async fn ask_all(&mut self, commands: &[Vec<String>]) -> Asked {
         let (node, mut connection) = match self.at.take() {
             Some(at) => at,
             None => {
@@ -314,7 +347,7 @@ impl Client {
                 }
             }
         };
-        match timeout(PATIENCE, connection.ask(words)).await {
+        match timeout(PATIENCE, connection.ask_all(commands)).await {
             Ok(Ok(reply)) => {
                 self.at = Some((node, connection));
                 Asked::Replied(node, reply)

@@ -30,7 +30,6 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::NewMemberHasOwnExpiry, an_addition_under_an_expiry_that_one_home_alone_has),
     (Mutation::ExpiryOutlivesKey, a_key_that_is_deleted_and_written_anew),
     (Mutation::ExpiryAlwaysLazy, a_home_in_whose_copy_a_sliding_expiry_passes),
-    (Mutation::RenameDeletesUnread, additions_during_a_rename),
     (Mutation::NewestMemberAlone, a_removal_that_has_seen_the_newer_of_two_values),
 ];
 
@@ -256,23 +255,6 @@ fn a_home_in_whose_copy_a_sliding_expiry_passes() -> Result<(), String> {
         ],
         "a b c d e f g h i",
     )
-}
-
-/// R = W = 2. Each addition comes a little later than the last.
-fn additions_during_a_rename() -> Result<(), String> {
-    let mut run = three(&[])?;
-    for delay_ms in (0..120).step_by(3) {
-        let (from, to) = (format!("from{delay_ms}"), format!("to{delay_ms}"));
-        run.ask(A, &["HSET", &from, "g", "1"])?;
-        let renamed = run.send(A, &["RENAME", &from, &to]);
-        run.pass(delay_ms)?;
-        run.ask(A, &["HSET", &from, "f", "1"])?;
-        run.reply(&renamed)?;
-        if ![fields(&mut run, A, &from)?, fields(&mut run, A, &to)?].concat().iter().any(|name| name == "f") {
-            return Err(format!("an acknowledged field is neither in {from} nor in {to}"));
-        }
-    }
-    Ok(())
 }
 
 fn a_removal_that_has_seen_the_newer_of_two_values() -> Result<(), String> {

@@ -19,7 +19,19 @@ impl Connection {
 
     /// Sends a command and waits for its reply.
     pub async fn ask(&mut self, words: &[String]) -> Result<Value> {
-        self.stream.write_all(&request(words)).await?;
+        self.ask_all(&[words.to_vec()]).await
+    }
+
+    /// Sends commands as one pipeline, and returns the reply to the last.
+    pub async fn ask_all(&mut self, commands: &[Vec<String>]) -> Result<Value> {
+        self.stream.write_all(&commands.iter().flat_map(|words| request(words)).collect::<Vec<u8>>()).await?;
+        for _ in 1..commands.len() {
+            self.receive().await?;
+        }
+        self.receive().await
+    }
+
+    async fn receive(&mut self) -> Result<Value> {
         loop {
             if let Some(reply) = self.take_reply() {
                 return Ok(reply);

@@ -21,6 +21,9 @@ const COUNTING_EACH: u64 = 8;
 /// The same for sets.
 const GATHERING_EACH: u64 = 8;
 
+/// The same for transactions.
+const TRANSACTING_EACH: u64 = 8;
+
 /// One in so many has machines forget what they have counted; clients count there, too.
 const FORGETTING_COUNTS_EACH: u64 = 4 * COUNTING_EACH;
 
@@ -88,6 +91,8 @@ pub struct Plan {
     pub counting: usize,
     /// How many more put members into sets and take them out.
     pub gathering: usize,
+    /// How many more run transactions.
+    pub transacting: usize,
     /// How many of a hundred of their writes are `DYN.SET` without a context, beside what they do anyway.
     pub blind: u32,
     /// How many of a hundred of their requests are `SET`s and `DEL`s, half each, beside what they do anyway.
@@ -121,6 +126,7 @@ impl Plan {
             // Some runs count; the others are as they would be without.
             counting: if seed % COUNTING_EACH == COUNTING_EACH - 1 { 3 } else { 0 },
             gathering: if seed % GATHERING_EACH == GATHERING_EACH - 3 { 3 } else { 0 },
+            transacting: if has_transactions(seed) { 6 } else { 0 },
             blind: 0,
             deletes: 0,
             exchange_ms: pick(random, &[500, 500, 2_500]),
@@ -132,6 +138,18 @@ impl Plan {
             moves: Vec::new(),
         };
         match random.random_range(0..10) {
+            // Transactions promise nothing after a power cut that loses their log, nor if they fall back to plain commands.
+            _ if has_transactions(seed) => {
+                (plan.clients, plan.appendfsync, plan.sloppy) = (1, "always", false);
+                match random.random_range(0..6) {
+                    0 => return Plan { doubled: 0, ..plan },
+                    1 => {
+                        plan.cut(random);
+                        plan.end(random, 5_000);
+                    }
+                    _ => plan.interrupt(random),
+                }
+            }
             // A machine forgets what it counted, and counts on before anybody has told it.
             _ if seed % FORGETTING_COUNTS_EACH == FORGETTING_COUNTS_EACH - 1 => {
                 (plan.nodes, plan.appendfsync, plan.exchange_ms) = (3, "everysec", 15_000);
@@ -234,6 +252,38 @@ impl Plan {
         }
     }
 
+    /// Many short crashes and network faults, so that some hit a transaction between two of its rounds.
+    fn interrupt(&mut self, random: &mut StdRng) {
+        let (mut at_ms, mut up_at_ms) = (random.random_range(300..1_000), vec![0; self.nodes]);
+        while at_ms < self.load_ms {
+            let ((a, b), until_ms) = (self.pair(random), at_ms + random.random_range(100..1_500));
+            let fault = match random.random_range(0..5) {
+                0 => Fault::Cut(a, b),
+                1 => Fault::CutOneWay(a, b),
+                2 => Fault::Split(vec![a]),
+                _ => Fault::Hold(a, b),
+            };
+            self.faults.push(Planned { at_ms, until_ms, fault });
+            let mut crash_ms = random.random_range(at_ms..until_ms);
+            let (first, count) = (random.random_range(0..self.nodes), pick(random, &[0, 1, 1, 2, 3]));
+            for node in (first..first + count).map(|node| node % self.nodes) {
+                let back_ms = crash_ms + random.random_range(20..300);
+                // A machine cannot be killed while its node starts.
+                if crash_ms < up_at_ms[node] {
+                    continue;
+                }
+                up_at_ms[node] = back_ms + 700;
+                self.faults.push(Planned {
+                    at_ms: crash_ms,
+                    until_ms: back_ms,
+                    fault: Fault::Down(node, End::Crashed(0.0)),
+                });
+                crash_ms += random.random_range(0..10);
+            }
+            at_ms = until_ms.max(crash_ms + 300) + random.random_range(300..1_200);
+        }
+    }
+
     /// Ends of nodes, which are away for at most so long.
     fn end(&mut self, random: &mut StdRng, away_ms_max: u64) {
         let mut at_ms = random.random_range(500..4_000);
@@ -283,6 +333,11 @@ impl Plan {
         let members = random.random_range(1..1u32 << (self.nodes - 1));
         (0..self.nodes).filter(|node| members >> node & 1 == 1).collect()
     }
+}
+
+/// Whether a seed has clients that run transactions.
+pub fn has_transactions(seed: u64) -> bool {
+    seed % TRANSACTING_EACH == TRANSACTING_EACH / 2
 }
 
 fn pick<T: Copy>(random: &mut StdRng, choices: &[T]) -> T {

@@ -9,6 +9,7 @@
 //! |---|---|
 //! | `SIMULATION_SEED` | runs only this seed |
 //! | `SIMULATION_SEEDS` | the number of seeds to run, starting at 0 or at `SIMULATION_FROM` |
+//! | `SIMULATION_TRANSACTIONS` | if set, runs only those of the seeds that have transactions |
 //! | `SIMULATION_SECONDS` | keeps running new seeds for this many seconds |
 //! | `DYNAMIS_MUTATION` | deliberately breaks a rule; the value names a `Mutation` |
 //! | `SIMULATION_LOG` | a filter such as `debug`; prints the nodes' logs with node names and the simulated time |
@@ -29,6 +30,8 @@ mod moves;
 mod resp;
 mod ring_histories;
 mod run;
+mod serializability;
+mod transaction_histories;
 
 use dynamis::domain::fault_injection::Mutation;
 use faults::Plan;
@@ -135,6 +138,9 @@ fn hold_all(
             if !goes_on(seed) {
                 return;
             }
+            if std::env::var_os("SIMULATION_TRANSACTIONS").is_some() && !faults::has_transactions(seed) {
+                continue;
+            }
             let result = hold(seed, mutation);
             let mut tally = tally.lock().unwrap();
             match result {
@@ -226,7 +232,11 @@ fn is_noticed_by_others(mutation: Mutation) -> bool {
 }
 
 fn written_by_hand() -> impl Iterator<Item = &'static (Mutation, histories::History)> {
-    histories::HISTORIES.iter().chain(ring_histories::HISTORIES).chain(collection_histories::HISTORIES)
+    histories::HISTORIES
+        .iter()
+        .chain(ring_histories::HISTORIES)
+        .chain(collection_histories::HISTORIES)
+        .chain(transaction_histories::HISTORIES)
 }
 
 /// The same for rules that random histories hardly ever need. `DYNAMIS_MUTATION` names the only one that is looked at.

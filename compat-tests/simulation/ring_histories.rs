@@ -26,6 +26,7 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::DropDesiredState, who_was_asked_dies),
     (Mutation::CancelLate, a_change_is_taken_back_after_the_switch),
     (Mutation::WriteToOneRing, two_old_homes_have_not_heard_of_the_switch),
+    (Mutation::LocksInOneRing, each_ring_has_a_majority_of_its_own),
     (Mutation::ReadOnceCopied, a_change_is_taken_back_and_a_reader_does_not_hear),
     (Mutation::KnowsTooEarly, a_write_takes_longer_than_the_ring_is_old),
     (Mutation::ReadWhileCopying, an_old_home_reads_with_one_that_has_copied_nothing),
@@ -284,6 +285,29 @@ fn a_change_is_taken_back_after_the_switch() -> Result<(), String> {
 /// Two of three old homes still read by the old ring, and can reach nobody else. What is written to new homes alone is hidden from
 /// them: also once those who know of the switch are done with the old ring.
 fn two_old_homes_have_not_heard_of_the_switch() -> Result<(), String> {
+    let (mut run, key, [heavy, unaware]) = cut_at_the_switch()?;
+    if set(&mut run, heavy, &key, "new")? {
+        shows(&mut run, unaware, &key, Some("new"))?;
+    }
+    Ok(())
+}
+
+/// After the same cut, a transaction on each side would replace the same value.
+fn each_ring_has_a_majority_of_its_own() -> Result<(), String> {
+    let (mut run, key, sides) = cut_at_the_switch()?;
+    let commands = [&["MULTI"][..], &["GETSET", &key, "new"], &["EXEC"]]
+        .map(|words| words.iter().map(|word| (*word).to_owned()).collect());
+    let replies = sides.map(|node| run.send_all(node, commands.to_vec())).map(|reply| run.reply(&reply));
+    match replies {
+        [Ok(Value::Array(one)), Ok(Value::Array(other))] if one == other => {
+            Err(format!("two transactions have read {one:?}"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the run, a key, one of its new homes that knows of the switch, and an old one that does not.
+fn cut_at_the_switch() -> Result<(Run, String, [usize; 2]), String> {
     let (mut run, heavy) = (filled(5, &[])?, 0);
     let gained = gained(&run, heavy);
     weigh(&mut run, heavy, HEAVY)?;
@@ -297,10 +321,7 @@ fn two_old_homes_have_not_heard_of_the_switch() -> Result<(), String> {
     let Some((key, unaware)) = gained.iter().find_map(unaware) else { return no_such_key() };
     run.begin(&Fault::Split(unaware.clone()));
     run.pass(3_000)?;
-    if set(&mut run, heavy, &key, "new")? {
-        shows(&mut run, unaware[0], &key, Some("new"))?;
-    }
-    Ok(())
+    Ok((run, key, [heavy, unaware[0]]))
 }
 
 /// All is copied, and nobody has voted about the switch yet. The reader and the new home are cut off; the others take the change

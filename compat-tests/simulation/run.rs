@@ -7,7 +7,7 @@ use crate::faults::{CLIENTS, End, Fault, Plan};
 use crate::machine::{Machine, name};
 use crate::moves::{self, Asked, Move};
 use crate::resp::Value;
-use crate::{counting, gathering};
+use crate::{counting, gathering, serializability};
 use dynamis::domain::fault_injection::{Mutation, mutate};
 use dynamis::domain::key::StorageKey;
 use dynamis::runtime::env::simulation;
@@ -160,7 +160,8 @@ impl Run {
             run.history.is_over().then_some(()).ok_or_else(String::new)
         })?;
         let (keys, counters) = (self.keys(), self.counters());
-        let all: Vec<StorageKey> = keys.iter().chain(&counters).chain(&self.sets()).cloned().collect();
+        let all: Vec<StorageKey> =
+            keys.iter().chain(&counters).chain(&self.sets()).chain(&self.transacted()).cloned().collect();
         let healed_at_ms = self.now_ms;
         self.until(HEALED_MS_MAX, "not all homes came to hold the same", |run| {
             checker::unsettled(&run.machines, &all).map_or(Ok(()), Err)
@@ -219,6 +220,11 @@ impl Run {
         names.map(|name| StorageKey::new(0, name.as_bytes()).expect("a short name")).collect()
     }
 
+    fn transacted(&self) -> Vec<StorageKey> {
+        let names = serializability::KEYS.iter().filter(|_| self.plan.transacting > 0);
+        names.map(|name| StorageKey::new(0, name.as_bytes()).expect("a short name")).collect()
+    }
+
     /// Lets so much time go by.
     pub fn pass(&mut self, ms: u64) -> Result<(), String> {
         let until_ms = self.now_ms + ms;
@@ -230,11 +236,16 @@ impl Run {
 
     /// Sends a command, by a client of its own, and waits for nothing.
     pub fn send(&mut self, node: usize, words: &[&str]) -> Awaited {
+        self.send_all(node, vec![words.iter().map(|word| (*word).to_owned()).collect()])
+    }
+
+    /// The same for a pipeline. The reply is that to its last command.
+    pub fn send_all(&mut self, node: usize, commands: Vec<Vec<String>>) -> Awaited {
         self.commands += 1;
         let reply = Awaited::default();
-        let (told, words) = (reply.clone(), words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>());
+        let told = reply.clone();
         self.sim.client(format!("client{}", self.commands), async move {
-            let asked = async { Connection::open((name(node), PORT)).await?.ask(&words).await };
+            let asked = async { Connection::open((name(node), PORT)).await?.ask_all(&commands).await };
             *told.borrow_mut() = Some(asked.await.unwrap_or_else(|error| Value::Error(format!("no reply: {error}"))));
             Ok(())
         });
@@ -433,6 +444,11 @@ impl Run {
         faults.extend(counting::faults(&counted, &self.history.additions.borrow()));
         let sets = checker::copies(&self.machines, &self.sets());
         faults.extend(gathering::faults(&sets, &self.history.gathered.borrow()));
+        let (transacted, is_healthy) = (
+            checker::copies(&self.machines, &self.transacted()),
+            self.plan.faults.is_empty() && self.plan.moves.is_empty(),
+        );
+        faults.extend(serializability::faults(&transacted, &self.history.transactions.borrow(), is_healthy));
         faults.extend(checker::wrong_sums(&self.machines));
         if faults.is_empty() { Ok(()) } else { Err(faults.join("\n\n")) }
     }
@@ -453,7 +469,15 @@ impl Run {
         let additions = self.history.additions.borrow();
         additions.iter().for_each(|addition| format!("{addition:?}").hash(&mut hash));
         self.history.gathered.borrow().iter().for_each(|one| format!("{one:?}").hash(&mut hash));
-        let all = || writes.iter().map(|write| &write.outcome).chain(additions.iter().map(|added| &added.outcome));
+        let transactions = self.history.transactions.borrow();
+        transactions.iter().for_each(|one| format!("{one:?}").hash(&mut hash));
+        let all = || {
+            writes
+                .iter()
+                .map(|write| &write.outcome)
+                .chain(additions.iter().map(|added| &added.outcome))
+                .chain(transactions.iter().map(|one| &one.outcome))
+        };
         let ended = |wanted: fn(&clients::Outcome) -> bool| all().filter(|outcome| wanted(outcome)).count();
         Summary {
             digest: hash.finish(),

@@ -235,7 +235,7 @@ pub fn log(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let now_ms = context.now_ms;
     let shown = |entry: &log::Entry| {
         let age_s = now_ms.saturating_sub(entry.at_ms) as f64 / 1000.0;
-        let context = if entry.refused.in_transaction { "multi" } else { "toplevel" };
+        let context = entry.refused.context;
         Reply::Map(vec![
             (Reply::text("count"), Reply::Integer(entry.count as i64)),
             (Reply::text("reason"), Reply::text(entry.refused.reason.name())),

@@ -127,7 +127,7 @@ fn told(context: &CommandContext, command: &Bytes, refusal: Refusal) -> Reply {
     };
     let refused = Refused {
         reason: Reason::Auth,
-        in_transaction: context.session.transaction.is_some(),
+        context: if context.session.transaction.is_some() { "multi" } else { "toplevel" },
         object: command.to_vec(),
         user: super::text(&name).into_owned(),
     };

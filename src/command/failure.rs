@@ -15,8 +15,9 @@
 //!
 //! A failed read changes nothing, so it never returns `NOQUORUM`. No error contains a line break.
 
+use crate::coordinator::request::chunked_write::WHOLE_MEMBERS_MAX;
 use crate::coordinator::request::oversized::SENT_BYTES_MAX;
-use crate::coordinator::transaction::locks::WAIT_MAX;
+use crate::coordinator::transaction::open::{WORKSPACE_BYTES_MAX, WORKSPACE_KEYS_MAX};
 use crate::domain::key::KeyTooLong;
 use crate::dynamo::message::operation::Failure;
 use crate::membership::NotDone;
@@ -122,6 +123,8 @@ fn prefix(failure: &Failure, too_few: &'static str) -> &'static str {
     match failure {
         Failure::NoReplicas { .. } | Failure::ReadShort { .. } | Failure::DataLost { .. } => too_few,
         Failure::WriteUnsure { .. } | Failure::ForwardLost | Failure::NotHome | Failure::InPart(_) => too_few,
+        Failure::Aborted | Failure::InDoubt => too_few,
+        Failure::TransactionTooLarge | Failure::OutdatedNode(_) | Failure::ScriptStopped => "ERR",
         Failure::ClockSpent | Failure::Storage(_) => "MISCONF",
         Failure::SiblingsFull { .. } | Failure::ContextFull { .. } => "ERR",
         Failure::ContextFromFuture | Failure::Damaged | Failure::RacedOut => "ERR",
@@ -145,7 +148,15 @@ fn known(failure: &Failure) -> String {
         Failure::DataLost { slots } => {
             format!("data was lost in slots {slots}, and no complete replica remains to restore it")
         }
-        Failure::Busy => format!("transactions have held a key of this request for {} seconds", WAIT_MAX.as_secs()),
+        Failure::Busy => "another transaction has held a key of this request for too long".to_owned(),
+        Failure::Aborted => "the transaction was aborted because a node failed or was too slow".to_owned(),
+        Failure::OutdatedNode(address) => format!("the node at {address} runs an older release, which has no scripts"),
+        Failure::ScriptStopped => "a script in this transaction was killed or exceeded a limit".to_owned(),
+        Failure::InDoubt => "too few home nodes confirmed the transaction in time".to_owned(),
+        Failure::TransactionTooLarge => format!(
+            "a script may write at most {} MiB, use {WORKSPACE_KEYS_MAX} keys and store {WHOLE_MEMBERS_MAX} members at once",
+            WORKSPACE_BYTES_MAX >> 20
+        ),
         Failure::RacedOut => "the key changed too often while this command ran".to_owned(),
         Failure::SiblingsFull { limit } => {
             format!("the key holds {limit} concurrent values, the most that max-siblings allows")
@@ -174,6 +185,7 @@ fn in_doubt(failure: &Failure) -> Option<&'static str> {
     match failure {
         Failure::WriteUnsure { .. } => Some("the write may still take effect"),
         Failure::ForwardLost => Some("the write may or may not have taken effect"),
+        Failure::InDoubt => Some("it takes effect completely or not at all"),
         Failure::InPart(_) => Some("the destination may hold only some of the members"),
         _ => None,
     }
@@ -196,8 +208,12 @@ fn advice(failure: &Failure) -> &'static str {
         }
         Failure::Storage(_) => "write through another node, and check this node's disk and log",
         Failure::Damaged => "try again when the other nodes are up, and check this node's disk and log",
-        Failure::NotHome | Failure::RacedOut => "try again in a moment",
-        Failure::Busy => "try again, and look for slow commands in SLOWLOG",
+        Failure::InDoubt => "read its keys before repeating it, and check the nodes with DYN.MEMBERS",
+        Failure::OutdatedNode(_) => "finish the upgrade first",
+        Failure::ScriptStopped => "run the script outside MULTI to see its own error",
+        Failure::TransactionTooLarge => "split the work into several scripts",
+        Failure::NotHome | Failure::RacedOut | Failure::Aborted => "try again in a moment",
+        Failure::Busy => "try again; DYN.EXPLAIN shows who holds a key, and SCRIPT KILL stops a script",
         Failure::InPart(_) => "delete the destination and repeat the command",
         Failure::NotInteger | Failure::Overflow | Failure::WrongType => "check the value",
         Failure::CollectionFull { .. } => "spread it over several keys",

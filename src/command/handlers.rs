@@ -10,7 +10,7 @@ use super::run::collection;
 use super::step::Step;
 use super::string::{bits, counters, lcs, strings, substrings};
 use super::table::{Entry, table};
-use super::{CommandContext, acl, cluster, connection, dynamis};
+use super::{CommandContext, acl, cluster, connection, dynamis, script};
 use bytes::Bytes;
 use std::sync::LazyLock;
 
@@ -176,6 +176,15 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("memory|usage", memory::usage),
     ("module|help", module::help),
     ("module|list", module::list),
+    ("eval", script::eval),
+    ("eval_ro", script::eval),
+    ("evalsha", script::eval),
+    ("evalsha_ro", script::eval),
+    ("script|exists", script::exists),
+    ("script|flush", script::flush),
+    ("script|help", script::help),
+    ("script|kill", script::kill),
+    ("script|load", script::load),
     ("function|flush", function::flush),
     ("function|help", function::help),
     // acl

@@ -34,6 +34,7 @@ mod keys;
 mod list;
 mod pubsub;
 mod scan;
+mod scripting;
 mod server;
 mod set;
 mod sorted_set;
@@ -103,6 +104,7 @@ const GROUPS: &[&[Command]] = &[
     upkeep::COMMANDS,
     cluster::COMMANDS,
     transactions::COMMANDS,
+    scripting::COMMANDS,
     dynamis::COMMANDS,
     hash::COMMANDS,
     set::COMMANDS,

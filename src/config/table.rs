@@ -203,6 +203,9 @@ settings! {
              fails over sooner when a node hangs, but a node that only stalls for this long may then run a command at \
              the same time as its successor. Keep it above four times the round-trip time between nodes. A write \
              never waits for more than half of request-timeout-ms. Use the same value on every node.";
+        script_timeout_ms("script-timeout-ms"): u64 = "30000", "ms", Range::Between(100, 86_400_000), mutable,
+            "How long a Lua script may run before it is stopped. It then returns an error and changes nothing. A script \
+             holds its keys for as long as it runs, and SCRIPT KILL stops it sooner.";
         hedge_percentile("hedge-percentile"): u8 = "99", "%", Range::Between(0, 99), mutable,
             "The latency percentile at which a read is hedged; 0 disables hedging. If a replica responds more slowly \
              than this percentile of the last few seconds' responses, the read is also sent to the next replica, and \

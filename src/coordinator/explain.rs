@@ -23,6 +23,8 @@ pub struct Explanation {
     pub partition: u16,
     /// In preference order.
     pub replicas: Vec<ReplicaView>,
+    /// The id of the node whose transaction holds the key.
+    pub locked_by: Option<String>,
 }
 
 /// One node's copy.
@@ -81,7 +83,10 @@ impl Coordinator {
                 answer,
             }
         });
-        Explanation { slot: key.token().slot(), partition: partition.0, replicas: replicas.collect() }
+        let replicas = replicas.collect();
+        let id = |tag| view.index_of_tag(tag).map_or_else(|| tag.to_string(), |at| view.nodes[at].id.to_string());
+        let locked_by = self.lock_holder(&view, &key).await.map(id);
+        Explanation { slot: key.token().slot(), partition: partition.0, replicas, locked_by }
     }
 
     /// How many of a key's homes hold a write, and how many homes there are.

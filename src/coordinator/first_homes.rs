@@ -215,7 +215,7 @@ impl FirstHomes {
         let view = self.membership.view();
         let node = &view.nodes[view.index_of_tag(to)?];
         let link = node.link.as_ref()?;
-        if !link.hello()?.answers_probes() {
+        if !link.hello()?.is_current() {
             // Release 36286b7 runs whatever it is sent, so it needs no lease and cannot grant one.
             let status = Status { ring: probe.status.ring, is_available: node.is_in_service(), ..Status::default() };
             return Some(ProbeReply { status, is_granted: true });

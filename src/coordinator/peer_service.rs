@@ -4,9 +4,10 @@ mod stale_copy;
 
 use super::Coordinator;
 use super::request::route;
+use super::transaction::calls::homes_of;
 use crate::domain::causality::NodeId;
 use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::domain::key::StorageKey;
+use crate::domain::key::{StorageKey, Token};
 use crate::domain::ring_config::Phase;
 use crate::dynamo::message::control::{Control, Refusal};
 use crate::dynamo::message::data::{self, read_requests};
@@ -19,6 +20,7 @@ use crate::dynamo::message::probe::Probe;
 use crate::dynamo::message::publish::{Published, Survey, surveyed_body};
 use crate::dynamo::message::rebuild::RebuildRequest;
 use crate::dynamo::message::reconcile::ReconcileRequest;
+use crate::dynamo::message::transaction;
 use crate::peer::handshake::Hello;
 use crate::peer::listener::{Responder, Service};
 use crate::repair::exchange::serve;
@@ -49,8 +51,15 @@ impl Service for PeerService {
     }
 
     fn tell(&self, from: NodeId, body: Bytes) {
-        if let (Some(coordinator), Some(&CONTROL)) = (self.0.get(), body.first()) {
-            control(coordinator, from, &body, Box::new(drop));
+        let Some(coordinator) = self.0.get() else { return };
+        match &body[..] {
+            [CONTROL, ..] => control(coordinator, from, &body, Box::new(drop)),
+            [DATA, kind, rest @ ..] if *kind == RequestKind::Transaction as u8 => {
+                transaction::decode(rest)
+                    .into_iter()
+                    .for_each(|told| coordinator.serve_transaction(told, Box::new(drop)));
+            }
+            _ => {}
         }
     }
 
@@ -93,7 +102,7 @@ fn not_yet(body: &Bytes, answer: Responder) {
             }
         }
         // There is nothing to count, list, compare or copy yet.
-        Some(RequestKind::Probe) => answer.send(Vec::new()),
+        Some(RequestKind::Probe | RequestKind::Transaction | RequestKind::Script) => answer.send(Vec::new()),
         Some(RequestKind::Count | RequestKind::Keys | RequestKind::Reconcile | RequestKind::Rebuild) => {
             answer.send(Vec::new())
         }
@@ -112,6 +121,31 @@ fn control(coordinator: &Coordinator, from: NodeId, body: &[u8], answer: crate::
             tracing::warn!(%from, %error, "ignored an unreadable control message from a peer; check whether that node runs another release")
         }
     }
+}
+
+/// A coordinator that is a home node has waited for its own locks. The reads of any other node wait here.
+fn replicate_when_unlocked(
+    coordinator: Arc<Coordinator>,
+    from: NodeId,
+    requests: Vec<data::Request>,
+    are_puts: bool,
+    answer: Responder,
+) {
+    if !coordinator.locks.are_in_use() || is_broken(Mutation::PlainReadIgnoresLock) {
+        return replicate(&coordinator, requests, are_puts, answer);
+    }
+    let view = coordinator.view();
+    let is_home = |key| homes_of(&view, key).all().any(|home| view.nodes[usize::from(home)].id == from);
+    let reads = requests.iter().filter(|request| matches!(request, data::Request::Read { .. }));
+    let keys: Vec<Token> = reads.map(data::Request::key).filter(|key| !is_home(key)).map(StorageKey::token).collect();
+    if let Some(_pass) = coordinator.locks.try_pass(keys.iter().copied()) {
+        return replicate(&coordinator, requests, are_puts, answer);
+    }
+    let epoch = coordinator.replica.in_flight.enter();
+    spawn(async move {
+        let (_epoch, _pass) = (epoch, coordinator.locks.pass_or_overtake(keys).await);
+        replicate(&coordinator, requests, are_puts, answer);
+    });
 }
 
 fn replicate(coordinator: &Arc<Coordinator>, requests: Vec<data::Request>, are_puts: bool, answer: Responder) {
@@ -184,7 +218,7 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
     let read = match question {
         Some(RequestKind::Replicate | RequestKind::Put) => {
             let are_puts = question == Some(RequestKind::Put);
-            read_requests(&rest).map(|requests| replicate(&coordinator, requests, are_puts, answer))
+            read_requests(&rest).map(|requests| replicate_when_unlocked(coordinator, from, requests, are_puts, answer))
         }
         Some(RequestKind::Forward) => forward::read_request(&rest).map(|operations| {
             // What they have seen was read by the asker: from here on it is under way here.
@@ -245,6 +279,16 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
         Some(RequestKind::Subscriptions) => Survey::read(&rest).map(|survey| {
             spawn(async move { answer.send(surveyed_body(&coordinator.survey_here(&survey))) });
         }),
+        Some(RequestKind::Transaction) => {
+            let request = transaction::decode(&rest).ok_or(Damaged::Malformed("step of a transaction"));
+            let respond = move |response| answer.send(transaction::encode(&response));
+            request.map(|request| coordinator.serve_transaction(request, Box::new(respond)))
+        }
+        Some(RequestKind::Script) => {
+            let request = transaction::decode(&rest).ok_or(Damaged::Malformed("request about scripts"));
+            request
+                .map(|request| answer.send(coordinator.scripts.get().map(|serve| serve(request)).unwrap_or_default()))
+        }
         None => Err(Damaged::Malformed("question")),
     };
     if let Err(damage) = read {

@@ -12,6 +12,8 @@
 mod subscribers;
 
 use super::Coordinator;
+use super::request::acks::AckLog;
+use super::transaction::open::Received;
 use crate::dynamo::message::publish::{Published, Subscribed, Survey, read_surveyed};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -41,7 +43,7 @@ impl Coordinator {
     }
 
     /// Sends a message to the subscribers of all nodes that can be reached; then tells how many received it.
-    pub fn publish(&self, published: &Published) -> Pin<Box<dyn Future<Output = u64> + Send>> {
+    pub fn publish(&self, published: &Published) -> Received {
         let here = self.publish_here(published);
         let answers = self.ask_others(|| published.body());
         Box::pin(async move {
@@ -52,6 +54,21 @@ impl Coordinator {
             }
             received
         })
+    }
+
+    /// As [`Coordinator::publish`], but a transaction that may still abort keeps the message until it has committed.
+    pub fn publish_after_commit(&self, acks: Option<&AckLog>, published: Published) -> Received {
+        let Some(open) = self.open_transaction(acks).filter(|open| open.may_abort) else {
+            return self.publish(&published);
+        };
+        let (report, sent) = oneshot::channel();
+        open.hold_back(published, report);
+        Box::pin(async move { if let Ok(received) = sent.await { received.await } else { 0 } })
+    }
+
+    /// How many of this node's subscribers would receive a message.
+    pub fn count_subscribers(&self, published: &Published) -> u64 {
+        self.subscribers.get().map_or(0, |subscribers| subscribers.count(published))
     }
 
     /// What clients of this node, or of all that can be reached, are subscribed to.

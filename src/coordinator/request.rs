@@ -26,5 +26,5 @@ pub(super) mod last_coordinators;
 mod run;
 pub(super) mod large_write_limiter;
 pub mod oversized;
-pub(super) mod chunked_write;
+pub mod chunked_write;
 pub mod waits;

@@ -1,206 +1,243 @@
-//! Transactions on a single node, by two-phase locking with a private workspace.
+//! Transactions, by two-phase locking with a private workspace.
 //!
-//! A transaction [locks] all its keys before it starts. Its operations then arrive like any others, and are
-//! answered from a [`Workspace`]. Committing applies the workspace to the store in one atomic batch.
+//! A transaction locks its keys before it starts. Its operations then arrive like any others, and are answered from a
+//! [`Workspace`] (see [`open`]).
+//!
+//! - A single node takes its own [locks], and applies the workspace in one atomic batch. It releases the locks as soon
+//!   as the batch is submitted, so transactions on one key share commits. The store keeps their order.
+//! - A cluster follows the protocol in [`crate::dynamo::transaction`]. The [executor] and its `group` drive it for the
+//!   client's node, and [participant], `copies`, `drafts` and `recovery` for the home nodes.
 //!
 //! # Contract
 //! - No other command reads or changes a locked key. Scans, flushes and background work take no locks.
-//! - The locks are released as soon as the batch is submitted, so transactions on one key share commits. The store
-//!   keeps their order.
 //! - A transaction that is dropped discards its workspace.
-//!
-//! # Limits
-//! - A transaction runs *in place* if it has no workspace, and gives up its workspace when an operation does not
-//!   [fit](fits). It is then still isolated, but a crash can leave some of its writes.
-//! - A node that has peers does not [isolate](Coordinator::isolates) transactions.
+//! - Whatever release 36286b7 accepted is not refused for lack of a majority. Where its own quorums might still be met,
+//!   it runs as plain commands instead.
 
 pub mod locks;
+pub(super) mod calls;
+mod copies;
+mod drafts;
+pub mod participant;
+mod recovery;
+mod group;
+pub mod executor;
 pub mod open;
 
+use super::Coordinator;
 use super::request::acks::AckLog;
-use super::request::chunked_write::needs_chunks;
-use super::request::ctx::Ctx;
-use super::request::large_write_limiter::written_bytes;
-use super::request::op::lone_failure;
-use super::request::route::policy;
-use super::{Asker, Coordinator};
-use crate::domain::key::Token;
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::key::StorageKey;
+use crate::domain::policy::Policy;
 use crate::dynamo::lock_table::Owner;
-use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
-use crate::replica::Replica;
+use crate::dynamo::message::operation::{Failure, Operation};
+use crate::dynamo::transaction::homes::majority;
+use crate::dynamo::transaction::queue::Sharing;
+use crate::membership::view::View;
 use crate::replica::write::workspace::Workspace;
-use crate::storage::commit::batch::Batch;
-use crate::storage::commit::store::Committed;
-use crate::storage::error::StorageError;
-use locks::Pass;
-use open::{Commit, Open};
+use calls::homes_of;
+use group::{NotLocked, too_few};
+use locks::{Pass, WAIT_MAX};
+use open::{Alone, Commit, Open, State, WORKSPACE_KEYS_MAX, Work};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use tokio::sync::oneshot;
 
-/// The most bytes that a workspace takes from commands and from the store.
-const WORKSPACE_BYTES_MAX: usize = 64 << 20;
-
-/// The most keys that a workspace holds.
-const WORKSPACE_KEYS_MAX: usize = 100_000;
-
-/// How often the operations of one round wait for a new clock lease.
-const LEASES_MAX: usize = 4;
+/// What a transaction is about to do.
+pub struct Plan {
+    /// Its declared keys.
+    pub keys: Vec<StorageKey>,
+    /// What it runs.
+    pub work: Work,
+    /// The R and W of its connection; `None` stands for the database's.
+    pub quorums: (Option<u8>, Option<u8>),
+    /// With which others it may share a group.
+    pub sharing: Sharing,
+}
 
 /// The open transaction of a connection. It covers every operation that is run with the connection's [`AckLog`].
 pub struct Transaction {
     coordinator: Arc<Coordinator>,
     acks: Arc<AckLog>,
+    open: Arc<Open>,
 }
 
 impl Transaction {
-    /// Makes the writes visible and releases the locks. Returns the commit that the reply has to wait for, if any.
-    pub fn commit(self) -> Option<Commit> {
-        let mut open = self.acks.transaction.lock().take()?;
-        let stats = &self.coordinator.stats;
-        stats.transactions.add(1);
-        stats.transactions_in_place.fetch_add(u64::from(open.workspace.is_none()), Relaxed);
-        self.coordinator.commit_workspace(&mut open, &self.acks).or(open.early_commit)
+    /// Whether it is a member of a group, so that its writes are not visible before its [`Commit`] is done.
+    pub fn is_in_group(&self) -> bool {
+        !self.open.runs_in_place()
+    }
+
+    /// The undeclared keys that it has asked for.
+    pub fn discovered(&self) -> Vec<StorageKey> {
+        self.open.discovered.lock().clone()
+    }
+
+    /// Commits it unless it has failed, and releases its locks.
+    pub async fn commit(self) -> Commit {
+        let (coordinator, acks, mut state) =
+            (self.coordinator.clone(), self.acks.clone(), self.open.state.lock().await);
+        let commit = match self.open.failure().cloned() {
+            Some(failure) => Box::pin(async { Err(failure) }),
+            None => state.commit(&coordinator),
+        };
+        let is_visible = matches!(std::mem::replace(&mut *state, State::Ended), State::Alone(_));
+        let (mut messages, _) = std::mem::take(&mut *self.open.messages.lock());
+        let mut publish = move |coordinator: &Coordinator| {
+            messages.drain(..).for_each(|(published, report)| drop(report.send(coordinator.publish(&published))));
+        };
+        if is_visible && self.open.failure().is_none() {
+            publish(&coordinator);
+        }
+        Box::pin(async move {
+            let replicas =
+                commit.await.inspect_err(|_| _ = coordinator.stats.transactions_aborted.fetch_add(1, Relaxed))?;
+            coordinator.stats.transactions.add(1);
+            publish(&coordinator);
+            Ok(replicas.inspect(|count| acks.note_ended(*count)))
+        })
     }
 }
 
 impl Drop for Transaction {
     fn drop(&mut self) {
-        self.acks.transaction.lock().take();
+        self.acks.set_transaction(None);
+        // A script's thread may outlive the transaction, and must not keep its locks.
+        self.open.fail(Failure::Aborted);
+        match self.open.state.try_lock() {
+            Ok(mut state) => *state = State::Ended,
+            Err(_) => {
+                let open = self.open.clone();
+                crate::runtime::env::spawn(async move { *open.state.lock().await = State::Ended });
+            }
+        }
     }
 }
 
 impl Coordinator {
-    /// Whether [`Coordinator::begin`] is worth calling.
-    pub fn isolates(&self) -> bool {
+    /// Locks the keys and starts a transaction. Returns `None` if its commands have to run as plain ones.
+    pub async fn begin(self: &Arc<Self>, acks: &Arc<AckLog>, mut plan: Plan) -> Result<Option<Transaction>, Failure> {
+        let work = plan.work;
+        plan.keys.retain(StorageKey::is_storable);
+        let state = match self.lock_alone(&plan).await? {
+            Some(alone) => Some(State::Alone(alone)),
+            None => Box::pin(self.join_cluster_group(plan)).await?,
+        };
+        let Some(state) = state else { return Ok(None) };
+        let open = Arc::new(Open::new(work, self.now_ms(), state));
+        acks.set_transaction(Some(open.clone()));
+        Ok(Some(Transaction { coordinator: self.clone(), acks: acks.clone(), open }))
+    }
+
+    /// The time by which keys expire for a connection. As in Redis, it stands still during a transaction.
+    #[inline]
+    pub fn now_ms_for(&self, acks: &AckLog) -> u64 {
+        acks.transaction().map_or_else(|| self.now_ms(), |open| open.now_ms)
+    }
+
+    /// Whether this node is the whole cluster.
+    pub fn is_single_node(&self) -> bool {
         self.glance().nodes.len() == 1
     }
 
-    /// Locks the keys and starts a transaction. Returns `None` if another node has joined meanwhile.
-    pub async fn begin(
-        self: &Arc<Self>,
-        acks: &Arc<AckLog>,
-        keys: Vec<Token>,
-        in_place: bool,
-    ) -> Result<Option<Transaction>, Failure> {
-        let lock = self.locks.acquire(Owner::Transaction, keys).await?;
+    /// Returns `None` in a cluster.
+    async fn lock_alone(&self, plan: &Plan) -> Result<Option<Alone>, Failure> {
+        if !self.is_single_node() {
+            return Ok(None);
+        }
+        let declared =
+            self.locks.acquire(Owner::Transaction, plan.keys.iter().map(StorageKey::token).collect(), WAIT_MAX).await?;
         // In this order: a ring change waits only for the epochs that were entered before it.
         let epoch = self.replica.in_flight.enter();
-        Ok(self.isolates().then(|| {
-            let workspace = (!in_place).then(|| (Workspace::new(&self.replica), epoch));
-            *acks.transaction.lock() = Some(Open { _lock: lock, workspace, early_commit: None });
-            Transaction { coordinator: self.clone(), acks: acks.clone() }
-        }))
+        let workspace = (plan.work != Work::CommandsInPlace).then(|| (Workspace::new(&self.replica), epoch));
+        self.stats.transactions_in_place.fetch_add(u64::from(workspace.is_none()), Relaxed);
+        Ok(self.is_single_node().then(|| Alone { declared, others: Default::default(), workspace }))
     }
 
-    /// Whether the connection has an open transaction.
+    async fn join_cluster_group(
+        self: &Arc<Self>,
+        Plan { keys, work, quorums, mut sharing }: Plan,
+    ) -> Result<Option<State>, Failure> {
+        let view = self.view();
+        let policy = |key: &StorageKey| with_quorums(view.policies[usize::from(key.database())], quorums);
+        let outdated = view.nodes.iter().find(|node| node.link.as_ref().is_some_and(|link| link.is_outdated()));
+        let refusal = match outdated {
+            Some(node) => Some(Failure::OutdatedNode(node.address())),
+            None => (keys.len() > WORKSPACE_KEYS_MAX).then_some(Failure::TransactionTooLarge),
+        };
+        if work.needs_workspace() {
+            refusal.map_or(Ok(()), Err)?;
+        } else if refusal.is_some()
+            || work == Work::CommandsInPlace
+            || !keys.iter().all(|key| policy(key).quorums_overlap())
+        {
+            return Ok(None);
+        }
+        let (mut unreachable, mut may_do_without) = (None, !work.needs_workspace());
+        for key in &keys {
+            let (homes, policy) = (homes_of(&view, key), policy(key));
+            let is_reachable = |node: u16| view.nodes[usize::from(node)].is_reachable();
+            let needed = majority(homes.read.len()).max(usize::from(policy.w));
+            if !homes.has_majority(is_reachable) || homes.count(is_reachable) < needed {
+                unreachable = Some(NotLocked::TooFew(too_few(homes.count(is_reachable), needed), false));
+            }
+            if !homes.read.contains(&(view.me as u16)) {
+                // Each of its steps takes a round trip, for which the rest of its group would wait.
+                sharing = sharing.min(Sharing::SameKeys);
+            }
+            may_do_without &= needs_no_majority(&view, policy);
+        }
+        let is_sloppy = !work.needs_workspace() && keys.iter().all(|key| policy(key).sloppy);
+        let turn = match unreachable {
+            Some(refusal) => Err(refusal),
+            None => self.take_turn(keys, sharing).await,
+        };
+        match turn {
+            Ok(turn) => Ok(Some(State::Member(turn, Vec::new()))),
+            Err(NotLocked::TooFew(Failure::NoReplicas { .. }, has_lost_data))
+                if may_do_without || (has_lost_data && is_sloppy) =>
+            {
+                if self.stats.transactions_unisolated.fetch_add(1, Relaxed).is_multiple_of(10_000) {
+                    tracing::warn!(
+                        "a transaction is running without isolation, because most home nodes of a key are unavailable; \
+                         to refuse such transactions instead, set the database's policy to SLOPPY no"
+                    );
+                }
+                Ok(None)
+            }
+            Err(refusal) => Err(refusal.failure()),
+        }
+    }
+
+    /// The connection's open transaction.
     #[inline]
-    pub(super) fn is_in_transaction(&self, acks: Option<&AckLog>) -> bool {
-        self.locks.are_in_use() && acks.is_some_and(|acks| acks.transaction.lock().is_some())
+    pub(super) fn open_transaction(&self, acks: Option<&AckLog>) -> Option<Arc<Open>> {
+        acks?.transaction()
     }
 
-    /// Waits until no other connection's transaction holds a key of these operations. A transaction never waits here,
-    /// not even for a key that it has not declared, because that could deadlock.
+    /// Waits until no transaction holds a key of these operations. One that runs in place never waits here, not even
+    /// for a key that it has not declared, because that could deadlock.
     #[inline]
     pub(super) async fn admit(&self, operations: &[Operation], acks: Option<&AckLog>) -> Result<Pass<'_>, Failure> {
-        let keys = || operations.iter().map(|operation| operation.key.token());
+        let waits = |operation: &&Operation| match operation.kind.is_read() {
+            true => !is_broken(Mutation::PlainReadIgnoresLock),
+            false => !is_broken(Mutation::PlainWriteIgnoresLock),
+        };
+        let keys = || operations.iter().filter(waits).map(|operation| operation.key.token());
         match self.locks.try_pass(keys()) {
             Some(pass) => Ok(pass),
-            None if self.is_in_transaction(acks) => Ok(Pass::default()),
-            None => Box::pin(self.locks.pass(keys().collect())).await,
+            None if self.open_transaction(acks).is_some_and(|open| open.runs_in_place()) => Ok(Pass::default()),
+            None if self.is_single_node() => Box::pin(self.locks.pass(keys().collect())).await,
+            None => Ok(Box::pin(self.locks.pass_or_overtake(keys().collect())).await),
         }
-    }
-
-    /// Commits the connection's workspace early if these operations do not [fit](fits) into it.
-    pub(super) fn leave_workspace_unless_fit(self: &Arc<Self>, operations: &[Operation], acks: &AckLog) {
-        if let Some(open) = acks.transaction.lock().as_mut()
-            && open.workspace.as_ref().is_some_and(|(workspace, _)| !fits(&self.replica, workspace, operations))
-        {
-            open.early_commit = self.commit_workspace(open, acks).map(|commit| Commit { is_partial: true, ..commit });
-        }
-    }
-
-    /// Runs operations in the connection's workspace. Returns `None` if it has none.
-    pub(super) async fn run_in_workspace(
-        self: &Arc<Self>,
-        operations: &[Operation],
-        asker: Asker<'_>,
-    ) -> Option<Vec<Outcome>> {
-        let mut outcomes = Vec::with_capacity(operations.len());
-        for lease in 1..=LEASES_MAX {
-            self.replica.clock.leased().await;
-            let (view, now_ms) = (self.glance(), self.now_ms());
-            let ctx = Ctx { coordinator: self, view: &view, read_budget: asker.read_budget, takes_packed: false };
-            let mut transaction = asker.acks?.transaction.lock();
-            let (workspace, _) = transaction.as_mut()?.workspace.as_mut()?;
-            for operation in &operations[outcomes.len()..] {
-                let outcome = if operation.kind.is_read() {
-                    self.stats.gets.add(1);
-                    read(&ctx, workspace, operation, now_ms)
-                } else {
-                    self.stats.puts.add(1);
-                    workspace.write(&self.replica, operation, policy(&view, operation), now_ms)
-                };
-                if matches!(outcome, Outcome::Failed(Failure::ClockSpent)) && lease < LEASES_MAX {
-                    break;
-                }
-                outcomes.push(outcome);
-            }
-            if outcomes.len() == operations.len() {
-                break;
-            }
-        }
-        Some(outcomes)
-    }
-
-    /// Applies the workspace, if there is one and it has been written to.
-    fn commit_workspace(self: &Arc<Self>, open: &mut Open, acks: &AckLog) -> Option<Commit> {
-        let (workspace, epoch) = open.workspace.take().filter(|(workspace, _)| !workspace.is_empty())?;
-        let (mut batch, sync) = (Batch::new(), workspace.needs_fsync());
-        let applied = workspace.apply(&self.replica, &mut batch, self.now_ms());
-        let (coordinator, (report, stored)) = (self.clone(), oneshot::channel());
-        let done = move |result: Result<Committed, StorageError>| {
-            if result.is_err() {
-                // As for any write: a node that joins now may have copied what this node has just lost.
-                coordinator.view().nodes.iter().for_each(|node| coordinator.replica.in_flight.miss(node.tag));
-            }
-            drop(epoch);
-            // The connection may have closed; its writes stand.
-            let _ = report.send(applied.and(result.map(drop).map_err(|error| lone_failure(&error))));
-        };
-        self.replica.submit(batch, sync, done);
-        acks.note_alone();
-        Some(Commit { stored, is_partial: false })
     }
 }
 
-/// Whether a workspace can run the operations. Those that the store would refuse run in place, to get its errors.
-fn fits(replica: &Replica, workspace: &Workspace, operations: &[Operation]) -> bool {
-    let is_ordinary = |operation @ Operation { key, kind, .. }: &Operation| {
-        !needs_chunks(operation) && replica.takes(kind) && !replica.is_incomplete(key) && replica.fenced(key).is_none()
-    };
-    let writes = operations.iter().filter(|operation| !operation.kind.is_read()).count();
-    workspace.len() + writes <= WORKSPACE_KEYS_MAX
-        && workspace.bytes() + written_bytes(operations) <= WORKSPACE_BYTES_MAX
-        && operations.iter().all(is_ordinary)
+fn with_quorums(policy: Policy, (r, w): (Option<u8>, Option<u8>)) -> Policy {
+    Policy { r: r.unwrap_or(policy.r).min(policy.n), w: w.unwrap_or(policy.w).min(policy.n), ..policy }
 }
 
-/// Answers a read from the workspace if that has changed the key, and otherwise from the store.
-fn read(ctx: &Ctx<'_>, workspace: &Workspace, Operation { key, kind, .. }: &Operation, now_ms: u64) -> Outcome {
-    let replica = &ctx.coordinator.replica;
-    if ctx.is_over() && !matches!(kind, OperationKind::GetMetadata | OperationKind::Probe) {
-        return Outcome::Deferred;
-    }
-    let bytes_max = ctx.read_budget.map_or(u64::MAX, |read_budget| read_budget.holder.request_bytes_max());
-    match workspace.read(replica, (key, kind), bytes_max, now_ms) {
-        Some(Outcome::Got(object)) => ctx.keep(object).map_or(Outcome::Deferred, Outcome::Got),
-        Some(Outcome::Edited(edited)) if ctx.is_over() && edited.result.replies().iter().any(Result::is_err) => {
-            Outcome::Deferred
-        }
-        Some(outcome) => outcome,
-        None => ctx.read_local(key, kind, None).unwrap_or_else(|| {
-            // Unlike the first attempt, this one reports the damage.
-            replica.read(key).map_or(Outcome::Failed(Failure::Damaged), |_| Outcome::Raced)
-        }),
-    }
+/// Whether plain commands may succeed under this policy while most home nodes of their key are unreachable.
+fn needs_no_majority(view: &View, policy: Policy) -> bool {
+    let n = usize::from(policy.n);
+    (policy.sloppy && view.nodes.len() > n) || usize::from(policy.r.min(policy.w)) < majority(n)
 }

@@ -107,15 +107,53 @@ pub enum Mutation {
     ExpiryOutlivesKey,
     /// An index never writes an expiry into the members.
     ExpiryAlwaysLazy,
-    /// RENAME deletes whatever the old key holds by then.
-    RenameDeletesUnread,
     /// `CONFLICT newest` applies to siblings of one member.
     NewestMemberAlone,
+    /// A transaction locks each key at any one home node.
+    LocksAtOneHome,
+    /// A transaction does not lock its keys at more than a majority.
+    LocksSkipSlowHomes,
+    /// A plain write does not wait for a transaction.
+    PlainWriteIgnoresLock,
+    /// A plain read does not wait for a transaction.
+    PlainReadIgnoresLock,
+    /// A restarted node has forgotten its locks.
+    LocksNotLogged,
+    /// A restarted acceptor has forgotten its votes.
+    VotesNotLogged,
+    /// A lock is released when its executor is silent.
+    LocksExpire,
+    /// The executor stores its writes before it proposes them.
+    AppliesBeforeCommit,
+    /// A recovery acts on its decision without having it accepted.
+    RecoverySkipsAccept,
+    /// A recovery aborts a group even if it finds its writes.
+    RecoveryIgnoresWrites,
+    /// Acceptors forget a group as soon as it is recovered.
+    OutcomeForgotten,
+    /// A group that has written nothing is not voted on.
+    ReadsWithoutCommit,
+    /// A draft is made without catching up with the other home nodes.
+    DraftFromStaleCopy,
+    /// Changes are committed even if only one node has what they were made to.
+    ChangesOnLoneCopy,
+    /// A transaction writes under the actor of a node.
+    TransactionUnderOwnActor,
+    /// Keys are unlocked before their writes are sent.
+    UnlocksBeforeApply,
+    /// A home node that has missed a write unlocks its key at once.
+    UnlocksWithoutCatchUp,
+    /// During a ring change, a transaction needs a majority in only one ring.
+    LocksInOneRing,
+    /// Ring changes and garbage collection do not wait for locks.
+    LockWithoutEpoch,
+    /// A node that has lost its store takes part in transactions at once.
+    VotesAfterLoss,
 }
 
 impl Mutation {
     /// All of them.
-    pub const ALL: [Mutation; 51] = [
+    pub const ALL: [Mutation; 70] = [
         Mutation::MergeDropsSibling,
         Mutation::PutIsMerge,
         Mutation::ActorSurvivesCrash,
@@ -165,8 +203,27 @@ impl Mutation {
         Mutation::NewMemberHasOwnExpiry,
         Mutation::ExpiryOutlivesKey,
         Mutation::ExpiryAlwaysLazy,
-        Mutation::RenameDeletesUnread,
         Mutation::NewestMemberAlone,
+        Mutation::LocksAtOneHome,
+        Mutation::LocksSkipSlowHomes,
+        Mutation::PlainWriteIgnoresLock,
+        Mutation::PlainReadIgnoresLock,
+        Mutation::LocksNotLogged,
+        Mutation::VotesNotLogged,
+        Mutation::LocksExpire,
+        Mutation::AppliesBeforeCommit,
+        Mutation::RecoverySkipsAccept,
+        Mutation::RecoveryIgnoresWrites,
+        Mutation::OutcomeForgotten,
+        Mutation::ReadsWithoutCommit,
+        Mutation::DraftFromStaleCopy,
+        Mutation::ChangesOnLoneCopy,
+        Mutation::TransactionUnderOwnActor,
+        Mutation::UnlocksBeforeApply,
+        Mutation::UnlocksWithoutCatchUp,
+        Mutation::LocksInOneRing,
+        Mutation::LockWithoutEpoch,
+        Mutation::VotesAfterLoss,
     ];
 }
 

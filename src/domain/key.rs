@@ -158,8 +158,14 @@ impl Partitions {
 }
 
 /// A key as it lies in storage and travels between nodes: token, database, key. See the module's layout.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize)]
 pub struct StorageKey(Bytes);
+
+impl<'de> serde::Deserialize<'de> for StorageKey {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<StorageKey, D::Error> {
+        StorageKey::from_bytes(Bytes::deserialize(deserializer)?).ok_or(serde::de::Error::custom("invalid storage key"))
+    }
+}
 
 /// A user's key is longer than [`KEY_BYTES_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -29,7 +29,7 @@ pub struct Request {
     /// What it is for.
     pub owner: Owner,
     /// Sorted, and without duplicates.
-    keys: Vec<Token>,
+    pub keys: Vec<Token>,
 }
 
 #[derive(Debug, Default)]

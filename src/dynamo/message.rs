@@ -17,4 +17,6 @@ pub mod keys;
 pub mod operation;
 pub mod probe;
 pub mod publish;
+pub mod script;
 pub mod stability;
+pub mod transaction;

@@ -283,8 +283,7 @@ impl Driver {
             (false, false) => tracing::warn!(
                 member = %id,
                 address,
-                "member is down: check that it is running and that its bus port is reachable from this node; other \
-                 nodes are serving its keys"
+                "member is down: check that it is running and that its bus port is reachable from this node"
             ),
         }
         self.peers.ping_suspects();

@@ -11,7 +11,7 @@ use super::{Node, note_removal};
 use crate::command::cluster::tls_ports;
 use crate::command::connection::pubsub::local_subscribers::LocalSubscribers;
 use crate::command::observe::{keyspace_events, latency};
-use crate::command::run::collection;
+use crate::command::run::{batch, collection};
 use crate::command::{self, Apply, Server, acl};
 use crate::config::Config;
 use crate::coordinator::Coordinator;
@@ -135,6 +135,8 @@ impl Node {
             Coordinator::new(membership.clone(), replica.clone(), stability.clone(), memory, timeout_ms, shared);
         coordinator.set_hedge_percentile(config.hedge_percentile);
         coordinator.first_homes.set_timeout_ms(config.first_home_timeout_ms);
+        // Before peers are served, and before garbage collection or a ring change can proceed.
+        coordinator.restore_groups()?;
         let watcher = coordinator.clone();
         tasks.push(for_ever("watching requests", move || {
             let watcher = watcher.clone();
@@ -170,7 +172,7 @@ impl Node {
         let (id, port, cluster_port) = (opened.node_id, config.main_port(), config.cluster_port());
         let apply = apply_settings(coordinator.clone(), exchange_interval.clone(), protection, log);
         let events = config.notify_keyspace_events;
-        let server = Server::new(coordinator.clone(), config, file, tls.clone(), apply);
+        let server = Server::new(coordinator.clone(), config, file, tls.clone(), apply, batch::run_for_script);
         keyspace_events::setting::take(&server, events);
         coordinator.replica().set_evaluator(Evaluator {
             evaluate: collection::evaluate_request,
@@ -178,6 +180,10 @@ impl Node {
             needs: collection::needs,
         });
         coordinator.set_subscribers(Box::new(LocalSubscribers::new(&server)));
+        let scripts = Arc::downgrade(&server);
+        coordinator.set_scripts(Box::new(move |request| {
+            scripts.upgrade().map_or_else(Vec::new, |server| server.scripts.serve(request))
+        }));
         acl::follow(&server);
         let watched = server.clone();
         tasks.push(for_ever("watching the TLS files", move || {

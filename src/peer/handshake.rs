@@ -63,8 +63,8 @@ pub struct Hello {
 }
 
 impl Hello {
-    /// Whether the node knows [probes](crate::dynamo::message::probe).
-    pub fn answers_probes(&self) -> bool {
+    /// Whether the node is newer than release 36286b7, which knows neither probes nor transactions.
+    pub fn is_current(&self) -> bool {
         self.level >= PROTOCOL_LEVEL
     }
 }
@@ -329,9 +329,8 @@ mod tests {
     #[test]
     fn the_hello_extends_that_of_release_36286b7_and_later_levels_are_accepted() {
         assert_eq!(hello_bytes(&identity(2), [2; 16]), released_hello(&encode(&0x7fffu32)));
-        let answers_probes =
-            |level: u32| read_hello(&identity(1), &released_hello(&encode(&level))).unwrap().answers_probes();
-        assert_eq!([0x3fff, 0x7fff, 0xffff].map(answers_probes), [false, true, true]);
+        let is_current = |level: u32| read_hello(&identity(1), &released_hello(&encode(&level))).unwrap().is_current();
+        assert_eq!([0x3fff, 0x7fff, 0xffff].map(is_current), [false, true, true]);
     }
 
     #[test]

@@ -210,6 +210,11 @@ impl Link {
         self.state.lock().hello.clone()
     }
 
+    /// Whether the link is up and leads to a node of release 36286b7.
+    pub fn is_outdated(&self) -> bool {
+        self.state.lock().hello.as_ref().is_some_and(|hello| !hello.is_current())
+    }
+
     /// Bytes not yet given to the kernel.
     pub fn queued_bytes(&self) -> usize {
         self.state.lock().outbox.as_ref().map_or(0, |outbox| outbox.load())

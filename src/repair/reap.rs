@@ -17,6 +17,7 @@ use crate::domain::causality::{Actor, Hlc};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{DATABASES, StorageKey};
 use crate::domain::object::gc::GcBounds;
+use crate::domain::object::request::TRANSACTIONS;
 use crate::domain::ring_config::Phase;
 use crate::membership::Membership;
 use crate::membership::view::View;
@@ -92,7 +93,7 @@ fn reap(
         let homes = view.ring.homes(view.ring.partitions().of(key.token()), n);
         homes.iter().any(|home| usize::from(*home) == view.me)
     };
-    let is_member = |actor: &Actor| view.index_of_tag(actor.node).is_some();
+    let is_member = |actor: &Actor| actor.node == TRANSACTIONS || view.index_of_tag(actor.node).is_some();
     let below = GcBounds {
         gc_watermark,
         drift_ms_max: replica.clock.drift_ms_max(),

@@ -74,17 +74,19 @@ impl Replica {
 
     /// What to do for one who has read a copy, or is about to write on it: nothing, or to read this node's as well.
     pub fn compare(&self, key: &StorageKey, known: &Summary) -> Response {
-        if self.is_incomplete(key) {
-            return Response::Refused(Refusal::Rebuilding);
+        match self.summary_as_home(key) {
+            Ok(own) if known.includes(&own) => Response::Same,
+            Ok(_) => Response::Refused(Refusal::Ahead),
+            Err(refusal) => Response::Refused(refusal),
         }
-        let own = match self.summary_indexed(key, self.clock.now_ms()) {
-            Some(own) => own,
-            None => match self.peek_as_home(key) {
-                Ok(copy) => Summary::of(&copy.into_metadata(), key),
-                Err(refusal) => return Response::Refused(refusal),
-            },
-        };
-        if known.includes(&own) { Response::Same } else { Response::Refused(Refusal::Ahead) }
+    }
+
+    /// The summary of any key, unless this node's copy is incomplete or damaged.
+    pub fn summary_as_home(&self, key: &StorageKey) -> Result<Summary, Refusal> {
+        match self.summary_indexed(key, self.clock.now_ms()) {
+            Some(own) => Ok(own),
+            None => self.peek_as_home(key).map(|copy| Summary::of(&copy.into_metadata(), key)),
+        }
     }
 
     fn read_indexed<T>(&self, key: &StorageKey, now_ms: u64, read: impl FnOnce(&Indexed) -> T) -> Option<T> {

@@ -10,6 +10,7 @@ mod fast_path;
 pub(super) mod merge;
 mod overwrite;
 pub mod workspace;
+mod committed;
 
 use super::Replica;
 use super::clock::FUTURE_MS_MAX;
@@ -21,7 +22,7 @@ use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::record::{Record, is_whole, object_bytes};
-use crate::domain::object::request::request_actor;
+use crate::domain::object::request::{actor_of, request_actor};
 use crate::domain::object::value::{Held, Metadata, Value};
 use crate::domain::object::{Object, Sibling};
 use crate::domain::policy::Conflict;
@@ -311,7 +312,7 @@ impl Replica {
             return Err(Failure::ContextFromFuture.into());
         }
         let (timestamp, actor_epoch) = self.name(record.actor_epoch, now_ms, object.highest().max(given_highest))?;
-        let actor = requested.unwrap_or(Actor { node: self.tag, actor_epoch });
+        let actor = requested.unwrap_or(actor_of(self.tag, actor_epoch));
         let sibling =
             Sibling::new(Dot { hlc: timestamp, actor }, self.tag, put.value.clone().map(Held::Here), put.expiry);
         #[cfg(feature = "simulation")]
@@ -391,7 +392,7 @@ impl Replica {
     fn actor(&self, kept: Option<Hlc>, now_ms: u64, above: Hlc) -> Result<Actor, Failure> {
         let valid_from = self.actor_epochs_valid_from();
         let kept = kept.filter(|actor_epoch| *actor_epoch >= valid_from);
-        Ok(Actor { node: self.tag, actor_epoch: kept.map_or_else(|| self.timestamp(now_ms, above), Ok)? })
+        Ok(actor_of(self.tag, kept.map_or_else(|| self.timestamp(now_ms, above), Ok)?))
     }
 
     fn check_siblings(&self, object: &Object<Held>) -> Result<(), Failure> {

@@ -36,7 +36,7 @@ pub enum Reply {
     /// True or false; 1 or 0 in RESP2.
     Boolean(bool),
     /// An integer too large for [`Reply::Integer`], in digits; a bulk string in RESP2.
-    BigNumber(&'static str),
+    BigNumber(String),
     /// A reply with attributes before it, which RESP2 leaves out. Most clients cannot read them: only for those who ask.
     Attributed(Vec<(Reply, Reply)>, Box<Reply>),
     /// A double; a bulk string in RESP2.

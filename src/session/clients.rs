@@ -50,7 +50,7 @@ impl Clients {
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         let client = Arc::new(Client::new(id, address, local_address, descriptor));
         open.insert(client.id, client.clone());
-        Some(Entry { client, clients: self.clone() })
+        Some(Entry { client, clients: self.clone(), is_alias: false })
     }
 
     /// Everyone here, by id. Who was disconnected is gone, as in Redis, though its task may have to be told yet.
@@ -79,9 +79,15 @@ impl Clients {
 pub struct Entry {
     client: Arc<Client>,
     clients: Arc<Clients>,
+    is_alias: bool,
 }
 
 impl Entry {
+    /// Another entry for the same client. Dropping it leaves the client in the register.
+    pub fn alias(&self) -> Entry {
+        Entry { client: self.client.clone(), clients: self.clients.clone(), is_alias: true }
+    }
+
     /// The client, to keep beyond the borrow.
     pub fn share(&self) -> Arc<Client> {
         self.client.clone()
@@ -130,6 +136,9 @@ impl Deref for Entry {
 
 impl Drop for Entry {
     fn drop(&mut self) {
+        if self.is_alias {
+            return;
+        }
         if self.client.is_subscribed() {
             self.clients.subscriptions.write().leave(self.client.id);
         }

@@ -10,8 +10,7 @@
 //! This module does not run commands. [`crate::domain::object::watch_version`] decides whether a watched key has
 //! changed.
 
-use crate::domain::key::{StorageKey, Token};
-use crate::domain::object::Object;
+use crate::domain::key::StorageKey;
 use crate::domain::object::watch_version::WatchVersion;
 use crate::dynamo::gossip::swaps::{Place, Places};
 use crate::resp::request::Request;
@@ -145,17 +144,6 @@ impl Watched {
     }
 }
 
-/// A watched key as EXEC saw it, untouched.
-#[derive(Clone, Debug)]
-pub struct Seen {
-    /// The key, with its database.
-    pub key: StorageKey,
-    /// How it was when it was first watched.
-    pub version: WatchVersion,
-    /// What was there when EXEC looked; `None`: a long collection, of which it was told the version.
-    pub object: Option<Object>,
-}
-
 /// The keys a connection watches. Shared with the command that looks at them, which runs beside the session.
 #[derive(Debug, Default)]
 pub struct WatchList(Mutex<Watches>);
@@ -164,7 +152,6 @@ pub struct WatchList(Mutex<Watches>);
 struct Watches {
     keys: Vec<Watched>,
     failed: bool,
-    seen: Vec<Seen>,
 }
 
 impl WatchList {
@@ -193,9 +180,9 @@ impl WatchList {
         self.0.lock().keys.len()
     }
 
-    /// The tokens of the watched keys.
-    pub fn tokens(&self) -> Vec<Token> {
-        self.0.lock().keys.iter().map(|watched| watched.key.token()).collect()
+    /// The watched keys.
+    pub fn keys(&self) -> Vec<StorageKey> {
+        self.0.lock().keys.iter().map(|watched| watched.key.clone()).collect()
     }
 
     /// Whether no key is watched.
@@ -211,16 +198,6 @@ impl WatchList {
     /// Forgets all keys and gives them back.
     pub fn take(&self) -> Vec<Watched> {
         std::mem::take(&mut *self.0.lock()).keys
-    }
-
-    /// EXEC looked at the keys again and found them untouched.
-    pub fn untouched(&self, seen: Vec<Seen>) {
-        self.0.lock().seen = seen;
-    }
-
-    /// Takes what EXEC saw.
-    pub fn take_seen(&self) -> Vec<Seen> {
-        std::mem::take(&mut self.0.lock().seen)
     }
 }
 

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{modules, sources, without_comments};
 
-/// The only exception. The files of this module may import their parent, whose `Coordinator` holds their timers and
+/// The only exceptions. The files of these modules may import their parent, whose `Coordinator` holds their timers and
 /// queues. Their other imports are checked.
-const EXEMPT: &str = "coordinator::request";
+const EXEMPT: [&str; 2] = ["coordinator::request", "coordinator::transaction"];
 
 /// The path of a module or an item, starting from the crate root.
 type Path = Vec<String>;
@@ -219,7 +219,9 @@ fn no_files_import_each_other_in_a_cycle() {
     let mut faults = Vec::new();
     for module in modules() {
         let mut imports = imports(&files_of(&module));
-        for (_, named) in imports.iter_mut().filter(|(from, _)| from.starts_with(&path(EXEMPT))) {
+        for (_, named) in
+            imports.iter_mut().filter(|(from, _)| EXEMPT.iter().any(|exempt| from.starts_with(&path(exempt))))
+        {
             named.retain(|to| *to != path("coordinator"));
         }
         for (from, to) in cycles(&imports) {

@@ -31,6 +31,8 @@ const DIFFERENT: &[(&str, &str, &str)] = &[
     ("cluster|forget", "arity", "FORCE"),
     ("command|getkeys", "arguments", "Redis 7.0 left them out"),
     ("command|getkeysandflags", "arguments", "Redis 7.0 left them out"),
+    ("eval", "keys", "there is no note"),
+    ("eval_ro", "keys", "there is no note"),
     ("pfcount", "keys", "it writes nothing"),
 ];
 

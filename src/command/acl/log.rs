@@ -41,8 +41,8 @@ impl Reason {
 pub struct Refused {
     /// Why.
     pub reason: Reason,
-    /// Whether it belonged to a transaction.
-    pub in_transaction: bool,
+    /// Where it was asked for: `toplevel`, `multi` or `lua`.
+    pub context: &'static str,
     /// The command, key or channel.
     pub object: Vec<u8>,
     /// The user.
@@ -96,7 +96,7 @@ mod tests {
         let mut log = AclLog::default();
         let refused = |object: &str| Refused {
             reason: Reason::Key,
-            in_transaction: false,
+            context: "toplevel",
             object: object.into(),
             user: "a".into(),
         };

@@ -6,12 +6,12 @@
 /// Commands and subcommands, separated by spaces.
 const COMMANDS: &str = "arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop \
     arring arscan arseek arset blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin cluster|migration \
-    cluster|slot-stats cluster|syncslots delex digest eval eval_ro evalsha evalsha_ro failover fcall fcall_ro \
+    cluster|slot-stats cluster|syncslots delex digest failover fcall fcall_ro \
     function|delete function|dump function|kill function|list function|load function|restore function|stats \
     hexpire hexpireat hexpiretime hgetdel hgetex hotkeys hotkeys|get hotkeys|help hotkeys|reset hotkeys|start \
     hotkeys|stop hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl increx migrate module|load \
-    module|loadex module|unload msetex pfdebug pfselftest psync replconf replicaof restore-asking script \
-    script|debug script|exists script|flush script|help script|kill script|load slaveof sync trimslots vadd vcard \
+    module|loadex module|unload msetex pfdebug pfselftest psync replconf replicaof restore-asking \
+    script|debug slaveof sync trimslots vadd vcard \
     vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim waitaof xack xackdel xadd \
     xautoclaim xcfgset xclaim xdel xdelex xgroup xgroup|create xgroup|createconsumer xgroup|delconsumer \
     xgroup|destroy xgroup|help xgroup|setid xidmprecord xinfo xinfo|consumers xinfo|groups xinfo|help xinfo|stream \

@@ -22,6 +22,7 @@ use crate::domain::object::Sibling;
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 const NOT_ALLOWED: &str = "ERR DEBUG command not allowed. If the enable-debug-command option is set to \"local\", you can \
@@ -45,6 +46,10 @@ pub fn debug(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             // As C's atoi: what is no number is 0.
             let on = parse_integer(switch).is_some_and(|number| number != 0);
             context.server.coordinator.replica().gc_candidates.set_resting(!on);
+            done(Reply::Ok)
+        }
+        [name, switch] if is(name, "SET-DISABLE-DENY-SCRIPTS") => {
+            context.server.scripts.may_debug.store(parse_integer(switch).is_some_and(|number| number != 0), Relaxed);
             done(Reply::Ok)
         }
         [name, kind] if is(name, "PROTOCOL") => done(example(kind, context.session.protocol)),
@@ -154,7 +159,7 @@ fn example(kind: &[u8], protocol: Protocol) -> Reply {
             Reply::Push(vec![Reply::text("server-cpu-usage"), Reply::Integer(42)]),
             Reply::text("Some real reply following the push reply"),
         ]),
-        b"bignum" => Reply::BigNumber("1234567999999999999999999999999999999"),
+        b"bignum" => Reply::BigNumber("1234567999999999999999999999999999999".to_owned()),
         b"verbatim" => Reply::Verbatim("This is a verbatim\nstring".to_owned()),
         b"true" => Reply::Boolean(true),
         b"false" => Reply::Boolean(false),
@@ -180,6 +185,8 @@ fn help() -> Step {
             "    set, map, attrib, push, verbatim, true, false.",
             "SET-ACTIVE-EXPIRE <0|1>",
             "    With 0, expired keys stay on this node's disk until it is set to 1 again.",
+            "SET-DISABLE-DENY-SCRIPTS <0|1>",
+            "    With 1, scripts may call DEBUG.",
             "SLEEP <seconds>",
             "    Block this connection for the given number of seconds. Decimals allowed.",
         ],

@@ -1,6 +1,6 @@
 //! `FUNCTION FLUSH`: always succeeds, because Dynamis has no functions.
 //!
-//! Test harnesses and clients call it to clean up. No other scripting command is implemented.
+//! Test harnesses and clients call it to clean up.
 
 use crate::command::arguments::is;
 use crate::command::step::Step;

@@ -11,18 +11,12 @@
 //! - Nothing takes effect before `EXEC`. If `WATCH` or `EXEC` cannot read a key, `EXEC` returns `EXECABORT` and runs
 //!   nothing.
 //! - As in Redis, a command that fails inside `EXEC` has an error at its position in the array, and the other commands
-//!   still run. This includes a failure to reach a quorum.
+//!   still run.
 //! - `EXEC` never blocks: a `WAIT` inside it returns the current count.
 //!
 //! # Limitations
-//! Transactions are [isolated](crate::coordinator::transaction) only on a single node. In a cluster, other clients'
-//! commands can run between those of an `EXEC`.
-//!
-//! In a cluster, `WATCH` detects every write that was acknowledged before `EXEC` began. A write can also arrive after
-//! `EXEC` has checked the watched keys but before it first writes one of them. [`crate::command::run::watch_guard`]
-//! detects such a write if it goes through the same coordinator. `EXEC` then returns nil if it has only read so far.
-//! Otherwise its own write returns an error, and the remaining commands do not run. A concurrent write through another
-//! coordinator is not detected, and the two writes become siblings.
+//! An `EXEC` that cannot be [isolated](crate::coordinator::transaction) runs as plain commands. `WATCH` then detects
+//! only the writes that were acknowledged before `EXEC` began.
 //!
 //! `CLIENT REPLY` inside an `EXEC` differs from Redis: it takes effect after the `EXEC`. Redis omits replies from an
 //! array whose length it has already sent, which no client can parse.
@@ -38,13 +32,12 @@ use crate::coordinator::request::acks::AckLog;
 use crate::domain::causality::Hlc;
 use crate::domain::collection::AccessPattern;
 use crate::domain::key::StorageKey;
-use crate::domain::object::Object;
 use crate::domain::object::watch_version::WatchVersion;
 use crate::dynamo::gossip::swaps::{Place, Places};
 use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
-use crate::session::transaction::{Seen, WatchList, Watched};
+use crate::session::transaction::{WatchList, Watched};
 use crate::session::{PortKind, Session};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -203,10 +196,7 @@ impl WatchedState {
             .coordinator
             .run(watched.iter().map(|watched| self.by_version(get(watched))).collect(), &self.acks)
             .await;
-        let now_ms = self.coordinator.now_ms();
-        let (verdict, seen) = verdict(watched, outcomes, now_ms);
-        self.watches.untouched(seen);
-        verdict
+        verdict(watched, outcomes, self.coordinator.now_ms_for(&self.acks))
     }
 }
 
@@ -219,28 +209,28 @@ fn marks(
     gc_watermark: Hlc,
 ) -> Result<Vec<Watched>, Reply> {
     let watched = |(Operation { key, r, .. }, outcome)| {
-        let (version, _) = read(&key, outcome, now_ms)?;
+        let version = read(&key, outcome, now_ms)?;
         Ok(Watched { version: version.settled(gc_watermark), key, index, place, r })
     };
     looks.into_iter().zip(outcomes).map(watched).collect()
 }
 
-/// The version of a key, and the object if that was read.
-fn read(key: &StorageKey, outcome: Outcome, now_ms: u64) -> Result<(WatchVersion, Option<Object>), Reply> {
+/// The version of a key.
+fn read(key: &StorageKey, outcome: Outcome, now_ms: u64) -> Result<WatchVersion, Reply> {
     let Outcome::Edited(edited) = outcome else {
-        return got(outcome).map(|object| (WatchVersion::of(key, &object, now_ms, Hlc(0)), Some(object)));
+        return got(outcome).map(|object| WatchVersion::of(key, &object, now_ms, Hlc(0)));
     };
     let version = edited.result.replies().first().and_then(|told| WatchVersion::decode(told.as_ref().ok()?));
-    Ok((version.ok_or_else(failure::out_of_step)?, None))
+    version.ok_or_else(failure::out_of_step)
 }
 
-/// What EXEC answers when its watched keys were read again at `now_ms`, and what it saw of those that are untouched.
-fn verdict(watched: Vec<Watched>, outcomes: Vec<Outcome>, now_ms: u64) -> (Reply, Vec<Seen>) {
-    let (mut verdict, mut seen) = (GO, Vec::with_capacity(watched.len()));
+/// What EXEC answers when its watched keys were read again at `now_ms`.
+fn verdict(watched: Vec<Watched>, outcomes: Vec<Outcome>, now_ms: u64) -> Reply {
+    let mut verdict = GO;
     for (Watched { key, version, .. }, outcome) in watched.into_iter().zip(outcomes) {
         match read(&key, outcome, now_ms) {
-            Ok((now, _)) if version.is_touched_by(&now) => verdict = Reply::NullArray,
-            Ok((_, object)) => seen.push(Seen { key, version, object }),
+            Ok(now) if version.is_touched_by(&now) => verdict = Reply::NullArray,
+            Ok(_) => {}
             // One key known to be touched is enough to know that nothing is to run.
             Err(_) if verdict == Reply::NullArray => {}
             Err(Reply::Error(line)) => {
@@ -251,7 +241,7 @@ fn verdict(watched: Vec<Watched>, outcomes: Vec<Outcome>, now_ms: u64) -> (Reply
             Err(reply) => verdict = reply,
         }
     }
-    (verdict, seen)
+    verdict
 }
 
 #[cfg(test)]

@@ -152,6 +152,7 @@ fn shown_explanation(explanation: &Explanation, now_ms: u64) -> Reply {
         number("slot", explanation.slot),
         number("partition", explanation.partition),
         (Reply::text("replicas"), Reply::Array(replicas)),
+        (Reply::text("locked-by"), explanation.locked_by.clone().map_or(Reply::Null, Reply::text)),
     ])
 }
 
@@ -243,7 +244,7 @@ mod tests {
     fn an_explanation_shows_what_each_replica_holds() {
         let held = object(&[(1, Some("four"), None), (2, None, None), (3, Some("x"), Some(NOW_MS))]);
         let replicas = vec![replica(Ok(held)), replica(Err("timed out".to_owned()))];
-        let shown = shown_explanation(&Explanation { slot: 12182, partition: 190, replicas }, NOW_MS);
+        let shown = shown_explanation(&Explanation { slot: 12182, partition: 190, replicas, locked_by: None }, NOW_MS);
         assert_eq!(entry(&shown, "slot"), Some(&Reply::Integer(12182)));
         assert_eq!(entry(&shown, "partition"), Some(&Reply::Integer(190)));
         let Some(Reply::Array(replicas)) = entry(&shown, "replicas") else { panic!("{shown:?}") };

@@ -1,37 +1,29 @@
 //! `RENAME`, `RENAMENX`, `COPY` and `MOVE`: write one key's value to another key.
 //!
 //! # Contract
-//! - The first step reads both keys with quorum R. The new key is then written with quorum W, provided that it has not
-//!   changed since the read. Only after that write is acknowledged is the old key deleted, also with quorum W and only
-//!   if it has not changed. If it has, it is read and copied again, at most [`PASSES_MAX`] times.
+//! - Except for `COPY`, they run as [transactions](crate::coordinator::transaction).
+//! - The first step reads both keys. The new key is then written, and the old key is deleted after that.
 //! - **All live siblings are copied**, ordered by dot and each with its expiry. Counters are copied as their current
 //!   value. No unmerged write is lost, and `GET` returns the same value for the new key as it did for the old one. The
 //!   copies are new writes, so a context read from the old key does not cover them.
 //! - The previous value of the new key is replaced as by `SET`, except where Redis would reject the command.
 //! - A collection is copied whole, with every live sibling of each member. This takes one write unless it is very
 //!   large.
-//! - In a cluster the commands are not atomic. Other clients may briefly see both keys, but never neither. A write to
-//!   the old key through another coordinator, which this coordinator has not seen, stays under the old key. An unseen
-//!   increment or expiry is deleted with the old value.
-//! - An error says how far the command got. The old key is not modified until the new key is acknowledged.
+//! - Where a command cannot be isolated, other clients may briefly see both keys, but never neither. If the old key
+//!   changes meanwhile it is kept, and the error says how far the command got.
 
 use crate::command::CommandContext;
-use crate::command::arguments::target::{Target, acknowledged, got, got_one, or_reply, put, put_held};
+use crate::command::arguments::target::{Target, acknowledged, got, or_reply, put, put_held};
 use crate::command::arguments::{database, is, syntax_error};
 use crate::command::failure;
 use crate::command::step::{Operations, Outcomes, Step, Then};
-use crate::domain::causality::Context;
 use crate::domain::collection::{Collection, Held};
-use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::object::watch_version::WatchVersion;
 use crate::domain::object::{Object, PAGED_BYTES_MIN};
 use crate::dynamo::message::operation::{Basis, Edit, OperationKind, Outcome, Work};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
-
-/// How often a key that changes while it is moved is carried over.
-pub const PASSES_MAX: u8 = 64;
 
 /// `RENAME key newkey`
 pub fn rename(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
@@ -149,8 +141,7 @@ impl Transfer {
                 if !self.replaces && new.shown(now_ms).is_some() {
                     return Err(Reply::Integer(0));
                 }
-                let way =
-                    Way { from, to, moves: self.moves, replaces: self.replaces, done: self.answers.done, pass: 1 };
+                let way = Way { from, to, moves: self.moves, replaces: self.replaces, done: self.answers.done };
                 let removal = way.removal(old, now_ms);
                 Ok(way.carry(carried, removal, Basis::seen_string(new, now_ms)))
             }))
@@ -186,18 +177,13 @@ struct Way {
     moves: bool,
     replaces: bool,
     done: Reply,
-    pass: u8,
 }
 
 impl Way {
     /// What deletes the old key if it is as it was read; `None` if it is to stay.
     fn removal(&self, old: Object, now_ms: u64) -> Option<OperationKind> {
         self.moves.then(|| {
-            if is_broken(Mutation::RenameDeletesUnread) {
-                return put(None, None, Basis::Local);
-            }
-            // A digest will do for all members, unless the home that decides has missed one: then it has to be told them.
-            if self.pass == 1 && old.has_members() && old.encoded_bytes() >= PAGED_BYTES_MIN {
+            if old.has_members() && old.encoded_bytes() >= PAGED_BYTES_MIN {
                 let seen = Some(WatchVersion::of_live(self.from.key(), &old, now_ms));
                 return OperationKind::Edit(Box::new(Edit { work: Work::deletion(), seen, is_atomic: false }));
             }
@@ -216,8 +202,8 @@ impl Way {
         let beside = |(value, expiry)| self.to.clone().operation(put(Some(value), expiry, Basis::Nothing));
         let others: Operations = others.into_iter().map(beside).collect();
         let then = move |mut outcomes: Outcomes, _| match outcomes.pop() {
-            Some(Outcome::Written(context)) if others.is_empty() => self.clear(removal, context),
-            Some(Outcome::Written(context)) => self.carry_others(others, removal, context),
+            Some(Outcome::Written(_)) if others.is_empty() => self.clear(removal),
+            Some(Outcome::Written(_)) => self.carry_others(others, removal),
             Some(Outcome::Failed(failure)) => Step::Reply(self.not_carried(failure::reply(failure))),
             _ => Step::Reply(failure::out_of_step()),
         };
@@ -226,40 +212,29 @@ impl Way {
 
     /// Puts a collection in the place of what the new key holds.
     fn carry_whole(self, collection: Collection, expiry: Option<u64>, removal: Option<OperationKind>) -> Step {
-        let if_absent = !self.replaces && self.pass == 1;
-        let whole = self.to.clone().operation(put_held(Held::Collection(collection), expiry, if_absent));
+        let whole = self.to.clone().operation(put_held(Held::Collection(collection), expiry, !self.replaces));
         let then = move |mut outcomes: Outcomes, _| match outcomes.pop() {
-            Some(Outcome::Edited(edited)) => self.clear(removal, edited.context),
+            Some(Outcome::Edited(_)) => self.clear(removal),
             Some(Outcome::Failed(failure)) => Step::Reply(self.not_carried(failure::reply(failure))),
             _ => Step::Reply(failure::out_of_step()),
         };
         Step::Ask(smallvec![whole], Then::With(Box::new(then)))
     }
 
-    fn carry_others(self, others: Operations, removal: Option<OperationKind>, mut written: Context) -> Step {
-        let then = move |outcomes: Outcomes, _| {
-            for outcome in &outcomes {
-                if let Outcome::Written(context) = outcome {
-                    written.join(context);
-                }
-            }
-            match acknowledged(outcomes) {
-                Ok(_) => self.clear(removal, written),
-                Err(reply) => Step::Reply(half_done(
-                    "the new key received only some of the values, and the old key is unchanged",
-                    reply,
-                )),
-            }
+    fn carry_others(self, others: Operations, removal: Option<OperationKind>) -> Step {
+        let then = move |outcomes: Outcomes, _| match acknowledged(outcomes) {
+            Ok(_) => self.clear(removal),
+            Err(reply) => Step::Reply(half_done(
+                "the new key received only some of the values, and the old key is unchanged",
+                reply,
+            )),
         };
         Step::Ask(others, Then::With(Box::new(then)))
     }
 
-    /// What is answered when nothing of this pass was carried.
+    /// What is answered when nothing was carried.
     fn not_carried(&self, reply: Reply) -> Reply {
         match &reply {
-            _ if self.pass > 1 => {
-                half_done("the new key was written, but the old key has changed since and was not deleted", reply)
-            }
             Reply::Error(line) if failure::is_in_doubt(line) => {
                 half_done("the new key may have been written, and the old key is unchanged", reply)
             }
@@ -267,13 +242,16 @@ impl Way {
         }
     }
 
-    /// Deletes the old key, if it is as it was read. `written`: what the writes to the new key have seen.
-    fn clear(self, removal: Option<OperationKind>, written: Context) -> Step {
+    /// Deletes the old key, if it is as it was read.
+    fn clear(self, removal: Option<OperationKind>) -> Step {
         let Some(removal) = removal else { return Step::Reply(self.done) };
         let delete = self.from.clone().operation(removal);
         let then = move |mut outcomes: Outcomes, _| match outcomes.pop() {
             Some(Outcome::Written(_) | Outcome::Edited(_)) => Step::Reply(self.done),
-            Some(Outcome::Raced) => self.again(written),
+            Some(Outcome::Raced) => {
+                let changed = Reply::error("it changed while this command ran without isolation");
+                Step::Reply(half_done("the new key was written, but the old key still exists", changed))
+            }
             Some(Outcome::Failed(failure)) => Step::Reply(half_done(
                 "the new key was written, but the old key may still exist",
                 failure::reply(failure),
@@ -281,28 +259,6 @@ impl Way {
             _ => Step::Reply(failure::out_of_step()),
         };
         Step::Ask(smallvec![delete], Then::Committed(Box::new(then)))
-    }
-
-    /// The old key has changed since it was read: carries it over again, in place of what was carried before.
-    fn again(mut self, written: Context) -> Step {
-        if self.pass >= PASSES_MAX {
-            let changed = Reply::error("it changed too often while this command ran");
-            return Step::Reply(half_done("the new key was written, but the old key still exists", changed));
-        }
-        self.pass += 1;
-        let read = self.from.clone().operation(OperationKind::Get);
-        let then = move |outcomes: Outcomes, now_ms| match got_one(outcomes) {
-            Ok(old) => match Carried::of(&old, now_ms) {
-                Some(carried) => {
-                    let removal = self.removal(old, now_ms);
-                    self.carry(carried, removal, Basis::given(written))
-                }
-                // Somebody else has deleted it: it is where it should be.
-                None => Step::Reply(self.done),
-            },
-            Err(reply) => Step::Reply(half_done("the new key was written, but the old key may still exist", reply)),
-        };
-        Step::Ask(smallvec![read], Then::Committed(Box::new(then)))
     }
 }
 

@@ -20,6 +20,7 @@ use crate::command::step::{Step, Waiting};
 use crate::command::table::{Entry, flag};
 use crate::config::KeyspaceEvents;
 use crate::coordinator::Coordinator;
+use crate::coordinator::request::acks::AckLog;
 use crate::domain::key::{DATABASES, StorageKey};
 use crate::dynamo::message::publish::Published;
 use crate::resp::reply::Reply;
@@ -31,7 +32,7 @@ use switch::Switch;
 use trace::Trace;
 
 /// Sends an event to its subscribers on all nodes, if its class is wanted.
-pub fn publish(coordinator: &Coordinator, wanted: KeyspaceEvents, event: &Event) {
+fn publish(coordinator: &Coordinator, acks: Option<&AckLog>, wanted: KeyspaceEvents, event: &Event) {
     if !wanted.has(event.class) {
         return;
     }
@@ -41,7 +42,7 @@ pub fn publish(coordinator: &Coordinator, wanted: KeyspaceEvents, event: &Event)
     let send = |channel: Vec<u8>, message: &Bytes| {
         let published = Published { shard: false, channel: channel.into(), message: message.clone() };
         // It is on its way; nobody asks who received it.
-        drop(coordinator.publish(&published));
+        drop(coordinator.publish_after_commit(acks, published));
     };
     if wanted.has(b'K') {
         send([format!("__keyspace@{index}__:").as_bytes(), &key].concat(), &name);
@@ -53,7 +54,7 @@ pub fn publish(coordinator: &Coordinator, wanted: KeyspaceEvents, event: &Event)
 
 /// Publishes that a key has expired.
 pub fn tell_expired(server: &Server, key: &StorageKey) {
-    publish(&server.coordinator, server.keyspace_events.get(), &Event::expired(key));
+    publish(&server.coordinator, None, server.keyspace_events.get(), &Event::expired(key));
 }
 
 /// The commands of a batch whose events are to be published.
@@ -73,15 +74,7 @@ impl Watching {
     }
 
     /// Listens to a command that begins, or begins again. `database`: where it runs.
-    /// `is_guarded`: what it writes first may depend on what a transaction saw of its key; nothing may come before.
-    pub fn listen(
-        &mut self,
-        (number, entry): (usize, &Entry),
-        arguments: &[Bytes],
-        database: u8,
-        is_guarded: bool,
-        step: Step,
-    ) -> Step {
+    pub fn listen(&mut self, (number, entry): (usize, &Entry), arguments: &[Bytes], database: u8, step: Step) -> Step {
         let writes = entry.command.is(flag::WRITE);
         let reads = entry.command.is(flag::READONLY) && self.wanted.has(b'm');
         if !writes && !reads {
@@ -93,7 +86,7 @@ impl Watching {
                 sorted(waiting, arguments, database, &trace)
             }
             Step::Wait(_) | Step::Start(_) | Step::Reply(_) => return step,
-            Step::Ask(..) => trace::listen(step, &trace, writes && self.wanted.has(b'n') && !is_guarded),
+            Step::Ask(..) => trace::listen(step, &trace, writes && self.wanted.has(b'n')),
         };
         self.traces.insert(number, trace);
         step
@@ -117,8 +110,8 @@ impl Watching {
     }
 
     /// Sends events.
-    pub fn publish(&self, coordinator: &Coordinator, events: &[Event]) {
-        events.iter().for_each(|event| publish(coordinator, self.wanted, event));
+    pub fn publish(&self, coordinator: &Coordinator, acks: &AckLog, events: &[Event]) {
+        events.iter().for_each(|event| publish(coordinator, Some(acks), self.wanted, event));
     }
 }
 

@@ -44,11 +44,15 @@ pub fn touches_keys(entry: &Entry) -> bool {
 
 /// Shows all monitors what ran.
 pub fn show<'a>(server: &Server, address: &str, executed: impl Iterator<Item = Executed<'a>>) {
+    let is_shown = |executed: &Executed<'_>| !executed.entry.command.is(flag::ADMIN | flag::SKIP_MONITOR);
+    show_always(server, address, executed.filter(is_shown));
+}
+
+/// As [`show`], whatever the commands' flags are. `EVAL` shows itself before the commands of its script.
+pub fn show_always<'a>(server: &Server, address: &str, executed: impl Iterator<Item = Executed<'a>>) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let mut lines = String::new();
-    executed
-        .filter(|executed| !executed.entry.command.is(flag::ADMIN) && !executed.entry.command.is(flag::SKIP_MONITOR))
-        .for_each(|executed| line(now, address, &executed, &mut lines));
+    executed.for_each(|executed| line(now, address, &executed, &mut lines));
     if lines.is_empty() {
         return;
     }

@@ -25,7 +25,11 @@ pub fn keep<'a>(
     executed: impl Iterator<Item = Executed<'a>> + Clone,
 ) {
     if server.clients.is_watched() {
-        monitor::show(server, &session.client.address, executed.clone());
+        monitor::show(server, if session.is_script { "lua" } else { &session.client.address }, executed.clone());
+    }
+    if session.is_script {
+        // The slow log shows the script as a whole.
+        return;
     }
     if let Ok(slow_us) = u64::try_from(config.slowlog_log_slower_than)
         && took_us >= slow_us

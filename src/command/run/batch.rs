@@ -11,7 +11,7 @@
 //! # Transactions
 //! Between `MULTI` and `EXEC`, requests are queued in the session. An `EXEC` that may proceed inserts them into the
 //! batch directly after itself, as its *children*. They start like any other request, and share rounds with each other.
-//! Their replies form the array that `EXEC` returns. On a single node they run in [isolation].
+//! Their replies form the array that `EXEC` returns. They run in [isolation].
 //!
 //! `CLIENT PAUSE` blocks the requests of a batch but never a child, so an `EXEC` waits either as a whole or not at all.
 //! All children use the database mapping that applied when `EXEC` checked its watched keys. A concurrent `SWAPDB` does
@@ -31,7 +31,6 @@ mod reply_memory;
 use super::retry_queues::Turn;
 use super::scheduler::{self, Begun, Ended, Host};
 use super::timings::Timings;
-use super::watch_guard::{self, NOT_RUN, WatchGuard};
 use crate::command::cluster::redirect;
 use crate::command::connection::transaction::{GO, QUEUED};
 use crate::command::failure::LOOKING;
@@ -56,6 +55,7 @@ pub use pending_reply::ClientReply;
 use pending_reply::{PendingReply, SubCommand, add_request, answers};
 pub use presence::Presence;
 use reply_memory::ReplyMemory;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -88,14 +88,14 @@ pub async fn run<P: Presence + Sync>(
             return Batched { answers, is_here: true, claim: Claim::default() };
         }
     }
-    let now_ms = server.coordinator.now_ms();
+    let now_ms = server.coordinator.now_ms_for(&session.acks);
     let mut batch = Batch::new(server, session, std::mem::take(requests), presence, now_ms, timings);
     let ended = scheduler::run(&mut batch).await;
     batch.settle().await;
     batch.account();
     if let Some(watching) = &mut batch.watching {
         let rest = watching.rest();
-        watching.publish(&server.coordinator, &rest);
+        watching.publish(&server.coordinator, &batch.session.acks, &rest);
     }
     let Batch { mut pending, requests: mut done, sub_commands, mut asked, .. } = batch;
     if let Ended::Held(sub_command) = ended {
@@ -114,6 +114,17 @@ pub async fn run<P: Presence + Sync>(
     let mut claim = Claim::default();
     pending.iter_mut().for_each(|pending_reply| claim.join(std::mem::take(&mut pending_reply.claim)));
     Batched { answers: answers(pending, asked), is_here: ended != Ended::Gone, claim }
+}
+
+/// Runs one command of a script. Returns `None` if the client was killed meanwhile.
+pub fn run_for_script<'a>(
+    server: &'a Arc<Server>,
+    session: &'a mut Session,
+    request: Request,
+) -> Pin<Box<dyn Future<Output = Option<Reply>> + Send + 'a>> {
+    Box::pin(async move {
+        run(server, session, &mut vec![request], &presence::ScriptClient).await.answers.pop().map(|answer| answer.reply)
+    })
 }
 
 /// Waits until a request that was held up may run; false: the client is gone.
@@ -160,8 +171,6 @@ struct Batch<'a, P> {
     /// Whether reads without memory may wait for the writes of their round: once for each answer, so that the batch ends.
     may_postpone: bool,
     sub_commands: Vec<SubCommand>,
-    /// What the EXEC that runs saw of its watched keys.
-    watch_guard: WatchGuard,
     isolation: Isolation,
     /// Whether the command that is being started has been started before.
     is_retry: bool,
@@ -211,7 +220,6 @@ impl<'a, P> Batch<'a, P> {
             may_postpone: true,
             pending,
             sub_commands,
-            watch_guard: WatchGuard::default(),
             isolation: Isolation::default(),
             is_retry: false,
             turn: None,
@@ -261,10 +269,6 @@ impl<'a, P> Batch<'a, P> {
         if pending_reply.queued {
             return Step::Reply(QUEUED);
         }
-        if pending_reply.child && self.watch_guard.is_broken() {
-            pending_reply.rejected = true;
-            return Step::Reply(Reply::error(NOT_RUN));
-        }
         let is_queueing = self.session.transaction.is_some() && !pending_reply.child;
         let admitted =
             admit(pending_reply.found, arguments, self.session, pending_reply.child, &mut pending_reply.permitted);
@@ -297,7 +301,7 @@ impl<'a, P> Batch<'a, P> {
         if pending_reply.child && pending_reply.found.is_some_and(|entry| self.reply_memory.refuses(entry)) {
             return Step::Reply(Refused::NoMemory.into());
         }
-        let (may_wait, writes) = (!pending_reply.child, pending_reply.is(flag::WRITE));
+        let may_wait = !pending_reply.child && !self.session.is_script;
         let mut context = CommandContext {
             session: self.session,
             server: self.server,
@@ -309,17 +313,9 @@ impl<'a, P> Batch<'a, P> {
             0 => handler(&mut context, arguments),
             argument => handler(&mut context, &[arguments[0].clone(), arguments[argument].clone()]),
         };
-        let step = match (&mut self.watching, pending_reply.found) {
-            (Some(watching), Some(entry)) => {
-                let is_guarded = !may_wait && self.watch_guard.guards();
-                watching.listen((number, entry), arguments, self.session.stored(), is_guarded, step)
-            }
+        match (&mut self.watching, pending_reply.found) {
+            (Some(watching), Some(entry)) => watching.listen((number, entry), arguments, self.session.stored(), step),
             _ => step,
-        };
-        if may_wait || !writes {
-            step
-        } else {
-            self.watch_guard.hold(step, &self.server.coordinator, &self.session.acks)
         }
     }
 
@@ -362,8 +358,6 @@ impl<'a, P> Batch<'a, P> {
     /// Puts what the transaction has queued into the batch, right behind its EXEC.
     fn unfold(&mut self, number: usize) {
         let queue = self.session.end_transaction().map_or_else(Vec::new, Transaction::into_requests);
-        let seen = self.session.watches.take_seen();
-        self.watch_guard = if self.isolation.is_open() { WatchGuard::default() } else { WatchGuard::new(seen) };
         self.session.changed = None;
         let first = self.pending.len();
         self.pending[self.sub_commands[number].pending_reply].children = Some((first, queue.len()));
@@ -383,7 +377,10 @@ impl<'a, P> Batch<'a, P> {
         let SubCommand { pending_reply, argument } = self.sub_commands[next];
         let arguments = self.requests[pending_reply].arguments.len();
         let runs = self.pending[pending_reply].found.is_some_and(|entry| entry.command.takes(arguments));
-        argument < 2 && !self.pending[pending_reply].child && runs && self.session.is_logged_in()
+        let is_inside = self.pending[pending_reply].child
+            || self.session.is_script
+            || (self.isolation.is_open() && next < self.isolation.end);
+        argument < 2 && !is_inside && runs && self.session.is_logged_in()
     }
 
     /// Tells others what this connection is about to do.
@@ -401,9 +398,10 @@ impl<P: Presence + Sync> Batch<'_, P> {
     fn starts_transaction(&self, next: usize) -> bool {
         let Some(SubCommand { pending_reply, .. }) = self.sub_commands.get(next) else { return false };
         let (request, pending_reply) = (&self.requests[*pending_reply], &self.pending[*pending_reply]);
-        pending_reply.found.is_some_and(|entry| isolation::is_wanted(self.session, entry, request))
+        pending_reply
+            .found
+            .is_some_and(|entry| isolation::is_wanted(&self.server.coordinator, self.session, entry, request))
             && pending_reply.refusal.is_none()
-            && self.server.coordinator.isolates()
             && !self.server.is_loading()
     }
 }
@@ -414,14 +412,19 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
     }
 
     async fn cross_boundary(&mut self, next: usize) {
-        self.isolation.commit();
+        self.isolation.commit(&mut self.pending).await;
         if !self.starts_transaction(next) || self.is_closing(next) || self.is_held(next) {
             return;
         }
-        self.isolation.end = next + 1;
-        let at = self.sub_commands[next].pending_reply;
-        let begun = self.isolation.begin(&self.server.coordinator, self.session, (at, &self.requests[at])).await;
-        self.pending[at].refusal = begun.err().map(Box::new);
+        let is_shared = self.session.transaction.is_none() && !self.server.coordinator.is_single_node();
+        let most = if is_shared { isolation::SHARED_MAX } else { 1 };
+        let count =
+            (next..next + most).take_while(|number| *number == next || self.starts_transaction(*number)).count();
+        self.isolation.end = next + count;
+        let first = self.sub_commands[next].pending_reply;
+        let begun =
+            self.isolation.begin(&self.server.coordinator, self.session, (first..first + count, &self.requests)).await;
+        self.pending[first..first + count].iter_mut().for_each(|one| one.refusal = begun.clone().err().map(Box::new));
         self.timings.read();
         self.now_ms();
     }
@@ -497,9 +500,6 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
             }
             self.session.end_transaction();
         }
-        if self.pending[pending_reply].child && watch_guard::is_touched(&reply) {
-            self.watch_guard.fail();
-        }
         if self.pending[pending_reply].child
             && self.pending[pending_reply].found.is_some_and(|entry| entry.command.swaps_databases())
         {
@@ -508,7 +508,7 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
         if let Some(watching) = &mut self.watching {
             let (found, arguments) = (self.pending[pending_reply].found, &self.requests[pending_reply].arguments);
             let events = watching.answered(number, found, arguments, &reply);
-            watching.publish(&self.server.coordinator, &events);
+            watching.publish(&self.server.coordinator, &self.session.acks, &events);
         }
         let pending_reply = &mut self.pending[pending_reply];
         if let Some(entry) = pending_reply.found {
@@ -576,7 +576,7 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
     }
 
     fn now_ms(&mut self) -> u64 {
-        self.now_ms = self.server.coordinator.now_ms();
+        self.now_ms = self.server.coordinator.now_ms_for(&self.session.acks);
         self.now_ms
     }
 }

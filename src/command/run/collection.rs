@@ -37,13 +37,12 @@ use many::{Many, answer};
 use smallvec::{SmallVec, smallvec};
 use std::collections::HashSet;
 use std::sync::Arc;
-use taking::Taking;
 
 mod changing;
 pub mod excerpt;
 mod joining;
 mod many;
-mod taking;
+mod popping;
 
 /// Runs any of them.
 pub fn run(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
@@ -190,9 +189,7 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
                         others.run(many, &coordinator, &acks).await.unwrap_or_else(|error| error)
                     })))
                 }
-                None if matches!(command.multi_key, MultiKey::PopsFirst | MultiKey::MovesElement) => {
-                    Ok(Taking::begin(many))
-                }
+                None if command.multi_key == MultiKey::PopsFirst => Ok(popping::begin(many, 1)),
                 None => match Join::of(&many, &context.server.coordinator) {
                     Some(join) => Ok(join.begin(many)),
                     None if !writes && many.asks(&context.server.coordinator) => Ok(many.ask()),

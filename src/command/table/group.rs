@@ -33,7 +33,7 @@ pub enum Group {
     Transactions,
     /// Channels and who listens to them.
     Pubsub,
-    /// Programs inside the server; there are none.
+    /// Lua scripts and functions.
     Scripting,
     /// Siblings, contexts and quorums: what only Dynamis has.
     Dynamis,

@@ -93,6 +93,19 @@ impl Command {
                 || matches!(self.name, "rename" | "renamenx" | "move" | "msetnx"))
     }
 
+    /// Whether it writes only if its key or field is absent. Locks are built on that, so a cluster runs it as a transaction.
+    pub fn creates_if_absent(&self, arguments: &[Bytes]) -> bool {
+        match self.name {
+            "set" => arguments.iter().skip(3).any(|option| option.eq_ignore_ascii_case(b"nx")),
+            name => matches!(name, "setnx" | "hsetnx"),
+        }
+    }
+
+    /// Whether it is `EVAL` or one of its variants.
+    pub fn runs_script(&self) -> bool {
+        self.group == Group::Scripting && self.keys[0].is_some()
+    }
+
     /// Whether other nodes hear of it though it changes nothing: PUBLISH and SPUBLISH.
     pub fn publishes(&self) -> bool {
         self.is(flag::PUBSUB) && matches!(self.name, "publish" | "spublish")
@@ -119,7 +132,11 @@ impl Command {
     pub fn flag_names(&self) -> impl Iterator<Item = &'static str> {
         let moves = self.key_specifications().any(Keys::move_about);
         let names = flag::NAMES.iter().enumerate().filter(|(bit, _)| self.flags & (1 << bit) != 0);
-        names.map(|(_, name)| *name).chain(moves.then_some("movablekeys"))
+        let is_script = moves && self.group == Group::Scripting;
+        names
+            .map(|(_, name)| *name)
+            .chain(is_script.then_some("no_mandatory_keys"))
+            .chain(moves.then_some("movablekeys"))
     }
 
     /// The names of its access categories, those that follow from the flags included.
@@ -127,7 +144,8 @@ impl Command {
         let mut names = self.categories.to_vec();
         let implied = [
             (self.is(flag::WRITE), "write"),
-            (self.is(flag::READONLY), "read"),
+            // As in Redis, permission to read does not include running scripts.
+            (self.is(flag::READONLY) && self.group != Group::Scripting, "read"),
             (self.is(flag::ADMIN), "admin"),
             (self.is(flag::ADMIN), "dangerous"),
             (self.is(flag::FAST), "fast"),

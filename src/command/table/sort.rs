@@ -18,8 +18,12 @@ const OPTIONS: Options = Options(&[("BY", 1), ("GET", 1), ("LIMIT", 2), ("STORE"
 
 /// The arguments that a SORT request gives to an option that takes one: BY, GET or STORE.
 pub fn arguments_of<'a>(option: &'a str, arguments: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> {
-    let places = OPTIONS.places(arguments, 2).filter(|place| arguments[*place].eq_ignore_ascii_case(option.as_bytes()));
-    places.filter_map(|place| arguments.get(place + 1))
+    places_of(option, arguments).filter_map(|place| arguments.get(place + 1))
+}
+
+/// The places at which an option is given with all its arguments.
+pub fn places_of<'a>(option: &'a str, arguments: &'a [Bytes]) -> impl Iterator<Item = usize> {
+    OPTIONS.places(arguments, 2).filter(|place| arguments[*place].eq_ignore_ascii_case(option.as_bytes()))
 }
 
 pub(super) const COMMANDS: &[Command] = &[

@@ -63,6 +63,11 @@ fn keys_and_flags_agree() {
             assert!(!writes && !reads, "{} reads or writes what is no key", entry.name);
             continue;
         }
+        if command.group == super::Group::Scripting {
+            // Only the script knows whether it writes, and it need not have keys.
+            assert!(!writes && reads == entry.name.ends_with("_ro"), "{}", entry.name);
+            continue;
+        }
         // WATCH looks at keys; Redis gives it neither flag.
         let reads = reads || entry.name == "watch";
         assert!(writes || reads, "{} has a key but neither reads nor writes", entry.name);

@@ -6,6 +6,8 @@ use crate::dynamo::message::publish::{Published, Subscribed, Survey};
 pub trait Subscribers: Send + Sync {
     /// Hands a message to the subscribers here; says how many there were.
     fn publish(&self, published: &Published) -> u64;
+    /// How many subscribers here would receive a message.
+    fn count(&self, published: &Published) -> u64;
     /// What clients here are subscribed to.
     fn survey(&self, survey: &Survey) -> Subscribed;
 }

@@ -8,6 +8,7 @@ use crate::coordinator::transaction::open::Open;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -25,7 +26,9 @@ pub struct AckLog {
     wake: Arc<Notify>,
     log: Mutex<Log>,
     /// The connection's open transaction. It is kept here because the log accompanies all operations of a connection.
-    pub(in crate::coordinator) transaction: Mutex<Option<Open>>,
+    transaction: Mutex<Option<Arc<Open>>>,
+    /// Spares plain commands that lock.
+    has_transaction: AtomicBool,
 }
 
 #[derive(Default)]
@@ -63,6 +66,24 @@ impl Log {
 }
 
 impl AckLog {
+    /// The connection's open transaction.
+    #[inline]
+    pub fn transaction(&self) -> Option<Arc<Open>> {
+        if self.has_transaction.load(Ordering::Relaxed) { self.transaction.lock().clone() } else { None }
+    }
+
+    pub(in crate::coordinator) fn set_transaction(&self, open: Option<Arc<Open>>) {
+        self.has_transaction.store(open.is_some(), Ordering::Relaxed);
+        *self.transaction.lock() = open;
+    }
+
+    /// A new log whose operations run in this transaction. After that has ended, they fail.
+    pub fn within(open: Arc<Open>) -> AckLog {
+        let log = AckLog::default();
+        log.set_transaction(Some(open));
+        log
+    }
+
     /// Adds the writes of a group in which this connection took part.
     pub(super) fn include(&self, group: &AckLog) {
         let (least, open) = {
@@ -89,9 +110,9 @@ impl AckLog {
         log.prune();
     }
 
-    /// Remembers writes of which only their coordinator keeps a copy.
-    pub(in crate::coordinator) fn note_alone(&self) {
-        self.log.lock().fold(Some(0));
+    /// Remembers writes that have ended, and that so many replicas beside the first have acknowledged.
+    pub(in crate::coordinator) fn note_ended(&self, replicas: usize) {
+        self.log.lock().fold(Some(replicas));
     }
 
     /// Waits until every write of this connection since the last call has been acknowledged by `replicas` replicas beside

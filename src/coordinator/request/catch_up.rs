@@ -31,7 +31,8 @@ use tokio::sync::Semaphore;
 const TRANSFERS_MAX: usize = 2;
 
 /// How long what is on its way is waited for, each time.
-const RETRY_DELAYS: [Duration; 3] = [Duration::from_millis(1), Duration::from_millis(10), Duration::from_millis(50)];
+pub const RETRY_DELAYS: [Duration; 3] =
+    [Duration::from_millis(1), Duration::from_millis(10), Duration::from_millis(50)];
 
 /// Who lags behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -110,7 +111,7 @@ impl CatchUps {
 
 impl Coordinator {
     /// Has whoever lags behind catch up with the other.
-    pub(super) async fn catch_up(&self, view: &View, waiting: &Waiting) -> CaughtUp {
+    pub(in crate::coordinator) async fn catch_up(&self, view: &View, waiting: &Waiting) -> CaughtUp {
         if let Some(delay) = RETRY_DELAYS.get(usize::from(waiting.waited)) {
             tokio::time::sleep(*delay).await;
             return CaughtUp::Perhaps;
@@ -140,8 +141,10 @@ impl Coordinator {
         }
         // From before the home is asked: what it says is as good as read at it.
         let gc_watermark = self.replica.gc_watermark().max(Hlc(1));
-        let mut object =
-            copy_at(node, key, self.time_for(COLLECTION_BYTES_MAX)).await.ok().filter(|copy| !copy.is_empty())?;
+        let mut object = copy_at(node, key, self.time_for(COLLECTION_BYTES_MAX)).await.ok()?;
+        if object.is_empty() {
+            return Some(());
+        }
         let conflict = view.policies[usize::from(key.database())].conflict;
         let (replica, key) = (self.replica.clone(), key.clone());
         let merged = spawn_blocking(move || {

@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// So many members are stored in one step: that holds a home up for a tenth of a second.
-const WHOLE_MEMBERS_MAX: usize = 65_536;
+pub const WHOLE_MEMBERS_MAX: usize = 65_536;
 
 /// Of more, so many at a time.
 const CHUNK_MEMBERS: usize = 4096;

@@ -115,7 +115,7 @@ pub async fn write(
             Ok(committed) => written.2.fsync_us = committed.fsync_us,
             Err(error) => fail(coordinator, &mut written.0, &error),
         }
-        acks.iter().for_each(|acks| acks.note_alone());
+        acks.iter().for_each(|acks| acks.note_ended(0));
     }
     Some(written)
 }

@@ -16,6 +16,7 @@ use super::waits::{Cause, WaitLog, Waits};
 use crate::coordinator::first_homes::{Assignment, Turn};
 use crate::coordinator::{Asker, Coordinator};
 use crate::domain::causality::Hlc;
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::record::INLINE_COLLECTION_BYTES_MAX;
@@ -450,7 +451,7 @@ impl InFlightBatch {
             let _ = waiter.send(());
         }
         self.send(outbound);
-        self.go_on(ready, Vec::new());
+        self.go_on_when_unlocked(ready);
         if !behind.is_empty() {
             self.timestamp_again(behind);
         }
@@ -482,6 +483,24 @@ impl InFlightBatch {
             in_flight.coordinator.replica.clock.leased().await;
             in_flight.coordinator.stats.restamped_copy.fetch_add(behind.len() as u64, Ordering::Relaxed);
             in_flight.go_on(Vec::new(), behind);
+        });
+    }
+
+    /// Starts the writes whose reads have finished. A transaction may have locked their keys during those reads.
+    fn go_on_when_unlocked(self: &Arc<Self>, ready: Vec<Ready>) {
+        if ready.is_empty() {
+            return;
+        }
+        let is_exempt = self.view.nodes.len() == 1 || is_broken(Mutation::PlainWriteIgnoresLock);
+        let keys = ready.iter().filter(|_| !is_exempt).map(|ready| ready.operation.key.token());
+        if let Some(_pass) = self.coordinator.locks.try_pass(keys) {
+            return self.go_on(ready, Vec::new());
+        }
+        let (in_flight, epoch) = (self.clone(), self.epoch.upgrade());
+        spawn(async move {
+            let (_epoch, keys) = (epoch, ready.iter().map(|ready| ready.operation.key.token()).collect());
+            let _pass = in_flight.coordinator.locks.pass_or_overtake(keys).await;
+            in_flight.go_on(ready, Vec::new());
         });
     }
 

@@ -12,10 +12,10 @@
 //! - A collection counts with its decoded size, which can be ten times its stored size.
 //! - A client never gets more than [`Holder::request_bytes_max`].
 
-use crate::domain::allowance::{Account, Claim, Refused};
+use crate::domain::allowance::{Account, Allowance, Claim, Refused};
 use crate::domain::object::Object;
 use crate::domain::object::indexed::listing::Listing;
-use crate::dynamo::message::operation::Outcome;
+use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
 use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::memory_budget::{BUDGETED_BYTES_MIN, Holder, Memory, Share};
 use bytes::Bytes;
@@ -184,7 +184,7 @@ impl ReadBudget {
     }
 
     /// The same for what another coordinator has answered. The answer to a read is left out if the client would exceed its limit with it.
-    pub(super) fn take_in_outcome(&self, mut outcome: Outcome, is_read: bool) -> Outcome {
+    pub(in crate::coordinator) fn take_in_outcome(&self, mut outcome: Outcome, is_read: bool) -> Outcome {
         let bytes = match &outcome {
             Outcome::Got(object) => object.decoded_bytes(),
             Outcome::Edited(edited) => edited.result.replies().iter().flatten().map(|told| told.len() as u64).sum(),
@@ -260,6 +260,16 @@ impl Account for ReadBudget {
         let counted = if share.is_some() { &self.claimed_bytes } else { &self.wanted_bytes };
         counted.fetch_add(bytes, Relaxed);
         share.map(Claim::of).ok_or(Refused::Deferred)
+    }
+}
+
+/// Lets the commands in these operations claim memory from a read budget. A command in an edit cannot be deferred,
+/// because later ones would overtake it.
+pub(in crate::coordinator) fn set_allowances(operations: &mut [Operation], read_budget: &Arc<ReadBudget>) {
+    for operation in operations {
+        let allowance =
+            if matches!(operation.kind, OperationKind::Ask(_)) { Allowance::deferring } else { Allowance::immediate };
+        operation.kind.requests().iter_mut().for_each(|request| request.allowance = allowance(read_budget.clone()));
     }
 }
 

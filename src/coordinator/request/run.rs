@@ -8,12 +8,11 @@ use super::in_flight_batch::{InFlightBatch, Started};
 use super::large_write_limiter;
 use super::op::Ended;
 use super::oversized;
-use super::read_budget::{COLLECTION_READ_WEIGHT, READS_AT_ONCE, ReadBudget, time_to_move};
+use super::read_budget::{COLLECTION_READ_WEIGHT, READS_AT_ONCE, ReadBudget, set_allowances, time_to_move};
 use super::route::Forwarding;
 use super::waits::{Times, Waits};
 use crate::coordinator::first_homes::Assignment;
 use crate::coordinator::{Asker, Coordinator};
-use crate::domain::allowance::Allowance;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::peer::outbox::Size;
 use crate::runtime::memory_budget::policy::Lane;
@@ -44,7 +43,7 @@ impl Coordinator {
         let asker = Asker { acks: Some(acks), read_budget: Some(read_budget), takes_packed: false };
         let mut _round = None;
         if operations.len() == 1
-            && !self.is_in_transaction(Some(acks))
+            && self.open_transaction(Some(acks)).is_none()
             && let Some(operation) = operations.pop_if(|operation| self.is_combinable(operation))
         {
             match self.join_group(operation) {
@@ -113,8 +112,13 @@ impl Coordinator {
                 Err(all) => operations = all,
             }
         }
-        let transaction = asker.acks.filter(|acks| self.is_in_transaction(Some(acks)));
-        transaction.inspect(|acks| self.leave_workspace_unless_fit(&operations, acks));
+        let transaction = self.open_transaction(asker.acks);
+        if let (Some(open), Some(acks)) = (&transaction, asker.acks) {
+            match Box::pin(open.prepare(self, &operations)).await {
+                Ok(replicas) => replicas.into_iter().for_each(|count| acks.note_ended(count)),
+                Err(failure) => return (vec![Outcome::Failed(failure); operations.len()], Times::at(now)),
+            }
+        }
         let written = large_write_limiter::written_bytes(&operations);
         if large_write_limiter::is_large(written) && operations.iter().any(chunked_write::needs_chunks) {
             return self.run_in_chunks(operations, asker, now).await;
@@ -181,8 +185,8 @@ impl Coordinator {
             // Another home node may take as long to load its own indexes.
             deadline += 2 * Box::pin(self.load_indexes(&operations)).await;
         }
-        if self.is_in_transaction(asker.acks)
-            && let Some(outcomes) = Box::pin(self.run_in_workspace(&operations, asker)).await
+        if let Some(open) = self.open_transaction(asker.acks)
+            && let Some(outcomes) = Box::pin(open.run(self, &operations, asker.read_budget)).await
         {
             return (outcomes, Waits::default());
         }
@@ -214,7 +218,7 @@ impl Coordinator {
         (outcomes, waits)
     }
 
-    fn needs_loading(&self, operation: &Operation) -> bool {
+    pub(in crate::coordinator) fn needs_loading(&self, operation: &Operation) -> bool {
         let has_index = || self.replica.has_index(&operation.key);
         // In a cluster it pays to check the record, except for commands that nearly always find a string.
         let may_be_long = || has_index() || self.glance().nodes.len() > 1;
@@ -228,7 +232,7 @@ impl Coordinator {
     }
 
     /// Loads the indexes of paged collections, and returns how long that took.
-    async fn load_indexes(&self, operations: &[Operation]) -> Duration {
+    pub(in crate::coordinator) async fn load_indexes(&self, operations: &[Operation]) -> Duration {
         let begun = Instant::now();
         for operation in operations {
             if self.needs_loading(operation) {
@@ -317,14 +321,4 @@ fn first_slice(operations: &[Operation]) -> usize {
         reads > READS_AT_ONCE
     };
     operations.iter().position(is_beyond).unwrap_or(operations.len())
-}
-
-/// Lets the commands in these operations claim memory from a read budget. A command in an edit cannot be deferred,
-/// because later ones would overtake it.
-fn set_allowances(operations: &mut [Operation], read_budget: &Arc<ReadBudget>) {
-    for operation in operations {
-        let allowance =
-            if matches!(operation.kind, OperationKind::Ask(_)) { Allowance::deferring } else { Allowance::immediate };
-        operation.kind.requests().iter_mut().for_each(|request| request.allowance = allowance(read_budget.clone()));
-    }
 }

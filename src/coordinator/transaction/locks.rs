@@ -5,24 +5,28 @@
 //! - A plain batch holds a [`Pass`] while it reads and changes this node's copies, and drops it before it waits for
 //!   anything. It is therefore entirely before or entirely after each transaction that shares a key with it.
 //! - While there is no transaction, a pass costs the same however many keys the batch has.
-//! - No wait lasts longer than [`WAIT_MAX`].
+//! - A plain command waits at most [`WAIT_MAX`] on a single node, and then fails. In a cluster it waits at most
+//!   [`PLAIN_WAIT_MAX`] and then goes ahead, as do later ones until that lock is released.
 
 use crate::domain::key::Token;
 use crate::dynamo::lock_table::{LockTable, Owner, Request, Ticket};
 use crate::dynamo::message::operation::Failure;
 use crate::runtime::env::yield_to_ready;
 use crate::util::grace_period::{Section, Sections};
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 /// The longest wait for a lock.
 pub const WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// The longest time for which a lock delays a plain command in a cluster.
+pub const PLAIN_WAIT_MAX: Duration = Duration::from_millis(250);
 
 /// A plain batch usually needs its pass for microseconds, so a transaction yields this often before it sleeps.
 const YIELDS_MAX: usize = 64;
@@ -37,14 +41,17 @@ pub struct Locks {
     state: Mutex<State>,
     /// Requests that had to wait.
     pub waits: AtomicU64,
-    /// Requests that failed after [`WAIT_MAX`].
+    /// Requests that have given up waiting.
     pub timeouts: AtomicU64,
 }
 
 #[derive(Default)]
 struct State {
     table: LockTable,
-    waiters: HashMap<Ticket, oneshot::Sender<()>>,
+    /// The requests that are not granted yet.
+    waiters: HashMap<Ticket, Arc<Notify>>,
+    /// The locked keys for which a plain command has waited in vain.
+    overdue: HashSet<Token>,
 }
 
 /// Holds keys, or a place in their queues, until it is dropped.
@@ -52,6 +59,8 @@ pub struct Lock {
     locks: Arc<Locks>,
     /// Taken only when the lock is dropped.
     request: Option<Request>,
+    /// Present if the request had to wait.
+    woken: Option<Arc<Notify>>,
 }
 
 /// Lets a plain batch use its keys.
@@ -75,48 +84,78 @@ impl Locks {
         let section = self.passed.enter();
         let is_locked = self.are_in_use() && {
             let state = self.state.lock();
-            keys.any(|key| state.table.is_locked(key))
+            keys.any(|key| state.table.is_locked(key) && !state.overdue.contains(&key))
         };
         (!is_locked).then_some(Pass { _section: Some(section), _lock: None })
     }
 
-    /// Waits for a pass.
+    /// Waits for a pass on a single node.
     pub async fn pass(self: &Arc<Self>, keys: Vec<Token>) -> Result<Pass<'static>, Failure> {
-        Ok(Pass { _section: None, _lock: Some(Box::new(self.acquire(Owner::Plain, keys).await?)) })
+        Ok(Pass { _section: None, _lock: Some(Box::new(self.acquire(Owner::Plain, keys, WAIT_MAX).await?)) })
+    }
+
+    /// Waits for a pass in a cluster, where a plain command is never refused.
+    pub async fn pass_or_overtake(self: &Arc<Self>, keys: Vec<Token>) -> Pass<'static> {
+        let lock = self.acquire(Owner::Plain, keys.clone(), PLAIN_WAIT_MAX).await;
+        if lock.is_err() {
+            let State { table, overdue, .. } = &mut *self.state.lock();
+            overdue.extend(keys.into_iter().filter(|key| table.is_locked(*key)));
+        }
+        Pass { _section: None, _lock: lock.ok().map(Box::new) }
     }
 
     /// Waits until the caller is the only user of all these keys.
-    pub async fn acquire(self: &Arc<Self>, owner: Owner, keys: Vec<Token>) -> Result<Lock, Failure> {
-        self.transactions.fetch_add(usize::from(owner == Owner::Transaction), SeqCst);
-        let (lock, granted) = {
-            let mut state = self.state.lock();
-            let request = state.table.request(owner, keys);
-            let granted = (!state.table.is_granted(&request)).then(|| {
-                let (waiter, granted) = oneshot::channel();
-                state.waiters.insert(request.ticket, waiter);
-                granted
-            });
-            (Lock { locks: self.clone(), request: Some(request) }, granted)
-        };
-        let earlier_passes = self.passed.grace_period();
-        if granted.is_none() && earlier_passes.is_over() {
+    pub async fn acquire(self: &Arc<Self>, owner: Owner, keys: Vec<Token>, wait: Duration) -> Result<Lock, Failure> {
+        let lock = self.request(owner, keys);
+        if (lock.woken.is_none() && self.passed.grace_period().is_over()) || timeout(wait, lock.granted()).await.is_ok()
+        {
             return Ok(lock);
         }
-        self.waits.fetch_add(u64::from(granted.is_some()), Relaxed);
-        let waiting = async {
-            if let Some(granted) = granted {
-                // The sender stays in the state until the request is granted.
-                let _ = granted.await;
-            }
-            for attempt in (0..).take_while(|_| !earlier_passes.is_over()) {
-                if attempt < YIELDS_MAX { yield_to_ready().await } else { sleep(Duration::from_millis(1)).await }
-            }
-        };
-        if timeout(WAIT_MAX, waiting).await.is_err() {
-            self.timeouts.fetch_add(1, Relaxed);
-            return Err(Failure::Busy);
+        self.timeouts.fetch_add(1, Relaxed);
+        Err(Failure::Busy)
+    }
+
+    /// Joins the queues of these keys.
+    pub fn request(self: &Arc<Self>, owner: Owner, keys: Vec<Token>) -> Lock {
+        self.transactions.fetch_add(usize::from(owner == Owner::Transaction), SeqCst);
+        let mut state = self.state.lock();
+        let request = state.table.request(owner, keys);
+        let woken = (!state.table.is_granted(&request)).then(Arc::<Notify>::default);
+        if let Some(woken) = &woken {
+            self.waits.fetch_add(1, Relaxed);
+            state.waiters.insert(request.ticket, woken.clone());
         }
-        Ok(lock)
+        Lock { locks: self.clone(), request: Some(request), woken }
+    }
+
+    /// Whether a transaction holds the key or waits for it.
+    pub fn is_locked(&self, key: Token) -> bool {
+        self.state.lock().table.is_locked(key)
+    }
+}
+
+impl Lock {
+    /// Whether the key is one of its own.
+    pub fn covers(&self, key: Token) -> bool {
+        self.request.as_ref().is_some_and(|request| request.keys.binary_search(&key).is_ok())
+    }
+
+    /// Whether other requests come first.
+    pub fn is_queued(&self) -> bool {
+        self.woken.is_some() && self.request.as_ref().is_some_and(|own| !self.locks.state.lock().table.is_granted(own))
+    }
+
+    /// Waits until the keys may be used. The caller has to bound this wait.
+    pub async fn granted(&self) {
+        if let Some(woken) = self.woken.as_ref().map(|woken| woken.notified())
+            && self.is_queued()
+        {
+            woken.await;
+        }
+        let earlier_passes = self.locks.passed.grace_period();
+        for attempt in (0..).take_while(|_| !earlier_passes.is_over()) {
+            if attempt < YIELDS_MAX { yield_to_ready().await } else { sleep(Duration::from_millis(1)).await }
+        }
     }
 }
 
@@ -125,10 +164,18 @@ impl Drop for Lock {
         let Some(request) = self.request.take() else { return };
         let is_transaction = request.owner == Owner::Transaction;
         let mut state = self.locks.state.lock();
-        state.waiters.remove(&request.ticket);
+        let was_granted = state.waiters.remove(&request.ticket).is_none();
+        let overdue: Vec<Token> = match is_transaction && !state.overdue.is_empty() {
+            true => request.keys.iter().copied().filter(|key| state.overdue.contains(key)).collect(),
+            false => Vec::new(),
+        };
         for ticket in state.table.release(request) {
-            // A waiter that has just given up releases its request itself.
-            let _ = state.waiters.remove(&ticket).map(|waiter| waiter.send(()));
+            state.waiters.remove(&ticket).inspect(|woken| woken.notify_waiters());
+        }
+        for key in overdue {
+            if was_granted || !state.table.is_locked(key) {
+                state.overdue.remove(&key);
+            }
         }
         self.locks.transactions.fetch_sub(usize::from(is_transaction), SeqCst);
     }

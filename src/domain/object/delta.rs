@@ -32,6 +32,7 @@ use super::{Object, Sibling};
 use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
 use crate::util::codec::{self, Damaged, Reader, put_bytes, put_count, put_flag, put_u8, put_u64};
 use bytes::Bytes;
+use std::collections::BTreeSet;
 use xxhash_rust::xxh3::xxh3_64;
 
 const VERSION: u8 = 7;
@@ -143,6 +144,29 @@ impl Delta {
             name.iter().for_each(|name| put_bytes(out, name));
         }
         self.written.encode_piece(out);
+    }
+}
+
+impl Object<Held> {
+    /// The copy that results from some changes, for a replica that has seen all that they were made to. Unlike an index,
+    /// it takes any changes, whatever has become of the key since. Merge the result into this object.
+    pub fn changed_by(&self, changes: Vec<Delta>) -> Object<Held> {
+        let mut copy = self.clone();
+        for Delta { removed, written, .. } in changes {
+            if written.lifetime > copy.lifetime {
+                // The writer has put the new expiry into the members that were alive, but has not sent them.
+                let (deadlines, set) = (copy.deadlines(), written.lifetime.0);
+                let is_due = |one: &&mut Sibling<Held>| one.name.is_some() && deadlines.is_live(one, set.ms());
+                copy.siblings.iter_mut().filter(is_due).for_each(|one| one.expiry = one.expiry.max(written.lifetime));
+                copy.lifetime = written.lifetime;
+            }
+            let removed: BTreeSet<Dot> = removed.iter().map(|one| one.dot).collect();
+            copy.siblings.retain(|one| !removed.contains(&one.dot) && written.sibling(&one.dot).is_none());
+            copy.siblings.extend(written.siblings);
+            copy.context.join(&written.context);
+        }
+        copy.siblings.sort_unstable_by_key(|sibling| sibling.dot);
+        copy
     }
 }
 

@@ -1,7 +1,25 @@
-//! Derives an actor from the id of a request, so that retries of that request can be recognized.
+//! Actors that belong to no node: those of request ids, by which retries are recognized, and those of transactions.
 
 use crate::domain::causality::{Actor, Hlc, NodeTag};
 use crate::domain::key::StorageKey;
+
+/// Stands for the node in the actor of cluster transactions.
+pub const TRANSACTIONS: NodeTag = NodeTag(u64::MAX);
+
+/// No clock reaches this bit before the year 6000.
+const TRANSACTION_EPOCH: u64 = 1 << 63;
+
+/// The epoch of the actor that all cluster transactions on a key share, which is safe because they run one after another.
+/// Under a node's own actor, that node's next plain write would cover a write that is not applied yet, and so drop it.
+pub fn transaction_epoch(key: &StorageKey) -> Hlc {
+    Hlc(xxhash_rust::xxh3::xxh3_64(key.as_bytes()) | TRANSACTION_EPOCH)
+}
+
+/// The actor under which a node writes a record that has this epoch.
+#[inline]
+pub fn actor_of(node: NodeTag, actor_epoch: Hlc) -> Actor {
+    Actor { node: if actor_epoch.0 < TRANSACTION_EPOCH { node } else { TRANSACTIONS }, actor_epoch }
+}
 
 /// The actor of a write with an `ID`: the same on every coordinator, so that a retried request replaces itself.
 pub fn request_actor(key: &StorageKey, id: &[u8]) -> Actor {

@@ -16,11 +16,12 @@ use super::{Object, Register};
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::key::StorageKey;
 use crate::util::codec::{Damaged, Reader, put_count, put_u64};
+use serde::{Deserialize, Serialize};
 
 const ENTRY_BYTES: usize = 24;
 
 /// See the module.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Summary {
     /// The object's digest.
     pub digest: Digest,
@@ -39,6 +40,12 @@ impl Summary {
     /// Whether who has this knows all that the other one does.
     pub fn includes(&self, other: &Summary) -> bool {
         self.digest == other.digest || (self.seen.descends(&other.seen) && self.newest >= other.newest)
+    }
+
+    /// As [`Summary::includes`], for a home node that may have collected the garbage up to `settled`.
+    pub fn includes_above(&self, other: &Summary, settled: Hlc) -> bool {
+        let has_seen = |(actor, hlc): &(Actor, Hlc)| *hlc <= settled || self.seen.get(actor) >= Some(*hlc);
+        self.digest == other.digest || other.seen.entries().iter().all(has_seen)
     }
 
     /// Appends it.

@@ -1,8 +1,4 @@
-//! The vote on the next ring configuration: single-decree Paxos, with one decree for each version.
-//!
-//! A proposer first asks the voters to reject older ballots and to report what they have already accepted. If a voter
-//! has accepted a proposal, the proposer adopts it in place of its own, because that proposal may already have been
-//! decided and only the node that counted those votes would know.
+//! The vote on the next ring configuration: [single-decree Paxos](crate::dynamo::paxos), with one decree for each version.
 //!
 //! # Contract
 //! - An [`Acceptor`] responds to requests, and its state must be on disk before the response is sent. A [`Proposer`]
@@ -18,6 +14,7 @@
 use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::ring_config::Configuration;
 use crate::dynamo::message::change::{Ballot, Proposal, VoteRequest, VoteResponse};
+use crate::dynamo::paxos::{self, Choice};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -29,10 +26,8 @@ mod tests;
 pub struct Acceptor {
     /// The version that this is about.
     version: u64,
-    /// Nothing with a lower number is accepted.
-    promised: Ballot,
-    /// What was accepted last.
-    accepted: Option<(Ballot, Proposal)>,
+    /// Its votes on that version.
+    votes: paxos::Acceptor<Proposal>,
 }
 
 impl Acceptor {
@@ -46,27 +41,21 @@ impl Acceptor {
             return VoteResponse::Behind;
         }
         self.turn_to(request.version);
-        if request.ballot < self.promised {
-            return VoteResponse::Outbid(self.promised);
-        }
-        self.promised = request.ballot;
-        match &request.proposal {
-            None => VoteResponse::Promised(self.accepted.clone().map(Box::new)),
-            Some(proposal) => {
-                self.accepted = Some((request.ballot, proposal.clone()));
-                VoteResponse::Accepted
-            }
+        match self.votes.vote(request.ballot, request.proposal.clone()) {
+            Err(promised) => VoteResponse::Outbid(promised),
+            Ok(()) if request.proposal.is_some() => VoteResponse::Accepted,
+            Ok(()) => VoteResponse::Promised(self.votes.accepted.clone().map(Box::new)),
         }
     }
 
     /// Whether something was accepted for the version after `known`: it may be decided.
     pub fn is_undecided(&self, known: &Configuration) -> bool {
-        self.version == known.version + 1 && self.accepted.is_some()
+        self.version == known.version + 1 && self.votes.accepted.is_some()
     }
 
     /// A number above all that were promised for the version after `known`.
     pub fn next_ballot(&self, known: &Configuration, outbid: Ballot, by: NodeTag) -> Ballot {
-        let promised = if self.version == known.version + 1 { self.promised } else { Ballot::default() };
+        let promised = if self.version == known.version + 1 { self.votes.promised } else { Ballot::default() };
         Ballot { round: promised.max(outbid).round + 1, by }
     }
 
@@ -95,9 +84,7 @@ pub enum Counted {
 pub struct Proposer {
     voters: BTreeSet<NodeId>,
     request: VoteRequest,
-    proposal: Proposal,
-    /// The highest number under which any voter has accepted something.
-    highest: Option<Ballot>,
+    choice: Choice<Proposal>,
     /// Who has answered the present question.
     agreed: BTreeSet<NodeId>,
 }
@@ -111,7 +98,8 @@ impl Proposer {
         proposal: Proposal,
     ) -> (Proposer, VoteRequest) {
         let request = VoteRequest { version: before.version + 1, before: before.digest(), ballot, proposal: None };
-        let proposer = Proposer { voters, request: request.clone(), proposal, highest: None, agreed: BTreeSet::new() };
+        let proposer =
+            Proposer { voters, request: request.clone(), choice: Choice::new(proposal), agreed: BTreeSet::new() };
         (proposer, request)
     }
 
@@ -120,18 +108,15 @@ impl Proposer {
         let is_accepting = self.request.proposal.is_some();
         match answer {
             VoteResponse::Promised(accepted) if !is_accepting => {
-                if let Some(accepted) = accepted.filter(|accepted| Some(accepted.0) > self.highest) {
-                    let (ballot, proposal) = *accepted;
-                    (self.highest, self.proposal) = (Some(ballot), proposal);
-                }
+                self.choice.promised(accepted.map(|accepted| *accepted));
                 if !self.agrees(from) {
                     return Counted::Pending;
                 }
                 self.agreed.clear();
-                self.request.proposal = Some(self.proposal.clone());
+                self.request.proposal = Some(self.choice.value.clone());
                 Counted::Ask(self.request.clone())
             }
-            VoteResponse::Accepted if is_accepting && self.agrees(from) => Counted::Decided(self.proposal.clone()),
+            VoteResponse::Accepted if is_accepting && self.agrees(from) => Counted::Decided(self.choice.value.clone()),
             VoteResponse::Outbid(ballot) => Counted::Outbid(ballot),
             VoteResponse::Decided => Counted::Outbid(self.request.ballot),
             _ => Counted::Pending,

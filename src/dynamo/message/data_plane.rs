@@ -35,9 +35,13 @@ pub enum RequestKind {
     Reconcile = 10,
     /// A node's status, and a lease: [`super::probe`]. Release 36286b7 does not know it.
     Probe = 11,
+    /// A step of a transaction: [`super::transaction`]. Release 36286b7 does not know it.
+    Transaction = 12,
+    /// A request about cached or running scripts: [`super::script`]. Release 36286b7 does not know it.
+    Script = 13,
 }
 
-const ALL: [RequestKind; 12] = [
+const ALL: [RequestKind; 14] = [
     RequestKind::Replicate,
     RequestKind::Forward,
     RequestKind::Count,
@@ -50,6 +54,8 @@ const ALL: [RequestKind; 12] = [
     RequestKind::Put,
     RequestKind::Reconcile,
     RequestKind::Probe,
+    RequestKind::Transaction,
+    RequestKind::Script,
 ];
 
 impl RequestKind {

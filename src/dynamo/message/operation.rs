@@ -87,7 +87,7 @@ pub enum OperationKind {
 pub struct Edit {
     /// What to do.
     pub work: Work,
-    /// What the key looked like to a transaction that watches it: touched since, and the outcome is [`Outcome::Raced`].
+    /// A version of the key. If the key has changed since, the outcome is [`Outcome::Raced`].
     pub seen: Option<WatchVersion>,
     /// Whether it is one step however long it is: it overwrites what it was made of, which a first chunk alone would lose.
     #[serde(skip)]
@@ -525,4 +525,14 @@ pub enum Failure {
     },
     /// A transaction held a key for longer than a request waits; nothing was applied.
     Busy,
+    /// A transaction lost a lock or a draft before it was committed; nothing was applied.
+    Aborted,
+    /// A transaction was not seen to end. It takes effect completely or not at all.
+    InDoubt,
+    /// A script exceeded the size limits of a transaction; nothing was applied.
+    TransactionTooLarge,
+    /// A script of a transaction was killed or exceeded a limit; nothing was applied.
+    ScriptStopped,
+    /// A script needs transactions, which the node at this address does not know; nothing was applied.
+    OutdatedNode(String),
 }

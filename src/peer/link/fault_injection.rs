@@ -13,11 +13,13 @@ use std::sync::Arc;
 /// Ids that no call has: the answers are of no use to anybody.
 const NOBODY: u64 = u64::MAX;
 
-/// Perhaps sends copies for a replica once more, later, while the connection stands. Only what may be repeated: a
+/// Perhaps sends a request for a replica once more, later, while the connection stands. Only what may be repeated: a
 /// forwarded request is never sent twice.
 pub(super) fn send_again(outbox: Option<Arc<Outbox>>, body: &Body) {
     let begins = |start: &[u8]| {
-        [RequestKind::Replicate, RequestKind::Put].iter().any(|of| start.starts_with(&[DATA, *of as u8]))
+        [RequestKind::Replicate, RequestKind::Put, RequestKind::Transaction]
+            .iter()
+            .any(|of| start.starts_with(&[DATA, *of as u8]))
     };
     let is_copies = body.parts().next().is_some_and(begins);
     let (Some(outbox), true) = (outbox, is_copies) else { return };

@@ -10,11 +10,12 @@
 //!   adds to a sibling at or below the GC watermark only if a home node has just returned that sibling.
 
 use super::{NotStored, Stored};
-use crate::domain::causality::{Actor, Dot, Hlc, NodeTag};
+use crate::domain::causality::{Dot, Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::counter::{Entry, Increment, NotAdded, Numbers};
 use crate::domain::object::record::Record;
+use crate::domain::object::request::actor_of;
 use crate::domain::object::value::Held;
 use crate::domain::object::{Object, Sibling};
 use crate::domain::policy::Conflict;
@@ -99,7 +100,7 @@ impl Replica {
         let actor_epoch = record.actor_epoch.filter(|_| is_broken(Mutation::CountsUnderOldName)).unwrap_or(actor_epoch);
         let named = |actor_epoch| Increment {
             amounts,
-            actor: Actor { node: self.tag, actor_epoch },
+            actor: actor_of(self.tag, actor_epoch),
             writer: self.tag,
             timestamp,
             now_ms,

@@ -4,21 +4,26 @@
 //! Both are edited by the same code as the store's own copies.
 //!
 //! # Contract
-//! - The caller holds the locks of all keys from their first read until [`Workspace::apply`] returns. The conditions of
+//! - The caller holds the locks of all keys from their first read until the writes are applied. The conditions of
 //!   conditional writes therefore hold, and are not checked.
 //! - A write that fails leaves its draft unchanged.
 //! - Drafts are merged into the store like another replica's copies, so garbage collection and compaction may change
 //!   the stored copies in the meantime.
+//! - In a cluster, the transactions of a group share a workspace, and its [writes](Workspace::into_writes) go to all home
+//!   nodes. They are made under the [transactions' actor](transaction_epoch).
 
 use super::NotStored;
 use super::edit::Change;
 use super::increment::{Addition, Reading};
 use super::indexed::{IndexChanges, Stop};
+use crate::domain::causality::Hlc;
 use crate::domain::collection::AccessPattern;
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
-use crate::domain::object::delta::Delta;
+use crate::domain::object::delta::{Delta, encode_changes};
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::record::Record;
+use crate::domain::object::request::transaction_epoch;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Held, Value};
 use crate::domain::object::{Object, PAGED_BYTES_MIN};
@@ -26,10 +31,12 @@ use crate::domain::policy::{Conflict, Policy};
 use crate::dynamo::message::operation::{
     Basis, Counted, Edit, Edited, Failure, Operation, OperationKind, Outcome, Put, Work,
 };
+use crate::dynamo::message::transaction::{NewState, Write};
 use crate::replica::Replica;
 use crate::replica::read_indexed::answer;
 use crate::storage::commit::batch::Batch;
 use crate::storage::error::StorageError;
+use foldhash::HashMap;
 use indexmap::IndexMap;
 use indexmap::map::Entry;
 
@@ -41,19 +48,26 @@ pub struct Workspace {
     needs_fsync: bool,
     /// The store's count of page reads when the transaction began.
     pages_read: u64,
+    /// The GC watermark from before any key was read.
+    gc_watermark: Hlc,
+    /// In a cluster, the drafts as they were before the current transaction wrote to them; `None` stands for no draft.
+    undo: Option<HashMap<StorageKey, Option<Draft>>>,
 }
 
+#[derive(Clone)]
 struct Draft {
     form: Form,
     conflict: Conflict,
     is_changed: bool,
 }
 
+#[derive(Clone)]
 enum Form {
     Decoded(Record),
     Paged(Box<Paged>),
 }
 
+#[derive(Clone)]
 struct Paged {
     indexed: Indexed,
     /// Each edit's deltas, with the state that they build on. `None` if the index was built in the workspace.
@@ -61,14 +75,49 @@ struct Paged {
 }
 
 impl Workspace {
-    /// An empty workspace.
+    /// An empty workspace for one transaction on a single node.
     pub fn new(replica: &Replica) -> Workspace {
-        Workspace { drafts: IndexMap::default(), bytes: 0, needs_fsync: false, pages_read: replica.store.pages_read() }
+        Workspace {
+            drafts: IndexMap::default(),
+            bytes: 0,
+            needs_fsync: false,
+            pages_read: replica.store.pages_read(),
+            gc_watermark: replica.gc_watermark().max(Hlc(1)),
+            undo: None,
+        }
+    }
+
+    /// An empty workspace for a group of cluster transactions.
+    pub fn for_group(replica: &Replica) -> Workspace {
+        Workspace { undo: Some(HashMap::default()), ..Workspace::new(replica) }
+    }
+
+    /// Ends one transaction of a group, and undoes its writes unless they are kept.
+    pub fn end_transaction(&mut self, is_kept: bool) {
+        for (key, before) in self.undo.iter_mut().flat_map(HashMap::drain).filter(|_| !is_kept) {
+            match before {
+                Some(draft) => drop(self.drafts.insert(key, draft)),
+                None => drop(self.drafts.shift_remove(&key)),
+            }
+        }
+    }
+
+    /// The writes of a group. Returns `None` if a stored value cannot be read.
+    pub fn into_writes(self, replica: &Replica) -> Option<Vec<Write>> {
+        let write = |(key, draft): (StorageKey, Draft)| {
+            Some(Write { state: draft.into_state(replica, &key)?, key, gc_watermark: self.gc_watermark })
+        };
+        self.drafts.into_iter().filter(|(_, draft)| draft.is_changed).map(write).collect()
     }
 
     /// The number of keys that have a draft.
     pub fn len(&self) -> usize {
         self.drafts.len()
+    }
+
+    /// The keys that have a draft.
+    pub fn keys(&self) -> impl Iterator<Item = &StorageKey> {
+        self.drafts.keys()
     }
 
     /// Whether no key has a draft.
@@ -127,6 +176,9 @@ impl Workspace {
     /// Runs a write on the key's draft, which is loaded first if necessary.
     pub fn write(&mut self, replica: &Replica, operation: &Operation, policy: Policy, now_ms: u64) -> Outcome {
         let Operation { key, kind, .. } = operation;
+        if let Some(undo) = &mut self.undo {
+            undo.entry(key.clone()).or_insert_with(|| self.drafts.get(key).cloned());
+        }
         let draft = match self.drafts.entry(key.clone()) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => match load(replica, key) {
@@ -137,6 +189,12 @@ impl Workspace {
                 Err(failure) => return Outcome::Failed(failure),
             },
         };
+        if self.undo.is_some() && !is_broken(Mutation::TransactionUnderOwnActor) {
+            match &mut draft.form {
+                Form::Decoded(record) => record.actor_epoch = Some(transaction_epoch(key)),
+                Form::Paged(paged) => paged.indexed.set_actor_epoch(Some(transaction_epoch(key))),
+            }
+        }
         self.needs_fsync |= policy.dw > 0;
         self.bytes += kind.written_bytes();
         match draft.write(replica, key, kind, now_ms) {
@@ -237,6 +295,23 @@ impl Draft {
                 Form::Paged(Box::new(Paged { indexed: Indexed::of_object(object, *actor_epoch)?, edits: None }));
         }
         if let Form::Paged(paged) = &mut self.form { Some(paged) } else { None }
+    }
+
+    fn into_state(self, replica: &Replica, key: &StorageKey) -> Option<NewState> {
+        let record = match self.form {
+            Form::Decoded(record) => record,
+            Form::Paged(paged) => match paged.edits {
+                Some(edits) => {
+                    let before = edits.first()?.0.clone();
+                    let deltas: Vec<Delta> = edits.into_iter().flat_map(|(_, deltas)| deltas).collect();
+                    return Some(NewState::Changes(encode_changes(&before, &deltas)));
+                }
+                None => paged.indexed.record()?,
+            },
+        };
+        let mut encoded = Vec::with_capacity(record.object.encoded_bytes());
+        with_values(replica, key, record.object, self.conflict)?.encode(&mut encoded);
+        Some(NewState::Object(encoded.into()))
     }
 
     fn apply(

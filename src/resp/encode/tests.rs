@@ -32,7 +32,7 @@ fn every_shape_in_both_protocols() {
         (Reply::Several(vec![Reply::Ok, Reply::Null]), "+OK\r\n$-1\r\n", "+OK\r\n_\r\n"),
         (Reply::Boolean(true), ":1\r\n", "#t\r\n"),
         (Reply::Boolean(false), ":0\r\n", "#f\r\n"),
-        (Reply::BigNumber("12"), "$2\r\n12\r\n", "(12\r\n"),
+        (Reply::BigNumber("12".to_owned()), "$2\r\n12\r\n", "(12\r\n"),
         (
             Reply::Attributed(vec![(Reply::text("a"), Reply::Integer(1))], Box::new(Reply::Ok)),
             "+OK\r\n",
@@ -89,7 +89,7 @@ fn frame2(reply: &Reply) -> Frame2 {
         Reply::Several(_) => unreachable!("several replies are no one frame"),
         Reply::Map(pairs) => Frame2::Array(pairs.iter().flat_map(|(k, v)| [frame2(k), frame2(v)]).collect()),
         Reply::Boolean(truth) => Frame2::Integer((*truth).into()),
-        Reply::BigNumber(digits) => Frame2::BulkString((*digits).into()),
+        Reply::BigNumber(digits) => Frame2::BulkString(digits.clone().into()),
         Reply::Attributed(_, reply) => frame2(reply),
         Reply::Double(number) => Frame2::BulkString(double(*number).into()),
         Reply::Verbatim(text) => Frame2::BulkString(text.clone().into()),
@@ -116,7 +116,7 @@ fn frame3(reply: &Reply) -> Frame3 {
             Frame3::Map { data: pairs.iter().map(|(k, v)| (frame3(k), frame3(v))).collect(), attributes }
         }
         Reply::Boolean(data) => Frame3::Boolean { data: *data, attributes },
-        Reply::BigNumber(digits) => Frame3::BigNumber { data: (*digits).into(), attributes },
+        Reply::BigNumber(digits) => Frame3::BigNumber { data: digits.clone().into(), attributes },
         // Redis-protocol reads attributes back at the outermost level only, and so does the table above.
         Reply::Attributed(_, reply) => frame3(reply),
         Reply::Double(number) => Frame3::Double { data: *number, attributes },

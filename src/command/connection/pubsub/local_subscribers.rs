@@ -29,6 +29,14 @@ impl Subscribers for LocalSubscribers {
         self.0.upgrade().map_or(0, |server| hand_out(&server, published))
     }
 
+    fn count(&self, Published { shard, channel, .. }: &Published) -> u64 {
+        let mut count = 0;
+        self.0
+            .upgrade()
+            .inspect(|server| server.clients.subscriptions.read().receivers(*shard, channel, |_, _| count += 1));
+        count
+    }
+
     fn survey(&self, survey: &Survey) -> Subscribed {
         let (Some(server), Some(kind)) = (self.0.upgrade(), KINDS.get(usize::from(survey.kind))) else {
             return Vec::new();

@@ -1,5 +1,6 @@
 use super::*;
 use crate::command::arguments::target::trial::{NOW_MS, object, one, target_named};
+use crate::domain::object::Object;
 use crate::dynamo::message::operation::Failure;
 use crate::session::clients::Clients;
 
@@ -69,9 +70,8 @@ fn a_spoilt_transaction_a_failed_watch_and_foreign_keys_run_nothing_and_leave_no
 #[test]
 fn untouched_keys_let_the_queue_run_and_are_what_exec_saw() {
     let outcomes = vec![Outcome::Got(one("v")), Outcome::Got(Object::default())];
-    let (reply, seen) = verdict(vec![watched("k", &one("v")), watched("l", &Object::default())], outcomes, NOW_MS);
-    assert_eq!((reply, seen.len()), (GO, 2));
-    assert_eq!(seen[0].object, Some(one("v")));
+    let reply = verdict(vec![watched("k", &one("v")), watched("l", &Object::default())], outcomes, NOW_MS);
+    assert_eq!(reply, GO);
 }
 
 #[test]
@@ -82,14 +82,14 @@ fn one_touched_key_is_nil_whatever_became_of_the_others() {
         [vec![touched(), same()], vec![same(), touched()], vec![touched(), too_few()], vec![too_few(), touched()]]
     {
         let all = vec![watched("k", &one("v")), watched("l", &one("v"))];
-        assert_eq!(verdict(all, outcomes, NOW_MS).0, Reply::NullArray);
+        assert_eq!(verdict(all, outcomes, NOW_MS), Reply::NullArray);
     }
 }
 
 #[test]
 fn a_key_that_cannot_be_read_discards_the_transaction() {
     let all = vec![watched("k", &one("v")), watched("l", &one("v"))];
-    let line = error(verdict(all, vec![too_few(), Outcome::Got(one("v"))], NOW_MS).0);
+    let line = error(verdict(all, vec![too_few(), Outcome::Got(one("v"))], NOW_MS));
     let told = "EXECABORT Transaction discarded because a watched key could not be read: NOREPLICAS ";
     assert!(line.starts_with(told), "{line}");
 }

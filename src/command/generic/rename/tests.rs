@@ -88,40 +88,6 @@ fn a_key_given_its_own_name_is_only_looked_for() {
 }
 
 #[test]
-fn what_changed_meanwhile_is_carried_over_in_place_of_what_was_carried_before() {
-    let (_, _, step) = after_put(begun(transfer(true, true), one("v"), one("w")), written(7));
-    let (_, _, step) = after_put(step, Outcome::Raced);
-    let (operation, then) = asks(step);
-    assert!(matches!(operation.kind, OperationKind::Get) && operation.key.user_key() == b"old");
-    let (key, put, step) = after_put(then.run(smallvec![Outcome::Got(one("v2"))], NOW_MS), written(8));
-    assert_eq!((&key[..], put.value), (&b"new"[..], Some("v2".into())));
-    assert!(matches!(put.basis, Basis::Given(seen) if *seen == object(&[(7, None, None)]).context));
-    let (_, put, step) = after_put(step, written(9));
-    assert!(matches!(put.basis, Basis::Seen(seen) if *seen == one("v2")));
-    assert_eq!(replies(step), Reply::Ok);
-}
-
-#[test]
-fn a_key_that_somebody_else_deletes_meanwhile_is_moved_all_the_same() {
-    let (_, _, step) = after_put(begun(transfer(true, false), one("v"), Object::default()), written(7));
-    let (_, _, step) = after_put(step, Outcome::Raced);
-    assert_eq!(replies(feed(step, [Outcome::Got(Object::default())])), Reply::Ok);
-}
-
-#[test]
-fn a_key_that_never_rests_is_given_up_and_stays() {
-    let mut step = begun(transfer(true, true), one("v"), Object::default());
-    for _ in 1..PASSES_MAX {
-        let (_, _, cleared) = after_put(step, written(7));
-        let (_, _, raced) = after_put(cleared, Outcome::Raced);
-        step = feed(raced, [Outcome::Got(one("v"))]);
-    }
-    let (_, _, step) = after_put(step, written(7));
-    let (_, _, step) = after_put(step, Outcome::Raced);
-    assert!(line(step).starts_with("NOQUORUM the new key was written, but the old key still exists: "));
-}
-
-#[test]
 fn a_failure_says_how_far_it_came() {
     let begin = |old| begun(transfer(true, true), old, Object::default());
     let (_, _, step) = after_put(begin(one("v")), Outcome::Failed(REFUSED));
@@ -145,11 +111,7 @@ fn a_failure_says_how_far_it_came() {
 
     let (_, _, step) = after_put(begin(one("v")), written(7));
     let (_, _, step) = after_put(step, Outcome::Raced);
-    let (_, _, step) = after_put(feed(step, [Outcome::Got(one("v2"))]), Outcome::Failed(REFUSED));
-    assert!(
-        line(step)
-            .starts_with("NOQUORUM the new key was written, but the old key has changed since and was not deleted: ")
-    );
+    assert!(line(step).starts_with("NOQUORUM the new key was written, but the old key still exists: "));
 }
 
 #[test]
@@ -163,21 +125,16 @@ fn options_of_copy() {
 }
 
 #[test]
-fn a_long_collection_is_deleted_by_its_digest_and_if_that_differs_as_it_was_seen() {
+fn a_long_collection_is_deleted_by_its_digest() {
     let mut long = object(&[(1, Some("value"), None); 300]);
     for (number, sibling) in long.siblings.iter_mut().enumerate() {
         sibling.name = Some(Name { kind: Kind::Hash, name: number.to_string().into() });
     }
     let carried = || [Outcome::told(Vec::new())];
-    let (deletion, then) = asks(feed(begun(transfer(true, true), long.clone(), one("w")), carried()));
+    let (deletion, _) = asks(feed(begun(transfer(true, true), long.clone(), one("w")), carried()));
     let OperationKind::Edit(edit) = deletion.kind else { panic!("{:?}", deletion.kind) };
     let (seen, mut later) = (edit.seen.unwrap(), long.clone());
     later.siblings.pop();
     assert!(edit.work.deletes());
     assert_eq!([&long, &later].map(|held| seen.is_touched(&deletion.key, held, NOW_MS)), [false, true]);
-
-    let read_again = feed(then.run(smallvec![Outcome::Raced], NOW_MS), [Outcome::Got(long.clone())]);
-    let (put, reply) = writes(feed(read_again, carried()));
-    assert!(matches!(put.basis, Basis::Seen(seen) if *seen == long));
-    assert_eq!(reply, Reply::Ok);
 }

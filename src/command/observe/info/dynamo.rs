@@ -63,13 +63,23 @@ section! {
     "forwarded_in": stats.forwarded_in.load(Relaxed)
         => counter("dynamis_forwarded_in_total", "Operations received from another coordinator."),
     "transactions": stats.transactions.sum()
-        => counter("dynamis_transactions_total", "Transactions that ran with their keys locked."),
+        => counter("dynamis_transactions_total", "Transactions that committed."),
     "transactions_in_place": stats.transactions_in_place.load(Relaxed)
         => counter("dynamis_transactions_in_place_total", "Transactions that a crash could have left incomplete."),
+    "transactions_aborted": stats.transactions_aborted.load(Relaxed)
+        => counter("dynamis_transactions_aborted_total", "Transactions that ran but did not commit."),
+    "transactions_unisolated": stats.transactions_unisolated.load(Relaxed)
+        => counter("dynamis_transactions_unisolated_total", "Transactions that ran as plain commands for lack of a majority."),
+    "transaction_groups": stats.transaction_groups.load(Relaxed)
+        => counter("dynamis_transaction_groups_total", "Groups of transactions that this node committed."),
+    "transactions_recovered": stats.transactions_recovered.load(Relaxed)
+        => counter("dynamis_transactions_recovered_total", "Groups whose outcome this node decided by a recovery."),
+    "transaction_groups_open": server.coordinator.open_groups()
+        => gauge("dynamis_transaction_groups_open", "Groups that hold locks or votes at this node."),
     "lock_waits": server.coordinator.locks.waits.load(Relaxed)
         => counter("dynamis_lock_waits_total", "Times a request waited for a transaction."),
     "lock_timeouts": server.coordinator.locks.timeouts.load(Relaxed)
-        => counter("dynamis_lock_timeouts_total", "Times such a wait ended with BUSY."),
+        => counter("dynamis_lock_timeouts_total", "Times such a wait timed out."),
     "hedged_reads": stats.hedged_reads.load(Relaxed)
         => counter("dynamis_hedged_reads_total", "Reads sent to an additional home node because another was slow."),
     "read_repairs": stats.read_repairs.load(Relaxed)

@@ -42,7 +42,9 @@ pub fn only(server: &Server, session: &Session, requests: &[Request]) -> Option<
     };
     // A long hash is sent as it is read.
     let is_listed = path == FastPath::GetHash && requests.iter().any(is_paged);
-    (!server.keyspace_events.concerns(entry) && !is_listed).then_some((entry, path))
+    let is_transaction =
+        path == FastPath::Edit && entry.command.creates_if_absent(&[]) && !server.coordinator.is_single_node();
+    (!server.keyspace_events.concerns(entry) && !is_listed && !is_transaction).then_some((entry, path))
 }
 
 /// The plain command that all requests are.
@@ -103,7 +105,7 @@ pub async fn run(
         outcomes.truncate(left_out.unwrap_or(outcomes.len()));
     }
     let took = ended - started;
-    let now_ms = LazyCell::new(|| server.coordinator.now_ms());
+    let now_ms = LazyCell::new(|| server.coordinator.now_ms_for(&session.acks));
     let reply = |outcome| match path {
         FastPath::GetString => reads::get(outcome, || *now_ms),
         FastPath::GetHash => reads::hgetall(outcome, session.protocol, || *now_ms),

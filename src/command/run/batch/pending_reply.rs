@@ -9,7 +9,6 @@ use crate::command::cluster::redirect;
 use crate::command::failure;
 use crate::command::observe::executed::Executed;
 use crate::command::run::timings::{Reading, Timings};
-use crate::command::run::watch_guard;
 use crate::command::table::{self, Entry, Found, flag};
 use crate::domain::allowance::Claim;
 use crate::resp::encode::Protocol;
@@ -218,7 +217,6 @@ pub fn answers(mut pending: Vec<PendingReply>, asked: usize) -> Vec<ClientReply>
     let mut answers = Vec::with_capacity(asked);
     for mut pending_reply in pending {
         if let Some((_, count)) = pending_reply.children {
-            let came_late = children.as_slice().get(..count).is_some_and(found_touched);
             let whole: Vec<ClientReply> = children.by_ref().take(count).filter_map(PendingReply::answer).collect();
             // Commands of the transaction may have changed the protocol, as the last one shows.
             pending_reply.protocol = whole.last().map_or(pending_reply.protocol, |last| last.protocol);
@@ -226,7 +224,6 @@ pub fn answers(mut pending: Vec<PendingReply>, asked: usize) -> Vec<ClientReply>
             pending_reply.reply = match whole.len() == count {
                 // The commit has failed.
                 true if pending_reply.reply.is_some() => pending_reply.reply.take(),
-                true if came_late => Some(Reply::NullArray),
                 true => Some(Reply::Array(whole.into_iter().map(|answer| answer.reply).collect())),
                 // The client was gone before the end.
                 false => None,
@@ -235,15 +232,6 @@ pub fn answers(mut pending: Vec<PendingReply>, asked: usize) -> Vec<ClientReply>
         answers.extend(pending_reply.answer());
     }
     answers
-}
-
-/// Whether an EXEC changed nothing because somebody was quicker ([`watch_guard`]): then it answers nil, as if it had seen so at
-/// its first look.
-fn found_touched(children: &[PendingReply]) -> bool {
-    let first = children.iter().find(|child| !child.is(flag::READONLY));
-    first.is_some_and(|child| {
-        child.sum == 0 && matches!(&child.reply, Some(Reply::Error(line)) if line == watch_guard::TOUCHED)
-    })
 }
 
 #[cfg(test)]
@@ -295,14 +283,10 @@ mod tests {
     }
 
     #[test]
-    fn an_exec_answers_with_what_its_commands_answered_or_nil_if_somebody_was_quicker_than_its_first_write() {
-        let touched = || Some(Reply::error(watch_guard::TOUCHED));
+    fn an_exec_answers_with_what_its_commands_answered() {
         let (ok, value) = (|| Some(Reply::Ok), Reply::Bulk(Bytes::from_static(b"v")));
         let whole = exec(&[("get a", Some(value.clone())), ("set a v", ok())]);
         assert_eq!(whole, Some(Reply::Array(vec![value.clone(), Reply::Ok])));
-        assert_eq!(exec(&[("get a", Some(value.clone())), ("set a v", touched())]), Some(Reply::NullArray));
-        let late = exec(&[("set b v", ok()), ("set a v", touched())]);
-        assert_eq!(late, Some(Reply::Array(vec![Reply::Ok, Reply::error(watch_guard::TOUCHED)])), "b was written");
         assert_eq!(exec(&[("get a", Some(value)), ("set a v", None)]), None, "the client was gone before the end");
     }
 }

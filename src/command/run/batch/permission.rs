@@ -8,6 +8,7 @@ use crate::command::Server;
 use crate::command::acl::check::{Denied, check, refused_patterns};
 use crate::command::acl::log::{Reason, Refused};
 use crate::command::acl::refusals;
+use crate::command::script::calls;
 use crate::command::table::Entry;
 use crate::resp::reply::Reply;
 use crate::session::Session;
@@ -27,6 +28,7 @@ pub fn refusal(
     let rules = session.user.rules();
     match permitted.get_or_insert_with(|| check(&rules, entry, arguments)) {
         Ok(()) => refused_patterns(&rules, entry, arguments),
+        Err(denied) if session.is_script => Some(Reply::Error(calls::denial(*denied))),
         Err(denied) => Some(Reply::error(if child { changed_since(*denied) } else { told(entry, *denied) })),
     }
 }
@@ -61,7 +63,11 @@ pub fn note(server: &Server, session: &Session, pending: &PendingReply, argument
         Denied::Key(place) => (Reason::Key, &arguments[place][..]),
         Denied::Channel(place) => (Reason::Channel, &arguments[place][..]),
     };
-    let in_transaction = session.transaction.is_some() || pending.child;
-    let refused = Refused { reason, in_transaction, object: object.to_vec(), user: session.user.name.clone() };
+    let context = match session.transaction.is_some() || pending.child {
+        true => "multi",
+        false if session.is_script => "lua",
+        false => "toplevel",
+    };
+    let refused = Refused { reason, context, object: object.to_vec(), user: session.user.name.clone() };
     refusals::note(server, session, refused);
 }

@@ -2,6 +2,20 @@
 
 use super::pending_reply::ClientReply;
 
+/// The client of a script's commands, which is the script itself.
+pub struct ScriptClient;
+
+impl Presence for ScriptClient {
+    fn gone(&self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
+
+    /// A script sends one command at a time, so it has no earlier replies.
+    async fn hand_over(&self, _: Vec<ClientReply>) -> bool {
+        true
+    }
+}
+
 /// Whether the client is still there.
 pub trait Presence {
     /// Ends when a command that waits is to be given up: the client is gone, or the node stops.

@@ -5,7 +5,7 @@ use crate::command::collection::Effect;
 use crate::command::failure;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::domain::collection::Write;
-use crate::dynamo::message::operation::{Edit, EditResult, OperationKind, Outcome, Work};
+use crate::dynamo::message::operation::{Edit, OperationKind, Outcome, Work};
 use crate::resp::reply::Reply;
 
 /// How often a key is tried that was read anew meanwhile.
@@ -25,11 +25,6 @@ fn sorted(targets: &[Target], writes: Vec<(usize, Write)>) -> (Vec<Change>, Vec<
         }
     }
     changes.into_iter().partition(|(_, writes)| !writes.iter().all(Write::frees_space))
-}
-
-/// Whether members are taken away, as by SMOVE: only one client is told that it has done that.
-fn takes(writes: &[Write]) -> bool {
-    writes.iter().all(|write| matches!(write, Write::Change(..)) && write.frees_space())
 }
 
 /// A command that has begun to change its keys.
@@ -70,10 +65,6 @@ impl Changing {
         let (mut again, mut failed) = (Vec::new(), None);
         for (change, outcome) in changes.into_iter().zip(outcomes) {
             match outcome {
-                // Somebody else was quicker.
-                Outcome::Edited(edited) if takes(&change.1) && edited.result == EditResult::Unchanged => {
-                    self.reply = Reply::Integer(0)
-                }
                 Outcome::Edited(_) => self.changed += 1,
                 Outcome::Raced if self.attempts < ATTEMPTS_MAX => again.push(change),
                 Outcome::Failed(failure) => failed = Some(failure::reply(failure)),

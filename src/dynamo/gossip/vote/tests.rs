@@ -119,8 +119,8 @@ proptest! {
             while let Some(mail) = world.mail.pop() {
                 world.deliver(mail);
             }
-            if let Some(outbid) = world.acceptors.iter().map(|acceptor| acceptor.promised).max() {
-                world.acceptors[0].promised = outbid;
+            if let Some(outbid) = world.acceptors.iter().map(|acceptor| acceptor.votes.promised).max() {
+                world.acceptors[0].votes.promised = outbid;
             }
         }
         let last = world.decided.last().expect("a lone proposer that all hear gets it decided");

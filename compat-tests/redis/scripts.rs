@@ -1,0 +1,132 @@
+//! Lua scripts as clients see them. Redis's own suite checks the language and its libraries (`compat-tests/suites`).
+
+use crate::harness::cluster::Cluster;
+use crate::harness::resp::{Connection, Value};
+use crate::harness::{info, wait};
+use std::thread::scope;
+
+fn eval(connection: &mut Connection, script: &str, keys: &[&str]) -> Value {
+    connection.ask(&[&["EVAL", script, &keys.len().to_string()], keys].concat())
+}
+
+#[test]
+fn a_script_that_one_node_knows_runs_at_every_node_until_it_is_flushed() {
+    let mut cluster = Cluster::start(3, &[]);
+    let sha = cluster.connect(0).ask(&["SCRIPT", "LOAD", "return redis.call('INCR', KEYS[1])"]).text();
+    cluster.nodes[0].kill9();
+    assert_eq!(cluster.connect(1).done(&format!("EVALSHA {sha} 1 counter")).integer(), 1);
+    cluster.start_all();
+    assert_eq!(cluster.connect(0).done(&format!("EVALSHA {} 1 counter", sha.to_uppercase())).integer(), 2);
+    cluster.connect(2).done("SCRIPT FLUSH");
+    assert_eq!(cluster.connect(0).done(&format!("SCRIPT EXISTS {sha}")).to_string(), "[:0]");
+    assert!(cluster.connect(1).run(&format!("EVALSHA {sha} 1 counter")).error().starts_with("NOSCRIPT "));
+}
+
+/// The scripts find their keys in opposite orders, which would deadlock if they waited for each other.
+#[test]
+fn scripts_are_isolated_on_keys_that_they_have_not_declared() {
+    const MOVE: &str = "local from, to = tonumber(redis.call('GET', ARGV[1])), tonumber(redis.call('GET', ARGV[2])) \
+        redis.call('SET', ARGV[1], from - 1) redis.call('SET', ARGV[2], to + 1) \
+        redis.call('HSET', 'move:' .. redis.call('INCR', 'moves'), 'from', ARGV[1]) return from + to";
+    for nodes in [1, 4] {
+        let cluster = Cluster::start(nodes, &[]);
+        cluster.connect(0).done("MSET a 500 b 500");
+        scope(|scope| {
+            for client in 0..6 {
+                let (mut connection, keys) =
+                    (cluster.connect(client % nodes), if client % 2 == 0 { ["a", "b"] } else { ["b", "a"] });
+                scope.spawn(move || {
+                    (0..30).for_each(|_| {
+                        assert_eq!(connection.ask(&["EVAL", MOVE, "0", keys[0], keys[1]]), Value::Integer(1000))
+                    })
+                });
+            }
+        });
+        assert_eq!(cluster.connect(0).done("MGET a b moves").to_string(), r#"["500", "500", "180"]"#);
+        assert_eq!(cluster.connect(0).done("KEYS move:*").items().len(), 180);
+    }
+}
+
+#[test]
+fn a_script_that_is_stopped_changes_and_publishes_nothing() {
+    const WRITE: &str = "redis.call('SET', KEYS[1], 'new') redis.call('PUBLISH', 'news', 'early') ";
+    for nodes in [1, 3] {
+        let cluster = Cluster::start(nodes, &[("cache-bytes", "64mb"), ("notify-keyspace-events", "KA")]);
+        let (mut connection, mut listener) = (cluster.connect(0), cluster.connect(nodes - 1));
+        connection.done("SET key old");
+        listener.done("PSUBSCRIBE news");
+        listener.done("PSUBSCRIBE __keyspace*");
+        for (script, error) in [
+            ("while true do pcall(function() while true do end end) end", "script-timeout-ms"),
+            ("local text = 'x' while true do text = text .. text end", "memory limit"),
+            ("local function f() return 1 + f() end return f()", "stack"),
+            ("local t = {} for i = 1, 100000 do t = {t} end return t", "nested"),
+        ] {
+            connection.done(&format!(
+                "CONFIG SET script-timeout-ms {}",
+                if error == "script-timeout-ms" { 100 } else { 60_000 }
+            ));
+            let reply = eval(&mut connection, &format!("{WRITE}{script}"), &["key"]);
+            assert!(reply.error().contains(error) && reply.error().contains("nothing was changed"), "{reply}");
+            assert_eq!(connection.done("GET key").text(), "old");
+        }
+        connection.done("CONFIG SET script-timeout-ms 100");
+        connection.done("MULTI");
+        connection.done("SET key newer");
+        eval(&mut connection, "while true do end", &[]);
+        assert!(connection.run("EXEC").error().contains("nothing was changed"));
+        assert_eq!(connection.done("GET key").text(), "old");
+        // A script that raises an error keeps its effects, as in Redis.
+        assert!(
+            eval(
+                &mut connection,
+                "redis.call('DEL', KEYS[1]) redis.call('PUBLISH', 'news', 'late') error('x')",
+                &["key"]
+            )
+            .is_error()
+        );
+        let mut heard = std::iter::repeat_with(|| listener.receive().unwrap().items()[3].text())
+            .skip_while(|message| message == "set");
+        assert_eq!([heard.next().unwrap(), heard.next().unwrap()], ["del", "late"]);
+        assert_eq!(connection.done("GET key"), Value::Nil);
+    }
+}
+
+#[test]
+fn a_long_script_holds_only_its_keys_and_is_killed_through_any_node() {
+    let cluster = Cluster::start(3, &[("slowlog-log-slower-than", "50000")]);
+    let (mut slow, mut other) = (cluster.connect(0), cluster.connect(1));
+    assert!(other.run("SCRIPT KILL").error().starts_with("NOTBUSY "));
+    slow.send(&["EVAL", "redis.call('SET', KEYS[1], 'new') while true do end", "1", "held"]).unwrap();
+    let holder = cluster.connect(0).done("CLUSTER MYID");
+    wait::until("the script holds its key", 10, || *other.done("DYN.EXPLAIN held").field("locked-by") == holder);
+    assert_eq!(eval(&mut cluster.connect(0), "return redis.call('INCR', KEYS[1])", &["free"]).integer(), 1);
+    assert_eq!(other.done("GET held"), Value::Nil);
+    wait::until("the script can be killed", 10, || !other.run("SCRIPT KILL").is_error());
+    assert!(slow.receive().unwrap().error().contains("killed by user"));
+    assert_eq!(eval(&mut other, "return redis.call('GET', KEYS[1])", &["held"]), Value::Nil);
+    assert!(slow.done("SLOWLOG GET").to_string().contains("while true do end"));
+    assert!(info::number(&cluster, 0, "transactions_aborted") >= 1);
+}
+
+#[test]
+fn a_script_that_is_stuck_in_a_library_function_is_abandoned() {
+    let cluster = Cluster::single(&[("script-timeout-ms", "100")]);
+    let mut connection = cluster.connect(0);
+    let stuck =
+        "redis.call('SET', KEYS[1], 'new') return string.find(string.rep('a', 5000), string.rep('a-', 20) .. 'b')";
+    assert!(eval(&mut connection, stuck, &["key"]).error().contains("script-timeout-ms"));
+    assert_eq!(eval(&mut connection, "return redis.call('EXISTS', KEYS[1])", &["key"]).integer(), 0);
+}
+
+#[test]
+fn a_script_sees_its_own_writes_and_leaves_its_connection_unchanged() {
+    let cluster = Cluster::start(3, &[]);
+    let mut connection = cluster.connect(0);
+    connection.done("MSET job:1 a job:2 b");
+    let script = "redis.call('DEL', 'job:1') redis.call('SET', 'job:3', 'c') local keys = redis.call('KEYS', 'job:*') \
+        table.sort(keys) redis.call('SELECT', 1) redis.call('SET', 'job:2', 'other') return keys";
+    assert_eq!(eval(&mut connection, script, &[]).to_string(), r#"["job:2", "job:3"]"#);
+    assert_eq!(connection.done("GET job:2").text(), "b");
+    assert!(eval(&mut connection, "return redis.call('FLUSHALL')", &[]).error().contains("not allowed from script"));
+}

@@ -1,0 +1,429 @@
+//! Scripted histories that test the rules of transactions. A is the executor, and the faults strike between its rounds.
+//!
+//! Every history ends with the [checker](crate::serializability) of the random runs. Two of them also assert their rule
+//! directly, because a violation would need a coincidence of several more faults to become visible to a client.
+
+use crate::checker;
+use crate::faults::{End, Fault, Plan};
+use crate::histories::History;
+use crate::machine::name;
+use crate::run::{Awaited, Run};
+use crate::serializability::{self, Transaction};
+use dynamis::coordinator::Coordinator;
+use dynamis::domain::fault_injection::Mutation;
+use dynamis::domain::key::StorageKey;
+use dynamis::storage::engine::{Engine, Keyspace};
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+const A: usize = 0;
+const B: usize = 1;
+const C: usize = 2;
+
+const ONE: &[&str] = &["text0"];
+const BOTH: &[&str] = &["text0", "text1"];
+const LIST: &[&str] = &["list0"];
+
+/// By then, nodes have noticed a fault and recovered what they can.
+const NOTICED_MS: u64 = 4_000;
+
+/// The rules, each with the history that needs it.
+pub const HISTORIES: &[(Mutation, History)] = &[
+    (Mutation::LocksAtOneHome, the_other_homes_are_locked_for_a_stalled_group),
+    (Mutation::LocksSkipSlowHomes, plain_writes_at_a_distant_home),
+    (Mutation::PlainWriteIgnoresLock, plain_writes_at_a_distant_home),
+    (Mutation::PlainReadIgnoresLock, reads_while_the_writes_are_on_their_way),
+    (Mutation::LocksNotLogged, the_executor_dies_with_the_only_copy_and_the_acceptor_restarts),
+    (Mutation::VotesNotLogged, the_executor_dies_with_the_only_copy_and_the_acceptor_restarts),
+    (Mutation::LocksExpire, the_executor_dies_with_the_only_copy_and_the_acceptor_restarts),
+    (Mutation::RecoveryIgnoresWrites, the_executor_dies_with_the_only_copy_and_the_acceptor_restarts),
+    (Mutation::AppliesBeforeCommit, a_proposal_arrives_after_its_group_was_aborted),
+    (Mutation::OutcomeForgotten, a_proposal_arrives_after_its_group_was_aborted),
+    (Mutation::RecoverySkipsAccept, a_recovery_dies_with_the_only_vote),
+    (Mutation::ReadsWithoutCommit, a_reader_loses_its_locks_while_it_catches_up),
+    (Mutation::DraftFromStaleCopy, the_executor_has_missed_a_transaction),
+    (Mutation::ChangesOnLoneCopy, the_executor_dies_with_the_only_copy_of_a_plain_write),
+    (Mutation::TransactionUnderOwnActor, plain_writes_overtake_a_slow_transaction),
+    (Mutation::UnlocksBeforeApply, transactions_queue_for_one_key),
+    (Mutation::UnlocksWithoutCatchUp, a_home_is_cut_off_from_the_writes),
+    (Mutation::LockWithoutEpoch, a_home_restarts_with_a_lock),
+    (Mutation::VotesAfterLoss, an_acceptor_loses_its_disk),
+];
+
+/// A run, and what its clients have sent.
+struct Script {
+    run: Run,
+    sent: Vec<Transaction>,
+    /// The replies that are still to come.
+    awaited: Vec<(usize, Awaited)>,
+    now_ms: u64,
+}
+
+fn storage_key(name: &str) -> StorageKey {
+    StorageKey::new(0, name.as_bytes()).expect("a short name")
+}
+
+impl Script {
+    fn new(nodes: usize, settings: &[(&'static str, &'static str)]) -> Result<Script, String> {
+        let (faults, settings) = (Vec::new(), settings.to_vec());
+        let plan = Plan {
+            nodes,
+            appendfsync: "always",
+            sloppy: false,
+            exchange_ms: 3_600_000,
+            doubled: 0,
+            faults,
+            settings,
+            ..Plan::draw(0)
+        };
+        let mut script = Script { run: Run::new(plan)?, sent: Vec::new(), awaited: Vec::new(), now_ms: 0 };
+        script.pass(1_000)?;
+        Ok(script)
+    }
+
+    /// Sends a transaction, or a plain command, that reads keys and may append to them.
+    fn send(&mut self, node: usize, keys: &[&'static str], (is_plain, appends): (bool, bool)) {
+        let mut transaction = Transaction::new(format!("v{}", self.sent.len()), is_plain, self.now_ms);
+        keys.iter().for_each(|key| transaction.add(key, appends));
+        self.awaited.push((self.sent.len(), self.run.send_all(node, transaction.commands())));
+        self.sent.push(transaction);
+    }
+
+    fn write(&mut self, node: usize, keys: &[&'static str]) {
+        self.send(node, keys, (false, true));
+    }
+
+    /// Runs a transaction, which must succeed.
+    fn commit(&mut self, node: usize, keys: &[&'static str]) -> Result<(), String> {
+        self.write(node, keys);
+        self.await_last()?;
+        self.sent
+            .last()
+            .filter(|last| !last.is_acknowledged())
+            .map_or(Ok(()), |last| Err(format!("it has failed: {last:?}")))
+    }
+
+    fn await_last(&mut self) -> Result<(), String> {
+        self.until("a reply", |script| script.awaited.last().is_none_or(|(at, _)| at + 1 < script.sent.len()))
+    }
+
+    fn pass(&mut self, ms: u64) -> Result<(), String> {
+        for _ in 0..ms {
+            self.run.pass(1)?;
+            self.now_ms += 1;
+            let (sent, now_ms) = (&mut self.sent, self.now_ms);
+            self.awaited
+                .retain(|(at, reply)| reply.borrow_mut().take().map(|reply| sent[*at].end(reply, now_ms)).is_none());
+        }
+        Ok(())
+    }
+
+    fn until(&mut self, what: &str, holds: impl Fn(&Script) -> bool) -> Result<(), String> {
+        for _ in 0..20_000 {
+            if holds(self) {
+                return Ok(());
+            }
+            self.pass(1)?;
+        }
+        Err(format!("waited in vain for {what}"))
+    }
+
+    fn node(&self, node: usize) -> Option<Arc<Coordinator>> {
+        self.run.machines[node].node.borrow().clone()
+    }
+
+    fn stored(&self, node: usize, key: &str) -> Option<bytes::Bytes> {
+        self.run.machines[node]
+            .disk
+            .get(Keyspace::Objects, storage_key(key).as_bytes())
+            .expect("this disk does not fail")
+    }
+
+    /// Waits until a node has logged a vote, or else a lock.
+    fn until_logged(&mut self, node: usize, is_vote: bool) -> Result<(), String> {
+        self.until("a note in the log", |script| {
+            let mut is_found = false;
+            let mut visit = |key: &[u8], _: &[u8]| {
+                is_found |= key.starts_with(b"transaction/") && key.ends_with(&[0; 4]) == is_vote;
+                ControlFlow::Continue(())
+            };
+            script.run.machines[node].disk.scan(Keyspace::Meta, b"t", None, &mut visit).is_ok() && is_found
+        })
+    }
+
+    /// Waits until a node has stored a key that did not exist before.
+    fn until_applied(&mut self, node: usize, key: &str) -> Result<(), String> {
+        self.until("the write", |script| script.stored(node, key).is_some())
+    }
+
+    fn slow_down(&mut self, links: &[(usize, usize)], ms: u64) {
+        for (one, other) in links {
+            // Ending another fault keeps this one from being repeated after a crash.
+            self.run.begin(&Fault::Slow(*one, *other, ms));
+            self.run.end(&Fault::Hold(*one, *other));
+        }
+    }
+
+    /// Drops the messages that are on their way to or from a node.
+    fn lose_messages(&mut self, node: usize) {
+        self.run.begin(&Fault::Split(vec![node]));
+        self.run.end(&Fault::Split(vec![node]));
+    }
+
+    fn kill(&mut self, node: usize) {
+        self.run.begin(&Fault::Down(node, End::Crashed(0.0)));
+    }
+
+    fn start(&mut self, node: usize) {
+        self.run.end(&Fault::Down(node, End::Stopped));
+    }
+
+    /// Starts the nodes that are down, and checks the history.
+    fn check(mut self, is_healthy: bool) -> Result<(), String> {
+        self.pass(1_000)?;
+        (0..self.run.machines.len()).for_each(|node| self.start(node));
+        let names: BTreeSet<&str> = self.sent.iter().flat_map(Transaction::keys).collect();
+        let keys: Vec<StorageKey> = names.into_iter().map(storage_key).collect();
+        for _ in 0..100 {
+            self.pass(200)?;
+            if checker::unsettled(&self.run.machines, &keys).is_none() {
+                let faults =
+                    serializability::faults(&checker::copies(&self.run.machines, &keys), &self.sent, is_healthy);
+                return faults.into_iter().next().map_or(Ok(()), Err);
+            }
+        }
+        Err(checker::unsettled(&self.run.machines, &keys).unwrap_or_default())
+    }
+}
+
+/// A is still running its group, but cannot reach C. C can lock only itself, and must not go ahead.
+fn the_other_homes_are_locked_for_a_stalled_group() -> Result<(), String> {
+    let mut script = Script::new(3, &[("request-timeout-ms", "5000")])?;
+    script.run.begin(&Fault::Cut(A, C));
+    script.pass(NOTICED_MS)?;
+    script.slow_down(&[(A, B)], 180);
+    script.write(A, BOTH);
+    script.until_logged(B, false)?;
+    script.write(C, ONE);
+    script.pass(NOTICED_MS)?;
+    script.run.end(&Fault::Cut(A, C));
+    script.check(false)
+}
+
+/// Whichever node is the first home of the list, it is once the distant one.
+fn plain_writes_at_a_distant_home() -> Result<(), String> {
+    let mut script = Script::new(3, &[])?;
+    for distant in [A, B, C] {
+        let [near, other] = [(distant + 1) % 3, (distant + 2) % 3];
+        script.slow_down(&[(distant, near), (distant, other)], 30);
+        script.slow_down(&[(near, other)], 1);
+        for delay_ms in (30..200).step_by(10) {
+            script.send(distant, LIST, (true, true));
+            script.pass(delay_ms)?;
+            script.commit(near, LIST)?;
+            script.pass(200)?;
+        }
+    }
+    script.check(true)
+}
+
+fn reads_while_the_writes_are_on_their_way() -> Result<(), String> {
+    let mut script = Script::new(3, &[("r", "1"), ("w", "3")])?;
+    script.slow_down(&[(A, B), (A, C)], 100);
+    script.write(A, BOTH);
+    script.until_applied(A, "text0")?;
+    for (node, key) in [(A, "text0"), (B, "text1")] {
+        script.send(node, &[key], (true, false));
+        script.await_last()?;
+        script.pass(1)?;
+    }
+    script.check(true)
+}
+
+/// A and B commit while C is down. Only B's log then knows that the keys have changed.
+fn the_executor_dies_with_the_only_copy_and_the_acceptor_restarts() -> Result<(), String> {
+    let mut script = Script::new(3, &[])?;
+    script.kill(C);
+    script.pass(NOTICED_MS)?;
+    script.slow_down(&[(A, B)], 30);
+    script.write(A, BOTH);
+    script.until_applied(A, "text1")?;
+    script.kill(A);
+    script.kill(B);
+    script.start(C);
+    script.pass(NOTICED_MS)?;
+    script.start(B);
+    for _ in 0..60 {
+        script.write(C, ONE);
+        script.pass(15)?;
+    }
+    script.pass(NOTICED_MS)?;
+    script.commit(B, ONE)?;
+    script.check(false)
+}
+
+fn a_proposal_arrives_after_its_group_was_aborted() -> Result<(), String> {
+    let (mut script, holds) =
+        (Script::new(3, &[("request-timeout-ms", "5000")])?, [Fault::Hold(A, B), Fault::Hold(A, C)]);
+    script.slow_down(&[(A, B), (A, C)], 30);
+    script.write(A, BOTH);
+    script.until_logged(A, true)?;
+    holds.iter().for_each(|hold| script.run.begin(hold));
+    script.commit(B, ONE)?;
+    holds.iter().for_each(|hold| script.run.end(hold));
+    script.check(false)
+}
+
+/// A's proposal is lost, so A recovers its own group and finds only its own vote.
+fn a_recovery_dies_with_the_only_vote() -> Result<(), String> {
+    let mut script = Script::new(3, &[])?;
+    script.kill(C);
+    script.pass(NOTICED_MS)?;
+    script.slow_down(&[(A, B)], 60);
+    script.write(A, BOTH);
+    script.until_logged(A, true)?;
+    script.lose_messages(A);
+    script.until_applied(A, "text1")?;
+    script.kill(A);
+    script.start(C);
+    script.pass(NOTICED_MS)?;
+    script.commit(B, ONE)?;
+    script.check(false)
+}
+
+/// A script in which A has missed a write of `text0`, and stays cut off from C.
+fn behind_on_one_key() -> Result<Script, String> {
+    let mut script = Script::new(3, &[("request-timeout-ms", "5000")])?;
+    script.run.begin(&Fault::Cut(A, C));
+    script.pass(NOTICED_MS)?;
+    script.commit(C, ONE)?;
+    Ok(script)
+}
+
+fn the_executor_has_missed_a_transaction() -> Result<(), String> {
+    let mut script = behind_on_one_key()?;
+    script.commit(A, ONE)?;
+    script.run.end(&Fault::Cut(A, C));
+    script.check(false)
+}
+
+/// A fetches one key from B after another transaction has changed both.
+fn a_reader_loses_its_locks_while_it_catches_up() -> Result<(), String> {
+    let mut script = behind_on_one_key()?;
+    script.slow_down(&[(A, B)], 60);
+    script.send(A, BOTH, (false, false));
+    script.until_logged(B, false)?;
+    script.pass(90)?;
+    script.run.begin(&Fault::Hold(A, B));
+    script.commit(C, BOTH)?;
+    script.run.end(&Fault::Hold(A, B));
+    script.pass(1_000)?;
+    script.run.end(&Fault::Cut(A, C));
+    script.check(false)
+}
+
+/// B and C must be able to finish the group without the node that has stored the plain write.
+fn the_executor_dies_with_the_only_copy_of_a_plain_write() -> Result<(), String> {
+    let mut script = Script::new(3, &[])?;
+    (0..12).try_for_each(|_| script.commit(A, LIST))?;
+    script.slow_down(&[(A, B), (A, C), (B, C)], 20);
+    let versions =
+        |script: &Script| [A, B, C].map(|node| script.node(node).and_then(|own| own.local(&storage_key("list0")).ok()));
+    let before = versions(&script);
+    script.send(A, LIST, (true, true));
+    script.until("the plain write", |script| versions(script) != before)?;
+    let first = (0..3).find(|node| versions(&script)[*node] != before[*node]).unwrap_or(A);
+    script.lose_messages(first);
+    let other = (first + 1) % 3;
+    let sees_other = |own: Arc<Coordinator>| own.view().nodes.iter().all(|node| node.is_reachable());
+    script.pass(10)?;
+    script.until("the links", |script| script.node(first).is_some_and(sees_other))?;
+    script.write(first, LIST);
+    script.until_logged(other, true)?;
+    script.kill(first);
+    script.pass(NOTICED_MS)?;
+    script.commit(other, LIST)?;
+    script.check(false)
+}
+
+/// The plain write gives up waiting, and is stored between the transaction's draft and its commit.
+fn plain_writes_overtake_a_slow_transaction() -> Result<(), String> {
+    let mut script = Script::new(3, &[("request-timeout-ms", "5000"), ("first-home-timeout-ms", "5000")])?;
+    script.slow_down(&[(A, B), (A, C), (B, C)], 150);
+    for (node, delay_ms) in
+        [A, B, C].into_iter().flat_map(|node| [0, 150, 300, 450, 600].map(|delay_ms| (node, delay_ms)))
+    {
+        script.send(node, LIST, (true, true));
+        script.pass(delay_ms)?;
+        script.write(node, LIST);
+        script.pass(2_000)?;
+    }
+    script.check(false)
+}
+
+fn transactions_queue_for_one_key() -> Result<(), String> {
+    let mut script = Script::new(3, &[])?;
+    for round in 0..40 {
+        script.write(round % 3, BOTH);
+        script.pass(10)?;
+    }
+    script.check(true)
+}
+
+fn a_home_is_cut_off_from_the_writes() -> Result<(), String> {
+    let mut script = Script::new(3, &[])?;
+    script.slow_down(&[(A, B)], 30);
+    script.write(A, BOTH);
+    script.until_logged(A, true)?;
+    // With its connection closed, B recovers the group before anti-entropy brings it the write.
+    script.run.end(&Fault::Cut(A, B));
+    script.run.begin(&Fault::Cut(A, B));
+    script.until("the release", |script| script.node(B).is_some_and(|own| own.open_groups() == 0))?;
+    script.pass(10)?;
+    script.stored(B, "text0").ok_or("B has unlocked a key whose write it has missed")?;
+    script.run.end(&Fault::Cut(A, B));
+    script.check(false)
+}
+
+fn a_home_restarts_with_a_lock() -> Result<(), String> {
+    let mut script = Script::new(3, &[])?;
+    script.commit(A, LIST)?;
+    script.pass(100)?;
+    script.write(A, BOTH);
+    script.until_logged(B, true)?;
+    [A, B, C].into_iter().for_each(|node| script.kill(node));
+    script.start(B);
+    script.until("the start", |script| script.node(B).is_some())?;
+    let earlier = script.node(B).map(|own| own.replica().in_flight.advance()).unwrap_or_default();
+    script.pass(NOTICED_MS)?;
+    if earlier.has_ended() {
+        return Err("a ring change or garbage collection would not wait for B's lock".to_owned());
+    }
+    script.check(false)
+}
+
+/// A and B commit, and A applies the one key of which it is a home node. C has only the lock, and B forgets its vote.
+fn an_acceptor_loses_its_disk() -> Result<(), String> {
+    let mut script = Script::new(4, &[])?;
+    let view = script.node(A).expect("it serves").view();
+    let lacking = |node: usize| {
+        let homes = |key: &String| view.ring.homes(view.ring.partitions().of(storage_key(key).token()), 3);
+        let is_remote = |key: &String| homes(key).iter().all(|home| view.nodes[usize::from(*home)].host != name(node));
+        (0..1000).map(|number| format!("text{number}")).find(is_remote).map(|key| &*key.leak())
+    };
+    let keys = [lacking(3), lacking(A)].map(|key| key.expect("each node lacks some keys"));
+    drop(view);
+    script.slow_down(&[(A, B), (A, 3)], 20);
+    script.slow_down(&[(A, C)], 80);
+    script.write(A, &keys);
+    script.until_applied(A, keys[0])?;
+    script.kill(A);
+    script.run.begin(&Fault::Down(B, End::Wiped));
+    script.start(B);
+    script.pass(2 * NOTICED_MS)?;
+    script.start(A);
+    script.pass(2 * NOTICED_MS)?;
+    script.commit(C, LIST)?;
+    script.check(false)
+}

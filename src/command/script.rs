@@ -1,0 +1,168 @@
+//! Lua scripts: `EVAL` and its variants, and `SCRIPT`.
+//!
+//! # Contract
+//! - A script runs as one [transaction](crate::coordinator::transaction), or within that of its `EXEC`. As in Redis, it
+//!   keeps its earlier writes if it raises an error. If it is killed or exceeds a limit, it changes nothing.
+//! - A script that one node has cached runs at every node that can reach it.
+//!
+//! `run` supervises a script, which runs on one of the `threads` and reaches the store through `calls`.
+
+pub mod cache;
+pub mod threads;
+pub mod calls;
+mod run;
+
+use super::arguments::{is, syntax_error};
+use super::observe::executed::Executed;
+use super::observe::monitor;
+use super::step::Step;
+use super::table::{self, Found, flag};
+use super::{CommandContext, Server, done, failure, help_lines};
+use crate::dynamo::message::script::ScriptRequest;
+use crate::lua::script::Script;
+use crate::resp::reply::Reply;
+use crate::runtime::env::spawn;
+use crate::session::PortKind;
+use crate::util::codec::integer::parse_integer;
+use bytes::Bytes;
+use run::Invocation;
+use std::sync::Arc;
+
+/// `EVAL script numkeys [key …] [arg …]`, `EVALSHA sha1 numkeys …` and their `_RO` forms.
+pub fn eval(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let Found::Command(entry) = table::find(arguments) else { return done(failure::out_of_step()) };
+    let (server, session) = (context.server.clone(), context.session.for_script());
+    if server.clients.is_watched() {
+        let executed = Executed { entry, arguments, database: session.database, took_us: 0, waits: Default::default() };
+        monitor::show_always(&server, &session.client.address, [executed].into_iter());
+    }
+    let keys = match parse_integer(&arguments[2]) {
+        None => return done(Reply::error("ERR value is not an integer or out of range")),
+        Some(..0) => return done(Reply::error("ERR Number of keys can't be negative")),
+        Some(count) if count as usize > arguments.len() - 3 => {
+            return done(Reply::error("ERR Number of keys can't be greater than number of args"));
+        }
+        Some(count) => count as usize,
+    };
+    let (is_by_digest, is_read_only) = (entry.name.starts_with("evalsha"), entry.command.is(flag::READONLY));
+    let (source, inputs, acks) = (arguments[1].clone(), Arc::from(&arguments[3..]), context.session.acks.clone());
+    let is_cluster_view = context.session.port_kind == PortKind::ClusterView;
+    // As in Redis, a script that has started goes on when its client disconnects.
+    let running = async move {
+        let script = match is_by_digest {
+            true => cache::find(&server.scripts, &server.coordinator, &source)
+                .await
+                .ok_or_else(|| "NOSCRIPT No matching script. Please use EVAL.".to_owned())?,
+            false => compiled(&server, &source).await?,
+        };
+        match script.flags {
+            Some(flags) if is_read_only && !flags.no_writes => {
+                return Err("ERR Can not execute a script with write flag using *_ro command.".to_owned());
+            }
+            Some(flags) if flags.no_cluster && is_cluster_view => {
+                return Err("ERR Can not run script on cluster, 'no-cluster' flag is set.".to_owned());
+            }
+            _ => {}
+        }
+        let is_read_only = is_read_only || script.flags.is_some_and(|flags| flags.no_writes);
+        Ok(Invocation { server, session, acks, script, inputs, keys, is_read_only }.run().await)
+    };
+    Step::Wait(Box::pin(async move {
+        spawn(running).await.map_or_else(|_| failure::out_of_step(), |reply| reply.unwrap_or_else(Reply::Error))
+    }))
+}
+
+/// The cached script with this source. A new one is checked for syntax errors first.
+async fn compiled(server: &Arc<Server>, source: &Bytes) -> Result<Arc<Script>, String> {
+    let script = Script::parse(source.clone())?;
+    if let Some(cached) = server.scripts.cache.get(&script.sha) {
+        return Ok(cached);
+    }
+    // The source is a slice of the connection's read buffer.
+    let script = Arc::new(Script { body: Bytes::copy_from_slice(source), ..script });
+    let checked = script.clone();
+    server.scripts.threads.run(move |interpreter| interpreter.compile(&checked)).await??;
+    server.scripts.cache.insert(script.sha, script.clone());
+    Ok(script)
+}
+
+/// Serves a request here and at every other node. Returns whether any response was not empty.
+async fn everywhere(server: &Server, request: ScriptRequest) -> bool {
+    let mut responses = server.coordinator.ask_about_scripts(&request);
+    let mut has_any = !server.scripts.serve(request).is_empty();
+    while let Some(response) = responses.recv().await {
+        has_any |= !response.is_empty();
+    }
+    has_any
+}
+
+/// `SCRIPT LOAD script`
+pub fn load(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let (server, source) = (context.server.clone(), arguments[2].clone());
+    Step::Wait(Box::pin(async move {
+        match compiled(&server, &source).await {
+            Ok(script) => {
+                everywhere(&server, ScriptRequest::Load(source)).await;
+                Reply::Bulk(Bytes::copy_from_slice(&script.sha))
+            }
+            Err(line) => Reply::Error(line),
+        }
+    }))
+}
+
+/// `SCRIPT EXISTS sha1 [sha1 …]`
+pub fn exists(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let (server, digests) = (context.server.clone(), arguments[2..].to_vec());
+    Step::Wait(Box::pin(async move {
+        let mut replies = Vec::with_capacity(digests.len());
+        for digest in digests {
+            replies.push(Reply::Integer(
+                cache::find(&server.scripts, &server.coordinator, &digest).await.is_some().into(),
+            ));
+        }
+        Reply::Array(replies)
+    }))
+}
+
+/// `SCRIPT FLUSH [ASYNC|SYNC]`
+pub fn flush(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let server = context.server.clone();
+    match &arguments[2..] {
+        [] => {}
+        [mode] if is(mode, "ASYNC") || is(mode, "SYNC") => {}
+        [_] => return done(Reply::error("ERR SCRIPT FLUSH only support SYNC|ASYNC option")),
+        _ => return done(syntax_error()),
+    }
+    Step::Wait(Box::pin(async move {
+        everywhere(&server, ScriptRequest::Flush).await;
+        Reply::Ok
+    }))
+}
+
+/// `SCRIPT KILL`
+pub fn kill(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
+    let server = context.server.clone();
+    Step::Wait(Box::pin(async move {
+        match everywhere(&server, ScriptRequest::Kill).await {
+            true => Reply::Ok,
+            false => Reply::error("NOTBUSY No scripts in execution right now."),
+        }
+    }))
+}
+
+/// `SCRIPT HELP`
+pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
+    help_lines(
+        "SCRIPT <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+        &[
+            "EXISTS <sha1> [<sha1> ...]",
+            "    Check whether any node has cached these scripts.",
+            "FLUSH [ASYNC|SYNC]",
+            "    Empty the script cache of every node.",
+            "KILL",
+            "    Stop the long-running scripts of every node, and discard their writes.",
+            "LOAD <script>",
+            "    Add a script to the cache of every node, without running it.",
+        ],
+    )
+}

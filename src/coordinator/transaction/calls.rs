@@ -1,0 +1,106 @@
+//! Sends the requests of transactions to several nodes at once, this node included, and collects their responses.
+
+use crate::coordinator::Coordinator;
+use crate::coordinator::request::route::{homes, other_homes};
+use crate::domain::key::StorageKey;
+use crate::dynamo::message::transaction::{Request, Response, decode};
+use crate::dynamo::transaction::homes::Homes;
+use crate::membership::view::View;
+use crate::peer::link::CallError;
+use bytes::Bytes;
+use smallvec::SmallVec;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::time::{Instant, timeout_at};
+
+/// How long a round waits for the remaining home nodes once it has a majority.
+pub const STRAGGLER_WAIT: Duration = Duration::from_millis(100);
+
+/// Receives the response to a request.
+pub type Respond = Box<dyn FnOnce(Response) + Send>;
+
+/// The home nodes of a key.
+pub fn homes_of(view: &View, key: &StorageKey) -> Homes {
+    let other = other_homes(view, view.ring.partitions().of(key.token()), key.database());
+    let n = view.policies[usize::from(key.database())].n;
+    Homes { read: homes(view, key, n).collect(), other: other.unwrap_or_default().into() }
+}
+
+/// One round of requests. A request that fails or is late counts as [`Response::Refused`].
+pub struct Calls<'a> {
+    coordinator: &'a Arc<Coordinator>,
+    view: &'a View,
+    /// When the round ends.
+    pub deadline: Instant,
+    /// The nodes that have not responded yet. It bounds the channel.
+    pub pending: SmallVec<[u16; 8]>,
+    sender: UnboundedSender<(u16, Response)>,
+    receiver: UnboundedReceiver<(u16, Response)>,
+}
+
+impl<'a> Calls<'a> {
+    /// Starts a round that lasts at most this long.
+    pub fn new(coordinator: &'a Arc<Coordinator>, view: &'a View, time: Duration) -> Calls<'a> {
+        let (sender, receiver) = unbounded_channel();
+        Calls { coordinator, view, deadline: Instant::now() + time, pending: SmallVec::new(), sender, receiver }
+    }
+
+    /// Sends a request to a node that has none pending.
+    pub fn send(&mut self, to: u16, request: Request) {
+        let (node, sender) = (&self.view.nodes[usize::from(to)], self.sender.clone());
+        // The round may be over by then.
+        let respond = move |response| drop(sender.send((to, response)));
+        self.pending.push(to);
+        match &node.link {
+            None if usize::from(to) == self.view.me => self.coordinator.serve_transaction(request, Box::new(respond)),
+            Some(link) if node.is_reachable() && !link.is_outdated() => {
+                let response = |body: Result<Bytes, CallError>| decode(&body.ok()?);
+                let done = move |body| respond(response(body).unwrap_or(Response::Refused));
+                link.call(request.body(), self.deadline.saturating_duration_since(Instant::now()), Box::new(done));
+            }
+            _ => respond(Response::Refused),
+        }
+    }
+
+    /// The next response. Returns `None` if none is pending, or none arrives before `until`.
+    pub async fn next_before(&mut self, until: Instant) -> Option<(u16, Response)> {
+        if self.pending.is_empty() {
+            return None;
+        }
+        let (from, response) = timeout_at(until.min(self.deadline), self.receiver.recv()).await.ok()??;
+        self.pending.retain(|node| *node != from);
+        Some((from, response))
+    }
+
+    /// The next response of the round.
+    pub async fn next(&mut self) -> Option<(u16, Response)> {
+        self.next_before(self.deadline).await
+    }
+
+    /// Shortens a round that has enough responses. It no longer waits for nodes that are suspected to be down.
+    pub fn wait_only_for_stragglers(&mut self) {
+        self.pending.retain(|node| !self.view.nodes[usize::from(*node)].health.is_suspected());
+        self.deadline = self.deadline.min(Instant::now() + STRAGGLER_WAIT);
+    }
+}
+
+impl Coordinator {
+    /// Sends one request and waits for its response.
+    pub(super) async fn call(self: &Arc<Self>, view: &View, to: u16, request: Request, time: Duration) -> Response {
+        let mut calls = Calls::new(self, view, time);
+        calls.send(to, request);
+        calls.next().await.map_or(Response::Refused, |(_, response)| response)
+    }
+
+    /// Sends a request that has no response to some nodes.
+    pub(super) fn tell(self: &Arc<Self>, view: &View, nodes: impl Iterator<Item = u16>, request: &Request) {
+        for to in nodes.map(usize::from) {
+            match &view.nodes[to].link {
+                Some(link) => link.tell(request.body()),
+                None if to == view.me => self.serve_transaction(request.clone(), Box::new(drop)),
+                None => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Runs operations in a [`Workspace`], for this node's transactions or for an executor that is no home node of their keys.
+
+use crate::coordinator::Coordinator;
+use crate::coordinator::request::ctx::Ctx;
+use crate::coordinator::request::read_budget::{ReadBudget, set_allowances};
+use crate::coordinator::request::route::policy;
+use crate::dynamo::message::forward;
+use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
+use crate::dynamo::message::transaction::{GroupId, Response, Step};
+use crate::replica::write::workspace::Workspace;
+use crate::runtime::memory_budget::policy::Lane;
+use std::sync::Arc;
+use tokio::sync::Mutex;
+
+/// How often the operations of one round wait for a new clock lease.
+const LEASES_MAX: usize = 4;
+
+/// The drafts that this node holds for another executor. They are not logged, so a restart aborts the group.
+pub struct HostedDrafts(Mutex<Hosted>);
+
+struct Hosted {
+    /// Taken when its writes are collected.
+    workspace: Option<Workspace>,
+    next_step: u32,
+    /// The transaction of the last step.
+    member: u16,
+}
+
+impl Coordinator {
+    /// Runs operations on keys of which this node is a home node, and whose locks the caller holds.
+    pub(super) async fn run_on_drafts(
+        self: &Arc<Self>,
+        workspace: &mut Workspace,
+        operations: &[Operation],
+        read_budget: Option<&Arc<ReadBudget>>,
+        now_ms: u64,
+    ) -> Vec<Outcome> {
+        let mut outcomes = Vec::with_capacity(operations.len());
+        for lease in 1..=LEASES_MAX {
+            self.replica.clock.leased().await;
+            let view = self.glance();
+            let ctx = Ctx { coordinator: self, view: &view, read_budget, takes_packed: false };
+            for operation in &operations[outcomes.len()..] {
+                let outcome = if operation.kind.is_read() {
+                    self.stats.gets.add(1);
+                    read(&ctx, workspace, operation, now_ms)
+                } else {
+                    self.stats.puts.add(1);
+                    workspace.write(&self.replica, operation, policy(&view, operation), now_ms)
+                };
+                if matches!(outcome, Outcome::Failed(Failure::ClockSpent)) && lease < LEASES_MAX {
+                    break;
+                }
+                outcomes.push(outcome);
+            }
+            if outcomes.len() == operations.len() {
+                break;
+            }
+        }
+        outcomes
+    }
+
+    /// Serves one step of another executor.
+    pub(super) async fn run_step(self: &Arc<Self>, id: GroupId, step: Step) -> Response {
+        let new = || Hosted { workspace: Some(Workspace::for_group(&self.replica)), next_step: 0, member: step.member };
+        let drafts = match self.participant.state.lock().groups.get_mut(&id).filter(|entry| !entry.has_ended) {
+            Some(entry) => entry.drafts.get_or_insert_with(|| Arc::new(HostedDrafts(Mutex::new(new())))).clone(),
+            None => return Response::Refused,
+        };
+        let hosted = &mut *drafts.0.lock().await;
+        let Some(workspace) = hosted.workspace.as_mut().filter(|_| step.number == hosted.next_step) else {
+            return Response::Refused;
+        };
+        hosted.next_step += 1;
+        if step.member != hosted.member {
+            workspace.end_transaction(!step.discarded.contains(&hosted.member));
+            hosted.member = step.member;
+        }
+        let Some(operations) = step.operations else {
+            let writes = hosted.workspace.take().and_then(|workspace| workspace.into_writes(&self.replica));
+            return writes.map_or(Response::Refused, Response::Writes);
+        };
+        let Ok(mut operations) = forward::read_request(&operations) else { return Response::Refused };
+        let requests = operations.iter_mut().flat_map(|operation| operation.kind.requests());
+        requests.for_each(|request| self.replica.find_access_pattern(request));
+        self.load_indexes(&operations).await;
+        let read_budget = ReadBudget::new(self.memory.holder(Lane::Forwarded));
+        set_allowances(&mut operations, &read_budget);
+        let outcomes = self.run_on_drafts(workspace, &operations, Some(&read_budget), step.now_ms).await;
+        Response::Outcomes(forward::answer_body(&outcomes).into())
+    }
+}
+
+/// Whether an operation has to wait until its client has memory for what it reads.
+pub(super) fn is_deferred(kind: &OperationKind, read_budget: Option<&Arc<ReadBudget>>) -> bool {
+    kind.is_read()
+        && !matches!(kind, OperationKind::GetMetadata | OperationKind::Probe)
+        && read_budget.is_some_and(|read_budget| read_budget.is_over())
+}
+
+/// Answers a read from the workspace if that has changed the key, and otherwise from the store.
+fn read(ctx: &Ctx<'_>, workspace: &Workspace, Operation { key, kind, .. }: &Operation, now_ms: u64) -> Outcome {
+    let replica = &ctx.coordinator.replica;
+    if is_deferred(kind, ctx.read_budget) {
+        return Outcome::Deferred;
+    }
+    let bytes_max = ctx.read_budget.map_or(u64::MAX, |read_budget| read_budget.holder.request_bytes_max());
+    match workspace.read(replica, (key, kind), bytes_max, now_ms) {
+        Some(Outcome::Got(object)) => ctx.keep(object).map_or(Outcome::Deferred, Outcome::Got),
+        Some(Outcome::Edited(edited)) if ctx.is_over() && edited.result.replies().iter().any(Result::is_err) => {
+            Outcome::Deferred
+        }
+        Some(outcome) => outcome,
+        None => ctx.read_local(key, kind, None).unwrap_or_else(|| {
+            // Unlike the first attempt, this one reports the damage.
+            replica.read(key).map_or(Outcome::Failed(Failure::Damaged), |_| Outcome::Raced)
+        }),
+    }
+}

@@ -1,0 +1,452 @@
+//! One group at its executor: locks the keys, runs operations on their drafts, and commits.
+//!
+//! # Locking
+//! A group first asks all home nodes at once, without waiting. If one of them has a queue, a new group asks the nodes
+//! one after another in the order of their ids, and waits at each. Groups that wait in the same order cannot deadlock.
+//! Keys that are discovered later break that order, so the wait for them is bounded.
+//!
+//! # Drafts
+//! The draft of a key lives at one of its home nodes, the key's *host*. That is the executor whenever possible. The host
+//! first catches up with the other nodes that have granted the lock, so it has every committed write.
+
+use super::calls::{Calls, STRAGGLER_WAIT, homes_of};
+use super::drafts::is_deferred;
+use super::participant::QUEUE_WAIT;
+use crate::coordinator::Coordinator;
+use crate::coordinator::request::large_write_limiter::written_bytes;
+use crate::coordinator::request::read_budget::ReadBudget;
+use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::key::StorageKey;
+use crate::domain::object::summary::Summary;
+use crate::dynamo::message::change::Ballot;
+use crate::dynamo::message::forward;
+use crate::dynamo::message::operation::{Failure, Operation, Outcome};
+use crate::dynamo::message::transaction::{
+    Decision, Ending, Group, GroupId, NewState, Request, Response, Source, Step, Write,
+};
+use crate::dynamo::transaction::homes::{Homes, majority};
+use crate::dynamo::transaction::votes::Tally;
+use crate::membership::view::View;
+use crate::replica::gc::in_flight::EpochGuard;
+use crate::replica::write::workspace::Workspace;
+use crate::util::codec::Reader;
+use indexmap::IndexMap;
+use smallvec::SmallVec;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long a group stays in one node's queue before it tries to do without that node.
+const QUEUED_MAX: Duration = Duration::from_millis(300);
+
+/// How a group waits for its locks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Locking {
+    /// It asks all nodes at once, and does not wait.
+    Try,
+    /// It waits at one node after another.
+    InOrder,
+    /// It asks all nodes at once, and waits for about this long.
+    Within(Duration),
+}
+
+/// Why keys were not locked.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NotLocked {
+    /// Other groups hold them.
+    Contended,
+    /// Too few home nodes took part. The flag says that one of them was up, but had lost data.
+    TooFew(Failure, bool),
+}
+
+impl NotLocked {
+    /// What the client is told.
+    pub fn failure(self) -> Failure {
+        if let NotLocked::TooFew(failure, _) = self { failure } else { Failure::Busy }
+    }
+}
+
+/// A locked key.
+struct Locked {
+    homes: Homes,
+    host: u16,
+    /// The home nodes that have granted the lock, with their copies if those may be read.
+    grants: SmallVec<[(u16, Option<Summary>); 3]>,
+}
+
+impl Locked {
+    fn copy_at(&self, node: u16) -> Option<&Summary> {
+        self.grants.iter().find(|(other, _)| *other == node)?.1.as_ref()
+    }
+
+    fn is_granted(&self) -> bool {
+        let has_granted = |node| self.grants.iter().any(|(other, _)| *other == node);
+        let readable = self.homes.count(|node| self.copy_at(node).is_some());
+        (self.homes.has_majority(has_granted) && readable >= majority(self.homes.read.len()))
+            || (readable > 0 && is_broken(Mutation::LocksAtOneHome))
+    }
+}
+
+/// A group that is running.
+pub struct RunningGroup {
+    coordinator: Arc<Coordinator>,
+    /// The view by which it locks and writes. A ring change waits for its epoch.
+    pub view: Arc<View>,
+    _epoch: EpochGuard,
+    /// It has no acceptors until its first key is locked.
+    header: Group,
+    keys: IndexMap<StorageKey, Locked, foldhash::fast::RandomState>,
+    /// The nodes that may hold its locks.
+    asked: BTreeSet<u16>,
+    /// Those of them whose disks are full.
+    full: BTreeSet<u16>,
+    workspace: Workspace,
+    /// For each other host, the number of its next step, and whether it has been sent a write.
+    hosts: BTreeMap<u16, (u32, bool)>,
+    hosted_bytes: usize,
+    /// The position of the transaction whose turn it is.
+    member: u16,
+    discarded: Vec<u16>,
+    /// Whether a draft may be lost, so that it cannot commit.
+    pub is_broken: bool,
+}
+
+impl RunningGroup {
+    /// Starts a group that has no keys yet. Fails if the clock lease cannot be renewed.
+    pub async fn start(coordinator: &Arc<Coordinator>) -> Result<Box<RunningGroup>, Failure> {
+        // The epoch must be entered before the view is loaded and the timestamp is taken.
+        let (epoch, view, clock) =
+            (coordinator.replica.in_flight.enter(), coordinator.view(), &coordinator.replica.clock);
+        let mut timestamp = clock.timestamp(coordinator.now_ms(), Hlc(0));
+        if timestamp.is_err() {
+            clock.leased().await;
+            timestamp = clock.timestamp(coordinator.now_ms(), Hlc(0));
+        }
+        let id = GroupId { timestamp: timestamp.map_err(|_| Failure::ClockSpent)?, executor: view.own().tag };
+        coordinator.executor.running.lock().insert(id);
+        Ok(Box::new(RunningGroup {
+            coordinator: coordinator.clone(),
+            view,
+            _epoch: epoch,
+            header: Group { id, acceptors: Arc::default(), needs_fsync: false },
+            keys: IndexMap::default(),
+            asked: BTreeSet::new(),
+            full: BTreeSet::new(),
+            workspace: Workspace::for_group(&coordinator.replica),
+            hosts: BTreeMap::new(),
+            hosted_bytes: 0,
+            member: 0,
+            discarded: Vec::new(),
+            is_broken: false,
+        }))
+    }
+
+    /// Whether it holds a key.
+    pub fn holds(&self, key: &StorageKey) -> bool {
+        self.keys.contains_key(key)
+    }
+
+    /// The keys that it holds.
+    pub fn keys(&self) -> impl Iterator<Item = &StorageKey> {
+        self.keys.keys()
+    }
+
+    /// The number of its keys, and about how many bytes it has written.
+    pub fn size(&self) -> (usize, usize) {
+        (self.keys.len(), self.workspace.bytes() + self.hosted_bytes)
+    }
+
+    /// Whether a majority of a locked key's home nodes have room for it to grow.
+    pub fn has_room(&self, key: &StorageKey) -> bool {
+        let has_room =
+            |locked: &Locked, node| !self.full.contains(&node) && locked.grants.iter().any(|grant| grant.0 == node);
+        self.full.is_empty() || self.keys.get(key).is_some_and(|key| key.homes.has_majority(|node| has_room(key, node)))
+    }
+
+    /// Locks keys that it does not hold yet. After an error, some nodes keep their locks until the group ends.
+    pub async fn lock(&mut self, keys: &[StorageKey], locking: Locking) -> Result<(), NotLocked> {
+        let (coordinator, view) = (self.coordinator.clone(), self.view.clone());
+        let new =
+            |key: &StorageKey| (key.clone(), Locked { homes: homes_of(&view, key), host: 0, grants: SmallVec::new() });
+        let mut wanted: IndexMap<StorageKey, Locked, foldhash::fast::RandomState> = keys.iter().map(new).collect();
+        let mut shares: BTreeMap<u16, Vec<StorageKey>> = BTreeMap::new();
+        for (key, locked) in &wanted {
+            if self.header.acceptors.is_empty() {
+                self.header.acceptors = locked.homes.read.iter().map(|node| self.tag(*node)).collect();
+            }
+            self.header.needs_fsync |= view.policies[usize::from(key.database())].dw > 0;
+            locked.homes.all().for_each(|home| shares.entry(home).or_default().push(key.clone()));
+        }
+        self.asked.extend(shares.keys());
+        let patience = match locking {
+            Locking::Try => Duration::ZERO,
+            Locking::InOrder => QUEUED_MAX,
+            Locking::Within(patience) => patience,
+        };
+        let header = self.header.clone();
+        let request = |node: u16| Request::Lock(header.clone(), shares[&node].clone(), locking != Locking::Try);
+        let mut calls = Calls::new(&coordinator, &view, coordinator.request_timeout() + patience * shares.len() as u32);
+        let (mut unasked, mut asked_at, mut last) = (shares.keys().copied().peekable(), Instant::now(), None);
+        let (mut is_contended, mut has_lost_data) = (false, false);
+        loop {
+            // A node that is queuing says so regularly, so one that is silent for longer is passed over.
+            let silent_at = Instant::now() + QUEUE_WAIT + STRAGGLER_WAIT;
+            while let Some(node) = unasked.next_if(|_| locking != Locking::InOrder || last.is_none()) {
+                calls.send(node, request(node));
+                (asked_at, last) =
+                    (Instant::now(), Some(node).filter(|node| view.nodes[usize::from(*node)].is_in_service()));
+            }
+            let is_granted = wanted.values().all(Locked::is_granted);
+            if is_granted && is_broken(Mutation::LocksSkipSlowHomes) {
+                break;
+            }
+            if (is_granted || is_contended) && unasked.peek().is_none() {
+                calls.wait_only_for_stragglers();
+            }
+            let until = if unasked.peek().is_some() { silent_at } else { calls.deadline };
+            let Some((from, response)) = calls.next_before(until).await else {
+                if last.take().is_some() && unasked.peek().is_some() {
+                    continue;
+                }
+                break;
+            };
+            match response {
+                Response::Queued if locking == Locking::Try => return Err(NotLocked::Contended),
+                Response::Queued if asked_at.elapsed() < patience => {
+                    calls.deadline = calls.deadline.max(Instant::now() + QUEUE_WAIT + STRAGGLER_WAIT);
+                    calls.send(from, request(from));
+                    continue;
+                }
+                Response::Queued => is_contended = true,
+                Response::Abstained => has_lost_data = true,
+                Response::Copies(copies) => {
+                    self.full.extend((!copies.is_writable).then_some(from));
+                    for (key, summary) in shares[&from].iter().zip(copies.summaries) {
+                        let is_read = wanted[key].homes.read.contains(&from);
+                        has_lost_data |= is_read && summary.is_none();
+                        wanted[key].grants.push((from, summary.filter(|_| is_read)));
+                    }
+                }
+                _ => {}
+            }
+            last = last.filter(|node| *node != from);
+        }
+        if let Some(locked) = wanted.values().find(|locked| !locked.is_granted()) {
+            let reachable = locked.homes.count(|node| locked.copy_at(node).is_some());
+            let too_few = too_few(reachable, majority(locked.homes.read.len()));
+            return Err(if is_contended { NotLocked::Contended } else { NotLocked::TooFew(too_few, has_lost_data) });
+        }
+        self.choose_hosts(wanted.iter_mut()).await.map_err(|failure| NotLocked::TooFew(failure, false))?;
+        self.keys.extend(wanted);
+        Ok(())
+    }
+
+    fn tag(&self, node: u16) -> NodeTag {
+        self.view.nodes[usize::from(node)].tag
+    }
+
+    /// Gives each key a host, which catches up with the other copies.
+    async fn choose_hosts(&self, keys: impl Iterator<Item = (&StorageKey, &mut Locked)>) -> Result<(), Failure> {
+        let mut sources: BTreeMap<u16, Vec<Source>> = BTreeMap::new();
+        for (key, locked) in keys {
+            let mut candidates = [self.view.me as u16].into_iter().chain(locked.homes.read.iter().copied());
+            let (host, own) =
+                candidates.find_map(|node| Some((node, locked.copy_at(node)?))).ok_or(Failure::Aborted)?;
+            for (node, summary) in locked.grants.iter().filter(|_| !is_broken(Mutation::DraftFromStaleCopy)) {
+                if let Some(summary) = summary.as_ref().filter(|summary| !own.includes(summary)) {
+                    let source = Source { key: key.clone(), node: self.tag(*node), summary: summary.clone() };
+                    sources.entry(host).or_default().push(source);
+                }
+            }
+            locked.host = host;
+        }
+        if self.catch_up(sources, |_| false).await.is_empty() { Ok(()) } else { Err(Failure::Aborted) }
+    }
+
+    /// Has nodes catch up, until `is_enough` accepts those that have not. Returns those.
+    async fn catch_up(&self, sources: BTreeMap<u16, Vec<Source>>, is_enough: impl Fn(&[u16]) -> bool) -> Vec<u16> {
+        let mut lagging: Vec<u16> = sources.keys().copied().collect();
+        if !lagging.is_empty() {
+            let mut calls = Calls::new(&self.coordinator, &self.view, 2 * self.coordinator.request_timeout());
+            sources.into_iter().for_each(|(node, sources)| calls.send(node, Request::CatchUp(sources)));
+            while !is_enough(&lagging)
+                && let Some((from, response)) = calls.next().await
+            {
+                lagging.retain(|node| *node != from || response != Response::Done);
+            }
+        }
+        lagging
+    }
+
+    /// Runs operations on keys that it holds. A host that fails breaks the group.
+    pub async fn run(
+        &mut self,
+        operations: &[Operation],
+        read_budget: Option<&Arc<ReadBudget>>,
+        now_ms: u64,
+    ) -> Vec<Outcome> {
+        let (coordinator, view, me) = (self.coordinator.clone(), self.view.clone(), self.view.me as u16);
+        if operations.iter().all(|operation| self.keys[&operation.key].host == me) {
+            return coordinator.run_on_drafts(&mut self.workspace, operations, read_budget, now_ms).await;
+        }
+        let mut shares: BTreeMap<u16, (Vec<usize>, Vec<Operation>)> = BTreeMap::new();
+        let mut outcomes = vec![Outcome::Failed(Failure::Aborted); operations.len()];
+        for (at, operation) in operations.iter().enumerate() {
+            if is_deferred(&operation.kind, read_budget) {
+                outcomes[at] = Outcome::Deferred;
+                continue;
+            }
+            let (places, share) = shares.entry(self.keys[&operation.key].host).or_default();
+            places.push(at);
+            share.push(operation.clone());
+        }
+        self.hosted_bytes += written_bytes(operations);
+        let mut calls = Calls::new(&coordinator, &view, coordinator.time_for(written_bytes(operations)));
+        let own = shares.remove(&me);
+        for (host, (_, share)) in &shares {
+            self.hosts.entry(*host).or_default().1 |= share.iter().any(|operation| !operation.kind.is_read());
+            let body = bytes::Bytes::from(forward::request_body(share.iter())).slice(2..);
+            calls.send(*host, self.step(*host, Some(body), now_ms));
+        }
+        if let Some((places, share)) = own {
+            let ran = coordinator.run_on_drafts(&mut self.workspace, &share, read_budget, now_ms).await;
+            places.into_iter().zip(ran).for_each(|(at, outcome)| outcomes[at] = outcome);
+        }
+        while let Some((from, Response::Outcomes(body))) = calls.next().await
+            && let Ok(ran) = forward::read_answer(&body, shares[&from].0.len())
+            && let Some((places, share)) = shares.remove(&from)
+        {
+            // This is how a host reports a read for which it had no memory.
+            let is_left_out = |outcome: &Outcome| matches!(outcome, Outcome::Failed(Failure::NotHome));
+            let left_out =
+                if ran.iter().all(is_left_out) { Outcome::Failed(Failure::NoMemory) } else { Outcome::Deferred };
+            for ((at, operation), outcome) in places.into_iter().zip(share).zip(ran) {
+                outcomes[at] = match read_budget {
+                    _ if is_left_out(&outcome) => left_out.clone(),
+                    Some(read_budget) => read_budget.take_in_outcome(outcome, operation.kind.is_read()),
+                    None => outcome,
+                };
+            }
+        }
+        self.is_broken |= !shares.is_empty();
+        outcomes
+    }
+
+    fn step(&mut self, host: u16, operations: Option<bytes::Bytes>, now_ms: u64) -> Request {
+        let (next, _) = self.hosts.entry(host).or_default();
+        let number = std::mem::replace(next, *next + 1);
+        Request::Run(
+            self.header.id,
+            Step { number, member: self.member, discarded: self.discarded.clone(), now_ms, operations },
+        )
+    }
+
+    /// Ends the turn of one transaction, and undoes its writes unless they are kept.
+    pub fn end_turn(&mut self, is_kept: bool) {
+        self.workspace.end_transaction(is_kept);
+        self.discarded.extend((!is_kept).then_some(self.member));
+        self.member += 1;
+    }
+
+    /// Releases a group that has not proposed any writes.
+    pub fn abort(&self) {
+        let release = Request::Release(self.header.clone(), Ending::Executed { missed: Vec::new() });
+        self.coordinator.tell(&self.view, self.asked.iter().copied(), &release);
+    }
+
+    /// Commits and releases the group. Returns the home nodes that have not acknowledged their writes.
+    pub async fn commit(mut self: Box<Self>, w: u8) -> Result<Vec<NodeTag>, Failure> {
+        let (coordinator, view, header) = (self.coordinator.clone(), self.view.clone(), self.header.clone());
+        let writes: Arc<[Write]> =
+            self.collect_writes().await.ok_or(Failure::Aborted).inspect_err(|_| self.abort())?.into();
+        if self.keys.is_empty() || (writes.is_empty() && is_broken(Mutation::ReadsWithoutCommit)) {
+            self.abort();
+            return Ok(Vec::new());
+        }
+        if is_broken(Mutation::AppliesBeforeCommit) {
+            coordinator
+                .merge_writes(
+                    writes.iter().filter(|write| self.keys[&write.key].host == view.me as u16).cloned().collect(),
+                    false,
+                )
+                .await;
+        }
+        // From here on, only a decision may release the locks. Even a group that has only read needs one, because it
+        // proves that no recovery has released them.
+        let tally = coordinator.poll(&view, &header, Ballot::default(), Some(Decision::Commit(writes.clone()))).await;
+        if matches!(tally, Tally::Agreed(_)) {
+            if is_broken(Mutation::UnlocksBeforeApply) {
+                self.abort();
+                tokio::time::sleep(QUEUE_WAIT).await;
+            }
+            if let Some(missed) = coordinator.apply(&view, &header, &writes, w).await {
+                let release = Request::Release(header, Ending::Executed { missed: missed.clone() });
+                coordinator.tell(&view, self.asked.iter().copied(), &release);
+                return Ok(missed);
+            }
+        } else if let Some(is_committed) = coordinator.recover(&header).await {
+            // A recovery promises no more than a majority.
+            let beyond_majority =
+                |locked: &Locked| locked.homes.read.len().min(usize::from(w)) > majority(locked.homes.read.len());
+            return match is_committed {
+                true if self.keys.values().any(beyond_majority) => Err(Failure::InDoubt),
+                true => Ok(Vec::new()),
+                false => Err(Failure::Aborted),
+            };
+        }
+        // This node's watermark must not pass the group before a recovery has ended it.
+        coordinator.open_group(&mut coordinator.participant.state.lock(), &header);
+        Err(Failure::InDoubt)
+    }
+
+    /// The writes of all hosts, once a majority is able to apply each of them.
+    async fn collect_writes(&mut self) -> Option<Vec<Write>> {
+        let (coordinator, view) = (self.coordinator.clone(), self.view.clone());
+        let workspace = std::mem::replace(&mut self.workspace, Workspace::new(&coordinator.replica));
+        let mut writes = workspace.into_writes(&coordinator.replica).filter(|_| !self.is_broken)?;
+        let hosts: Vec<u16> =
+            self.hosts.iter().filter(|(_, (_, has_writes))| *has_writes).map(|(host, _)| *host).collect();
+        if !hosts.is_empty() {
+            let mut calls = Calls::new(&coordinator, &view, coordinator.time_for(self.hosted_bytes));
+            hosts.iter().for_each(|host| calls.send(*host, self.step(*host, None, 0)));
+            for _ in hosts {
+                let (_, Response::Writes(more)) = calls.next().await? else { return None };
+                writes.extend(more);
+            }
+        }
+        // Changes are of no use without the state that they were made to, and the host may be lost.
+        let (mut sources, mut doubtful) = (BTreeMap::<u16, Vec<Source>>::new(), Vec::new());
+        for Write { key, state, .. } in writes.iter().filter(|_| !is_broken(Mutation::ChangesOnLoneCopy)) {
+            let NewState::Changes(changes) = state else { continue };
+            let (before, locked) = (Summary::read(&mut Reader::over(changes)).ok()?, self.keys.get(key)?);
+            let has_it = |node| node == locked.host || locked.copy_at(node).is_some_and(|copy| copy.includes(&before));
+            if locked.homes.count(has_it) < majority(locked.homes.read.len()) {
+                let source = Source { key: key.clone(), node: self.tag(locked.host), summary: before.clone() };
+                let lagging = locked.homes.read.iter().filter(|node| !has_it(**node));
+                lagging.for_each(|node| sources.entry(*node).or_default().push(source.clone()));
+                doubtful.push(locked);
+            }
+        }
+        let is_enough = |lagging: &[u16]| {
+            let has_it = |locked: &Locked, node| node == locked.host || !lagging.contains(&node);
+            doubtful
+                .iter()
+                .all(|locked| locked.homes.count(|node| has_it(locked, node)) >= majority(locked.homes.read.len()))
+        };
+        is_enough(&self.catch_up(sources, is_enough).await).then_some(writes)
+    }
+}
+
+/// Whatever locks a group leaves behind are recovered.
+impl Drop for RunningGroup {
+    fn drop(&mut self) {
+        self.coordinator.executor.running.lock().remove(&self.header.id);
+    }
+}
+
+/// The failure of a transaction that has too few home nodes. During a ring change, the missing ones may be in the other ring.
+pub fn too_few(reachable: usize, needed: usize) -> Failure {
+    Failure::NoReplicas { reachable: reachable.min(needed - 1) as u8, needed: needed as u8 }
+}

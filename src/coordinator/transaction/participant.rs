@@ -1,0 +1,338 @@
+//! A node's part in the groups of all executors, itself included: the locks that it grants and the votes that it casts.
+//!
+//! # Contract
+//! - A lock or vote is logged before the response is sent, and restored after a restart.
+//! - Every group that is open here holds an epoch guard, so garbage collection and ring changes wait until it has ended.
+//! - A node that has missed a group's writes keeps the lock until it has [caught up](super::recovery).
+//! - A node that has lost data may have lost locks and votes too. It abstains until the next round of
+//!   [causal stability](crate::dynamo::stability) is complete, because all earlier groups have ended by then.
+//!
+//! # Format
+//! The `Meta` keyspace holds a [`Note`] under `transaction/`, the group's timestamp and executor, and a number (all
+//! big-endian). Number 0 is the vote or outcome, and each later one has the keys of one lock request.
+
+use super::calls::{Calls, Respond, STRAGGLER_WAIT, homes_of};
+use super::drafts::HostedDrafts;
+use super::locks::Lock;
+use crate::coordinator::Coordinator;
+use crate::domain::causality::NodeTag;
+use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::key::{StorageKey, Token};
+use crate::dynamo::lock_table::Owner;
+use crate::dynamo::message::change::Ballot;
+use crate::dynamo::message::transaction::{Decision, Ending, Group, GroupId, Request, Response, decode, encode};
+use crate::dynamo::paxos::Acceptor;
+use crate::dynamo::transaction::votes::Votes;
+use crate::membership::view::View;
+use crate::replica::gc::in_flight::EpochGuard;
+use crate::runtime::env::spawn;
+use crate::storage::commit::batch::Batch;
+use crate::storage::engine::Keyspace;
+use crate::storage::error::StorageError;
+use bytes::Bytes;
+use foldhash::HashMap;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+
+/// How long a lock request waits before it reports that it is queued.
+pub const QUEUE_WAIT: Duration = Duration::from_millis(50);
+
+const PREFIX: &[u8] = b"transaction/";
+
+/// The key under which a node logs that it abstains.
+const ABSTAINS: Bytes = Bytes::from_static(PREFIX);
+
+/// What a node logs for a group.
+#[derive(Serialize, Deserialize)]
+enum Note {
+    Vote(Group, Acceptor<Decision>),
+    Recovered(GroupId, bool),
+    Lock(Group, Vec<StorageKey>),
+    Abstains,
+}
+
+/// The groups in which this node takes part.
+#[derive(Default)]
+pub struct Participant {
+    pub(super) state: Mutex<State>,
+    /// Notified when the first group is opened.
+    pub(super) opened: Notify,
+    pub(super) abstains: AtomicBool,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    pub(super) groups: BTreeMap<GroupId, Entry>,
+    votes: Votes,
+}
+
+/// A group that is open at this node.
+pub(super) struct Entry {
+    pub(super) group: Group,
+    /// The keys whose locks were granted.
+    pub(super) keys: Vec<StorageKey>,
+    locks: HashMap<Token, Arc<Lock>>,
+    /// The number of its last lock note.
+    notes: u32,
+    /// The drafts that this node holds for another executor.
+    pub(super) drafts: Option<Arc<HostedDrafts>>,
+    /// When its executor was last known to be running it.
+    pub(super) heard: Instant,
+    /// Whether it has ended, so that this node only has to catch up.
+    pub(super) has_ended: bool,
+    /// Whether a task is [resolving](super::recovery) it.
+    pub(super) is_being_resolved: bool,
+    _epoch: Option<EpochGuard>,
+}
+
+fn note_key(id: GroupId, number: u32) -> Bytes {
+    [PREFIX, &id.timestamp.0.to_be_bytes(), &id.executor.0.to_be_bytes(), &number.to_be_bytes()].concat().into()
+}
+
+impl Coordinator {
+    /// Serves a request of an executor or of a recovering node.
+    pub(in crate::coordinator) fn serve_transaction(self: &Arc<Self>, request: Request, respond: Respond) {
+        let coordinator = self.clone();
+        match request {
+            Request::Lock(..) | Request::Vote(..) if self.participant.abstains.load(Relaxed) => {
+                respond(Response::Abstained)
+            }
+            Request::Lock(group, keys, may_wait) => self.lock(group, keys, may_wait, respond),
+            Request::Vote(group, ballot, decision) => self.vote(group, ballot, decision, respond),
+            Request::Release(group, ending) => self.release(&group, ending),
+            Request::IsRunning(id) => {
+                respond(if self.executor.is_running(id) { Response::Done } else { Response::Refused })
+            }
+            Request::FindHolder(key) => {
+                respond(self.holder_here(key.token()).map_or(Response::Refused, Response::Holder))
+            }
+            Request::Run(id, step) => drop(spawn(async move { respond(coordinator.run_step(id, step).await) })),
+            Request::Inspect(keys) => {
+                drop(spawn(async move { respond(Response::Copies(coordinator.inspect(&keys).await)) }))
+            }
+            Request::CatchUp(sources) => drop(spawn(async move { respond(coordinator.catch_up_with(sources).await) })),
+            Request::Apply(writes, sync) => {
+                drop(spawn(async move { respond(coordinator.merge_writes(writes, sync).await) }))
+            }
+        }
+    }
+
+    /// The entry of a group, which is opened if necessary.
+    pub(super) fn open_group<'a>(&self, state: &'a mut State, group: &Group) -> &'a mut Entry {
+        if state.groups.is_empty() {
+            self.participant.opened.notify_one();
+        }
+        let entry = state.groups.entry(group.id).or_insert_with(|| Entry {
+            group: group.clone(),
+            keys: Vec::new(),
+            locks: HashMap::default(),
+            notes: 0,
+            drafts: None,
+            heard: Instant::now(),
+            has_ended: false,
+            is_being_resolved: false,
+            _epoch: (!is_broken(Mutation::LockWithoutEpoch)).then(|| self.replica.in_flight.enter()),
+        });
+        entry.group.needs_fsync |= group.needs_fsync;
+        entry
+    }
+
+    /// Joins the queues of the keys that the group has not asked for yet. Returns the locks of all of them.
+    fn queue(&self, entry: &mut Entry, keys: &[StorageKey]) -> Vec<Arc<Lock>> {
+        let tokens = || keys.iter().map(StorageKey::token);
+        let new: Vec<Token> = tokens().filter(|token| !entry.locks.contains_key(token)).collect();
+        if !new.is_empty() {
+            let lock = Arc::new(self.locks.request(Owner::Transaction, new.clone()));
+            entry.locks.extend(new.into_iter().map(|token| (token, lock.clone())));
+        }
+        let mut locks: Vec<&Arc<Lock>> = tokens().filter_map(|token| entry.locks.get(&token)).collect();
+        locks.dedup_by(|one, other| Arc::ptr_eq(one, other));
+        locks.into_iter().cloned().collect()
+    }
+
+    fn lock(self: &Arc<Self>, group: Group, keys: Vec<StorageKey>, may_wait: bool, respond: Respond) {
+        // The queues are joined before this returns, because the release may be the next frame.
+        let locks = {
+            let mut state = self.participant.state.lock();
+            if state.votes.ended(group.id, self.replica.gc_watermark()).is_some() {
+                return respond(Response::Refused);
+            }
+            let entry = self.open_group(&mut state, &group);
+            entry.heard = Instant::now();
+            self.queue(entry, &keys)
+        };
+        let is_queued = locks.iter().any(|lock| lock.is_queued());
+        if is_queued && !may_wait {
+            return respond(Response::Queued);
+        }
+        let coordinator = self.clone();
+        spawn(async move {
+            let granted = async {
+                for lock in locks {
+                    lock.granted().await;
+                }
+            };
+            if timeout(QUEUE_WAIT, granted).await.is_err() {
+                return respond(Response::Queued);
+            }
+            let copies = coordinator.inspect(&keys).await;
+            let mut state = coordinator.participant.state.lock();
+            let Some(entry) = state.groups.get_mut(&group.id).filter(|entry| !entry.has_ended) else {
+                return respond(Response::Refused);
+            };
+            entry.notes += 1;
+            entry.keys.extend_from_slice(&keys);
+            let (key, sync) = (note_key(group.id, entry.notes), group.needs_fsync);
+            coordinator.log(key, &Note::Lock(group, keys), sync, Response::Copies(copies), respond);
+        });
+    }
+
+    fn vote(&self, group: Group, ballot: Ballot, decision: Option<Decision>, respond: Respond) {
+        let mut state = self.participant.state.lock();
+        if let Some(is_committed) = state.votes.ended(group.id, self.replica.gc_watermark()) {
+            return respond(Response::Ended(is_committed));
+        }
+        self.open_group(&mut state, &group);
+        let response = state.votes.vote(group.id, ballot, decision);
+        let (key, sync, acceptor) = (note_key(group.id, 0), group.needs_fsync, state.votes.open[&group.id].clone());
+        self.log(key, &Note::Vote(group, acceptor), sync, response, respond);
+    }
+
+    /// Logs a note and then responds. The caller holds the state's lock, which keeps the log in order.
+    fn log(&self, key: Bytes, note: &Note, sync: bool, response: Response, respond: Respond) {
+        let mut batch = Batch::new();
+        self.replica.store().put_meta(&mut batch, Keyspace::Meta, key, Some(encode(note).into()));
+        self.replica.submit(batch, sync, |logged| respond(if logged.is_ok() { response } else { Response::Refused }));
+    }
+
+    fn forget_notes(&self, keys: impl Iterator<Item = Bytes>) {
+        let mut batch = Batch::new();
+        keys.for_each(|key| self.replica.store().put_meta(&mut batch, Keyspace::Meta, key, None));
+        if !batch.is_empty() {
+            self.replica.submit(batch, false, drop);
+        }
+    }
+
+    pub(super) fn release(self: &Arc<Self>, group: &Group, ending: Ending) {
+        let (view, mut state) = (self.view(), self.participant.state.lock());
+        let missed = match ending {
+            Ending::Executed { missed } => missed,
+            Ending::Recovered { is_committed } => {
+                if group.acceptors.contains(&view.own().tag)
+                    && state.votes.ended(group.id, self.replica.gc_watermark()).is_none()
+                    && !is_broken(Mutation::OutcomeForgotten)
+                {
+                    state.votes.open.remove(&group.id);
+                    state.votes.recovered.insert(group.id, is_committed);
+                    let note = Note::Recovered(group.id, is_committed);
+                    self.log(note_key(group.id, 0), &note, group.needs_fsync, Response::Done, Box::new(drop));
+                }
+                view.nodes.iter().map(|node| node.tag).collect()
+            }
+        };
+        let Some(entry) = state.groups.get_mut(&group.id) else { return };
+        // Drafts carry this node's timestamps, so its watermark must not pass them before the others have compared.
+        missed.iter().for_each(|node| self.replica.in_flight.miss(*node));
+        entry.has_ended = true;
+        if !missed.contains(&view.own().tag) || entry.keys.is_empty() || is_broken(Mutation::UnlocksWithoutCatchUp) {
+            self.close_group(&mut state, group.id);
+        } else {
+            self.start_resolving(entry);
+        }
+    }
+
+    /// Releases a group's locks and forgets it.
+    pub(super) fn close_group(&self, state: &mut State, id: GroupId) {
+        let Some(entry) = state.groups.remove(&id) else { return };
+        let first = u32::from(state.votes.open.remove(&id).is_none());
+        self.forget_notes((first..=entry.notes).map(|number| note_key(id, number)));
+    }
+
+    /// Forgets the outcomes that nobody can ask for any more, and stops abstaining if it is time to.
+    pub(super) fn tidy_up(&self, state: &mut State) {
+        let old = state.votes.collect_garbage(self.replica.gc_watermark());
+        self.forget_notes(old.into_iter().map(|id| note_key(id, 0)));
+        if self.participant.abstains.load(Relaxed) && !self.stability.status().in_round {
+            self.participant.abstains.store(false, Relaxed);
+            self.forget_notes([ABSTAINS].into_iter());
+        }
+    }
+
+    /// Takes up the locks and votes from before a restart. Call it before anything else uses the coordinator.
+    pub fn restore_groups(&self) -> Result<(), StorageError> {
+        let mut notes = Vec::new();
+        self.replica.store().scan(Keyspace::Meta, PREFIX, None, &mut |key, note| {
+            if !key.starts_with(PREFIX) {
+                return ControlFlow::Break(());
+            }
+            let number = key.last_chunk().map_or(0, |number| u32::from_be_bytes(*number));
+            // A note that cannot be read is lost data.
+            notes.push((number, decode(note).unwrap_or(Note::Abstains)));
+            ControlFlow::Continue(())
+        })?;
+        let (mut state, mut abstains) = (self.participant.state.lock(), self.replica.is_rebuilding());
+        for (number, note) in notes {
+            match note {
+                Note::Lock(..) if is_broken(Mutation::LocksNotLogged) => {}
+                Note::Vote(..) if is_broken(Mutation::VotesNotLogged) => {}
+                Note::Lock(group, keys) => {
+                    let entry = self.open_group(&mut state, &group);
+                    self.queue(entry, &keys);
+                    entry.keys.extend(keys);
+                    entry.notes = number;
+                }
+                Note::Vote(group, acceptor) => {
+                    self.open_group(&mut state, &group);
+                    state.votes.open.insert(group.id, acceptor);
+                }
+                Note::Recovered(id, is_committed) => drop(state.votes.recovered.insert(id, is_committed)),
+                Note::Abstains => abstains = true,
+            }
+        }
+        if abstains && !is_broken(Mutation::VotesAfterLoss) {
+            self.participant.abstains.store(true, Relaxed);
+            self.log(ABSTAINS, &Note::Abstains, true, Response::Done, Box::new(drop));
+        }
+        Ok(())
+    }
+
+    /// The node whose transaction holds a key at any of its home nodes.
+    pub(in crate::coordinator) async fn lock_holder(
+        self: &Arc<Self>,
+        view: &View,
+        key: &StorageKey,
+    ) -> Option<NodeTag> {
+        if view.nodes.len() == 1 {
+            return self.locks.is_locked(key.token()).then_some(view.own().tag);
+        }
+        let mut calls = Calls::new(self, view, STRAGGLER_WAIT);
+        homes_of(view, key)
+            .all()
+            .filter(|_| key.is_storable())
+            .for_each(|home| calls.send(home, Request::FindHolder(key.clone())));
+        loop {
+            if let (_, Response::Holder(id)) = calls.next().await? {
+                return Some(id.executor);
+            }
+        }
+    }
+
+    fn holder_here(&self, key: Token) -> Option<GroupId> {
+        let state = self.participant.state.lock();
+        let holds = |entry: &&Entry| entry.locks.get(&key).is_some_and(|lock| !lock.is_queued());
+        state.groups.values().find(holds).map(|entry| entry.group.id)
+    }
+
+    /// How many groups hold locks or votes at this node.
+    pub fn open_groups(&self) -> usize {
+        self.participant.state.lock().groups.len()
+    }
+}

@@ -1,0 +1,179 @@
+//! The messages of [cluster transactions](crate::dynamo::transaction), encoded with postcard.
+//!
+//! Any request may be lost, delayed or repeated. Release 36286b7 does not know them.
+
+use super::change::Ballot;
+use super::data_plane::{DATA, RequestKind};
+use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::key::StorageKey;
+use crate::domain::object::summary::Summary;
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+/// Identifies a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct GroupId {
+    /// A timestamp of the executor. No GC watermark reaches it before the group has ended everywhere.
+    pub timestamp: Hlc,
+    /// The node that runs the group.
+    pub executor: NodeTag,
+}
+
+/// What any node needs in order to recover a group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Group {
+    /// Its name.
+    pub id: GroupId,
+    /// The nodes that decide its outcome. They stay the same when the ring changes.
+    pub acceptors: Arc<[NodeTag]>,
+    /// Whether its locks, votes and writes are fsynced before they are acknowledged.
+    pub needs_fsync: bool,
+}
+
+/// What a group has written to one key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Write {
+    /// The key.
+    pub key: StorageKey,
+    /// Its new state.
+    pub state: NewState,
+    /// The GC watermark of the node that held the draft, from before it read the key.
+    pub gc_watermark: Hlc,
+}
+
+/// The state of a key after a write.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum NewState {
+    /// The whole object, encoded.
+    Object(Bytes),
+    /// The [changes](crate::domain::object::delta::encode_changes) to a large collection.
+    Changes(Bytes),
+}
+
+/// The outcome of a group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Decision {
+    /// It changes nothing.
+    Abort,
+    /// It makes these writes.
+    Commit(Arc<[Write]>),
+}
+
+/// Why a group no longer needs its locks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Ending {
+    /// The executor has ended the group by itself. All writes, if there were any, are on a majority.
+    Executed {
+        /// The home nodes that have not acknowledged their writes.
+        missed: Vec<NodeTag>,
+    },
+    /// A recovery has ended the group. Any home node may have missed its writes.
+    Recovered {
+        /// Whether it was committed.
+        is_committed: bool,
+    },
+}
+
+/// A copy that a node is to merge into its own, unless it already includes that copy.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Source {
+    /// The key.
+    pub key: StorageKey,
+    /// The node that has the copy.
+    pub node: NodeTag,
+    /// The copy's summary.
+    pub summary: Summary,
+}
+
+/// One step in the workspace of a group at another node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Step {
+    /// Counts from zero. A step that is out of sequence is refused.
+    pub number: u32,
+    /// The transaction's position in the group.
+    pub member: u16,
+    /// The transactions whose writes are to be undone.
+    pub discarded: Vec<u16>,
+    /// The time that the transaction goes by, in Unix milliseconds.
+    pub now_ms: u64,
+    /// The operations, encoded as for [forwarding](super::forward). `None` asks for the writes.
+    pub operations: Option<Bytes>,
+}
+
+/// A request to a node.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Request {
+    /// Adds keys to a group's lock. With `may_wait`, the node waits briefly before it responds [`Response::Queued`].
+    Lock(Group, Vec<StorageKey>, bool),
+    /// Asks for the summaries of keys, without locking them.
+    Inspect(Vec<StorageKey>),
+    /// Asks the node to catch up with other copies.
+    CatchUp(Vec<Source>),
+    /// Works on drafts that the node holds.
+    Run(GroupId, Step),
+    /// The prepare phase of Paxos, or the accept phase if there is a decision.
+    Vote(Group, Ballot, Option<Decision>),
+    /// Merges committed writes into the node's copies, and fsyncs them if the flag is set.
+    Apply(Vec<Write>, bool),
+    /// Releases a group's locks. It has no response.
+    Release(Group, Ending),
+    /// Asks an executor whether it is still running a group.
+    IsRunning(GroupId),
+    /// Asks which group holds the lock on a key.
+    FindHolder(StorageKey),
+}
+
+/// The response to a [`Request`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Response {
+    /// The request was carried out, or the answer is yes.
+    Done,
+    /// The request was not carried out, or the answer is no.
+    Refused,
+    /// The node has lost data, and takes no part in transactions until the earlier ones have ended.
+    Abstained,
+    /// Another group or a plain command comes first. The request keeps its place in the queue.
+    Queued,
+    /// The state of each key. After [`Request::Lock`], the lock is granted and logged.
+    Copies(Copies),
+    /// The outcomes of operations, encoded as for [forwarding](super::forward).
+    Outcomes(Bytes),
+    /// The writes in a workspace.
+    Writes(Vec<Write>),
+    /// The acceptor has promised the ballot, and had accepted this.
+    Promised(Option<(Ballot, Decision)>),
+    /// The acceptor has promised this higher ballot.
+    Outbid(Ballot),
+    /// The group has ended, and its writes are on a majority if it was committed (true).
+    Ended(bool),
+    /// This group holds the lock.
+    Holder(GroupId),
+}
+
+/// A node's copies of some keys.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Copies {
+    /// In the order of the request. `None` stands for a copy that is incomplete or damaged.
+    pub summaries: Vec<Option<Summary>>,
+    /// Whether the node has room for writes that free no space.
+    pub is_writable: bool,
+}
+
+impl Request {
+    /// The body of its frame.
+    pub fn body(&self) -> Vec<u8> {
+        postcard::to_extend(self, vec![DATA, RequestKind::Transaction as u8]).unwrap_or_default()
+    }
+}
+
+/// Encodes a response, or anything that a node logs for a group.
+pub fn encode(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_allocvec(value).unwrap_or_default()
+}
+
+/// Decodes that, or a request without its first two bytes.
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    postcard::take_from_bytes(bytes).ok().filter(|(_, rest)| rest.is_empty()).map(|(value, _)| value)
+}

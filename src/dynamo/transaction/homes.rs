@@ -1,0 +1,60 @@
+//! The home nodes of a key, and which sets of them are enough to lock it or to hold a write.
+//!
+//! Any two such sets share a node, so two groups cannot both hold the key, and each sees the other's writes. Fallback
+//! nodes never count. While the ring changes, a set needs a majority in both rings.
+
+use crate::domain::fault_injection::{Mutation, is_broken};
+use smallvec::SmallVec;
+
+/// Indexes into the view's nodes.
+pub type Nodes = SmallVec<[u16; 8]>;
+
+/// The home nodes of one key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Homes {
+    /// Those in the ring that serves reads, in preference order.
+    pub read: Nodes,
+    /// Those in the other ring; empty unless the ring is changing.
+    pub other: Nodes,
+}
+
+/// The size of the smallest majority.
+pub fn majority(nodes: usize) -> usize {
+    nodes / 2 + 1
+}
+
+impl Homes {
+    /// Every home node, once.
+    pub fn all(&self) -> impl Iterator<Item = u16> {
+        self.read.iter().chain(self.other.iter().filter(|node| !self.read.contains(node))).copied()
+    }
+
+    /// How many of the nodes that serve reads are in a set.
+    pub fn count(&self, is_in_set: impl Fn(u16) -> bool) -> usize {
+        self.read.iter().filter(|node| is_in_set(**node)).count()
+    }
+
+    /// Whether a set has a majority in every ring.
+    pub fn has_majority(&self, is_in_set: impl Fn(u16) -> bool) -> bool {
+        let has_majority = |ring: &Nodes| ring.iter().filter(|node| is_in_set(**node)).count() >= majority(ring.len());
+        has_majority(&self.read)
+            && (self.other.is_empty() || has_majority(&self.other) || is_broken(Mutation::LocksInOneRing))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_set_that_is_enough_during_a_ring_change_meets_every_majority_before_and_after_it() {
+        let homes = |read: &[u16], other: &[u16]| Homes { read: read.into(), other: other.into() };
+        let (old, new) = ([0, 1, 2], [1, 2, 3, 4]);
+        let enough = |homes: Homes| (0..32u8).filter(move |set| homes.has_majority(|node| set >> node & 1 == 1));
+        assert_eq!(enough(homes(&old, &new)).count(), 8);
+        for during in enough(homes(&old, &new)) {
+            assert!(enough(homes(&old, &[])).chain(enough(homes(&new, &[]))).all(|other| during & other != 0));
+        }
+        assert_eq!(homes(&old, &new).all().collect::<Vec<_>>(), [0, 1, 2, 3, 4]);
+    }
+}

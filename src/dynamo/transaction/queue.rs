@@ -1,0 +1,155 @@
+//! The executor's queue, which forms groups of the waiting transactions (group commit).
+//!
+//! A transaction waits while a running group of this node has one of its keys. All that have waited for the same key
+//! then run as one group, so a busy key costs no more rounds than a quiet one.
+//!
+//! # Contract
+//! - No two running groups share a key.
+//! - Transactions that share a key start in the order of the queue.
+
+use crate::domain::key::Token;
+use foldhash::{HashMap, HashSet};
+use std::collections::VecDeque;
+
+/// The most transactions in a group.
+pub const MEMBERS_MAX: usize = 256;
+
+/// The most groups that a node runs at a time.
+pub const GROUPS_MAX: usize = 64;
+
+/// With which others a transaction may share a group. The members of a group wait for each other and fail together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Sharing {
+    /// With none.
+    Never,
+    /// With those that have a key in common with it.
+    SameKeys,
+    /// With any.
+    Freely,
+}
+
+/// A waiting transaction.
+#[derive(Debug)]
+pub struct Waiting<T> {
+    /// The tokens of its keys.
+    pub keys: Vec<Token>,
+    /// Its choice of companions.
+    pub sharing: Sharing,
+    /// The driver's data.
+    pub member: T,
+}
+
+/// The transactions of one node.
+#[derive(Debug)]
+pub struct Queue<T> {
+    /// Oldest first.
+    pub waiting: VecDeque<Waiting<T>>,
+    /// The keys of the running groups.
+    busy: HashSet<Token>,
+    running: usize,
+}
+
+impl<T> Default for Queue<T> {
+    fn default() -> Queue<T> {
+        Queue { waiting: VecDeque::new(), busy: HashSet::default(), running: 0 }
+    }
+}
+
+impl<T> Queue<T> {
+    /// Takes the groups that can start now. Call [`Queue::finish`] once for each.
+    pub fn start(&mut self) -> Vec<Vec<Waiting<T>>> {
+        let mut groups: Vec<Vec<Waiting<T>>> = Vec::new();
+        // The new group that has each key, or `None` if a transaction that keeps waiting has it.
+        let mut owners: HashMap<Token, Option<usize>> = HashMap::default();
+        let mut common = None;
+        for waiting in std::mem::take(&mut self.waiting) {
+            let owner = |key: &Token| if self.busy.contains(key) { Some(None) } else { owners.get(key).copied() };
+            let mut met = waiting.keys.iter().filter_map(owner);
+            let accepts = |at: &usize| groups[*at].len() < MEMBERS_MAX && groups[*at][0].sharing > Sharing::Never;
+            let new = (self.running + groups.len() < GROUPS_MAX).then_some(groups.len());
+            let group = match (met.next(), waiting.sharing) {
+                (Some(_), Sharing::Never) => None,
+                (Some(first), _) => first.filter(|at| accepts(at) && met.all(|other| other == first)),
+                (None, Sharing::Freely) => {
+                    common = common.filter(accepts).or(new);
+                    common
+                }
+                (None, _) => new,
+            };
+            owners.extend(waiting.keys.iter().map(|key| (*key, group)));
+            match group {
+                Some(at) if at == groups.len() => groups.push(vec![waiting]),
+                Some(at) => groups[at].push(waiting),
+                None => self.waiting.push_back(waiting),
+            }
+        }
+        self.running += groups.len();
+        self.busy.extend(groups.iter().flatten().flat_map(|waiting| &waiting.keys));
+        groups
+    }
+
+    /// Ends a group that was started with these keys. `unfinished` are its members that still have to run.
+    pub fn finish(&mut self, keys: &[Token], unfinished: Vec<Waiting<T>>) {
+        self.running -= 1;
+        for key in keys {
+            self.busy.remove(key);
+        }
+        unfinished.into_iter().rev().for_each(|waiting| self.waiting.push_front(waiting));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn keys(group: &[Waiting<usize>]) -> Vec<Token> {
+        group.iter().flat_map(|waiting| waiting.keys.clone()).collect()
+    }
+
+    #[test]
+    fn transactions_that_have_waited_for_a_key_share_the_next_group() {
+        let mut queue = Queue::default();
+        let waiting =
+            |member| Waiting { keys: vec![Token(1), Token(9 + member as u64)], sharing: Sharing::SameKeys, member };
+        queue.waiting.push_back(waiting(0));
+        let first = queue.start().remove(0);
+        queue.waiting.extend((1..=MEMBERS_MAX + 1).map(waiting));
+        assert!(queue.start().is_empty());
+        queue.finish(&keys(&first), Vec::new());
+        assert_eq!(queue.start().iter().map(Vec::len).collect::<Vec<_>>(), [MEMBERS_MAX]);
+    }
+
+    proptest! {
+        #[test]
+        fn running_groups_share_no_key_and_each_key_is_used_in_order(
+            arrivals in prop::collection::vec((prop::collection::vec(0..8u64, 0..3), 0..3usize, any::<bool>()), 0..60),
+        ) {
+            let (mut queue, mut running, mut started) = (Queue::default(), VecDeque::new(), Vec::new());
+            let mut step = |queue: &mut Queue<usize>, ends_one: bool| {
+                if ends_one && let Some(keys) = running.pop_front() {
+                    let keys: Vec<Token> = keys;
+                    queue.finish(&keys, Vec::new());
+                }
+                for group in queue.start() {
+                    assert!(group.len() == 1 || group.iter().all(|waiting| waiting.sharing > Sharing::Never));
+                    assert!(!running.iter().flatten().any(|key| keys(&group).contains(key)));
+                    running.push_back(keys(&group));
+                    started.extend(group);
+                }
+            };
+            for (member, (keys, sharing, ends_one)) in arrivals.iter().enumerate() {
+                let sharing = [Sharing::Never, Sharing::SameKeys, Sharing::Freely][*sharing];
+                queue.waiting.push_back(Waiting { keys: keys.iter().copied().map(Token).collect(), sharing, member });
+                if member % 3 == 0 {
+                    step(&mut queue, *ends_one);
+                }
+            }
+            (0..arrivals.len()).for_each(|_| step(&mut queue, true));
+            prop_assert_eq!(started.len(), arrivals.len());
+            for key in (0..8).map(Token) {
+                prop_assert!(started.iter().filter(|waiting| waiting.keys.contains(&key)).is_sorted_by_key(|waiting| waiting.member));
+            }
+        }
+    }
+}

@@ -1,0 +1,222 @@
+//! Compiles, caches and runs scripts on one thread.
+//!
+//! Nothing that a script does is visible to the next one. Lua 5.1 does not collect garbage when an allocation fails, so
+//! a script can reach the memory limit when about half of its memory is garbage.
+
+use super::host::Host;
+use super::script::Script;
+use super::state::{Halt, State};
+use super::{failure, json, loader, native, sandbox, to_reply};
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+use foldhash::HashMap;
+use mlua::{Error, Function, Lua, MultiValue, RegistryKey, Value};
+use std::cell::RefCell;
+use std::rc::Rc;
+
+/// The maximum number of compiled scripts that are cached.
+const CACHED_SCRIPTS_MAX: usize = 1024;
+
+/// Cached scripts may keep one part in this many of the memory limit, and so may the garbage of earlier runs.
+const RETAINED_SHARE: usize = 8;
+
+/// The maximum number of keys and arguments that are passed on Lua's stack.
+const STACK_INPUTS_MAX: usize = 1000;
+
+/// The outcome of a run.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Ended {
+    /// The script returned or raised an error. Its writes are kept in both cases.
+    Replied(Reply),
+    /// [`Host::is_stopped`] returned true.
+    Stopped,
+    /// The script exceeded a limit, which this error line names. Its writes must be discarded.
+    Aborted(String),
+}
+
+struct Compiled {
+    /// This is not a [`Function`], because mlua has room for only 8,000 live handles, which arguments also need.
+    function: RegistryKey,
+    mentions_unpack: bool,
+}
+
+/// A sandboxed Lua state with a cache of compiled scripts.
+pub struct Interpreter {
+    cache: HashMap<[u8; 40], Compiled>,
+    cached_bytes: usize,
+    runner: Function,
+    state: Rc<State>,
+    json_settings: json::SharedSettings,
+    is_usable: bool,
+    lua: Lua,
+}
+
+impl Interpreter {
+    /// Creates an interpreter whose Lua heap is limited to `memory_bytes_max`. The same limit applies separately to the
+    /// arguments of one command, to the output of one library call and to the reply.
+    pub fn new(memory_bytes_max: usize) -> Result<Interpreter, String> {
+        let (state, json_settings) = (Rc::new(State::new(memory_bytes_max)), json::SharedSettings::default());
+        let (lua, runner) = sandbox::create(&state, &json_settings)
+            .map_err(|error| format!("ERR could not create a Lua interpreter: {error}"))?;
+        Ok(Interpreter {
+            cache: HashMap::default(),
+            cached_bytes: 0,
+            runner,
+            state,
+            json_settings,
+            is_usable: true,
+            lua,
+        })
+    }
+
+    /// Whether the interpreter can run another script. It cannot after it has run out of memory or failed internally.
+    pub fn is_usable(&self) -> bool {
+        self.is_usable
+    }
+
+    /// Compiles a script unless it is cached. An error is an error line.
+    pub fn compile(&mut self, script: &Script) -> Result<(), String> {
+        match self.load(script) {
+            Ok(compiled) => compiled,
+            Err(error) => Err(self.abort(halt_for(&error))),
+        }
+    }
+
+    /// Runs a script, and compiles it first if necessary.
+    pub fn run(
+        &mut self,
+        script: &Script,
+        keys: &[Bytes],
+        arguments: &[Bytes],
+        resp3_client: bool,
+        host: &mut dyn Host,
+    ) -> Ended {
+        let reply = match self.load(script) {
+            Ok(Ok(())) => self.execute(script, [keys, arguments], resp3_client, host),
+            Ok(Err(line)) => Ok(Reply::Error(line)),
+            Err(error) => Err(error),
+        };
+        let ended = match self.state.halt.take().map_or_else(|| reply.map_err(|error| halt_for(&error)), Err) {
+            Ok(reply) => Ended::Replied(reply),
+            Err(Halt::Stopped) => Ended::Stopped,
+            Err(halt) => Ended::Aborted(self.abort(halt)),
+        };
+        // One script's garbage must not use up the memory of the next.
+        if self.is_usable && self.lua.used_memory() > self.cached_bytes + self.retained_bytes_max() {
+            self.is_usable = self.lua.gc_collect().is_ok();
+        }
+        ended
+    }
+
+    fn retained_bytes_max(&self) -> usize {
+        self.state.memory_bytes_max / RETAINED_SHARE
+    }
+
+    /// Puts a script into the cache. The inner error is the error line for invalid code.
+    fn load(&mut self, script: &Script) -> mlua::Result<Result<(), String>> {
+        if self.cache.contains_key(&script.sha) {
+            return Ok(Ok(()));
+        }
+        // Compiling is cheap, and a cache fills up only with generated scripts that never run again.
+        if self.cache.len() >= CACHED_SCRIPTS_MAX || self.cached_bytes > self.retained_bytes_max() {
+            self.cache.clear();
+            self.cached_bytes = 0;
+            self.lua.expire_registry_values();
+            self.lua.gc_collect()?;
+        }
+        let used_before = self.lua.used_memory();
+        let function = match loader::compile(&self.lua, script.code(), "@user_script")? {
+            Ok(function) => function,
+            Err(message) => {
+                let message = failure::line(message.as_bytes());
+                return Ok(Err(format!("ERR Error compiling script (new function): {message}")));
+            }
+        };
+        self.cached_bytes += self.lua.used_memory().saturating_sub(used_before).max(script.body.len());
+        let mentions_unpack = script.code().windows(6).any(|word| word == b"unpack");
+        self.cache
+            .insert(script.sha, Compiled { function: self.lua.create_registry_value(function)?, mentions_unpack });
+        Ok(Ok(()))
+    }
+
+    fn execute(
+        &self,
+        script: &Script,
+        [keys, arguments]: [&[Bytes]; 2],
+        resp3_client: bool,
+        host: &mut dyn Host,
+    ) -> mlua::Result<Reply> {
+        let compiled = &self.cache[&script.sha];
+        let inputs = (&compiled.function, compiled.mentions_unpack, self.inputs(keys, arguments)?);
+        self.json_settings.take();
+        let host = RefCell::new(host);
+        let (is_ok, value) = self.lua.scope(|scope| {
+            self.state.begin(scope.create_function(|_, ()| {
+                self.state.serve(*host.borrow_mut());
+                Ok(())
+            })?);
+            let outcome = self.runner.call::<(bool, Value)>(inputs);
+            self.state.end();
+            outcome
+        })?;
+        if let Some(halt) = self.state.halt.get().or_else(|| if is_ok { None } else { failure::limit(&value) }) {
+            return Err(self.state.halt(halt));
+        }
+        if is_ok {
+            return to_reply::convert(&self.state, &value, resp3_client);
+        }
+        let line = failure::uncaught(&value)?;
+        // A tail call into the prelude leaves no frame of the script on the stack.
+        let position = self.state.error_position.take().unwrap_or_else(|| "@user_script:?".to_owned());
+        Ok(Reply::Error(format!("{line} script: {}, on {position}.", String::from_utf8_lossy(&script.sha))))
+    }
+
+    /// `KEYS` and `ARGV` for the runner: two tables, or the number of keys followed by all the strings. The second form
+    /// is faster, because mlua makes a protected call for each table operation.
+    fn inputs(&self, keys: &[Bytes], arguments: &[Bytes]) -> mlua::Result<MultiValue> {
+        let count = keys.len() + arguments.len();
+        if count > STACK_INPUTS_MAX {
+            return Ok(MultiValue::from_vec(vec![self.list(keys)?, self.list(arguments)?]));
+        }
+        let mut inputs = MultiValue::with_capacity(count + 1);
+        inputs.push_back(Value::Integer(keys.len() as i64));
+        for input in keys.iter().chain(arguments) {
+            inputs.push_back(native::string(&self.lua, input)?);
+        }
+        Ok(inputs)
+    }
+
+    fn list(&self, items: &[Bytes]) -> mlua::Result<Value> {
+        let table = self.lua.create_table_with_capacity(items.len(), 0)?;
+        for (at, item) in items.iter().enumerate() {
+            table.raw_seti(at + 1, native::string(&self.lua, item)?)?;
+        }
+        Ok(Value::Table(table))
+    }
+
+    /// Returns the error line for a limit, and retires the interpreter if necessary.
+    fn abort(&mut self, halt: Halt) -> String {
+        self.is_usable &= !matches!(halt, Halt::Memory | Halt::Internal);
+        let bytes = self.state.memory_bytes_max;
+        let problem = match halt {
+            Halt::Memory => format!("the script exceeded its memory limit of {bytes} bytes"),
+            Halt::Stack => "the script exceeded Lua's stack limit (stack overflow)".to_owned(),
+            Halt::ReplyDepth => format!("the script's reply is nested more than {} levels deep", to_reply::DEPTH_MAX),
+            Halt::ReplySize => format!("the script's reply is larger than the memory limit of {bytes} bytes"),
+            Halt::Internal | Halt::Stopped => "the script failed because of an internal error".to_owned(),
+        };
+        format!("ERR {problem}; nothing was changed")
+    }
+}
+
+/// Classifies an error that did not pass through the script.
+fn halt_for(error: &Error) -> Halt {
+    match failure::cause(error) {
+        Error::MemoryError(_) => Halt::Memory,
+        Error::StackError => Halt::Stack,
+        other => {
+            tracing::error!("the Lua interpreter failed and will be replaced: {other}");
+            Halt::Internal
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! The `redis` table of a script.
+
+use super::failure::{error_table, raise};
+use super::native::{self, Call, one, set, string, until_nul};
+use super::script::sha1_hex;
+use super::state::State;
+use super::{number, to_lua};
+use crate::resp::encode::double;
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+use mlua::{Error, Lua, MultiValue, Result, Table, Value};
+use std::rc::Rc;
+
+const CONSTANTS: [(&str, i64); 10] = [
+    ("LOG_DEBUG", 0),
+    ("LOG_VERBOSE", 1),
+    ("LOG_NOTICE", 2),
+    ("LOG_WARNING", 3),
+    ("REPL_NONE", 0),
+    ("REPL_AOF", 1),
+    ("REPL_SLAVE", 2),
+    ("REPL_REPLICA", 2),
+    ("REPL_ALL", 3),
+    ("REDIS_VERSION_NUM", 0x07_02_04),
+];
+
+/// Longer messages of `redis.log` are truncated.
+const LOG_BYTES_MAX: usize = 16 << 10;
+
+const WRONG_ARGUMENTS: &[u8] = b"ERR wrong number or type of arguments";
+
+/// Creates the table.
+pub fn library(lua: &Lua, state: &Rc<State>) -> Result<Table> {
+    let table = native::library(
+        lua,
+        state,
+        &[
+            ("call", |call| command(call, arguments(call)?, true)),
+            ("pcall", |call| command(call, arguments(call)?, false)),
+            ("error_reply", error_reply),
+            ("status_reply", status_reply),
+            ("sha1hex", sha1hex),
+            ("log", log),
+            ("setresp", setresp),
+            ("set_repl", set_repl),
+            ("acl_check_cmd", acl_check_cmd),
+            ("replicate_commands", |_| one(Value::Boolean(true))),
+            // These two behave as they do in Redis outside of a debugging session.
+            ("breakpoint", |_| one(Value::Boolean(false))),
+            ("debug", |_| Ok(MultiValue::new())),
+        ],
+    )?;
+    for (name, value) in CONSTANTS {
+        set(&table, name, Value::Integer(value))?;
+    }
+    set(&table, "REDIS_VERSION", string(lua, b"7.2.4")?)?;
+    Ok(table)
+}
+
+fn fail(line: &str) -> Error {
+    raise(line, false)
+}
+
+/// The arguments of a command, or the error line if they are invalid.
+type Arguments = std::result::Result<Vec<Bytes>, &'static str>;
+
+fn arguments(call: &Call) -> Result<Arguments> {
+    collect(call, call.arguments.len(), &|at| Ok(call.value(at).clone()))
+}
+
+fn collect(call: &Call, count: usize, value_at: &dyn Fn(usize) -> Result<Value>) -> Result<Arguments> {
+    if count == 0 {
+        return Ok(Err("ERR Please specify at least one argument for this redis lib call"));
+    }
+    let (mut arguments, mut bytes) = (Vec::with_capacity(count), 0);
+    for at in 1..=count {
+        let value = &value_at(at)?;
+        let argument = match (value, number::of(value)) {
+            (Value::String(text), _) => Bytes::copy_from_slice(&text.as_bytes()),
+            (_, Some(number)) => Bytes::from(double(number)),
+            _ => return Ok(Err("ERR Lua redis lib command arguments must be strings or integers")),
+        };
+        bytes += argument.len();
+        call.state.check_size(bytes)?;
+        arguments.push(argument);
+    }
+    Ok(Ok(arguments))
+}
+
+/// `redis.call` and `redis.pcall` for very many arguments. Takes a table of them, their count, and whether to raise
+/// errors.
+pub fn long_command(call: &Call) -> Result<MultiValue> {
+    let [Value::Table(list), Value::Integer(count), Value::Boolean(raises)] = &call.arguments[..] else {
+        return Err(call.bad_argument(1, "a table, a count and a boolean expected"));
+    };
+    command(call, collect(call, *count as usize, &|at| list.raw_get(at))?, *raises)
+}
+
+fn command(call: &Call, arguments: Arguments, raises: bool) -> Result<MultiValue> {
+    match arguments {
+        Ok(arguments) => match call.state.call(arguments)? {
+            Reply::Error(line) if raises => Err(raise(&line, true)),
+            Reply::Encoded(bytes) if raises && bytes.starts_with(b"-") => {
+                Err(raise(&String::from_utf8_lossy(&bytes[1..]), true))
+            }
+            reply => one(to_lua::convert(call.lua, &reply, call.state.resp3.get())?),
+        },
+        Err(line) if raises => Err(fail(line)),
+        Err(line) => one(error_table(call.lua, line.as_bytes(), false)?),
+    }
+}
+
+fn acl_check_cmd(call: &Call) -> Result<MultiValue> {
+    match call.state.may_run(arguments(call)?.map_err(fail)?)? {
+        Reply::Error(line) => Err(fail(&line)),
+        reply => one(Value::Boolean(reply == Reply::Boolean(true))),
+    }
+}
+
+fn error_reply(call: &Call) -> Result<MultiValue> {
+    let [Value::String(text)] = &call.arguments[..] else {
+        return one(error_table(call.lua, WRONG_ARGUMENTS, false)?);
+    };
+    let text = text.as_bytes();
+    one(error_table(call.lua, until_nul(text.strip_prefix(b"-").unwrap_or(&text)), false)?)
+}
+
+fn status_reply(call: &Call) -> Result<MultiValue> {
+    match &call.arguments[..] {
+        [text @ Value::String(_)] => one(to_lua::tagged(call.lua, "ok", text.clone())?),
+        _ => one(error_table(call.lua, WRONG_ARGUMENTS, false)?),
+    }
+}
+
+fn sha1hex(call: &Call) -> Result<MultiValue> {
+    if call.arguments.len() != 1 {
+        return Err(fail("ERR wrong number of arguments"));
+    }
+    let sha = call.to_text(1)?.map_or_else(|| sha1_hex(b""), |text| sha1_hex(&text.as_bytes()));
+    one(string(call.lua, &sha)?)
+}
+
+fn log(call: &Call) -> Result<MultiValue> {
+    if call.arguments.len() < 2 {
+        return Err(fail("ERR redis.log() requires two arguments or more."));
+    }
+    let level = call.to_number(1)?.ok_or_else(|| fail("ERR First argument must be a number (log level)."))?;
+    let mut parts = Vec::new();
+    for at in 2..=call.arguments.len() {
+        if let Some(text) = call.to_text(at)? {
+            parts.extend(text.as_bytes().iter().chain(b" ").take(LOG_BYTES_MAX - parts.len()));
+        }
+    }
+    // Line endings are replaced, so that a script cannot forge other lines of the log.
+    let text = String::from_utf8_lossy(parts.trim_ascii_end()).replace(char::is_control, " ");
+    match number::truncate(level) {
+        0 => tracing::trace!("script: {text}"),
+        1 => tracing::debug!("script: {text}"),
+        2 => tracing::info!("script: {text}"),
+        3 => tracing::warn!("script: {text}"),
+        _ => return Err(fail("ERR Invalid debug level.")),
+    }
+    Ok(MultiValue::new())
+}
+
+/// The only argument as an integer. As in Redis, a value that is not a number counts as 0.
+fn only_integer(call: &Call, wrong_count: &str) -> Result<i64> {
+    if call.arguments.len() != 1 {
+        return Err(fail(wrong_count));
+    }
+    Ok(call.to_number(1)?.map_or(0, number::truncate))
+}
+
+fn setresp(call: &Call) -> Result<MultiValue> {
+    match only_integer(call, "ERR redis.setresp() requires one argument.")? {
+        version @ (2 | 3) => call.state.resp3.set(version == 3),
+        _ => return Err(fail("ERR RESP version must be 2 or 3.")),
+    }
+    Ok(MultiValue::new())
+}
+
+/// Only validates its argument: every write of a script is replicated.
+fn set_repl(call: &Call) -> Result<MultiValue> {
+    match only_integer(call, "ERR redis.set_repl() requires two arguments.")? {
+        0..=3 => Ok(MultiValue::new()),
+        _ => Err(fail("ERR Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE.")),
+    }
+}

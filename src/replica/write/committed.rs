@@ -1,0 +1,47 @@
+//! Merges the writes of a committed cluster transaction into this node's copies.
+//!
+//! Keys stay locked until a majority has their writes. A node must therefore be able to take a write in every state in
+//! which it would refuse an ordinary copy: see [`Replica::force_committed`].
+
+use crate::domain::causality::Hlc;
+use crate::domain::object::Object;
+use crate::domain::object::delta::read_changes;
+use crate::domain::object::summary::Summary;
+use crate::domain::object::value::Value;
+use crate::domain::policy::Conflict;
+use crate::dynamo::message::data::Refusal;
+use crate::dynamo::message::transaction::{NewState, Write};
+use crate::replica::Replica;
+use crate::storage::commit::batch::Batch;
+
+impl Replica {
+    /// Merges a write like any other coordinator's.
+    pub fn merge_committed(&self, batch: &mut Batch, write: &Write, conflict: Conflict) -> Result<(), Refusal> {
+        let Write { key, state, gc_watermark } = write;
+        let merged = match state {
+            NewState::Object(object) => self.merge_encoded(batch, key, object, (*gc_watermark, true), conflict, None),
+            NewState::Changes(changes) => self.merge_changes(batch, key, changes, *gc_watermark, None),
+        };
+        // No watermark passes a write before all home nodes have it, so this is a repetition.
+        merged.or_else(|refusal| if refusal == Refusal::Behind { Ok(()) } else { Err(refusal) })
+    }
+
+    /// Merges a write that was refused, which takes time in proportion to the whole key. This node's copy must have
+    /// every settled write. Fails with [`Refusal::Lacks`] if it has not seen all that changes were made to.
+    pub fn force_committed(&self, batch: &mut Batch, write: &Write, conflict: Conflict) -> Result<(), Refusal> {
+        let (key, gc_watermark) = (&write.key, self.gc_watermark());
+        let own = self.read(key)?;
+        let mut copy = match &write.state {
+            NewState::Object(object) => Object::decode(object).map_err(|_| Refusal::Malformed)?,
+            NewState::Changes(changes) => {
+                let (before, deltas) = read_changes(changes).map_err(|_| Refusal::Malformed)?;
+                if !Summary::of(&own, key).includes_above(&before, self.collectable_up_to()) {
+                    return Err(Refusal::Lacks);
+                }
+                own.clone().into_held().changed_by(deltas).with(|value| value.shared().ok_or(Refusal::Malformed))?
+            }
+        };
+        copy.drop_forgotten(gc_watermark, &own);
+        self.merge(batch, key, copy, gc_watermark.max(Hlc(1)), conflict, None)
+    }
+}
