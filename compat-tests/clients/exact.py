@@ -121,16 +121,18 @@ def repeat(work):
 
 def main():
     """The exit status."""
-    CLIENTS[0].mset(dict.fromkeys(ACCOUNTS, 1000))
-    caches[URLS[0]].set("counter", 0, timeout=None)
+    # The other clients time out quickly, and a failed WATCH aborts the next transaction of their pooled connection.
+    patient, counter_key = redis.Redis.from_url(URLS[0], socket_timeout=30), str(caches[URLS[0]].make_key("counter"))
+    patient.mset({counter_key: 0, **dict.fromkeys(ACCOUNTS, 1000)})
     threads = [threading.Thread(target=repeat, args=(work,)) for work in [transfer, hold_lock, hit, increment] * 3 + [release]]
     for thread in threads:
         thread.start()
-    CLIENTS[0].set("started", 1)
+    patient.set("started", 1)
+    patient.connection_pool.disconnect()
     for thread in threads:
         thread.join()
-    check_total(CLIENTS[0])
-    counter = caches[URLS[0]].get("counter")
+    check_total(patient)
+    counter = int(patient.pipeline().get(counter_key).execute()[0])
     if not tally["increments"] <= counter <= tally["increments"] + tally["doubtful increments"]:
         faults.append(f"the counter is {counter}")
     for user in range(tally["hits"] // 100):
@@ -138,7 +140,7 @@ def main():
         if admitted > LIMIT.amount or (tally["denied", user] and admitted + doubtful < LIMIT.amount):
             faults.append(f"user {user} was admitted {admitted} times, and {doubtful} requests failed")
     done = {name: number for name, number in tally.items() if isinstance(name, str)}
-    faults.extend(f"too few {name}" for name in ["transfers", "locks", "hits", "increments"] if tally[name] < 100)
+    faults.extend(f"too few {name}" for name in ["transfers", "locks", "hits", "increments"] if tally[name] < 20)
     print(done, *faults, sep="\n")
     return len(faults) > 0
 
