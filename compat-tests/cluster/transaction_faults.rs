@@ -58,6 +58,7 @@ fn transfers_locks_rate_limits_and_counters_stay_exact() {
         cluster.nodes[3].restart();
         faults(&mut cluster, [1, 2, 0]);
         cluster.wait_until_stable(&[0, 1, 2, 3]);
+        (0..4).for_each(|node| cluster.wait_until_reachable(node, &[0, 1, 2, 3]));
         progress(&cluster);
     });
     wait::until("all locks are released", 30, || info::total(&cluster, "transaction_groups_open") == 0);

@@ -147,6 +147,7 @@ fn only_the_slots_without_another_copy_are_refused() {
     let mut wiped = cluster.connect(2);
     wiped.done("DYN.QUORUM R 3");
     wait::until("the database with three copies is rebuilt", 20, || readable(&mut wiped) == KEYS);
+    wait::until("all three nodes can count their keys", 20, || !wiped.run("DBSIZE").is_error());
     assert_eq!(wiped.run("DBSIZE").integer(), KEYS as i64);
     for at in 0..3 {
         assert_eq!(readable(&mut single_copy(&cluster, at)), elsewhere, "node {at}");
