@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 impl Coordinator {
-    /// Says who serves the requests of other nodes. A second call changes nothing.
+    /// Sets the handler for the requests of other nodes. A second call changes nothing.
     pub fn set_scripts(&self, serve: ServeScripts) {
         let _ = self.scripts.set(serve);
     }

@@ -42,11 +42,11 @@ use open::{Alone, Commit, Open, State, WORKSPACE_KEYS_MAX, Work};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// What a transaction is about to do.
+/// The keys and options with which a transaction begins.
 pub struct Plan {
     /// Its declared keys.
     pub keys: Vec<StorageKey>,
-    /// What it runs.
+    /// The kind of commands that it runs.
     pub work: Work,
     /// The R and W of its connection; `None` stands for the database's.
     pub quorums: (Option<u8>, Option<u8>),

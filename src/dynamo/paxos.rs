@@ -9,7 +9,7 @@
 use crate::dynamo::message::change::Ballot;
 use serde::{Deserialize, Serialize};
 
-/// What an acceptor must not forget. After a change, it has to be logged before the response is sent.
+/// The durable state of an acceptor. After a change, it has to be logged before the response is sent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acceptor<V> {
     /// No lower ballot is accepted.

@@ -224,7 +224,7 @@ fn read(key: &StorageKey, outcome: Outcome, now_ms: u64) -> Result<WatchVersion,
     version.ok_or_else(failure::out_of_step)
 }
 
-/// What EXEC answers when its watched keys were read again at `now_ms`.
+/// The reply of EXEC after its watched keys were read again at `now_ms`.
 fn verdict(watched: Vec<Watched>, outcomes: Vec<Outcome>, now_ms: u64) -> Reply {
     let mut verdict = GO;
     for (Watched { key, version, .. }, outcome) in watched.into_iter().zip(outcomes) {

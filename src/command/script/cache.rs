@@ -17,7 +17,7 @@ use std::sync::{Arc, Weak};
 /// The cache evicts rarely used scripts beyond this many bytes.
 const CACHE_BYTES_MAX: u64 = 64 << 20;
 
-/// What a cached script takes beside its source.
+/// The memory that a cached script needs in addition to its source.
 const ENTRY_BYTES: u64 = 200;
 
 /// Weighs a script by its size.

@@ -110,7 +110,7 @@ impl AckLog {
         log.prune();
     }
 
-    /// Remembers writes that have ended, and that so many replicas beside the first have acknowledged.
+    /// Records finished writes, with the number of replicas other than the first that acknowledged them.
     pub(in crate::coordinator) fn note_ended(&self, replicas: usize) {
         self.log.lock().fold(Some(replicas));
     }

@@ -62,7 +62,7 @@ pub enum NotLocked {
 }
 
 impl NotLocked {
-    /// What the client is told.
+    /// The failure that the client receives.
     pub fn failure(self) -> Failure {
         if let NotLocked::TooFew(failure, _) = self { failure } else { Failure::Busy }
     }
@@ -439,7 +439,7 @@ impl RunningGroup {
     }
 }
 
-/// Whatever locks a group leaves behind are recovered.
+/// The home nodes recover any locks that the group leaves behind.
 impl Drop for RunningGroup {
     fn drop(&mut self) {
         self.coordinator.executor.running.lock().remove(&self.header.id);

@@ -40,15 +40,15 @@ pub const WORKSPACE_BYTES_MAX: usize = 64 << 20;
 /// The most keys that a workspace holds.
 pub const WORKSPACE_KEYS_MAX: usize = 100_000;
 
-/// What a message that is held back takes beside its channel and text.
+/// The memory that a held message needs in addition to its channel and text.
 const MESSAGE_BYTES: usize = 200;
 
-/// What a transaction runs.
+/// The kind of commands that a transaction runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
     /// Commands that release 36286b7 ran without locks. They are never refused for lack of isolation.
     Commands,
-    /// The same, but one of them uses the store directly and would not see a workspace.
+    /// Commands of which one uses the store directly and would not see a workspace.
     CommandsInPlace,
     /// An `EXEC` that contains a script.
     CommandsWithScript,
@@ -81,7 +81,7 @@ pub type Received = Pin<Box<dyn Future<Output = u64> + Send>>;
 
 /// An open transaction.
 pub struct Open {
-    /// What it runs.
+    /// The kind of commands that it runs.
     pub work: Work,
     /// The time by which its keys expire, in Unix milliseconds.
     pub now_ms: u64,

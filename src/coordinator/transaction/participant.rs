@@ -50,7 +50,7 @@ const PREFIX: &[u8] = b"transaction/";
 /// The key under which a node logs that it abstains.
 const ABSTAINS: Bytes = Bytes::from_static(PREFIX);
 
-/// What a node logs for a group.
+/// A record that a node logs for a group.
 #[derive(Serialize, Deserialize)]
 enum Note {
     Vote(Group, Acceptor<Decision>),

@@ -117,7 +117,7 @@ impl Coordinator {
                 is_committed
             }
         };
-        // Nobody knows all the nodes that hold its locks.
+        // A recovering node does not know which nodes hold the locks.
         let release = Request::Release(group.clone(), Ending::Recovered { is_committed });
         self.tell(&view, 0..view.nodes.len() as u16, &release);
         Some(is_committed)

@@ -21,7 +21,7 @@ pub struct GroupId {
     pub executor: NodeTag,
 }
 
-/// What any node needs in order to recover a group.
+/// The information that any node needs in order to recover a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
     /// Its name.
@@ -32,7 +32,7 @@ pub struct Group {
     pub needs_fsync: bool,
 }
 
-/// What a group has written to one key.
+/// A group's write to one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Write {
     /// The key.
@@ -96,7 +96,7 @@ pub struct Step {
     pub member: u16,
     /// The transactions whose writes are to be undone.
     pub discarded: Vec<u16>,
-    /// The time that the transaction goes by, in Unix milliseconds.
+    /// The time by which the transaction's keys expire, in Unix milliseconds.
     pub now_ms: u64,
     /// The operations, encoded as for [forwarding](super::forward). `None` asks for the writes.
     pub operations: Option<Bytes>,

@@ -101,7 +101,7 @@ impl Poll {
             Response::Outbid(ballot) => (self.failed, self.highest) = (self.failed + 1, self.highest.max(ballot)),
             _ => self.failed += 1,
         }
-        // If so many acceptors have lost their data that no majority is left, all the others decide. The keys would
+        // If data loss has left fewer than a majority of the acceptors, all the remaining ones decide. The keys would
         // otherwise stay locked forever.
         let needed = majority(self.acceptors).min(self.acceptors - self.abstained);
         if self.agreed >= needed {
