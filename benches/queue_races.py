@@ -1,0 +1,119 @@
+"""The races of `benches/versus --queues`. Each returns one row of a Markdown table.
+
+`benches/versus` starts the servers and passes them in, with Dynamis last. CPU time is measured as in `cpu_races`.
+"""
+
+import socket
+import statistics
+import subprocess
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from cpu_races import PIPELINE, Load, System, cpu_us, seed
+from transaction_races import cpu_row
+
+BULLMQ = Path(__file__).resolve().parent.parent / "compat-tests/clients/queues/bullmq-speed.mjs"
+BULLMQ_TURNS = 2
+STREAMS = 100
+FIELD_BYTES = 100
+BLOCKED_CLIENTS = 10_000
+BLOCKED_KEYS = 1_000
+SETTLING_S = 3
+IDLE_S = 10
+TIMEOUT_S = 120
+# Long enough for a client's node to have tried the pop and registered its interest.
+BLOCKING_S = 0.01
+
+
+def bullmq(nodes: str, systems: Sequence[System], jobs: int) -> str:
+    """A producer at the first node adds empty jobs while a worker at the last node runs them."""
+    seconds = [0.0] * len(systems)
+    count = jobs // BULLMQ_TURNS
+    for _ in range(BULLMQ_TURNS):
+        for at, system in enumerate(systems):
+            command = ["node", str(BULLMQ), str(system.ports[0]), str(system.ports[-1]), str(count)]
+            seconds[at] += float(subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=TIMEOUT_S).stdout)
+    theirs, ours = (count * BULLMQ_TURNS / spent for spent in seconds)
+    return f"| BullMQ, {nodes}, jobs a second | {systems[0].name} | {theirs:,.0f} | {ours:,.0f} | {ours / theirs:.2f} |"
+
+
+def xadd(systems: Sequence[System], load: Load, requests: int) -> str:
+    def turn(system: System, number: int, count: int) -> None:
+        load(system, "set", PIPELINE, count, ["--command", "XADD stream:{key} * field {value}", *seed(number)], FIELD_BYTES, STREAMS)
+
+    return cpu_row(f"`XADD`, {PIPELINE} per pipeline, one node", systems, cpu_us(systems, "XADD", turn, requests))
+
+
+class Connection:
+    """A connection that sends inline commands."""
+
+    def __init__(self, port: int, stack: ExitStack) -> None:
+        self.socket = stack.enter_context(socket.create_connection(("127.0.0.1", port), TIMEOUT_S))
+        self.replies = stack.enter_context(self.socket.makefile("rb"))
+
+    def send(self, command: str) -> None:
+        self.socket.sendall(f"{command}\r\n".encode())
+
+    def expect(self, *lines: str) -> None:
+        for line in lines:
+            if (found := self.replies.readline().decode().strip()) != line:
+                raise RuntimeError(f"expected the reply {line!r}, but got {found!r}")
+
+    def blocked_clients(self) -> int:
+        self.send("INFO clients")
+        info = self.replies.read(int(self.replies.readline()[1:]) + 2).decode()
+        return int(info.partition("\nblocked_clients:")[2].split()[0])
+
+
+def wake_up(system: System, samples: int) -> str:
+    """Times a push until a client at another node has the element, and then a SET. Each sample uses new keys."""
+    wake_ups, sets = [], []
+    with ExitStack() as stack:
+        connections = [Connection(port, stack) for port in system.ports]
+        for sample in range(samples):
+            pusher, waiter = (connections[(sample + step) % len(connections)] for step in range(2))
+            key = f"wake:{sample}"
+            waiter.send(f"BLPOP {key} 0")
+            time.sleep(BLOCKING_S)
+            start = time.perf_counter()
+            pusher.send(f"LPUSH {key} job")
+            waiter.expect("*2", f"${len(key)}", key, "$3", "job")
+            wake_ups.append(time.perf_counter() - start)
+            pusher.expect(":1")
+            # The SET finds the nodes as idle as the push did.
+            time.sleep(BLOCKING_S)
+            start = time.perf_counter()
+            pusher.send(f"SET plain:{sample} job")
+            pusher.expect("+OK")
+            sets.append(time.perf_counter() - start)
+    theirs, ours = (statistics.median(times) * 1e6 for times in (sets, wake_ups))
+    load = "From a push at one of three nodes to the wake-up at another, median µs"
+    return f"| {load} | one `SET` | {theirs:,.0f} | {ours:,.0f} | {ours / theirs:.2f} |"
+
+
+def idle_percent(system: System) -> float:
+    time.sleep(SETTLING_S)
+    before = system.cpu_s()
+    time.sleep(IDLE_S)
+    return (system.cpu_s() - before) / IDLE_S * 100
+
+
+def idle(system: System) -> str:
+    """The CPU time of all nodes together, without clients and then with clients that are spread over the nodes."""
+    without = idle_percent(system)
+    with ExitStack() as stack:
+        observers = [Connection(port, stack) for port in system.ports]
+        for client in range(BLOCKED_CLIENTS):
+            Connection(system.ports[client % len(system.ports)], stack).send(f"BLPOP idle:{client % BLOCKED_KEYS} 0")
+        deadline = time.monotonic() + TIMEOUT_S
+        while (blocked := sum(observer.blocked_clients() for observer in observers)) < BLOCKED_CLIENTS:
+            if time.monotonic() > deadline:
+                raise RuntimeError(f"only {blocked} of {BLOCKED_CLIENTS} clients are blocked after {TIMEOUT_S} s")
+            time.sleep(0.1)
+        percent = idle_percent(system)
+        if sum(observer.blocked_clients() for observer in observers) != BLOCKED_CLIENTS:
+            raise RuntimeError("some clients did not stay blocked")
+    load = f"{BLOCKED_CLIENTS:,} blocked clients on {BLOCKED_KEYS:,} keys, three nodes together, % of a core"
+    return f"| {load} | no clients | {without:.1f} | {percent:.1f} | |"
