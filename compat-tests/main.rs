@@ -11,6 +11,7 @@ mod redis {
     mod clients;
     mod cluster_view;
     mod commands;
+    mod functions;
     mod isolation;
     mod keyspace_events;
     mod protocol;

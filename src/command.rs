@@ -27,6 +27,7 @@ pub mod acl;
 pub mod connection;
 pub mod cluster;
 pub mod script;
+pub mod function;
 pub mod table;
 pub mod handlers;
 
@@ -58,6 +59,7 @@ use observe::stats::Stats;
 use parking_lot::Mutex;
 use run::retry_queues::RetryQueues;
 use script::cache::Scripts;
+use script::catalog::Catalog;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -219,6 +221,11 @@ impl Server {
     /// The node stops: clients that have a choice should go elsewhere.
     pub fn begin_stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
+    }
+
+    /// The cluster's function libraries.
+    pub fn functions(&self) -> Arc<Catalog> {
+        self.scripts.catalog(self.coordinator.registers.get())
     }
 
     /// What cluster clients are told now.

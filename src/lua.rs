@@ -1,9 +1,10 @@
-//! Runs Lua 5.1 scripts with the API, libraries and conversions of Redis 7.
+//! Runs Lua 5.1 scripts and functions with the API, libraries and conversions of Redis 7.
 //!
 //! The engine performs no I/O and starts no threads: a script reaches the store only through a [`host::Host`]. Create
 //! one [`interpreter::Interpreter`] per thread, on a thread with [`STACK_BYTES`] of stack.
 
 pub mod script;
+pub mod library;
 pub mod host;
 pub mod interpreter;
 

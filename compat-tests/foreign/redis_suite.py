@@ -32,6 +32,7 @@ FILES = {
     "unit/querybuf": (2, 2),
     "unit/multi": (60, 53),
     "unit/scripting": (154, 152),
+    "unit/functions": (94, 94),
     "unit/other": (22, 22),
     "unit/introspection": (28, 28),
     "unit/introspection-2": (43, 43),

@@ -18,10 +18,8 @@ CHANGED = [
     ("unit/auth.tcl", 'start_server {tags {"auth external:skip"}} {\n    test {AUTH fails if there', 'start_server {tags {"auth"}} {\n    test {AUTH fails if there'),
     # Left out for servers that others started, as the harness makes no cluster of them; but its first part needs none.
     ("unit/pubsubshard.tcl", '"pubsubshard external:skip"}} {\n    test "SPUBLISH/SSUBSCRIBE basics', '"pubsubshard"}} {\n    test "SPUBLISH/SSUBSCRIBE basics'),
-    # Said before every file, and functions are no subject here: a server that does not know the command can be tested all the same.
-    ("support/server.tcl", "\n    r function flush\n", "\n    catch {r function flush}\n"),
-    # Its first pass runs every script as a function, and Dynamis has none.
-    ("unit/scripting.tcl", "foreach is_eval {0 1} {", "foreach is_eval {1} {"),
+    # As a function, each of its 10,000 runs would load a library, which is fsynced here.
+    ("unit/scripting.tcl", "for {set i 0} {$i < 10000} {incr i} {\n            run_script", "for {set i 0} {$i < ($is_eval ? 10000 : 10)} {incr i} {\n            run_script"),
     # It reads the replication stream outside any test.
     ("unit/scripting.tcl", '"scripting"}} {\n            set repl', '"scripting external:skip"}} {\n            set repl'),
     # They publish on one connection before they know that the other's request has been read: where connections are served side by

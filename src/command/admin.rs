@@ -6,7 +6,6 @@ pub mod command_info;
 pub mod server;
 pub mod save;
 pub mod shutdown;
-pub mod function;
 pub mod module;
 pub mod lolwut;
 pub mod debug;

@@ -3,14 +3,14 @@
 //! Contract: every runnable command appears here exactly once, under its full name (`client|id`). There are no other
 //! entries.
 
-use super::admin::{command_info, config, debug, flush, function, lolwut, module, save, server, shutdown, swapdb};
+use super::admin::{command_info, config, debug, flush, lolwut, module, save, server, shutdown, swapdb};
 use super::generic::{dump, expiry, keys, object, rename, scan};
 use super::observe::{background, info, latency, memory, monitor, slowlog};
 use super::run::collection;
 use super::step::Step;
 use super::string::{bits, counters, lcs, strings, substrings};
 use super::table::{Entry, table};
-use super::{CommandContext, acl, cluster, connection, dynamis, script};
+use super::{CommandContext, acl, cluster, connection, dynamis, function, script};
 use bytes::Bytes;
 use std::sync::LazyLock;
 
@@ -185,8 +185,17 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("script|help", script::help),
     ("script|kill", script::kill),
     ("script|load", script::load),
+    ("fcall", script::eval),
+    ("fcall_ro", script::eval),
+    ("function|delete", function::delete),
+    ("function|dump", function::dump),
     ("function|flush", function::flush),
     ("function|help", function::help),
+    ("function|kill", script::kill),
+    ("function|list", function::list),
+    ("function|load", function::load),
+    ("function|restore", function::restore),
+    ("function|stats", function::stats),
     // acl
     ("acl|cat", acl::cat),
     ("acl|deluser", acl::deluser),

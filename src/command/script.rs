@@ -1,12 +1,14 @@
-//! Lua scripts: `EVAL` and its variants, and `SCRIPT`.
+//! Lua scripts: `EVAL`, `FCALL` and their variants, and `SCRIPT`.
 //!
 //! # Contract
 //! - A script runs as one [transaction](crate::coordinator::transaction), or within that of its `EXEC`. As in Redis, it
 //!   keeps its earlier writes if it raises an error. If it is killed or exceeds a limit, it changes nothing.
 //! - A script that one node has cached runs at every node that can reach it.
+//! - A function runs like a script. Its source comes from the `catalog` of libraries.
 //!
 //! `run` supervises a script, which runs on one of the `threads` and reaches the store through `calls`.
 
+pub mod catalog;
 pub mod cache;
 pub mod threads;
 pub mod calls;
@@ -19,16 +21,16 @@ use super::step::Step;
 use super::table::{self, Found, flag};
 use super::{CommandContext, Server, done, failure, help_lines};
 use crate::dynamo::message::script::ScriptRequest;
-use crate::lua::script::Script;
+use crate::lua::script::{Flags, Script};
 use crate::resp::reply::Reply;
 use crate::runtime::env::spawn;
 use crate::session::PortKind;
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
-use run::Invocation;
+use run::{FIRST_KEY, Invocation};
 use std::sync::Arc;
 
-/// `EVAL script numkeys [key …] [arg …]`, `EVALSHA sha1 numkeys …` and their `_RO` forms.
+/// `EVAL script numkeys [key …] [arg …]`, `EVALSHA sha1 numkeys …`, `FCALL function numkeys …` and their `_RO` forms.
 pub fn eval(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let Found::Command(entry) = table::find(arguments) else { return done(failure::out_of_step()) };
     let (server, session) = (context.server.clone(), context.session.for_script());
@@ -36,26 +38,42 @@ pub fn eval(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         let executed = Executed { entry, arguments, database: session.database, took_us: 0, waits: Default::default() };
         monitor::show_always(&server, &session.client.address, [executed].into_iter());
     }
-    let keys = match parse_integer(&arguments[2]) {
-        None => return done(Reply::error("ERR value is not an integer or out of range")),
-        Some(..0) => return done(Reply::error("ERR Number of keys can't be negative")),
-        Some(count) if count as usize > arguments.len() - 3 => {
-            return done(Reply::error("ERR Number of keys can't be greater than number of args"));
-        }
-        Some(count) => count as usize,
-    };
-    let (is_by_digest, is_read_only) = (entry.name.starts_with("evalsha"), entry.command.is(flag::READONLY));
-    let (source, inputs, acks) = (arguments[1].clone(), Arc::from(&arguments[3..]), context.session.acks.clone());
+    let (is_by_digest, is_function) = (entry.name.starts_with("evalsha"), entry.name.starts_with("fcall"));
+    let (is_read_only, acks) = (entry.command.is(flag::READONLY), context.session.acks.clone());
+    let request: Arc<[Bytes]> = Arc::from(arguments);
     let is_cluster_view = context.session.port_kind == PortKind::ClusterView;
     // As in Redis, a script that has started goes on when its client disconnects.
     let running = async move {
-        let script = match is_by_digest {
-            true => cache::find(&server.scripts, &server.coordinator, &source)
-                .await
-                .ok_or_else(|| "NOSCRIPT No matching script. Please use EVAL.".to_owned())?,
-            false => compiled(&server, &source).await?,
+        let source = &request[1];
+        let function = match is_function {
+            true => Some(server.functions().function(source).cloned().ok_or("ERR Function not found")?),
+            false => None,
         };
-        match script.flags {
+        let keys = match parse_integer(&request[2]) {
+            None if is_function => Err("ERR Bad number of keys provided"),
+            None => Err("ERR value is not an integer or out of range"),
+            Some(..0) => Err("ERR Number of keys can't be negative"),
+            Some(count) if count as usize > request.len() - FIRST_KEY => {
+                Err("ERR Number of keys can't be greater than number of args")
+            }
+            Some(count) => Ok(count as usize),
+        }?;
+        let script = match &function {
+            Some(function) => function.script.clone(),
+            None if is_by_digest => cache::find(&server.scripts, &server.coordinator, source)
+                .await
+                .ok_or("NOSCRIPT No matching script. Please use EVAL.")?,
+            None => compiled(&server, source).await?,
+        };
+        let function = function.map(|function| function.declaration);
+        let flags = function.as_ref().map_or(script.flags, |function| {
+            Some(Flags {
+                no_writes: function.has("no-writes"),
+                no_cluster: function.has("no-cluster"),
+                ..Flags::default()
+            })
+        });
+        match flags {
             Some(flags) if is_read_only && !flags.no_writes => {
                 return Err("ERR Can not execute a script with write flag using *_ro command.".to_owned());
             }
@@ -64,8 +82,8 @@ pub fn eval(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             }
             _ => {}
         }
-        let is_read_only = is_read_only || script.flags.is_some_and(|flags| flags.no_writes);
-        Ok(Invocation { server, session, acks, script, inputs, keys, is_read_only }.run().await)
+        let is_read_only = is_read_only || flags.is_some_and(|flags| flags.no_writes);
+        Ok(Invocation { server, session, acks, script, function, request, keys, is_read_only }.run().await)
     };
     Step::Wait(Box::pin(async move {
         spawn(running).await.map_or_else(|_| failure::out_of_step(), |reply| reply.unwrap_or_else(Reply::Error))
@@ -139,7 +157,7 @@ pub fn flush(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }))
 }
 
-/// `SCRIPT KILL`
+/// `SCRIPT KILL` and `FUNCTION KILL`, which both stop scripts and functions.
 pub fn kill(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let server = context.server.clone();
     Step::Wait(Box::pin(async move {
@@ -160,7 +178,7 @@ pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
             "FLUSH [ASYNC|SYNC]",
             "    Empty the script cache of every node.",
             "KILL",
-            "    Stop the long-running scripts of every node, and discard their writes.",
+            "    Stop the long-running scripts and functions of every node, and discard their writes.",
             "LOAD <script>",
             "    Add a script to the cache of every node, without running it.",
         ],

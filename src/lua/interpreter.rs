@@ -1,16 +1,21 @@
-//! Compiles, caches and runs scripts on one thread.
+//! Compiles, caches and runs scripts and functions on one thread.
 //!
-//! Nothing that a script does is visible to the next one. Lua 5.1 does not collect garbage when an allocation fails, so
+//! Nothing that a script does is visible to the next one. A library keeps its local variables for as long as it is
+//! cached.
+//!
+//! Lua 5.1 does not collect garbage when an allocation fails, so
 //! a script can reach the memory limit when about half of its memory is garbage.
 
 use super::host::Host;
+use super::library::Declaration;
+use super::sandbox::EntryPoints;
 use super::script::Script;
 use super::state::{Halt, State};
 use super::{failure, json, loader, native, sandbox, to_reply};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use foldhash::HashMap;
-use mlua::{Error, Function, Lua, MultiValue, RegistryKey, Value};
+use mlua::{Error, Function, IntoLuaMulti, Lua, LuaString, MultiValue, RegistryKey, Table, Value};
 use std::cell::RefCell;
 use std::rc::Rc;
 
@@ -35,7 +40,7 @@ pub enum Ended {
 }
 
 struct Compiled {
-    /// This is not a [`Function`], because mlua has room for only 8,000 live handles, which arguments also need.
+    /// A script, or the callbacks of a library. This is not a [`Function`], because mlua has room for only 8,000 live handles, which arguments also need.
     function: RegistryKey,
     mentions_unpack: bool,
 }
@@ -44,7 +49,7 @@ struct Compiled {
 pub struct Interpreter {
     cache: HashMap<[u8; 40], Compiled>,
     cached_bytes: usize,
-    runner: Function,
+    entry_points: EntryPoints,
     state: Rc<State>,
     json_settings: json::SharedSettings,
     is_usable: bool,
@@ -56,12 +61,12 @@ impl Interpreter {
     /// arguments of one command, to the output of one library call and to the reply.
     pub fn new(memory_bytes_max: usize) -> Result<Interpreter, String> {
         let (state, json_settings) = (Rc::new(State::new(memory_bytes_max)), json::SharedSettings::default());
-        let (lua, runner) = sandbox::create(&state, &json_settings)
+        let (lua, entry_points) = sandbox::create(&state, &json_settings)
             .map_err(|error| format!("ERR could not create a Lua interpreter: {error}"))?;
         Ok(Interpreter {
             cache: HashMap::default(),
             cached_bytes: 0,
-            runner,
+            entry_points,
             state,
             json_settings,
             is_usable: true,
@@ -91,16 +96,62 @@ impl Interpreter {
         resp3_client: bool,
         host: &mut dyn Host,
     ) -> Ended {
-        let reply = match self.load(script) {
-            Ok(Ok(())) => self.execute(script, [keys, arguments], resp3_client, host),
+        let loaded = self.load(script);
+        self.run_loaded(loaded, (script, None), [keys, arguments], resp3_client, host)
+    }
+
+    /// Runs a function with its keys and arguments, and loads its library first if necessary.
+    pub fn call(
+        &mut self,
+        (library, name): (&Script, &str),
+        inputs: [&[Bytes]; 2],
+        resp3_client: bool,
+        host: &mut dyn Host,
+    ) -> Ended {
+        let loaded = match self.cache.contains_key(&library.sha) {
+            true => Ok(Ok(())),
+            false => self.load_library(library, host).map(|loaded| loaded.map(drop)),
+        };
+        self.run_loaded(loaded, (library, Some(name)), inputs, resp3_client, host)
+    }
+
+    /// Loads a library and returns its functions, or `None` if the host has stopped it. An error is an error line.
+    pub fn declarations(&mut self, library: &Script, host: &mut dyn Host) -> Result<Option<Vec<Declaration>>, String> {
+        let declared = self.load_library(library, host).and_then(|loaded| match loaded {
+            Ok(declarations) => read_declarations(&self.state, &declarations).map(Ok),
+            Err(line) => Ok(Err(line)),
+        });
+        match self.finish(declared) {
+            Ok(declared) => declared.map(Some),
+            Err(Halt::Stopped) => Ok(None),
+            Err(halt) => Err(self.abort(halt)),
+        }
+    }
+
+    fn run_loaded(
+        &mut self,
+        loaded: mlua::Result<Result<(), String>>,
+        code: (&Script, Option<&str>),
+        inputs: [&[Bytes]; 2],
+        resp3_client: bool,
+        host: &mut dyn Host,
+    ) -> Ended {
+        let reply = match loaded {
+            Ok(Ok(())) => self.execute(code, inputs, resp3_client, host),
             Ok(Err(line)) => Ok(Reply::Error(line)),
             Err(error) => Err(error),
         };
-        let ended = match self.state.halt.take().map_or_else(|| reply.map_err(|error| halt_for(&error)), Err) {
+        match self.finish(reply) {
             Ok(reply) => Ended::Replied(reply),
             Err(Halt::Stopped) => Ended::Stopped,
             Err(halt) => Ended::Aborted(self.abort(halt)),
-        };
+        }
+    }
+
+    /// Ends a run. A halt takes precedence over its result.
+    fn finish<T>(&mut self, result: mlua::Result<T>) -> Result<T, Halt> {
+        let ended = self.state.halt.take().map_or_else(|| result.map_err(|error| halt_for(&error)), Err);
+        self.is_usable &= !matches!(ended, Err(Halt::Memory | Halt::Internal));
         // One script's garbage must not use up the memory of the next.
         if self.is_usable && self.lua.used_memory() > self.cached_bytes + self.retained_bytes_max() {
             self.is_usable = self.lua.gc_collect().is_ok();
@@ -117,6 +168,35 @@ impl Interpreter {
         if self.cache.contains_key(&script.sha) {
             return Ok(Ok(()));
         }
+        let used_before = self.make_room()?;
+        match loader::compile(&self.lua, script.code(), "@user_script")? {
+            Ok(function) => self.insert(script, Value::Function(function), used_before).map(Ok),
+            Err(message) => {
+                Ok(Err(format!("ERR Error compiling script (new function): {}", failure::line(message.as_bytes()))))
+            }
+        }
+    }
+
+    /// Runs a library, puts its callbacks into the cache and returns its declarations. The inner error is an error line.
+    fn load_library(&mut self, library: &Script, host: &mut dyn Host) -> mlua::Result<Result<Table, String>> {
+        let used_before = self.make_room()?;
+        let chunk = match loader::compile(&self.lua, library.code(), "@user_function")? {
+            Ok(chunk) => chunk,
+            Err(message) => {
+                return Ok(Err(format!("ERR Error compiling function: {}", failure::line(message.as_bytes()))));
+            }
+        };
+        match self.enter(&self.entry_points.load_library, chunk, host)? {
+            (true, Value::Table(loaded)) => {
+                self.insert(library, loaded.raw_get("callbacks")?, used_before)?;
+                loaded.raw_get("declarations").map(Ok)
+            }
+            (_, error) => Ok(Err(format!("ERR Error registering functions: {}", failure::uncaught(&error)?))),
+        }
+    }
+
+    /// Empties the cache if it is full. Returns the memory that is in use afterwards.
+    fn make_room(&mut self) -> mlua::Result<usize> {
         // Compiling is cheap, and a cache fills up only with generated scripts that never run again.
         if self.cache.len() >= CACHED_SCRIPTS_MAX || self.cached_bytes > self.retained_bytes_max() {
             self.cache.clear();
@@ -124,51 +204,55 @@ impl Interpreter {
             self.lua.expire_registry_values();
             self.lua.gc_collect()?;
         }
-        let used_before = self.lua.used_memory();
-        let function = match loader::compile(&self.lua, script.code(), "@user_script")? {
-            Ok(function) => function,
-            Err(message) => {
-                let message = failure::line(message.as_bytes());
-                return Ok(Err(format!("ERR Error compiling script (new function): {message}")));
-            }
-        };
+        Ok(self.lua.used_memory())
+    }
+
+    fn insert(&mut self, script: &Script, function: Value, used_before: usize) -> mlua::Result<()> {
         self.cached_bytes += self.lua.used_memory().saturating_sub(used_before).max(script.body.len());
         let mentions_unpack = script.code().windows(6).any(|word| word == b"unpack");
         self.cache
             .insert(script.sha, Compiled { function: self.lua.create_registry_value(function)?, mentions_unpack });
-        Ok(Ok(()))
+        Ok(())
     }
 
-    fn execute(
-        &self,
-        script: &Script,
-        [keys, arguments]: [&[Bytes]; 2],
-        resp3_client: bool,
-        host: &mut dyn Host,
-    ) -> mlua::Result<Reply> {
-        let compiled = &self.cache[&script.sha];
-        let inputs = (&compiled.function, compiled.mentions_unpack, self.inputs(keys, arguments)?);
-        self.json_settings.take();
+    /// Calls an entry point with the host connected. Fails if the run has been halted.
+    fn enter(&self, entry: &Function, inputs: impl IntoLuaMulti, host: &mut dyn Host) -> mlua::Result<(bool, Value)> {
         let host = RefCell::new(host);
         let (is_ok, value) = self.lua.scope(|scope| {
             self.state.begin(scope.create_function(|_, ()| {
                 self.state.serve(*host.borrow_mut());
                 Ok(())
             })?);
-            let outcome = self.runner.call::<(bool, Value)>(inputs);
+            let outcome = entry.call::<(bool, Value)>(inputs);
             self.state.end();
             outcome
         })?;
         if let Some(halt) = self.state.halt.get().or_else(|| if is_ok { None } else { failure::limit(&value) }) {
             return Err(self.state.halt(halt));
         }
+        Ok((is_ok, value))
+    }
+
+    fn execute(
+        &self,
+        (script, name): (&Script, Option<&str>),
+        [keys, arguments]: [&[Bytes]; 2],
+        resp3_client: bool,
+        host: &mut dyn Host,
+    ) -> mlua::Result<Reply> {
+        let compiled = &self.cache[&script.sha];
+        let inputs = (&compiled.function, name, compiled.mentions_unpack, self.inputs(keys, arguments)?);
+        self.json_settings.take();
+        let (is_ok, value) = self.enter(&self.entry_points.run, inputs, host)?;
         if is_ok {
             return to_reply::convert(&self.state, &value, resp3_client);
         }
         let line = failure::uncaught(&value)?;
         // A tail call into the prelude leaves no frame of the script on the stack.
-        let position = self.state.error_position.take().unwrap_or_else(|| "@user_script:?".to_owned());
-        Ok(Reply::Error(format!("{line} script: {}, on {position}.", String::from_utf8_lossy(&script.sha))))
+        let unknown = if name.is_some() { "@user_function:?" } else { "@user_script:?" };
+        let position = self.state.error_position.take().unwrap_or_else(|| unknown.to_owned());
+        let name = String::from_utf8_lossy(name.map_or(&script.sha[..], str::as_bytes));
+        Ok(Reply::Error(format!("{line} script: {name}, on {position}.")))
     }
 
     /// `KEYS` and `ARGV` for the runner: two tables, or the number of keys followed by all the strings. The second form
@@ -207,6 +291,20 @@ impl Interpreter {
         };
         format!("ERR {problem}; nothing was changed")
     }
+}
+
+fn read_declarations(state: &State, declarations: &Table) -> mlua::Result<Vec<Declaration>> {
+    let mut bytes = 0;
+    let read = |declared: mlua::Result<Table>| {
+        let declared = declared?;
+        let description = declared.raw_get::<Option<LuaString>>("description")?.map(|text| text.as_bytes().to_vec());
+        let name: String = declared.raw_get("name")?;
+        // Lua stores a description once, however many functions share it.
+        bytes += name.len() + description.as_ref().map_or(0, Vec::len);
+        state.check_size(bytes)?;
+        Ok(Declaration { name, description, flags: declared.raw_get("flags")? })
+    };
+    declarations.sequence_values().map(read).collect()
 }
 
 /// Classifies an error that did not pass through the script.

@@ -7,7 +7,7 @@
 pub const NAME: &str = "sandbox";
 
 /// Takes the libraries and the helpers that are written in Rust. Returns the scripts' environment, and the function
-/// that runs a script.
+/// that runs a script or a function, and the function that loads a library.
 pub const SOURCE: &str = r##"
 local globals, helpers = ...
 local examine, locate, poll = helpers.examine, helpers.locate, helpers.poll
@@ -210,14 +210,18 @@ for name, value in next, globals do
 end
 string_metatable.__metatable = protect({__index = globals.string})
 
-local environment = protect(globals)
-globals._G = environment
-setmetatable(globals, {__index = function(_, name)
+local strict = {__index = function(_, name)
   if type(name) ~= "string" and type(name) ~= "number" then
     error("Second argument to luaProtectedTableError must be a string or number", 2)
   end
   error("Script attempted to access nonexistent global variable '" .. name .. "'", 2)
-end})
+end}
+setmetatable(globals, strict)
+
+-- A library's functions share their environment with its top level, so the contents are exchanged for each run.
+local view = {__index = globals, __newindex = refuse, __metatable = sealed}
+local environment = setmetatable({}, view)
+contents[environment], globals._G = globals, environment
 
 local function on_error(problem)
   problem = locate(problem)
@@ -229,11 +233,96 @@ local function split_inputs(first, ...)
   return {unpack({...}, 1, first)}, {select(first + 1, ...)}
 end
 
-return environment, function(script, mentions_unpack, ...)
+-- Function libraries
+
+local FLAGS = {"no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"}
+local FIELDS = {
+  function_name = {"string", "a string"}, description = {"string", "a string"}, callback = {"function", "a function"},
+  flags = {"table", "a table representing function flags"},
+}
+local lower = string.lower
+local callbacks, declarations -- These are nil unless a library is being loaded.
+
+local function fail(message) error({err = "ERR " .. message}) end
+
+local function named_arguments(given)
+  if type(given) ~= "table" then
+    fail("calling redis.register_function with a single argument is only applicable to Lua table " ..
+      "(representing named arguments).")
+  end
+  local named = {}
+  for key, value in next, given do
+    if type(key) ~= "string" then fail("named argument key given to redis.register_function is not a string") end
+    local name = lower(key)
+    local field = FIELDS[name] or fail("unknown argument given to redis.register_function")
+    if type(value) == "number" then value = tostring(value) end
+    if type(value) ~= field[1] then
+      fail(name .. " argument " .. (name == "flags" and "" or "given ") .. "to redis.register_function must be " .. field[2])
+    end
+    named[name] = value
+  end
+  if not named.function_name then fail("redis.register_function must get a function name argument") end
+  if not named.callback then fail("redis.register_function must get a callback argument") end
+  return named.function_name, named.callback, named.description, named.flags
+end
+
+local function known_flags(given)
+  local unknown, flags = {}, {}
+  for at = 1, #given do unknown[type(given[at]) == "string" and lower(given[at])] = true end
+  for at = 1, #FLAGS do
+    if unknown[FLAGS[at]] then flags[#flags + 1], unknown[FLAGS[at]] = FLAGS[at], nil end
+  end
+  if next(unknown) ~= nil then fail("unknown flag given") end
+  return flags
+end
+
+local function register_function(...)
+  if not callbacks then fail("redis.register_function can only be called on FUNCTION LOAD command") end
+  local count, name, callback, description, flags = select("#", ...), ...
+  if count == 1 then
+    name, callback, description, flags = named_arguments(name)
+  elseif count ~= 2 then
+    fail("wrong number of arguments to redis.register_function")
+  end
+  if type(name) == "number" then name = tostring(name) end
+  if type(name) ~= "string" then fail("first argument to redis.register_function must be a string") end
+  if type(callback) ~= "function" then fail("second argument to redis.register_function must be a function") end
+  flags = known_flags(flags or {})
+  if not find(name, "^[A-Za-z0-9_]+$") then
+    fail("Library names can only contain letters, numbers, or underscores(_) and must be at least one character long")
+  end
+  if callbacks[name] then fail("Function already exists in the library") end
+  callbacks[name] = callback
+  declarations[#declarations + 1] = {name = name, description = description, flags = flags}
+end
+
+local loading_redis = {register_function = register_function}
+for name in gmatch("log LOG_DEBUG LOG_VERBOSE LOG_NOTICE LOG_WARNING REDIS_VERSION REDIS_VERSION_NUM", "%S+") do
+  loading_redis[name] = redis[name]
+end
+local loading_globals = setmetatable({redis = protect(setmetatable(loading_redis, strict))}, strict)
+
+local function load_library(chunk)
+  view.__index, callbacks, declarations = loading_globals, {}, {}
+  local ok, problem = xpcall(chunk, on_error)
+  if not ok then return false, problem end
+  return true, {callbacks = callbacks, declarations = declarations}
+end
+
+-- Takes a script and no name, or a library's callbacks and the name of one.
+local function run(script, name, mentions_unpack, ...)
+  view.__index, callbacks, declarations = globals, nil, nil
   redis.call, redis.pcall = mentions_unpack and wide_call or redis_call, mentions_unpack and wide_pcall or redis_pcall
+  if name then
+    local callback, keys, arguments = script[name], split_inputs(...)
+    globals.KEYS, globals.ARGV = nil, nil
+    return xpcall(function() return callback(keys, arguments) end, on_error)
+  end
   globals.KEYS, globals.ARGV = split_inputs(...)
   local ok, result = xpcall(script, on_error)
   globals.KEYS, globals.ARGV = false, false
   return ok, result
 end
+
+return environment, run, load_library
 "##;

@@ -9,9 +9,17 @@ use std::rc::Rc;
 /// The number of Lua instructions between two polls of the host: some tens of microseconds.
 const POLL_INSTRUCTIONS: u32 = 5000;
 
-/// Creates the Lua state and its runner. The runner takes a compiled script, whether it mentions `unpack`, and its
-/// inputs. It returns whether the script succeeded, and its result or error.
-pub fn create(state: &Rc<State>, json_settings: &json::SharedSettings) -> Result<(Lua, Function)> {
+/// The prelude's functions. Each returns whether it succeeded, and its result or error.
+pub struct EntryPoints {
+    /// Takes a compiled script and nil, or a library's callbacks and a name; then whether the source mentions `unpack`,
+    /// and the inputs.
+    pub run: Function,
+    /// Takes a compiled library. Its result is a table with `callbacks` by name and a list of `declarations`.
+    pub load_library: Function,
+}
+
+/// Creates the Lua state.
+pub fn create(state: &Rc<State>, json_settings: &json::SharedSettings) -> Result<(Lua, EntryPoints)> {
     let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH | StdLib::OS, LuaOptions::default())?;
     let globals = lua.create_table()?;
     for (name, library) in [
@@ -38,7 +46,8 @@ pub fn create(state: &Rc<State>, json_settings: &json::SharedSettings) -> Result
         ],
     )?;
     let prelude = loader::compile(&lua, prelude::SOURCE.as_bytes(), &format!("={}", prelude::NAME))?;
-    let (environment, run): (Table, Function) = prelude.map_err(Error::RuntimeError)?.call((globals, helpers))?;
+    let (environment, run, load_library): (Table, Function, Function) =
+        prelude.map_err(Error::RuntimeError)?.call((globals, helpers))?;
     // New chunks and coroutines inherit this table.
     lua.set_globals(environment)?;
 
@@ -47,7 +56,7 @@ pub fn create(state: &Rc<State>, json_settings: &json::SharedSettings) -> Result
     lua.set_global_hook(triggers, move |_, _| polled.poll().map(|()| VmState::Continue))?;
     // mlua takes 0 to mean no limit.
     lua.set_memory_limit(state.memory_bytes_max.max(1))?;
-    Ok((lua, run))
+    Ok((lua, EntryPoints { run, load_library }))
 }
 
 /// Takes a list's length and the bounds for `unpack`. Returns bounds whose difference cannot overflow a C `int`

@@ -33,6 +33,8 @@ const DIFFERENT: &[(&str, &str, &str)] = &[
     ("command|getkeysandflags", "arguments", "Redis 7.0 left them out"),
     ("eval", "keys", "there is no note"),
     ("eval_ro", "keys", "there is no note"),
+    ("fcall", "keys", "there is no note"),
+    ("fcall_ro", "keys", "there is no note"),
     ("pfcount", "keys", "it writes nothing"),
 ];
 

@@ -180,7 +180,6 @@ fn manners_are_taken_and_reloading_is_refused() {
                 "-ERR DEBUG RELOAD is not supported, because Dynamis never loads the whole data set; nothing was changed",
             ),
             ("REPLICAOF NO ONE", "-ERR unknown command 'REPLICAOF', with args beginning with: 'NO' 'ONE' "),
-            ("FUNCTION LOAD x", "-ERR unknown subcommand 'LOAD'. Try FUNCTION HELP."),
         ],
     );
     let picture = cluster.connect(0).done("LOLWUT").text();

@@ -11,6 +11,7 @@
 //! - Replies, errors and the order of error checks match Redis 7.0.
 
 mod containers;
+pub mod libraries;
 pub mod lzf;
 pub mod payload;
 mod reader;

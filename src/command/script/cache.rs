@@ -1,10 +1,14 @@
-//! What the scripts of one node share: the cache of their sources, their threads, and the list of those that run long.
+//! What the scripts of one node share: the cache of their sources, their threads, the decoded function
+//! libraries, and the list of scripts that run long.
 //!
 //! The cache is not stored. Like Redis, a node forgets it when it restarts, and clients reload a script on `NOSCRIPT`.
 
+use super::catalog::Catalog;
 use super::threads::Threads;
 use crate::coordinator::Coordinator;
+use crate::dynamo::gossip::registers::Registers;
 use crate::dynamo::message::script::ScriptRequest;
+use crate::lua::library::Declaration;
 use crate::lua::script::Script;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -13,6 +17,7 @@ use quick_cache::sync::{Cache, DefaultLifecycle};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
+use tokio::time::Instant;
 
 /// The cache evicts rarely used scripts beyond this many bytes.
 const CACHE_BYTES_MAX: u64 = 64 << 20;
@@ -30,13 +35,24 @@ impl Weighter<[u8; 40], Arc<Script>> for BySize {
     }
 }
 
+/// A script or function that has run long enough to be killed.
+pub struct LongRun {
+    pub(super) is_killed: AtomicBool,
+    /// When it started.
+    pub started: Instant,
+    /// A function's declaration, and the arguments of its `FCALL`.
+    pub function: Option<(Arc<Declaration>, Arc<[Bytes]>)>,
+}
+
 /// The scripts of one node.
 pub struct Scripts {
     /// The sources, by their digests.
     pub cache: Cache<[u8; 40], Arc<Script>, BySize>,
-    pub(super) threads: Arc<Threads>,
-    /// The flags through which `SCRIPT KILL` stops the scripts that have run long.
-    pub(super) killable: Mutex<Vec<Weak<AtomicBool>>>,
+    pub(in crate::command) threads: Arc<Threads>,
+    /// The scripts that `SCRIPT KILL` stops, oldest first.
+    pub(super) killable: Mutex<Vec<Weak<LongRun>>>,
+    /// The libraries, and the registers from which they were decoded.
+    catalog: Mutex<(Arc<Registers>, Arc<Catalog>)>,
     /// Whether scripts may call `DEBUG`, which Redis's tests of the conversions need.
     pub may_debug: AtomicBool,
 }
@@ -59,8 +75,24 @@ impl Scripts {
             cache,
             threads: Threads::new(memory_bytes_max),
             killable: Mutex::default(),
+            catalog: Mutex::default(),
             may_debug: AtomicBool::new(false),
         }
+    }
+
+    /// The libraries in these registers. They are decoded once for each change.
+    pub fn catalog(&self, registers: Arc<Registers>) -> Arc<Catalog> {
+        let mut cached = self.catalog.lock();
+        if !Arc::ptr_eq(&cached.0, &registers) {
+            let catalog = Arc::new(Catalog::of(&registers));
+            *cached = (registers, catalog);
+        }
+        cached.1.clone()
+    }
+
+    /// The scripts and functions that have run long, oldest first.
+    pub fn long_runs(&self) -> Vec<Arc<LongRun>> {
+        self.killable.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
     /// Serves a request of this node or of another.
@@ -72,8 +104,8 @@ impl Scripts {
             }
             ScriptRequest::Flush => self.cache.clear(),
             ScriptRequest::Kill => {
-                let running: Vec<Arc<AtomicBool>> = self.killable.lock().iter().filter_map(Weak::upgrade).collect();
-                running.iter().for_each(|is_killed| is_killed.store(true, Relaxed));
+                let running = self.long_runs();
+                running.iter().for_each(|run| run.is_killed.store(true, Relaxed));
                 return if running.is_empty() { Vec::new() } else { vec![1] };
             }
         }

@@ -3,6 +3,7 @@
 //! A script has no effect before its commit, so it can always start again. It does so if an undeclared key is locked, if
 //! a node fails, and if it has kept the other transactions of its group waiting for [`LONG`].
 
+use super::cache::LongRun;
 use super::calls::Calls;
 use crate::command::{Server, failure};
 use crate::coordinator::request::acks::AckLog;
@@ -13,6 +14,7 @@ use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::transaction::queue::Sharing;
 use crate::lua::interpreter::{Ended, Interpreter};
+use crate::lua::library::Declaration;
 use crate::lua::script::Script;
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
@@ -32,16 +34,21 @@ const LONG: Duration = Duration::from_millis(50);
 /// How long a script may take to stop. One that is inside a library function cannot, and its thread is abandoned.
 const STOP_MAX: Duration = Duration::from_secs(1);
 
-/// One `EVAL`.
+/// The position of the first key in a request. The other keys and the arguments follow it.
+pub const FIRST_KEY: usize = 3;
+
+/// One `EVAL` or `FCALL`.
 pub struct Invocation {
     pub server: Arc<Server>,
     /// The caller's session, as a script starts with it.
     pub session: Session,
     /// The caller's log.
     pub acks: Arc<AckLog>,
+    /// The script, or the function's library.
     pub script: Arc<Script>,
-    /// The keys, and then the arguments.
-    pub inputs: Arc<[Bytes]>,
+    pub function: Option<Arc<Declaration>>,
+    /// The whole request, whose keys start at [`FIRST_KEY`].
+    pub request: Arc<[Bytes]>,
     /// The number of keys.
     pub keys: usize,
     pub is_read_only: bool,
@@ -78,7 +85,7 @@ impl Invocation {
     async fn run_as_transaction(&self, started: Instant) -> Reply {
         let (coordinator, session) = (&self.server.coordinator, &self.session);
         let mut keys: Vec<StorageKey> =
-            self.inputs[..self.keys].iter().map(|key| StorageKey::any(session.stored(), key)).collect();
+            self.request[FIRST_KEY..][..self.keys].iter().map(|key| StorageKey::any(session.stored(), key)).collect();
         let mut sharing = if keys.is_empty() { Sharing::Never } else { Sharing::Freely };
         loop {
             let plan = Plan { keys: keys.clone(), work: Work::Script, quorums: (session.r, session.w), sharing };
@@ -114,7 +121,8 @@ impl Invocation {
 
     /// Runs the script in a transaction, which has failed if this returns an error.
     async fn run_once(&self, open: Arc<Open>, shares_group: bool) -> Result<Reply, Interrupted> {
-        let (server, script, inputs, keys) = (&self.server, self.script.clone(), self.inputs.clone(), self.keys);
+        let (server, script, request, keys) = (&self.server, self.script.clone(), self.request.clone(), self.keys);
+        let function = self.function.clone();
         let mut session = self.session.for_script();
         (session.acks, session.read_budget) =
             (Arc::new(AckLog::within(open.clone())), server.coordinator.read_budget());
@@ -127,10 +135,14 @@ impl Invocation {
             is_read_only,
         };
         let job = move |interpreter: &mut Interpreter| {
-            interpreter.run(&script, &inputs[..keys], &inputs[keys..], is_resp3, &mut calls)
+            let (keys, arguments) = request[FIRST_KEY..].split_at(keys);
+            match &function {
+                Some(function) => interpreter.call((&script, &function.name), [keys, arguments], is_resp3, &mut calls),
+                None => interpreter.run(&script, keys, arguments, is_resp3, &mut calls),
+            }
         };
         let mut running = pin!(server.scripts.threads.run(job));
-        let (mut is_killed, mut elapsed) = (None::<Arc<AtomicBool>>, Duration::ZERO);
+        let (mut long_run, mut elapsed) = (None::<Arc<LongRun>>, Duration::ZERO);
         let interrupted = loop {
             match timeout(LONG, &mut running).await {
                 Ok(Ok(Ended::Replied(reply))) if open.failure().is_none() => return Ok(reply),
@@ -146,7 +158,7 @@ impl Invocation {
                 break Interrupted::Failed(failed.clone());
             } else if shares_group {
                 break Interrupted::TooLongToShare;
-            } else if is_killed.get_or_insert_with(|| self.make_killable()).load(Relaxed) {
+            } else if long_run.get_or_insert_with(|| self.make_killable()).is_killed.load(Relaxed) {
                 break Interrupted::Stopped("ERR Script killed by user with SCRIPT KILL...".to_owned());
             } else if server.is_stopping() {
                 break Interrupted::Stopped(
@@ -167,10 +179,12 @@ impl Invocation {
         Err(interrupted)
     }
 
-    fn make_killable(&self) -> Arc<AtomicBool> {
-        let (is_killed, mut killable) = (Arc::default(), self.server.scripts.killable.lock());
+    fn make_killable(&self) -> Arc<LongRun> {
+        let function = self.function.clone().map(|function| (function, self.request.clone()));
+        let run = Arc::new(LongRun { is_killed: AtomicBool::new(false), started: Instant::now() - LONG, function });
+        let mut killable = self.server.scripts.killable.lock();
         killable.retain(|other| other.strong_count() > 0);
-        killable.push(Arc::downgrade(&is_killed));
-        is_killed
+        killable.push(Arc::downgrade(&run));
+        run
     }
 }

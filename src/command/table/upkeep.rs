@@ -2,7 +2,7 @@
 
 use super::argument::{integer, key, one_of, token};
 use super::build::{command, container};
-use super::flag::{ADMIN, ALLOW_BUSY, FAST, LOADING, NO_ASYNC_LOADING, NO_MULTI, NOSCRIPT, READONLY, STALE, WRITE};
+use super::flag::{ADMIN, ALLOW_BUSY, FAST, LOADING, NO_ASYNC_LOADING, NO_MULTI, NOSCRIPT, READONLY, STALE};
 use super::{Command, Group, lookups};
 
 const OPERATOR: u16 = ADMIN | NOSCRIPT | LOADING | STALE;
@@ -44,9 +44,6 @@ pub(super) const COMMANDS: &[Command] = &[
         .help("1.0.0", "A container for debugging commands. Requires enable-debug-command."),
     container("memory", Group::Server, MEMORY).help("4.0.0", "A container for memory diagnostics commands."),
     container("module", Group::Server, MODULE).help("4.0.0", "A container for module commands."),
-    container("function", Group::Scripting, FUNCTION)
-        .categories(&[])
-        .help("7.0.0", "A container for function commands."),
 ];
 
 const MEMORY: &[Command] = &[
@@ -72,12 +69,4 @@ const MODULE: &[Command] = &[
     command("list", 2, ADMIN | NOSCRIPT, Group::Server)
         .tips(&["nondeterministic_output_order"])
         .help("4.0.0", "Lists the modules; there are none."),
-];
-
-const FUNCTION: &[Command] = &[
-    command("flush", -2, WRITE | NOSCRIPT, Group::Scripting)
-        .tips(EVERYWHERE)
-        .help("7.0.0", "Deletes all functions; there are none.")
-        .takes_arguments(&[one_of("async", &[token("async", "ASYNC"), token("sync", "SYNC")]).optional()]),
-    command("help", 2, LOADING | STALE, Group::Scripting).help("7.0.0", "Lists the subcommands."),
 ];

@@ -123,14 +123,14 @@ pub fn pack_collection(collection: &Collection) -> Vec<u8> {
 }
 
 /// Adds version and checksum.
-fn sealed(mut out: Vec<u8>) -> Vec<u8> {
+pub(super) fn sealed(mut out: Vec<u8>) -> Vec<u8> {
     out.extend_from_slice(&RDB_VERSION.to_le_bytes());
     let checksum = CRC.checksum(&out);
     out.extend_from_slice(&checksum.to_le_bytes());
     out
 }
 
-fn put_string(out: &mut Vec<u8>, value: &[u8]) {
+pub(super) fn put_string(out: &mut Vec<u8>, value: &[u8]) {
     let number = Some(value).filter(|value| value.len() <= NUMBER_BYTES_MAX).and_then(parse_integer);
     match number.and_then(|number| i32::try_from(number).ok()) {
         Some(number) => put_number(out, number),
@@ -141,13 +141,8 @@ fn put_string(out: &mut Vec<u8>, value: &[u8]) {
     }
 }
 
-/// Opens a payload. `limit`: the longest string there may be, in bytes.
-pub fn open(payload: &Bytes, limit: u64) -> Result<Held, Unopened> {
-    open_metered(payload, limit, &mut Allowance::default().meter())
-}
-
-/// As [`open`], and counts the memory that it takes. It fails as soon as the meter refuses.
-pub fn open_metered(payload: &Bytes, limit: u64, meter: &mut Meter) -> Result<Held, Unopened> {
+/// Checks the version and the checksum. Returns the bytes before them, and the version.
+pub(super) fn unsealed(payload: &Bytes) -> Result<(Bytes, u16), Unopened> {
     let body = payload.len().checked_sub(FOOTER_BYTES).ok_or(Unopened::Footer)?;
     let version = u16::from_le_bytes([payload[body], payload[body + 1]]);
     let (signed, checksum) = payload.split_at(body + 2);
@@ -157,7 +152,18 @@ pub fn open_metered(payload: &Bytes, limit: u64, meter: &mut Meter) -> Result<He
     if version > REDIS_VERSION_MAX && version != VALKEY_VERSION {
         return Err(Unopened::Version(version));
     }
-    let (mut bytes, mut limits) = (payload.slice(..body), Limits { string_bytes: limit, meter });
+    Ok((payload.slice(..body), version))
+}
+
+/// Opens a payload. `limit`: the longest string there may be, in bytes.
+pub fn open(payload: &Bytes, limit: u64) -> Result<Held, Unopened> {
+    open_metered(payload, limit, &mut Allowance::default().meter())
+}
+
+/// As [`open`], and counts the memory that it takes. It fails as soon as the meter refuses.
+pub fn open_metered(payload: &Bytes, limit: u64, meter: &mut Meter) -> Result<Held, Unopened> {
+    let (body, version) = unsealed(payload)?;
+    let (mut bytes, mut limits) = (body, Limits { string_bytes: limit, meter });
     let [number] = take(&mut bytes).ok_or(Unopened::Content)?;
     let fields_may_expire = match version {
         VALKEY_VERSION => number == TYPE_VALKEY_EXPIRING_HASH,

@@ -72,7 +72,7 @@ section! {
 // The process's memory as the system counts it; the allocator keeps no second book, so its figures are the same.
 section! {
     fn memory(server: &Server) -> MEMORY {
-        let memory = Memory::of(server);
+        let (memory, functions) = (Memory::of(server), server.functions());
         let (used, peak) = (memory.used, memory.peak);
     }
     "used_memory": used,
@@ -99,12 +99,12 @@ section! {
     "used_memory_lua_human": "0B",
     "used_memory_scripts_eval": server.scripts.cache.weight(),
     "number_of_cached_scripts": server.scripts.cache.len(),
-    "number_of_functions": 0,
-    "number_of_libraries": 0,
+    "number_of_functions": functions.function_count(),
+    "number_of_libraries": functions.libraries.len(),
     "used_memory_vm_functions": 0,
     "used_memory_vm_total": 0,
     "used_memory_vm_total_human": "0B",
-    "used_memory_functions": 0,
+    "used_memory_functions": functions.source_bytes(),
     "used_memory_scripts": server.scripts.cache.weight(),
     "used_memory_scripts_human": human(server.scripts.cache.weight()),
     "maxmemory": 0,

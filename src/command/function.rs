@@ -1,0 +1,290 @@
+//! `FUNCTION`: manages the cluster's function libraries. [`super::script`] runs their functions.
+//!
+//! # Contract
+//! - A change is saved on every reachable node before its reply. The other nodes receive it when they return.
+//! - A command that fails with `ERR` has changed no library.
+//! - Cluster clients send a change to every node, so repeating one on the cluster view is not an error.
+
+use super::arguments::is;
+use super::generic::dump::libraries;
+use super::script::cache::LongRun;
+use super::script::catalog::{self, Author, BYTES_MAX, Conflict, Policy};
+use super::step::Step;
+use super::{CommandContext, Server, done, failure, help_lines, text};
+use crate::dynamo::gossip::registers::Registers;
+use crate::dynamo::message::operation::Failure;
+use crate::lua::host::Host;
+use crate::lua::library::{self, Declaration, Library};
+use crate::resp::reply::Reply;
+use crate::runtime::env::spawn;
+use crate::session::PortKind;
+use crate::util::glob;
+use bytes::Bytes;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::time::timeout;
+
+/// How long a library may take to register its functions.
+const LOAD_MAX: Duration = Duration::from_secs(1);
+
+/// How long a load waits for a thread and its result. A library that is inside a string function cannot be stopped.
+const WAIT_MAX: Duration = Duration::from_secs(8);
+
+/// The longest name of a library. It must fit into the name of a register.
+const NAME_BYTES_MAX: usize = 1000;
+
+/// The host of a library that is being loaded, which cannot call commands.
+struct Loading(Instant);
+
+impl Host for Loading {
+    fn call(&mut self, _arguments: Vec<Bytes>, _resp3: bool) -> Reply {
+        failure::out_of_step()
+    }
+
+    fn may_run(&mut self, _arguments: &[Bytes]) -> Result<bool, String> {
+        Ok(false)
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.0.elapsed() >= LOAD_MAX
+    }
+}
+
+/// `FUNCTION LOAD [REPLACE] source`
+pub fn load(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let [_, _, options @ .., source] = arguments else { return done(failure::out_of_step()) };
+    if let Some(option) = options.iter().find(|option| !is(option, "REPLACE")) {
+        return done(Reply::error(format!("ERR Unknown option given: {}", text(option))));
+    }
+    let policy = if options.is_empty() { appending(context) } else { Policy::Replace };
+    let (server, source) = (context.server.clone(), source.clone());
+    detached(async move {
+        let library = examine(&server, &source).await?;
+        let name = Reply::text(library.name.clone());
+        add(&server, &[library], policy, "'").await.map(|()| name)
+    })
+}
+
+/// `FUNCTION RESTORE payload [FLUSH|APPEND|REPLACE]`
+pub fn restore(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let policy = match &arguments[3..] {
+        [] => appending(context),
+        [policy] if is(policy, "APPEND") => appending(context),
+        [policy] if is(policy, "REPLACE") => Policy::Replace,
+        [policy] if is(policy, "FLUSH") => Policy::Flush,
+        [_] => {
+            let line = "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE.";
+            return done(Reply::error(line));
+        }
+        _ => return wrong_arguments(arguments),
+    };
+    let (server, payload) = (context.server.clone(), arguments[2].clone());
+    detached(async move {
+        let mut restored = Vec::new();
+        for source in libraries::open(&payload, BYTES_MAX).map_err(Reply::Error)? {
+            restored.push(examine(&server, &source).await?);
+        }
+        add(&server, &restored, policy, "").await.map(|()| Reply::Ok)
+    })
+}
+
+/// `FUNCTION DELETE library`
+pub fn delete(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let (server, name) = (context.server.clone(), text(&arguments[2]).into_owned());
+    let may_repeat = context.session.port_kind == PortKind::ClusterView;
+    detached(async move {
+        let deleting = change(&server, |registers, author| {
+            catalog::delete(registers, &name, author) || (may_repeat && catalog::has_existed(registers, &name))
+        });
+        Ok(if deleting.await? { Reply::Ok } else { Reply::error("ERR Library not found") })
+    })
+}
+
+/// `FUNCTION FLUSH [ASYNC|SYNC]`
+pub fn flush(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    match &arguments[2..] {
+        [] => {}
+        [mode] if is(mode, "ASYNC") || is(mode, "SYNC") => {}
+        [_] => return done(Reply::error("ERR FUNCTION FLUSH only supports SYNC|ASYNC option")),
+        _ => return wrong_arguments(arguments),
+    }
+    let server = context.server.clone();
+    detached(async move { change(&server, catalog::flush).await.map(|()| Reply::Ok) })
+}
+
+/// `FUNCTION LIST [LIBRARYNAME pattern] [WITHCODE]`
+pub fn list(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let (mut pattern, mut with_code, mut options) = (None, false, arguments[2..].iter());
+    while let Some(option) = options.next() {
+        if is(option, "WITHCODE") && !with_code {
+            with_code = true;
+        } else if is(option, "LIBRARYNAME") && pattern.is_none() {
+            let Some(given) = options.next() else {
+                return done(Reply::error("ERR library name argument was not given"));
+            };
+            pattern = Some(given.clone());
+        } else {
+            return done(Reply::error(format!("ERR Unknown argument {}", text(option))));
+        }
+    }
+    let server = context.server.clone();
+    Step::Wait(Box::pin(async move {
+        let is_wanted = |library: &&Library| {
+            pattern.as_ref().is_none_or(|pattern| glob::matches(pattern, library.name.as_bytes(), true))
+        };
+        let catalog = server.functions();
+        Reply::Array(catalog.libraries.values().filter(is_wanted).map(|library| describe(library, with_code)).collect())
+    }))
+}
+
+/// `FUNCTION DUMP`
+pub fn dump(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
+    let server = context.server.clone();
+    Step::Wait(Box::pin(async move {
+        let catalog = server.functions();
+        Reply::Bulk(libraries::pack(catalog.libraries.values().map(|library| &library.script.body)).into())
+    }))
+}
+
+/// `FUNCTION STATS`. It shows the oldest long-running function of this node.
+pub fn stats(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
+    let server = context.server.clone();
+    Step::Wait(Box::pin(async move {
+        let running = |run: &Arc<LongRun>| {
+            let (function, command) = run.function.as_ref()?;
+            Some(map([
+                ("name", Reply::text(function.name.clone())),
+                ("command", Reply::Array(command.iter().cloned().map(Reply::Bulk).collect())),
+                ("duration_ms", Reply::Integer(run.started.elapsed().as_millis() as i64)),
+            ]))
+        };
+        let catalog = server.functions();
+        let counts = map([
+            ("libraries_count", Reply::Integer(catalog.libraries.len() as i64)),
+            ("functions_count", Reply::Integer(catalog.function_count() as i64)),
+        ]);
+        let running = server.scripts.long_runs().iter().find_map(running).unwrap_or(Reply::Null);
+        map([("running_script", running), ("engines", map([("LUA", counts)]))])
+    }))
+}
+
+/// `FUNCTION HELP`
+pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
+    help_lines(
+        "FUNCTION <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+        &[
+            "LOAD [REPLACE] <FUNCTION CODE>",
+            "    Store a library on every node.",
+            "DELETE <LIBRARY NAME>",
+            "    Delete a library on every node.",
+            "LIST [LIBRARYNAME <PATTERN>] [WITHCODE]",
+            "    List the libraries and their functions.",
+            "STATS",
+            "    Count the libraries and functions, and show a long-running function of this node.",
+            "KILL",
+            "    Stop the long-running functions and scripts of every node, and discard their writes.",
+            "FLUSH [ASYNC|SYNC]",
+            "    Delete all libraries on every node.",
+            "DUMP",
+            "    Serialize all libraries in Redis's format.",
+            "RESTORE <PAYLOAD> [FLUSH|APPEND|REPLACE]",
+            "    Load the libraries of a dump. FLUSH deletes all libraries first, APPEND (the default)",
+            "    fails if one of them exists, and REPLACE replaces it.",
+        ],
+    )
+}
+
+fn describe(library: &Library, with_code: bool) -> Reply {
+    let function = |Declaration { name, description, flags }: &Declaration| {
+        map([
+            ("name", Reply::text(name.clone())),
+            ("description", description.clone().map_or(Reply::Null, |text| Reply::Bulk(text.into()))),
+            ("flags", Reply::Set(flags.iter().cloned().map(Reply::Status).collect())),
+        ])
+    };
+    let fields = [
+        ("library_name", Reply::text(library.name.clone())),
+        ("engine", Reply::text("LUA")),
+        ("functions", Reply::Array(library.functions.iter().map(function).collect())),
+    ];
+    map(fields.into_iter().chain(with_code.then(|| ("library_code", Reply::Bulk(library.script.body.clone())))))
+}
+
+fn map(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
+    Reply::Map(fields.into_iter().map(|(name, value)| (Reply::text(name), value)).collect())
+}
+
+fn wrong_arguments(arguments: &[Bytes]) -> Step {
+    done(Reply::error(format!(
+        "ERR unknown subcommand or wrong number of arguments for '{}'. Try FUNCTION HELP.",
+        text(&arguments[1])
+    )))
+}
+
+fn appending(context: &CommandContext) -> Policy {
+    if context.session.port_kind == PortKind::ClusterView { Policy::AppendOrRepeat } else { Policy::Append }
+}
+
+/// Runs a change in its own task, so that a client that disconnects does not leave it half done.
+fn detached(work: impl Future<Output = Result<Reply, Reply>> + Send + 'static) -> Step {
+    Step::Wait(Box::pin(async move {
+        match spawn(work).await {
+            Ok(Ok(reply) | Err(reply)) => reply,
+            Err(_) => failure::out_of_step(),
+        }
+    }))
+}
+
+fn too_large() -> Reply {
+    Reply::error(format!(
+        "ERR the function libraries would exceed {BYTES_MAX} bytes in total; nothing was changed; delete a library, or \
+         shorten this one"
+    ))
+}
+
+/// Runs a library's code to find its functions.
+async fn examine(server: &Server, source: &Bytes) -> Result<Library, Reply> {
+    if source.len() > BYTES_MAX {
+        return Err(too_large());
+    }
+    let name = library::name_of(source).map_err(Reply::Error)?;
+    if name.len() > NAME_BYTES_MAX {
+        return Err(Reply::error(format!("ERR a library's name may have at most {NAME_BYTES_MAX} bytes")));
+    }
+    let script = library::script_of(source.clone());
+    let loaded = script.clone();
+    let loading =
+        server.scripts.threads.run(move |interpreter| interpreter.declarations(&loaded, &mut Loading(Instant::now())));
+    match timeout(WAIT_MAX, loading).await {
+        Ok(Ok(Ok(Some(functions)))) if functions.is_empty() => Err(Reply::error("ERR No functions registered")),
+        Ok(Ok(Ok(Some(functions)))) => Ok(Library { name, script, functions }),
+        Ok(Ok(Err(line)) | Err(line)) => Err(Reply::Error(line)),
+        Ok(Ok(Ok(None))) | Err(_) => Err(Reply::error("ERR Error registering functions: ERR FUNCTION LOAD timeout")),
+    }
+}
+
+/// Stores libraries. Redis quotes the name of an existing library in the error of `LOAD`, but not in that of `RESTORE`.
+async fn add(server: &Server, new: &[Library], policy: Policy, quote: &str) -> Result<(), Reply> {
+    if let Some(node) =
+        server.coordinator.view().nodes.iter().find(|node| node.link.as_ref().is_some_and(|link| link.is_outdated()))
+    {
+        return Err(failure::reply(Failure::OutdatedNode(node.address())));
+    }
+    let added = change(server, |registers, author| catalog::add(registers, new, policy, author)).await?;
+    added.map_err(|conflict| match conflict {
+        Conflict::Library(name) => Reply::error(format!("ERR Library {quote}{name}{quote} already exists")),
+        Conflict::Function(name) => Reply::error(format!("ERR Function {name} already exists")),
+        Conflict::TooLarge => too_large(),
+    })
+}
+
+/// Changes the registers on every node, and returns the result of `edit`.
+async fn change<T>(server: &Server, edit: impl FnOnce(&mut Registers, Author) -> T) -> Result<T, Reply> {
+    let (coordinator, mut result) = (&server.coordinator, None);
+    let author = (coordinator.now_ms(), coordinator.view().own().tag);
+    let outcome = coordinator.registers.change(|registers| result = Some(edit(registers, author))).await;
+    match failure::of_all_nodes(outcome, "change of the libraries", "changed") {
+        Reply::Ok => result.ok_or_else(failure::out_of_step),
+        error => Err(error),
+    }
+}
