@@ -18,8 +18,12 @@ CHANGED = [
     ("unit/auth.tcl", 'start_server {tags {"auth external:skip"}} {\n    test {AUTH fails if there', 'start_server {tags {"auth"}} {\n    test {AUTH fails if there'),
     # Left out for servers that others started, as the harness makes no cluster of them; but its first part needs none.
     ("unit/pubsubshard.tcl", '"pubsubshard external:skip"}} {\n    test "SPUBLISH/SSUBSCRIBE basics', '"pubsubshard"}} {\n    test "SPUBLISH/SSUBSCRIBE basics'),
-    # As a function, each of its 10,000 runs would load a library, which is fsynced here.
-    ("unit/scripting.tcl", "for {set i 0} {$i < 10000} {incr i} {\n            run_script", "for {set i 0} {$i < ($is_eval ? 10000 : 10)} {incr i} {\n            run_script"),
+    # It would load its library before each of 10,000 calls, and every load is fsynced here.
+    (
+        "unit/scripting.tcl",
+        'run_script_on_connection $rd {return redis.call("incr",KEYS[1])} 1 x',
+        'if {$is_eval || $j == 0} {run_script_on_connection $rd {return redis.call("incr",KEYS[1])} 1 x} else {$rd fcall test 1 x}',
+    ),
     # It reads the replication stream outside any test.
     ("unit/scripting.tcl", '"scripting"}} {\n            set repl', '"scripting external:skip"}} {\n            set repl'),
     # They publish on one connection before they know that the other's request has been read: where connections are served side by
