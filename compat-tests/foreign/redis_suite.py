@@ -31,7 +31,7 @@ FILES = {
     "unit/quit": (3, 3),
     "unit/querybuf": (2, 2),
     "unit/multi": (60, 53),
-    "unit/scripting": (154, 152),
+    "unit/scripting": (276, 272),
     "unit/functions": (94, 94),
     "unit/other": (22, 22),
     "unit/introspection": (28, 28),
