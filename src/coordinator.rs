@@ -24,6 +24,7 @@ pub mod first_homes;
 pub mod peer_service;
 pub mod expiry_events;
 pub mod explain;
+pub mod interest;
 pub mod pubsub;
 pub mod scan;
 pub mod scripts;
@@ -46,6 +47,7 @@ use crate::runtime::memory_budget::policy::Lane;
 use crate::util::striped::StripedCounter;
 use arc_swap::Guard;
 use first_homes::FirstHomes;
+use interest::Interests;
 use parking_lot::ReentrantMutex;
 use pubsub::Subscribers;
 use request::acks::AckLog;
@@ -131,6 +133,7 @@ pub struct Coordinator {
     overdue: Overdue,
     subscribers: OnceLock<Box<dyn Subscribers>>,
     scripts: OnceLock<ServeScripts>,
+    interests: Interests,
     large_writes: LargeWriteLimiter,
     catch_ups: CatchUps,
     last_coordinators: LastCoordinators,
@@ -163,7 +166,7 @@ impl Coordinator {
         request_timeout_ms: u64,
         registers: Arc<SharedRegisters>,
     ) -> Arc<Coordinator> {
-        Arc::new(Coordinator {
+        let coordinator = Arc::new(Coordinator {
             first_homes: FirstHomes::new(membership.clone(), replica.clone()),
             busy_keys: BusyKeys::default(),
             locks: Arc::default(),
@@ -178,6 +181,7 @@ impl Coordinator {
             overdue: Overdue::default(),
             subscribers: OnceLock::new(),
             scripts: OnceLock::new(),
+            interests: Interests::default(),
             large_writes: LargeWriteLimiter::default(),
             catch_ups: CatchUps::default(),
             last_coordinators: LastCoordinators::default(),
@@ -186,12 +190,17 @@ impl Coordinator {
             local_scans: LocalScans::default(),
             stats: CoordinatorStats::default(),
             registers,
-        })
+        });
+        let weak = Arc::downgrade(&coordinator);
+        coordinator.replica.set_on_late_copy(Box::new(move |key| {
+            weak.upgrade().inspect(|coordinator| coordinator.report_later(std::slice::from_ref(key)));
+        }));
+        coordinator
     }
 
     /// Watches the requests that are under way, for ever: asks others where homes are slow, and gives up what nobody will answer.
     pub async fn watch(self: &Arc<Self>) {
-        tokio::join!(self.hedge_timer.watch(), self.overdue.watch(), self.watch_groups());
+        tokio::join!(self.hedge_timer.watch(), self.overdue.watch(), self.watch_groups(), self.watch_interests());
     }
 
     /// The ration of a client that holds nothing yet.
@@ -230,10 +239,16 @@ impl Coordinator {
 
     /// Flushes databases (bit 0 is database 0) on every member that can be reached; with `bytes`, returns only when this
     /// node's copies hold nothing of them any more. An error says what is known.
-    pub fn flush(&self, databases: u16, bytes: bool) -> Pin<Box<dyn Future<Output = Result<(), NotDone>> + Send>> {
-        let (membership, replica) = (self.membership.clone(), self.replica.clone());
+    pub fn flush(
+        self: &Arc<Self>,
+        databases: u16,
+        bytes: bool,
+    ) -> Pin<Box<dyn Future<Output = Result<(), NotDone>> + Send>> {
+        let (coordinator, replica) = (self.clone(), self.replica.clone());
         Box::pin(async move {
-            membership.flush(databases).await?;
+            let flushed = coordinator.membership.flush(databases).await;
+            coordinator.report(None, 0);
+            flushed?;
             if bytes {
                 replica.purged(databases).await;
                 replica.reclaim().await;
@@ -248,9 +263,17 @@ impl Coordinator {
     }
 
     /// Swaps what two indexes below 16 mean, on every member that can be reached. An error says what is known.
-    pub fn swap_databases(&self, first: u8, second: u8) -> Pin<Box<dyn Future<Output = Result<(), NotDone>> + Send>> {
-        let membership = self.membership.clone();
-        Box::pin(async move { membership.swap_databases(first, second).await })
+    pub fn swap_databases(
+        self: &Arc<Self>,
+        first: u8,
+        second: u8,
+    ) -> Pin<Box<dyn Future<Output = Result<(), NotDone>> + Send>> {
+        let coordinator = self.clone();
+        Box::pin(async move {
+            let swapped = coordinator.membership.swap_databases(first, second).await;
+            coordinator.report(None, 0);
+            swapped
+        })
     }
 
     /// Who else there is.

@@ -14,3 +14,4 @@ pub mod handoff;
 pub mod stability;
 pub mod transfer;
 pub mod expiry_events;
+pub mod interest;

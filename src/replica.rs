@@ -106,6 +106,9 @@ pub struct ReplicaStats {
 /// As many records stay in a processor's own memory until they are used.
 const KEYS_AHEAD_MAX: usize = 256;
 
+/// Called before a copy is merged that comes by repair or handoff, long after it was written. It must not block.
+pub type OnLateCopy = Box<dyn Fn(&StorageKey) + Send + Sync>;
+
 /// This node's copies. Shared by all who read and write them.
 pub struct Replica {
     store: Arc<Store>,
@@ -144,6 +147,7 @@ pub struct Replica {
     /// Where something may be forgotten some day.
     pub gc_candidates: GcCandidates,
     evaluator: OnceLock<Evaluator>,
+    on_late_copy: OnceLock<OnLateCopy>,
     /// What has expired, for who wants to know.
     pub expired: ExpiredKeys,
     /// Counters for INFO.
@@ -188,6 +192,7 @@ impl Replica {
             in_flight: InFlightEpochs::default(),
             gc_candidates: GcCandidates::default(),
             evaluator: OnceLock::new(),
+            on_late_copy: OnceLock::new(),
             expired: ExpiredKeys::default(),
             stats: ReplicaStats::default(),
         }
@@ -328,6 +333,11 @@ impl Replica {
     /// The store itself, for INFO and for stopping.
     pub fn store(&self) -> &Arc<Store> {
         &self.store
+    }
+
+    /// Sets the callback for late copies. A second call changes nothing.
+    pub fn set_on_late_copy(&self, callback: OnLateCopy) {
+        let _ = self.on_late_copy.set(callback);
     }
 
     /// Sets `max-siblings`.

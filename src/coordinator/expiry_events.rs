@@ -5,7 +5,7 @@
 //! - [`crate::dynamo::expiry_events`] decides which home node publishes an event: the first reachable one.
 //! - A key that has expired only on this node is not published. R home nodes are read first, because its expiry may
 //!   have been extended elsewhere.
-//! - The task runs only while these events are wanted, and sleeps for as long as it has worked.
+//! - The task runs only while these events or [reports](super::interest) are wanted, and sleeps for as long as it has worked.
 
 use super::Coordinator;
 use super::request::acks::AckLog;
@@ -72,6 +72,7 @@ impl Coordinator {
                 match has_expired {
                     Some(true) => {
                         tell(&expiry.key);
+                        self.report(Some(std::slice::from_ref(&expiry.key)), 0);
                         events.told(expiry);
                     }
                     Some(false) => {}

@@ -59,6 +59,9 @@ impl Service for PeerService {
                     .into_iter()
                     .for_each(|told| coordinator.serve_transaction(told, Box::new(drop)));
             }
+            [DATA, kind, rest @ ..] if *kind == RequestKind::Interest as u8 => {
+                transaction::decode(rest).into_iter().for_each(|report| coordinator.take_report(from, &report));
+            }
             _ => {}
         }
     }
@@ -102,7 +105,9 @@ fn not_yet(body: &Bytes, answer: Responder) {
             }
         }
         // There is nothing to count, list, compare or copy yet.
-        Some(RequestKind::Probe | RequestKind::Transaction | RequestKind::Script) => answer.send(Vec::new()),
+        Some(RequestKind::Probe | RequestKind::Transaction | RequestKind::Script | RequestKind::Interest) => {
+            answer.send(Vec::new())
+        }
         Some(RequestKind::Count | RequestKind::Keys | RequestKind::Reconcile | RequestKind::Rebuild) => {
             answer.send(Vec::new())
         }
@@ -288,6 +293,10 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
             let request = transaction::decode(&rest).ok_or(Damaged::Malformed("request about scripts"));
             request
                 .map(|request| answer.send(coordinator.scripts.get().map(|serve| serve(request)).unwrap_or_default()))
+        }
+        Some(RequestKind::Interest) => {
+            let request = transaction::decode(&rest).ok_or(Damaged::Malformed("subscription to changes"));
+            request.map(|request| answer.send(transaction::encode(&coordinator.serve_subscribe(from, request))))
         }
         None => Err(Damaged::Malformed("question")),
     };

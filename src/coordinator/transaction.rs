@@ -25,6 +25,7 @@ pub mod executor;
 pub mod open;
 
 use super::Coordinator;
+use super::interest::writes::TransactionWrites;
 use super::request::acks::AckLog;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
@@ -88,9 +89,13 @@ impl Transaction {
         if is_visible && self.open.failure().is_none() {
             publish(&coordinator);
         }
+        let mut writes = TransactionWrites::take(&coordinator, &self.open, &acks).filter(|_| !is_visible);
         Box::pin(async move {
-            let replicas =
-                commit.await.inspect_err(|_| _ = coordinator.stats.transactions_aborted.fetch_add(1, Relaxed))?;
+            let replicas = commit.await.inspect_err(|_| {
+                coordinator.stats.transactions_aborted.fetch_add(1, Relaxed);
+                writes.iter_mut().for_each(TransactionWrites::unsettle);
+            })?;
+            drop(writes);
             coordinator.stats.transactions.add(1);
             publish(&coordinator);
             Ok(replicas.inspect(|count| acks.note_ended(*count)))
@@ -101,6 +106,8 @@ impl Transaction {
 impl Drop for Transaction {
     fn drop(&mut self) {
         self.acks.set_transaction(None);
+        // It may have written in place.
+        drop(TransactionWrites::take(&self.coordinator, &self.open, &self.acks));
         // A script's thread may outlive the transaction, and must not keep its locks.
         self.open.fail(Failure::Aborted);
         match self.open.state.try_lock() {

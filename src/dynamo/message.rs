@@ -13,6 +13,7 @@ pub mod exchange;
 pub mod rebuild;
 pub mod reconcile;
 pub mod forward;
+pub mod interest;
 pub mod keys;
 pub mod operation;
 pub mod probe;

@@ -8,7 +8,7 @@ use crate::coordinator::transaction::open::Open;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -29,6 +29,7 @@ pub struct AckLog {
     transaction: Mutex<Option<Arc<Open>>>,
     /// Spares plain commands that lock.
     has_transaction: AtomicBool,
+    writer: AtomicU64,
 }
 
 #[derive(Default)]
@@ -66,6 +67,17 @@ impl Log {
 }
 
 impl AckLog {
+    /// The number under which this node's listener hears of the connection's changes; 0 unless it was set.
+    #[inline]
+    pub fn writer(&self) -> u64 {
+        self.writer.load(Ordering::Relaxed)
+    }
+
+    /// Sets the [writer](AckLog::writer). The writes of a connection that has one are not combined with those of others.
+    pub fn set_writer(&self, writer: u64) {
+        self.writer.store(writer, Ordering::Relaxed);
+    }
+
     /// The connection's open transaction.
     #[inline]
     pub fn transaction(&self) -> Option<Arc<Open>> {

@@ -12,6 +12,7 @@ use super::read_budget::{COLLECTION_READ_WEIGHT, READS_AT_ONCE, ReadBudget, set_
 use super::route::Forwarding;
 use super::waits::{Times, Waits};
 use crate::coordinator::first_homes::Assignment;
+use crate::coordinator::interest::writes::BatchWrites;
 use crate::coordinator::{Asker, Coordinator};
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
 use crate::peer::outbox::Size;
@@ -43,6 +44,7 @@ impl Coordinator {
         let asker = Asker { acks: Some(acks), read_budget: Some(read_budget), takes_packed: false };
         let mut _round = None;
         if operations.len() == 1
+            && acks.writer() == 0
             && self.open_transaction(Some(acks)).is_none()
             && let Some(operation) = operations.pop_if(|operation| self.is_combinable(operation))
         {
@@ -142,7 +144,11 @@ impl Coordinator {
             begun = Instant::now();
         }
         let allowed = self.time_for(written);
+        let writes = BatchWrites::of(self, &operations, asker.acks, transaction.as_deref());
         let (outcomes, waits) = self.run_placed(operations, asker, Forwarding::Once, begun + allowed).await;
+        if let Some(writes) = writes {
+            writes.end(&outcomes);
+        }
         holder.iter().for_each(|holder| holder.give_back());
         let ended = Instant::now();
         let took = ended - begun;

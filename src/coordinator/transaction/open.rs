@@ -18,6 +18,7 @@ use crate::coordinator::request::read_budget::ReadBudget;
 use crate::coordinator::request::route::policy;
 use crate::domain::causality::NodeTag;
 use crate::domain::key::{StorageKey, Token};
+use crate::dynamo::interest::Changes;
 use crate::dynamo::lock_table::Owner;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::message::publish::Published;
@@ -89,6 +90,8 @@ pub struct Open {
     pub may_abort: bool,
     /// The messages that it publishes if it commits, and their total size.
     pub(super) messages: parking_lot::Mutex<(Vec<HeldMessage>, usize)>,
+    /// The changes to report when it ends.
+    pub(in crate::coordinator) changes: parking_lot::Mutex<Changes>,
     pub(super) state: Mutex<State>,
     failure: OnceLock<Failure>,
     /// The undeclared keys that it has asked for.
@@ -125,6 +128,7 @@ impl Open {
             now_ms,
             may_abort,
             messages: Default::default(),
+            changes: Default::default(),
             state: Mutex::new(state),
             failure: OnceLock::new(),
             discovered: Default::default(),

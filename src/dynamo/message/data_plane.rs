@@ -39,9 +39,11 @@ pub enum RequestKind {
     Transaction = 12,
     /// A request about cached or running scripts: [`super::script`]. Release 36286b7 does not know it.
     Script = 13,
+    /// A subscription to changes, or a report of them: [`super::interest`]. Release 36286b7 does not know it.
+    Interest = 14,
 }
 
-const ALL: [RequestKind; 14] = [
+const ALL: [RequestKind; 15] = [
     RequestKind::Replicate,
     RequestKind::Forward,
     RequestKind::Count,
@@ -56,6 +58,7 @@ const ALL: [RequestKind; 14] = [
     RequestKind::Probe,
     RequestKind::Transaction,
     RequestKind::Script,
+    RequestKind::Interest,
 ];
 
 impl RequestKind {

@@ -33,6 +33,9 @@ use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
 use bytes::Bytes;
 
+/// The age from which a copy is [late](crate::replica::OnLateCopy). A younger one has merely overtaken its own write.
+const LATE_MS: u64 = 1000;
+
 /// A copy that comes from another node.
 enum Incoming {
     Whole(Object<Held>),
@@ -113,7 +116,7 @@ impl Replica {
         home: Option<NodeTag>,
     ) -> Result<(), Refusal> {
         let terms = Terms { gc_watermark, is_put, conflict, home };
-        self.begin_merge(batch, &head, terms)?;
+        self.begin_merge(batch, key, &head, terms)?;
         let bytes = head.encoded_bytes() + head.value_bytes();
         self.merge_locked(batch, key, (Incoming::Metadata(head), bytes), terms)
     }
@@ -138,10 +141,19 @@ impl Replica {
     }
 
     /// Prepares for a copy, or refuses it.
-    fn begin_merge<V: Value>(&self, batch: &mut Batch, copy: &Object<V>, terms: Terms) -> Result<(), Refusal> {
+    fn begin_merge<V: Value>(
+        &self,
+        batch: &mut Batch,
+        key: &StorageKey,
+        copy: &Object<V>,
+        terms: Terms,
+    ) -> Result<(), Refusal> {
         self.hear(copy);
         if terms.home.is_none() && !self.can_evaluate(terms.gc_watermark) {
             return Err(Refusal::Rebuilding);
+        }
+        if !terms.is_put && copy.highest().ms() + LATE_MS < self.clock.now_ms() {
+            self.on_late_copy.get().into_iter().for_each(|callback| callback(key));
         }
         batch.removing(!copy.has_value() || (terms.is_put && copy.has_just_freed_space()));
         Ok(())
@@ -160,7 +172,7 @@ impl Replica {
         let Some(mut copy) = Encoded::read(object).filter(|copy| self.is_current(key, copy.header(), now_ms)) else {
             return Ok(false);
         };
-        self.begin_merge(batch, copy.sample(), terms)?;
+        self.begin_merge(batch, key, copy.sample(), terms)?;
         if self.paged_bytes(key) > INLINE_COLLECTION_BYTES_MAX {
             // A copy that shares no history with this one is likely to replace it, which a difference does slowly.
             let is_related = |own: &Outline| copy.sample().siblings.iter().any(|one| own.context.covers(&one.dot));
@@ -195,7 +207,7 @@ impl Replica {
 
     /// The caller holds the key's [turn](SlowMerges::turn) if the copy is a slow collection.
     fn merge_decoded(&self, batch: &mut Batch, key: &StorageKey, object: Object, terms: Terms) -> Result<(), Refusal> {
-        self.begin_merge(batch, &object, terms)?;
+        self.begin_merge(batch, key, &object, terms)?;
         let terms =
             if is_broken(Mutation::MergeDropsSibling) { Terms { conflict: Conflict::Newest, ..terms } } else { terms };
         let (bytes, copy) = (object.encoded_bytes(), object.into_held());

@@ -202,7 +202,11 @@ impl Workspace {
                 draft.is_changed = true;
                 outcome
             }
-            Err(NotStored::Unchanged(edited)) => Outcome::Edited(edited),
+            Err(NotStored::Unchanged(mut edited)) => {
+                // As in `Outcome::told`, an empty context shows that nothing was changed.
+                edited.context = Default::default();
+                Outcome::Edited(edited)
+            }
             Err(NotStored::Raced | NotStored::Lacks) => Outcome::Raced,
             Err(NotStored::Failed(failure)) => Outcome::Failed(failure),
         }

@@ -42,10 +42,7 @@ pub fn follow(server: &Server, registers: &Registers) {
 /// Publishes these events from now on.
 pub fn take(server: &Server, events: KeyspaceEvents) {
     server.keyspace_events.set(events);
-    let (expired, is_wanted) = (&server.coordinator.replica().expired, events.is_on() && events.has(b'x'));
-    if is_wanted != expired.is_watched() {
-        expired.watch(is_wanted.then(|| server.coordinator.now_ms()));
-    }
+    server.coordinator.set_publishes_expiry(events.is_on() && events.has(b'x'));
 }
 
 /// What a node was started with holds for all, unless that is nothing.

@@ -1,0 +1,285 @@
+//! Tells blocked clients and client-side caches that keys have changed. It drives [`crate::dynamo::interest`].
+//!
+//! # Contract
+//! - A change is reported after its write has ended or its transaction has committed, and before its client gets a reply.
+//!   This node's own interests hear of it by then; the reports to other nodes are only on their way.
+//! - A write that has failed, or whose quorums do not overlap, may become visible later, so it is reported again after a
+//!   second or two. A copy that arrives even later, by repair or handoff, is reported by the node that receives it.
+//! - A key may be reported although it has not changed, but a pop that finds nothing is never reported.
+//! - While no node is interested, a batch of writes costs two relaxed loads, and no timer runs.
+
+pub(super) mod writes;
+
+use super::Coordinator;
+use crate::domain::causality::NodeId;
+use crate::domain::key::databases::Databases;
+use crate::domain::key::{DATABASES, StorageKey};
+use crate::dynamo::interest::{Changes, Subscriber, Subscriptions};
+use crate::dynamo::message::interest::{Report, Subscribe, Topic, body};
+use crate::dynamo::message::transaction::decode;
+use crate::runtime::env::random_u64;
+use bytes::Bytes;
+use foldhash::HashMap;
+use parking_lot::Mutex;
+use smallvec::SmallVec;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+
+/// The time between two renewals of a subscription.
+const TICK: Duration = Duration::from_secs(1);
+
+/// The most keys that wait to be reported a second time. Beyond that, all keys are reported.
+const UNSETTLED_MAX: usize = 10_000;
+
+/// Receives the changed keys (`None`: any key may have changed) and their
+/// [writer](super::request::acks::AckLog::writer). It must not block.
+pub type Listener = Box<dyn Fn(Option<&[StorageKey]>, u64) + Send + Sync>;
+
+/// The interests of this node, and those of other nodes in its writes.
+#[derive(Default)]
+pub struct Interests {
+    /// Whether any node is interested in anything.
+    is_active: AtomicBool,
+    activated: Notify,
+    state: Mutex<State>,
+    /// The latest [`Subscriber::settled`].
+    settled: watch::Sender<u64>,
+    listener: OnceLock<Listener>,
+}
+
+impl Interests {
+    /// The version can fall: a node that was lost may lack the latest topics when it responds again.
+    fn show_settled(&self, subscriber: &Subscriber) {
+        let now = subscriber.settled();
+        self.settled.send_if_modified(|settled| now > std::mem::replace(settled, now));
+    }
+}
+
+#[derive(Default)]
+struct State {
+    subscriber: Subscriber,
+    subscriptions: Subscriptions,
+    waiters: HashMap<StorageKey, SmallVec<[Arc<Notify>; 1]>>,
+    /// The keys to report again at the next tick, and at the one after it.
+    unsettled: [Vec<StorageKey>; 2],
+    /// The flushes and swaps that have been reported.
+    databases: Option<(Databases, [u64; DATABASES as usize])>,
+    publishes_expiry: bool,
+}
+
+/// A registered interest in one key. Dropping it ends the registration.
+pub struct Interest {
+    coordinator: Arc<Coordinator>,
+    key: StorageKey,
+    wake: Arc<Notify>,
+    version: u64,
+}
+
+impl Interest {
+    /// Waits until every later change will be reported. That takes at most two request timeouts.
+    pub async fn registered(&self) {
+        self.coordinator.topics_registered(self.version).await;
+    }
+}
+
+impl Drop for Interest {
+    fn drop(&mut self) {
+        let state = &mut *self.coordinator.interests.state.lock();
+        state.subscriber.release(Topic::of(self.key.token()));
+        let Some(waiters) = state.waiters.get_mut(&self.key) else { return };
+        if let Some(at) = waiters.iter().position(|wake| Arc::ptr_eq(wake, &self.wake)) {
+            waiters.swap_remove(at);
+        }
+        if waiters.is_empty() {
+            state.waiters.remove(&self.key);
+        }
+    }
+}
+
+impl Coordinator {
+    /// Notifies `wake` after each change to a key through any node, and whenever a change may have been missed.
+    pub fn register_interest(self: &Arc<Self>, key: StorageKey, wake: Arc<Notify>) -> Interest {
+        self.interests.state.lock().waiters.entry(key.clone()).or_default().push(wake.clone());
+        let version = self.hold_topics([Topic::of(key.token())]);
+        self.request_topics();
+        Interest { coordinator: self.clone(), key, wake, version }
+    }
+
+    /// Sets the listener for the changes of all held topics. A second call changes nothing.
+    pub fn set_change_listener(&self, listener: Listener) {
+        let _ = self.interests.listener.set(listener);
+    }
+
+    /// Holds some topics, and returns the version to pass to [`Coordinator::topics_registered`].
+    pub fn hold_topics(&self, topics: impl IntoIterator<Item = Topic>) -> u64 {
+        let state = &mut *self.interests.state.lock();
+        let version = topics.into_iter().map(|topic| state.subscriber.hold(topic)).max().unwrap_or(0);
+        self.follow_interests(state);
+        version
+    }
+
+    /// Undoes [`Coordinator::hold_topics`].
+    pub fn release_topics(&self, topics: impl IntoIterator<Item = Topic>) {
+        let state = &mut *self.interests.state.lock();
+        topics.into_iter().for_each(|topic| state.subscriber.release(topic));
+    }
+
+    /// Waits until every later change of the topics up to this version will be reported.
+    pub async fn topics_registered(self: &Arc<Self>, version: u64) {
+        if *self.interests.settled.borrow() < version {
+            self.request_topics();
+            // The sender lives in `self`, so waiting cannot fail.
+            let mut settled = self.interests.settled.subscribe();
+            let _ = settled.wait_for(|settled| *settled >= version).await;
+        }
+    }
+
+    /// Sets whether keyspace events need this node to look for expired keys.
+    pub fn set_publishes_expiry(&self, is_wanted: bool) {
+        let state = &mut *self.interests.state.lock();
+        state.publishes_expiry = is_wanted;
+        self.follow_interests(state);
+    }
+
+    /// Turns the reports and the search for expired keys on or off.
+    fn follow_interests(&self, state: &State) {
+        let is_active = !state.subscriber.is_empty() || !state.subscriptions.is_empty();
+        if self.interests.is_active.load(Relaxed) != is_active {
+            self.interests.is_active.store(is_active, Relaxed);
+            self.interests.activated.notify_one();
+        }
+        let wants_expiry =
+            state.publishes_expiry || state.subscriber.has(Topic::Expiry) || state.subscriptions.has(Topic::Expiry);
+        if wants_expiry != self.replica.expired.is_watched() {
+            self.replica.expired.watch(wants_expiry.then(|| self.now_ms()));
+        }
+    }
+
+    /// Sends the requests for new topics and the renewals that are due.
+    fn request_topics(self: &Arc<Self>) {
+        let view = self.view();
+        let others = || view.nodes.iter().filter(|node| node.link.is_some() && !node.is_dead);
+        let requests = {
+            let state = &mut *self.interests.state.lock();
+            state.databases.get_or_insert_with(|| self.flushes_and_swaps());
+            let requests = state.subscriber.requests(others().map(|node| node.id), random_u64());
+            self.interests.show_settled(&state.subscriber);
+            requests
+        };
+        for (id, request) in requests {
+            let (coordinator, session) = (self.clone(), request.session);
+            let done = move |response: Option<Bytes>| {
+                let sent = response.and_then(|response| decode::<Option<u64>>(&response)).flatten();
+                let has_missed = {
+                    let subscriber = &mut coordinator.interests.state.lock().subscriber;
+                    let has_missed = subscriber.responded(id, session, sent);
+                    coordinator.interests.show_settled(subscriber);
+                    has_missed
+                };
+                if has_missed {
+                    coordinator.deliver(None, 0);
+                }
+                coordinator.request_topics();
+            };
+            let link = others().find(|node| node.id == id && node.is_reachable()).and_then(|node| node.link.as_ref());
+            match link.filter(|link| !link.is_outdated()) {
+                Some(link) => link.call(body(&request), self.request_timeout(), Box::new(move |got| done(got.ok()))),
+                None => done(None),
+            }
+        }
+    }
+
+    /// Renews and ends subscriptions, forever.
+    pub(super) async fn watch_interests(self: &Arc<Self>) {
+        loop {
+            while !self.interests.is_active.load(Relaxed) {
+                self.interests.activated.notified().await;
+            }
+            tokio::time::sleep(TICK).await;
+            let view = self.view();
+            let (has_missed, unsettled) = {
+                let state = &mut *self.interests.state.lock();
+                let is_lost = state.subscriber.tick(|id| view.index_of(id).is_some_and(|at| !view.nodes[at].is_dead));
+                state.subscriptions.tick();
+                self.follow_interests(state);
+                // Gossip may bring a flush after the node that ran it has reported it.
+                let databases = self.flushes_and_swaps();
+                let is_flushed = state.databases.replace(databases).is_some_and(|known| known != databases);
+                state.databases.take_if(|_| state.subscriber.is_empty());
+                state.unsettled.swap(0, 1);
+                (is_lost || is_flushed, std::mem::take(&mut state.unsettled[1]))
+            };
+            if has_missed {
+                self.deliver(None, 0);
+            }
+            self.report((unsettled.len() < UNSETTLED_MAX).then_some(&unsettled[..]), 0);
+            self.request_topics();
+        }
+    }
+
+    fn flushes_and_swaps(&self) -> (Databases, [u64; DATABASES as usize]) {
+        (self.databases(), std::array::from_fn(|database| self.replica.flush_digest(database as u8)))
+    }
+
+    /// Serves the subscription of another node.
+    pub(super) fn serve_subscribe(&self, from: NodeId, request: Subscribe) -> Option<u64> {
+        let state = &mut *self.interests.state.lock();
+        let sent = state.subscriptions.subscribe(from, request);
+        self.follow_interests(state);
+        sent
+    }
+
+    /// Takes the report of another node.
+    pub(super) fn take_report(&self, from: NodeId, report: &Report) {
+        self.interests.state.lock().subscriber.received(from, report.session);
+        self.deliver(report.keys.as_deref(), 0);
+    }
+
+    /// Tells this node's interests of a change.
+    fn deliver(&self, keys: Option<&[StorageKey]>, writer: u64) {
+        {
+            let state = &mut *self.interests.state.lock();
+            let wake = |wake: &Arc<Notify>| wake.notify_one();
+            if let Some(keys) = keys {
+                keys.iter().filter_map(|key| state.waiters.get(key)).flatten().for_each(wake);
+            } else {
+                state.databases = state.databases.map(|_| self.flushes_and_swaps());
+                state.waiters.values().flatten().for_each(wake);
+            }
+        }
+        self.interests.listener.get().into_iter().for_each(|listener| listener(keys, writer));
+    }
+
+    /// Tells all interested nodes that some keys have changed; `None` stands for all keys.
+    pub fn report(&self, keys: Option<&[StorageKey]>, writer: u64) {
+        if !self.interests.is_active.load(Relaxed) || keys.is_some_and(<[StorageKey]>::is_empty) {
+            return;
+        }
+        let (reports, view) = (self.interests.state.lock().subscriptions.reports(keys), self.view());
+        for (id, report) in reports {
+            view.index_of(&id).and_then(|at| view.nodes[at].link.as_ref()).inspect(|link| link.tell(body(&report)));
+        }
+        self.deliver(keys, writer);
+    }
+
+    /// Reports some keys after one or two ticks.
+    pub(super) fn report_later(&self, keys: &[StorageKey]) {
+        if !keys.is_empty() && self.interests.is_active.load(Relaxed) {
+            let waiting = &mut self.interests.state.lock().unsettled[1];
+            waiting.extend(keys.iter().take(UNSETTLED_MAX - waiting.len()).cloned());
+        }
+    }
+
+    /// Reports the changes of writes that have ended.
+    #[inline]
+    fn report_changes(&self, changes: Changes, writer: u64) {
+        if !self.interests.is_active.load(Relaxed) {
+            return;
+        }
+        self.report_later(&changes.unsettled);
+        self.report((!changes.is_incomplete).then_some(&changes.keys[..]), writer);
+    }
+}

@@ -1,0 +1,123 @@
+//! Finds out which keys a batch or a transaction has changed. Both guards report when they are dropped, so that a write
+//! whose client has gone is reported too.
+
+use crate::coordinator::Coordinator;
+use crate::coordinator::request::acks::AckLog;
+use crate::coordinator::request::route::policy;
+use crate::coordinator::transaction::open::Open;
+use crate::domain::collection::EncodedReply;
+use crate::domain::key::StorageKey;
+use crate::dynamo::interest::Changes;
+use crate::dynamo::message::operation::{EditResult, Edited, Failure, Operation, Outcome};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// The writes of a running batch.
+pub struct BatchWrites<'a> {
+    coordinator: &'a Coordinator,
+    acks: Option<&'a AckLog>,
+    transaction: Option<&'a Open>,
+    /// `None` if no node was interested when the batch began.
+    writes: Option<Vec<Write>>,
+}
+
+struct Write {
+    position: usize,
+    key: StorageKey,
+    /// Whether every read sees it once it has ended.
+    is_settled: bool,
+}
+
+impl<'a> BatchWrites<'a> {
+    /// Returns `None` if the batch only reads.
+    #[inline]
+    pub fn of(
+        coordinator: &'a Coordinator,
+        operations: &[Operation],
+        acks: Option<&'a AckLog>,
+        transaction: Option<&'a Open>,
+    ) -> Option<BatchWrites<'a>> {
+        let mut writes = operations.iter().enumerate().filter(|(_, operation)| !operation.kind.is_read()).peekable();
+        writes.peek()?;
+        let writes = coordinator.interests.is_active.load(Relaxed).then(|| {
+            let view = coordinator.glance();
+            let write = |(position, operation): (usize, &Operation)| Write {
+                position,
+                key: operation.key.clone(),
+                is_settled: policy(&view, operation).quorums_overlap(),
+            };
+            writes.map(write).collect()
+        });
+        Some(BatchWrites { coordinator, acks, transaction, writes })
+    }
+
+    /// Leaves out the writes that have changed nothing, and reports the others.
+    #[inline]
+    pub fn end(mut self, outcomes: &[Outcome]) {
+        let Some(writes) = &mut self.writes else { return };
+        writes.retain_mut(|write| match outcomes.get(write.position) {
+            Some(Outcome::Raced | Outcome::Failed(Failure::WrongType | Failure::NoReplicas { .. })) => false,
+            Some(Outcome::Edited(edited)) => may_have_changed(edited),
+            Some(Outcome::Failed(_)) => {
+                write.is_settled = false;
+                true
+            }
+            _ => true,
+        });
+    }
+}
+
+impl Drop for BatchWrites<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        let mut changes = Changes { is_incomplete: self.writes.is_none(), ..Changes::default() };
+        for Write { key, is_settled, .. } in self.writes.take().into_iter().flatten() {
+            changes.unsettled.extend((!is_settled).then(|| key.clone()));
+            changes.keys.push(key);
+        }
+        match self.transaction {
+            Some(open) => open.changes.lock().append(changes),
+            None => self.coordinator.report_changes(changes, self.acks.map_or(0, AckLog::writer)),
+        }
+    }
+}
+
+/// An outcome does not always say whether an edit has changed its key, but no command that replies with an error or with
+/// nothing has.
+fn may_have_changed(edited: &Edited) -> bool {
+    let is_empty = |reply: &EncodedReply| {
+        reply.as_ref().is_ok_and(|reply| matches!(&reply[..], [b'-' | b'_', ..] | b"$-1\r\n" | b"*-1\r\n" | b"*0\r\n"))
+    };
+    match &edited.result {
+        EditResult::Replies(replies) => !edited.context.entries().is_empty() && !replies.iter().all(is_empty),
+        EditResult::Changed => true,
+        EditResult::Unchanged => false,
+    }
+}
+
+/// The writes of a transaction that is ending.
+pub struct TransactionWrites {
+    coordinator: Arc<Coordinator>,
+    changes: Changes,
+    writer: u64,
+}
+
+impl TransactionWrites {
+    /// Takes the changes that a transaction has collected. Returns `None` if there are none.
+    pub fn take(coordinator: &Arc<Coordinator>, open: &Open, acks: &AckLog) -> Option<TransactionWrites> {
+        let changes = std::mem::take(&mut *open.changes.lock());
+        let has_written = changes.is_incomplete || !changes.keys.is_empty();
+        has_written.then(|| TransactionWrites { coordinator: coordinator.clone(), changes, writer: acks.writer() })
+    }
+
+    /// Marks the commit as failed. Other nodes may still complete it.
+    pub fn unsettle(&mut self) {
+        self.changes.unsettled.clone_from(&self.changes.keys);
+    }
+}
+
+impl Drop for TransactionWrites {
+    fn drop(&mut self) {
+        self.coordinator.report_changes(std::mem::take(&mut self.changes), self.writer);
+    }
+}

@@ -1,0 +1,264 @@
+//! Interest registration: how a node learns that a key was changed through another node.
+//!
+//! A node subscribes to [topics](Topic) at every other node. The node whose client has written a key reports it to the
+//! subscribers once the write has ended, so a read that follows the report sees the write. The ring plays no part.
+//!
+//! - Keys share 65,536 buckets. That bounds every table here, and the subscriber ignores the keys that it does not need.
+//! - A subscriber renews each subscription once per tick with one small request. The response counts the reports that
+//!   were sent, which reveals a lost one by the next tick.
+//! - A subscriber must assume that every key has changed when it loses a subscription, at each tick while it has none at
+//!   some node, and when it has one again.
+//! - A topic that is no longer held stays subscribed for a few ticks, so holding it again costs no round trip.
+
+use super::message::interest::{Report, Subscribe, Topic};
+use crate::domain::causality::NodeId;
+use crate::domain::key::StorageKey;
+use foldhash::HashSet;
+use indexmap::IndexMap;
+use std::collections::BTreeMap;
+
+/// The ticks after which a subscription that is not renewed ends, and between two removals of unused topics.
+const TICKS_MAX: u64 = 10;
+
+/// The most keys in one report. Even the longest keys then fit into a frame.
+const REPORT_KEYS_MAX: usize = 256;
+
+/// The keys that some writes have changed.
+#[derive(Debug, Default)]
+pub struct Changes {
+    /// The keys, in the order of their writes.
+    pub keys: Vec<StorageKey>,
+    /// Those of them whose change may become visible only later.
+    pub unsettled: Vec<StorageKey>,
+    /// Whether keys are missing, because no node was interested when their writes began.
+    pub is_incomplete: bool,
+}
+
+impl Changes {
+    /// Adds the changes of later writes.
+    pub fn append(&mut self, later: Changes) {
+        self.keys.extend(later.keys);
+        self.unsettled.extend(later.unsettled);
+        self.is_incomplete |= later.is_incomplete;
+    }
+}
+
+/// This node's interests, and its subscriptions at the other nodes.
+#[derive(Default)]
+pub struct Subscriber {
+    /// In the order of their versions.
+    topics: IndexMap<Topic, Held, foldhash::fast::RandomState>,
+    /// Increases with each new topic.
+    version: u64,
+    ticks: u64,
+    /// `None` until the first subscriptions are requested.
+    sources: Option<BTreeMap<NodeId, Source>>,
+}
+
+struct Held {
+    version: u64,
+    holders: usize,
+    was_used: bool,
+}
+
+/// The subscription at one other node.
+#[derive(Default)]
+struct Source {
+    session: u64,
+    /// The version up to which that node has the topics; 0 if it needs all of them.
+    confirmed: u64,
+    /// The version of the request in flight.
+    requested: Option<u64>,
+    is_due: bool,
+    is_lost: bool,
+    has_unused_topics: bool,
+    received: u64,
+    /// The number of reports that had been sent at the latest response.
+    sent: u64,
+    /// The value of `sent` at the latest tick.
+    expected: u64,
+}
+
+impl Source {
+    fn lose(&mut self) {
+        *self = Source { is_lost: true, ..Source::default() };
+    }
+}
+
+impl Subscriber {
+    /// Holds a topic, and returns the version that has to be [settled](Subscriber::settled) for it.
+    pub fn hold(&mut self, topic: Topic) -> u64 {
+        let held = self.topics.entry(topic).or_insert_with(|| {
+            self.version += 1;
+            Held { version: self.version, holders: 0, was_used: true }
+        });
+        (held.holders, held.was_used) = (held.holders + 1, true);
+        held.version
+    }
+
+    /// Undoes one [`Subscriber::hold`].
+    pub fn release(&mut self, topic: Topic) {
+        if let Some(held) = self.topics.get_mut(&topic) {
+            held.holders = held.holders.saturating_sub(1);
+        }
+    }
+
+    /// Whether this node is subscribed to a topic.
+    pub fn has(&self, topic: Topic) -> bool {
+        self.topics.contains_key(&topic)
+    }
+
+    /// Whether it has no topics.
+    pub fn is_empty(&self) -> bool {
+        self.topics.is_empty()
+    }
+
+    /// The version up to which every change is either reported or assumed.
+    pub fn settled(&self) -> u64 {
+        let live = self.sources.iter().flat_map(BTreeMap::values).filter(|source| !source.is_lost);
+        live.map(|source| source.confirmed).min().unwrap_or(self.version)
+    }
+
+    /// The requests to send now, given the other nodes. `session` must differ from all earlier values.
+    pub fn requests(&mut self, nodes: impl Iterator<Item = NodeId>, session: u64) -> Vec<(NodeId, Subscribe)> {
+        if self.topics.is_empty() {
+            return Vec::new();
+        }
+        // A node that appears later may have written already.
+        let is_lost = self.sources.is_some();
+        let (sources, mut requests) = (self.sources.get_or_insert_default(), Vec::new());
+        for node in nodes {
+            let source = sources.entry(node).or_insert_with(|| Source { is_lost, is_due: true, ..Source::default() });
+            if source.requested.is_some() || !(source.is_due || (!source.is_lost && source.confirmed < self.version)) {
+                continue;
+            }
+            let is_first = source.confirmed == 0;
+            if is_first {
+                source.session = session;
+            }
+            let known = if std::mem::take(&mut source.has_unused_topics) { 0 } else { source.confirmed };
+            let new = self.topics.iter().rev().take_while(|(_, held)| held.version > known);
+            let topics = new.map(|(topic, _)| *topic).collect();
+            (source.requested, source.is_due) = (Some(self.version), false);
+            requests.push((node, Subscribe { session: source.session, is_first, is_complete: known == 0, topics }));
+        }
+        requests
+    }
+
+    /// Takes the response to a request, or `None` if it has failed. Returns whether changes may have been missed.
+    pub fn responded(&mut self, node: NodeId, session: u64, sent: Option<u64>) -> bool {
+        let Some(source) = self.source(node, session) else { return false };
+        let was_lost = source.is_lost;
+        match (source.requested.take(), sent) {
+            (Some(version), Some(sent)) => (source.confirmed, source.sent, source.is_lost) = (version, sent, false),
+            _ => source.lose(),
+        }
+        was_lost != source.is_lost
+    }
+
+    /// Counts a report.
+    pub fn received(&mut self, node: NodeId, session: u64) {
+        if let Some(source) = self.source(node, session) {
+            source.received += 1;
+        }
+    }
+
+    fn source(&mut self, node: NodeId, session: u64) -> Option<&mut Source> {
+        self.sources.as_mut()?.get_mut(&node).filter(|source| source.session == session)
+    }
+
+    /// Makes the renewals due. Returns whether changes may have been missed.
+    pub fn tick(&mut self, is_member: impl Fn(&NodeId) -> bool) -> bool {
+        self.ticks += 1;
+        let count = self.topics.len();
+        if self.ticks.is_multiple_of(TICKS_MAX) {
+            self.topics.retain(|_, held| std::mem::take(&mut held.was_used) || held.holders > 0);
+        }
+        if self.topics.is_empty() {
+            *self = Subscriber { version: self.version, ..Subscriber::default() };
+        }
+        let mut has_missed = false;
+        self.sources.iter_mut().for_each(|sources| {
+            sources.retain(|node, source| {
+                if source.received < source.expected {
+                    source.lose();
+                }
+                (source.expected, source.is_due) = (source.sent, true);
+                source.has_unused_topics |= self.topics.len() < count;
+                has_missed |= source.is_lost || !is_member(node);
+                is_member(node)
+            });
+        });
+        has_missed
+    }
+}
+
+/// The subscriptions of the other nodes at this one.
+#[derive(Default)]
+pub struct Subscriptions(BTreeMap<NodeId, Subscription>);
+
+struct Subscription {
+    session: u64,
+    topics: HashSet<Topic>,
+    sent: u64,
+    idle_ticks: u64,
+}
+
+impl Subscriptions {
+    /// Serves a request, and returns its response.
+    pub fn subscribe(&mut self, from: NodeId, request: Subscribe) -> Option<u64> {
+        let Subscribe { session, is_first, is_complete, topics } = request;
+        if is_first && self.0.get(&from).is_none_or(|old| old.session != session) {
+            self.0.insert(from, Subscription { session, topics: HashSet::default(), sent: 0, idle_ticks: 0 });
+        }
+        let subscription = self.0.get_mut(&from).filter(|subscription| subscription.session == session)?;
+        if is_complete {
+            subscription.topics = HashSet::default();
+        }
+        subscription.topics.extend(topics);
+        subscription.idle_ticks = 0;
+        Some(subscription.sent)
+    }
+
+    /// The reports to send for some changed keys; `None` stands for all keys.
+    pub fn reports(&mut self, keys: Option<&[StorageKey]>) -> Vec<(NodeId, Report)> {
+        let mut reports = Vec::new();
+        for (node, Subscription { session, topics, sent, .. }) in &mut self.0 {
+            let mut report = |keys| {
+                *sent += 1;
+                reports.push((*node, Report { session: *session, keys }));
+            };
+            let Some(keys) = keys else {
+                report(None);
+                continue;
+            };
+            let wants_all = topics.contains(&Topic::AllKeys);
+            for keys in keys.chunks(REPORT_KEYS_MAX) {
+                let wanted = keys.iter().filter(|key| wants_all || topics.contains(&Topic::of(key.token())));
+                let wanted: Vec<StorageKey> = wanted.cloned().collect();
+                if !wanted.is_empty() {
+                    report(Some(wanted));
+                }
+            }
+        }
+        reports
+    }
+
+    /// Whether any node is subscribed to a topic.
+    pub fn has(&self, topic: Topic) -> bool {
+        self.0.values().any(|subscription| subscription.topics.contains(&topic))
+    }
+
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Ends the subscriptions that are no longer renewed.
+    pub fn tick(&mut self) {
+        self.0.retain(|_, subscription| {
+            subscription.idle_ticks += 1;
+            subscription.idle_ticks <= TICKS_MAX
+        });
+    }
+}
