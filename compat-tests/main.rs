@@ -16,6 +16,7 @@ mod redis {
     mod keyspace_events;
     mod protocol;
     mod pubsub;
+    mod redis_7_2;
     mod rename;
     mod scan;
     mod scripts;
@@ -76,4 +77,5 @@ mod node {
     mod secrets;
     mod tls;
     mod tls_files;
+    mod unix_socket;
 }

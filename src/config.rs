@@ -140,6 +140,11 @@ impl Config {
         setting(name).is_none() && fixed::find(name).is_some()
     }
 
+    /// `unixsocketperm` as a file mode, unless it has a digit that is not octal.
+    pub fn unixsocket_mode(&self) -> Option<u32> {
+        u32::from_str_radix(&self.unixsocketperm.to_string(), 8).ok()
+    }
+
     /// Whether clients can come in without TLS. With `port` 0 the system chooses one, but for a node that has `tls-port`.
     pub fn has_plain_port(&self) -> bool {
         self.port != 0 || self.tls_port == 0

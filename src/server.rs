@@ -17,6 +17,7 @@ pub mod connection;
 mod reply_writer;
 pub mod batch_limit;
 mod progress;
+pub mod unix_socket;
 
 use crate::command::Server;
 use crate::command::acl::users::Users;
@@ -34,6 +35,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, watch};
+use unix_socket::UnixSocket;
 
 /// How long [`ClientServer::stop`] lets batches finish.
 pub const STOP_PATIENCE: Duration = Duration::from_secs(5);
@@ -63,6 +65,8 @@ const PROTECTED: &str = "DENIED Redis is running in protected mode because prote
 pub struct Entrance {
     /// They listen already.
     pub listeners: Vec<TcpListener>,
+    /// The Unix socket, if these clients may use one.
+    pub unix_socket: Option<UnixSocket>,
     /// The manners clients are met with.
     pub port_kind: PortKind,
     /// Whether they have to speak TLS.
@@ -83,7 +87,7 @@ impl ClientServer {
         // Every task holds a sender; when the last is gone, so is the last connection.
         let (presence, inside) = mpsc::channel(1);
         let failure_told_ms = Arc::new(AtomicU64::new(0));
-        for Entrance { listeners, port_kind, is_tls } in entrances {
+        for Entrance { listeners, unix_socket, port_kind, is_tls } in entrances {
             let acceptor = Acceptor {
                 server: server.clone(),
                 port_kind,
@@ -94,6 +98,9 @@ impl ClientServer {
             };
             for listener in listeners {
                 tokio::spawn(acceptor.clone().accept_loop(listener));
+            }
+            if let Some(socket) = unix_socket {
+                tokio::spawn(acceptor.accept_unix_loop(socket));
             }
         }
         ClientServer { server, stopping, inside: tokio::sync::Mutex::new(inside) }
@@ -141,13 +148,25 @@ impl Acceptor {
                     yield_to_ready().await;
                     self.accept_one(stream, from);
                 }
-                Err(why) => {
-                    tracing::warn!(
-                        "cannot accept a client connection: {why}; will retry; if there are too many open files, \
-                         raise ulimit -n"
-                    );
-                    tokio::time::sleep(REST).await;
+                Err(why) => rest_after(why).await,
+            }
+        }
+    }
+
+    /// These clients are on this machine, so protected mode does not apply to them.
+    async fn accept_unix_loop(mut self, socket: UnixSocket) {
+        loop {
+            let accepted = tokio::select! {
+                biased;
+                _ = self.stop.wait_for(|stopping| *stopping) => return,
+                accepted = socket.accept() => accepted,
+            };
+            match accepted {
+                Ok(stream) => {
+                    yield_to_ready().await;
+                    self.admit(stream, socket.client_address(), socket.client_address());
                 }
+                Err(why) => rest_after(why).await,
             }
         }
     }
@@ -164,8 +183,12 @@ impl Acceptor {
             self.reject(stream, PROTECTED);
             return;
         }
-        let limit = config.maxclients as usize;
-        let entered = self.server.clients.enter(limit, from.to_string(), local, net::descriptor(&stream));
+        self.admit(stream, from.to_string(), local);
+    }
+
+    fn admit(&self, stream: TcpStream, from: String, local: String) {
+        let limit = self.server.config.load().maxclients as usize;
+        let entered = self.server.clients.enter(limit, from, local, net::descriptor(&stream));
         let Some(client) = entered else {
             self.server.stats.connections_refused.add(1);
             self.reject(stream, "ERR max number of clients reached");
@@ -192,7 +215,7 @@ impl Acceptor {
         }
         let acceptor = self.clone();
         tokio::spawn(async move {
-            if let Some(stream) = acceptor.agree_on_tls(stream, from, &session.client.share()).await {
+            if let Some(stream) = acceptor.agree_on_tls(stream, &session.client.share()).await {
                 connection::serve(stream, session, server, stop).await;
             }
             drop((presence, cluster_client));
@@ -212,8 +235,8 @@ impl Acceptor {
     }
 
     /// Agrees on TLS with a client; `None` if that failed, of which the log tells.
-    async fn agree_on_tls(&self, stream: TcpStream, from: SocketAddr, client: &Client) -> Option<Stream> {
-        let mut stop = self.stop.clone();
+    async fn agree_on_tls(&self, stream: TcpStream, client: &Client) -> Option<Stream> {
+        let (mut stop, from) = (self.stop.clone(), &client.address);
         let agreed = tokio::select! {
             biased;
             agreed = tokio::time::timeout(HANDSHAKE_MAX, self.server.tls.accept_client(stream)) => agreed,
@@ -237,6 +260,13 @@ impl Acceptor {
         }
         None
     }
+}
+
+async fn rest_after(why: io::Error) {
+    tracing::warn!(
+        "cannot accept a client connection: {why}; will retry; if there are too many open files, raise ulimit -n"
+    );
+    tokio::time::sleep(REST).await;
 }
 
 /// Whether protected mode refuses who comes from there.

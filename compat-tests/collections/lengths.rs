@@ -41,7 +41,7 @@ const TYPES: [Type; 4] = [
         count: "SCARD",
         add: "SADD $key new",
         foreign: "LPUSH $key x",
-        encodings: ["hashtable"; 3],
+        encodings: ["listpack", "hashtable", "hashtable"],
     },
     Type {
         name: "zset",
@@ -59,7 +59,7 @@ const TYPES: [Type; 4] = [
         count: "LLEN",
         add: "RPUSH $key new",
         foreign: "ZADD $key 1 x",
-        encodings: ["quicklist"; 3],
+        encodings: ["listpack", "quicklist", "quicklist"],
     },
 ];
 

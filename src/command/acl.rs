@@ -244,6 +244,9 @@ pub fn log(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             (Reply::text("username"), Reply::text(&*entry.refused.user)),
             (Reply::text("age-seconds"), Reply::Double(age_s)),
             (Reply::text("client-info"), Reply::text(&*entry.client)),
+            (Reply::text("entry-id"), Reply::Integer(entry.id as i64)),
+            (Reply::text("timestamp-created"), Reply::Integer(entry.created_ms as i64)),
+            (Reply::text("timestamp-last-updated"), Reply::Integer(entry.at_ms as i64)),
         ])
     };
     done(Reply::Array(log.newest().take(most).map(shown).collect()))

@@ -44,6 +44,9 @@ fn check_addresses(config: &Config) -> Result<(), String> {
     if !config.aclfile.is_empty() && !config.users.0.is_empty() {
         return Err(format!("user and aclfile ({}) must not both name users: keep one", config.aclfile));
     }
+    if config.unixsocket_mode().is_none() {
+        return Err(format!("unixsocketperm ({}) must consist of octal digits, such as 770", config.unixsocketperm));
+    }
     if cluster_port == 0 && port == 0 {
         return Err("port (0) lets the system choose, so cluster-port (0) cannot be derived from it; set cluster-port"
             .to_string());

@@ -75,7 +75,6 @@ const BY_REASON: &[Reason] = &[
     ("clients are given IP addresses, with host names in addition", &[("cluster-preferred-endpoint-type", "ip")]),
     ("the member list is stored in dir", &[("cluster-config-file", "")]),
     ("tls-cluster controls whether nodes use TLS with each other", &[("tls-replication", "no")]),
-    ("clients connect only over TCP", &[("unixsocket", ""), ("unixsocketperm", "0")]),
     (
         "the process runs in the foreground and leaves this to its service manager",
         &[

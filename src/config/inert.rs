@@ -125,6 +125,8 @@ pub const INERT: &[Inert] = &[
     number("list-max-listpack-size", "-2", INT_MIN, INT_MAX).or("list-max-ziplist-size"),
     number("list-compress-depth", "0", 0, INT_MAX),
     number("set-max-intset-entries", "512", 0, LONG_MAX),
+    number("set-max-listpack-entries", "128", 0, LONG_MAX),
+    number("set-max-listpack-value", "64", 0, LONG_MAX),
     number("zset-max-listpack-entries", "128", 0, LONG_MAX).or("zset-max-ziplist-entries"),
     number("zset-max-listpack-value", "64", 0, LONG_MAX).or("zset-max-ziplist-value"),
     number("hll-sparse-max-bytes", "3000", 0, LONG_MAX),

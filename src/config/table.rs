@@ -162,6 +162,11 @@ settings! {
             "How long a client connection may be idle before the operating system sends keepalive probes; 0 disables \
              them. A lower value detects dead machines sooner, at the cost of a few more packets. Values above 32767, \
              the maximum on Linux, are treated as 32767.";
+        unixsocket("unixsocket"): String = "", "", Range::Text(107), at_start,
+            "The path of a Unix socket on which clients of this machine can connect, in addition to port; empty means \
+             none. A socket that a killed node has left behind is replaced.";
+        unixsocketperm("unixsocketperm"): u32 = "0", "", Range::Between(0, 777), at_start,
+            "The permissions of unixsocket as octal digits, such as 770. With 0, the umask of the process decides.";
         tcp_backlog("tcp-backlog"): u32 = "511", "connections", Range::Between(1, 65535), at_start,
             "The number of connections that may wait to be accepted. The operating system's limit \
              (net.core.somaxconn) also applies. Raise it if thousands of clients connect at once, or some of them \

@@ -24,6 +24,16 @@ pub enum ListenError {
         /// Address and port.
         address: SocketAddr,
     },
+    /// The Unix socket cannot be opened.
+    #[error(
+        "cannot listen on unixsocket {path}: {why}; choose an unused path in a directory that the node may write to"
+    )]
+    Unix {
+        /// Its path.
+        path: String,
+        /// What the system said.
+        why: io::Error,
+    },
     /// Anything else.
     #[error("cannot listen on {address}: {why}")]
     Refused {

@@ -31,6 +31,7 @@ use crate::runtime::env::{restart_on_panic, spawn, spawn_blocking};
 use crate::runtime::memory_budget::Memory;
 use crate::runtime::memory_budget::sizes::Sizes;
 use crate::runtime::tls::Tls;
+use crate::server::unix_socket::UnixSocket;
 use crate::server::{ClientServer, Entrance, admin};
 use crate::session::PortKind;
 use crate::session::user::Rules;
@@ -365,8 +366,18 @@ async fn entrances(config: &Config) -> Result<Vec<Entrance>, ListenError> {
     for (port, port_kind, is_tls) in wanted {
         if let Some(port) = port {
             let listeners = listen(&config.bind, port, config.tcp_backlog).await?;
-            entrances.push(Entrance { listeners, port_kind, is_tls });
+            entrances.push(Entrance { listeners, unix_socket: None, port_kind, is_tls });
         }
+    }
+    if !config.unixsocket.is_empty() {
+        let socket = UnixSocket::listen(&config.unixsocket, config.unixsocket_mode().unwrap_or(0), config.tcp_backlog)
+            .map_err(|why| ListenError::Unix { path: config.unixsocket.clone(), why })?;
+        entrances.push(Entrance {
+            listeners: Vec::new(),
+            unix_socket: Some(socket),
+            port_kind: PortKind::Plain,
+            is_tls: false,
+        });
     }
     Ok(entrances)
 }

@@ -56,6 +56,10 @@ pub struct Entry {
     pub refused: Refused,
     /// How often.
     pub count: u64,
+    /// Its number among all entries since the node started.
+    pub id: u64,
+    /// When it was created, in Unix milliseconds.
+    pub created_ms: u64,
     /// When last, in Unix milliseconds.
     pub at_ms: u64,
     /// Who asked last, as CLIENT LIST tells it.
@@ -64,26 +68,32 @@ pub struct Entry {
 
 /// The log.
 #[derive(Debug, Default)]
-pub struct AclLog(VecDeque<Entry>);
+pub struct AclLog {
+    entries: VecDeque<Entry>,
+    next_id: u64,
+}
 
 impl AclLog {
     /// Notes a refusal; the oldest entries above `most` go.
     pub fn note(&mut self, refused: Refused, at_ms: u64, client: String, most: u64) {
         let is_same = |entry: &Entry| entry.refused == refused && at_ms.abs_diff(entry.at_ms) <= TOGETHER_MS;
-        let known = self.0.iter().take(LOOKED_THROUGH).position(is_same).and_then(|place| self.0.remove(place));
-        let count = known.map_or(1, |known| known.count + 1);
-        self.0.push_front(Entry { refused, count, at_ms, client });
-        self.0.truncate(usize::try_from(most).unwrap_or(usize::MAX));
+        let known =
+            self.entries.iter().take(LOOKED_THROUGH).position(is_same).and_then(|place| self.entries.remove(place));
+        let (count, id, created_ms) =
+            known.map_or((1, self.next_id, at_ms), |known| (known.count + 1, known.id, known.created_ms));
+        self.next_id = self.next_id.max(id + 1);
+        self.entries.push_front(Entry { refused, count, id, created_ms, at_ms, client });
+        self.entries.truncate(usize::try_from(most).unwrap_or(usize::MAX));
     }
 
     /// The entries, newest first.
     pub fn newest(&self) -> impl Iterator<Item = &Entry> {
-        self.0.iter()
+        self.entries.iter()
     }
 
     /// Forgets all.
     pub fn clear(&mut self) {
-        self.0.clear();
+        self.entries.clear();
     }
 }
 

@@ -1,4 +1,4 @@
-//! Records a client's denied requests in `ACL LOG`.
+//! Records a client's denied requests in `ACL LOG` and in the statistics.
 
 use super::log::Refused;
 use crate::command::Server;
@@ -7,6 +7,7 @@ use crate::session::Session;
 
 /// Notes a refusal.
 pub fn note(server: &Server, session: &Session, refused: Refused) {
+    server.stats.denials[refused.reason as usize].add(1);
     let client = line::describe(&session.client).trim_end().to_owned();
     server.users.refused(refused, client, server.coordinator.now_ms(), server.config.load().acllog_max_len);
 }

@@ -21,6 +21,7 @@ use crate::domain::collection::Held;
 use crate::domain::object::Sibling;
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
+use crate::runtime::env::net::is_unix_client;
 use bytes::Bytes;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -76,7 +77,7 @@ fn is_allowed(setting: DebugCommand, address: &str) -> bool {
         DebugCommand::No => false,
         DebugCommand::Local => {
             let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-            matches!(host, "127.0.0.1" | "::1" | "[::1]")
+            matches!(host, "127.0.0.1" | "::1" | "[::1]") || is_unix_client(address)
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::command::run::collection::excerpt::{self, Excerpt};
 use crate::command::step::{Outcomes, Step, Then};
 use crate::command::{CommandContext, done};
 use crate::config::Config;
-use crate::domain::collection::{Collection, Held, Kind};
+use crate::domain::collection::{Collection, Held, Kind, Member};
 use crate::domain::object::value::Metadata;
 use crate::dynamo::message::operation::Operation;
 use crate::resp::reply::Reply;
@@ -25,6 +25,9 @@ const SAMPLES: usize = 1024;
 
 /// The longest string that Redis keeps with its head in one piece, in bytes.
 const EMBEDDED_BYTES_MAX: usize = 44;
+
+/// What a short element adds to a listpack, in addition to its own bytes.
+const LISTPACK_ENTRY_BYTES: usize = 2;
 
 /// Below it Redis keeps one copy of each number for all keys…
 const SHARED_NUMBERS: i64 = 10_000;
@@ -108,7 +111,7 @@ fn tell_by(read: Operation, what: impl FnOnce(&Excerpt) -> Reply + Send + 'stati
     Step::Ask(smallvec![read], Then::Answer(Box::new(then)))
 }
 
-/// How Redis 7.0 would hold it, if a collection has `omitted` members in addition to these.
+/// How Redis 7.2 would hold it, if a collection has `omitted` members in addition to these.
 pub fn encoding_of(held: &Held, omitted: usize, config: &Config) -> &'static str {
     let Collection { kind, members } = match held {
         Held::Nothing => return "none",
@@ -124,11 +127,14 @@ pub fn encoding_of(held: &Held, omitted: usize, config: &Config) -> &'static str
         members.len() + omitted <= limit(entries) && longest.max().unwrap_or(0) <= limit(bytes)
     };
     match kind {
+        Kind::List if fits_listpack(members, omitted, config) => "listpack",
         Kind::List => "quicklist",
         Kind::Set => {
             let are_numbers = members.iter().all(|member| parse_integer(&member.name).is_some());
             if are_numbers && members.len() + omitted <= limit("set-max-intset-entries") {
                 "intset"
+            } else if is_small("set-max-listpack-entries", "set-max-listpack-value") {
+                "listpack"
             } else {
                 "hashtable"
             }
@@ -140,7 +146,19 @@ pub fn encoding_of(held: &Held, omitted: usize, config: &Config) -> &'static str
     }
 }
 
-/// The same for a string.
+/// Whether a list fits into one listpack. Its size is estimated from the sampled elements.
+fn fits_listpack(elements: &[Member], omitted: usize, config: &Config) -> bool {
+    let sampled_bytes: usize = elements.iter().map(|element| element.value.len() + LISTPACK_ENTRY_BYTES).sum();
+    let length = elements.len() + omitted;
+    let bytes = sampled_bytes.saturating_mul(length) / elements.len().max(1);
+    // A positive value counts elements, and -1 to -5 stand for 4 to 64 KiB.
+    match config.get("list-max-listpack-size").and_then(|limit| limit.parse::<i64>().ok()).unwrap_or(0) {
+        limit @ 0.. => length as i64 <= limit.max(1) && bytes <= 8192,
+        limit => bytes <= 2048 << limit.unsigned_abs().min(5),
+    }
+}
+
+/// How Redis would hold a string.
 pub fn encoding_of_string(value: &[u8]) -> &'static str {
     match value.len() {
         _ if parse_integer(value).is_some() => "int",

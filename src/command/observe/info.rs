@@ -1,8 +1,8 @@
 //! INFO: the state of a node for operators, dashboards and client libraries.
 //!
 //! The reply consists of `name:value` lines, ended by CRLF, under `# Section` titles. Sections appear once each and in Redis's
-//! order, and unknown sections are ignored. Every field of Redis 7.0 is present, with facts about the process read from /proc.
-//! A field for a feature that Dynamis lacks has the value that is true here: no fork has ever run, and no script is cached.
+//! order, and unknown sections are ignored. Every field of Redis 7.2 is present, with facts about the process read from /proc.
+//! A field for a feature that Dynamis lacks has the value that is true here: for example, no fork has ever run.
 //!
 //! INFO never asks other nodes. After an unclean stop the node counts its keys in the background. Until it has finished,
 //! `INFO keyspace` waits, and a request for several sections omits the keyspace section instead of returning wrong counts.
@@ -112,7 +112,10 @@ fn render(server: &Arc<Server>, port_kind: PortKind, wanted: &[&'static str]) ->
         let title = if *section == "cpu" { "CPU" } else { &title };
         line(&mut out, format_args!("# {title}"));
         match *section {
-            "server" => process::server(server, port_kind, &mut out),
+            "server" => {
+                process::server(server, port_kind, &mut out);
+                process::listeners(server, &mut out);
+            }
             "clients" => process::clients(server, &mut out),
             "memory" => process::memory(server, &mut out),
             "persistence" => process::persistence(server, &mut out),

@@ -54,6 +54,8 @@ pub struct Stats {
     pub errors: StripedCounter,
     /// Clients cut because they did not read what others sent them.
     pub slow_subscribers: StripedCounter,
+    /// Requests that the ACL denied, by [`Reason`](crate::command::acl::log::Reason).
+    pub denials: [StripedCounter; 4],
     /// Reads that found a value.
     pub hits: StripedCounter,
     /// Reads that found none.
@@ -91,6 +93,7 @@ impl Stats {
             writes: StripedCounter::default(),
             errors: StripedCounter::default(),
             slow_subscribers: StripedCounter::default(),
+            denials: Default::default(),
             hits: StripedCounter::default(),
             misses: StripedCounter::default(),
             races: StripedCounter::default(),
@@ -145,6 +148,7 @@ impl Stats {
             command.times.get().iter().for_each(|times| times.clear());
         }
         self.phases.clear();
+        self.denials.iter().for_each(StripedCounter::clear);
         let counters = [
             &self.connections,
             &self.connections_refused,

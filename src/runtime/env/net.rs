@@ -31,6 +31,11 @@ pub fn is_loopback(ip: IpAddr) -> bool {
     ip.to_canonical().is_loopback()
 }
 
+/// Whether a client with this address has connected through the Unix socket. No TCP client has port 0.
+pub fn is_unix_client(address: &str) -> bool {
+    address.ends_with(":0")
+}
+
 /// Whether both ends of a connection are on this machine. One whose ends are not known is not.
 pub fn is_from_here(stream: &TcpStream) -> bool {
     let (Ok(own), Ok(other)) = (stream.local_addr(), stream.peer_addr()) else { return false };
@@ -42,7 +47,7 @@ pub fn is_from_here(stream: &TcpStream) -> bool {
 mod real {
     use super::{Duration, Keepalive, SocketAddr, TcpListener, TcpStream, io};
     use std::ops::RangeInclusive;
-    use std::os::fd::AsRawFd;
+    use std::os::fd::{AsRawFd, OwnedFd};
     use tokio::net::{TcpSocket, lookup_host};
 
     /// The addresses of a host to listen on.
@@ -80,6 +85,12 @@ mod real {
         socket.set_tcp_keepalive(&keepalive)
     }
 
+    /// Wraps a Unix connection in the type that connections have everywhere else. Reading and writing are the same system
+    /// calls for both; only its addresses and TCP's options are unavailable.
+    pub fn from_unix(stream: tokio::net::UnixStream) -> io::Result<TcpStream> {
+        TcpStream::from_std(OwnedFd::from(stream.into_std()?).into())
+    }
+
     /// The connection's file descriptor.
     pub fn descriptor(stream: &TcpStream) -> i32 {
         stream.as_raw_fd()
@@ -112,6 +123,11 @@ mod simulated {
         Ok(())
     }
 
+    /// A simulated host has no Unix sockets.
+    pub fn from_unix(_stream: tokio::net::UnixStream) -> io::Result<TcpStream> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     /// No simulated connection has one.
     pub fn descriptor(_stream: &TcpStream) -> i32 {
         -1
@@ -124,6 +140,6 @@ mod simulated {
 }
 
 #[cfg(not(feature = "simulation"))]
-pub use real::{descriptor, is_gone, listen_at, resolve, watch};
+pub use real::{descriptor, from_unix, is_gone, listen_at, resolve, watch};
 #[cfg(feature = "simulation")]
-pub use simulated::{descriptor, is_gone, listen_at, resolve, watch};
+pub use simulated::{descriptor, from_unix, is_gone, listen_at, resolve, watch};

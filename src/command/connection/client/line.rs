@@ -3,6 +3,7 @@
 //! Contract: it has Redis's fields in Redis's order.
 
 use crate::command::{table, text};
+use crate::runtime::env::net::is_unix_client;
 use crate::session::client::{Client, NO_TRANSACTION};
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -45,6 +46,7 @@ fn flags(client: &Client) -> String {
         ('P', client.is_subscribed()),
         ('x', client.queued.load(Relaxed) != NO_TRANSACTION),
         ('b', client.blocked.load(Relaxed)),
+        ('U', is_unix_client(&client.address)),
         ('e', client.no_evict.load(Relaxed)),
         ('T', client.no_touch.load(Relaxed)),
     ];

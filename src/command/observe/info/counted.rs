@@ -2,6 +2,7 @@
 
 use super::metric::{counter, gauge};
 use super::section::{line, section};
+use crate::command::acl::log::Reason;
 use crate::command::{Server, table};
 use crate::session::subscriptions::KINDS;
 use std::sync::atomic::Ordering::Relaxed;
@@ -10,6 +11,7 @@ section! {
     fn stats(server: &Server) -> STATS {
         let stats = &server.stats;
         let subscriptions = KINDS.map(|kind| server.clients.subscriptions.read().count(kind));
+        let denials = |reason: Reason| stats.denials[reason as usize].sum();
         let rates = server.rates.per_second();
         let kilobytes = |bytes: f64| format!("{:.2}", bytes / 1024.0);
     }
@@ -78,6 +80,16 @@ section! {
     "io_threaded_writes_processed": 0,
     "reply_buffer_shrinks": 0,
     "reply_buffer_expands": 0,
+    // There is no single event loop whose cycles could be counted.
+    "eventloop_cycles": 0,
+    "eventloop_duration_sum": 0,
+    "eventloop_duration_cmd_sum": 0,
+    "instantaneous_eventloop_cycles_per_sec": 0,
+    "instantaneous_eventloop_duration_usec": 0,
+    "acl_access_denied_auth": denials(Reason::Auth),
+    "acl_access_denied_cmd": denials(Reason::Command),
+    "acl_access_denied_key": denials(Reason::Key),
+    "acl_access_denied_channel": denials(Reason::Channel),
 }
 
 pub(super) fn commands(server: &Server, out: &mut String) {

@@ -49,6 +49,21 @@ section! {
     "io_threads_active": u8::from(config.io_threads > 1),
 }
 
+/// The end of the server section: a line for each kind of socket, with the number that Redis gives it.
+pub(super) fn listeners(server: &Server, out: &mut String) {
+    let config = server.config.load();
+    let bound: String = config.bind.iter().map(|host| format!(",bind={host}")).collect();
+    if config.has_plain_port() {
+        line(out, format_args!("listener0:name=tcp{bound},port={}", config.port));
+    }
+    if !config.unixsocket.is_empty() {
+        line(out, format_args!("listener1:name=unix,bind={}", config.unixsocket));
+    }
+    if config.tls_port != 0 {
+        line(out, format_args!("listener2:name=tls{bound},port={}", config.tls_port));
+    }
+}
+
 section! {
     fn clients(server: &Server) -> CLIENTS {
         let all = server.clients.all();

@@ -1,0 +1,47 @@
+//! Clients that connect through `unixsocket`.
+
+use crate::harness::cluster::Cluster;
+use std::fs;
+use std::io::{Read, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+
+fn exchange(path: &Path, requests: &str) -> String {
+    let (mut stream, mut replies) = (UnixStream::connect(path).unwrap(), String::new());
+    stream.write_all(format!("{requests}\r\nQUIT\r\n").as_bytes()).unwrap();
+    stream.read_to_string(&mut replies).unwrap();
+    replies
+}
+
+#[test]
+fn the_socket_serves_clients_also_after_a_kill_and_is_removed_by_a_stop() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("socket");
+    let mut cluster = Cluster::single(&[("unixsocket", path.to_str().unwrap()), ("unixsocketperm", "640")]);
+    assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o640);
+    let replies = exchange(&path, "SET a 1\r\nCLIENT INFO\r\nINFO server");
+    for part in [&format!(" addr={}:0 ", path.display()), " flags=U ", "listener1:name=unix,"] {
+        assert!(replies.contains(part), "{part} is not in {replies}");
+    }
+    cluster.nodes[0].kill9();
+    cluster.start_all();
+    assert_eq!(exchange(&path, "GET a"), "$1\r\n1\r\n+OK\r\n");
+    assert!(cluster.nodes[0].sigterm().success() && !path.exists());
+}
+
+#[test]
+fn neither_a_socket_in_use_nor_another_file_is_replaced() {
+    let directory = tempfile::tempdir().unwrap();
+    let (socket, file) = (directory.path().join("socket"), directory.path().join("file"));
+    fs::write(&file, "kept").unwrap();
+    let _first = Cluster::single(&[("unixsocket", socket.to_str().unwrap())]);
+    for path in [&socket, &file] {
+        let mut second = Cluster::prepared(1, &[("unixsocket", path.to_str().unwrap())], None);
+        second.nodes[0].start();
+        assert!(!second.nodes[0].wait_until_ended().success());
+        assert!(second.nodes[0].log().contains("cannot listen on unixsocket"));
+    }
+    assert_eq!(exchange(&socket, "PING"), "+PONG\r\n+OK\r\n");
+    assert_eq!(fs::read_to_string(file).unwrap(), "kept");
+}
