@@ -8,6 +8,7 @@ mod harness;
 
 mod redis {
     mod batches;
+    mod blocking;
     mod clients;
     mod cluster_view;
     mod commands;

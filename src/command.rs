@@ -43,6 +43,7 @@ use crate::runtime::tls::Tls;
 use crate::session::Session;
 use crate::session::clients::Clients;
 use crate::session::pause::Pause;
+use crate::session::waiters::Waiters;
 use acl::users::Users;
 use admin::save::saves::Saves;
 use admin::shutdown::signal::Shutdown;
@@ -98,6 +99,8 @@ pub struct Server {
     pub cluster_maps: ClusterMapCache,
     /// Whether they are held up.
     pub pause: Pause,
+    /// The clients that are blocked on keys.
+    pub waiters: Arc<Waiters>,
     /// Orders the retries of commands that have lost a race.
     pub retry_queues: RetryQueues,
     /// Lua scripts.
@@ -177,6 +180,7 @@ impl Server {
             tls,
             cluster_maps: ClusterMapCache::default(),
             pause: Pause::default(),
+            waiters: Arc::default(),
             retry_queues: RetryQueues::default(),
             keyspace_events: Switch::default(),
             stats: Stats::new(table::table().entries.len()),

@@ -21,6 +21,7 @@
 
 pub mod request;
 pub mod first_homes;
+pub mod deliveries;
 pub mod peer_service;
 pub mod expiry_events;
 pub mod explain;
@@ -46,6 +47,7 @@ use crate::runtime::memory_budget::Memory;
 use crate::runtime::memory_budget::policy::Lane;
 use crate::util::striped::StripedCounter;
 use arc_swap::Guard;
+use deliveries::Deliveries;
 use first_homes::FirstHomes;
 use interest::Interests;
 use parking_lot::ReentrantMutex;
@@ -142,6 +144,8 @@ pub struct Coordinator {
     busy_keys: BusyKeys,
     /// The keys that transactions hold.
     pub locks: Arc<Locks>,
+    /// The journal of popped elements that are on their way to clients.
+    pub deliveries: Deliveries,
     executor: Executor,
     participant: Participant,
     /// Held from when members of a collection are changed here until that is handed to the links.
@@ -170,6 +174,7 @@ impl Coordinator {
             first_homes: FirstHomes::new(membership.clone(), replica.clone()),
             busy_keys: BusyKeys::default(),
             locks: Arc::default(),
+            deliveries: Deliveries::default(),
             executor: Executor::default(),
             participant: Participant::default(),
             membership,
@@ -200,6 +205,7 @@ impl Coordinator {
 
     /// Watches the requests that are under way, for ever: asks others where homes are slow, and gives up what nobody will answer.
     pub async fn watch(self: &Arc<Self>) {
+        self.restore_deliveries();
         tokio::join!(self.hedge_timer.watch(), self.overdue.watch(), self.watch_groups(), self.watch_interests());
     }
 

@@ -16,6 +16,7 @@ pub mod client;
 pub mod clients;
 pub mod pause;
 pub mod transaction;
+pub mod waiters;
 
 use crate::coordinator::request::acks::AckLog;
 use crate::coordinator::request::read_budget::ReadBudget;
@@ -29,6 +30,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use subscriptions::Counts;
 use transaction::{Transaction, WatchList};
 use user::User;
+use waiters::Waiter;
 
 /// What of a session the operations of a command depend on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -124,6 +126,8 @@ pub struct Session {
     pub changed: Option<StorageKey>,
     /// The keys that must not have been touched by EXEC.
     pub watches: Arc<WatchList>,
+    /// The blocking command that it is running.
+    pub waiter: Option<Waiter>,
     /// Whether it runs the commands of a script.
     pub is_script: bool,
 }
@@ -172,6 +176,7 @@ impl Session {
             transaction: None,
             changed: None,
             watches: Arc::default(),
+            waiter: None,
             is_script: false,
         }
     }

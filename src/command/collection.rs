@@ -14,6 +14,7 @@ pub mod hash;
 pub mod set;
 pub mod random;
 pub mod many;
+pub mod blocking;
 pub mod sorted_set;
 pub mod list;
 pub mod sort;

@@ -6,7 +6,7 @@
 use super::admin::{command_info, config, debug, flush, lolwut, module, save, server, shutdown, swapdb};
 use super::generic::{dump, expiry, keys, object, rename, scan};
 use super::observe::{background, info, latency, memory, monitor, slowlog};
-use super::run::collection;
+use super::run::collection::{self, blocking_pops};
 use super::step::Step;
 use super::string::{bits, counters, lcs, strings, substrings};
 use super::table::{Entry, table};
@@ -68,6 +68,15 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("pexpireat", expiry::pexpireat),
     ("persist", expiry::persist),
     ("wait", connection::wait::wait),
+    // blocking
+    ("blpop", blocking_pops::pop),
+    ("brpop", blocking_pops::pop),
+    ("blmpop", blocking_pops::pop),
+    ("bzpopmin", blocking_pops::pop),
+    ("bzpopmax", blocking_pops::pop),
+    ("bzmpop", blocking_pops::pop),
+    ("blmove", blocking_pops::transfer),
+    ("brpoplpush", blocking_pops::transfer),
     // scan
     ("scan", scan::scan),
     ("keys", scan::keys),

@@ -21,6 +21,7 @@ pub mod sort;
 
 mod acl;
 mod bitmap;
+mod blocking;
 mod cluster;
 mod connection;
 mod cost;
@@ -111,6 +112,7 @@ const GROUPS: &[&[Command]] = &[
     sorted_set::COMMANDS,
     sorted_set_range::COMMANDS,
     list::COMMANDS,
+    blocking::COMMANDS,
     sort::COMMANDS,
     geo::COMMANDS,
     hyperloglog::COMMANDS,

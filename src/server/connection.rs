@@ -2,6 +2,7 @@
 //!
 //! # Contract
 //! - Replies are sent in request order. Nothing is read while a batch is running or replies are unwritten.
+//! - While a client is blocked on keys, a limited amount is read ahead, so that its disconnection is noticed at once.
 //! - A malformed request gets an error after the replies to the requests before it, and closes the connection. A web
 //!   browser's request (`POST`, `Host:`) closes it without a reply.
 //! - A client that disconnects while a command is waiting is detected within seconds.
@@ -16,6 +17,7 @@ use crate::command::observe::phases::Phase;
 use crate::command::run::batch::{self, ClientReply, Presence};
 use crate::command::{Server, failure};
 use crate::config::Config;
+use crate::coordinator::deliveries::Delivery;
 use crate::dynamo::message::operation::Failure;
 use crate::peer::outbox::Size;
 use crate::resp::reply::Reply;
@@ -68,6 +70,7 @@ pub async fn serve(stream: Stream, session: Session, server: Arc<Server>, stop: 
         requests: Vec::new(),
         request_bytes: 0,
         is_passed_over: false,
+        has_read_ahead: false,
         awaits_since: None,
         incoming: None,
         progress: Progress::new(server.coordinator.memory.clone()),
@@ -111,6 +114,8 @@ struct Connection {
     request_bytes: usize,
     /// The request behind those was skipped.
     is_passed_over: bool,
+    /// Whether the input has grown since requests were last gathered.
+    has_read_ahead: bool,
     /// Since when the rest of a request is awaited.
     awaits_since: Option<Instant>,
     /// The memory of requests that are large, from before they come until they are done.
@@ -161,7 +166,7 @@ impl Connection {
         if self.session.client.is_draining() {
             return Err(Ended::Stopping);
         }
-        Ok(more)
+        Ok(std::mem::take(&mut self.has_read_ahead) || more)
     }
 
     /// Takes whole requests out of the input, up to a batch. True: there may be more.
@@ -203,6 +208,7 @@ impl Connection {
             self.server.stats.phases.add(Phase::Receive, since.elapsed().as_micros() as u64);
         }
         self.server.coordinator.writable(Size::Short).await;
+        let mut was_blocked = false;
         loop {
             let holder = self.session.read_budget.holder.clone();
             let presence = Watched::new(&mut self.writer, &self.stop, Some(holder));
@@ -215,16 +221,73 @@ impl Connection {
                 self.writer.part(&ran.answers).await;
                 return Err(Ended::Closed);
             }
+            // The client may have gone during the attempt. Its elements are then put back.
+            if was_blocked && ran.delivery.is_some() {
+                tokio::select! {
+                    biased;
+                    pushed = self.read_ahead() => pushed?,
+                    () = std::future::ready(()) => {}
+                }
+            }
             let bytes = self.writer.write(ran.answers, self.session.closing).await?;
+            ran.delivery.into_iter().for_each(Delivery::settle);
             drop(ran.claim);
             self.batch_limit.replied(count - self.requests.len(), bytes);
             self.let_go();
+            was_blocked = ran.is_blocked;
+            if ran.is_blocked {
+                self.wait_for_keys().await?;
+                continue;
+            }
             // None is left, but for those that a pause holds up, or large values before them did.
             let Some(held) = self.requests.first() else { return Ok(()) };
             // A pause is the operator's choice, so the client is not closed for the memory that it holds meanwhile.
             let presence = Watched::new(&mut self.writer, &self.stop, None);
             if !batch::released(&self.server, &self.session, held, &presence).await {
                 return Err(Ended::Closed);
+            }
+        }
+    }
+
+    /// Waits until the client's blocking command is to run again.
+    async fn wait_for_keys(&mut self) -> Result<(), Ended> {
+        let Some(mut waiter) = self.session.waiter.take() else { return Ok(()) };
+        loop {
+            tokio::select! {
+                biased;
+                pushed = self.read_ahead() => pushed?,
+                () = waiter.woken() => break,
+            }
+            self.writer.hand_over_all().await?;
+        }
+        self.session.waiter = Some(waiter);
+        Ok(())
+    }
+
+    /// Reads ahead until a message is pushed to the client or the connection has to end. Cancelling it loses nothing.
+    async fn read_ahead(&mut self) -> Result<(), Ended> {
+        let client = &self.session.client;
+        loop {
+            let is_full = self.input.len() >= BATCH_BYTES_MAX;
+            tokio::select! {
+                biased;
+                read = self.writer.stream.read_buf(&mut self.input), if !is_full => match read? {
+                    0 => return Err(Ended::Closed),
+                    read => {
+                        self.has_read_ahead = true;
+                        self.server.stats.bytes_in.add(read as u64);
+                    }
+                },
+                () = client.called() => return match () {
+                    () if client.is_killed() => Err(Ended::Asked),
+                    () if client.is_draining() => Err(Ended::Stopping),
+                    () => Ok(()),
+                },
+                () = tokio::time::sleep(POLL_INTERVAL), if is_full => {
+                    if is_gone(self.writer.stream.tcp()).await {
+                        return Err(Ended::Closed);
+                    }
+                }
             }
         }
     }

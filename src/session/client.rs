@@ -118,7 +118,7 @@ pub struct Client {
     pub queued: AtomicI32,
     /// About how much memory they take, in bytes.
     pub queued_bytes: AtomicUsize,
-    /// Whether a command of it waits: for replicas, or for the end of a pause.
+    /// Whether a command of it waits for keys, for replicas or for the end of a pause.
     pub blocked: AtomicBool,
     waiting: Mutex<Waiting>,
     unblocked: Notify,
@@ -275,17 +275,16 @@ impl Client {
         Blocked(&self.blocked)
     }
 
-    /// Waits until `CLIENT UNBLOCK` ends it, which only finds it while this is waited for: only the connection's task may
-    /// wait here.
-    pub async fn unblocked(&self) -> Unblock {
+    /// Shows it as blocked, and lets `CLIENT UNBLOCK` find it, until the guard is dropped.
+    pub fn unblockable(self: Arc<Client>) -> Unblockable {
         *self.waiting.lock() = Waiting::Yes;
-        let _stops = StopsWaiting(&self.waiting);
-        loop {
-            self.unblocked.notified().await;
-            if let Waiting::Ended(how) = *self.waiting.lock() {
-                return how;
-            }
-        }
+        self.blocked.store(true, Ordering::Relaxed);
+        Unblockable(self)
+    }
+
+    /// Waits until `CLIENT UNBLOCK` is sent for it.
+    pub async fn unblocked(self: &Arc<Client>) -> Unblock {
+        self.clone().unblockable().ended().await
     }
 
     /// Ends what it waits in; false: it does not wait.
@@ -331,11 +330,24 @@ impl Drop for Blocked<'_> {
     }
 }
 
-/// Ends a wait however it is left.
-struct StopsWaiting<'a>(&'a Mutex<Waiting>);
+/// A client that `CLIENT UNBLOCK` can release.
+pub struct Unblockable(Arc<Client>);
 
-impl Drop for StopsWaiting<'_> {
+impl Unblockable {
+    /// Waits until it is released. Only the connection's task may wait here.
+    pub async fn ended(&self) -> Unblock {
+        loop {
+            if let Waiting::Ended(how) = *self.0.waiting.lock() {
+                return how;
+            }
+            self.0.unblocked.notified().await;
+        }
+    }
+}
+
+impl Drop for Unblockable {
     fn drop(&mut self) {
-        *self.0.lock() = Waiting::No;
+        *self.0.waiting.lock() = Waiting::No;
+        self.0.blocked.store(false, Ordering::Relaxed);
     }
 }

@@ -24,6 +24,12 @@ const OURS: &[(&str, &str)] = &[
 
 /// Lines that differ on purpose: command, line, why.
 const DIFFERENT: &[(&str, &str, &str)] = &[
+    ("blmove", "flags", "scripts may call it, as in Redis 7.2"),
+    ("blpop", "flags", "scripts may call it, as in Redis 7.2"),
+    ("brpop", "flags", "scripts may call it, as in Redis 7.2"),
+    ("brpoplpush", "flags", "scripts may call it, as in Redis 7.2"),
+    ("bzpopmax", "flags", "scripts may call it, as in Redis 7.2"),
+    ("bzpopmin", "flags", "scripts may call it, as in Redis 7.2"),
     ("client|kill", "arguments", "MAXAGE is there, and the words of SKIPME and TYPE are told one by one"),
     ("client|list", "arguments", "TYPE is told as for KILL"),
     ("debug", "doc_flags", "Redis marks its own system commands"),

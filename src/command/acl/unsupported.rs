@@ -5,7 +5,7 @@
 
 /// Commands and subcommands, separated by spaces.
 const COMMANDS: &str = "arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop \
-    arring arscan arseek arset blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin cluster|migration \
+    arring arscan arseek arset cluster|migration \
     cluster|slot-stats cluster|syncslots delex digest failover \
     hexpire hexpireat hexpiretime hgetdel hgetex hotkeys hotkeys|get hotkeys|help hotkeys|reset hotkeys|start \
     hotkeys|stop hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl increx migrate module|load \

@@ -18,6 +18,7 @@
 //! not affect them, but a `SWAPDB` among the children does.
 
 mod admit;
+mod blocking;
 mod permission;
 mod count;
 mod isolation;
@@ -32,6 +33,7 @@ use super::retry_queues::Turn;
 use super::scheduler::{self, Begun, Ended, Host};
 use super::timings::Timings;
 use crate::command::cluster::redirect;
+use crate::command::collection::blocking::Block;
 use crate::command::connection::transaction::{GO, QUEUED};
 use crate::command::failure::LOOKING;
 use crate::command::observe::keyspace_events::Watching;
@@ -39,6 +41,7 @@ use crate::command::observe::observers;
 use crate::command::step::{Outcomes, Step, Waiting};
 use crate::command::table::{self, Entry, Found, flag};
 use crate::command::{CommandContext, Server};
+use crate::coordinator::deliveries::Delivery;
 use crate::coordinator::request::waits::Times;
 use crate::domain::allowance::{Claim, Refused};
 use crate::dynamo::message::operation::{Operation, Outcome};
@@ -47,6 +50,7 @@ use crate::resp::request::Request;
 use crate::session::transaction::Transaction;
 use crate::session::{PortKind, Session};
 use admit::admit;
+use blocking::Attempt;
 use bytes::Bytes;
 use early_replies::EarlyReplies;
 use isolation::Isolation;
@@ -68,6 +72,10 @@ pub struct Batched {
     pub is_here: bool,
     /// The memory of the answers, to be kept until they are written.
     pub claim: Claim,
+    /// Whether the first remaining request is a [blocking] command that waits for the session's waiter.
+    pub is_blocked: bool,
+    /// The popped elements in the last answer, to be settled once it is written.
+    pub delivery: Option<Delivery>,
 }
 
 /// Runs the requests of one read buffer, and leaves in `requests` those that a CLIENT PAUSE or large replies hold up, from the first such one
@@ -85,7 +93,7 @@ pub async fn run<P: Presence + Sync>(
         // Large values may have left others out: those come next.
         requests.drain(..answers.len());
         if !answers.is_empty() {
-            return Batched { answers, is_here: true, claim: Claim::default() };
+            return Batched { answers, is_here: true, claim: Claim::default(), is_blocked: false, delivery: None };
         }
     }
     let now_ms = server.coordinator.now_ms_for(&session.acks);
@@ -97,10 +105,14 @@ pub async fn run<P: Presence + Sync>(
         let rest = watching.rest();
         watching.publish(&server.coordinator, &batch.session.acks, &rest);
     }
-    let Batch { mut pending, requests: mut done, sub_commands, mut asked, .. } = batch;
-    if let Ended::Held(sub_command) = ended {
-        // What is held up was asked for, and no child of an EXEC: its slot is its place among the requests.
-        let held = sub_commands[sub_command].pending_reply;
+    let Batch { mut pending, requests: mut done, sub_commands, mut asked, attempt, .. } = batch;
+    // A request that is held is no child of an EXEC, so its slot is its place among the requests.
+    let held = match (&attempt, ended) {
+        (Attempt::Blocked(position), _) => Some(*position),
+        (_, Ended::Held(sub_command)) => Some(sub_commands[sub_command].pending_reply),
+        _ => None,
+    };
+    if let Some(held) = held {
         *requests = done.drain(held..asked).collect();
         pending.drain(held..asked);
         asked = held;
@@ -113,7 +125,9 @@ pub async fn run<P: Presence + Sync>(
     session.transaction.iter_mut().for_each(Transaction::keep);
     let mut claim = Claim::default();
     pending.iter_mut().for_each(|pending_reply| claim.join(std::mem::take(&mut pending_reply.claim)));
-    Batched { answers: answers(pending, asked), is_here: ended != Ended::Gone, claim }
+    let is_blocked = matches!(attempt, Attempt::Blocked(_));
+    let delivery = if let Attempt::Answered(delivery) = attempt { delivery } else { None };
+    Batched { answers: answers(pending, asked), is_here: ended != Ended::Gone, claim, is_blocked, delivery }
 }
 
 /// Runs one command of a script. Returns `None` if the client was killed meanwhile.
@@ -130,7 +144,10 @@ pub fn run_for_script<'a>(
 /// Waits until a request that was held up may run; false: the client is gone.
 pub async fn released<P: Presence>(server: &Arc<Server>, session: &Session, request: &Request, presence: &P) -> bool {
     let writes = may_write(session, request);
-    let _waiting = server.stats.wait();
+    if !server.pause.holds(writes) {
+        return !session.client.is_killed();
+    }
+    let _waiting = session.waiter.is_none().then(|| server.stats.wait());
     let _blocked = session.client.block();
     tokio::select! {
         biased;
@@ -172,6 +189,7 @@ struct Batch<'a, P> {
     may_postpone: bool,
     sub_commands: Vec<SubCommand>,
     isolation: Isolation,
+    attempt: Attempt,
     /// Whether the command that is being started has been started before.
     is_retry: bool,
     /// Held from a retry until the next reply.
@@ -221,6 +239,7 @@ impl<'a, P> Batch<'a, P> {
             pending,
             sub_commands,
             isolation: Isolation::default(),
+            attempt: Attempt::None,
             is_retry: false,
             turn: None,
             lookups: Lookups::default(),
@@ -300,6 +319,9 @@ impl<'a, P> Batch<'a, P> {
         }
         if pending_reply.child && pending_reply.found.is_some_and(|entry| self.reply_memory.refuses(entry)) {
             return Step::Reply(Refused::NoMemory.into());
+        }
+        if let Some(reply) = blocking::ending(self.session) {
+            return Step::Reply(reply);
         }
         let may_wait = !pending_reply.child && !self.session.is_script;
         let mut context = CommandContext {
@@ -404,24 +426,52 @@ impl<P: Presence + Sync> Batch<'_, P> {
             && pending_reply.refusal.is_none()
             && !self.server.is_loading()
     }
+
+    /// How a subcommand would wait if it found nothing.
+    fn block(&self, next: usize) -> Option<(&'static Entry, Block)> {
+        let position = self.sub_commands.get(next)?.pending_reply;
+        let entry = self.pending[position].found?;
+        let block = blocking::wanted(self.session, entry, &self.requests[position].arguments)?;
+        Some((entry, block))
+    }
 }
 
 impl<P: Presence + Sync> Host for Batch<'_, P> {
     fn is_boundary(&self, next: usize) -> bool {
-        next >= self.isolation.end && (self.isolation.is_open() || self.starts_transaction(next))
+        let is_open = self.isolation.is_open() || matches!(self.attempt, Attempt::Running(..));
+        next >= self.isolation.end && (is_open || self.starts_transaction(next) || self.block(next).is_some())
     }
 
     async fn cross_boundary(&mut self, next: usize) {
+        if let Attempt::Running(position, line) = std::mem::take(&mut self.attempt) {
+            let Batch { server, session, isolation, pending, .. } = self;
+            self.attempt = blocking::finish(server, session, isolation, pending, (position, line)).await;
+            return;
+        }
         self.isolation.commit(&mut self.pending).await;
-        if !self.starts_transaction(next) || self.is_closing(next) || self.is_held(next) {
+        if next >= self.count() || self.is_closing(next) || self.is_held(next) {
+            return;
+        }
+        let first = self.sub_commands[next].pending_reply;
+        if let Some((entry, block)) = self.block(next) {
+            (self.attempt, self.isolation.end) = (Attempt::Running(first, block.line.clone()), next + 1);
+            let request = (entry, &self.requests[first].arguments[..]);
+            let pending_reply = &mut self.pending[first];
+            // A client that may not use the keys must not take a place in their lines.
+            if admit(Some(entry), request.1, self.session, false, &mut pending_reply.permitted).is_ok()
+                && let Err(refusal) = blocking::join(self.server, self.session, request, block)
+            {
+                pending_reply.refusal = Some(Box::new(refusal));
+            }
+        }
+        if !self.starts_transaction(next) || blocking::ending(self.session).is_some() {
             return;
         }
         let is_shared = self.session.transaction.is_none() && !self.server.coordinator.is_single_node();
-        let most = if is_shared { isolation::SHARED_MAX } else { 1 };
-        let count =
-            (next..next + most).take_while(|number| *number == next || self.starts_transaction(*number)).count();
+        let most = if is_shared && self.block(next).is_none() { isolation::SHARED_MAX } else { 1 };
+        let joins = |number: usize| self.starts_transaction(number) && self.block(number).is_none();
+        let count = (next..next + most).take_while(|number| *number == next || joins(*number)).count();
         self.isolation.end = next + count;
-        let first = self.sub_commands[next].pending_reply;
         let begun =
             self.isolation.begin(&self.server.coordinator, self.session, (first..first + count, &self.requests)).await;
         self.pending[first..first + count].iter_mut().for_each(|one| one.refusal = begun.clone().err().map(Box::new));
@@ -476,6 +526,11 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
     }
 
     fn is_held(&self, next: usize) -> bool {
+        match self.attempt {
+            Attempt::None => {}
+            Attempt::Running(..) => return false,
+            Attempt::Blocked(_) | Attempt::Answered(_) => return true,
+        }
         let pause = &self.server.pause;
         let writes = || may_write(self.session, &self.requests[self.sub_commands[next].pending_reply]);
         let is_full = self.reply_memory.is_full();

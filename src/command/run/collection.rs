@@ -38,6 +38,7 @@ use smallvec::{SmallVec, smallvec};
 use std::collections::HashSet;
 use std::sync::Arc;
 
+pub mod blocking_pops;
 mod changing;
 pub mod excerpt;
 mod joining;

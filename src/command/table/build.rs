@@ -6,6 +6,7 @@ use super::execution::{FastPath, MultiKey};
 use super::lookups::{self, FindLookups};
 use super::place::{Find, Options};
 use super::{Command, Group, Keys, flag};
+use crate::command::collection::blocking::FindBlock;
 use crate::command::collection::in_place::InPlace;
 use crate::command::collection::needs::{self, FindAccessPattern};
 use crate::command::collection::{Evaluate, FurtherKeys};
@@ -60,6 +61,7 @@ const fn blank(name: &'static str, arity: i8, flags: u16, group: Group) -> Comma
         streams: None,
         in_place: None,
         fast_path: None,
+        blocks: None,
         lookups: if flags & flag::READONLY == 0 { lookups::none } else { lookups::all },
         emits: Emits::Nothing,
         emits_if_unchanged: false,
@@ -132,6 +134,12 @@ impl Command {
     /// A batch that repeats it takes this fast path. Collection writes with one key take [`FastPath::Edit`] by default.
     pub const fn fast_path(mut self, fast_path: FastPath) -> Command {
         self.fast_path = Some(fast_path);
+        self
+    }
+
+    /// If it finds nothing, it waits and runs again.
+    pub const fn blocks(mut self, find: FindBlock) -> Command {
+        self.blocks = Some(find);
         self
     }
 

@@ -7,6 +7,7 @@ use super::flag;
 use super::group::Group;
 use super::lookups::FindLookups;
 use super::place::Keys;
+use crate::command::collection::blocking::FindBlock;
 use crate::command::collection::in_place::InPlace;
 use crate::command::collection::needs::FindAccessPattern;
 use crate::command::collection::{Evaluate, FurtherKeys};
@@ -61,6 +62,8 @@ pub struct Command {
     pub in_place: Option<InPlace>,
     /// How a batch that repeats it runs on the fast path.
     pub fast_path: Option<FastPath>,
+    /// How it waits if it finds nothing.
+    pub blocks: Option<FindBlock>,
     /// The keys that it reads for the client.
     pub lookups: FindLookups,
     /// Its keyspace events.
@@ -86,11 +89,17 @@ impl Command {
         self.is(flag::AT_ONCE) && self.name == "exec"
     }
 
-    /// Whether it runs as a transaction by itself, because it has to change several keys together.
+    /// Whether it runs as a transaction by itself, because it changes several keys together or is a blocking pop.
     pub fn is_transaction(&self) -> bool {
         self.is(flag::WRITE)
             && (matches!(self.multi_key, MultiKey::MovesElement | MultiKey::MovesMember)
+                || self.blocks.is_some()
                 || matches!(self.name, "rename" | "renamenx" | "move" | "msetnx"))
+    }
+
+    /// Whether a cluster refuses it rather than run it without isolation.
+    pub fn needs_majority(&self) -> bool {
+        self.is(flag::WRITE) && self.blocks.is_some()
     }
 
     /// Whether it writes only if its key or field is absent. Locks are built on that, so a cluster runs it as a transaction.
@@ -135,6 +144,7 @@ impl Command {
         let is_script = moves && self.group == Group::Scripting;
         names
             .map(|(_, name)| *name)
+            .chain(self.blocks.map(|_| "blocking"))
             .chain(is_script.then_some("no_mandatory_keys"))
             .chain(moves.then_some("movablekeys"))
     }
@@ -148,6 +158,7 @@ impl Command {
             (self.is(flag::READONLY) && self.group != Group::Scripting, "read"),
             (self.is(flag::ADMIN), "admin"),
             (self.is(flag::ADMIN), "dangerous"),
+            (self.blocks.is_some(), "blocking"),
             (self.is(flag::FAST), "fast"),
             (!self.is(flag::FAST), "slow"),
         ];

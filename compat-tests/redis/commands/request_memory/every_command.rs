@@ -42,6 +42,7 @@ fn words(argument: &Value, key: &str, number: &str) -> Vec<String> {
                 ("pattern", _) => "*",
                 (_, "numkeys") => return vec![TIMES.to_string()],
                 (_, "start" | "cursor") => "0",
+                (_, "timeout") => "0.001",
                 (_, "min") => "-inf",
                 (_, "max") => "+inf",
                 (_, "stop") | ("integer", _) => number,

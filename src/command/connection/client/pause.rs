@@ -1,7 +1,7 @@
 //! `CLIENT PAUSE`, `UNPAUSE` and `UNBLOCK`.
 //!
 //! Contract: a pause blocks each of this node's clients at its next command. Running commands continue, and other nodes
-//! keep serving their clients. `UNBLOCK` releases a client that is blocked in `WAIT`, but a paused client must wait
+//! keep serving their clients. `UNBLOCK` releases a client that is in a blocking command, but a paused client must wait
 //! until the pause ends.
 
 use crate::command::arguments::{integer, is, parse_integer};

@@ -70,6 +70,8 @@ section! {
         => counter("dynamis_transactions_aborted_total", "Transactions that ran but did not commit."),
     "transactions_unisolated": stats.transactions_unisolated.load(Relaxed)
         => counter("dynamis_transactions_unisolated_total", "Transactions that ran as plain commands for lack of a majority."),
+    "pops_put_back": server.coordinator.deliveries.put_back.load(Relaxed)
+        => counter("dynamis_pops_put_back_total", "Blocking pops that were undone because their reply may not have been sent."),
     "transaction_groups": stats.transaction_groups.load(Relaxed)
         => counter("dynamis_transaction_groups_total", "Groups of transactions that this node committed."),
     "transactions_recovered": stats.transactions_recovered.load(Relaxed)

@@ -54,7 +54,7 @@ pub fn is_wanted(coordinator: &Coordinator, session: &Session, entry: &Entry, re
 /// What some commands need of their transaction; `None` if they need none.
 fn plan(coordinator: &Coordinator, session: &Session, requests: &[Request], mut keys: Vec<StorageKey>) -> Option<Plan> {
     let (databases, mut index) = (coordinator.databases(), session.database);
-    let (mut has_script, mut reads_store, mut writes_store) = (false, false, false);
+    let (mut has_script, mut needs_majority, mut reads_store, mut writes_store) = (false, false, false, false);
     for Request { arguments } in requests {
         let Found::Command(Entry { command, .. }) = table::find(arguments) else { continue };
         if command.name == "select" {
@@ -63,6 +63,7 @@ fn plan(coordinator: &Coordinator, session: &Session, requests: &[Request], mut 
         let named = command.key_places(arguments).filter_map(|place| arguments.get(place));
         keys.extend(named.map(|key| StorageKey::any(databases.stored(index), key)));
         has_script |= command.runs_script();
+        needs_majority |= command.needs_majority();
         // These commands use the store directly, and would not see a workspace.
         reads_store |= command.looks_around() && command.group != Group::Scripting && command.name != "time";
         writes_store |= command.group == Group::Dynamis || (command.looks_around() && command.is(flag::WRITE));
@@ -72,7 +73,9 @@ fn plan(coordinator: &Coordinator, session: &Session, requests: &[Request], mut 
         (true, true) => return None,
         (true, false) => (Work::CommandsWithScript, Sharing::SameKeys),
         _ if keys.is_empty() => return None,
-        _ => (if reads_store || writes_store { Work::CommandsInPlace } else { Work::Commands }, Sharing::Freely),
+        _ if reads_store || writes_store => (Work::CommandsInPlace, Sharing::Freely),
+        _ if needs_majority && !coordinator.is_single_node() => (Work::CommandsWithScript, Sharing::Freely),
+        _ => (Work::Commands, Sharing::Freely),
     };
     Some(Plan { keys, work, quorums: (session.r, session.w), sharing })
 }
@@ -110,6 +113,11 @@ impl Isolation {
                 self.settle(pending).await;
             }
         }
+    }
+
+    /// Discards the open transaction, if there is one.
+    pub fn abort(&mut self) {
+        self.open = None;
     }
 
     /// Whether there is a commit to wait for.

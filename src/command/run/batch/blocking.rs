@@ -1,0 +1,120 @@
+//! Runs one *attempt* of a blocking command, such as `BLPOP`, and decides whether its client has to wait.
+//!
+//! # Contract
+//! - An attempt starts after all earlier commands have their replies, and ends its batch. If it finds nothing, its
+//!   request is kept for the next batch, which the connection starts when the client's
+//!   [waiter](crate::session::waiters::Waiter) is woken. Permissions and pauses therefore apply to each attempt.
+//! - Only the last attempt is counted in the statistics, and a timeout never interrupts an attempt.
+//! - Popped elements are [logged](crate::coordinator::deliveries) before their transaction commits.
+//! - Inside `EXEC` or a script, a blocking command runs once, like any other.
+
+use super::isolation::Isolation;
+use super::pending_reply::PendingReply;
+use crate::command::collection::blocking::Block;
+use crate::command::table::Entry;
+use crate::command::{Server, failure};
+use crate::coordinator::deliveries::Delivery;
+use crate::domain::key::StorageKey;
+use crate::resp::reply::Reply;
+use crate::resp::scalar::Scalar;
+use crate::session::client::Unblock;
+use crate::session::waiters::lines::Line;
+use crate::session::waiters::{KEYS_MAX, Waiter};
+use crate::session::{Replies, Session};
+use bytes::Bytes;
+
+/// The attempt of a batch.
+#[derive(Debug, Default)]
+pub enum Attempt {
+    /// None has started.
+    #[default]
+    None,
+    /// It is the request at this position.
+    Running(usize, Line),
+    /// The request at this position has to wait.
+    Blocked(usize),
+    /// It has its reply, perhaps with popped elements.
+    Answered(Option<Delivery>),
+}
+
+/// How a request would wait if it started now.
+#[inline]
+pub fn wanted(session: &Session, entry: &Entry, arguments: &[Bytes]) -> Option<Block> {
+    let blocks = entry.command.blocks?;
+    let may_wait = session.transaction.is_none() && !session.is_script;
+    (may_wait && entry.command.takes(arguments.len())).then(|| blocks(arguments)).flatten()
+}
+
+/// The reply to a command whose wait has ended without another attempt.
+pub fn ending(session: &Session) -> Option<Reply> {
+    Some(match session.waiter.as_ref()?.ended? {
+        Unblock::TimedOut => Reply::NullArray,
+        Unblock::WithError => Reply::error("UNBLOCKED client unblocked via CLIENT UNBLOCK"),
+    })
+}
+
+/// Puts the client in line, unless it already is. This must precede the attempt's locks.
+pub fn join(
+    server: &Server,
+    session: &mut Session,
+    (entry, arguments): (&Entry, &[Bytes]),
+    block: Block,
+) -> Result<(), Reply> {
+    let database = server.coordinator.databases().stored(session.database);
+    let places = entry.command.key_places(arguments).take(block.keys);
+    let keys = places.map(|place| StorageKey::any(database, &arguments[place])).collect();
+    session.waiter = match session.waiter.take() {
+        Some(mut waiter) => waiter.await_keys(&server.coordinator, keys).then_some(waiter),
+        None => server.waiters.join(&server.coordinator, keys, block.line, block.timeout),
+    };
+    session.waiter.as_ref().map(Waiter::begin_attempt).ok_or_else(|| {
+        Reply::error(format!(
+            "ERR the clients of this node would be blocked on more than {KEYS_MAX} keys; nothing was changed; \
+             spread the clients over more nodes"
+        ))
+    })
+}
+
+/// Ends the transaction of the attempt at `position`, which has its reply.
+pub async fn finish(
+    server: &Server,
+    session: &mut Session,
+    isolation: &mut Isolation,
+    pending: &mut [PendingReply],
+    (position, line): (usize, Line),
+) -> Attempt {
+    let mut delivery = None;
+    if let Some(popped) = session.waiter.as_ref().and_then(|waiter| waiter.popped.lock().take()) {
+        delivery = Some(server.coordinator.begin_delivery(popped).await);
+    }
+    // An empty result is never sent, so it needs no commit. `XREADGROUP` may have created its consumer, though.
+    if is_null(&pending[position]) && matches!(line, Line::List | Line::SortedSet) {
+        isolation.abort();
+    }
+    isolation.commit(pending).await;
+    isolation.settle(pending).await;
+    let attempt = &mut pending[position];
+    let mut has_failed = false;
+    if let Some(Reply::Error(line)) = &attempt.reply {
+        has_failed = line.starts_with("NOREPLICAS ") || line.starts_with("BUSY ");
+        delivery.take().filter(|_| !failure::is_in_doubt(line)).into_iter().for_each(Delivery::settle);
+    }
+    let client = session.client.share();
+    let waits = |waiter: &mut Waiter| waiter.ended.is_none() && waiter.block(client, has_failed);
+    if !((has_failed || is_null(attempt)) && session.waiter.as_mut().is_some_and(waits)) {
+        session.waiter = None;
+        return Attempt::Answered(delivery);
+    }
+    if attempt.silent && session.replies == Replies::On {
+        session.replies = Replies::SkipNext;
+    }
+    attempt.counted = true;
+    Attempt::Blocked(position)
+}
+
+fn is_null(attempt: &PendingReply) -> bool {
+    match &attempt.reply {
+        Some(Reply::Encoded(reply)) => Scalar::decode(reply) == Some(Scalar::Null),
+        reply => matches!(reply, Some(Reply::Null | Reply::NullArray)),
+    }
+}

@@ -1,0 +1,152 @@
+//! The journal of elements that a blocking pop has removed but not yet sent to its client.
+//!
+//! A job must not be lost because its worker's node fails between the commit and the reply. That node therefore logs
+//! the elements before the commit, and puts them back unless it has written them to the socket.
+//!
+//! # Contract
+//! - Elements are put back if the client has gone, if the commit is in doubt, or if the node restarts. In the last two
+//!   cases they may still be in their key or at their client, so they can be delivered twice.
+//! - They go back to the end from which they came, by a plain write that is repeated until it succeeds.
+//!
+//! # Format
+//! The `Meta` keyspace holds a [`Popped`], encoded with postcard, under `delivery/`, a random number for each start of
+//! the process, and a counter (both big-endian).
+
+use super::Coordinator;
+use super::request::acks::AckLog;
+use crate::domain::collection::Write;
+use crate::domain::key::StorageKey;
+use crate::dynamo::message::operation::{Edit, Failure, Operation, Outcome, Work};
+use crate::dynamo::message::transaction::{decode, encode};
+use crate::runtime::env::{random_u64, spawn};
+use crate::storage::commit::batch::Batch;
+use crate::storage::engine::Keyspace;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::ops::ControlFlow;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::{sleep, timeout};
+
+const PREFIX: &[u8] = b"delivery/";
+
+/// The pause after a failure to put elements back.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The elements that a pop has removed.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Popped {
+    /// Their key.
+    pub key: StorageKey,
+    /// The write that puts them back.
+    pub undo: Write,
+}
+
+/// The state of a node's journal.
+#[derive(Default)]
+pub struct Deliveries {
+    /// The start of the names of this process's entries.
+    prefix: OnceLock<Vec<u8>>,
+    count: AtomicU64,
+    is_restored: AtomicBool,
+    /// The number of pops that were undone.
+    pub put_back: AtomicU64,
+}
+
+impl Deliveries {
+    fn prefix(&self) -> &[u8] {
+        self.prefix.get_or_init(|| [PREFIX, &random_u64().to_be_bytes()].concat())
+    }
+}
+
+/// An entry of the journal. Dropping it puts its elements back.
+pub struct Delivery {
+    coordinator: Arc<Coordinator>,
+    name: Bytes,
+    popped: Option<Popped>,
+}
+
+impl Delivery {
+    /// Deletes the entry, because the client has the elements or the pop has certainly changed nothing.
+    pub fn settle(mut self) {
+        self.popped = None;
+        self.coordinator.forget_delivery(self.name.clone());
+    }
+}
+
+impl Drop for Delivery {
+    fn drop(&mut self) {
+        if let Some(popped) = self.popped.take() {
+            spawn(self.coordinator.clone().put_back(self.name.clone(), popped));
+        }
+    }
+}
+
+impl std::fmt::Debug for Delivery {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.popped.fmt(formatter)
+    }
+}
+
+impl Coordinator {
+    /// Logs a pop that is about to commit. If the disk refuses that, the pop goes ahead, because it may free space.
+    pub async fn begin_delivery(self: &Arc<Self>, popped: Popped) -> Delivery {
+        let number = self.deliveries.count.fetch_add(1, Relaxed);
+        let name = Bytes::from([self.deliveries.prefix(), &number.to_be_bytes()].concat());
+        let (mut batch, (report, logged)) = (Batch::new(), oneshot::channel());
+        self.replica.store().put_meta(&mut batch, Keyspace::Meta, name.clone(), Some(encode(&popped).into()));
+        self.replica.submit(batch, false, move |_| _ = report.send(()));
+        // On a single node, the commit follows in the same log.
+        if !self.is_single_node() {
+            let _ = timeout(self.request_timeout(), logged).await;
+        }
+        Delivery { coordinator: self.clone(), name, popped: Some(popped) }
+    }
+
+    fn forget_delivery(&self, name: Bytes) {
+        let mut batch = Batch::new();
+        self.replica.store().put_meta(&mut batch, Keyspace::Meta, name, None);
+        self.replica.submit(batch, false, drop);
+    }
+
+    async fn put_back(self: Arc<Self>, name: Bytes, Popped { key, undo }: Popped) {
+        let kind = Edit::kind(Work::Write { writes: vec![undo], expiry: None, if_absent: false });
+        let operation = Operation { key, kind, r: None, w: None, is_for_write: false };
+        loop {
+            match self.run(vec![operation.clone()], &AckLog::default()).await.pop() {
+                Some(Outcome::Edited(_)) => break,
+                Some(Outcome::Failed(Failure::WrongType)) => {
+                    tracing::warn!(
+                        "dropped the elements of an undelivered pop, because their key now has another type"
+                    );
+                    break;
+                }
+                _ => sleep(RETRY_INTERVAL).await,
+            }
+        }
+        self.deliveries.put_back.fetch_add(1, Relaxed);
+        self.forget_delivery(name);
+    }
+
+    /// Puts back the elements that earlier processes of this node have not delivered.
+    pub(super) fn restore_deliveries(self: &Arc<Self>) {
+        if self.deliveries.is_restored.swap(true, Relaxed) {
+            return;
+        }
+        let scanned = self.replica.store().scan(Keyspace::Meta, PREFIX, None, &mut |name, entry| {
+            if !name.starts_with(PREFIX) {
+                return ControlFlow::Break(());
+            }
+            if let Some(popped) = decode(entry).filter(|_| !name.starts_with(self.deliveries.prefix())) {
+                spawn(self.clone().put_back(Bytes::copy_from_slice(name), popped));
+            }
+            ControlFlow::Continue(())
+        });
+        if let Err(error) = scanned {
+            tracing::warn!(%error, "could not read the journal of undelivered pops; check this node's disk and restart it");
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! The clients of this node that are blocked on keys, in commands such as `BLPOP`.
+//!
+//! A blocked client holds no lock. It repeats its command whenever it is woken, so a spurious wake-up costs only time.
+//!
+//! # Contract
+//! - A client joins its [lines] before its first attempt, and the front of each line is woken once this node's
+//!   [interest](crate::coordinator::interest) in the key is registered. No change can fall between the two.
+//! - Every [`SWEEP_INTERVAL`], all awaited keys are probed, and those that exist wake a client. This covers lost
+//!   messages, and a client at the front that is paused or does not read its replies.
+
+pub mod lines;
+
+use super::client::{Client, Unblock, Unblockable};
+use crate::coordinator::Coordinator;
+use crate::coordinator::deliveries::Popped;
+use crate::coordinator::request::acks::AckLog;
+use crate::domain::key::StorageKey;
+use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
+use crate::runtime::env::spawn;
+use lines::{Line, Lines};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// The most keys on which the clients of one node may be blocked.
+pub const KEYS_MAX: usize = 100_000;
+
+/// How often awaited keys are probed, and keys without clients are dropped.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The most keys that are probed in one batch.
+const PROBES_MAX: usize = 1000;
+
+/// How long a blocked client keeps trying while its keys are unavailable.
+const UNAVAILABLE_MAX: Duration = Duration::from_secs(5);
+
+/// The pause between those attempts.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The blocked clients of a node.
+#[derive(Default)]
+pub struct Waiters {
+    state: Mutex<State>,
+    blocked: AtomicU64,
+}
+
+#[derive(Default)]
+struct State {
+    keys: BTreeMap<StorageKey, Awaited>,
+    next_ticket: u64,
+    is_sweeping: bool,
+}
+
+/// A key stays awaited until the next sweep, so a worker that blocks again does not register it again.
+struct Awaited {
+    lines: Lines<Arc<Signal>>,
+    /// Holds the interest in the key.
+    listener: JoinHandle<()>,
+}
+
+#[derive(Default)]
+struct Signal {
+    is_set: AtomicBool,
+    notify: Notify,
+}
+
+impl Signal {
+    fn set(&self) {
+        self.is_set.store(true, SeqCst);
+        self.notify.notify_one();
+    }
+}
+
+/// One blocking command, from before its first attempt to its reply.
+pub struct Waiter {
+    waiters: Arc<Waiters>,
+    keys: Vec<StorageKey>,
+    line: Line,
+    ticket: u64,
+    signal: Arc<Signal>,
+    deadline: Option<Instant>,
+    /// When its attempts began to fail, and when the next one is due.
+    failing: Option<(Instant, Instant)>,
+    /// Set from the first attempt that found nothing.
+    blocked: Option<Unblockable>,
+    /// Set once it is to reply without another attempt.
+    pub ended: Option<Unblock>,
+    /// The elements that its current attempt has removed.
+    pub popped: Arc<Mutex<Option<Popped>>>,
+}
+
+impl Waiters {
+    /// The number of clients that have found nothing and are waiting.
+    pub fn blocked(&self) -> u64 {
+        self.blocked.load(Relaxed)
+    }
+
+    /// The number of keys on which clients are waiting.
+    pub fn keys(&self) -> usize {
+        self.state.lock().keys.values().filter(|awaited| !awaited.lines.is_empty()).count()
+    }
+
+    /// Puts a client in line. Returns `None` if that would exceed [`KEYS_MAX`].
+    pub fn join(
+        self: &Arc<Self>,
+        coordinator: &Arc<Coordinator>,
+        keys: Vec<StorageKey>,
+        line: Line,
+        timeout: Option<Duration>,
+    ) -> Option<Waiter> {
+        let mut waiter = Waiter {
+            waiters: self.clone(),
+            keys: Vec::new(),
+            line,
+            ticket: 0,
+            signal: Arc::default(),
+            deadline: timeout.and_then(|timeout| Instant::now().checked_add(timeout)),
+            failing: None,
+            blocked: None,
+            ended: None,
+            popped: Arc::default(),
+        };
+        waiter.await_keys(coordinator, keys).then_some(waiter)
+    }
+
+    fn wake(&self, key: &StorageKey, is_eligible: impl Fn(&Arc<Signal>) -> bool + Copy) {
+        if let Some(awaited) = self.state.lock().keys.get(key) {
+            awaited.lines.due(is_eligible).for_each(|signal| signal.set());
+        }
+    }
+
+    async fn listen(self: Arc<Self>, coordinator: Arc<Coordinator>, key: StorageKey) {
+        let changed = Arc::new(Notify::new());
+        let interest = coordinator.register_interest(key.clone(), changed.clone());
+        interest.registered().await;
+        loop {
+            self.wake(&key, |_| true);
+            changed.notified().await;
+        }
+    }
+
+    /// Runs until no key is awaited.
+    async fn sweep(self: Arc<Self>, coordinator: Arc<Coordinator>) {
+        loop {
+            sleep(SWEEP_INTERVAL).await;
+            let keys: Vec<StorageKey> = {
+                let mut state = self.state.lock();
+                let unused = state.keys.extract_if(.., |_, awaited| awaited.lines.is_empty());
+                unused.for_each(|(_, awaited)| awaited.listener.abort());
+                state.is_sweeping = !state.keys.is_empty();
+                state.keys.keys().cloned().collect()
+            };
+            if keys.is_empty() {
+                return;
+            }
+            let probe = |key: &StorageKey| Operation {
+                key: key.clone(),
+                kind: OperationKind::Probe,
+                r: None,
+                w: None,
+                is_for_write: false,
+            };
+            for keys in keys.chunks(PROBES_MAX) {
+                let outcomes = coordinator.run(keys.iter().map(probe).collect(), &AckLog::default()).await;
+                let now_ms = coordinator.now_ms();
+                for (key, outcome) in keys.iter().zip(outcomes) {
+                    if !matches!(outcome, Outcome::GotMetadata(found) if found.live(now_ms).next().is_none()) {
+                        self.wake(key, |signal| !signal.is_set.load(SeqCst));
+                    }
+                }
+            }
+        }
+    }
+}
+
+impl Waiter {
+    /// Waits on these keys from now on; they differ from the earlier ones after `SWAPDB`. Returns false if that would
+    /// exceed [`KEYS_MAX`].
+    pub fn await_keys(&mut self, coordinator: &Arc<Coordinator>, keys: Vec<StorageKey>) -> bool {
+        if keys == self.keys {
+            return true;
+        }
+        let waiters = self.waiters.clone();
+        let state = &mut *waiters.state.lock();
+        if self.keys.is_empty() {
+            (self.ticket, state.next_ticket) = (state.next_ticket, state.next_ticket + 1);
+        }
+        self.leave(state, true);
+        if state.keys.len() + keys.iter().filter(|key| !state.keys.contains_key(key)).count() > KEYS_MAX {
+            return false;
+        }
+        for key in &keys {
+            let awaited = state.keys.entry(key.clone()).or_insert_with(|| Awaited {
+                lines: Lines::default(),
+                listener: spawn(waiters.clone().listen(coordinator.clone(), key.clone())),
+            });
+            awaited.lines.join(&self.line, self.ticket, self.signal.clone());
+        }
+        if !std::mem::replace(&mut state.is_sweeping, true) {
+            spawn(waiters.clone().sweep(coordinator.clone()));
+        }
+        self.keys = keys;
+        true
+    }
+
+    fn leave(&mut self, state: &mut State, wakes_next: bool) {
+        for key in self.keys.drain(..) {
+            let next = state.keys.get_mut(&key).and_then(|awaited| awaited.lines.leave(&self.line, self.ticket));
+            next.into_iter().filter(|_| wakes_next).for_each(|signal| signal.set());
+        }
+    }
+
+    /// Whether an earlier attempt has found nothing.
+    pub fn has_blocked(&self) -> bool {
+        self.blocked.is_some()
+    }
+
+    /// Starts an attempt, which sees every change that has woken the client so far.
+    pub fn begin_attempt(&self) {
+        self.signal.is_set.store(false, SeqCst);
+    }
+
+    /// Records an attempt that found nothing or, with `has_failed`, could not run. Returns false if the client is to
+    /// get that failure now.
+    pub fn block(&mut self, client: Arc<Client>, has_failed: bool) -> bool {
+        let now = Instant::now();
+        let since = self.failing.map_or(now, |(since, _)| since);
+        self.failing = has_failed.then_some((since, now + RETRY_INTERVAL));
+        if has_failed && (now - since >= UNAVAILABLE_MAX || self.deadline.is_some_and(|deadline| deadline <= now)) {
+            return false;
+        }
+        if self.blocked.is_none() {
+            self.waiters.blocked.fetch_add(1, Relaxed);
+            self.blocked = Some(client.unblockable());
+        }
+        true
+    }
+
+    /// Waits until the command is to run again, either for another attempt or because it has [ended](Waiter::ended).
+    pub async fn woken(&mut self) {
+        let Some(blocked) = &self.blocked else { return };
+        let signalled = async {
+            while !self.signal.is_set.load(SeqCst) {
+                self.signal.notify.notified().await;
+            }
+        };
+        let alarm = self.failing.map(|(_, retry)| retry).or(self.deadline);
+        self.ended = tokio::select! {
+            biased;
+            how = blocked.ended() => Some(how),
+            // Before the signal, so that constant changes cannot postpone the timeout.
+            () = sleep_until(alarm.unwrap_or_else(Instant::now)), if alarm.is_some() => {
+                self.failing.is_none().then_some(Unblock::TimedOut)
+            }
+            () = signalled => None,
+        };
+    }
+}
+
+impl Drop for Waiter {
+    fn drop(&mut self) {
+        self.waiters.blocked.fetch_sub(u64::from(self.has_blocked()), Relaxed);
+        let waiters = self.waiters.clone();
+        let state = &mut *waiters.state.lock();
+        // After a timeout, there is nothing for the next client either, unless a change has arrived meanwhile.
+        self.leave(state, self.ended.is_none() || self.failing.is_some() || self.signal.is_set.load(SeqCst));
+    }
+}

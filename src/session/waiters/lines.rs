@@ -1,0 +1,76 @@
+//! The order in which the blocked clients of one key are woken.
+//!
+//! Clients that compete for the same elements form a *line*, and only the oldest in each line is woken. It wakes the
+//! next one when it leaves, so one push costs one attempt however many clients wait.
+
+use bytes::Bytes;
+use std::collections::BTreeMap;
+
+/// The line in which a blocked client waits.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Line {
+    /// It pops from a list.
+    List,
+    /// It pops from a sorted set.
+    SortedSet,
+    /// It reads a stream for this consumer group.
+    Group(Bytes),
+    /// It reads a stream and takes nothing away, so all clients in this line are woken together.
+    Readers,
+}
+
+/// The lines of one key. Tickets increase with the time of arrival.
+pub struct Lines<T>(BTreeMap<Line, BTreeMap<u64, T>>);
+
+impl<T> Default for Lines<T> {
+    fn default() -> Self {
+        Lines(BTreeMap::new())
+    }
+}
+
+impl<T> Lines<T> {
+    /// Whether no client waits.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Adds a client.
+    pub fn join(&mut self, line: &Line, ticket: u64, client: T) {
+        self.0.entry(line.clone()).or_default().insert(ticket, client);
+    }
+
+    /// Removes a client. Returns the one that takes its place at the front, if the line's clients compete.
+    pub fn leave(&mut self, line: &Line, ticket: u64) -> Option<&T> {
+        let clients = self.0.get_mut(line)?;
+        clients.remove(&ticket);
+        if clients.is_empty() {
+            self.0.remove(line);
+        }
+        self.0.get(line).filter(|_| *line != Line::Readers)?.values().next()
+    }
+
+    /// The clients to wake after a change, among those that `is_eligible` accepts.
+    pub fn due(&self, is_eligible: impl Fn(&T) -> bool + Copy) -> impl Iterator<Item = &T> {
+        self.0.iter().flat_map(move |(line, clients)| {
+            let count = if *line == Line::Readers { usize::MAX } else { 1 };
+            clients.values().filter(move |client| is_eligible(client)).take(count)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_of_each_line_and_all_readers_are_woken() {
+        let (mut lines, group) = (Lines::default(), Line::Group(Bytes::from("g")));
+        let arrivals = [(5, &Line::List), (2, &Line::List), (3, &Line::Readers), (4, &Line::Readers), (6, &group)];
+        arrivals.into_iter().for_each(|(ticket, line)| lines.join(line, ticket, ticket));
+        assert_eq!(lines.due(|_| true).copied().collect::<Vec<_>>(), [2, 6, 3, 4]);
+        assert_eq!(lines.due(|ticket| *ticket != 2).next(), Some(&5));
+        let successors = arrivals.into_iter().rev().map(|(ticket, line)| lines.leave(line, ticket).copied());
+        assert_eq!(successors.collect::<Vec<_>>(), [None, None, None, Some(5), None]);
+        assert!(lines.is_empty());
+    }
+}
