@@ -25,6 +25,7 @@ pub mod deliveries;
 pub mod peer_service;
 pub mod expiry_events;
 pub mod explain;
+pub mod fsync;
 pub mod interest;
 pub mod pubsub;
 pub mod scan;

@@ -2,6 +2,7 @@
 
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::Connection;
+use crate::harness::wait;
 
 fn expect(connection: &mut Connection, rows: &[(&str, &str)]) {
     for (request, reply) in rows {
@@ -50,4 +51,49 @@ fn denials_are_numbered_in_the_log_and_counted_in_info() {
     assert_eq!(counts(), "auth:1 cmd:1 key:2 channel:0");
     admin.done("CONFIG RESETSTAT");
     assert_eq!(counts(), "auth:0 cmd:0 key:0 channel:0");
+}
+
+#[test]
+fn a_rank_comes_with_its_score_in_small_and_large_sorted_sets() {
+    let cluster = Cluster::single(&[]);
+    let mut connection = cluster.connect(0);
+    let members: String = (0..2000).map(|number| format!(" {number}.5 m{number}")).collect();
+    connection.done(&format!("ZADD large{members}"));
+    expect(
+        &mut connection,
+        &[
+            ("ZADD small 1 a 2.5 b", ":2"),
+            ("ZRANK small b withscore", r#"[:1, "2.5"]"#),
+            ("ZRANK large m1500 WITHSCORE", r#"[:1500, "1500.5"]"#),
+            ("ZREVRANK large m1500 WITHSCORE", r#"[:499, "1500.5"]"#),
+            ("ZRANK large none WITHSCORE", "nil"),
+            ("ZRANK small b WITHSCORES", "-ERR syntax error"),
+            ("ZREVRANK small b WITHSCORE x", "-ERR wrong number of arguments for 'zrevrank' command"),
+        ],
+    );
+}
+
+#[test]
+fn waitaof_counts_only_the_nodes_that_have_fsynced() {
+    let mut cluster = Cluster::start(3, &[("appendfsync", "no")]);
+    let mut connection = cluster.connect(0);
+    expect(
+        &mut connection,
+        &[
+            ("WAITAOF 2 0 0", "-ERR value is out of range, value must between 0 and 1"),
+            ("WAITAOF 1 -1 0", "-ERR value is out of range, must be positive"),
+            ("SET a 1", "+OK"),
+            ("WAITAOF 1 2 0", "[:1, :2]"),
+            ("SET a 2", "+OK"),
+            ("WAIT 2 0", ":2"),
+        ],
+    );
+    // The third node has acknowledged the write, but cannot confirm an fsync.
+    cluster.nodes[2].kill9();
+    expect(&mut connection, &[("WAITAOF 1 1 0", "[:1, :1]")]);
+    assert!(connection.done("WAITAOF 1 2 50").items()[1].integer() < 2);
+    wait::until("the dead node no longer lowers the count", 20, || {
+        connection.done("SET a 3");
+        connection.done("WAITAOF 1 1 50").to_string() == "[:1, :1]"
+    });
 }

@@ -162,6 +162,17 @@ fn crash(cluster: &mut Cluster, at: usize, disk: &BadDisk, gone: Gone) -> u64 {
     lost
 }
 
+#[test]
+fn a_write_survives_a_power_failure_after_waitaof() {
+    let Some(disk) = BadDisk::new() else { return };
+    let mut cluster = alone_on(&disk, "no");
+    let mut connection = cluster.connect(0);
+    connection.done("SET key kept");
+    assert_eq!(connection.done("WAITAOF 1 0 0").to_string(), "[:1, :0]");
+    crash(&mut cluster, 0, &disk, Gone::Unsynced);
+    assert_eq!(cluster.connect(0).run("GET key").text(), "kept");
+}
+
 /// What a failed fsync was to bring to disk is never there, however often the next ones succeed. Once the node takes writes
 /// again it has written all that anew: neither a crash nor a power cut finds anything missing that it called durable.
 #[test]

@@ -68,6 +68,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("pexpireat", expiry::pexpireat),
     ("persist", expiry::persist),
     ("wait", connection::wait::wait),
+    ("waitaof", connection::wait::waitaof),
     // blocking
     ("blpop", blocking_pops::pop),
     ("brpop", blocking_pops::pop),

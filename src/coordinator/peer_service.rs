@@ -108,6 +108,7 @@ fn not_yet(body: &Bytes, answer: Responder) {
         Some(RequestKind::Probe | RequestKind::Transaction | RequestKind::Script | RequestKind::Interest) => {
             answer.send(Vec::new())
         }
+        Some(RequestKind::Fsync) => answer.send(Vec::new()),
         Some(RequestKind::Count | RequestKind::Keys | RequestKind::Reconcile | RequestKind::Rebuild) => {
             answer.send(Vec::new())
         }
@@ -275,6 +276,10 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
                     answer.send(Vec::new());
                 }
             });
+            Ok(())
+        }
+        Some(RequestKind::Fsync) => {
+            spawn(async move { answer.send(vec![u8::from(coordinator.stability.fsync_now().await)]) });
             Ok(())
         }
         Some(RequestKind::Publish) => Published::read(&rest).map(|published| {

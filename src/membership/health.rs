@@ -42,6 +42,8 @@ pub struct Health {
     left_incarnation: AtomicU64,
     /// When the link came up last, in Unix milliseconds.
     link_since_ms: AtomicU64,
+    /// When the link last went down, in Unix milliseconds.
+    link_lost_ms: AtomicU64,
     late_in_a_row: AtomicU32,
     pinging: AtomicBool,
     /// How often the member was found unreachable: by the failure detector, and for not answering in time.
@@ -66,6 +68,7 @@ impl Default for Health {
             suspected: AtomicBool::new(false),
             left_incarnation: AtomicU64::new(0),
             link_since_ms: AtomicU64::new(0),
+            link_lost_ms: AtomicU64::new(0),
             late_in_a_row: AtomicU32::new(0),
             pinging: AtomicBool::new(false),
             downs: AtomicU64::new(0),
@@ -102,6 +105,11 @@ impl Health {
     /// When the link came up last, in Unix milliseconds.
     pub fn link_since_ms(&self) -> u64 {
         self.link_since_ms.load(Ordering::Relaxed)
+    }
+
+    /// Whether the link has been down without interruption since this Unix millisecond.
+    pub fn is_link_down_since(&self, ms: u64) -> bool {
+        !self.is_link_up() && self.link_lost_ms.load(Ordering::Relaxed) <= ms
     }
 
     /// Whether it makes sense to send the member anything.
@@ -190,6 +198,8 @@ impl Health {
         self.late_in_a_row.store(0, Ordering::Relaxed);
         if up {
             self.link_since_ms.store(now_ms, Ordering::Relaxed);
+        } else if self.is_link_up() {
+            self.link_lost_ms.store(now_ms, Ordering::Relaxed);
         }
         self.link_up.store(up, Ordering::Relaxed);
     }

@@ -119,6 +119,12 @@ impl StabilityDriver {
         self.peers.inbound.count(from) == 1 && self.confirms(from).await
     }
 
+    /// Fsyncs everything that this node has taken in. Returns false if that fails, or if the node has lost writes.
+    pub async fn fsync_now(&self) -> bool {
+        commit_nothing(&self.replica, true).await.is_some_and(|committed| committed.durable)
+            && !self.replica.is_rebuilding()
+    }
+
     async fn confirms(&self, from: NodeId) -> bool {
         let earlier = self.earlier_than(from);
         let ended = async {

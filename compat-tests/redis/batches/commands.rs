@@ -311,6 +311,7 @@ const ROWS: &[Row] = &[
     row("expireat", &["EXPIREAT $key $unix", "EXPIREAT $key $unix NX", "EXPIREAT $key 1"]),
     row("pexpireat", &["PEXPIREAT $key $unixms", "PEXPIREAT $key $unixms GT"]),
     row("persist", &["PERSIST $key"]),
+    row("waitaof", &["WAITAOF 0 0 0"]).told(Told::Type).not_redis("Redis 7.0 lacks it"),
     row("wait", &["WAIT 0 0"]).told(Told::Type),
     // All keys.
     row("scan", &["SCAN 0 COUNT 1000", "SCAN 0 COUNT 1000 MATCH $pattern", "SCAN 0 COUNT 1000 TYPE string"])

@@ -19,6 +19,7 @@ const OURS: &[(&str, &str)] = &[
     ("dyn.*", "siblings, contexts and quorums"),
     ("client|setinfo", "Redis 7.2 has it, and libraries send it"),
     ("client|no-touch", "Redis 7.2 has it"),
+    ("waitaof", "Redis 7.2 has it"),
     ("cluster|myshardid", "Redis 7.2 has it"),
 ];
 
@@ -41,6 +42,10 @@ const DIFFERENT: &[(&str, &str, &str)] = &[
     ("eval_ro", "keys", "there is no note"),
     ("fcall", "keys", "there is no note"),
     ("fcall_ro", "keys", "there is no note"),
+    ("zrank", "arguments", "Redis 7.2 has WITHSCORE"),
+    ("zrank", "arity", "Redis 7.2 has WITHSCORE"),
+    ("zrevrank", "arguments", "Redis 7.2 has WITHSCORE"),
+    ("zrevrank", "arity", "Redis 7.2 has WITHSCORE"),
     ("pfcount", "keys", "it writes nothing"),
 ];
 

@@ -10,6 +10,7 @@ use super::held::{members, number, remove, scan};
 use super::names::Lookup;
 use super::scored::Scored;
 use super::{Call, Effect};
+use crate::command::arguments::{is, syntax_error, wrong_number_of_arguments};
 use crate::domain::collection::{Held, Kind, Member};
 use crate::resp::encode::double;
 use crate::resp::reply::Reply;
@@ -67,22 +68,29 @@ fn told(found: Option<&Member>) -> Reply {
     found.map_or(Reply::Null, |member| Reply::Double(Scored::of(member).score))
 }
 
-/// `ZRANK key member`: how many members stand before it, or nil.
+/// `ZRANK key member [WITHSCORE]`: how many members stand before it, or nil.
 pub fn zrank(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     rank(call, keys, Ordering::Less)
 }
 
-/// `ZREVRANK key member`: how many members stand behind it, or nil.
+/// `ZREVRANK key member [WITHSCORE]`: how many members stand behind it, or nil.
 pub fn zrevrank(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     rank(call, keys, Ordering::Greater)
 }
 
 fn rank(call: &Call<'_>, keys: &[Held], side: Ordering) -> Result<Effect, Reply> {
+    let with_score = match &call.arguments[3..] {
+        [] => false,
+        [option] if is(option, "WITHSCORE") => true,
+        [_] => return Err(syntax_error()),
+        _ => return Err(wrong_number_of_arguments(if side == Ordering::Less { "zrank" } else { "zrevrank" })),
+    };
     let members = members(keys, 0, SORTED_SET)?;
     let Some(found) = Lookup::new(members, 1).get(&call.arguments[2]).map(Scored::of) else {
-        return Effect::reply(Reply::Null);
+        return Effect::reply(if with_score { Reply::NullArray } else { Reply::Null });
     };
-    Effect::reply(number(members.iter().filter(|member| Scored::of(member).order(&found) == side).count()))
+    let rank = number(members.iter().filter(|member| Scored::of(member).order(&found) == side).count());
+    Effect::reply(if with_score { Reply::Array(vec![rank, Reply::Double(found.score)]) } else { rank })
 }
 
 /// `ZSCAN key cursor [MATCH pattern] [COUNT count]`

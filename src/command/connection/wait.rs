@@ -1,15 +1,22 @@
-//! `WAIT`: counts the other replicas that have acknowledged this connection's writes.
+//! `WAIT` and `WAITAOF`: count the replicas that have acknowledged or fsynced this connection's writes.
 //!
-//! Contract: inside `EXEC` it returns the current count without blocking. `CLIENT UNBLOCK` ends it either as a timeout
+//! Contract: inside `EXEC` they return the current count without blocking. `CLIENT UNBLOCK` ends them either as a timeout
 //! or with an error.
 
 use crate::command::arguments::{integer, parse_integer};
 use crate::command::step::Step;
-use crate::command::{CommandContext, done};
+use crate::command::{CommandContext, done, failure};
+use crate::dynamo::message::operation::Failure;
 use crate::resp::reply::Reply;
 use crate::session::client::Unblock;
 use bytes::Bytes;
 use std::time::Duration;
+use tokio::time::{Instant, sleep_until};
+
+/// How often `WAITAOF` asks the nodes again while too few of them have fsynced.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+const UNBLOCKED: &str = "UNBLOCKED client unblocked via CLIENT UNBLOCK";
 
 /// `WAIT numreplicas timeout`: the timeout is in milliseconds; 0: for ever.
 pub fn wait(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
@@ -18,9 +25,7 @@ pub fn wait(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         Err(reply) => return done(reply),
     };
     let acks = context.session.acks.clone();
-    let view = context.server.coordinator.view();
-    let copies = view.policies[usize::from(context.session.stored())].n;
-    let others = usize::from(copies).min(view.nodes.len()).saturating_sub(1);
+    let others = copies(context).saturating_sub(1);
     let known = |acknowledged: usize| Reply::Integer(i64::try_from(acknowledged).unwrap_or(i64::MAX));
     if !context.may_wait {
         return Step::Wait(Box::pin(async move { known(acks.wait(replicas, Some(Duration::ZERO), others).await) }));
@@ -36,9 +41,59 @@ pub fn wait(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         };
         match unblocked {
             Unblock::TimedOut => known(acks.wait(replicas, Some(Duration::ZERO), others).await),
-            Unblock::WithError => Reply::error("UNBLOCKED client unblocked via CLIENT UNBLOCK"),
+            Unblock::WithError => Reply::error(UNBLOCKED),
         }
     }))
+}
+
+/// `WAITAOF numlocal numreplicas timeout`. The first fsynced copy counts as the local one, wherever it is.
+pub fn waitaof(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let read = match (integer(&arguments[1]), integer(&arguments[2])) {
+        (Err(reply), _) | (_, Err(reply)) => Err(reply),
+        (Ok(..0 | 2..), _) => Err(Reply::error("ERR value is out of range, value must between 0 and 1")),
+        (_, Ok(..0)) => Err(Reply::error("ERR value is out of range, must be positive")),
+        (Ok(local), _) => read(&arguments[2], &arguments[3])
+            .map(|(replicas, timeout)| (if replicas > 0 { replicas + 1 } else { local as usize }, timeout)),
+    };
+    let (wanted, timeout) = match read {
+        Ok(read) => read,
+        Err(reply) => return done(reply),
+    };
+    let view = context.server.coordinator.view();
+    if let Some(node) = view.nodes.iter().find(|node| node.link.as_ref().is_some_and(|link| link.is_outdated())) {
+        return done(failure::reply(Failure::OutdatedNode(node.address())));
+    }
+    let (server, client, acks) = (context.server.clone(), context.session.client.share(), context.session.acks.clone());
+    let (all, timeout) = (copies(context), if context.may_wait { timeout } else { Some(Duration::ZERO) });
+    Step::Wait(Box::pin(async move {
+        let (_waiting, _blocked) = (server.stats.wait(), client.block());
+        let (deadline, mut fsynced) = (timeout.and_then(|timeout| Instant::now().checked_add(timeout)), 0);
+        let fsyncing = async {
+            loop {
+                let retry = deadline.into_iter().fold(Instant::now() + RETRY_INTERVAL, Instant::min);
+                let patience = retry.saturating_duration_since(Instant::now());
+                fsynced = server.coordinator.fsync_writes(&acks, wanted, patience, all).await;
+                if fsynced >= wanted || deadline.is_some_and(|deadline| deadline <= Instant::now()) {
+                    return;
+                }
+                sleep_until(retry).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = fsyncing => {}
+            how = client.unblocked() => if matches!(how, Unblock::WithError) {
+                return Reply::error(UNBLOCKED);
+            }
+        }
+        Reply::Array(vec![Reply::Integer((fsynced > 0).into()), Reply::Integer(fsynced.saturating_sub(1) as i64)])
+    }))
+}
+
+/// The number of copies that a key of the connection's database has.
+fn copies(context: &CommandContext) -> usize {
+    let view = context.server.coordinator.view();
+    usize::from(view.policies[usize::from(context.session.stored())].n).min(view.nodes.len())
 }
 
 /// How many replicas, and how long; a negative number of replicas is none.

@@ -4,8 +4,8 @@ use crate::command::table::Entry;
 use crate::coordinator::request::waits::Waits;
 use bytes::Bytes;
 
-/// The command whose time is what its client asked for.
-const PATIENT: &str = "wait";
+/// The commands whose time is what their client asked for.
+const PATIENT: [&str; 2] = ["wait", "waitaof"];
 
 /// A command that ran.
 #[derive(Clone, Copy, Debug)]
@@ -25,6 +25,6 @@ pub struct Executed<'a> {
 impl Executed<'_> {
     /// How long it took by itself: waiting that its client asked for does not count.
     pub(super) fn slow_us(&self) -> u64 {
-        if *self.entry.name == *PATIENT { 0 } else { self.took_us }
+        if PATIENT.contains(&&*self.entry.name) { 0 } else { self.took_us }
     }
 }

@@ -83,6 +83,12 @@ fn evaluate_command(request: &Request, selection: &Selection, now_ms: u64) -> Re
     let mut effect = evaluate(&call, std::slice::from_ref(&selection.held))?;
     match (&mut effect.reply, selection.rest) {
         (Reply::Integer(count), Rest::Count(omitted)) if entry.command.counts_omitted => *count += omitted as i64,
+        // `ZRANK … WITHSCORE`
+        (Reply::Array(parts), Rest::Count(omitted)) if entry.command.counts_omitted => {
+            if let [Reply::Integer(rank), Reply::Double(_)] = &mut parts[..] {
+                *rank += omitted as i64;
+            }
+        }
         (Reply::Array(parts), Rest::Cursor(next)) => {
             parts.iter_mut().take(1).for_each(|cursor| *cursor = Reply::text(next.to_string()));
         }

@@ -86,4 +86,10 @@ pub(super) const COMMANDS: &[Command] = &[
             "Waits until the given number of other replicas have acknowledged all writes of this connection.",
         )
         .takes_arguments(&[integer("numreplicas"), integer("timeout")]),
+    command("waitaof", 4, NOSCRIPT, Group::Generic)
+        .categories(&["connection"])
+        .tips(&["request_policy:all_shards", "response_policy:agg_min"])
+        .costs("O(N) in the number of nodes, each of which fsyncs its log")
+        .help("7.2.0", "Waits until the given number of replicas have fsynced all writes of this connection.")
+        .takes_arguments(&[integer("numlocal"), integer("numreplicas"), integer("timeout")]),
 ];

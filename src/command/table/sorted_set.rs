@@ -70,22 +70,22 @@ pub(super) const COMMANDS: &[Command] = &[
         .costs(cost::EACH)
         .help("6.2.0", "Returns the scores of several members.")
         .takes_arguments(&[KEY, string("member").multiple()]),
-    command("zrank", 3, READONLY | FAST, Group::SortedSet)
+    command("zrank", -3, READONLY | FAST, Group::SortedSet)
         .evaluates(sorted_set::zrank)
         .needs(needs::rank)
         .counts_omitted()
         .one_key(&["RO", "access"])
         .costs(cost::RANK)
         .help("2.0.0", "Returns the rank of a member, by ascending score.")
-        .takes_arguments(&[KEY, string("member")]),
-    command("zrevrank", 3, READONLY | FAST, Group::SortedSet)
+        .takes_arguments(&[KEY, string("member"), token("withscore", "WITHSCORE").optional()]),
+    command("zrevrank", -3, READONLY | FAST, Group::SortedSet)
         .evaluates(sorted_set::zrevrank)
         .needs(needs::reverse_rank)
         .counts_omitted()
         .one_key(&["RO", "access"])
         .costs(cost::RANK)
         .help("2.0.0", "Returns the rank of a member, by descending score.")
-        .takes_arguments(&[KEY, string("member")]),
+        .takes_arguments(&[KEY, string("member"), token("withscore", "WITHSCORE").optional()]),
     command("zpopmin", -2, WRITE | FAST, Group::SortedSet)
         .evaluates(sorted_set::pop::zpopmin)
         .needs(needs::least)

@@ -1,10 +1,11 @@
-//! Tracks the acknowledgements of a connection's writes, for WAIT.
+//! Tracks the acknowledgements of a connection's writes, for WAIT and WAITAOF.
 //!
 //! Redis counts the replicas of a primary. Here the coordinator's own copy plays the role of the primary, so a write
 //! that all N home nodes have acknowledged counts as N−1.
 
 use super::in_flight_batch::InFlightBatch;
 use crate::coordinator::transaction::open::Open;
+use crate::runtime::env::wall_ms;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -37,11 +38,35 @@ struct Log {
     /// The fewest replicas any finished write since the last WAIT was acknowledged by.
     least: Option<usize>,
     open: VecDeque<Arc<InFlightBatch>>,
+    /// `None` before the first write.
+    unsynced: Option<Unsynced>,
 }
+
+/// The writes that WAITAOF reports on. A WAIT in between does not affect them.
+#[derive(Clone, Copy)]
+struct Unsynced {
+    /// As [`Log::least`].
+    least: Option<usize>,
+    /// When the first of them ended, in Unix milliseconds.
+    since_ms: u64,
+    /// Whether WAITAOF has reported on them. The next write then starts a new series.
+    is_reported: bool,
+}
+
+type Finished = fn(&Log) -> Option<usize>;
 
 impl Log {
     fn fold(&mut self, acknowledged: Option<usize>) {
         self.least = [self.least, acknowledged].into_iter().flatten().min();
+        if let Some(unsynced) = &mut self.unsynced {
+            unsynced.least = [unsynced.least, acknowledged].into_iter().flatten().min();
+        }
+    }
+
+    fn begin_write(&mut self) {
+        if self.unsynced.is_none_or(|unsynced| unsynced.is_reported) {
+            self.unsynced = Some(Unsynced { least: None, since_ms: wall_ms(), is_reported: false });
+        }
     }
 
     /// Folds batches that will not change any more.
@@ -61,8 +86,9 @@ impl Log {
         self.open.iter().filter(|in_flight| in_flight.is_down()).cloned().collect()
     }
 
-    fn standing(&self) -> Option<usize> {
-        self.open.iter().filter_map(|in_flight| in_flight.acknowledged().0).chain(self.least).min()
+    /// The fewest acknowledgements among the open batches and the finished writes that `finished` selects.
+    fn standing(&self, finished: Finished) -> Option<usize> {
+        self.open.iter().filter_map(|in_flight| in_flight.acknowledged().0).chain(finished(self)).min()
     }
 }
 
@@ -102,7 +128,7 @@ impl AckLog {
             let log = group.log.lock();
             (log.least, log.open.clone())
         };
-        self.log.lock().fold(least);
+        least.into_iter().for_each(|least| self.note_ended(least));
         open.into_iter().for_each(|in_flight| self.note(in_flight));
     }
 
@@ -113,6 +139,7 @@ impl AckLog {
             return;
         }
         let mut log = self.log.lock();
+        log.begin_write();
         if settled {
             log.fold(acknowledged);
         } else {
@@ -124,20 +151,42 @@ impl AckLog {
 
     /// Records finished writes, with the number of replicas other than the first that acknowledged them.
     pub(in crate::coordinator) fn note_ended(&self, replicas: usize) {
-        self.log.lock().fold(Some(replicas));
+        let mut log = self.log.lock();
+        log.begin_write();
+        log.fold(Some(replicas));
     }
 
     /// Waits until every write of this connection since the last call has been acknowledged by `replicas` replicas beside
     /// its coordinator, or the time is over (`None`: for ever). Answers with how many have; `all` when nothing was written.
     pub async fn wait(&self, replicas: usize, timeout: Option<Duration>, all: usize) -> usize {
+        self.answer(self.wait_for(replicas, timeout, all, |log| log.least).await)
+    }
+
+    /// When the first write that WAITAOF has to cover ended, in Unix milliseconds; `None` if nothing was ever written.
+    /// The next write starts a new series.
+    pub(in crate::coordinator) fn begin_fsync(&self) -> Option<u64> {
+        self.log.lock().unsynced.as_mut().map(|unsynced| {
+            unsynced.is_reported = true;
+            unsynced.since_ms
+        })
+    }
+
+    /// As [`AckLog::wait`], for the writes that WAITAOF has to cover. It can be repeated.
+    pub(in crate::coordinator) async fn wait_unsynced(&self, replicas: usize, timeout: Duration, all: usize) -> usize {
+        let standing = self.wait_for(replicas, Some(timeout), all, |log| log.unsynced?.least).await;
+        self.log.lock().prune();
+        standing
+    }
+
+    async fn wait_for(&self, replicas: usize, timeout: Option<Duration>, all: usize, finished: Finished) -> usize {
         let deadline = timeout.map(|timeout| Instant::now() + timeout);
         loop {
             let rung = self.wake.notified();
             tokio::pin!(rung);
             rung.as_mut().enable();
-            let standing = self.log.lock().standing().unwrap_or(all);
+            let standing = self.log.lock().standing(finished).unwrap_or(all);
             if standing >= replicas {
-                return self.answer(standing);
+                return standing;
             }
             let away = self.log.lock().away();
             // A home that hangs must not keep the client beyond its own time.
@@ -146,7 +195,7 @@ impl AckLog {
                 Some(deadline) => drop(tokio::time::timeout_at(deadline, confirming).await),
                 None => confirming.await,
             }
-            if !away.is_empty() && self.log.lock().standing().unwrap_or(all) >= replicas {
+            if !away.is_empty() && self.log.lock().standing(finished).unwrap_or(all) >= replicas {
                 continue;
             }
             // Nobody rings for what another coordinator's replicas do: look again soon.
@@ -159,8 +208,7 @@ impl AckLog {
                 }
             };
             if late {
-                let standing = self.log.lock().standing().unwrap_or(all);
-                return self.answer(standing);
+                return self.log.lock().standing(finished).unwrap_or(all);
             }
         }
     }

@@ -41,9 +41,11 @@ pub enum RequestKind {
     Script = 13,
     /// A subscription to changes, or a report of them: [`super::interest`]. Release 36286b7 does not know it.
     Interest = 14,
+    /// Fsyncs the log at once. The response is a byte 1 if that succeeded. Release 36286b7 does not know it.
+    Fsync = 15,
 }
 
-const ALL: [RequestKind; 15] = [
+const ALL: [RequestKind; 16] = [
     RequestKind::Replicate,
     RequestKind::Forward,
     RequestKind::Count,
@@ -59,6 +61,7 @@ const ALL: [RequestKind; 15] = [
     RequestKind::Transaction,
     RequestKind::Script,
     RequestKind::Interest,
+    RequestKind::Fsync,
 ];
 
 impl RequestKind {

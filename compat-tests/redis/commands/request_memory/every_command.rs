@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 const TIMES: usize = 500;
 
 /// Commands that would end the test's connection, change what it means, or block it. Those with the flag `admin` are left out, too.
-const LEFT_OUT: &str = "quit reset hello select multi exec discard watch wait subscribe psubscribe ssubscribe unsubscribe \
+const LEFT_OUT: &str = "quit reset hello select multi exec discard watch wait waitaof subscribe psubscribe ssubscribe unsubscribe \
     punsubscribe sunsubscribe client|reply client|tracking flushall flushdb swapdb dyn.quorum";
 
 /// What stands for every number in a request.
