@@ -57,6 +57,7 @@ mod collections {
     mod long_collections;
     mod paged_collections;
     mod repaired_collections;
+    mod streams;
 }
 
 mod storage {

@@ -20,6 +20,8 @@ FILES = {
     "unit/type/list": (240, 240),
     "unit/type/list-2": (2, 2),
     "unit/type/list-3": (11, 11),
+    "unit/type/stream": (72, 72),
+    "unit/type/stream-cgroups": (55, 55),
     "unit/sort": (52, 52),
     "unit/geo": (59, 59),
     "unit/hyperloglog": (20, 20),

@@ -10,6 +10,7 @@
 mod collections;
 mod commands;
 mod forms;
+mod streams;
 mod ways;
 
 use crate::harness::cluster::Cluster;

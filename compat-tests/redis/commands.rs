@@ -24,6 +24,7 @@ mod request_memory;
 mod scan;
 mod server;
 mod sorted_sets;
+mod streams;
 mod substrings;
 mod tables;
 mod transactions;
@@ -80,6 +81,13 @@ fn strings() {
 fn parts_of_strings_and_bits() {
     hold(&[substrings::PARTS, substrings::LCS, bits::BITS, bits::BITOP, bits::BITFIELD]);
     check(&mut Subject::start().connect(2), substrings::LCS_RESP2);
+}
+
+/// Streams and consumer groups reply as in Redis 7.
+#[test]
+fn streams() {
+    hold(&[streams::ENTRIES]);
+    check(&mut Subject::start().connect(2), streams::GROUPS);
 }
 
 /// INCR, DECR, INCRBY, DECRBY and INCRBYFLOAT answer as in Redis 7, and every other command takes a counter for a string.

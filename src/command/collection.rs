@@ -17,6 +17,7 @@ pub mod many;
 pub mod blocking;
 pub mod sorted_set;
 pub mod list;
+pub mod stream;
 pub mod sort;
 pub mod geo;
 pub mod hyperloglog;

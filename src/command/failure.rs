@@ -150,11 +150,13 @@ fn known(failure: &Failure) -> String {
         }
         Failure::Busy => "another transaction has held a key of this request for too long".to_owned(),
         Failure::Aborted => "the transaction was aborted because a node failed or was too slow".to_owned(),
-        Failure::OutdatedNode(address) => format!("the node at {address} runs an older release, which has no scripts"),
+        Failure::OutdatedNode(address) => {
+            format!("the node at {address} runs an older release, which does not support this command")
+        }
         Failure::ScriptStopped => "a script in this transaction was killed or exceeded a limit".to_owned(),
         Failure::InDoubt => "too few home nodes confirmed the transaction in time".to_owned(),
         Failure::TransactionTooLarge => format!(
-            "a script may write at most {} MiB, use {WORKSPACE_KEYS_MAX} keys and store {WHOLE_MEMBERS_MAX} members at once",
+            "a script or a transaction with streams may write at most {} MiB, use {WORKSPACE_KEYS_MAX} keys and store {WHOLE_MEMBERS_MAX} members at once",
             WORKSPACE_BYTES_MAX >> 20
         ),
         Failure::RacedOut => "the key changed too often while this command ran".to_owned(),
@@ -211,7 +213,7 @@ fn advice(failure: &Failure) -> &'static str {
         Failure::InDoubt => "read its keys before repeating it, and check the nodes with DYN.MEMBERS",
         Failure::OutdatedNode(_) => "finish the upgrade first",
         Failure::ScriptStopped => "run the script outside MULTI to see its own error",
-        Failure::TransactionTooLarge => "split the work into several scripts",
+        Failure::TransactionTooLarge => "split the work into several smaller ones",
         Failure::NotHome | Failure::RacedOut | Failure::Aborted => "try again in a moment",
         Failure::Busy => "try again; DYN.EXPLAIN shows who holds a key, and SCRIPT KILL stops a script",
         Failure::InPart(_) => "delete the destination and repeat the command",

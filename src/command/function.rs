@@ -12,7 +12,6 @@ use super::script::catalog::{self, Author, BYTES_MAX, Conflict, Policy};
 use super::step::Step;
 use super::{CommandContext, Server, done, failure, help_lines, text};
 use crate::dynamo::gossip::registers::Registers;
-use crate::dynamo::message::operation::Failure;
 use crate::lua::host::Host;
 use crate::lua::library::{self, Declaration, Library};
 use crate::resp::reply::Reply;
@@ -265,10 +264,8 @@ async fn examine(server: &Server, source: &Bytes) -> Result<Library, Reply> {
 
 /// Stores libraries. Redis quotes the name of an existing library in the error of `LOAD`, but not in that of `RESTORE`.
 async fn add(server: &Server, new: &[Library], policy: Policy, quote: &str) -> Result<(), Reply> {
-    if let Some(node) =
-        server.coordinator.view().nodes.iter().find(|node| node.link.as_ref().is_some_and(|link| link.is_outdated()))
-    {
-        return Err(failure::reply(Failure::OutdatedNode(node.address())));
+    if let Some(outdated) = server.coordinator.outdated_node() {
+        return Err(failure::reply(outdated));
     }
     let added = change(server, |registers, author| catalog::add(registers, new, policy, author)).await?;
     added.map_err(|conflict| match conflict {

@@ -7,6 +7,7 @@ use super::admin::{command_info, config, debug, flush, lolwut, module, save, ser
 use super::generic::{dump, expiry, keys, object, rename, scan};
 use super::observe::{background, info, latency, memory, monitor, slowlog};
 use super::run::collection::{self, blocking_pops};
+use super::run::stream;
 use super::step::Step;
 use super::string::{bits, counters, lcs, strings, substrings};
 use super::table::{Entry, table};
@@ -17,7 +18,7 @@ use std::sync::LazyLock;
 /// Runs a command. The first word is its name.
 pub type Handler = for<'a, 'b, 'c> fn(&'a mut CommandContext<'b>, &'c [Bytes]) -> Step;
 
-/// Commands with an evaluator are not listed, because [`collection::run`] runs them all.
+/// Commands with an evaluator are not listed, because [`collection::run`] and [`stream::run`] run them all.
 const HANDLERS: &[(&str, Handler)] = &[
     // strings
     ("get", strings::get),
@@ -52,6 +53,9 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("bitop", bits::bitop),
     ("bitfield", bits::bitfield::bitfield),
     ("bitfield_ro", bits::bitfield::bitfield_ro),
+    // streams
+    ("xgroup|help", stream::xgroup_help),
+    ("xinfo|help", stream::xinfo_help),
     // keys
     ("del", keys::del),
     ("unlink", keys::unlink),
@@ -283,7 +287,10 @@ const HANDLERS: &[(&str, Handler)] = &[
 
 /// By the commands' numbers.
 static BY_NUMBER: LazyLock<Vec<Option<Handler>>> = LazyLock::new(|| {
-    let evaluated = |entry: &Entry| entry.command.evaluate.map(|_| collection::run as Handler);
+    let evaluated = |entry: &Entry| match entry.command.evaluate_stream {
+        Some(_) => Some(stream::run as Handler),
+        None => entry.command.evaluate.map(|_| collection::run as Handler),
+    };
     let mut handlers: Vec<Option<Handler>> = table().entries.iter().map(evaluated).collect();
     for (name, handler) in HANDLERS {
         if let Some(entry) = table().whole_name(name.as_bytes()) {

@@ -7,3 +7,4 @@ pub mod retry_queues;
 pub mod scheduler;
 pub mod batch;
 pub mod collection;
+pub mod stream;

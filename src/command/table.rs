@@ -40,6 +40,7 @@ mod server;
 mod set;
 mod sorted_set;
 mod sorted_set_range;
+mod stream;
 mod strings;
 mod substrings;
 mod transactions;
@@ -113,6 +114,7 @@ const GROUPS: &[&[Command]] = &[
     sorted_set_range::COMMANDS,
     list::COMMANDS,
     blocking::COMMANDS,
+    stream::COMMANDS,
     sort::COMMANDS,
     geo::COMMANDS,
     hyperloglog::COMMANDS,

@@ -146,6 +146,11 @@ impl Coordinator {
         self.glance().nodes.len() == 1
     }
 
+    /// The failure for features that release 36286b7 lacks, if a node still runs it.
+    pub fn outdated_node(&self) -> Option<Failure> {
+        outdated_node(&self.view())
+    }
+
     /// Returns `None` in a cluster.
     async fn lock_alone(&self, plan: &Plan) -> Result<Option<Alone>, Failure> {
         if !self.is_single_node() {
@@ -166,11 +171,8 @@ impl Coordinator {
     ) -> Result<Option<State>, Failure> {
         let view = self.view();
         let policy = |key: &StorageKey| with_quorums(view.policies[usize::from(key.database())], quorums);
-        let outdated = view.nodes.iter().find(|node| node.link.as_ref().is_some_and(|link| link.is_outdated()));
-        let refusal = match outdated {
-            Some(node) => Some(Failure::OutdatedNode(node.address())),
-            None => (keys.len() > WORKSPACE_KEYS_MAX).then_some(Failure::TransactionTooLarge),
-        };
+        let too_large = (keys.len() > WORKSPACE_KEYS_MAX).then_some(Failure::TransactionTooLarge);
+        let refusal = outdated_node(&view).or(too_large);
         if work.needs_workspace() {
             refusal.map_or(Ok(()), Err)?;
         } else if refusal.is_some()
@@ -237,6 +239,11 @@ impl Coordinator {
             None => Ok(Box::pin(self.locks.pass_or_overtake(keys().collect())).await),
         }
     }
+}
+
+fn outdated_node(view: &View) -> Option<Failure> {
+    let outdated = view.nodes.iter().find(|node| node.link.as_ref().is_some_and(|link| link.is_outdated()));
+    outdated.map(|node| Failure::OutdatedNode(node.address()))
 }
 
 fn with_quorums(policy: Policy, (r, w): (Option<u8>, Option<u8>)) -> Policy {

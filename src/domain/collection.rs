@@ -1,4 +1,4 @@
-//! The model of collections (hashes, sets, sorted sets and lists) as named members, and the changes that commands make
+//! The model of collections (hashes, sets, sorted sets, lists and streams) as named members, and the changes that commands make
 //! to them.
 //!
 //! # Contract
@@ -6,13 +6,14 @@
 //!   This module knows nothing about siblings, contexts or nodes.
 //! - A command never rewrites a collection in order to change part of it. It lists the members that change
 //!   ([`Change`]), so concurrent writes to other members are preserved.
-//! - List elements are in list order, and a small set of integers is in [ascending order](sort_integer_set). All other
-//!   members are ordered by their last write.
+//! - The members of a list or stream are ordered by name, and a small set of integers is in
+//!   [ascending order](sort_integer_set). All other members are ordered by their last write.
 
 use crate::domain::allowance::Allowance;
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, Serializer};
+use std::ops::Range;
 
 /// What a key holds. The numbers are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -26,12 +27,16 @@ pub enum Kind {
     SortedSet = 3,
     /// Elements at positions.
     List = 4,
+    /// Entries and consumer groups.
+    Stream = 5,
 }
 
 impl Kind {
     /// The kind of that number.
     pub fn of(number: u8) -> Option<Kind> {
-        [Kind::Hash, Kind::Set, Kind::SortedSet, Kind::List].into_iter().find(|kind| *kind as u8 == number)
+        [Kind::Hash, Kind::Set, Kind::SortedSet, Kind::List, Kind::Stream]
+            .into_iter()
+            .find(|kind| *kind as u8 == number)
     }
 
     /// What TYPE calls it.
@@ -41,7 +46,13 @@ impl Kind {
             Kind::Set => "set",
             Kind::SortedSet => "zset",
             Kind::List => "list",
+            Kind::Stream => "stream",
         }
+    }
+
+    /// Whether its members are ordered by name.
+    pub fn is_ordered(self) -> bool {
+        matches!(self, Kind::List | Kind::Stream)
     }
 }
 
@@ -61,6 +72,44 @@ pub struct Collection {
     pub kind: Kind,
     /// Its members, each name once.
     pub members: Vec<Member>,
+}
+
+/// Access by name and by rank to the members of an [ordered](Kind::is_ordered) collection, without loading the others.
+pub trait Ordered {
+    /// The number of members.
+    fn count(&self) -> usize;
+
+    /// The number of members whose names are less than `name`.
+    fn rank(&self, name: &[u8]) -> usize;
+
+    /// The value of the member with this name.
+    fn value(&self, name: &[u8]) -> Option<Bytes>;
+
+    /// The members with these ranks, as far as they exist.
+    fn members_at(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member> + '_>;
+
+    /// The member with this rank.
+    fn member_at(&self, rank: usize) -> Option<Member> {
+        self.members_at(rank..rank + 1).next()
+    }
+}
+
+impl Ordered for &[Member] {
+    fn count(&self) -> usize {
+        self.len()
+    }
+
+    fn rank(&self, name: &[u8]) -> usize {
+        self.partition_point(|member| member.name[..] < *name)
+    }
+
+    fn value(&self, name: &[u8]) -> Option<Bytes> {
+        self.get(self.rank(name)).filter(|member| member.name == name).map(|member| member.value.clone())
+    }
+
+    fn members_at(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member> + '_> {
+        Box::new(self.iter().take(ranks.end).skip(ranks.start).cloned())
+    }
 }
 
 /// What a reader sees of a key of any type.
@@ -197,6 +246,9 @@ pub enum AccessPattern {
     /// Sorted set: those that its words name, any other one, and those whose scores lie in the ranges that follow from these.
     #[serde(skip)]
     Ranges(FindRanges),
+    /// Stream: those that it looks up itself, through [`Evaluator::evaluate_stream`].
+    #[serde(skip)]
+    Ordered,
 }
 
 /// The ends of a range of a sorted set.
@@ -358,6 +410,8 @@ pub type EncodedReply = Result<Bytes, String>;
 pub struct Evaluator {
     /// Judges a request by what its key holds at a time, in Unix milliseconds.
     pub evaluate: fn(&Request, &Selection, u64) -> Evaluation,
+    /// Evaluates a request whose access pattern is [`AccessPattern::Ordered`] on the index of a stream.
+    pub evaluate_stream: fn(&Request, &dyn Ordered, u64) -> Evaluation,
     /// The reply to a request that needs these elements of a list, if all it does is tell them, or of them.
     pub tell: fn(&Request, &[&[u8]]) -> Option<Bytes>,
     /// What a request with these words has to see.

@@ -177,6 +177,7 @@ impl Node {
         keyspace_events::setting::take(&server, events);
         coordinator.replica().set_evaluator(Evaluator {
             evaluate: collection::evaluate_request,
+            evaluate_stream: collection::evaluate_stream,
             tell: collection::tell,
             needs: collection::needs,
         });

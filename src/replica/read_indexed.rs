@@ -120,7 +120,7 @@ pub(super) fn answer(
         }
         needs => {
             let told = indexed.elements(needs).and_then(|elements| (evaluator.tell)(request, &elements));
-            told.map(Ok).or_else(|| Some((evaluator.evaluate)(request, &indexed.select(request)?, now_ms).told))
+            told.map(Ok).or_else(|| Some(indexed.evaluate(request, evaluator, now_ms)?.told))
         }
     }
 }

@@ -26,6 +26,7 @@ pub const EXEMPT: &[(&str, &str)] = &[
     ("FLUSHDB FLUSHALL SWAPDB", "they have no key"),
     ("MSETNX RENAME RENAMENX COPY MOVE SMOVE LMOVE RPOPLPUSH", "they use several keys, one at a time"),
     ("BLPOP BRPOP BLMPOP BLMOVE BRPOPLPUSH BZPOPMIN BZPOPMAX BZMPOP", "they are transactions, and may wait"),
+    ("XADD XDEL XTRIM XSETID XREADGROUP XACK XCLAIM XAUTOCLAIM", "they are transactions; see collections/streams.rs"),
     ("BITOP PFMERGE SORT GEORADIUS GEORADIUSBYMEMBER GEOSEARCHSTORE", "they store a result in another key"),
     ("SINTERSTORE SUNIONSTORE SDIFFSTORE", "they store a result in another key"),
     ("ZINTERSTORE ZUNIONSTORE ZDIFFSTORE ZRANGESTORE", "they store a result in another key"),

@@ -2,7 +2,7 @@
 //!
 //! Together they cover every command in `COMMAND LIST`. [`super::forms`] defines the placeholders.
 
-use super::collections;
+use super::{collections, streams};
 
 /// How much of a reply is the same each time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +53,7 @@ impl Row {
         self
     }
 
-    const fn not_redis(mut self, why: &'static str) -> Row {
+    pub(super) const fn not_redis(mut self, why: &'static str) -> Row {
         self.not_redis = Some(why);
         self
     }
@@ -75,7 +75,7 @@ const MOMENT: &str = "it tells of the moment, or of the machine";
 
 /// All rows.
 pub fn rows() -> impl Iterator<Item = &'static Row> {
-    ROWS.iter().chain(collections::ROWS)
+    ROWS.iter().chain(collections::ROWS).chain(streams::ROWS)
 }
 
 /// What is sent, but for collections.

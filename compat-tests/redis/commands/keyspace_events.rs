@@ -7,6 +7,20 @@ use crate::harness::resp::Connection;
 type Row = (&'static str, &'static str, &'static str);
 
 const EVENTS: &[Row] = &[
+    ("", "xadd x 1 f v", "new x, xadd x"),
+    ("xadd x 1 f v", "xadd x maxlen 1 2 f v", "xadd x, xtrim x"),
+    ("xadd x 1 f v", "xadd x maxlen 2 2 f v", "xadd x"),
+    ("xadd x 1 f v", "xadd x 1 f v", ""),
+    ("xadd x 1 f v", "xtrim x maxlen 0", "xtrim x"),
+    ("xadd x 1 f v", "xdel x 1", "xdel x"),
+    ("xadd x 1 f v", "xdel x 2", ""),
+    ("xadd x 1 f v", "xsetid x 2", "xsetid x"),
+    ("", "xlen x", "keymiss x"),
+    ("", "xgroup create x g 0 mkstream", "new x, xgroup-create x"),
+    ("xgroup create x g 0 mkstream", "xgroup setid x g 1", "xgroup-setid x"),
+    ("xgroup create x g 0 mkstream", "xgroup destroy x g", "xgroup-destroy x"),
+    ("xgroup create x g 0 mkstream", "xreadgroup group g c streams x 0", "xgroup-createconsumer x"),
+    ("xgroup create x g 0 mkstream; xgroup createconsumer x g c", "xgroup delconsumer x g c", "xgroup-delconsumer x"),
     ("", "set a v", "new a, set a"),
     ("set a v", "set a v", "set a"),
     ("", "set a v ex 10", "new a, set a, expire a"),

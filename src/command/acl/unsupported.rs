@@ -11,10 +11,8 @@ const COMMANDS: &str = "arcount ardel ardelrange arget argetrange argrep arinfo 
     hotkeys|stop hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl increx migrate module|load \
     module|loadex module|unload msetex pfdebug pfselftest psync replconf replicaof restore-asking \
     script|debug slaveof sync trimslots vadd vcard \
-    vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim xack xackdel xadd \
-    xautoclaim xcfgset xclaim xdel xdelex xgroup xgroup|create xgroup|createconsumer xgroup|delconsumer \
-    xgroup|destroy xgroup|help xgroup|setid xidmprecord xinfo xinfo|consumers xinfo|groups xinfo|help xinfo|stream \
-    xlen xnack xpending xrange xread xreadgroup xrevrange xsetid xtrim";
+    vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim xackdel xcfgset xdelex \
+    xidmprecord xnack";
 
 /// The command prefixes of the modules that ship with Redis 8.
 const MODULE_PREFIXES: [&str; 8] = ["bf.", "cf.", "cms.", "ft.", "json.", "tdigest.", "topk.", "ts."];

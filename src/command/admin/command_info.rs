@@ -192,6 +192,9 @@ fn key_specification(keys: &Keys) -> Reply {
         Find::Behind(word, _) => {
             of_type("keyword", vec![pair("keyword", Reply::text(word)), number("startfrom", keys.first)])
         }
+        Find::Streams => {
+            of_type("keyword", vec![pair("keyword", Reply::text("STREAMS")), number("startfrom", keys.first)])
+        }
         Find::Hidden(_) => of_type("unknown", Vec::new()),
     };
     // Relative to the first key, as key specifications count.
@@ -200,6 +203,7 @@ fn key_specification(keys: &Keys) -> Reply {
     let find = match keys.find {
         Find::Range { last, step } => range(if last < 0 { last } else { last - keys.first }, step),
         Find::Behind(..) => range(0, 1),
+        Find::Streams => of_type("range", vec![number("lastkey", -1), number("keystep", 1), number("limit", 2)]),
         Find::Counted => of_type("keynum", vec![number("keynumidx", 0), number("firstkey", 1), number("keystep", 1)]),
         Find::Hidden(_) => of_type("unknown", Vec::new()),
     };

@@ -26,6 +26,11 @@ pub fn all(_arguments: &[Bytes]) -> AccessPattern {
     AccessPattern::All
 }
 
+/// The members of a stream that it looks up itself.
+pub fn ordered(_arguments: &[Bytes]) -> AccessPattern {
+    AccessPattern::Ordered
+}
+
 /// All members, which are told one after the other.
 pub fn each(_arguments: &[Bytes]) -> AccessPattern {
     AccessPattern::Each

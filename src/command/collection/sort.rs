@@ -125,7 +125,7 @@ impl<'a> Sorting<'a> {
         let (kind, elements) = match keys.first() {
             None | Some(Held::Nothing) => (Kind::List, Vec::new()),
             Some(Held::Collection(held)) => match held.kind {
-                Kind::Hash => return Err(wrong_type()),
+                Kind::Hash | Kind::Stream => return Err(wrong_type()),
                 Kind::List => (Kind::List, held.members.iter().map(|element| &element.value).collect()),
                 Kind::Set => (Kind::Set, held.members.iter().map(|member| &member.name).collect()),
                 Kind::SortedSet => {

@@ -3,7 +3,7 @@
 //! # Contract
 //! - `DUMP` serializes the value that `GET` returns, without its siblings or expiry. Redis 7.0 and later can restore
 //!   it.
-//! - `RESTORE` accepts strings, hashes, sets, sorted sets and lists from Redis 5 to 8 and from Valkey. For any other
+//! - `RESTORE` accepts strings, hashes, sets, sorted sets, lists and streams from Redis 5 to 8 and from Valkey. For any other
 //!   type, the error names the type.
 //! - Without `REPLACE`, `RESTORE` first checks that the key does not exist, like `SETNX`. With `REPLACE`, it writes
 //!   like `SET`.
@@ -15,10 +15,13 @@ pub mod libraries;
 pub mod lzf;
 pub mod payload;
 mod reader;
+mod stream;
+mod writer;
 
 use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, or_reply, put, put_held};
 use crate::command::arguments::{Form, integer, is, syntax_error};
+use crate::command::failure;
 use crate::command::step::Step;
 use crate::command::string::substrings::value_bytes_max;
 use crate::domain::allowance::{Allowance, Claim, Refused};
@@ -45,6 +48,11 @@ pub fn dump(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 
 /// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]`
 pub fn restore(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    if payload::holds_stream(&arguments[3])
+        && let Some(outdated) = context.server.coordinator.outdated_node()
+    {
+        return Step::Reply(failure::reply(outdated));
+    }
     let (now_ms, limit) = (context.now_ms, value_bytes_max(context));
     or_reply(Target::named(context, &arguments[1]).and_then(|target| restore_at(target, arguments, now_ms, limit)))
 }

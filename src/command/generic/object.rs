@@ -143,6 +143,7 @@ pub fn encoding_of(held: &Held, omitted: usize, config: &Config) -> &'static str
         Kind::Hash => "hashtable",
         Kind::SortedSet if is_small("zset-max-listpack-entries", "zset-max-listpack-value") => "listpack",
         Kind::SortedSet => "skiplist",
+        Kind::Stream => "stream",
     }
 }
 

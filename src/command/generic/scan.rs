@@ -77,7 +77,7 @@ pub fn scan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         Ok(options) => options,
         Err(reply) => return done(reply),
     };
-    let types = ["string", "hash", "set", "zset", "list"];
+    let types = ["string", "hash", "set", "zset", "list", "stream"];
     if options.kind.as_ref().is_some_and(|kind| !types.iter().any(|name| is(kind, name))) {
         return done(told(0, Vec::new()));
     }

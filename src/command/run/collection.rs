@@ -12,6 +12,7 @@
 
 use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, got, or_reply, told};
+use crate::command::collection::held::members;
 use crate::command::collection::listed::listed;
 use crate::command::collection::{Call, Effect, Evaluate, FurtherKeys};
 use crate::command::failure;
@@ -22,7 +23,7 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::request::acks::AckLog;
 use crate::coordinator::request::read_budget::{READS_AT_ONCE, ReadBudget};
 use crate::domain::allowance::{Allowance, Meter};
-use crate::domain::collection::{AccessPattern, Evaluation, Held, Query, Request, Rest, Selection};
+use crate::domain::collection::{AccessPattern, Evaluation, Held, Kind, Ordered, Query, Request, Rest, Selection};
 use crate::domain::key::StorageKey;
 use crate::domain::object::indexed::listing::Listing;
 use crate::dynamo::message::operation::{Edit, Operation, OperationKind, Outcome, Work};
@@ -44,6 +45,7 @@ pub mod excerpt;
 mod joining;
 mod many;
 mod popping;
+mod stream;
 
 /// Runs any of them.
 pub fn run(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
@@ -56,6 +58,16 @@ pub fn evaluate_request(request: &Request, selection: &Selection, now_ms: u64) -
         Query::Command => evaluate_command(request, selection, now_ms),
         Query::Excerpt => Effect::reply(Reply::Encoded(Excerpt::told(selection))),
     };
+    encode(request, effect)
+}
+
+/// Evaluates a stream command on the index of a large stream.
+pub fn evaluate_stream(request: &Request, members: &dyn Ordered, now_ms: u64) -> Evaluation {
+    let evaluator = stream::evaluator(&request.arguments).ok_or_else(failure::out_of_step);
+    encode(request, evaluator.and_then(|evaluator| stream::evaluate(evaluator, request, members, now_ms)))
+}
+
+fn encode(request: &Request, effect: Result<Effect, Reply>) -> Evaluation {
     let (reply, writes) = match effect {
         Ok(effect) => (effect.reply, effect.writes),
         Err(Reply::Error(line)) => return Evaluation { told: Err(line), writes: Vec::new() },
@@ -75,10 +87,14 @@ pub fn evaluate_request(request: &Request, selection: &Selection, now_ms: u64) -
 fn evaluate_command(request: &Request, selection: &Selection, now_ms: u64) -> Result<Effect, Reply> {
     let Request { resp3, seed, allowance, .. } = request;
     let arguments = selection.arguments.as_ref().unwrap_or(&request.arguments);
-    // A node of a later release may have sent it.
-    let (entry, evaluate) = evaluated(arguments).ok_or_else(|| {
-        Reply::error("ERR the node that stores this key does not support this command; nothing was changed")
-    })?;
+    let Some((entry, evaluate)) = evaluated(arguments) else {
+        // A node of a later release may have sent it.
+        let evaluator = stream::evaluator(arguments).ok_or_else(|| {
+            Reply::error("ERR the node that stores this key does not support this command; nothing was changed")
+        })?;
+        let members = members(std::slice::from_ref(&selection.held), 0, Kind::Stream)?;
+        return stream::evaluate(evaluator, request, &members, now_ms);
+    };
     let call = Call { arguments, now_ms, resp3: *resp3, seed: *seed, allowance };
     let mut effect = evaluate(&call, std::slice::from_ref(&selection.held))?;
     match (&mut effect.reply, selection.rest) {
@@ -115,6 +131,7 @@ pub fn needs(arguments: &[Bytes]) -> AccessPattern {
         {
             (entry.command.needs)(arguments)
         }
+        _ if stream::evaluator(arguments).is_some() => AccessPattern::Ordered,
         _ => AccessPattern::All,
     }
 }

@@ -9,6 +9,7 @@ use super::{Command, Group, Keys, flag};
 use crate::command::collection::blocking::FindBlock;
 use crate::command::collection::in_place::InPlace;
 use crate::command::collection::needs::{self, FindAccessPattern};
+use crate::command::collection::stream::layout::EvaluateStream;
 use crate::command::collection::{Evaluate, FurtherKeys};
 use crate::resp::listed::Shape;
 
@@ -37,6 +38,7 @@ const fn blank(name: &'static str, arity: i8, flags: u16, group: Group) -> Comma
             Group::SortedSet => &["sortedset"],
             Group::Geo => &["geo"],
             Group::List => &["list"],
+            Group::Stream => &["stream"],
             Group::Generic => &["keyspace"],
             Group::Connection => &["connection"],
             Group::Transactions => &["transaction"],
@@ -53,6 +55,7 @@ const fn blank(name: &'static str, arity: i8, flags: u16, group: Group) -> Comma
         arguments: &[],
         subcommands: &[],
         evaluate: None,
+        evaluate_stream: None,
         needs: needs::all,
         counts_omitted: false,
         further_keys: None,
@@ -73,6 +76,12 @@ impl Command {
     pub const fn evaluates(mut self, evaluate: Evaluate) -> Command {
         self.evaluate = Some(evaluate);
         self
+    }
+
+    /// Makes it a stream command with this evaluator, which also reports its keyspace events.
+    pub const fn evaluates_stream(mut self, evaluate: EvaluateStream) -> Command {
+        self.evaluate_stream = Some(evaluate);
+        self.needs(needs::ordered)
     }
 
     /// Its evaluator needs only these members of a large collection.
@@ -202,6 +211,11 @@ impl Command {
     /// The word at `place` says how many keys stand behind it.
     pub const fn counted_keys(self, place: i32, access: &'static [&'static str]) -> Command {
         self.keys_found(Keys { first: place, find: Find::Counted, access, note: None })
+    }
+
+    /// Its keys follow `STREAMS`, which proxies look for from position `first` on.
+    pub const fn stream_keys(self, first: i32, access: &'static [&'static str]) -> Command {
+        self.keys_found(Keys { first, find: Find::Streams, access, note: None })
     }
 
     /// The argument of the option `keyword` is a key. The command's `options` begin at `first`.

@@ -21,6 +21,8 @@ pub enum Group {
     Geo,
     /// Lists.
     List,
+    /// Streams.
+    Stream,
     /// Keys of any type.
     Generic,
     /// The connection.
@@ -40,7 +42,7 @@ pub enum Group {
 }
 
 impl Group {
-    /// The type of collection that its commands work on.
+    /// The type of collection that its [evaluators](crate::command::collection::Evaluate) work on.
     pub fn kind(self) -> Option<Kind> {
         match self {
             Group::Hash => Some(Kind::Hash),
@@ -62,6 +64,7 @@ impl Group {
             Group::SortedSet => "sorted-set",
             Group::Geo => "geo",
             Group::List => "list",
+            Group::Stream => "stream",
             Group::Generic => "generic",
             Group::Connection => "connection",
             Group::Server => "server",

@@ -30,6 +30,8 @@ pub enum Find {
     Counted,
     /// The key is the argument of this option. If the option is repeated, the last one counts.
     Behind(&'static str, Options),
+    /// The keys are the first half of the arguments after `STREAMS`.
+    Streams,
     /// Proxies are told that they cannot find them: there is none among the words, or one as for [`Find::Behind`].
     Hidden(Option<(&'static str, Options)>),
 }
@@ -37,6 +39,9 @@ pub enum Find {
 /// The options of a command that take arguments, and how many each takes.
 #[derive(Clone, Copy, Debug)]
 pub struct Options(pub &'static [(&'static str, usize)]);
+
+/// The options of `XREAD` and `XREADGROUP` that take arguments.
+const READ_OPTIONS: Options = Options(&[("BLOCK", 1), ("COUNT", 1), ("GROUP", 2)]);
 
 impl Options {
     /// The places of the options from `first` on that are followed by all their arguments. An argument is never taken for an option,
@@ -71,6 +76,11 @@ impl Keys {
                 let option = options.places(arguments, first as usize).filter(is_it).last();
                 let place = option.map_or(end + 1, |place| place as i64 + 1);
                 (place, place.min(end), 1)
+            }
+            Find::Streams => {
+                let is_it = |place: &usize| arguments[*place].eq_ignore_ascii_case(b"STREAMS");
+                let keyword = READ_OPTIONS.places(arguments, 1).find(is_it).map_or(end, |place| place as i64);
+                (keyword + 1, keyword + (end - keyword) / 2, 1)
             }
             Find::Hidden(None) => (1, 0, 1),
         };

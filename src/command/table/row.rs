@@ -10,6 +10,7 @@ use super::place::Keys;
 use crate::command::collection::blocking::FindBlock;
 use crate::command::collection::in_place::InPlace;
 use crate::command::collection::needs::FindAccessPattern;
+use crate::command::collection::stream::layout::EvaluateStream;
 use crate::command::collection::{Evaluate, FurtherKeys};
 use crate::resp::listed::Shape;
 use bytes::Bytes;
@@ -46,6 +47,8 @@ pub struct Command {
     pub subcommands: &'static [Command],
     /// The evaluator of a collection command.
     pub evaluate: Option<Evaluate>,
+    /// The evaluator of a stream command.
+    pub evaluate_stream: Option<EvaluateStream>,
     /// Which members of a large collection the evaluator needs.
     pub needs: FindAccessPattern,
     /// Whether its integer reply is a count that must include the members that the evaluator did not receive.
@@ -94,16 +97,26 @@ impl Command {
         self.is(flag::WRITE)
             && (matches!(self.multi_key, MultiKey::MovesElement | MultiKey::MovesMember)
                 || self.blocks.is_some()
-                || matches!(self.name, "rename" | "renamenx" | "move" | "msetnx"))
+                || matches!(self.name, "rename" | "renamenx" | "move" | "msetnx" | "xreadgroup"))
     }
 
     /// Whether a cluster refuses it rather than run it without isolation.
     pub fn needs_majority(&self) -> bool {
-        self.is(flag::WRITE) && self.blocks.is_some()
+        (self.is(flag::WRITE) && self.blocks.is_some()) || self.writes_stream()
     }
 
-    /// Whether it writes only if its key or field is absent. Locks are built on that, so a cluster runs it as a transaction.
-    pub fn creates_if_absent(&self, arguments: &[Bytes]) -> bool {
+    /// Whether it changes a stream.
+    pub fn writes_stream(&self) -> bool {
+        self.group == Group::Stream && self.is(flag::WRITE)
+    }
+
+    /// Whether a cluster runs it as a transaction, although it changes only one key.
+    pub fn needs_lock_in_cluster(&self, arguments: &[Bytes]) -> bool {
+        self.writes_stream() || self.creates_if_absent(arguments)
+    }
+
+    /// Whether it writes only if its key or field is absent. Locks are built on that.
+    fn creates_if_absent(&self, arguments: &[Bytes]) -> bool {
         match self.name {
             "set" => arguments.iter().skip(3).any(|option| option.eq_ignore_ascii_case(b"nx")),
             name => matches!(name, "setnx" | "hsetnx"),

@@ -72,11 +72,8 @@ fn keys_and_flags_agree() {
         let reads = reads || entry.name == "watch";
         assert!(writes || reads, "{} has a key but neither reads nor writes", entry.name);
         assert_eq!(access.iter().all(|argument| !matches!(*argument, "RW" | "OW" | "RM")), reads, "{}", entry.name);
-        assert!(
-            command.key_places(&vec![Bytes::from("1"); command.arity.unsigned_abs().into()]).count() > 0,
-            "{}",
-            entry.name
-        );
+        let filler = Bytes::from(if command.group == super::Group::Stream { "STREAMS" } else { "1" });
+        assert!(command.key_places(&vec![filler; command.arity.unsigned_abs().into()]).count() > 0, "{}", entry.name);
     }
 }
 

@@ -58,8 +58,10 @@ fn cut(operation: &mut Operation) -> Option<Rest> {
     let [Write::Replace(Held::Collection(Collection { kind, members }))] = &mut writes[..] else { return None };
     let mut first = Vec::new();
     if *kind != Kind::List {
-        // In the order of the pages, so each of those is written once.
-        members.sort_by_cached_key(|member| xxh3_64(&member.name));
+        // In the order of the pages, so each of those is written once. A stream is in that order already.
+        if !kind.is_ordered() {
+            members.sort_by_cached_key(|member| xxh3_64(&member.name));
+        }
         // Siblings of one name would replace each other in a later chunk.
         let has_sibling = |same: &[Member]| std::iter::repeat_n(same.len() > 1, same.len());
         let mut has_sibling =

@@ -3,7 +3,7 @@
 //! # Contract
 //! - A key that was not declared is locked when it is first used.
 //! - A transaction that has [failed](Open::failure) runs no more operations, and cannot commit.
-//! - If an operation does not fit into the workspace, a script fails. Any other transaction commits what it has and
+//! - If an operation does not fit into the workspace, a script or stream write fails. Any other transaction commits what it has and
 //!   continues *in place*: with its locks on a single node, and as plain commands in a cluster.
 
 use super::calls::homes_of;
@@ -51,6 +51,8 @@ pub enum Work {
     Commands,
     /// Commands of which one uses the store directly and would not see a workspace.
     CommandsInPlace,
+    /// Commands of which one must not run without isolation in a cluster: a stream write or a blocking pop.
+    StrictCommands,
     /// An `EXEC` that contains a script.
     CommandsWithScript,
     /// One script, which can start again with more keys.
@@ -60,14 +62,14 @@ pub enum Work {
 impl Work {
     /// Whether it must run in a workspace or not at all.
     pub fn needs_workspace(self) -> bool {
-        matches!(self, Work::CommandsWithScript | Work::Script)
+        matches!(self, Work::StrictCommands | Work::CommandsWithScript | Work::Script)
     }
 
     /// How long it waits for an undeclared key. It holds other keys meanwhile, so the wait may be a deadlock.
     fn patience(self) -> Duration {
         Duration::from_millis(match self {
             Work::Script => 20,
-            Work::Commands | Work::CommandsInPlace => 250,
+            Work::Commands | Work::CommandsInPlace | Work::StrictCommands => 250,
             Work::CommandsWithScript => 2000,
         })
     }

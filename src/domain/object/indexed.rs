@@ -253,7 +253,7 @@ impl Indexed {
     pub fn held(&self) -> Option<collection::Held> {
         let mut members: Vec<(Dot, Member)> = Vec::with_capacity(self.len());
         self.members.for_each(|entry| members.push((entry.dot, self.shown(entry))))?;
-        if self.kind != Kind::List {
+        if !self.kind.is_ordered() {
             members.sort_unstable_by_key(|(dot, _)| *dot);
         }
         let mut members: Vec<Member> = members.into_iter().map(|(_, member)| member).collect();

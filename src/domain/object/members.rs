@@ -82,18 +82,18 @@ impl<V: Value> Object<V> {
         keep_last_of_each_name(&mut newest);
         let mut members: Vec<Member> = newest.into_iter().map(|sibling| self.member(sibling, now_ms)).collect();
         match kind {
-            Kind::List => members.sort_unstable_by(|a, b| a.name.cmp(&b.name)),
+            Kind::List | Kind::Stream => members.sort_unstable_by(|a, b| a.name.cmp(&b.name)),
             Kind::Set => collection::sort_integer_set(&mut members, |member| &member.name[..]),
             Kind::Hash | Kind::SortedSet => {}
         }
         Collection { kind, members }
     }
 
-    /// The members a reader sees, and beside each its other siblings that live; in the order of their dots, a list's in its own.
+    /// The members a reader sees, and beside each its other siblings that live; in the order of their dots, or by name in a list or stream.
     pub fn all_members(&self, kind: Kind, now_ms: u64) -> Vec<Member> {
         let siblings = self.live(now_ms).filter(|sibling| sibling.kind() == Some(kind));
         let mut members: Vec<Member> = siblings.map(|sibling| self.member(sibling, now_ms)).collect();
-        if kind == Kind::List {
+        if kind.is_ordered() {
             members.sort_by(|a, b| a.name.cmp(&b.name));
         }
         members

@@ -279,13 +279,14 @@ impl Replica {
 
 impl IndexEdit<'_> {
     fn run(&mut self, request: &Request, evaluator: Evaluator) -> Result<EncodedReply, Stop> {
-        let selection = self.indexed.select(request);
-        let _claim = match request.allowance.claim(if selection.is_none() { self.indexed.decoded_bytes() } else { 0 }) {
+        let evaluation = self.indexed.evaluate(request, evaluator, self.now_ms);
+        let _claim = match request.allowance.claim(if evaluation.is_none() { self.indexed.decoded_bytes() } else { 0 })
+        {
             Ok(claim) => claim,
             Err(refused) => return Ok(Err(refused.line().to_owned())),
         };
-        let selection = selection.or_else(|| Some(self.indexed.held()?.into())).ok_or(Stop::NeedsAll)?;
-        let Evaluation { told, writes } = (evaluator.evaluate)(request, &selection, self.now_ms);
+        let on_whole = || Some((evaluator.evaluate)(request, &self.indexed.held()?.into(), self.now_ms));
+        let Evaluation { told, writes } = evaluation.or_else(on_whole).ok_or(Stop::NeedsAll)?;
         if writes.is_empty() {
             return Ok(told);
         }

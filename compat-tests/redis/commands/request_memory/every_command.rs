@@ -87,6 +87,7 @@ fn store_keys(connection: &mut Connection) {
         format!("ZADD kept:sorted-set 1 1 2 {large}"),
         format!("GEOADD kept:geo 1 1 1 1 1 {large}"),
         format!("RPUSH kept:list {large} 1 {large}"),
+        format!("XADD kept:stream 1 1 {large}"),
         format!("PFADD kept:hyperloglog {}", (0..5000).map(|number| format!("{number} ")).collect::<String>()),
     ] {
         assert!(!connection.run(&line).is_error(), "{line:.20}");

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! u8 type                   0 string · 1 list · 2 set · 4 hash · 5 sorted set (compact encodings: see `containers`)
+//!                           19 stream (see `stream`)
 //! value
 //!   string                  one string
 //!   list, set               a length, then that many strings
@@ -29,8 +30,9 @@
 //! As in Redis, extra bytes between the value and the version are ignored. The string encoding is the same in every RDB
 //! version; later versions only add other types and per-key module metadata.
 
-use super::containers;
 use super::reader::{INT8, INT16, INT32, Limits, open_string, take, take_bytes, take_length};
+use super::writer::{put_length, put_raw_string};
+use super::{containers, stream};
 use crate::command::arguments::parse_integer;
 use crate::domain::allowance::{Allowance, Meter};
 use crate::domain::collection::{self, Collection, Held, Kind, Member};
@@ -103,13 +105,18 @@ pub fn pack_collection(collection: &Collection) -> Vec<u8> {
         Kind::Set => TYPE_SET,
         Kind::Hash => TYPE_HASH,
         Kind::SortedSet => TYPE_SORTED_SET,
+        Kind::Stream => stream::TYPE_WITH_COUNTERS,
     });
+    if collection.kind == Kind::Stream {
+        stream::pack(&mut out, &collection.members);
+        return sealed(out);
+    }
     put_length(&mut out, collection.members.len() as u64);
     for Member { name, value } in &collection.members {
         match collection.kind {
             Kind::List => put_string(&mut out, value),
             Kind::Set => put_string(&mut out, name),
-            Kind::Hash => {
+            Kind::Hash | Kind::Stream => {
                 put_string(&mut out, name);
                 put_string(&mut out, value);
             }
@@ -134,10 +141,7 @@ pub(super) fn put_string(out: &mut Vec<u8>, value: &[u8]) {
     let number = Some(value).filter(|value| value.len() <= NUMBER_BYTES_MAX).and_then(parse_integer);
     match number.and_then(|number| i32::try_from(number).ok()) {
         Some(number) => put_number(out, number),
-        None => {
-            put_length(out, value.len() as u64);
-            out.extend_from_slice(value);
-        }
+        None => put_raw_string(out, value),
     }
 }
 
@@ -211,7 +215,7 @@ fn other_type(number: u8) -> Option<&'static str> {
         9 => "hash in the format of Redis 2.4",
         22..=25 => EXPIRING_HASH,
         6 | 7 => "module's value",
-        15 | 19 | 21 | 26 | 27 => "stream",
+        26 | 27 => "stream in a format of Redis 8",
         28 => "Redis array",
         243 => "key with module metadata",
         _ => return None,
@@ -231,21 +235,9 @@ fn put_number(out: &mut Vec<u8>, number: i32) {
     }
 }
 
-fn put_length(out: &mut Vec<u8>, length: u64) {
-    match length {
-        0..=0x3f => out.push(length as u8),
-        0x40..=0x3fff => out.extend_from_slice(&(0x4000 | length as u16).to_be_bytes()),
-        _ => match u32::try_from(length) {
-            Ok(length) => {
-                out.push(0x80);
-                out.extend_from_slice(&length.to_be_bytes());
-            }
-            Err(_) => {
-                out.push(0x81);
-                out.extend_from_slice(&length.to_be_bytes());
-            }
-        },
-    }
+/// Whether a payload, or the type number at its start, stands for a stream.
+pub fn holds_stream(payload: &[u8]) -> bool {
+    matches!(payload, [stream::TYPE_FIRST | stream::TYPE_WITH_COUNTERS | stream::TYPE_WITH_ACTIVE_TIME, ..])
 }
 
 /// Reads the value at the start of `bytes`, whose type has this number.
@@ -256,6 +248,7 @@ fn open_value(number: u8, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<
         TYPE_SET => (Kind::Set, open_strings(bytes, 1, limits)?),
         TYPE_HASH => (Kind::Hash, open_strings(bytes, 2, limits)?),
         TYPE_SORTED_SET | TYPE_SORTED_SET_OF_TEXT => return open_scores(bytes, number, limits),
+        _ if holds_stream(&[number]) => return stream::open(number, bytes, limits).map(Held::Collection),
         number => containers::open(number, bytes, limits)?,
     };
     containers::collected(kind, items).map(Held::Collection)

@@ -59,6 +59,9 @@ pub fn events(entry: &Entry, arguments: &[Bytes], reply: &Reply, trace: &Trace) 
         return events.0;
     }
     misses(entry, arguments, trace, &mut events);
+    for (key, reported) in &trace.reported {
+        reported.names().for_each(|(class, name)| events.add(class, name, key));
+    }
     match (command.emits, command.multi_key, &trace.keys[..]) {
         (Emits::Transfer { from: left, to: arrived }, _, [from, to]) if to.written.is_some() => {
             events.add(b'n', "new", &to.key);
@@ -98,7 +101,7 @@ fn one(command: &Command, arguments: &[Bytes], traced: &Traced, written: Written
             let named = match traced.settled {
                 Some(Kind::Set) => Some(event::Event::change(b's', "sadd")),
                 Some(Kind::SortedSet) => Some(event::Event::change(b'z', "zadd")),
-                Some(Kind::Hash | Kind::List) => Some(event::Event::change(b'h', "hset")),
+                Some(Kind::Hash | Kind::List | Kind::Stream) => Some(event::Event::change(b'h', "hset")),
                 None => command.emits.event(arguments),
             };
             match named {

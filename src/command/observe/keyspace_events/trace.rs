@@ -7,6 +7,7 @@
 //!   the same step.
 
 use crate::command::arguments::has_option;
+use crate::command::collection::stream::event::Events;
 use crate::command::run::collection;
 use crate::command::run::collection::excerpt::Excerpt;
 use crate::command::step::{Operations, Outcomes, Step, Then};
@@ -62,6 +63,8 @@ pub struct Trace {
     pub keys: Vec<Traced>,
     /// Every read, and whether it found anything.
     pub reads: Vec<(StorageKey, bool)>,
+    /// The events that a stream command has reported for its keys.
+    pub reported: Vec<(StorageKey, Events)>,
     /// Whether the command may change collections by what it has read of them.
     pub needs_names: bool,
 }
@@ -144,6 +147,12 @@ impl Trace {
                 }
                 edited.result = EditResult::Replies(vec![answer]);
             }
+            (What::Reports, Outcome::Edited(edited)) => {
+                if let EditResult::Replies(replies) = &mut edited.result {
+                    let reported = replies.iter_mut().flatten().filter_map(Events::take);
+                    self.reported.extend(reported.map(|events| (key.clone(), events)));
+                }
+            }
             (What::Puts { is_value, expires }, Outcome::Written(_)) => {
                 self.of(key).written = Some(holds(usize::from(*is_value), *expires));
             }
@@ -203,6 +212,8 @@ struct Plan {
 enum What {
     Reads,
     ReadsExcerpt,
+    /// A stream command was asked to report its own events.
+    Reports,
     /// The command was given others around it.
     Counts {
         /// Whether the first and the last count the members.
@@ -294,13 +305,17 @@ fn surround(requests: &mut Vec<Request>) -> What {
     let Found::Command(entry) = find(&arguments) else {
         return What::Counts { counts: false, told: Notification::Itself };
     };
+    if entry.command.writes_stream() {
+        Events::ask_for(&mut request.arguments);
+        return What::Reports;
+    }
     let event = entry.command.emits.event(&arguments).map(|event| event.name);
     let counting = match entry.command.group.kind() {
         Some(Kind::Hash) => "hlen",
         Some(Kind::Set) => "scard",
         Some(Kind::SortedSet) => "zcard",
         Some(Kind::List) => "llen",
-        None => return What::Counts { counts: false, told: Notification::Itself },
+        Some(Kind::Stream) | None => return What::Counts { counts: false, told: Notification::Itself },
     };
     let key =
         entry.command.key_places(&arguments).next().and_then(|place| arguments.get(place)).cloned().unwrap_or_default();
@@ -370,7 +385,7 @@ fn is_counted(operation: &Operation) -> bool {
     let OperationKind::Edit(edit) = &operation.kind else { return false };
     let Work::Run(requests) = &edit.work else { return false };
     let counted = |request: &Request| match find(&request.arguments) {
-        Found::Command(entry) => entry.command.group.kind().is_some(),
+        Found::Command(entry) => entry.command.group.kind().is_some() || entry.command.writes_stream(),
         _ => false,
     };
     requests.iter().all(counted)

@@ -43,7 +43,7 @@ pub fn only(server: &Server, session: &Session, requests: &[Request]) -> Option<
     // A long hash is sent as it is read.
     let is_listed = path == FastPath::GetHash && requests.iter().any(is_paged);
     let is_transaction =
-        path == FastPath::Edit && entry.command.creates_if_absent(&[]) && !server.coordinator.is_single_node();
+        path == FastPath::Edit && entry.command.needs_lock_in_cluster(&[]) && !server.coordinator.is_single_node();
     (!server.keyspace_events.concerns(entry) && !is_listed && !is_transaction).then_some((entry, path))
 }
 

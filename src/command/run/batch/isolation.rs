@@ -45,7 +45,7 @@ pub fn is_wanted(coordinator: &Coordinator, session: &Session, entry: &Entry, re
         // On a single node, the lock of the store already makes a write to one key atomic.
         None => {
             entry.command.is_transaction()
-                || (entry.command.creates_if_absent(&request.arguments) && !coordinator.is_single_node())
+                || (entry.command.needs_lock_in_cluster(&request.arguments) && !coordinator.is_single_node())
         }
     };
     is_transaction && entry.command.takes(request.arguments.len()) && session.is_logged_in() && !session.is_script
@@ -73,8 +73,8 @@ fn plan(coordinator: &Coordinator, session: &Session, requests: &[Request], mut 
         (true, true) => return None,
         (true, false) => (Work::CommandsWithScript, Sharing::SameKeys),
         _ if keys.is_empty() => return None,
+        (false, false) if needs_majority && !coordinator.is_single_node() => (Work::StrictCommands, Sharing::Freely),
         _ if reads_store || writes_store => (Work::CommandsInPlace, Sharing::Freely),
-        _ if needs_majority && !coordinator.is_single_node() => (Work::CommandsWithScript, Sharing::Freely),
         _ => (Work::Commands, Sharing::Freely),
     };
     Some(Plan { keys, work, quorums: (session.r, session.w), sharing })

@@ -35,10 +35,12 @@ const OWN_REGISTER: u8 = 4;
 const ADDED: u8 = 8;
 const COUNTER: u8 = 16;
 
-/// Where a name stands, the same on every node: in a list by itself, for it is a position; elsewhere by its hash.
+/// Where a name stands, the same on every node: by the name itself in a list or stream, and by its hash elsewhere.
 pub(super) fn key(kind: Kind, name: &[u8]) -> Key<'_> {
     let number = match kind {
-        Kind::List => u64::from_be_bytes(std::array::from_fn(|at| name.get(at).copied().unwrap_or_default())),
+        Kind::List | Kind::Stream => {
+            u64::from_be_bytes(std::array::from_fn(|at| name.get(at).copied().unwrap_or_default()))
+        }
         Kind::Hash | Kind::Set | Kind::SortedSet => xxh3_64(name) >> (u64::BITS - HASH_BITS),
     };
     (number, name)

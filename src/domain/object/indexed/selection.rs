@@ -5,8 +5,8 @@ use super::Indexed;
 use super::entry;
 use crate::domain::allowance::DECODED_MEMBER_BYTES;
 use crate::domain::collection::{
-    AccessPattern, Collection, Ends, FindRanges, Held, INTEGER_SET_MEMBERS_MAX, Kind, Member, Request, Rest, Selection,
-    sort_integer_set,
+    AccessPattern, Collection, Ends, Evaluation, Evaluator, FindRanges, Held, INTEGER_SET_MEMBERS_MAX, Kind, Member,
+    Ordered, Request, Rest, Selection, sort_integer_set,
 };
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
@@ -22,7 +22,33 @@ const SEARCHED_MAX: usize = 64 * SHOWN_MAX;
 /// So many elements are compared before a search looks whether it has found enough.
 const SEARCHED_AT_ONCE: usize = 256;
 
+impl Ordered for Indexed {
+    fn count(&self) -> usize {
+        self.len()
+    }
+
+    fn rank(&self, name: &[u8]) -> usize {
+        self.members.rank(entry::key(self.kind, name))
+    }
+
+    fn value(&self, name: &[u8]) -> Option<Bytes> {
+        self.member(name).map(|member| member.value)
+    }
+
+    fn members_at(&self, ranks: Range<usize>) -> Box<dyn Iterator<Item = Member> + '_> {
+        Box::new(self.members(ranks))
+    }
+}
+
 impl Indexed {
+    /// Evaluates a command on the members that it needs. `None` if it needs all of them, or a page is missing.
+    pub fn evaluate(&self, request: &Request, evaluator: Evaluator, now_ms: u64) -> Option<Evaluation> {
+        if self.kind == Kind::Stream && matches!(request.needs, AccessPattern::Ordered) {
+            return self.sound((evaluator.evaluate_stream)(request, self, now_ms));
+        }
+        Some((evaluator.evaluate)(request, &self.select(request)?, now_ms))
+    }
+
     /// About how much memory a command takes that has to see all members.
     pub fn decoded_bytes(&self) -> usize {
         self.bytes() + self.len() * DECODED_MEMBER_BYTES
@@ -134,7 +160,7 @@ impl Indexed {
             | AccessPattern::Greatest(_)
             | AccessPattern::Span { .. }
             | AccessPattern::Between(_) => {}
-            AccessPattern::Place { .. } | AccessPattern::Ranges(_) | AccessPattern::Pivot => {}
+            AccessPattern::Place { .. } | AccessPattern::Ranges(_) | AccessPattern::Pivot | AccessPattern::Ordered => {}
         }
         let rest = rest.unwrap_or(Rest::Count(length.saturating_sub(members.len())));
         self.sound(Selection { held: Held::Collection(Collection { kind: self.kind, members }), rest, arguments })

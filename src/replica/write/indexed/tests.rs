@@ -35,7 +35,12 @@ fn evaluate(request: &Request, selection: &crate::domain::collection::Selection,
     Evaluation { told: Ok(told), writes }
 }
 
-const EVALUATOR: Evaluator = Evaluator { evaluate, tell: |_, _| None, needs: |arguments| request_of(arguments).needs };
+const EVALUATOR: Evaluator = Evaluator {
+    evaluate_stream: |_, _, _| unreachable!(),
+    evaluate,
+    tell: |_, _| None,
+    needs: |arguments| request_of(arguments).needs,
+};
 
 fn request(line: &str) -> Request {
     request_of(&line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect::<Vec<Bytes>>())

@@ -70,9 +70,12 @@ fn strings_of_later_releases_are_opened_and_unknown_versions_are_named() {
 
 #[test]
 fn what_is_of_another_type_is_named() {
-    let refused = open(&sealed(b"\x15\x0a", 11), LIMIT).unwrap_err();
-    assert_eq!(refused, Unopened::Type("stream"));
-    assert_eq!(refused.to_string(), "Bad data format: the payload holds a stream, which Dynamis does not support");
+    let refused = open(&sealed(b"\x07\x0a", 11), LIMIT).unwrap_err();
+    assert_eq!(refused, Unopened::Type("module's value"));
+    assert_eq!(
+        refused.to_string(),
+        "Bad data format: the payload holds a module's value, which Dynamis does not support"
+    );
     let expiring = sealed(b"\x18\x01\0\0\0\0\0\0\0\x01\x01\x01f\x01v", 12);
     assert_eq!(open(&expiring, LIMIT), Err(Unopened::Type("hash with field expiry")));
 }

@@ -1,0 +1,133 @@
+//! Streams in a cluster, in pages and in `DUMP` payloads.
+
+use crate::harness::cluster::Cluster;
+use crate::harness::resp::{Connection, Value, request};
+use crate::harness::table::{check, words};
+use crate::harness::wait;
+use std::thread::scope;
+
+const PATIENT: &[(&str, &str)] = &[("request-timeout-ms", "15000"), ("suspicion-timeout-ms", "15000")];
+
+/// What Redis 7.0.15 dumps of a stream with a deleted entry, a group and a pending entry.
+const REDIS_PAYLOAD: &[u8] = b"\
+    \x13\x02\x10\x00\x00\x00\x00\x00\x00\x00\x01\x00\x00\x00\x00\x00\x00\x00\x05\x27\x27\x00\x00\x00\x0f\x00\x01\x01\
+    \x01\x01\x01\x01\x81\x61\x02\x00\x01\x02\x01\x00\x01\x00\x01\x01\x01\x04\x01\x03\x01\x01\x01\xdf\xfb\x02\x02\x01\
+    \x04\x01\xff\x10\x00\x00\x00\x00\x00\x00\x00\x03\x00\x00\x00\x00\x00\x00\x00\x00\x23\x23\x00\x00\x00\x0c\x00\x01\
+    \x01\x00\x01\x02\x01\x81\x62\x02\x81\x63\x02\x00\x01\x02\x01\x00\x01\x00\x01\x81\x78\x02\x81\x79\x02\x05\x01\xff\
+    \x02\x03\x00\x01\x05\x02\x00\x03\x01\x01\x67\x01\x05\x81\xff\xff\xff\xff\xff\xff\xff\xff\x01\x00\x00\x00\x00\x00\
+    \x00\x00\x01\x00\x00\x00\x00\x00\x00\x00\x05\xd3\xc8\xd6\xb6\xa2\x01\x00\x00\x01\x01\x03\x61\x6e\x6e\xd3\xc8\xd6\
+    \xb6\xa2\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x00\x01\x00\x00\x00\x00\x00\x00\x00\x05\x0a\x00\x12\xca\x16\x9d\
+    \xbe\x50\x23\xa1";
+
+fn pipeline(connection: &mut Connection, lines: impl Iterator<Item = String>) -> Vec<Value> {
+    let requests: Vec<Vec<u8>> = lines.map(|line| request(&words(&line))).collect();
+    connection.write(&requests.concat()).unwrap();
+    requests.iter().map(|_| connection.receive().unwrap()).collect()
+}
+
+fn ids(entries: &Value) -> Vec<String> {
+    entries.items().iter().map(|entry| entry.items()[0].text()).collect()
+}
+
+fn sorted(mut ids: Vec<String>) -> Vec<String> {
+    ids.sort();
+    ids
+}
+
+/// Runs `work` through every node at once, and joins the results.
+fn through_all(cluster: &Cluster, work: impl Fn(usize, &mut Connection) -> Vec<String> + Sync) -> Vec<String> {
+    let (work, connections) = (&work, (0..cluster.nodes.len()).map(|at| (at, cluster.connect(at))));
+    scope(|scope| {
+        let threads: Vec<_> = connections.map(|(at, mut own)| scope.spawn(move || work(at, &mut own))).collect();
+        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
+    })
+}
+
+/// One of the four nodes does not store the key, and the stream grows into pages meanwhile.
+#[test]
+fn concurrent_producers_get_distinct_ids_and_a_group_delivers_each_entry_once() {
+    let cluster = Cluster::start(4, PATIENT);
+    cluster.connect(0).done("XGROUP CREATE s g $ MKSTREAM");
+    let added = through_all(&cluster, |_, connection| {
+        let add = |_| pipeline(connection, (0..5).map(|_| format!("XADD s 1-* job {}", "x".repeat(100))));
+        (0..10).flat_map(add).map(|id| id.text()).collect()
+    });
+    let expected: Vec<String> = (0..200).map(|sequence| format!("1-{sequence}")).collect();
+    assert_eq!(sorted(added), sorted(expected.clone()));
+    let delivered = through_all(&cluster, |at, connection| {
+        let mut own = Vec::new();
+        while let Value::Array(streams) = connection.done(&format!("XREADGROUP GROUP g c{at} COUNT 7 STREAMS s >")) {
+            own.extend(ids(&streams[0].items()[1]));
+        }
+        let pending = connection.done(&format!("XPENDING s g - + 1000 c{at}"));
+        assert_eq!(ids(&pending), own);
+        own
+    });
+    assert_eq!(sorted(delivered), sorted(expected.clone()));
+    for at in 0..4 {
+        assert_eq!(ids(&cluster.connect(at).done("XRANGE s - +")), expected);
+    }
+}
+
+#[test]
+fn a_write_is_refused_without_a_majority_even_if_plain_writes_succeed() {
+    let mut cluster = Cluster::start(3, &[]);
+    cluster.set_policy(0, 0, "R 1 W 1");
+    let mut connection = cluster.connect(0);
+    wait::until("the stream exists", 60, || !connection.run("XADD s MAXLEN 1 * a 1").is_error());
+    let before = wait::found("the entry is readable", 60, || {
+        Some(connection.run("XRANGE s - +")).filter(|entries| !entries.is_error() && entries.items().len() == 1)
+    });
+    cluster.nodes[1..].iter_mut().for_each(|node| node.kill9());
+    cluster.wait_until_reachable(0, &[0]);
+    check(
+        &mut connection,
+        &[("SETNX plain v", ":1"), ("XADD s * a 2", "-NOREPLICAS …"), ("XTRIM s MAXLEN 0", "-NOREPLICAS …")],
+    );
+    assert_eq!(connection.run("XRANGE s - +"), before);
+}
+
+#[test]
+fn a_paged_stream_survives_a_restart_a_copy_and_a_dump() {
+    let mut cluster = Cluster::single(PATIENT);
+    let mut connection = cluster.connect(0);
+    pipeline(&mut connection, (1..=1000).map(|id| format!("XADD s {id} field{} {}", id % 3, "v".repeat(id % 200 + 1))));
+    check(
+        &mut connection,
+        &[
+            ("XTRIM s MAXLEN ~ 750", ":200"),
+            ("XDEL s 500", ":1"),
+            ("XGROUP CREATE s g 400", "+OK"),
+            ("XREADGROUP GROUP g ann COUNT 150 STREAMS s >", "*"),
+            ("XACK s g 401 500 551 552", ":2"),
+            ("XCLAIM s g bob 0 402 JUSTID", r#"["402-0"]"#),
+            ("XPENDING s g", r#"[:148, "402-0", "550-0", [["ann", "147"], ["bob", "1"]]]"#),
+            ("XLEN s", ":799"),
+        ],
+    );
+    let before = connection.done("XINFO STREAM s FULL COUNT 0");
+    cluster.nodes[0].sigterm();
+    cluster.nodes[0].restart();
+    let mut connection = cluster.connect(0);
+    connection.done("COPY s copied");
+    let Value::Bulk(payload) = connection.done("DUMP s") else { panic!("DUMP returns a string") };
+    assert_eq!(connection.ask(&[&b"RESTORE"[..], b"restored", b"0", &payload]).to_string(), "+OK");
+    for key in ["s", "copied", "restored"] {
+        assert!(connection.done(&format!("XINFO STREAM {key} FULL COUNT 0")) == before, "{key} differs");
+    }
+}
+
+#[test]
+fn a_payload_of_redis_is_restored() {
+    let cluster = Cluster::single(&[]);
+    let mut connection = cluster.connect(0);
+    assert_eq!(connection.ask(&[&b"RESTORE"[..], b"s", b"0", REDIS_PAYLOAD]).to_string(), "+OK");
+    check(
+        &mut connection,
+        &[
+            ("XRANGE s - +", r#"[["1-5", ["a", "1"]], ["3-0", ["b", "x", "c", "y"]]]"#),
+            ("XPENDING s g", r#"[:1, "1-5", "1-5", [["ann", "1"]]]"#),
+            ("XADD s 3-* a 4", r#""3-1""#),
+        ],
+    );
+}

@@ -1,0 +1,55 @@
+//! Redis's rules for a group's `entries-read` and `lag`, which are unknown while a deleted entry may distort them.
+
+use super::id::Id;
+use super::layout::{Group, Header, Stream};
+
+/// The properties of a stream from which the counters follow.
+#[derive(Default)]
+pub struct Progress {
+    /// Its counters.
+    pub header: Header,
+    /// The number of its entries.
+    pub length: u64,
+    /// The ID of its first entry.
+    pub first_id: Id,
+}
+
+impl Progress {
+    /// Reads them from a stream.
+    pub fn of(stream: &Stream<'_>) -> Progress {
+        Progress { header: stream.header, length: stream.length() as u64, first_id: stream.first_id() }
+    }
+
+    /// Moves a group on to the next entry that it delivers.
+    pub fn advance(&self, group: &mut Group, id: Id) {
+        match group.entries_read {
+            Some(read) if !self.has_gap_from(id) => group.entries_read = Some(read.saturating_add(1)),
+            _ if self.header.entries_added > 0 => group.entries_read = self.added_up_to(id),
+            _ => {}
+        }
+        group.last_id = id;
+    }
+
+    /// The number of entries that a group has not delivered yet.
+    pub fn lag(&self, group: Group) -> Option<i64> {
+        let counted = group.entries_read.filter(|_| self.header.entries_added > 0 && !self.has_gap_from(group.last_id));
+        let read = counted.or_else(|| self.added_up_to(group.last_id))?;
+        Some(self.header.entries_added.wrapping_sub(read) as i64)
+    }
+
+    /// Whether `XDEL` has removed an entry at or after this ID, other than from the front of the stream.
+    fn has_gap_from(&self, id: Id) -> bool {
+        let deleted = self.header.max_deleted_id;
+        self.length > 0 && deleted != Id::MIN && deleted >= self.first_id.max(id)
+    }
+
+    /// The number of entries up to this ID that were ever added.
+    pub fn added_up_to(&self, id: Id) -> Option<u64> {
+        let Header { last_id, entries_added, .. } = self.header;
+        if entries_added == 0 || id == last_id || (self.length == 0 && id < last_id) {
+            return Some(entries_added);
+        }
+        (id < last_id && id <= self.first_id && !self.has_gap_from(Id::MIN))
+            .then(|| entries_added.saturating_sub(self.length) + u64::from(id == self.first_id))
+    }
+}

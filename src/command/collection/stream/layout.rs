@@ -1,0 +1,410 @@
+//! Stores a stream as the members of one collection, which are ordered by name.
+//!
+//! ```text
+//! record     name                          value
+//! header     0                             last ID, greatest deleted ID, u64 entries added
+//! group      1, group                      last delivered ID, u64 entries read
+//! consumer   2, [group], consumer          u64 seen time, u64 active time
+//! pending    3, [group], ID                u64 delivery time, u64 deliveries, consumer
+//! owned      4, [group], [consumer], ID    nothing: it indexes the pending entries by consumer
+//! entry      5, ID                         [field], [value], ...
+//! ```
+//! Numbers are big-endian, an ID has 16 bytes, and `[x]` is `x` after its length as a u32. An unknown number is `u64::MAX`.
+//!
+//! # Contract
+//! - Every change rewrites the header, which also keeps an empty stream alive.
+//! - Lengths are counted by rank and never stored. They stay correct if a plain `DEL` is concurrent with a write, and
+//!   leaves only the members of that write.
+//! - Looking up one record sees the command's own changes. Ranges and counts show the stream before the command.
+
+use super::event::{Event, Events};
+use super::id::Id;
+use crate::command::collection::Call;
+use crate::domain::allowance::{DECODED_MEMBER_BYTES, Meter};
+use crate::domain::collection::{Change, Member, Ordered};
+use crate::resp::reply::Reply;
+use bytes::{Buf, BufMut, Bytes};
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+const HEADER: u8 = 0;
+const GROUP: u8 = 1;
+const CONSUMER: u8 = 2;
+const PENDING: u8 = 3;
+const OWNED: u8 = 4;
+const ENTRY: u8 = 5;
+
+const ID_BYTES: usize = 16;
+const UNKNOWN: u64 = u64::MAX;
+
+/// The number of entries in one node of a Redis stream, by default (`stream-node-max-entries`).
+pub const NODE_ENTRIES: usize = 100;
+
+/// Evaluates a stream command.
+pub type EvaluateStream = fn(&Call<'_>, &mut Stream<'_>) -> Result<Reply, Reply>;
+
+/// The counters of a stream.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Header {
+    /// New entries must have a greater ID.
+    pub last_id: Id,
+    /// The greatest ID that `XDEL` has removed.
+    pub max_deleted_id: Id,
+    /// The number of entries that were ever added.
+    pub entries_added: u64,
+}
+
+/// The position of a consumer group.
+#[derive(Clone, Copy, Debug)]
+pub struct Group {
+    /// The last ID that it has delivered.
+    pub last_id: Id,
+    /// The number of entries up to that ID that were ever added, if it is known.
+    pub entries_read: Option<u64>,
+}
+
+/// A consumer's times, in Unix milliseconds.
+#[derive(Clone, Copy, Debug)]
+pub struct Consumer {
+    /// Its last attempt to read or claim.
+    pub seen_ms: u64,
+    /// Its last successful attempt.
+    pub active_ms: Option<u64>,
+}
+
+/// An entry that was delivered and has not been acknowledged.
+#[derive(Clone, Debug)]
+pub struct Pending {
+    /// The time of its last delivery, in Unix milliseconds.
+    pub delivered_ms: u64,
+    /// The number of its deliveries.
+    pub deliveries: u64,
+    /// The consumer that owns it.
+    pub consumer: Bytes,
+}
+
+/// The fields and values of an entry, as they are stored.
+#[derive(Clone, Debug)]
+pub struct Fields(Bytes);
+
+impl Fields {
+    /// Packs alternating fields and values.
+    pub fn new(items: &[Bytes]) -> Fields {
+        let mut packed = Vec::with_capacity(items.iter().map(|item| size_of::<u32>() + item.len()).sum());
+        items.iter().for_each(|item| put_sized(&mut packed, item));
+        Fields(packed.into())
+    }
+
+    /// The alternating fields and values.
+    pub fn items(&self) -> impl Iterator<Item = Bytes> + use<> {
+        let mut rest = self.0.clone();
+        std::iter::from_fn(move || {
+            let length = rest.try_get_u32().ok()? as usize;
+            (length <= rest.len()).then(|| rest.split_to(length))
+        })
+    }
+}
+
+/// A stream, and the changes that one command makes to it.
+pub struct Stream<'a> {
+    members: &'a dyn Ordered,
+    /// Its counters, which are stored with any change.
+    pub header: Header,
+    /// The new value of each changed member; `None` removes it.
+    changes: BTreeMap<Bytes, Option<Bytes>>,
+    events: Events,
+    meter: Meter,
+}
+
+impl<'a> Stream<'a> {
+    /// Opens a stream; a missing key has no members. `meter` counts the memory of the reply.
+    pub fn open(members: &'a dyn Ordered, meter: Meter) -> Stream<'a> {
+        let mut value = members.value(&[HEADER]).unwrap_or_default();
+        let mut header = Header {
+            last_id: take_id(&mut value),
+            max_deleted_id: take_id(&mut value),
+            entries_added: take_number(&mut value),
+        };
+        // COPY and RESTORE are plain writes. If one was concurrent with XADD, the header may be older than an entry.
+        let last = members.member_at(members.count().saturating_sub(1)).filter(|last| last.name.starts_with(&[ENTRY]));
+        header.last_id = header.last_id.max(last.map_or(Id::MIN, |last| id_of(&last.name)));
+        Stream { members, header, changes: BTreeMap::new(), events: Events::default(), meter }
+    }
+
+    /// Whether the key existed before the command.
+    pub fn exists(&self) -> bool {
+        self.members.count() > 0
+    }
+
+    /// Records a keyspace event.
+    pub fn emit(&mut self, event: Event) {
+        self.events.add(event);
+    }
+
+    /// Counts memory that grows with the stream rather than with the request.
+    pub fn reserve(&mut self, bytes: usize) -> Result<(), Reply> {
+        Ok(self.meter.add(bytes + DECODED_MEMBER_BYTES)?)
+    }
+
+    /// Stores the header even if nothing else changes.
+    pub fn touch(&mut self) {
+        let mut value = Vec::with_capacity(2 * ID_BYTES + size_of::<u64>());
+        value.put_u128(self.header.last_id.0);
+        value.put_u128(self.header.max_deleted_id.0);
+        value.put_u64(self.header.entries_added);
+        self.changes.insert(Bytes::from_static(&[HEADER]), Some(value.into()));
+    }
+
+    /// The command's changes, ordered by name, and its events.
+    pub fn finish(mut self) -> (Vec<Change>, Events) {
+        if !self.changes.is_empty() {
+            self.touch();
+            if !self.exists() {
+                self.emit(Event::New);
+            }
+        }
+        let change = |(name, value): (Bytes, Option<Bytes>)| match value {
+            Some(value) => Change::Put(Member { name, value }),
+            None => Change::Remove(name),
+        };
+        (self.changes.into_iter().map(change).collect(), self.events)
+    }
+
+    /// The number of entries.
+    pub fn length(&self) -> usize {
+        self.entry_ranks().len()
+    }
+
+    /// The ranks of all entries.
+    pub fn entry_ranks(&self) -> Range<usize> {
+        self.members.rank(&[ENTRY])..self.members.count()
+    }
+
+    /// The ranks of the entries from `start` to `end`, both included.
+    pub fn entry_ranks_between(&self, start: Id, end: Id) -> Range<usize> {
+        self.between(&[ENTRY], start, end)
+    }
+
+    /// The entries with these ranks.
+    pub fn entries(&self, ranks: Range<usize>) -> impl Iterator<Item = (Id, Fields)> + use<'a> {
+        self.members.members_at(ranks).map(|member| (id_of(&member.name), Fields(member.value)))
+    }
+
+    /// The ID of the first entry, or `0-0` if there is none.
+    pub fn first_id(&self) -> Id {
+        self.entries(self.entry_ranks()).next().map_or(Id::MIN, |(id, _)| id)
+    }
+
+    /// The last entry.
+    pub fn last_entry(&self) -> Option<(Id, Fields)> {
+        self.entry_ranks().next_back().and_then(|rank| self.entries(rank..rank + 1).next())
+    }
+
+    /// The entry with this ID.
+    pub fn entry(&self, id: Id) -> Option<Fields> {
+        self.get(&with_id(&[ENTRY], id)).map(Fields)
+    }
+
+    /// An entry as commands return it.
+    pub fn entry_reply(&mut self, id: Id, fields: &Fields) -> Result<Reply, Reply> {
+        let items: Vec<Reply> = fields.items().map(Reply::Bulk).collect();
+        self.reserve(fields.0.len() + items.len() * size_of::<Reply>())?;
+        Ok(Reply::Array(vec![id.reply(), Reply::Array(items)]))
+    }
+
+    /// The entries with these ranks, as commands return them.
+    pub fn entry_replies(&mut self, ranks: Range<usize>) -> Result<Vec<Reply>, Reply> {
+        self.entries(ranks).map(|(id, fields)| self.entry_reply(id, &fields)).collect()
+    }
+
+    /// Stores an entry.
+    pub fn put_entry(&mut self, id: Id, fields: Fields) {
+        self.changes.insert(with_id(&[ENTRY], id), Some(fields.0));
+    }
+
+    /// Removes an entry. It stays pending in the groups that have delivered it.
+    pub fn remove_entry(&mut self, id: Id) {
+        self.changes.insert(with_id(&[ENTRY], id), None);
+    }
+
+    /// Removes the members with these ranks.
+    pub fn remove_ranks(&mut self, ranks: Range<usize>) -> Result<(), Reply> {
+        let members = self.members;
+        members.members_at(ranks).try_for_each(|member| {
+            self.changes.insert(member.name, None);
+            self.reserve(0)
+        })
+    }
+
+    /// The number of groups.
+    pub fn group_count(&self) -> usize {
+        self.within(&[GROUP]).len()
+    }
+
+    /// All groups, ordered by name.
+    pub fn groups(&self) -> impl Iterator<Item = (Bytes, Group)> + use<'a> {
+        self.members.members_at(self.within(&[GROUP])).map(|member| (member.name.slice(1..), group_of(member.value)))
+    }
+
+    /// The group with this name.
+    pub fn group(&self, group: &[u8]) -> Option<Group> {
+        self.get(&[&[GROUP], group].concat()).map(group_of)
+    }
+
+    /// Creates or updates a group.
+    pub fn put_group(&mut self, group: &[u8], Group { last_id, entries_read }: Group) {
+        let value = [&last_id.0.to_be_bytes()[..], &entries_read.unwrap_or(UNKNOWN).to_be_bytes()].concat();
+        self.changes.insert([&[GROUP], group].concat().into(), Some(value.into()));
+    }
+
+    /// Removes a group with its consumers and pending entries.
+    pub fn remove_group(&mut self, group: &[u8]) -> Result<(), Reply> {
+        self.changes.insert([&[GROUP], group].concat().into(), None);
+        [CONSUMER, PENDING, OWNED]
+            .into_iter()
+            .try_for_each(|tag| self.remove_ranks(self.within(&prefix(tag, &[group]))))
+    }
+
+    /// The number of a group's consumers.
+    pub fn consumer_count(&self, group: &[u8]) -> usize {
+        self.within(&prefix(CONSUMER, &[group])).len()
+    }
+
+    /// A group's consumers, ordered by name.
+    pub fn consumers(&self, group: &[u8]) -> impl Iterator<Item = (Bytes, Consumer)> + use<'a> {
+        let prefix = prefix(CONSUMER, &[group]);
+        let members = self.members.members_at(self.within(&prefix));
+        members.map(move |Member { name, value }| (name.slice(prefix.len().min(name.len())..), consumer_of(value)))
+    }
+
+    /// The consumer with this name.
+    pub fn consumer(&self, group: &[u8], consumer: &[u8]) -> Option<Consumer> {
+        self.get(&consumer_name(group, consumer)).map(consumer_of)
+    }
+
+    /// Creates or updates a consumer.
+    pub fn put_consumer(&mut self, group: &[u8], consumer: &[u8], Consumer { seen_ms, active_ms }: Consumer) {
+        let value = [seen_ms.to_be_bytes(), active_ms.unwrap_or(UNKNOWN).to_be_bytes()].concat();
+        self.changes.insert(consumer_name(group, consumer), Some(value.into()));
+    }
+
+    /// Removes a consumer, but not its pending entries.
+    pub fn remove_consumer(&mut self, group: &[u8], consumer: &[u8]) {
+        self.changes.insert(consumer_name(group, consumer), None);
+    }
+
+    /// The ranks of the pending entries of a group, or of one of its consumers, from `start` to `end`.
+    pub fn pending_ranks(&self, group: &[u8], consumer: Option<&[u8]>, start: Id, end: Id) -> Range<usize> {
+        let prefix = consumer.map_or_else(|| prefix(PENDING, &[group]), |consumer| prefix(OWNED, &[group, consumer]));
+        self.between(&prefix, start, end)
+    }
+
+    /// The ranks of all pending entries of a group, or of one of its consumers.
+    pub fn all_pending_ranks(&self, group: &[u8], consumer: Option<&[u8]>) -> Range<usize> {
+        self.pending_ranks(group, consumer, Id::MIN, Id::MAX)
+    }
+
+    /// The pending entries of a group that have these [ranks](Stream::pending_ranks).
+    pub fn pending_at(&self, group: &[u8], ranks: Range<usize>) -> impl Iterator<Item = (Id, Pending)> + use<'a> {
+        let (members, prefix) = (self.members, prefix(PENDING, &[group]));
+        members.members_at(ranks).filter_map(move |Member { name, value }| {
+            let id = id_of(&name);
+            let value = if name.starts_with(&[OWNED]) { members.value(&with_id(&prefix, id))? } else { value };
+            Some((id, pending_of(value)))
+        })
+    }
+
+    /// A group's pending entry with this ID.
+    pub fn pending(&self, group: &[u8], id: Id) -> Option<Pending> {
+        self.get(&with_id(&prefix(PENDING, &[group]), id)).map(pending_of)
+    }
+
+    /// Makes an entry pending, and takes it away from its previous owner.
+    pub fn put_pending(&mut self, group: &[u8], id: Id, pending: &Pending) -> Result<(), Reply> {
+        let Pending { delivered_ms, deliveries, consumer } = pending;
+        self.reserve(2 * (group.len() + consumer.len()) + DECODED_MEMBER_BYTES)?;
+        self.remove_pending(group, id);
+        let value = [&delivered_ms.to_be_bytes()[..], &deliveries.to_be_bytes(), consumer].concat();
+        self.changes.insert(with_id(&prefix(PENDING, &[group]), id), Some(value.into()));
+        self.changes.insert(with_id(&prefix(OWNED, &[group, consumer]), id), Some(Bytes::new()));
+        Ok(())
+    }
+
+    /// Removes a pending entry, and returns whether it existed.
+    pub fn remove_pending(&mut self, group: &[u8], id: Id) -> bool {
+        let Some(pending) = self.pending(group, id) else { return false };
+        self.changes.insert(with_id(&prefix(PENDING, &[group]), id), None);
+        self.changes.insert(with_id(&prefix(OWNED, &[group, &pending.consumer]), id), None);
+        true
+    }
+
+    fn get(&self, name: &[u8]) -> Option<Bytes> {
+        self.changes.get(name).cloned().unwrap_or_else(|| self.members.value(name))
+    }
+
+    /// The ranks of the names that start with `prefix`.
+    fn within(&self, prefix: &[u8]) -> Range<usize> {
+        // The first byte of a prefix is a small tag, so there is always a byte to increment.
+        let last = prefix.iter().rposition(|byte| *byte < u8::MAX).unwrap_or_default();
+        self.members.rank(prefix)..self.members.rank(&[&prefix[..last], &[prefix[last] + 1]].concat())
+    }
+
+    /// The ranks of the names that consist of `prefix` and an ID from `start` to `end`.
+    fn between(&self, prefix: &[u8], start: Id, end: Id) -> Range<usize> {
+        let first = self.members.rank(&with_id(prefix, start));
+        first..self.members.rank(&[prefix, &end.0.to_be_bytes(), &[0]].concat()).max(first)
+    }
+}
+
+/// The first `count` of some ranks.
+pub fn first(ranks: Range<usize>, count: usize) -> Range<usize> {
+    ranks.start..ranks.start + ranks.len().min(count)
+}
+
+fn put_sized(out: &mut Vec<u8>, bytes: &[u8]) {
+    out.put_u32(bytes.len() as u32);
+    out.put_slice(bytes);
+}
+
+fn prefix(tag: u8, names: &[&[u8]]) -> Vec<u8> {
+    let mut prefix = vec![tag];
+    names.iter().for_each(|name| put_sized(&mut prefix, name));
+    prefix
+}
+
+fn with_id(prefix: &[u8], id: Id) -> Bytes {
+    [prefix, &id.0.to_be_bytes()].concat().into()
+}
+
+fn consumer_name(group: &[u8], consumer: &[u8]) -> Bytes {
+    [&prefix(CONSUMER, &[group])[..], consumer].concat().into()
+}
+
+fn id_of(name: &[u8]) -> Id {
+    Id(name.last_chunk::<ID_BYTES>().map_or(0, |id| u128::from_be_bytes(*id)))
+}
+
+fn take_id(value: &mut Bytes) -> Id {
+    Id(value.try_get_u128().unwrap_or_default())
+}
+
+fn take_number(value: &mut Bytes) -> u64 {
+    value.try_get_u64().unwrap_or_default()
+}
+
+/// A stored number, unless it stands for an unknown one.
+pub fn known(number: u64) -> Option<u64> {
+    (number != UNKNOWN).then_some(number)
+}
+
+fn group_of(mut value: Bytes) -> Group {
+    Group { last_id: take_id(&mut value), entries_read: known(take_number(&mut value)) }
+}
+
+fn consumer_of(mut value: Bytes) -> Consumer {
+    Consumer { seen_ms: take_number(&mut value), active_ms: known(take_number(&mut value)) }
+}
+
+fn pending_of(mut value: Bytes) -> Pending {
+    Pending { delivered_ms: take_number(&mut value), deliveries: take_number(&mut value), consumer: value }
+}

@@ -1,0 +1,219 @@
+//! Converts a stream to and from its form in a `DUMP` payload.
+//!
+//! ```text
+//! stream     a length, then that many nodes; the number of entries; the last ID;
+//!            (19) the first ID, the greatest deleted ID, the entries added; a length, then that many groups
+//! node       a string with the 16 bytes of a base ID; a string with a listpack:
+//!            live entries, deleted entries, the number of shared fields, those fields, 0, then the entries
+//! entry      flags (1: deleted, 2: it has the shared fields), the two differences from the base ID,
+//!            either the values, or the number of fields and the pairs; then the number of these items
+//! group      name, last ID, (19) entries read; a length, then that many pending entries; a length, then that many consumers
+//! pending    16 bytes of ID, u64 delivery time, the number of deliveries
+//! consumer   name, u64 seen time, (21) u64 active time; a length, then the 16 bytes of each ID that it owns
+//! ```
+//! Other IDs are two lengths. The types are 15 (Redis 5), 19 (Redis 7.0) and 21 (Redis 7.2), and a part that is marked
+//! with a type exists from that type on.
+
+use super::containers;
+use super::reader::{Limits, open_string, take, take_length};
+use super::writer::{Listpack, put_length, put_raw_string};
+use crate::command::arguments::parse_integer;
+use crate::command::collection::stream::id::Id;
+use crate::command::collection::stream::lag::Progress;
+use crate::command::collection::stream::layout::{
+    Consumer, Fields, Group, Header, NODE_ENTRIES, Pending, Stream, first, known,
+};
+use crate::domain::allowance::Allowance;
+use crate::domain::collection::{Change, Collection, Kind, Member};
+use bytes::Bytes;
+use std::collections::{BTreeMap, HashMap};
+
+/// The type of Redis 5 and 6.
+pub const TYPE_FIRST: u8 = 15;
+/// The type that is written, because Redis 7.0 can read it.
+pub const TYPE_WITH_COUNTERS: u8 = 19;
+/// The type of Redis 7.2.
+pub const TYPE_WITH_ACTIVE_TIME: u8 = 21;
+
+const DELETED: i64 = 1;
+const SHARED_FIELDS: i64 = 2;
+
+/// Appends the stream that has these members.
+pub fn pack(out: &mut Vec<u8>, members: &[Member]) {
+    let stream = Stream::open(&members, Allowance::default().meter());
+    let ranks = stream.entry_ranks();
+    put_length(out, ranks.len().div_ceil(NODE_ENTRIES) as u64);
+    for start in ranks.clone().step_by(NODE_ENTRIES) {
+        let entries = stream.entries(first(start..ranks.end, NODE_ENTRIES));
+        put_node(out, &entries.map(|(id, fields)| (id, fields.items().collect())).collect::<Vec<_>>());
+    }
+    put_length(out, ranks.len() as u64);
+    for id in [stream.header.last_id, stream.first_id(), stream.header.max_deleted_id] {
+        put_id(out, id);
+    }
+    put_length(out, stream.header.entries_added);
+    put_length(out, stream.group_count() as u64);
+    stream.groups().for_each(|(name, group)| put_group(out, &stream, &name, group));
+}
+
+fn put_id(out: &mut Vec<u8>, id: Id) {
+    put_length(out, id.ms());
+    put_length(out, id.sequence());
+}
+
+fn put_node(out: &mut Vec<u8>, entries: &[(Id, Vec<Bytes>)]) {
+    let Some((base, shared)) = entries.first() else { return };
+    let mut node = Listpack::default();
+    node.put_integers([entries.len() as i64, 0, shared.len() as i64 / 2]);
+    shared.iter().step_by(2).for_each(|field| node.put_string(field));
+    node.put_integers([0]);
+    for (id, items) in entries {
+        let is_shared = items.iter().step_by(2).eq(shared.iter().step_by(2));
+        let (ms, sequence) = (id.ms().wrapping_sub(base.ms()), id.sequence().wrapping_sub(base.sequence()));
+        node.put_integers([if is_shared { SHARED_FIELDS } else { 0 }, ms as i64, sequence as i64]);
+        let pairs = items.len() as i64 / 2;
+        if is_shared {
+            items.iter().skip(1).step_by(2).for_each(|value| node.put_string(value));
+        } else {
+            node.put_integers([pairs]);
+            items.iter().for_each(|item| node.put_string(item));
+        }
+        node.put_integers([if is_shared { pairs + 3 } else { 2 * pairs + 4 }]);
+    }
+    put_raw_string(out, &base.0.to_be_bytes());
+    put_raw_string(out, &node.finish());
+}
+
+fn put_group(out: &mut Vec<u8>, stream: &Stream<'_>, name: &[u8], group: Group) {
+    put_raw_string(out, name);
+    put_id(out, group.last_id);
+    put_length(out, group.entries_read.unwrap_or(u64::MAX));
+    let (ranks, mut owned) = (stream.all_pending_ranks(name, None), HashMap::<Bytes, Vec<Id>>::new());
+    put_length(out, ranks.len() as u64);
+    for (id, pending) in stream.pending_at(name, ranks) {
+        out.extend_from_slice(&id.0.to_be_bytes());
+        out.extend_from_slice(&pending.delivered_ms.to_le_bytes());
+        put_length(out, pending.deliveries);
+        owned.entry(pending.consumer).or_default().push(id);
+    }
+    put_length(out, stream.consumer_count(name) as u64);
+    for (consumer, times) in stream.consumers(name) {
+        put_raw_string(out, &consumer);
+        out.extend_from_slice(&times.seen_ms.to_le_bytes());
+        let ids = owned.remove(&consumer).unwrap_or_default();
+        put_length(out, ids.len() as u64);
+        ids.iter().for_each(|id| out.extend_from_slice(&id.0.to_be_bytes()));
+    }
+}
+
+/// Reads a stream of type `number`; `None` if it is malformed or contradicts itself.
+pub fn open(number: u8, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<Collection> {
+    let no_members: &[Member] = &[];
+    let mut stream = Stream::open(&no_members, Allowance::default().meter());
+    let mut progress = Progress::default();
+    for _ in 0..take_length(bytes)? {
+        open_node(&mut stream, &mut progress, bytes, limits)?;
+    }
+    let (stated_length, last_id) = (take_length(bytes)?, take_id(bytes)?);
+    let (mut max_deleted_id, mut entries_added) = (Id::MIN, progress.length);
+    if number >= TYPE_WITH_COUNTERS {
+        take_id(bytes)?;
+        (max_deleted_id, entries_added) = (take_id(bytes)?, take_length(bytes)?);
+    }
+    if stated_length != progress.length || last_id < stream.header.last_id {
+        return None;
+    }
+    stream.header = Header { last_id, max_deleted_id, entries_added };
+    progress.header = stream.header;
+    stream.touch();
+    for _ in 0..take_length(bytes)? {
+        open_group(&mut stream, &progress, number, bytes, limits)?;
+    }
+    let member = |change| if let Change::Put(member) = change { Some(member) } else { None };
+    Some(Collection { kind: Kind::Stream, members: stream.finish().0.into_iter().filter_map(member).collect() })
+}
+
+fn take_id(bytes: &mut Bytes) -> Option<Id> {
+    Some(Id::new(take_length(bytes)?, take_length(bytes)?))
+}
+
+fn take_integer(items: &mut &[Bytes]) -> Option<i64> {
+    parse_integer(items.split_off_first()?)
+}
+
+/// Takes a count, and `each` items for each of that count.
+fn take_counted<'a>(items: &mut &'a [Bytes], each: usize) -> Option<&'a [Bytes]> {
+    let count = usize::try_from(take_integer(items)?).ok()?.checked_mul(each)?;
+    items.split_off(..count)
+}
+
+/// Adds the entries of one node, and counts them in `progress`.
+fn open_node(
+    stream: &mut Stream<'_>,
+    progress: &mut Progress,
+    bytes: &mut Bytes,
+    limits: &mut Limits<'_>,
+) -> Option<()> {
+    let base = Id(u128::from_be_bytes(open_string(bytes, limits)?[..].try_into().ok()?));
+    // The limit for strings applies to the fields and values, not to the node that contains them.
+    let node = open_string(bytes, &mut Limits { string_bytes: u64::MAX, meter: &mut *limits.meter })?;
+    let node = containers::listpack(node, limits)?;
+    let mut items = node.get(2..)?;
+    let shared = take_counted(&mut items, 1)?;
+    take_integer(&mut items)?;
+    while !items.is_empty() {
+        let (flags, ms, sequence) = (take_integer(&mut items)?, take_integer(&mut items)?, take_integer(&mut items)?);
+        let id = Id::new(base.ms().wrapping_add_signed(ms), base.sequence().wrapping_add_signed(sequence));
+        let pairs: Vec<Bytes> = match flags & SHARED_FIELDS {
+            0 => take_counted(&mut items, 2)?.to_vec(),
+            _ => shared.iter().zip(items.split_off(..shared.len())?).flat_map(<[&Bytes; 2]>::from).cloned().collect(),
+        };
+        take_integer(&mut items)?;
+        if flags & DELETED != 0 {
+            continue;
+        } else if pairs.is_empty() || id <= stream.header.last_id {
+            return None;
+        }
+        limits.meter.add(pairs.iter().map(Bytes::len).sum()).ok()?;
+        stream.put_entry(id, Fields::new(&pairs));
+        stream.header.last_id = id;
+        if progress.length == 0 {
+            progress.first_id = id;
+        }
+        progress.length += 1;
+    }
+    Some(())
+}
+
+fn open_group(
+    stream: &mut Stream<'_>,
+    progress: &Progress,
+    number: u8,
+    bytes: &mut Bytes,
+    limits: &mut Limits<'_>,
+) -> Option<()> {
+    let (name, last_id) = (open_string(bytes, limits)?, take_id(bytes)?);
+    let entries_read =
+        if number >= TYPE_WITH_COUNTERS { known(take_length(bytes)?) } else { progress.added_up_to(last_id) };
+    stream.group(&name).is_none().then(|| stream.put_group(&name, Group { last_id, entries_read }))?;
+    let mut unowned = BTreeMap::new();
+    for _ in 0..take_length(bytes)? {
+        limits.count_items(2)?;
+        let (id, delivered_ms) = (Id(u128::from_be_bytes(take(bytes)?)), u64::from_le_bytes(take(bytes)?));
+        unowned.insert(id, (delivered_ms, take_length(bytes)?)).is_none().then_some(())?;
+    }
+    for _ in 0..take_length(bytes)? {
+        let (consumer, seen_ms) = (open_string(bytes, limits)?, u64::from_le_bytes(take(bytes)?));
+        let active_ms = if number >= TYPE_WITH_ACTIVE_TIME { u64::from_le_bytes(take(bytes)?) } else { seen_ms };
+        let times = Consumer { seen_ms, active_ms: known(active_ms) };
+        limits.meter.add(name.len() + consumer.len()).ok()?;
+        stream.consumer(&name, &consumer).is_none().then(|| stream.put_consumer(&name, &consumer, times))?;
+        for _ in 0..take_length(bytes)? {
+            let id = Id(u128::from_be_bytes(take(bytes)?));
+            let (delivered_ms, deliveries) = unowned.remove(&id)?;
+            limits.meter.add(2 * (name.len() + consumer.len())).ok()?;
+            stream.put_pending(&name, id, &Pending { delivered_ms, deliveries, consumer: consumer.clone() }).ok()?;
+        }
+    }
+    unowned.is_empty().then_some(())
+}

@@ -1,0 +1,179 @@
+//! Runs the [stream commands](crate::command::collection::stream).
+//!
+//! # Contract
+//! - A write is evaluated and applied in one step on a node that stores its key. In a cluster it runs only inside a
+//!   transaction, so IDs only grow and a group delivers each entry once.
+//! - A read is a plain quorum read, which a large stream answers from its index.
+//! - `XREAD` and `XREADGROUP` become one request for each stream. They never wait, even with `BLOCK`.
+
+use super::collection::{evaluate_request, request};
+use crate::command::arguments::target::{got, or_reply, told};
+use crate::command::collection::stream::read::Read;
+use crate::command::step::{Operations, Outcomes, Step, Then};
+use crate::command::table::{Entry, Found, find, flag};
+use crate::command::{CommandContext, failure, help_lines};
+use crate::domain::allowance::Allowance;
+use crate::domain::collection::{AccessPattern, Request};
+use crate::dynamo::message::operation::{Edit, Operation, OperationKind, Outcome, Work};
+use crate::resp::encode::Protocol;
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+use smallvec::smallvec;
+
+/// A single node starts no transaction for a stream write, and another node may join before the write starts.
+const NOT_ISOLATED: &str = "ERR a node joined while this command was starting; nothing was changed; try again";
+
+/// Runs any stream command.
+pub fn run(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    or_reply(begin(context, arguments))
+}
+
+fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
+    let Found::Command(entry) = find(arguments) else { return Err(failure::out_of_step()) };
+    if matches!(entry.command.name, "xread" | "xreadgroup") {
+        return read_streams(context, entry, &Read::parse(arguments)?);
+    }
+    let key = &arguments[entry.command.key_places(arguments).next().ok_or_else(failure::out_of_step)?];
+    if entry.command.is(flag::WRITE) {
+        let answer = |mut outcomes: Outcomes, _: u64| told(written(outcomes.pop()).map(Reply::Encoded));
+        return Ok(Step::Ask(smallvec![write(context, entry, key, arguments)?], Then::Plain(answer)));
+    }
+    let (operation, request) = read(context, entry, key, arguments)?;
+    let answer =
+        move |mut outcomes: Outcomes, now_ms| told(was_read(&request, outcomes.pop(), now_ms).map(Reply::Encoded));
+    Ok(Step::Ask(smallvec![operation], Then::Answer(Box::new(answer))))
+}
+
+fn write(context: &CommandContext, entry: &Entry, key: &Bytes, arguments: &[Bytes]) -> Result<Operation, Reply> {
+    if context.session.acks.transaction().is_none() && !context.server.coordinator.is_single_node() {
+        return Err(Reply::error(NOT_ISOLATED));
+    }
+    let request = request(entry, arguments, AccessPattern::Ordered, context.session.protocol);
+    context.operation(key, Edit::kind(Work::Run(vec![request])))
+}
+
+/// The encoded reply of a request that was evaluated where its key is stored.
+fn written(outcome: Option<Outcome>) -> Result<Bytes, Reply> {
+    match outcome {
+        Some(Outcome::Edited(edited)) => {
+            edited.result.into_replies().pop().ok_or_else(failure::out_of_step)?.map_err(Reply::Error)
+        }
+        Some(Outcome::Failed(failed)) => Err(failure::reply(failed)),
+        _ => Err(failure::out_of_step()),
+    }
+}
+
+/// An operation that evaluates a command without applying its changes, and the request for [`was_read`].
+fn read(
+    context: &CommandContext,
+    entry: &Entry,
+    key: &Bytes,
+    arguments: &[Bytes],
+) -> Result<(Operation, Request), Reply> {
+    let request = Request {
+        allowance: Allowance::deferring(context.session.read_budget.clone()),
+        ..request(entry, arguments, AccessPattern::Ordered, context.session.protocol)
+    };
+    let mut operation = context.operation(key, OperationKind::Get)?;
+    if context.server.coordinator.asks(&operation.key) {
+        operation.kind = OperationKind::Ask(Box::new(request.clone()));
+    }
+    Ok((operation, request))
+}
+
+/// The encoded reply of a [`read`]. The read of a small stream returns the whole stream, which is evaluated here.
+fn was_read(request: &Request, outcome: Option<Outcome>, now_ms: u64) -> Result<Bytes, Reply> {
+    match outcome {
+        None | Some(Outcome::Edited(_)) => written(outcome),
+        Some(outcome) => {
+            evaluate_request(request, &got(outcome)?.held(now_ms).into(), now_ms).told.map_err(Reply::Error)
+        }
+    }
+}
+
+/// The operations that read every stream of an `XREAD` or `XREADGROUP`, and a function that turns their outcomes into replies.
+fn read_each(
+    context: &CommandContext,
+    (entry, parsed): (&Entry, &Read<'_>),
+    options: &[&'static str],
+) -> Result<(Operations, impl FnOnce(Outcomes, u64) -> Result<Vec<Bytes>, Reply> + Send + use<>), Reply> {
+    let keys = parsed.keys.iter().enumerate();
+    let reads = keys.map(|(index, key)| read(context, entry, key, &parsed.for_stream(index, options)));
+    let (operations, requests): (Operations, Vec<Request>) = reads.collect::<Result<_, Reply>>()?;
+    let replies = move |outcomes: Outcomes, now_ms: u64| -> Result<Vec<Bytes>, Reply> {
+        requests.iter().zip(outcomes).map(|(request, outcome)| was_read(request, Some(outcome), now_ms)).collect()
+    };
+    Ok((operations, replies))
+}
+
+fn read_streams(context: &CommandContext, entry: &Entry, parsed: &Read<'_>) -> Result<Step, Reply> {
+    let (keys, protocol) = (parsed.keys.to_vec(), context.session.protocol);
+    if !entry.command.is(flag::WRITE) {
+        let (reads, replies) = read_each(context, (entry, parsed), &[])?;
+        let answer = move |outcomes, now_ms| told(replies(outcomes, now_ms).map(|all| combine(keys, all, protocol)));
+        return Ok(Step::Ask(reads, Then::Answer(Box::new(answer))));
+    }
+    let writes = keys.iter().enumerate().map(|(index, key)| write(context, entry, key, &parsed.for_stream(index, &[])));
+    let writes = writes.collect::<Result<Operations, Reply>>()?;
+    let answer = move |outcomes: Outcomes, _: u64| {
+        let replies = outcomes.into_iter().map(Some).map(written).collect::<Result<Vec<Bytes>, Reply>>();
+        told(replies.map(|all| combine(keys, all, protocol)))
+    };
+    let deliver = Step::Ask(writes, Then::Answer(Box::new(answer)));
+    if parsed.keys.len() == 1 {
+        return Ok(deliver);
+    }
+    // An error for one stream must not leave entries of the others delivered, so every stream is tried first.
+    let (trials, replies) = read_each(context, (entry, parsed), &["COUNT", "1"])?;
+    Ok(Step::Ask(
+        trials,
+        Then::With(Box::new(move |outcomes, now_ms| or_reply(replies(outcomes, now_ms).map(|_| deliver)))),
+    ))
+}
+
+/// Builds the reply of `XREAD` or `XREADGROUP` from the replies for its streams.
+fn combine(keys: Vec<Bytes>, replies: Vec<Bytes>, protocol: Protocol) -> Reply {
+    let served = keys.into_iter().zip(replies).filter(|(_, reply)| !matches!(&reply[..], b"*-1\r\n" | b"_\r\n"));
+    let served: Vec<(Reply, Reply)> = served.map(|(key, reply)| (Reply::Bulk(key), Reply::Encoded(reply))).collect();
+    match protocol {
+        _ if served.is_empty() => Reply::NullArray,
+        Protocol::Resp3 => Reply::Map(served),
+        Protocol::Resp2 => {
+            Reply::Array(served.into_iter().map(|pair| Reply::Array(<[Reply; 2]>::from(pair).into())).collect())
+        }
+    }
+}
+
+/// `XGROUP HELP`
+pub fn xgroup_help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
+    help_lines(
+        "XGROUP <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+        &[
+            "CREATE <key> <groupname> <id|$> [MKSTREAM] [ENTRIESREAD <entries_read>]",
+            "    Create a consumer group. MKSTREAM creates the stream if it does not exist.",
+            "CREATECONSUMER <key> <groupname> <consumer>",
+            "    Create a consumer in a group.",
+            "DELCONSUMER <key> <groupname> <consumer>",
+            "    Remove a consumer and its pending entries.",
+            "DESTROY <key> <groupname>",
+            "    Remove a group.",
+            "SETID <key> <groupname> <id|$> [ENTRIESREAD <entries_read>]",
+            "    Set the last delivered ID of a group.",
+        ],
+    )
+}
+
+/// `XINFO HELP`
+pub fn xinfo_help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
+    help_lines(
+        "XINFO <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
+        &[
+            "CONSUMERS <key> <groupname>",
+            "    Show the consumers of a group.",
+            "GROUPS <key>",
+            "    Show the consumer groups of a stream.",
+            "STREAM <key> [FULL [COUNT <count>]]",
+            "    Show information about a stream.",
+        ],
+    )
+}
