@@ -5,7 +5,7 @@
 //!
 //! - Keys share 65,536 buckets. That bounds every table here, and the subscriber ignores the keys that it does not need.
 //! - A subscriber renews each subscription once per tick with one small request. The response counts the reports that
-//!   were sent, which reveals a lost one by the next tick.
+//!   were sent, which reveals a lost one within three ticks.
 //! - A subscriber must assume that every key has changed when it loses a subscription, at each tick while it has none at
 //!   some node, and when it has one again.
 //! - A topic that is no longer held stays subscribed for a few ticks, so holding it again costs no round trip.
@@ -260,5 +260,65 @@ impl Subscriptions {
             subscription.idle_ticks += 1;
             subscription.idle_ticks <= TICKS_MAX
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SOURCE: NodeId = NodeId([1; 20]);
+    const SUBSCRIBER: NodeId = NodeId([2; 20]);
+
+    /// Delivers the pending requests. Returns whether changes may have been missed.
+    fn exchange(subscriber: &mut Subscriber, source: &mut Subscriptions, session: u64) -> bool {
+        let Some((_, request)) = subscriber.requests([SOURCE].into_iter(), session).pop() else { return false };
+        subscriber.responded(SOURCE, request.session, source.subscribe(SUBSCRIBER, request))
+    }
+
+    fn subscribed() -> (Subscriber, Subscriptions) {
+        let (mut subscriber, mut source) = (Subscriber::default(), Subscriptions::default());
+        let version = subscriber.hold(Topic::AllKeys);
+        assert!(!exchange(&mut subscriber, &mut source, 1));
+        assert_eq!(subscriber.settled(), version);
+        (subscriber, source)
+    }
+
+    #[test]
+    fn a_lost_report_is_noticed_within_three_ticks() {
+        for is_lost in [false, true] {
+            let (mut subscriber, mut source) = subscribed();
+            let reports = source.reports(None);
+            if !is_lost {
+                subscriber.received(SOURCE, reports[0].1.session);
+            }
+            let has_missed =
+                (2..5).any(|session| subscriber.tick(|_| true) || exchange(&mut subscriber, &mut source, session));
+            assert_eq!(has_missed, is_lost);
+        }
+    }
+
+    #[test]
+    fn changes_are_assumed_until_a_forgotten_subscription_is_restored() {
+        let (mut subscriber, mut source) = subscribed();
+        (0..=TICKS_MAX).for_each(|_| source.tick());
+        assert!(!subscriber.tick(|_| true));
+        assert!(exchange(&mut subscriber, &mut source, 2), "the renewal fails");
+        assert!(subscriber.tick(|_| true));
+        assert!(exchange(&mut subscriber, &mut source, 3), "writes since the tick were not reported");
+        assert!(source.has(Topic::AllKeys) && !subscriber.tick(|_| true));
+    }
+
+    #[test]
+    fn an_unused_topic_lingers_and_then_ends_at_the_source() {
+        let (mut subscriber, mut source) = subscribed();
+        let version = subscriber.hold(Topic::Expiry);
+        assert!(subscriber.settled() < version);
+        subscriber.release(Topic::Expiry);
+        for tick in 1..=2 * TICKS_MAX {
+            assert!(!subscriber.tick(|_| true) && !exchange(&mut subscriber, &mut source, 1 + tick));
+            assert_eq!(source.has(Topic::Expiry), tick < 2 * TICKS_MAX);
+        }
+        assert!(source.has(Topic::AllKeys));
     }
 }
