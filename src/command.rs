@@ -43,6 +43,7 @@ use crate::runtime::tls::Tls;
 use crate::session::Session;
 use crate::session::clients::Clients;
 use crate::session::pause::Pause;
+use crate::session::tracking::Tracker;
 use crate::session::waiters::Waiters;
 use acl::users::Users;
 use admin::save::saves::Saves;
@@ -91,6 +92,8 @@ pub struct Server {
     pub config: ArcSwap<Config>,
     /// Everyone connected.
     pub clients: Arc<Clients>,
+    /// The keys that clients have cached.
+    pub tracker: Arc<Tracker>,
     /// Everyone who can log in.
     pub users: Users,
     /// What this node shows to those who come by TLS.
@@ -170,13 +173,15 @@ impl Server {
     ) -> Arc<Server> {
         let run_id = random_bytes::<20>().iter().map(|byte| format!("{byte:02x}")).collect();
         let saves = Saves::new(coordinator.now_ms() / 1000);
+        let clients = Clients::new();
         Arc::new(Server {
+            tracker: Tracker::new(coordinator.clone(), clients.clone(), &config),
             scripts: Scripts::new(coordinator.memory.request_bytes_max().min(SCRIPT_BYTES_MAX) as usize),
             run_command,
             coordinator,
             users: Users::new(&config),
             config: ArcSwap::from_pointee(config),
-            clients: Clients::new(),
+            clients,
             tls,
             cluster_maps: ClusterMapCache::default(),
             pause: Pause::default(),

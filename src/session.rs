@@ -15,6 +15,7 @@ pub mod subscriptions;
 pub mod client;
 pub mod clients;
 pub mod pause;
+pub mod tracking;
 pub mod transaction;
 pub mod waiters;
 
@@ -28,6 +29,7 @@ use clients::Entry;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use subscriptions::Counts;
+use tracking::Tracking;
 use transaction::{Transaction, WatchList};
 use user::User;
 use waiters::Waiter;
@@ -130,6 +132,8 @@ pub struct Session {
     pub waiter: Option<Waiter>,
     /// Whether it runs the commands of a script.
     pub is_script: bool,
+    /// The state of `CLIENT TRACKING`; `None` while that is off.
+    pub tracking: Option<Box<Tracking>>,
 }
 
 impl Session {
@@ -144,6 +148,7 @@ impl Session {
             Session::with(self.client.alias(), (self.user.clone(), true), self.acks.clone(), self.read_budget.clone());
         session.swap_scope(self.scope());
         (session.protocol, session.is_script) = (self.protocol, true);
+        session.tracking = self.tracking.as_ref().map(|tracking| Box::new(tracking.for_script()));
         session
     }
 
@@ -178,6 +183,7 @@ impl Session {
             watches: Arc::default(),
             waiter: None,
             is_script: false,
+            tracking: None,
         }
     }
 
@@ -221,7 +227,14 @@ impl Session {
         self.cluster_session.reads_anywhere = false;
         self.end_transaction();
         self.watches.take();
+        self.stop_tracking();
         self.client.reset();
+    }
+
+    /// Turns `CLIENT TRACKING` off.
+    pub fn stop_tracking(&mut self) {
+        self.tracking = None;
+        self.acks.set_writer(0);
     }
 
     /// Speaks this protocol from now on. What is left for a listener from now on is in it, too.

@@ -204,9 +204,8 @@ pub const INERT: &[Inert] = &[
     yes_no("tls-session-caching", "yes"),
     number("tls-session-cache-size", "20480", 0, INT_MAX),
     number("tls-session-cache-timeout", "300", 0, INT_MAX),
-    // A request waits five seconds for a locked key, and there is no tracking.
+    // A request waits five seconds for a locked key.
     number("busy-reply-threshold", "5000", 0, LONG_MAX).or("lua-time-limit"),
-    number("tracking-table-max-keys", "1000000", 0, LONG_MAX),
 ];
 
 /// The setting of that name.

@@ -240,6 +240,10 @@ settings! {
             mutable,
             "The percentiles of each command's latency that INFO latencystats shows. Listing more only makes INFO \
              longer.";
+        tracking_table_max_keys("tracking-table-max-keys"): u64 = "1000000", "keys",
+            Range::Between(0, i64::MAX as u64), mutable,
+            "The most keys that this node remembers for CLIENT TRACKING; 0 for no limit. Beyond that, it invalidates \
+             keys that have not changed. Each key takes about 100 bytes of memory in addition to its name.";
         notify_keyspace_events("notify-keyspace-events"): KeyspaceEvents = "", "", Range::KeyspaceEvents, mutable,
             "The keyspace events to publish to subscribers on any node; empty for none. It takes Redis's letters: K \
              for __keyspace@0__:key, E for __keyevent@0__:event, and the event classes, such as x for expired keys or \

@@ -14,7 +14,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU8, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{
+    AtomicBool, AtomicI32, AtomicI64, AtomicU8, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering,
+};
 use std::task::Poll;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -113,6 +115,12 @@ pub struct Client {
     pub subscriptions: [AtomicU32; KINDS.len()],
     /// Whether it watches all commands (MONITOR).
     pub is_monitor: AtomicBool,
+    /// The client that receives its invalidation messages: 0 for itself, and -1 while `CLIENT TRACKING` is off.
+    pub redirect: AtomicI64,
+    /// Whether a message was lost because that client had gone.
+    pub is_redirect_broken: AtomicBool,
+    /// Whether it tracks keys in `BCAST` mode.
+    pub is_broadcast: AtomicBool,
     called: AtomicU8,
     /// How many commands its transaction holds, or [`NO_TRANSACTION`].
     pub queued: AtomicI32,
@@ -159,6 +167,9 @@ impl Client {
             push_queue: PushQueue::default(),
             subscriptions: Default::default(),
             is_monitor: AtomicBool::new(false),
+            redirect: AtomicI64::new(-1),
+            is_redirect_broken: AtomicBool::new(false),
+            is_broadcast: AtomicBool::new(false),
             called: AtomicU8::new(0),
             queued: AtomicI32::new(NO_TRANSACTION),
             queued_bytes: AtomicUsize::new(0),

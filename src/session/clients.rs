@@ -58,6 +58,11 @@ impl Clients {
         self.open.lock().values().filter(|client| !client.is_killed()).cloned().collect()
     }
 
+    /// The connected client with this id.
+    pub fn get(&self, id: u64) -> Option<Arc<Client>> {
+        self.open.lock().get(&id).filter(|client| !client.is_killed()).cloned()
+    }
+
     /// Whether anybody watches all commands: one look at a byte.
     pub fn is_watched(&self) -> bool {
         self.watched.load(Ordering::Relaxed)

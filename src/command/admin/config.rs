@@ -110,6 +110,7 @@ fn moves(before: &Config, after: &Config) -> bool {
 
 fn take(server: &Server, after: Config) {
     (server.apply)(&after);
+    server.tracker.configure(&after);
     keyspace_events::setting::take(server, after.notify_keyspace_events);
     server.config.store(Arc::new(after));
     server.users.follow(&server.coordinator.registers.get(), &server.config.load(), &server.clients);

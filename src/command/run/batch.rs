@@ -28,6 +28,7 @@ mod early_replies;
 mod pending_reply;
 mod presence;
 mod reply_memory;
+mod tracking;
 
 use super::retry_queues::Turn;
 use super::scheduler::{self, Begun, Ended, Host};
@@ -88,7 +89,9 @@ pub async fn run<P: Presence + Sync>(
 ) -> Batched {
     let timings = Timings::start();
     session.client.heard(timings.started());
-    if let Some(repeated) = fast_path::only(server, session, requests) {
+    if session.tracking.is_none()
+        && let Some(repeated) = fast_path::only(server, session, requests)
+    {
         let answers = fast_path::run(server, session, requests, repeated, timings.started()).await;
         // Large values may have left others out: those come next.
         requests.drain(..answers.len());
@@ -96,10 +99,14 @@ pub async fn run<P: Presence + Sync>(
             return Batched { answers, is_here: true, claim: Claim::default(), is_blocked: false, delivery: None };
         }
     }
+    if session.tracking.is_some() {
+        Box::pin(tracking::begin_batch(session, requests)).await;
+    }
     let now_ms = server.coordinator.now_ms_for(&session.acks);
     let mut batch = Batch::new(server, session, std::mem::take(requests), presence, now_ms, timings);
     let ended = scheduler::run(&mut batch).await;
     batch.settle().await;
+    tracking::end_batch(batch.session);
     batch.account();
     if let Some(watching) = &mut batch.watching {
         let rest = watching.rest();
@@ -323,6 +330,9 @@ impl<'a, P> Batch<'a, P> {
         if let Some(reply) = blocking::ending(self.session) {
             return Step::Reply(reply);
         }
+        if sub_command.argument <= 1 && !self.is_retry {
+            tracking::track(self.session, pending_reply.found, arguments);
+        }
         let may_wait = !pending_reply.child && !self.session.is_script;
         let mut context = CommandContext {
             session: self.session,
@@ -504,6 +514,7 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
         }
         let child = self.pending[sub_command.pending_reply].child;
         if !child {
+            tracking::begin_command(self.session, self.pending[sub_command.pending_reply].found);
             self.session.databases = self.server.coordinator.databases();
         }
         let wanted = child || self.session.take_reply();
@@ -574,6 +585,9 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
     }
 
     async fn run(&mut self, operations: Vec<Operation>) -> Vec<Outcome> {
+        if self.session.tracking.is_some() {
+            Box::pin(tracking::registered(self.session)).await;
+        }
         if self.is_retry
             && self.turn.is_none()
             && let Some(read) = operations.iter().find(|operation| operation.is_for_write)
@@ -617,6 +631,9 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
     }
 
     async fn wait(&mut self, waiting: Waiting) -> Option<Reply> {
+        if self.session.tracking.is_some() {
+            Box::pin(tracking::registered(self.session)).await;
+        }
         self.timings.read();
         let reply = tokio::select! {
             biased;

@@ -48,11 +48,11 @@ pub(super) const COMMANDS: &[Command] = &[
 
 const CLIENT: &[Command] = &[
     command("caching", 3, OWN, Group::Connection)
-        .help("6.0.0", "Controls tracking for the next command. Key tracking is not supported.")
+        .help("6.0.0", "Controls tracking for the next command.")
         .takes_arguments(&[one_of("mode", &[token("yes", "YES"), token("no", "NO")])]),
     command("getname", 2, OWN, Group::Connection).help("2.6.9", "Returns the connection's name."),
     command("getredir", 2, OWN, Group::Connection)
-        .help("6.0.0", "Returns the ID of the connection that receives invalidation messages: always -1."),
+        .help("6.0.0", "Returns the ID of the connection that receives invalidation messages."),
     command("help", 2, LOADING | STALE, Group::Connection).help("5.0.0", "Lists the subcommands."),
     command("id", 2, OWN, Group::Connection).help("5.0.0", "Returns the connection's ID."),
     command("info", 2, OWN, Group::Connection)
@@ -107,7 +107,7 @@ const CLIENT: &[Command] = &[
         .help("2.6.9", "Names the connection.")
         .takes_arguments(&[string("connection-name")]),
     command("tracking", -3, OWN, Group::Connection)
-        .help("6.0.0", "Controls key tracking for client-side caching. ON is not supported.")
+        .help("6.0.0", "Controls key tracking for client-side caching.")
         .takes_arguments(&[
             one_of("status", &[token("on", "ON"), token("off", "OFF")]),
             integer("client-id").after("REDIRECT").optional(),

@@ -21,7 +21,7 @@ pub fn describe(client: &Client) -> String {
         "id={} addr={} laddr={} fd={} name={} age={} idle={} flags={flags} db={} sub={channels} psub={patterns} ssub={shards} \
          multi={queued} qbuf={unread} qbuf-free={room} argv-mem=0 multi-mem={queued_bytes} rbs={replies} rbp={replies} \
          obl=0 oll={left} omem={left_bytes} \
-         tot-mem={} events=r cmd={} user={} redir=-1 resp={} lib-name={} lib-ver={}\n",
+         tot-mem={} events=r cmd={} user={} redir={} resp={} lib-name={} lib-ver={}\n",
         client.id,
         client.address,
         client.local_address,
@@ -33,6 +33,7 @@ pub fn describe(client: &Client) -> String {
         unread + room + replies + left_bytes + queued_bytes + size_of::<Client>(),
         command.map_or("NULL", |entry| &entry.name),
         client.user.load().name,
+        client.redirect.load(Relaxed),
         client.protocol.load(Relaxed),
         text(&facts.library_name),
         text(&facts.library_version),
@@ -47,6 +48,9 @@ fn flags(client: &Client) -> String {
         ('x', client.queued.load(Relaxed) != NO_TRANSACTION),
         ('b', client.blocked.load(Relaxed)),
         ('U', is_unix_client(&client.address)),
+        ('t', client.redirect.load(Relaxed) >= 0),
+        ('R', client.is_redirect_broken.load(Relaxed)),
+        ('B', client.is_broadcast.load(Relaxed)),
         ('e', client.no_evict.load(Relaxed)),
         ('T', client.no_touch.load(Relaxed)),
     ];

@@ -13,6 +13,7 @@ section! {
         let subscriptions = KINDS.map(|kind| server.clients.subscriptions.read().count(kind));
         let denials = |reason: Reason| stats.denials[reason as usize].sum();
         let rates = server.rates.per_second();
+        let tracked = server.tracker.counts();
         let kilobytes = |bytes: f64| format!("{:.2}", bytes / 1024.0);
     }
     "total_connections_received": stats.connections.sum()
@@ -67,9 +68,9 @@ section! {
     "active_defrag_key_misses": 0,
     "total_active_defrag_time": 0,
     "current_active_defrag_time": 0,
-    "tracking_total_keys": 0,
-    "tracking_total_items": 0,
-    "tracking_total_prefixes": 0,
+    "tracking_total_keys": tracked.keys,
+    "tracking_total_items": tracked.items,
+    "tracking_total_prefixes": tracked.prefixes,
     "unexpected_error_replies": 0,
     "total_error_replies": stats.errors.sum()
         => counter("dynamis_error_replies_total", "Error replies sent."),

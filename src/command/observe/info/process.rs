@@ -80,7 +80,7 @@ section! {
     "client_recent_max_output_buffer": most(|client| client.reply_room_bytes.load(Relaxed)),
     "blocked_clients": server.stats.waiting()
         => gauge("dynamis_blocked_clients", "Clients blocked in a command."),
-    "tracking_clients": 0,
+    "tracking_clients": server.tracker.counts().clients,
     "clients_in_timeout_table": 0,
 }
 

@@ -1,0 +1,158 @@
+//! Tests `CLIENT TRACKING` across nodes. Redis's own `unit/tracking` covers the options on one node.
+
+use crate::harness::clients::{node, python};
+use crate::harness::cluster::Cluster;
+use crate::harness::resp::{Connection, Value};
+use crate::harness::wait;
+
+/// A busy machine must not look like a lost node, because that would invalidate every key.
+const PATIENT: [(&str, &str); 2] = [("suspicion-timeout-ms", "30000"), ("request-timeout-ms", "15000")];
+
+/// The name under which [`Cache`] records a message that invalidates all keys.
+const ALL: &str = "*";
+
+/// A RESP3 connection with tracking, and the keys that have been invalidated at it.
+struct Cache {
+    connection: Connection,
+    invalidated: Vec<String>,
+}
+
+impl Cache {
+    fn new(cluster: &Cluster, at: usize, options: &str) -> Cache {
+        let mut connection = cluster.connect(at);
+        connection.done("HELLO 3");
+        connection.done(&format!("CLIENT TRACKING ON{options}"));
+        Cache { connection, invalidated: Vec::new() }
+    }
+
+    /// Runs a command whose arguments contain no spaces.
+    fn run(&mut self, line: &str) -> Value {
+        self.connection.send(&line.split(' ').collect::<Vec<_>>()).expect("the node is up");
+        loop {
+            match self.connection.receive().expect("a reply") {
+                Value::Push(message) if matches!(message[1], Value::Nil) => self.invalidated.push(ALL.to_owned()),
+                Value::Push(message) => self.invalidated.extend(message[1].items().iter().map(Value::text)),
+                reply => return reply,
+            }
+        }
+    }
+
+    /// Waits for a key's invalidation, and returns all those since the last call.
+    fn wait_for(&mut self, key: &str) -> Vec<String> {
+        wait::until(&format!("{key} is invalidated"), 30, || {
+            self.run("PING");
+            self.invalidated.iter().any(|invalidated| invalidated == key)
+        });
+        std::mem::take(&mut self.invalidated)
+    }
+}
+
+#[test]
+fn every_kind_of_write_through_another_node_invalidates() {
+    let cluster = Cluster::start(3, &PATIENT);
+    let (mut cache, mut writer) = (Cache::new(&cluster, 0, ""), cluster.connect(1));
+    let cases: [(&[&str], &[&str], &str); 9] = [
+        (&["GET string"], &["SET string 1"], "string"),
+        (&["MGET other counter"], &["INCR counter"], "counter"),
+        (&["HGETALL hash"], &["HSET hash field 1"], "hash"),
+        (&["EXISTS string"], &["DEL string"], "string"),
+        (&["MULTI", "LLEN list", "EXEC"], &["MULTI", "RPUSH list a", "EXEC"], "list"),
+        (&["EVAL return(redis.call('GET','lock')) 0"], &["SET lock mine NX"], "lock"),
+        (&["SCARD set"], &["EVAL return(redis.call('SADD',KEYS[1],1)) 1 set"], "set"),
+        (&["GET string"], &["SWAPDB 0 1"], ALL),
+        (&["GET string"], &["FLUSHALL"], ALL),
+    ];
+    for (reads, writes, key) in cases {
+        for read in reads {
+            assert!(!cache.run(read).is_error(), "{read}");
+        }
+        for write in writes {
+            assert!(!writer.ask(&write.split(' ').collect::<Vec<_>>()).is_error(), "{write}");
+        }
+        cache.wait_for(key);
+    }
+
+    writer.done("SET brief 1 PX 1000");
+    while !matches!(cache.run("GET brief"), Value::Nil) {
+        cache.wait_for("brief");
+    }
+
+    drop(cache);
+    wait::until("the table is empty", 30, || {
+        cluster.info(0, "tracking_clients") + cluster.info(0, "tracking_total_keys") == 0
+    });
+}
+
+#[test]
+fn only_the_wanted_changes_are_reported() {
+    let cluster = Cluster::start(3, &PATIENT);
+    let (mut opted, mut writer) = (Cache::new(&cluster, 0, " OPTIN"), cluster.connect(1));
+    let mut broadcast = Cache::new(&cluster, 2, " BCAST PREFIX user: NOLOOP");
+    for line in ["GET skipped", "CLIENT CACHING YES", "LLEN empty", "CLIENT CACHING YES", "GET user:2"] {
+        opted.run(line);
+    }
+    broadcast.run("SET user:1 own");
+    for line in ["SET skipped 1", "LPOP empty", "SET user:2 1"] {
+        writer.done(line);
+    }
+    assert_eq!(opted.wait_for("user:2"), ["user:2"]);
+    assert_eq!(broadcast.wait_for("user:2"), ["user:2"]);
+}
+
+#[test]
+fn a_read_that_races_with_a_write_never_stays_cached() {
+    let cluster = Cluster::start(3, &PATIENT);
+    let (mut cache, mut writer) = (Cache::new(&cluster, 0, ""), cluster.connect(1));
+    for round in 0..100 {
+        let key = format!("key:{round}");
+        writer.send(&["SET", &key, "new"]).expect("the node is up");
+        let read = match round % 2 {
+            0 => cache.run(&format!("GET {key}")),
+            _ => cache.run(&format!("EVAL return(redis.call('GET',KEYS[1])) 1 {key}")),
+        };
+        // Only a message that follows the reply removes the value from a cache.
+        cache.invalidated.clear();
+        assert!(!writer.receive().expect("a reply").is_error());
+        if matches!(read, Value::Nil) {
+            wait::until("the old value is invalidated", 30, || {
+                cache.run("PING");
+                cache.invalidated.iter().any(|invalidated| *invalidated == key || invalidated == ALL)
+            });
+        }
+    }
+}
+
+#[test]
+fn a_killed_node_flushes_caches_and_reports_again_after_its_restart() {
+    let mut cluster = Cluster::start(3, &PATIENT);
+    let mut cache = Cache::new(&cluster, 0, "");
+    cache.run("GET key");
+    cluster.nodes[2].kill9();
+    cache.wait_for(ALL);
+
+    for at in [1, 2] {
+        if at == 2 {
+            cluster.nodes[2].restart();
+            cluster.wait_until_reachable(2, &[0, 1, 2]);
+        }
+        // A flush may come first, and remove the key from the table.
+        wait::until("a write invalidates its own key", 30, || {
+            cache.run("GET key");
+            cache.invalidated.clear();
+            cluster.connect(at).done("SET key 1");
+            wait::until("a message arrives", 30, || {
+                cache.run("PING");
+                !cache.invalidated.is_empty()
+            });
+            cache.invalidated.iter().any(|invalidated| invalidated == "key")
+        });
+    }
+}
+
+#[test]
+fn the_caches_of_client_libraries_are_invalidated() {
+    let cluster = Cluster::start(3, &PATIENT);
+    let (reader, writer) = (cluster.nodes[0].address.to_string(), cluster.nodes[1].address.to_string());
+    python("caching.py", &[&reader, &writer]);
+    node("node-redis-caching.mjs", &[&reader, &writer]);
+}

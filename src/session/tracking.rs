@@ -1,0 +1,205 @@
+//! Key tracking for client-side caches: remembers which clients have read which keys, and sends them invalidation
+//! messages. It learns of changes through [`crate::coordinator::interest`].
+//!
+//! # Why no cache stays stale
+//! - A key enters the table, and is registered at all nodes, before it is read. A write that ends later is reported.
+//! - A key that is invalidated while the batch that reads it is running stays in the table, and is invalidated again at
+//!   the end of that batch. The first message may have overtaken the reply.
+//! - In a cluster, a transaction reads the copies that it found when it took its locks. Its keys are registered before
+//!   that, and a read is invalidated if its key's bucket has changed since the batch began.
+
+mod messages;
+pub mod table;
+
+use super::client::Client;
+use super::clients::Clients;
+use crate::config::Config;
+use crate::coordinator::Coordinator;
+use crate::domain::key::{StorageKey, Token};
+use crate::dynamo::message::interest::Topic;
+use bytes::Bytes;
+use messages::Messenger;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use table::{Counts, Effects, Table};
+
+/// The options of `CLIENT TRACKING ON`.
+#[derive(Clone, Debug, Default)]
+pub struct Options {
+    /// The client that receives the messages; 0 for the tracking client itself.
+    pub redirect: u64,
+    /// The prefixes of `BCAST`. There are none in the other modes, and at least one in that mode.
+    pub prefixes: Vec<Bytes>,
+    /// `OPTIN`: reads are tracked only after `CLIENT CACHING YES`.
+    pub is_opt_in: bool,
+    /// `OPTOUT`: reads are tracked except after `CLIENT CACHING NO`.
+    pub is_opt_out: bool,
+    /// `NOLOOP`: the client's own writes are not reported to it.
+    pub is_no_loop: bool,
+}
+
+impl Options {
+    /// Whether the mode is `BCAST`.
+    pub fn is_broadcast(&self) -> bool {
+        !self.prefixes.is_empty()
+    }
+
+    fn topics(&self) -> impl Iterator<Item = Topic> {
+        [Topic::Expiry].into_iter().chain(self.is_broadcast().then_some(Topic::AllKeys))
+    }
+}
+
+/// The tracking clients of this node.
+pub struct Tracker {
+    coordinator: Arc<Coordinator>,
+    state: Mutex<(Table, Messenger)>,
+}
+
+impl Tracker {
+    /// Creates it, and makes it the coordinator's listener.
+    pub fn new(coordinator: Arc<Coordinator>, clients: Arc<Clients>, config: &Config) -> Arc<Tracker> {
+        let state = Mutex::new((Table::default(), Messenger::new(clients, config.output_limits.pubsub)));
+        let tracker = Arc::new(Tracker { coordinator, state });
+        tracker.configure(config);
+        let weak = Arc::downgrade(&tracker);
+        tracker.coordinator.set_change_listener(Box::new(move |keys, writer| {
+            weak.upgrade().inspect(|tracker| tracker.invalidate(keys, writer));
+        }));
+        tracker
+    }
+
+    /// Applies the settings, and evicts the keys that exceed `tracking-table-max-keys`.
+    pub fn configure(&self, config: &Config) {
+        self.state.lock().1.limit = config.output_limits.pubsub;
+        self.change(|table, effects| table.set_keys_max(config.tracking_table_max_keys as usize, effects));
+    }
+
+    /// The figures for INFO.
+    pub fn counts(&self) -> Counts {
+        self.state.lock().0.counts()
+    }
+
+    fn invalidate(&self, keys: Option<&[StorageKey]>, writer: u64) {
+        self.change(|table, effects| match keys {
+            Some(keys) => table.invalidate(keys, writer, effects),
+            None => table.invalidate_all(effects),
+        });
+    }
+
+    /// Changes the table and performs the effects under one lock. Returns the version of the topics that were added.
+    fn change(&self, change: impl FnOnce(&mut Table, &mut Effects)) -> u64 {
+        let ((table, messenger), mut effects) = (&mut *self.state.lock(), Effects::default());
+        change(table, &mut effects);
+        effects.messages.into_iter().for_each(|(id, keys)| messenger.send(id, keys));
+        let version = if effects.held.is_empty() { 0 } else { self.coordinator.hold_topics(effects.held) };
+        if !effects.released.is_empty() {
+            self.coordinator.release_topics(effects.released);
+        }
+        version
+    }
+}
+
+/// The tracking state of one connection. Dropping it turns tracking off.
+pub struct Tracking {
+    tracker: Arc<Tracker>,
+    /// `None` in the copy for a script, which leaves tracking on when it is dropped.
+    client: Option<Arc<Client>>,
+    /// Identifies it in the table. Unlike the client's id, it changes when tracking is turned off and on.
+    id: u64,
+    options: Options,
+    /// Whether `CLIENT CACHING` applies to the current command.
+    pub is_excepted: bool,
+    was_client_command: bool,
+    /// The version of the topics that must be registered before the next read.
+    unregistered: u64,
+}
+
+impl Tracking {
+    /// Turns tracking on. It has no effect before [`Tracking::set_options`].
+    pub fn new(tracker: Arc<Tracker>, client: Arc<Client>) -> Tracking {
+        let (id, options) = (tracker.state.lock().0.add_reader(), Options::default());
+        tracker.coordinator.hold_topics(options.topics());
+        let client = Some(client);
+        Tracking { tracker, client, id, options, is_excepted: false, was_client_command: true, unregistered: 0 }
+    }
+
+    /// A copy for a script of this connection.
+    pub fn for_script(&self) -> Tracking {
+        Tracking { tracker: self.tracker.clone(), client: None, options: self.options.clone(), ..*self }
+    }
+
+    /// Its options.
+    pub fn options(&self) -> &Options {
+        &self.options
+    }
+
+    /// Replaces its options. Returns the [writer](crate::coordinator::request::acks::AckLog::writer) for its connection.
+    pub fn set_options(&mut self, options: Options) -> u64 {
+        let (Some(client), coordinator) = (&self.client, &self.tracker.coordinator) else { return 0 };
+        client.redirect.store(options.redirect as i64, Relaxed);
+        client.is_redirect_broken.store(false, Relaxed);
+        client.is_broadcast.store(options.is_broadcast(), Relaxed);
+        {
+            let (table, messenger) = &mut *self.tracker.state.lock();
+            table.add_prefixes(self.id, &options.prefixes);
+            messenger.clients.insert(self.id, client.clone());
+        }
+        self.unregistered = self.unregistered.max(coordinator.hold_topics(options.topics()));
+        coordinator.release_topics(self.options.topics());
+        self.options = options;
+        if self.options.is_no_loop { self.id } else { 0 }
+    }
+
+    /// Starts a batch, and registers the keys that it may read, all in one round trip.
+    pub fn begin_batch<'a>(&mut self, keys: impl Iterator<Item = &'a Bytes>) {
+        let coordinator = &self.tracker.coordinator;
+        self.tracker.state.lock().0.begin_batch(self.id);
+        if !self.options.is_broadcast() && !coordinator.is_single_node() {
+            let topics: Vec<Topic> = keys.map(|key| Topic::of(Token::of(key))).collect();
+            self.unregistered = self.unregistered.max(coordinator.hold_topics(topics.iter().copied()));
+            // They stay registered for some seconds.
+            coordinator.release_topics(topics);
+        }
+    }
+
+    /// Starts a command. As in Redis, `CLIENT CACHING` applies to the next one other than `CLIENT`, or to a whole `MULTI`.
+    pub fn begin_command(&mut self, is_client_command: bool, is_queueing: bool) {
+        self.is_excepted &= self.was_client_command || is_queueing;
+        self.was_client_command = is_client_command;
+    }
+
+    /// Tracks the keys of a read. It must wait for [`Tracking::registered`] before it runs.
+    pub fn track<'a>(&mut self, keys: impl Iterator<Item = &'a Bytes>, is_in_transaction: bool) {
+        if self.options.is_broadcast() || self.is_excepted != self.options.is_opt_in {
+            return;
+        }
+        let may_be_old = is_in_transaction && !self.tracker.coordinator.is_single_node();
+        let version = self.tracker.change(|table, effects| {
+            keys.for_each(|key| table.track(self.id, key, may_be_old, effects));
+        });
+        self.unregistered = self.unregistered.max(version);
+    }
+
+    /// Waits until the changes of all keys that were tracked so far will be reported.
+    pub async fn registered(&mut self) {
+        self.tracker.coordinator.topics_registered(self.unregistered).await;
+    }
+
+    /// Ends a batch, before its replies are written.
+    pub fn end_batch(&self) {
+        self.tracker.change(|table, effects| table.end_batch(self.id, effects));
+    }
+}
+
+impl Drop for Tracking {
+    fn drop(&mut self) {
+        let Some(client) = &self.client else { return };
+        self.tracker.change(|table, effects| table.remove_reader(self.id, effects));
+        self.tracker.state.lock().1.clients.remove(&self.id);
+        self.tracker.coordinator.release_topics(self.options.topics());
+        client.redirect.store(-1, Relaxed);
+        client.is_redirect_broken.store(false, Relaxed);
+        client.is_broadcast.store(false, Relaxed);
+    }
+}
