@@ -22,6 +22,7 @@ mod redis {
     mod scan;
     mod scripts;
     mod swapdb;
+    mod tracking;
     mod transactions;
     mod users;
 }

@@ -45,6 +45,7 @@ FILES = {
     "unit/bitfield": (16, 16),
     "unit/pubsub": (30, 30),
     "unit/pubsubshard": (9, 9),
+    "unit/tracking": (54, 54),
     "unit/acl": (72, 72),
     "unit/acl-v2": (29, 29),
     "unit/auth": (2, 2),
