@@ -400,7 +400,10 @@ impl<'a, P> Batch<'a, P> {
             add_request(&mut self.pending, &mut sub_commands, child, request.arguments.len());
         }
         self.requests.extend(queue);
-        self.isolation.end = number + 1 + sub_commands.len();
+        // If the `EXEC` could not be a transaction, its stream writes each start their own.
+        let is_split = !self.isolation.is_open()
+            && self.pending[first..].iter().any(|child| child.found.is_some_and(|entry| entry.command.writes_stream()));
+        self.isolation.end = number + 1 + if is_split { 0 } else { sub_commands.len() };
         self.sub_commands.splice(number + 1..number + 1, sub_commands);
     }
 
@@ -437,10 +440,14 @@ impl<P: Presence + Sync> Batch<'_, P> {
             && !self.server.is_loading()
     }
 
+    fn needs_majority(&self, number: usize) -> bool {
+        self.pending[self.sub_commands[number].pending_reply].found.is_some_and(|entry| entry.command.needs_majority())
+    }
+
     /// How a subcommand would wait if it found nothing.
     fn block(&self, next: usize) -> Option<(&'static Entry, Block)> {
         let position = self.sub_commands.get(next)?.pending_reply;
-        let entry = self.pending[position].found?;
+        let entry = self.pending[position].found.filter(|_| !self.pending[position].child)?;
         let block = blocking::wanted(self.session, entry, &self.requests[position].arguments)?;
         Some((entry, block))
     }
@@ -479,7 +486,13 @@ impl<P: Presence + Sync> Host for Batch<'_, P> {
         }
         let is_shared = self.session.transaction.is_none() && !self.server.coordinator.is_single_node();
         let most = if is_shared && self.block(next).is_none() { isolation::SHARED_MAX } else { 1 };
-        let joins = |number: usize| self.starts_transaction(number) && self.block(number).is_none();
+        // A command that may run without isolation must not be refused together with one that may not.
+        let joins = |number: usize| {
+            self.starts_transaction(number)
+                && self.sub_commands[number].pending_reply == first + (number - next)
+                && self.block(number).is_none()
+                && self.needs_majority(number) == self.needs_majority(next)
+        };
         let count = (next..next + most).take_while(|number| *number == next || joins(*number)).count();
         self.isolation.end = next + count;
         let begun =
