@@ -79,7 +79,8 @@ fn every_kind_of_write_through_another_node_invalidates() {
 
     drop(cache);
     wait::until("the table is empty", 30, || {
-        cluster.info(0, "tracking_clients") + cluster.info(0, "tracking_total_keys") == 0
+        let info = cluster.connect(0).done("INFO").text();
+        info.contains("tracking_clients:0") && info.contains("tracking_total_keys:0")
     });
 }
 
