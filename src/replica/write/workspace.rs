@@ -17,7 +17,7 @@ use super::edit::Change;
 use super::increment::{Addition, Reading};
 use super::indexed::{IndexChanges, Stop};
 use crate::domain::causality::Hlc;
-use crate::domain::collection::AccessPattern;
+use crate::domain::collection::{AccessPattern, Request};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::delta::{Delta, encode_changes};
@@ -29,7 +29,7 @@ use crate::domain::object::value::{Held, Value};
 use crate::domain::object::{Object, PAGED_BYTES_MIN};
 use crate::domain::policy::{Conflict, Policy};
 use crate::dynamo::message::operation::{
-    Basis, Counted, Edit, Edited, Failure, Operation, OperationKind, Outcome, Put, Work,
+    Basis, Counted, Edit, EditResult, Edited, Failure, Operation, OperationKind, Outcome, Put, Work,
 };
 use crate::dynamo::message::transaction::{NewState, Write};
 use crate::replica::Replica;
@@ -39,6 +39,9 @@ use crate::storage::error::StorageError;
 use foldhash::HashMap;
 use indexmap::IndexMap;
 use indexmap::map::Entry;
+
+/// The most commands that run on a decoded draft before it is checked whether the draft needs an index.
+const DECODED_REQUESTS_MAX: usize = 64;
 
 /// The drafts of one transaction.
 pub struct Workspace {
@@ -278,6 +281,12 @@ impl Draft {
         {
             return result;
         }
+        if let (Form::Decoded(_), OperationKind::Edit(edit)) = (&self.form, kind)
+            && let Edit { work: Work::Run(requests), seen: None, .. } = &**edit
+            && requests.len() > DECODED_REQUESTS_MAX
+        {
+            return self.run_in_pieces(replica, key, requests, now_ms);
+        }
         let (record, outcome) = match &self.form {
             Form::Decoded(record) => write_record(replica, (key, record), kind, self.conflict, now_ms)?,
             Form::Paged(paged) => {
@@ -286,6 +295,37 @@ impl Draft {
         };
         self.form = Form::Decoded(record);
         Ok(outcome)
+    }
+
+    /// Runs many commands, all or none of them. A collection that grows large meanwhile gets an index for the remaining
+    /// ones, or their total cost would be quadratic.
+    fn run_in_pieces(
+        &mut self,
+        replica: &Replica,
+        key: &StorageKey,
+        requests: &[Request],
+        now_ms: u64,
+    ) -> Result<Outcome, NotStored> {
+        let (mut draft, mut replies) = (self.clone(), Vec::with_capacity(requests.len()));
+        let (mut context, mut entry) = (None, None);
+        for piece in requests.chunks(DECODED_REQUESTS_MAX) {
+            let edited = match draft.write(replica, key, &Edit::kind(Work::Run(piece.to_vec())), now_ms) {
+                Ok(Outcome::Edited(edited)) => {
+                    (draft.is_changed, context) = (true, Some(edited.context.clone()));
+                    edited
+                }
+                Err(NotStored::Unchanged(edited)) => edited,
+                other => return other,
+            };
+            entry = edited.entry.or(entry);
+            replies.extend(edited.result.into_replies());
+        }
+        *self = draft;
+        let edited = |context| Box::new(Edited { result: EditResult::Replies(replies), context, entry });
+        match context {
+            Some(context) => Ok(Outcome::Edited(edited(context))),
+            None => Err(NotStored::Unchanged(edited(Default::default()))),
+        }
     }
 
     /// The draft's index. A collection that has grown large in the workspace gets one, or each edit would copy it.
