@@ -50,7 +50,7 @@ use crate::util::striped::StripedCounter;
 use arc_swap::Guard;
 use deliveries::Deliveries;
 use first_homes::FirstHomes;
-use interest::Interests;
+use interest::state::Interests;
 use parking_lot::ReentrantMutex;
 use pubsub::Subscribers;
 use request::acks::AckLog;

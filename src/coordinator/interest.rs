@@ -8,67 +8,29 @@
 //! - A key may be reported although it has not changed, but a pop that finds nothing is never reported.
 //! - While no node is interested, a batch of writes costs two relaxed loads, and no timer runs.
 
+pub mod state;
 pub(super) mod writes;
 
 use super::Coordinator;
 use crate::domain::causality::NodeId;
 use crate::domain::key::databases::Databases;
 use crate::domain::key::{DATABASES, StorageKey};
-use crate::dynamo::interest::{Changes, Subscriber, Subscriptions};
+use crate::dynamo::interest::Changes;
 use crate::dynamo::message::interest::{Report, Subscribe, Topic, body};
 use crate::dynamo::message::transaction::decode;
 use crate::runtime::env::random_u64;
 use bytes::Bytes;
-use foldhash::HashMap;
-use parking_lot::Mutex;
-use smallvec::SmallVec;
-use std::sync::atomic::AtomicBool;
+use state::{Listener, State};
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 
 /// The time between two renewals of a subscription.
 const TICK: Duration = Duration::from_secs(1);
 
 /// The most keys that wait to be reported a second time. Beyond that, all keys are reported.
 const UNSETTLED_MAX: usize = 10_000;
-
-/// Receives the changed keys (`None`: any key may have changed) and their
-/// [writer](super::request::acks::AckLog::writer). It must not block.
-pub type Listener = Box<dyn Fn(Option<&[StorageKey]>, u64) + Send + Sync>;
-
-/// The interests of this node, and those of other nodes in its writes.
-#[derive(Default)]
-pub struct Interests {
-    /// Whether any node is interested in anything.
-    is_active: AtomicBool,
-    activated: Notify,
-    state: Mutex<State>,
-    /// The latest [`Subscriber::settled`].
-    settled: watch::Sender<u64>,
-    listener: OnceLock<Listener>,
-}
-
-impl Interests {
-    /// The version can fall: a node that was lost may lack the latest topics when it responds again.
-    fn show_settled(&self, subscriber: &Subscriber) {
-        let now = subscriber.settled();
-        self.settled.send_if_modified(|settled| now > std::mem::replace(settled, now));
-    }
-}
-
-#[derive(Default)]
-struct State {
-    subscriber: Subscriber,
-    subscriptions: Subscriptions,
-    waiters: HashMap<StorageKey, SmallVec<[Arc<Notify>; 1]>>,
-    /// The keys to report again at the next tick, and at the one after it.
-    unsettled: [Vec<StorageKey>; 2],
-    /// The flushes and swaps that have been reported.
-    databases: Option<(Databases, [u64; DATABASES as usize])>,
-    publishes_expiry: bool,
-}
 
 /// A registered interest in one key. Dropping it ends the registration.
 pub struct Interest {

@@ -10,9 +10,9 @@
 //!   some node, and when it has one again.
 //! - A topic that is no longer held stays subscribed for a few ticks, so holding it again costs no round trip.
 
-use super::message::interest::{Report, Subscribe, Topic};
 use crate::domain::causality::NodeId;
 use crate::domain::key::StorageKey;
+use crate::dynamo::message::interest::{Report, Subscribe, Topic};
 use foldhash::HashSet;
 use indexmap::IndexMap;
 use std::collections::BTreeMap;
@@ -129,7 +129,8 @@ impl Subscriber {
         let (sources, mut requests) = (self.sources.get_or_insert_default(), Vec::new());
         for node in nodes {
             let source = sources.entry(node).or_insert_with(|| Source { is_lost, is_due: true, ..Source::default() });
-            if source.requested.is_some() || !(source.is_due || (!source.is_lost && source.confirmed < self.version)) {
+            let is_wanted = source.is_due || (!source.is_lost && source.confirmed < self.version);
+            if source.requested.is_some() || !is_wanted {
                 continue;
             }
             let is_first = source.confirmed == 0;

@@ -85,9 +85,8 @@ impl Drop for BatchWrites<'_> {
 /// An outcome does not always say whether an edit has changed its key, but no command that replies with an error or with
 /// nothing has.
 fn may_have_changed(edited: &Edited) -> bool {
-    let is_empty = |reply: &EncodedReply| {
-        reply.as_ref().is_ok_and(|reply| matches!(&reply[..], [b'-' | b'_', ..] | b"$-1\r\n" | b"*-1\r\n" | b"*0\r\n"))
-    };
+    let is_empty =
+        |reply: &EncodedReply| matches!(reply.as_deref(), Err(_) | Ok(b"_\r\n" | b"$-1\r\n" | b"*-1\r\n" | b"*0\r\n"));
     match &edited.result {
         EditResult::Replies(replies) => !edited.context.entries().is_empty() && !replies.iter().all(is_empty),
         EditResult::Changed => true,
