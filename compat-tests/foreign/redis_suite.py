@@ -21,7 +21,7 @@ FILES = {
     "unit/type/list-2": (2, 2),
     "unit/type/list-3": (11, 11),
     "unit/type/stream": (72, 72),
-    "unit/type/stream-cgroups": (55, 55),
+    "unit/type/stream-cgroups": (51, 51),
     "unit/sort": (52, 52),
     "unit/geo": (59, 59),
     "unit/hyperloglog": (20, 20),
