@@ -6,7 +6,6 @@
 use crate::command::arguments::{integer, parse_integer};
 use crate::command::step::Step;
 use crate::command::{CommandContext, done, failure};
-use crate::dynamo::message::operation::Failure;
 use crate::resp::reply::Reply;
 use crate::session::client::Unblock;
 use bytes::Bytes;
@@ -59,9 +58,8 @@ pub fn waitaof(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         Ok(read) => read,
         Err(reply) => return done(reply),
     };
-    let view = context.server.coordinator.view();
-    if let Some(node) = view.nodes.iter().find(|node| node.link.as_ref().is_some_and(|link| link.is_outdated())) {
-        return done(failure::reply(Failure::OutdatedNode(node.address())));
+    if let Some(outdated) = context.server.coordinator.outdated_node() {
+        return done(failure::reply(outdated));
     }
     let (server, client, acks) = (context.server.clone(), context.session.client.share(), context.session.acks.clone());
     let (all, timeout) = (copies(context), if context.may_wait { timeout } else { Some(Duration::ZERO) });

@@ -174,6 +174,13 @@ fn begin(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Repl
     } else {
         AccessPattern::All
     };
+    // Release 36286b7 would ignore `WITHSCORE`, and return a bare rank.
+    if matches!(needs, AccessPattern::Place { .. })
+        && arguments.len() > 3
+        && let Some(outdated) = context.server.coordinator.outdated_node()
+    {
+        return Err(failure::reply(outdated));
+    }
     let request = request(entry, arguments, needs, context.session.protocol);
     match (writes, &places[..]) {
         (true, [place]) if further_keys.is_none() || !has_pattern(arguments) => {
