@@ -31,6 +31,7 @@ fn blocked(cluster: &Cluster, at: usize, line: &str, count: i64) -> Connection {
 #[test]
 fn a_write_through_any_node_wakes_a_client_at_any_other() {
     let cluster = Cluster::start(4, &[]);
+    cluster.connect(0).done("XGROUP CREATE s g $ MKSTREAM");
     let cases = [
         ("BLPOP none k 0", "RPUSH k a b", r#"["k", "a"]"#),
         ("BRPOP k 0", "EVAL redis.call('RPUSH','k','a','b') 0", r#"["k", "b"]"#),
@@ -40,6 +41,9 @@ fn a_write_through_any_node_wakes_a_client_at_any_other() {
         ("BZPOPMIN k 0", "ZADD k 1.5 a 2 b", r#"["k", "a", "1.5"]"#),
         ("BZPOPMAX k 0", "ZADD k 1 a inf b", r#"["k", "b", "inf"]"#),
         ("BZMPOP 0 1 k MIN COUNT 2", "ZADD k 1 a 2 b", r#"["k", [["a", "1"], ["b", "2"]]]"#),
+        ("XREAD BLOCK 0 STREAMS none k $ $", "XADD k 5 f v", r#"[["k", [["5-0", ["f", "v"]]]]]"#),
+        ("XREADGROUP GROUP g c BLOCK 0 STREAMS s >", "XADD s 5 f v", r#"[["s", [["5-0", ["f", "v"]]]]]"#),
+        ("XREAD BLOCK 0 STREAMS s $", "XADD s 6 f v", r#"[["s", [["6-0", ["f", "v"]]]]]"#),
     ];
     for (number, (pop, push, reply)) in cases.into_iter().enumerate() {
         let mut producer = cluster.connect((number + 1 + number / 4) % 4);

@@ -17,12 +17,13 @@ use crate::coordinator::request::acks::AckLog;
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
 use crate::runtime::env::spawn;
+use bytes::Bytes;
 use lines::{Line, Lines};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
@@ -93,6 +94,8 @@ pub struct Waiter {
     pub ended: Option<Unblock>,
     /// The elements that its current attempt has removed.
     pub popped: Arc<Mutex<Option<Popped>>>,
+    /// For `XREAD`, the last ID of each stream at the first attempt, which is what `$` keeps meaning.
+    pub last_ids: Arc<OnceLock<Vec<Bytes>>>,
 }
 
 impl Waiters {
@@ -125,6 +128,7 @@ impl Waiters {
             blocked: None,
             ended: None,
             popped: Arc::default(),
+            last_ids: Arc::default(),
         };
         waiter.await_keys(coordinator, keys).then_some(waiter)
     }

@@ -1,11 +1,11 @@
 //! Parses the arguments of the blocking commands: how long they wait, and the non-blocking command that they repeat.
 
 use super::many::Pop;
+use super::stream::read::Read;
 use crate::command::arguments::double::double_or;
 use crate::command::arguments::{is, syntax_error};
 use crate::resp::reply::Reply;
 use crate::session::waiters::lines::Line;
-use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use std::time::Duration;
 
@@ -89,24 +89,8 @@ pub fn transfer(arguments: &[Bytes]) -> Option<Block> {
 
 /// How `XREAD` and `XREADGROUP` wait.
 pub fn stream(arguments: &[Bytes]) -> Option<Block> {
-    let (mut options, mut milliseconds, mut line) = (&arguments[1..], None, Line::Readers);
-    loop {
-        options = match options {
-            [name, streams @ ..] if is(name, "STREAMS") => {
-                let timeout = milliseconds.map(Duration::from_millis)?;
-                return Some(Block { timeout: (!timeout.is_zero()).then_some(timeout), line, keys: streams.len() / 2 });
-            }
-            [name, value, rest @ ..] if is(name, "BLOCK") => {
-                milliseconds = Some(u64::try_from(parse_integer(value)?).ok()?);
-                rest
-            }
-            [name, group, _, rest @ ..] if is(name, "GROUP") => {
-                line = Line::Group(Bytes::copy_from_slice(group));
-                rest
-            }
-            [name, _, rest @ ..] if is(name, "COUNT") => rest,
-            [name, rest @ ..] if is(name, "NOACK") => rest,
-            _ => return None,
-        }
-    }
+    let read = Read::parse(arguments).ok()?;
+    let timeout = Some(Duration::from_millis(read.block_ms?)).filter(|timeout| !timeout.is_zero());
+    let line = read.reader.map_or(Line::Readers, |(group, _)| Line::Group(Bytes::copy_from_slice(group)));
+    Some(Block { timeout, line, keys: read.keys.len() })
 }

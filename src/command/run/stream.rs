@@ -4,7 +4,7 @@
 //! - A write is evaluated and applied in one step on a node that stores its key. In a cluster it runs only inside a
 //!   transaction, so IDs only grow and a group delivers each entry once.
 //! - A read is a plain quorum read, which a large stream answers from its index.
-//! - `XREAD` and `XREADGROUP` become one request for each stream. They never wait, even with `BLOCK`.
+//! - `XREAD` and `XREADGROUP` become one request for each stream. With `BLOCK`, the batch repeats them.
 
 use super::collection::{evaluate_request, request};
 use crate::command::arguments::target::{got, or_reply, told};
@@ -17,11 +17,15 @@ use crate::domain::collection::{AccessPattern, Request};
 use crate::dynamo::message::operation::{Edit, Operation, OperationKind, Outcome, Work};
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
+use crate::session::waiters::Waiter;
 use bytes::Bytes;
 use smallvec::smallvec;
 
 /// A single node starts no transaction for a stream write, and another node may join before the write starts.
 const NOT_ISOLATED: &str = "ERR a node joined while this command was starting; nothing was changed; try again";
+
+/// The reply for a stream that the client's reply omits.
+const NO_ENTRIES: Bytes = Bytes::from_static(b"*-1\r\n");
 
 /// Runs any stream command.
 pub fn run(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
@@ -109,6 +113,9 @@ fn read_each(
 fn read_streams(context: &CommandContext, entry: &Entry, parsed: &Read<'_>) -> Result<Step, Reply> {
     let (keys, protocol) = (parsed.keys.to_vec(), context.session.protocol);
     if !entry.command.is(flag::WRITE) {
+        if let Some(waiter) = &context.session.waiter {
+            return read_or_block(context, (entry, parsed), waiter);
+        }
         let (reads, replies) = read_each(context, (entry, parsed), &[])?;
         let answer = move |outcomes, now_ms| told(replies(outcomes, now_ms).map(|all| combine(keys, all, protocol)));
         return Ok(Step::Ask(reads, Then::Answer(Box::new(answer))));
@@ -129,6 +136,46 @@ fn read_streams(context: &CommandContext, entry: &Entry, parsed: &Read<'_>) -> R
         trials,
         Then::With(Box::new(move |outcomes, now_ms| or_reply(replies(outcomes, now_ms).map(|_| deliver)))),
     ))
+}
+
+/// One attempt of an `XREAD` that may block. The first attempt looks up the last entry of each stream whose ID is `$`.
+fn read_or_block(
+    context: &CommandContext,
+    (entry, parsed): (&Entry, &Read<'_>),
+    waiter: &Waiter,
+) -> Result<Step, Reply> {
+    let (keys, protocol) = (parsed.keys.to_vec(), context.session.protocol);
+    let (last_ids, has_blocked) = (waiter.last_ids.clone(), waiter.has_blocked());
+    let mut ids = last_ids.get().map_or(parsed.ids, Vec::as_slice).to_vec();
+    let reads = keys.iter().zip(&ids).enumerate().map(|(index, (key, id))| {
+        let mut arguments = parsed.for_stream(index, &[]);
+        arguments.pop();
+        arguments.push(id.clone());
+        if id == "$" {
+            arguments = vec!["xrevrange".into(), key.clone(), "+".into(), "-".into(), "count".into(), "1".into()];
+        }
+        read(context, entry, key, &arguments)
+    });
+    let (operations, requests): (Operations, Vec<Request>) = reads.collect::<Result<_, Reply>>()?;
+    let answer = move |outcomes: Outcomes, now_ms| {
+        let mut replies = Vec::with_capacity(keys.len());
+        for ((request, outcome), id) in requests.iter().zip(outcomes).zip(&mut ids) {
+            replies.push(match was_read(request, Some(outcome), now_ms) {
+                // As in Redis, a blocked client keeps waiting for a stream to replace a value of another type.
+                Err(Reply::Error(line)) if has_blocked && line.starts_with("WRONGTYPE ") => NO_ENTRIES,
+                Ok(entries) if id == "$" => {
+                    // The ID follows the lengths of two arrays and its own.
+                    let last = entries.split(|byte| *byte == b'\n').nth(3).map_or(&b"0-0"[..], <[u8]>::trim_ascii);
+                    *id = Bytes::copy_from_slice(last);
+                    NO_ENTRIES
+                }
+                reply => reply?,
+            });
+        }
+        last_ids.get_or_init(|| ids);
+        Ok(combine(keys, replies, protocol))
+    };
+    Ok(Step::Ask(operations, Then::Answer(Box::new(move |outcomes, now_ms| told(answer(outcomes, now_ms))))))
 }
 
 /// Builds the reply of `XREAD` or `XREADGROUP` from the replies for its streams.

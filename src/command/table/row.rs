@@ -97,7 +97,7 @@ impl Command {
         self.is(flag::WRITE)
             && (matches!(self.multi_key, MultiKey::MovesElement | MultiKey::MovesMember)
                 || self.blocks.is_some()
-                || matches!(self.name, "rename" | "renamenx" | "move" | "msetnx" | "xreadgroup"))
+                || matches!(self.name, "rename" | "renamenx" | "move" | "msetnx"))
     }
 
     /// Whether a cluster refuses it rather than run it without isolation.

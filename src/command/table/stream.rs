@@ -5,6 +5,7 @@ use super::build::{command, container};
 use super::execution::FastPath;
 use super::flag::{DENYOOM, FAST, LOADING, READONLY, STALE, WRITE};
 use super::{Command, Group, cost};
+use crate::command::collection::blocking;
 use crate::command::collection::stream::{entries, groups, info, pending, read};
 
 const KEY: Argument = key("key");
@@ -90,14 +91,14 @@ pub(super) const COMMANDS: &[Command] = &[
     command("xread", -4, READONLY, Group::Stream)
         .evaluates_stream(read::xread)
         .stream_keys(1, &["RO", "access"])
-        .categories(&["stream", "blocking"])
+        .blocks(blocking::stream)
         .costs(cost::RANGE)
         .help("5.0.0", "Returns the entries after an ID from each of several streams, and can wait for them.")
         .takes_arguments(&[COUNT, BLOCK, STREAMS]),
     command("xreadgroup", -7, WRITE, Group::Stream)
         .evaluates_stream(read::xreadgroup)
         .stream_keys(4, &["RW", "access"])
-        .categories(&["stream", "blocking"])
+        .blocks(blocking::stream)
         .costs(EACH_ENTRY)
         .help("5.0.0", "Delivers new or pending entries to a consumer of a group, and can wait for them.")
         .takes_arguments(&[

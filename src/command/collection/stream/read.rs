@@ -27,7 +27,7 @@ pub struct Read<'a> {
     pub block_ms: Option<u64>,
     count: usize,
     /// The group and the consumer.
-    reader: Option<(&'a Bytes, &'a Bytes)>,
+    pub reader: Option<(&'a Bytes, &'a Bytes)>,
     needs_ack: bool,
 }
 
