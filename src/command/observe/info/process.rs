@@ -78,9 +78,10 @@ section! {
     "client_recent_max_input_buffer":
         most(|client| client.unread_bytes.load(Relaxed) + client.unread_room_bytes.load(Relaxed)),
     "client_recent_max_output_buffer": most(|client| client.reply_room_bytes.load(Relaxed)),
-    "blocked_clients": server.stats.waiting()
+    "blocked_clients": server.stats.waiting() + server.waiters.blocked()
         => gauge("dynamis_blocked_clients", "Clients blocked in a command."),
     "tracking_clients": server.tracker.counts().clients,
+    "total_blocking_keys": server.waiters.keys(),
     "clients_in_timeout_table": 0,
 }
 
