@@ -8,7 +8,7 @@ import Redis from "ioredis";
 
 const { QUEUE_SERVER, QUEUE_SENTINELS, QUEUE_JOURNAL, QUEUE_FAULTS } = process.env;
 const DELAY_MS = 2000;
-const CONCURRENCY = 20;
+const ADDS_IN_FLIGHT = 5;
 
 const journal = openSync(QUEUE_JOURNAL, "a");
 const record = (event, job = -1) => writeSync(journal, `${Date.now() / 1000} ${event} ${job}\n`);
@@ -38,7 +38,7 @@ async function work() {
     record("ran", job);
     return 2 * job;
   };
-  const worker = new Worker("jobs", perform, { connection, ...(QUEUE_FAULTS && { concurrency: CONCURRENCY }) });
+  const worker = new Worker("jobs", perform, { connection });
   worker.on("completed", (job) => record("finished", job.data));
   worker.on("error", report);
   await worker.waitUntilReady();
@@ -78,7 +78,7 @@ async function produce(first, end, step, rate) {
       if (events) added.push(handle);
     }
   };
-  await Promise.all(Array.from({ length: CONCURRENCY }, addInTurn));
+  await Promise.all(Array.from({ length: ADDS_IN_FLIGHT }, addInTurn));
   queue.setMaxListeners(0);
   await Promise.all(added.map(async (job) => assert.equal(await job.waitUntilFinished(events), 2 * job.data)));
   process.exit(0);

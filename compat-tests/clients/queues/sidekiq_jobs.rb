@@ -29,6 +29,8 @@ module RecordFailures
     when /NOREPLICAS|BUSY|LOADING|READONLY|UNBLOCKED/ then record('refused', @job)
     else record('error', @job)
     end
+    # One failure is enough for a pipeline.
+    @job = nil
     reply
   rescue Redis::BaseConnectionError
     record('broken', @job) if @job
