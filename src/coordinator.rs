@@ -48,7 +48,7 @@ use crate::runtime::memory_budget::Memory;
 use crate::runtime::memory_budget::policy::Lane;
 use crate::util::striped::StripedCounter;
 use arc_swap::Guard;
-use deliveries::Deliveries;
+use deliveries::state::Deliveries;
 use first_homes::FirstHomes;
 use interest::state::Interests;
 use parking_lot::ReentrantMutex;

@@ -12,6 +12,8 @@
 //! The `Meta` keyspace holds a [`Popped`], encoded with postcard, under `delivery/`, a random number for each start of
 //! the process, and a counter (both big-endian).
 
+pub mod state;
+
 use super::Coordinator;
 use super::request::acks::AckLog;
 use crate::domain::collection::Write;
@@ -23,10 +25,10 @@ use crate::storage::commit::batch::Batch;
 use crate::storage::engine::Keyspace;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use state::Deliveries;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
@@ -43,17 +45,6 @@ pub struct Popped {
     pub key: StorageKey,
     /// The write that puts them back.
     pub undo: Write,
-}
-
-/// The state of a node's journal.
-#[derive(Default)]
-pub struct Deliveries {
-    /// The start of the names of this process's entries.
-    prefix: OnceLock<Vec<u8>>,
-    count: AtomicU64,
-    is_restored: AtomicBool,
-    /// The number of pops that were undone.
-    pub put_back: AtomicU64,
 }
 
 impl Deliveries {

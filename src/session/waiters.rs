@@ -109,6 +109,11 @@ impl Waiters {
         self.state.lock().keys.values().filter(|awaited| !awaited.lines.is_empty()).count()
     }
 
+    /// The number of keys whose deletion would unblock a client.
+    pub fn keys_of_groups(&self) -> usize {
+        self.state.lock().keys.values().filter(|awaited| awaited.lines.has_group()).count()
+    }
+
     /// Puts a client in line. Returns `None` if that would exceed [`KEYS_MAX`].
     pub fn join(
         self: &Arc<Self>,

@@ -34,6 +34,11 @@ impl<T> Lines<T> {
         self.0.is_empty()
     }
 
+    /// Whether a client waits for a consumer group.
+    pub fn has_group(&self) -> bool {
+        self.0.keys().any(|line| matches!(line, Line::Group(_)))
+    }
+
     /// Adds a client.
     pub fn join(&mut self, line: &Line, ticket: u64, client: T) {
         self.0.entry(line.clone()).or_default().insert(ticket, client);

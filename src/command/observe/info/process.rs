@@ -82,6 +82,7 @@ section! {
         => gauge("dynamis_blocked_clients", "Clients blocked in a command."),
     "tracking_clients": server.tracker.counts().clients,
     "total_blocking_keys": server.waiters.keys(),
+    "total_blocking_keys_on_nokey": server.waiters.keys_of_groups(),
     "clients_in_timeout_table": 0,
 }
 
