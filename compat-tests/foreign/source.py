@@ -36,6 +36,23 @@ CHANGED = [
             ("unit/pubsubshard.tcl", "sunsubscribe", "SPUBLISH", "chan1"),
         )
     ),
+    # They also assume that the other connection has already blocked, or has already been served.
+    *(
+        ("unit/type/stream-cgroups.tcl", f'STREAMS mystream "$"\n        r {verb}', f'STREAMS mystream "$"\n        wait_for_blocked_client\n        r {verb}')
+        for verb in ("DEL", "SET")
+    ),
+    *(
+        ("unit/type/list.tcl", f"{line}\n", f"{line}\n        wait_for_blocked_clients_count {count}\n")
+        for line, count in (("target1{t} 0", 1), ("target2{t} 0", 2))
+    ),
+    *(
+        ("unit/type/list.tcl", f"{push}\n{check}", f"{push}\nwait_for_blocked_clients_count 0\n{check}")
+        for push, check in (
+            ("r rpush list1{t} foo", "\n      assert_equal {} [r lrange list1{t}"),
+            ("r rpush list1{t} foo", "\n      assert_equal {foo} [r lrange list1{t}"),
+            ("r lpush srclist{t} element", "        $watching_client exec"),
+        )
+    ),
 ]
 REDIS_PY_VERSION = "8.1.0"
 REDIS_PY = f"redis-{REDIS_PY_VERSION}.tar.gz"

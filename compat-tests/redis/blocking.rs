@@ -2,7 +2,7 @@
 
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};
-use crate::harness::{info, wait};
+use crate::harness::wait;
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::thread::scope;
@@ -17,7 +17,8 @@ fn receive(connection: &mut Connection) -> String {
 }
 
 fn wait_until_blocked(cluster: &Cluster, at: usize, count: i64) {
-    wait::until("the clients are blocked", 30, || info::number(cluster, at, "blocked_clients") == count);
+    let (mut connection, line) = (cluster.connect(at), format!("\nblocked_clients:{count}\r"));
+    wait::until("the clients are blocked", 30, || connection.done("INFO clients").text().contains(&line));
 }
 
 /// A new client that has sent a command and is the `count`th one to be blocked at its node.

@@ -80,6 +80,7 @@ pub fn readwrite(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
 /// `QUIT`
 pub fn quit(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     context.session.closing = true;
+    context.session.client.has_quit.store(true, std::sync::atomic::Ordering::Relaxed);
     done(Reply::Ok)
 }
 

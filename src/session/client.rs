@@ -121,6 +121,8 @@ pub struct Client {
     pub is_redirect_broken: AtomicBool,
     /// Whether it tracks keys in `BCAST` mode.
     pub is_broadcast: AtomicBool,
+    /// Whether it has sent `QUIT`, and so receives no more messages.
+    pub has_quit: AtomicBool,
     called: AtomicU8,
     /// How many commands its transaction holds, or [`NO_TRANSACTION`].
     pub queued: AtomicI32,
@@ -170,6 +172,7 @@ impl Client {
             redirect: AtomicI64::new(-1),
             is_redirect_broken: AtomicBool::new(false),
             is_broadcast: AtomicBool::new(false),
+            has_quit: AtomicBool::new(false),
             called: AtomicU8::new(0),
             queued: AtomicI32::new(NO_TRANSACTION),
             queued_bytes: AtomicUsize::new(0),

@@ -65,6 +65,12 @@ struct Awaited {
     listener: JoinHandle<()>,
 }
 
+impl Drop for Awaited {
+    fn drop(&mut self) {
+        self.listener.abort();
+    }
+}
+
 #[derive(Default)]
 struct Signal {
     is_set: AtomicBool,
@@ -160,8 +166,7 @@ impl Waiters {
             sleep(SWEEP_INTERVAL).await;
             let keys: Vec<StorageKey> = {
                 let mut state = self.state.lock();
-                let unused = state.keys.extract_if(.., |_, awaited| awaited.lines.is_empty());
-                unused.for_each(|(_, awaited)| awaited.listener.abort());
+                state.keys.retain(|_, awaited| !awaited.lines.is_empty());
                 state.is_sweeping = !state.keys.is_empty();
                 state.keys.keys().cloned().collect()
             };

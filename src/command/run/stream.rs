@@ -27,6 +27,9 @@ const NOT_ISOLATED: &str = "ERR a node joined while this command was starting; n
 /// The reply for a stream that the client's reply omits.
 const NO_ENTRIES: Bytes = Bytes::from_static(b"*-1\r\n");
 
+/// The encoded reply for each stream of a request, or the first error.
+type Replies = Result<Vec<Bytes>, Reply>;
+
 /// Runs any stream command.
 pub fn run(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     or_reply(begin(context, arguments))
@@ -100,11 +103,11 @@ fn read_each(
     context: &CommandContext,
     (entry, parsed): (&Entry, &Read<'_>),
     options: &[&'static str],
-) -> Result<(Operations, impl FnOnce(Outcomes, u64) -> Result<Vec<Bytes>, Reply> + Send + use<>), Reply> {
+) -> Result<(Operations, impl FnOnce(Outcomes, u64) -> Replies + Send + use<>), Reply> {
     let keys = parsed.keys.iter().enumerate();
     let reads = keys.map(|(index, key)| read(context, entry, key, &parsed.for_stream(index, options)));
     let (operations, requests): (Operations, Vec<Request>) = reads.collect::<Result<_, Reply>>()?;
-    let replies = move |outcomes: Outcomes, now_ms: u64| -> Result<Vec<Bytes>, Reply> {
+    let replies = move |outcomes: Outcomes, now_ms: u64| -> Replies {
         requests.iter().zip(outcomes).map(|(request, outcome)| was_read(request, Some(outcome), now_ms)).collect()
     };
     Ok((operations, replies))

@@ -34,7 +34,7 @@ impl Messenger {
         let Some(client) = self.clients.get(&id) else { return };
         let redirect = client.redirect.load(Relaxed);
         let receiver = if redirect > 0 { self.connected.get(redirect as u64) } else { Some(client.clone()) };
-        let Some(receiver) = receiver else {
+        let Some(receiver) = receiver.filter(|receiver| !receiver.has_quit.load(Relaxed)) else {
             client.is_redirect_broken.store(true, Relaxed);
             if client.protocol() == Protocol::Resp3 {
                 self.push(client, vec![Reply::text("tracking-redir-broken"), Reply::Integer(redirect)]);
