@@ -70,6 +70,8 @@ class Journals:
     def repeats(self) -> dict[str, list[int]]:
         """The jobs that ran again after a success, by the failure that explains it, or under "unexplained"."""
         causes = defaultdict(list)
+        # A node puts back the job of a fetch whose outcome is uncertain, so each such fetch explains one later run.
+        fetches = [entry for entry in self.of(-1, *UNCERTAIN) if entry.process.startswith("worker")]
         for job, runs in self.events["ran"].items():
             # A request that carried the job, and was sent again, explains one more run.
             resent = self.of(job, *UNCERTAIN)
@@ -81,6 +83,9 @@ class Journals:
                 elif finished[run.process] < sum(other.process == run.process for other in runs):
                     since = (entry for entry in self.of(-1, *FAILURES) if run.time <= entry.time <= again.time)
                     failures = [entry for entry in since if entry.process == run.process]
+                if not failures and (earlier := [entry for entry in fetches if entry.time <= again.time]):
+                    failures = earlier[-1:]
+                    fetches.remove(failures[0])
                 causes[failures[0].event if failures else "unexplained"].append(job)
         return causes
 

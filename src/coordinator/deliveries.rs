@@ -5,8 +5,9 @@
 //!
 //! # Contract
 //! - Elements are put back if the client has gone, if the commit is in doubt, or if the node restarts. In the last two
-//!   cases they may still be in their key or at their client, so they can be delivered twice.
-//! - They go back to the end from which they came, by a plain write that is repeated until it succeeds.
+//!   cases a client may already have received them, so they can be delivered twice.
+//! - They go back to their old positions, by a plain write that is repeated until it succeeds. That write replaces an
+//!   element that is still there, so it never leaves two copies in the key.
 //!
 //! # Format
 //! The `Meta` keyspace holds a [`Popped`], encoded with postcard, under `delivery/`, a random number for each start of

@@ -11,6 +11,7 @@ use crate::command::arguments::double::double;
 use crate::command::arguments::target::{Target, or_reply, told};
 use crate::command::collection::blocking::{BlockingPop, read_move};
 use crate::command::collection::held::members;
+use crate::command::collection::many::Pop;
 use crate::command::collection::{Call, list, needs};
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::command::{failure, storable};
@@ -37,7 +38,12 @@ pub fn transfer(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 fn begin_pop(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let request = BlockingPop::read(arguments)?;
     let kind = if request.is_sorted { Kind::SortedSet } else { Kind::List };
-    let (targets, reads) = read_ends(context, request.pop.keys, AccessPattern::First(1))?;
+    let end = match (kind, &request.pop) {
+        (Kind::List, Pop { from_end: true, count, .. }) => AccessPattern::Last(*count),
+        (Kind::List, Pop { count, .. }) => AccessPattern::First(*count),
+        _ => AccessPattern::First(1),
+    };
+    let (targets, reads) = read_ends(context, request.pop.keys, end)?;
     let (arguments, has_blocked) = (arguments.to_vec(), has_blocked(context));
     let popped = context.session.waiter.as_ref().map(|waiter| waiter.popped.clone());
     let choose = move |outcomes: Outcomes, now_ms| {
@@ -55,8 +61,16 @@ fn begin_pop(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, 
         let key = operation.key.clone();
         let reply = move |outcomes: Outcomes, now_ms| {
             let Some(elements) = elements(answer(outcomes, now_ms))? else { return Ok(Reply::NullArray) };
-            let (reply, changes) = shape(&BlockingPop::read(&arguments)?, place, elements)?;
+            let request = BlockingPop::read(&arguments)?;
+            let (reply, mut taken) = shape(&request, place, elements)?;
             if let Some(popped) = popped {
+                if kind == Kind::List {
+                    // The key is locked, so these are the popped elements, with their positions.
+                    let list = members(&held, place, kind)?;
+                    let count = request.pop.count.min(list.len());
+                    taken = list[if request.pop.from_end { list.len() - count } else { 0 }..][..count].to_vec();
+                }
+                let changes = taken.into_iter().map(Change::Put).collect();
                 *popped.lock() = Some(Popped { key, undo: Write::Change(kind, changes) });
             }
             Ok(reply)
@@ -82,24 +96,22 @@ fn elements(reply: Reply) -> Result<Option<Vec<Bytes>>, Reply> {
     Ok((strings.len() > 1).then(|| strings.split_off(1)))
 }
 
-/// The reply for these elements, and the changes that put them back.
-fn shape(request: &BlockingPop, place: usize, elements: Vec<Bytes>) -> Result<(Reply, Vec<Change>), Reply> {
-    let (mut replies, mut changes) = (Vec::new(), Vec::new());
+/// The reply for these elements and, for a sorted set, the members that they stand for.
+fn shape(request: &BlockingPop, place: usize, elements: Vec<Bytes>) -> Result<(Reply, Vec<Member>), Reply> {
+    let (mut replies, mut scored) = (Vec::new(), Vec::new());
     for element in elements.chunks(if request.is_sorted { 2 } else { 1 }) {
         let name = element[0].clone();
         if let Some(score) = element.get(1).map(|score| double(score)).transpose()? {
-            changes.push(Change::Put(Member { name: name.clone(), value: score_bytes(score) }));
+            scored.push(Member { name: name.clone(), value: score_bytes(score) });
             let pair = vec![Reply::Bulk(name), Reply::Double(score)];
             replies.extend(if request.is_multiple { vec![Reply::Array(pair)] } else { pair });
         } else {
-            changes.push(if request.pop.from_end { Change::PushTail } else { Change::PushHead }(name.clone()));
             replies.push(Reply::Bulk(name));
         }
     }
-    changes.reverse();
     let mut reply = vec![Reply::Bulk(request.pop.keys[place].clone())];
     reply.extend(if request.is_multiple { vec![Reply::Array(replies)] } else { replies });
-    Ok((Reply::Array(reply), changes))
+    Ok((Reply::Array(reply), scored))
 }
 
 fn begin_transfer(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
