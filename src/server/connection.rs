@@ -283,6 +283,7 @@ impl Connection {
                     () if client.is_draining() => Err(Ended::Stopping),
                     () => Ok(()),
                 },
+                () = self.progress.stalled(), if self.incoming.is_some() => return Err(Ended::InTheWay),
                 () = tokio::time::sleep(POLL_INTERVAL), if is_full => {
                     if is_gone(self.writer.stream.tcp()).await {
                         return Err(Ended::Closed);
