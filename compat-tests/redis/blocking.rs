@@ -102,7 +102,7 @@ fn a_blocked_client_survives_a_join_and_a_dead_node_and_needs_a_majority() {
     cluster.set_policy(0, 0, "SLOPPY no");
     let mut workers: Vec<Connection> =
         (0..8).map(|key| blocked(&cluster, 0, &format!("BLPOP k{key} 0"), key + 1)).collect();
-    let seed = cluster.nodes[0].address.to_string();
+    let seed = cluster.nodes[0].bus.to_string();
     cluster.add(&seed, &[]).start();
     cluster.nodes[3].wait_until_serving();
     cluster.wait_until_stable(&[0, 1, 2, 3]);
