@@ -74,9 +74,9 @@ expect.('publish', r.publish('rb:channel', 'hello'), 1)
 expect.('message', heard.pop, 'hello')
 listener.join
 begin
-  r.call('XADD', 'rb:stream', '*', 'a', '1')
-  wrong << 'XADD: expected an error'
+  r.call('NOSUCH')
+  wrong << 'NOSUCH: expected an error'
 rescue Redis::CommandError => e
-  expect.('unknown command', e.message.start_with?("ERR unknown command 'XADD'"), true)
+  expect.('unknown command', e.message.start_with?("ERR unknown command 'NOSUCH'"), true)
 end
 finish.call
