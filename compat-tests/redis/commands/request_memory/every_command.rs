@@ -43,6 +43,7 @@ fn words(argument: &Value, key: &str, number: &str) -> Vec<String> {
                 (_, "numkeys") => return vec![TIMES.to_string()],
                 (_, "start" | "cursor") => "0",
                 (_, "timeout") => "0.001",
+                _ if entry(argument, "token").is_some_and(|token| token.text() == "BLOCK") => "1",
                 (_, "min") => "-inf",
                 (_, "max") => "+inf",
                 (_, "stop") | ("integer", _) => number,
