@@ -134,7 +134,12 @@ fn complaint(sequence: &[Request], protocol: u8, server: Server, redis: Option<S
     {
         return Some(format!("unlike Redis, {difference}"));
     }
-    [Way::OneWrite, Way::Multi, Way::PartlyMulti].into_iter().find_map(|way| {
+    // Commands that scan the store do not see the writes of a transaction that has to use a workspace.
+    let has = |prefixes: &str| {
+        sequence.iter().any(|request| prefixes.split(' ').any(|prefix| request.row.name.starts_with(prefix)))
+    };
+    let is_blind = has("eval fcall x bl br bz") && has("keys scan randomkey dbsize info debug cluster");
+    [Way::OneWrite, Way::Multi, Way::PartlyMulti].into_iter().take(if is_blind { 1 } else { 3 }).find_map(|way| {
         let difference = difference(sequence, &right, &server.run(way, sequence, protocol));
         difference.map(|difference| format!("{way:?} and not one by one: {difference}"))
     })

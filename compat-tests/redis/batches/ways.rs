@@ -95,6 +95,7 @@ fn members(connection: &mut Connection, key: &str) -> Value {
     match &connection.ask(&["TYPE", key]).text()[..] {
         "list" => connection.ask(&["LRANGE", key, "0", "-1"]),
         "zset" => connection.ask(&["ZRANGE", key, "0", "-1", "WITHSCORES"]),
+        "stream" => connection.ask(&["XRANGE", key, "-", "+"]),
         kind => {
             let all = connection.ask(&[if kind == "hash" { "HGETALL" } else { "SMEMBERS" }, key]);
             let mut members: Vec<&[Value]> = all.items().chunks(if kind == "hash" { 2 } else { 1 }).collect();
