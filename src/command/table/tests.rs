@@ -81,7 +81,7 @@ fn keys_and_flags_agree() {
 fn every_collection_command_has_an_evaluator_and_every_write_an_event() {
     use execution::MultiKey::{MovesElement, MovesMember};
     for Entry { command, name, .. } in table().entries.iter().filter(|entry| entry.command.group.kind().is_some()) {
-        assert!(command.evaluate.is_some(), "{name}");
+        assert!(command.evaluate.is_some() || command.blocks.is_some(), "{name}");
         let emits =
             !matches!(command.emits, event::Emits::Nothing) || matches!(command.multi_key, MovesElement | MovesMember);
         assert_eq!(emits, command.is(flag::WRITE), "{name}");

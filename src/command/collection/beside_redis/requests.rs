@@ -207,6 +207,10 @@ impl Request {
         let is_plain = order != Random && !is_left;
         if is_plain && random.random_ratio(1, 15) {
             corrupt(random, &mut arguments);
+            // Redis 7.0, which the replies are compared with, has no WITHSCORE option.
+            if arguments[0] == "ZRANK" || arguments[0] == "ZREVRANK" {
+                arguments.truncate(3);
+            }
         }
         Request { arguments, order }
     }
