@@ -17,7 +17,7 @@ FILES = {
     "unit/type/hash": (73, 73),
     "unit/type/set": (99, 99),
     "unit/type/zset": (312, 312),
-    "unit/type/list": (240, 240),
+    "unit/type/list": (240, 239),
     "unit/type/list-2": (2, 2),
     "unit/type/list-3": (11, 11),
     "unit/type/stream": (72, 72),
