@@ -1,7 +1,7 @@
 //! Lua scripts as clients see them. Redis's own suite checks the language and its libraries (`compat-tests/suites`).
 
 use crate::harness::cluster::Cluster;
-use crate::harness::resp::{Connection, Value};
+use crate::harness::resp::{Connection, Value, request};
 use crate::harness::{info, wait};
 use std::thread::scope;
 
@@ -45,6 +45,53 @@ fn scripts_are_isolated_on_keys_that_they_have_not_declared() {
         assert_eq!(cluster.connect(0).done("MGET a b moves").to_string(), r#"["500", "500", "180"]"#);
         assert_eq!(cluster.connect(0).done("KEYS move:*").items().len(), 180);
     }
+}
+
+/// Sends scripts that declare the key `log` in one write, and returns their replies.
+fn pipeline(connection: &mut Connection, scripts: &[&str]) -> Vec<Value> {
+    let requests: Vec<u8> = scripts.iter().flat_map(|script| request(&["EVAL", script, "1", "log"])).collect();
+    connection.write(&requests).unwrap();
+    scripts.iter().map(|_| connection.receive().unwrap()).collect()
+}
+
+#[test]
+fn pipelined_scripts_share_commits_and_still_run_exactly_once_in_order() {
+    const APPEND: &str = "return redis.call('RPUSH', KEYS[1], redis.call('INCR', 'undeclared'))";
+    for nodes in [1, 3] {
+        let cluster = Cluster::start(nodes, &[("script-timeout-ms", "300")]);
+        let mut connection = cluster.connect(0);
+        let lengths: Vec<i64> = pipeline(&mut connection, &[APPEND; 200]).iter().map(Value::integer).collect();
+        assert_eq!(lengths, (1..=200).collect::<Vec<_>>());
+        assert!(info::number(&cluster, 0, "transactions") < 200);
+
+        let endless = "redis.call('DEL', KEYS[1]) while true do end";
+        let replies = pipeline(&mut connection, &[APPEND, endless, APPEND, "return (", APPEND, "error('no')", APPEND]);
+        assert_eq!([0, 2, 4, 6].map(|at| replies[at].integer()), [201, 202, 203, 204]);
+        assert!([1, 3, 5].iter().all(|at| replies[*at].is_error()), "{replies:?}");
+        assert_eq!(connection.done("LINDEX log -1").text(), "204");
+
+        let scan = "return redis.call('SCAN', 0, 'MATCH', 'new', 'COUNT', 1000)[2]";
+        assert_eq!(pipeline(&mut connection, &["redis.call('SET', 'new', 1)", scan])[1].to_string(), r#"["new"]"#);
+    }
+}
+
+/// The connections declare no key in common, so only the validation of the undeclared key orders their scripts.
+#[test]
+fn pipelines_at_different_nodes_lose_no_update_of_an_undeclared_key() {
+    const ADD: &str = "local n = (redis.call('GET', 'n') or 0) + 1 redis.call('SET', 'n', n) return n";
+    let cluster = Cluster::start(3, &[]);
+    scope(|scope| {
+        for node in 0..3 {
+            let mut connection = cluster.connect(node);
+            scope.spawn(move || {
+                for _ in 0..25 {
+                    connection.write(&request(&["EVAL", ADD, "0"]).repeat(4)).unwrap();
+                    (0..4).for_each(|_| assert!(connection.receive().unwrap().integer() > 0));
+                }
+            });
+        }
+    });
+    assert_eq!(cluster.connect(0).done("GET n").text(), "300");
 }
 
 #[test]

@@ -5,6 +5,7 @@
 //!   keeps its earlier writes if it raises an error. If it is killed or exceeds a limit, it changes nothing.
 //! - A script that one node has cached runs at every node that can reach it.
 //! - A function runs like a script. Its source comes from the `catalog` of libraries.
+//! - Consecutive scripts of a pipeline may [share a transaction](run_together).
 //!
 //! `run` supervises a script, which runs on one of the `threads` and reaches the store through `calls`.
 
@@ -18,13 +19,14 @@ use super::arguments::{is, syntax_error};
 use super::observe::executed::Executed;
 use super::observe::monitor;
 use super::step::Step;
-use super::table::{self, Found, flag};
+use super::table::{self, Entry, Found, flag};
 use super::{CommandContext, Server, done, failure, help_lines};
 use crate::dynamo::message::script::ScriptRequest;
 use crate::lua::script::{Flags, Script};
 use crate::resp::reply::Reply;
+use crate::resp::request::Request;
 use crate::runtime::env::spawn;
-use crate::session::PortKind;
+use crate::session::{PortKind, Session};
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use run::{FIRST_KEY, Invocation};
@@ -33,17 +35,43 @@ use std::sync::Arc;
 /// `EVAL script numkeys [key …] [arg …]`, `EVALSHA sha1 numkeys …`, `FCALL function numkeys …` and their `_RO` forms.
 pub fn eval(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let Found::Command(entry) = table::find(arguments) else { return done(failure::out_of_step()) };
-    let (server, session) = (context.server.clone(), context.session.for_script());
+    let (server, session) = (context.server, &*context.session);
     if server.clients.is_watched() {
         let executed = Executed { entry, arguments, database: session.database, took_us: 0, waits: Default::default() };
-        monitor::show_always(&server, &session.client.address, [executed].into_iter());
+        monitor::show_always(server, &session.client.address, [executed].into_iter());
     }
+    let invocation = invocation(server, session, entry, arguments);
+    Step::Wait(Box::pin(async move {
+        // As in Redis, a script that has started goes on when its client disconnects.
+        let running = spawn(async move { Ok(invocation.await?.run().await) });
+        running.await.map_or_else(|_| failure::out_of_step(), |reply| reply.unwrap_or_else(Reply::Error))
+    }))
+}
+
+/// Runs some admitted scripts in one transaction, so that they share its locks and its commit. Returns the replies of the
+/// first few. The others have had no effect, and if there is no reply at all, the scripts have to run one by one.
+pub async fn run_together(server: &Arc<Server>, session: &Session, requests: &[Request]) -> Vec<Reply> {
+    let mut invocations = Vec::with_capacity(requests.len());
+    for Request { arguments } in requests {
+        let Found::Command(entry) = table::find(arguments) else { break };
+        let Ok(invocation) = invocation(server, session, entry, arguments).await else { break };
+        invocations.push(invocation);
+    }
+    run::together(&invocations).await
+}
+
+/// Checks a request, and finds its script. An error is an error line.
+fn invocation(
+    server: &Arc<Server>,
+    session: &Session,
+    entry: &Entry,
+    arguments: &[Bytes],
+) -> impl Future<Output = Result<Invocation, String>> + use<> {
     let (is_by_digest, is_function) = (entry.name.starts_with("evalsha"), entry.name.starts_with("fcall"));
-    let (is_read_only, acks) = (entry.command.is(flag::READONLY), context.session.acks.clone());
-    let request: Arc<[Bytes]> = Arc::from(arguments);
-    let is_cluster_view = context.session.port_kind == PortKind::ClusterView;
-    // As in Redis, a script that has started goes on when its client disconnects.
-    let running = async move {
+    let (is_read_only, is_cluster_view) =
+        (entry.command.is(flag::READONLY), session.port_kind == PortKind::ClusterView);
+    let (server, session, request) = (server.clone(), session.for_script(), Arc::<[Bytes]>::from(arguments));
+    async move {
         let source = &request[1];
         let function = match is_function {
             true => Some(server.functions().function(source).cloned().ok_or("ERR Function not found")?),
@@ -83,11 +111,8 @@ pub fn eval(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             _ => {}
         }
         let is_read_only = is_read_only || flags.is_some_and(|flags| flags.no_writes);
-        Ok(Invocation { server, session, acks, script, function, request, keys, is_read_only }.run().await)
-    };
-    Step::Wait(Box::pin(async move {
-        spawn(running).await.map_or_else(|_| failure::out_of_step(), |reply| reply.unwrap_or_else(Reply::Error))
-    }))
+        Ok(Invocation { server, session, script, function, request, keys, is_read_only })
+    }
 }
 
 /// The cached script with this source. A new one is checked for syntax errors first.

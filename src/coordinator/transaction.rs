@@ -68,15 +68,11 @@ impl Transaction {
         !self.open.runs_in_place()
     }
 
-    /// The undeclared keys that it has asked for.
-    pub fn discovered(&self) -> Vec<StorageKey> {
-        self.open.discovered.lock().clone()
-    }
-
     /// Commits it unless it has failed, and releases its locks.
     pub async fn commit(self) -> Commit {
         let (coordinator, acks, mut state) =
             (self.coordinator.clone(), self.acks.clone(), self.open.state.lock().await);
+        self.open.validate(&mut state).await;
         let commit = match self.open.failure().cloned() {
             Some(failure) => Box::pin(async { Err(failure) }),
             None => state.commit(&coordinator),

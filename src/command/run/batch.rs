@@ -19,6 +19,7 @@
 
 mod admit;
 mod blocking;
+mod boundaries;
 mod permission;
 mod count;
 mod isolation;
@@ -34,7 +35,6 @@ use super::retry_queues::Turn;
 use super::scheduler::{self, Begun, Ended, Host};
 use super::timings::Timings;
 use crate::command::cluster::redirect;
-use crate::command::collection::blocking::Block;
 use crate::command::connection::transaction::{GO, QUEUED};
 use crate::command::failure::LOOKING;
 use crate::command::observe::keyspace_events::Watching;
@@ -60,6 +60,7 @@ pub use pending_reply::ClientReply;
 use pending_reply::{PendingReply, SubCommand, add_request, answers};
 pub use presence::Presence;
 use reply_memory::ReplyMemory;
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -197,6 +198,8 @@ struct Batch<'a, P> {
     sub_commands: Vec<SubCommand>,
     isolation: Isolation,
     attempt: Attempt,
+    /// The replies of the next subcommands, which are scripts that have [already run](boundaries).
+    script_replies: VecDeque<Reply>,
     /// Whether the command that is being started has been started before.
     is_retry: bool,
     /// Held from a retry until the next reply.
@@ -247,6 +250,7 @@ impl<'a, P> Batch<'a, P> {
             sub_commands,
             isolation: Isolation::default(),
             attempt: Attempt::None,
+            script_replies: VecDeque::new(),
             is_retry: false,
             turn: None,
             lookups: Lookups::default(),
@@ -294,6 +298,10 @@ impl<'a, P> Batch<'a, P> {
         let pending_reply = &mut self.pending[sub_command.pending_reply];
         if pending_reply.queued {
             return Step::Reply(QUEUED);
+        }
+        if let Some(reply) = self.script_replies.pop_front() {
+            self.reply_memory.was_waited_for = true;
+            return Step::Reply(reply);
         }
         let is_queueing = self.session.transaction.is_some() && !pending_reply.child;
         let admitted =
@@ -414,6 +422,7 @@ impl<'a, P> Batch<'a, P> {
         let runs = self.pending[pending_reply].found.is_some_and(|entry| entry.command.takes(arguments));
         let is_inside = self.pending[pending_reply].child
             || self.session.is_script
+            || !self.script_replies.is_empty()
             || (self.isolation.is_open() && next < self.isolation.end);
         argument < 2 && !is_inside && runs && self.session.is_logged_in()
     }
@@ -428,78 +437,13 @@ impl<'a, P> Batch<'a, P> {
     }
 }
 
-impl<P: Presence + Sync> Batch<'_, P> {
-    /// Whether a subcommand needs a transaction of its own.
-    fn starts_transaction(&self, next: usize) -> bool {
-        let Some(SubCommand { pending_reply, .. }) = self.sub_commands.get(next) else { return false };
-        let (request, pending_reply) = (&self.requests[*pending_reply], &self.pending[*pending_reply]);
-        pending_reply
-            .found
-            .is_some_and(|entry| isolation::is_wanted(&self.server.coordinator, self.session, entry, request))
-            && pending_reply.refusal.is_none()
-            && !self.server.is_loading()
-    }
-
-    fn needs_majority(&self, number: usize) -> bool {
-        self.pending[self.sub_commands[number].pending_reply].found.is_some_and(|entry| entry.command.needs_majority())
-    }
-
-    /// How a subcommand would wait if it found nothing.
-    fn block(&self, next: usize) -> Option<(&'static Entry, Block)> {
-        let position = self.sub_commands.get(next)?.pending_reply;
-        let entry = self.pending[position].found.filter(|_| !self.pending[position].child)?;
-        let block = blocking::wanted(self.session, entry, &self.requests[position].arguments)?;
-        Some((entry, block))
-    }
-}
-
 impl<P: Presence + Sync> Host for Batch<'_, P> {
     fn is_boundary(&self, next: usize) -> bool {
-        let is_open = self.isolation.is_open() || matches!(self.attempt, Attempt::Running(..));
-        next >= self.isolation.end && (is_open || self.starts_transaction(next) || self.block(next).is_some())
+        self.has_boundary_before(next)
     }
 
     async fn cross_boundary(&mut self, next: usize) {
-        if let Attempt::Running(position, line) = std::mem::take(&mut self.attempt) {
-            let Batch { server, session, isolation, pending, .. } = self;
-            self.attempt = blocking::finish(server, session, isolation, pending, (position, line)).await;
-            return;
-        }
-        self.isolation.commit(&mut self.pending).await;
-        if next >= self.count() || self.is_closing(next) || self.is_held(next) {
-            return;
-        }
-        let first = self.sub_commands[next].pending_reply;
-        if let Some((entry, block)) = self.block(next) {
-            (self.attempt, self.isolation.end) = (Attempt::Running(first, block.line.clone()), next + 1);
-            let request = (entry, &self.requests[first].arguments[..]);
-            let pending_reply = &mut self.pending[first];
-            // A client that may not use the keys must not take a place in their lines.
-            if admit(Some(entry), request.1, self.session, false, &mut pending_reply.permitted).is_ok()
-                && let Err(refusal) = blocking::join(self.server, self.session, request, block)
-            {
-                pending_reply.refusal = Some(Box::new(refusal));
-            }
-        }
-        if !self.starts_transaction(next) || blocking::ending(self.session).is_some() {
-            return;
-        }
-        let is_shared = self.session.transaction.is_none() && !self.server.coordinator.is_single_node();
-        let most = if is_shared && self.block(next).is_none() { isolation::SHARED_MAX } else { 1 };
-        // A command that may run without isolation must not be refused together with one that may not.
-        let joins = |number: usize| {
-            self.starts_transaction(number)
-                && self.sub_commands[number].pending_reply == first + (number - next)
-                && self.block(number).is_none()
-                && self.needs_majority(number) == self.needs_majority(next)
-        };
-        let count = (next..next + most).take_while(|number| *number == next || joins(*number)).count();
-        self.isolation.end = next + count;
-        let begun =
-            self.isolation.begin(&self.server.coordinator, self.session, (first..first + count, &self.requests)).await;
-        self.pending[first..first + count].iter_mut().for_each(|one| one.refusal = begun.clone().err().map(Box::new));
-        self.timings.read();
-        self.now_ms();
+        self.cross_boundary_before(next).await;
     }
 
     fn count(&self) -> usize {

@@ -2,7 +2,7 @@
 
 use crate::command::Server;
 use crate::command::acl::check::{Denied, check};
-use crate::command::table::{self, Entry, Found, Group, flag, sort};
+use crate::command::table::{self, Entry, Found, flag, sort};
 use crate::coordinator::transaction::open::Open;
 use crate::dynamo::message::operation::Failure;
 use crate::lua::host::Host;
@@ -24,6 +24,8 @@ pub struct Calls {
     pub(super) transaction: Arc<Open>,
     pub(super) runtime: Handle,
     pub(super) is_read_only: bool,
+    /// Whether earlier scripts have run in the same transaction.
+    pub(super) follows_others: bool,
 }
 
 impl Calls {
@@ -35,10 +37,8 @@ impl Calls {
         if !command.takes(arguments.len()) {
             return Err("ERR Wrong number of args calling Redis command from script");
         }
-        // These would change the store behind the workspace's back.
-        let bypasses_workspace = command.group == Group::Dynamis || (command.looks_around() && command.is(flag::WRITE));
         let is_exempt = command.name == "debug" && self.server.scripts.may_debug.load(Relaxed);
-        if (command.is(flag::NOSCRIPT) && !is_exempt) || bypasses_workspace {
+        if (command.is(flag::NOSCRIPT) && !is_exempt) || command.writes_store() {
             return Err("ERR This Redis command is not allowed from script");
         }
         if self.is_read_only && (command.is(flag::WRITE) || command.publishes()) {
@@ -99,6 +99,11 @@ impl Host for Calls {
             Ok(entry) => entry,
             Err(line) => return Reply::error(line),
         };
+        if self.follows_others && entry.command.reads_store() {
+            // It would miss the writes of the earlier scripts.
+            self.transaction.fail(Failure::Aborted);
+            return Reply::Null;
+        }
         self.session.protocol = if resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
         self.session.changed = None;
         if matches!(entry.command.name, "sort" | "sort_ro") {

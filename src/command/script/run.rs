@@ -2,14 +2,17 @@
 //!
 //! A script has no effect before its commit, so it can always start again. It does so if an undeclared key is locked, if
 //! a node fails, and if it has kept the other transactions of its group waiting for [`LONG`].
+//!
+//! In a cluster, the first attempt is [optimistic](Work::OptimisticScripts). It may see an impossible state, so none of its
+//! failures is reported, and it runs for at most [`LONG`]. Later attempts lock each key before they use it.
 
 use super::cache::LongRun;
 use super::calls::Calls;
 use crate::command::{Server, failure};
 use crate::coordinator::request::acks::AckLog;
-use crate::coordinator::transaction::Plan;
 use crate::coordinator::transaction::locks::WAIT_MAX;
 use crate::coordinator::transaction::open::{Open, Work};
+use crate::coordinator::transaction::{Plan, Transaction};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::transaction::queue::Sharing;
@@ -20,6 +23,7 @@ use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::session::Session;
 use bytes::Bytes;
+use std::iter::once;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -34,6 +38,12 @@ const LONG: Duration = Duration::from_millis(50);
 /// How long a script may take to stop. One that is inside a library function cannot, and its thread is abandoned.
 const STOP_MAX: Duration = Duration::from_secs(1);
 
+/// Scripts that share a transaction start no further one after this time, which is well below [`LONG`].
+const SHARED_TIME_MAX: Duration = Duration::from_millis(10);
+
+/// They also start no further one once their replies have this many bytes.
+const SHARED_REPLY_BYTES_MAX: usize = 1 << 20;
+
 /// The position of the first key in a request. The other keys and the arguments follow it.
 pub const FIRST_KEY: usize = 3;
 
@@ -42,8 +52,6 @@ pub struct Invocation {
     pub server: Arc<Server>,
     /// The caller's session, as a script starts with it.
     pub session: Session,
-    /// The caller's log.
-    pub acks: Arc<AckLog>,
     /// The script, or the function's library.
     pub script: Arc<Script>,
     pub function: Option<Arc<Declaration>>,
@@ -58,10 +66,32 @@ pub struct Invocation {
 enum Interrupted {
     /// Its transaction has failed.
     Failed(Failure),
-    /// It is holding up its group.
-    TooLongToShare,
+    /// It is holding up its group, or it is optimistic and may never end.
+    TooLong,
     /// It was killed or has exceeded a limit; this is the error line.
     Stopped(String),
+}
+
+/// Makes one attempt to run scripts in the same transaction, and returns the replies of those that may have had an effect.
+pub async fn together(invocations: &[Invocation]) -> Vec<Reply> {
+    let Some(first) = invocations.first() else { return Vec::new() };
+    let keys: Vec<StorageKey> = invocations.iter().flat_map(Invocation::declared_keys).collect();
+    let sharing = sharing_for(&keys);
+    let Ok((transaction, open)) = first.begin(keys, Work::OptimisticScripts, sharing).await else { return Vec::new() };
+    let Ok(replies) = first.run_once(&invocations[1..], open, true).await else {
+        first.server.coordinator.stats.transactions_aborted.fetch_add(1, Relaxed);
+        return Vec::new();
+    };
+    match transaction.commit().await.await {
+        Ok(_) => replies,
+        Err(Failure::Busy | Failure::Aborted) => Vec::new(),
+        Err(failed) => replies.iter().map(|_| failure::reply(failed.clone())).collect(),
+    }
+}
+
+/// A script without declared keys may lock any key, so others do not join its group.
+fn sharing_for(keys: &[StorageKey]) -> Sharing {
+    if keys.is_empty() { Sharing::Never } else { Sharing::Freely }
 }
 
 impl Invocation {
@@ -69,84 +99,122 @@ impl Invocation {
     pub async fn run(self) -> Reply {
         let (client, started) = (&self.session.client, Instant::now());
         let shown = (client.last_command.load(Relaxed), client.database.load(Relaxed));
-        let reply = match self.acks.transaction() {
-            Some(open) => match self.run_once(open, false).await {
-                Ok(reply) => reply,
-                // The reply of its `EXEC` says why.
-                Err(_) => failure::reply(Failure::ScriptStopped),
-            },
+        let reply = match self.session.acks.transaction() {
+            // The reply of its `EXEC` says why it has failed.
+            Some(open) => self.run_once(&[], open, false).await.map_err(|_| failure::reply(Failure::ScriptStopped)),
             None => self.run_as_transaction(started).await,
         };
         client.last_command.store(shown.0, Relaxed);
         client.database.store(shown.1, Relaxed);
-        reply
+        reply.map_or_else(|error| error, |mut replies| replies.pop().unwrap_or_else(failure::out_of_step))
     }
 
-    async fn run_as_transaction(&self, started: Instant) -> Reply {
-        let (coordinator, session) = (&self.server.coordinator, &self.session);
-        let mut keys: Vec<StorageKey> =
-            self.request[FIRST_KEY..][..self.keys].iter().map(|key| StorageKey::any(session.stored(), key)).collect();
-        let mut sharing = if keys.is_empty() { Sharing::Never } else { Sharing::Freely };
+    fn declared_keys(&self) -> impl Iterator<Item = StorageKey> {
+        self.request[FIRST_KEY..][..self.keys].iter().map(|key| StorageKey::any(self.session.stored(), key))
+    }
+
+    async fn begin(
+        &self,
+        keys: Vec<StorageKey>,
+        work: Work,
+        sharing: Sharing,
+    ) -> Result<(Transaction, Arc<Open>), Reply> {
+        let Session { acks, r, w, .. } = &self.session;
+        let plan = Plan { keys, work, quorums: (*r, *w), sharing };
+        let transaction = self.server.coordinator.begin(acks, plan).await.map_err(failure::reply)?;
+        transaction.zip(acks.transaction()).ok_or_else(failure::out_of_step)
+    }
+
+    async fn run_as_transaction(&self, started: Instant) -> Result<Vec<Reply>, Reply> {
+        let coordinator = &self.server.coordinator;
+        let mut keys: Vec<StorageKey> = self.declared_keys().collect();
+        let mut sharing = sharing_for(&keys);
+        let mut work = if coordinator.is_single_node() { Work::Script } else { Work::OptimisticScripts };
         loop {
-            let plan = Plan { keys: keys.clone(), work: Work::Script, quorums: (session.r, session.w), sharing };
-            let (transaction, open) =
-                match coordinator.begin(&self.acks, plan).await.map(|begun| begun.zip(self.acks.transaction())) {
-                    Ok(Some(begun)) => begun,
-                    Ok(None) => return failure::out_of_step(),
-                    Err(failed) => return failure::reply(failed),
-                };
-            let failed = match self.run_once(open, transaction.is_in_group() && sharing != Sharing::Never).await {
-                Ok(reply) => match transaction.commit().await.await {
-                    Ok(_) => return reply,
-                    Err(failed) => failed,
+            let (transaction, open) = self.begin(keys.clone(), work, sharing).await?;
+            let is_optimistic = std::mem::replace(&mut work, Work::Script) == Work::OptimisticScripts;
+            let must_be_short = is_optimistic || (transaction.is_in_group() && sharing != Sharing::Never);
+            let interrupted = match self.run_once(&[], open.clone(), must_be_short).await {
+                Ok(replies) => match transaction.commit().await.await {
+                    Ok(_) => return Ok(replies),
+                    Err(failed @ (Failure::Busy | Failure::Aborted)) => Interrupted::Failed(failed),
+                    Err(failed) => return Err(failure::reply(failed)),
                 },
                 Err(interrupted) => {
                     coordinator.stats.transactions_aborted.fetch_add(1, Relaxed);
-                    keys.extend(transaction.discovered());
-                    match interrupted {
-                        Interrupted::Failed(failed) => failed,
-                        Interrupted::Stopped(line) => return Reply::Error(line),
-                        Interrupted::TooLongToShare => {
-                            sharing = Sharing::Never;
-                            continue;
-                        }
-                    }
+                    interrupted
                 }
             };
-            if !matches!(failed, Failure::Busy | Failure::Aborted) || started.elapsed() >= WAIT_MAX {
-                return failure::reply(failed);
+            keys.extend(open.discovered());
+            match interrupted {
+                Interrupted::TooLong => sharing = Sharing::Never,
+                _ if is_optimistic => {}
+                Interrupted::Failed(Failure::Busy | Failure::Aborted) if started.elapsed() < WAIT_MAX => {}
+                Interrupted::Failed(failed) => return Err(failure::reply(failed)),
+                Interrupted::Stopped(line) => return Err(Reply::Error(line)),
             }
         }
     }
 
-    /// Runs the script in a transaction, which has failed if this returns an error.
-    async fn run_once(&self, open: Arc<Open>, shares_group: bool) -> Result<Reply, Interrupted> {
-        let (server, script, request, keys) = (&self.server, self.script.clone(), self.request.clone(), self.keys);
-        let function = self.function.clone();
+    /// The work that a script thread does for it.
+    fn job(&self, open: &Arc<Open>, follows_others: bool) -> impl FnOnce(&mut Interpreter) -> Ended + Send + use<> {
+        let (script, function, request, keys) =
+            (self.script.clone(), self.function.clone(), self.request.clone(), self.keys);
         let mut session = self.session.for_script();
         (session.acks, session.read_budget) =
-            (Arc::new(AckLog::within(open.clone())), server.coordinator.read_budget());
-        let (is_resp3, is_read_only) = (session.protocol == Protocol::Resp3, self.is_read_only);
+            (Arc::new(AckLog::within(open.clone())), self.server.coordinator.read_budget());
+        let is_resp3 = session.protocol == Protocol::Resp3;
         let mut calls = Calls {
-            server: server.clone(),
+            server: self.server.clone(),
             session,
             transaction: open.clone(),
             runtime: Handle::current(),
-            is_read_only,
+            is_read_only: self.is_read_only,
+            follows_others,
         };
-        let job = move |interpreter: &mut Interpreter| {
+        move |interpreter| {
             let (keys, arguments) = request[FIRST_KEY..].split_at(keys);
             match &function {
                 Some(function) => interpreter.call((&script, &function.name), [keys, arguments], is_resp3, &mut calls),
                 None => interpreter.run(&script, keys, arguments, is_resp3, &mut calls),
             }
+        }
+    }
+
+    /// Runs the script, and as many of the following ones as the limits allow, in a transaction. The transaction has
+    /// failed if this returns an error.
+    async fn run_once(
+        &self,
+        following: &[Invocation],
+        open: Arc<Open>,
+        must_be_short: bool,
+    ) -> Result<Vec<Reply>, Interrupted> {
+        let (server, transaction) = (&self.server, open.clone());
+        let jobs: Vec<_> =
+            once(self.job(&open, false)).chain(following.iter().map(|other| other.job(&open, true))).collect();
+        let job = move |interpreter: &mut Interpreter| {
+            let (started, mut bytes, mut replies) = (Instant::now(), 0, Vec::with_capacity(jobs.len()));
+            for job in jobs {
+                let reply = match job(interpreter) {
+                    Ended::Replied(reply) => reply,
+                    Ended::Aborted(line) => return Err(line),
+                    Ended::Stopped => break,
+                };
+                bytes += reply.bytes();
+                replies.push(reply);
+                let can_continue = transaction.failure().is_none() && interpreter.is_usable();
+                if !can_continue || bytes >= SHARED_REPLY_BYTES_MAX || started.elapsed() >= SHARED_TIME_MAX {
+                    break;
+                }
+            }
+            Ok(replies)
         };
         let mut running = pin!(server.scripts.threads.run(job));
         let (mut long_run, mut elapsed) = (None::<Arc<LongRun>>, Duration::ZERO);
         let interrupted = loop {
-            match timeout(LONG, &mut running).await {
-                Ok(Ok(Ended::Replied(reply))) if open.failure().is_none() => return Ok(reply),
-                Ok(Ok(Ended::Aborted(line)) | Err(line)) if open.failure().is_none() => {
+            match timeout(LONG, &mut running).await.map(Result::flatten) {
+                Ok(Ok(replies)) if open.failure().is_none() => return Ok(replies),
+                Ok(Err(line)) if open.failure().is_none() => {
                     open.fail(Failure::ScriptStopped);
                     return Err(Interrupted::Stopped(line));
                 }
@@ -156,8 +224,8 @@ impl Invocation {
             let limit_ms = server.config.load().script_timeout_ms;
             if let Some(failed) = open.failure() {
                 break Interrupted::Failed(failed.clone());
-            } else if shares_group {
-                break Interrupted::TooLongToShare;
+            } else if must_be_short {
+                break Interrupted::TooLong;
             } else if long_run.get_or_insert_with(|| self.make_killable()).is_killed.load(Relaxed) {
                 break Interrupted::Stopped("ERR Script killed by user with SCRIPT KILL...".to_owned());
             } else if server.is_stopping() {

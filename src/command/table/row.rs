@@ -145,6 +145,16 @@ impl Command {
             && !matches!(self.name, "asking" | "readonly" | "readwrite" | "dyn.quorum")
     }
 
+    /// Whether it may read the store directly, and so miss the writes in a transaction's workspace.
+    pub fn reads_store(&self) -> bool {
+        self.looks_around() && self.group != Group::Scripting && self.name != "time"
+    }
+
+    /// Whether it may change the store directly, instead of a transaction's workspace.
+    pub fn writes_store(&self) -> bool {
+        self.group == Group::Dynamis || (self.looks_around() && self.is(flag::WRITE))
+    }
+
     /// Whether its keys can be treated one by one and the counts added up: `DEL a b` is `DEL a` and `DEL b`.
     pub fn adds_up(&self) -> bool {
         self.is(flag::WRITE) && self.tips.contains(&"response_policy:agg_sum")

@@ -5,6 +5,11 @@
 //! one after another in the order of their ids, and waits at each. Groups that wait in the same order cannot deadlock.
 //! Keys that are discovered later break that order, so the wait for them is bounded.
 //!
+//! # Optimistic keys
+//! A transaction may use this node's copy of a key without a lock. Before its turn ends, all such keys are locked in one
+//! round. It may commit only if no copy has changed or was out of date, because then it read what it would have read
+//! with the locks.
+//!
 //! # Drafts
 //! The draft of a key lives at one of its home nodes, the key's *host*. That is the executor whenever possible. The host
 //! first catches up with the other nodes that have granted the lock, so it has every committed write.
@@ -98,6 +103,8 @@ pub struct RunningGroup {
     /// It has no acceptors until its first key is locked.
     header: Group,
     keys: IndexMap<StorageKey, Locked, foldhash::fast::RandomState>,
+    /// The keys that the current transaction uses without a lock, with this node's copies from before their first use.
+    optimistic: IndexMap<StorageKey, Summary, foldhash::fast::RandomState>,
     /// The nodes that may hold its locks.
     asked: BTreeSet<u16>,
     /// Those of them whose disks are full.
@@ -132,6 +139,7 @@ impl RunningGroup {
             _epoch: epoch,
             header: Group { id, acceptors: Arc::default(), needs_fsync: false },
             keys: IndexMap::default(),
+            optimistic: IndexMap::default(),
             asked: BTreeSet::new(),
             full: BTreeSet::new(),
             workspace: Workspace::for_group(&coordinator.replica),
@@ -143,19 +151,49 @@ impl RunningGroup {
         }))
     }
 
-    /// Whether it holds a key.
-    pub fn holds(&self, key: &StorageKey) -> bool {
-        self.keys.contains_key(key)
+    /// Whether the current transaction may use a key.
+    pub fn covers(&self, key: &StorageKey) -> bool {
+        self.keys.contains_key(key) || self.optimistic.contains_key(key)
     }
 
-    /// The keys that it holds.
+    /// The keys that it covers.
     pub fn keys(&self) -> impl Iterator<Item = &StorageKey> {
-        self.keys.keys()
+        self.keys.keys().chain(self.optimistic.keys())
     }
 
     /// The number of its keys, and about how many bytes it has written.
     pub fn size(&self) -> (usize, usize) {
-        (self.keys.len(), self.workspace.bytes() + self.hosted_bytes)
+        (self.keys.len() + self.optimistic.len(), self.workspace.bytes() + self.hosted_bytes)
+    }
+
+    /// Lets the current transaction use keys without a lock, and returns those of which this node has no usable copy.
+    pub async fn use_optimistically(&mut self, keys: Vec<StorageKey>) -> Vec<StorageKey> {
+        let is_local = |key: &StorageKey| homes_of(&self.view, key).read.contains(&(self.view.me as u16));
+        let (local, mut others): (Vec<_>, Vec<_>) = keys.into_iter().partition(is_local);
+        let copies = self.coordinator.inspect(&local).await;
+        for (key, summary) in local.into_iter().zip(copies.summaries) {
+            match summary {
+                Some(summary) => drop(self.optimistic.entry(key).or_insert(summary)),
+                None => others.push(key),
+            }
+        }
+        others
+    }
+
+    /// Locks the optimistic keys, and returns whether the transaction has read their current state.
+    pub async fn validate(&mut self, patience: Duration) -> bool {
+        let read = std::mem::take(&mut self.optimistic);
+        let keys: Vec<StorageKey> = read.keys().cloned().collect();
+        if !keys.is_empty() && self.lock(&keys, Locking::Within(patience)).await.is_err() {
+            return false;
+        }
+        let is_current = |(key, read): (&StorageKey, &Summary)| {
+            let locked = &self.keys[key];
+            locked.copy_at(self.view.me as u16).is_some_and(|own| own.digest == read.digest)
+                && locked.grants.iter().flat_map(|(_, copy)| copy).all(|copy| read.includes(copy))
+                && self.has_room(key)
+        };
+        read.iter().all(is_current)
     }
 
     /// Whether a majority of a locked key's home nodes have room for it to grow.
@@ -280,7 +318,7 @@ impl RunningGroup {
         lagging
     }
 
-    /// Runs operations on keys that it holds. A host that fails breaks the group.
+    /// Runs operations on keys that it covers. A host that fails breaks the group.
     pub async fn run(
         &mut self,
         operations: &[Operation],
@@ -288,7 +326,8 @@ impl RunningGroup {
         now_ms: u64,
     ) -> Vec<Outcome> {
         let (coordinator, view, me) = (self.coordinator.clone(), self.view.clone(), self.view.me as u16);
-        if operations.iter().all(|operation| self.keys[&operation.key].host == me) {
+        let host = |operation: &Operation| self.keys.get(&operation.key).map_or(me, |locked| locked.host);
+        if operations.iter().all(|operation| host(operation) == me) {
             return coordinator.run_on_drafts(&mut self.workspace, operations, read_budget, now_ms).await;
         }
         let mut shares: BTreeMap<u16, (Vec<usize>, Vec<Operation>)> = BTreeMap::new();
@@ -298,7 +337,7 @@ impl RunningGroup {
                 outcomes[at] = Outcome::Deferred;
                 continue;
             }
-            let (places, share) = shares.entry(self.keys[&operation.key].host).or_default();
+            let (places, share) = shares.entry(host(operation)).or_default();
             places.push(at);
             share.push(operation.clone());
         }
@@ -345,6 +384,8 @@ impl RunningGroup {
 
     /// Ends the turn of one transaction, and undoes its writes unless they are kept.
     pub fn end_turn(&mut self, is_kept: bool) {
+        debug_assert!(!is_kept || self.optimistic.is_empty(), "optimistic keys are validated before a commit");
+        self.optimistic.clear();
         self.workspace.end_transaction(is_kept);
         self.discarded.extend((!is_kept).then_some(self.member));
         self.member += 1;

@@ -1,7 +1,7 @@
 //! A transaction between locking its keys and releasing them, as the operations of its connection see it.
 //!
 //! # Contract
-//! - A key that was not declared is locked when it is first used.
+//! - A key that was not declared is locked when it is first used, or just before the commit if the work is optimistic.
 //! - A transaction that has [failed](Open::failure) runs no more operations, and cannot commit.
 //! - If an operation does not fit into the workspace, a script or stream write fails. Any other transaction commits what it has and
 //!   continues *in place*: with its locks on a single node, and as plain commands in a cluster.
@@ -57,18 +57,20 @@ pub enum Work {
     CommandsWithScript,
     /// One script, which can start again with more keys.
     Script,
+    /// The first attempt of one or more scripts. In a cluster, it may read a state that never existed, and then fails.
+    OptimisticScripts,
 }
 
 impl Work {
     /// Whether it must run in a workspace or not at all.
     pub fn needs_workspace(self) -> bool {
-        matches!(self, Work::StrictCommands | Work::CommandsWithScript | Work::Script)
+        matches!(self, Work::StrictCommands | Work::CommandsWithScript | Work::Script | Work::OptimisticScripts)
     }
 
     /// How long it waits for an undeclared key. It holds other keys meanwhile, so the wait may be a deadlock.
     fn patience(self) -> Duration {
         Duration::from_millis(match self {
-            Work::Script => 20,
+            Work::Script | Work::OptimisticScripts => 20,
             Work::Commands | Work::CommandsInPlace | Work::StrictCommands => 250,
             Work::CommandsWithScript => 2000,
         })
@@ -97,7 +99,7 @@ pub struct Open {
     pub(super) state: Mutex<State>,
     failure: OnceLock<Failure>,
     /// The undeclared keys that it has asked for.
-    pub(super) discovered: parking_lot::Mutex<Vec<StorageKey>>,
+    discovered: parking_lot::Mutex<Vec<StorageKey>>,
 }
 
 /// A message, and the channel for the number of its receivers.
@@ -162,6 +164,11 @@ impl Open {
         }
     }
 
+    /// The undeclared keys that it has asked for.
+    pub fn discovered(&self) -> Vec<StorageKey> {
+        self.discovered.lock().clone()
+    }
+
     /// Makes it fail.
     pub fn fail(&self, failure: Failure) {
         self.failure.get_or_init(|| failure);
@@ -198,10 +205,10 @@ impl Open {
             State::Alone(Alone { declared, others, workspace: Some(_) }) => {
                 !declared.covers(key.token()) && !others.1.contains(&key.token())
             }
-            State::Member(turn, _) => !turn.group().holds(key),
+            State::Member(turn, _) => !turn.group().covers(key),
             _ => false,
         };
-        let missing: Vec<StorageKey> =
+        let mut missing: Vec<StorageKey> =
             operations.iter().map(|operation| &operation.key).filter(|key| is_missing(state, key)).cloned().collect();
         self.discovered.lock().extend_from_slice(&missing);
         let (keys, bytes) = match state {
@@ -225,6 +232,9 @@ impl Open {
             }
             State::Member(turn, _) => {
                 let group = turn.group();
+                if !missing.is_empty() && self.work == Work::OptimisticScripts {
+                    missing = group.use_optimistically(missing).await;
+                }
                 if !missing.is_empty() {
                     group.lock(&missing, Locking::Within(self.work.patience())).await.map_err(NotLocked::failure)?;
                 }
@@ -282,6 +292,15 @@ impl Open {
             }
             State::Unlocked => None,
             State::Ended => Some(vec![Outcome::Failed(Failure::Aborted); operations.len()]),
+        }
+    }
+
+    /// Aborts it if it has used a key without a lock, and that key has changed or cannot be locked.
+    pub(super) async fn validate(&self, state: &mut State) {
+        if let (State::Member(turn, _), None) = (state, self.failure())
+            && !Box::pin(turn.group().validate(self.work.patience())).await
+        {
+            self.fail(Failure::Aborted);
         }
     }
 

@@ -11,7 +11,7 @@
 use super::pending_reply::PendingReply;
 use crate::command::arguments::database;
 use crate::command::failure;
-use crate::command::table::{self, Entry, Found, Group, flag};
+use crate::command::table::{self, Entry, Found};
 use crate::coordinator::Coordinator;
 use crate::coordinator::transaction::open::{Commit, Work};
 use crate::coordinator::transaction::{Plan, Transaction};
@@ -64,9 +64,8 @@ fn plan(coordinator: &Coordinator, session: &Session, requests: &[Request], mut 
         keys.extend(named.map(|key| StorageKey::any(databases.stored(index), key)));
         has_script |= command.runs_script();
         needs_majority |= command.needs_majority();
-        // These commands use the store directly, and would not see a workspace.
-        reads_store |= command.looks_around() && command.group != Group::Scripting && command.name != "time";
-        writes_store |= command.group == Group::Dynamis || (command.looks_around() && command.is(flag::WRITE));
+        reads_store |= command.reads_store();
+        writes_store |= command.writes_store();
     }
     let (work, sharing) = match (has_script, writes_store) {
         // Each script then runs as a transaction of its own.

@@ -1,0 +1,132 @@
+//! Finds the places in a batch at which a transaction ends or starts, and ends or starts it.
+//!
+//! Three kinds of work begin at such a boundary: an [isolated](super::isolation) part of the batch, one attempt of a
+//! [blocking] command, and a run of consecutive scripts. The scripts run at the boundary itself. Their subcommands then
+//! only collect the replies, and cannot be held back any more.
+
+use super::admit::admit;
+use super::blocking::{self, Attempt};
+use super::pending_reply::SubCommand;
+use super::{Batch, Presence, isolation};
+use crate::command::collection::blocking::Block;
+use crate::command::run::scheduler::Host;
+use crate::command::script;
+use crate::command::table::Entry;
+
+/// The most scripts of a pipeline that share a transaction.
+const SHARED_SCRIPTS_MAX: usize = 64;
+
+impl<P: Presence + Sync> Batch<'_, P> {
+    /// See [`Host::is_boundary`].
+    pub(super) fn has_boundary_before(&self, next: usize) -> bool {
+        let is_open = self.isolation.is_open() || matches!(self.attempt, Attempt::Running(..));
+        next >= self.isolation.end
+            && (is_open || self.starts_transaction(next) || self.block(next).is_some() || self.starts_scripts(next))
+    }
+
+    /// See [`Host::cross_boundary`].
+    pub(super) async fn cross_boundary_before(&mut self, next: usize) {
+        if let Attempt::Running(position, line) = std::mem::take(&mut self.attempt) {
+            let Batch { server, session, isolation, pending, .. } = self;
+            self.attempt = blocking::finish(server, session, isolation, pending, (position, line)).await;
+            return;
+        }
+        self.isolation.commit(&mut self.pending).await;
+        if next >= self.count() || self.is_closing(next) || self.is_held(next) {
+            return;
+        }
+        let first = self.sub_commands[next].pending_reply;
+        if self.starts_scripts(next) {
+            return self.run_scripts(next).await;
+        }
+        if let Some((entry, block)) = self.block(next) {
+            (self.attempt, self.isolation.end) = (Attempt::Running(first, block.line.clone()), next + 1);
+            let request = (entry, &self.requests[first].arguments[..]);
+            let pending_reply = &mut self.pending[first];
+            // A client that may not use the keys must not take a place in their lines.
+            if admit(Some(entry), request.1, self.session, false, &mut pending_reply.permitted).is_ok()
+                && let Err(refusal) = blocking::join(self.server, self.session, request, block)
+            {
+                pending_reply.refusal = Some(Box::new(refusal));
+            }
+        }
+        if !self.starts_transaction(next) || blocking::ending(self.session).is_some() {
+            return;
+        }
+        let is_shared = self.session.transaction.is_none() && !self.server.coordinator.is_single_node();
+        let most = if is_shared && self.block(next).is_none() { isolation::SHARED_MAX } else { 1 };
+        // A command that may run without isolation must not be refused together with one that may not.
+        let joins = |number: usize| {
+            self.starts_transaction(number)
+                && self.sub_commands[number].pending_reply == first + (number - next)
+                && self.block(number).is_none()
+                && self.needs_majority(number) == self.needs_majority(next)
+        };
+        let count = (next..next + most).take_while(|number| *number == next || joins(*number)).count();
+        self.isolation.end = next + count;
+        let begun =
+            self.isolation.begin(&self.server.coordinator, self.session, (first..first + count, &self.requests)).await;
+        self.pending[first..first + count].iter_mut().for_each(|one| one.refusal = begun.clone().err().map(Box::new));
+        self.timings.read();
+        self.now_ms();
+    }
+
+    /// Whether a subcommand needs a transaction of its own.
+    fn starts_transaction(&self, next: usize) -> bool {
+        let Some(SubCommand { pending_reply, .. }) = self.sub_commands.get(next) else { return false };
+        let (request, pending_reply) = (&self.requests[*pending_reply], &self.pending[*pending_reply]);
+        pending_reply
+            .found
+            .is_some_and(|entry| isolation::is_wanted(&self.server.coordinator, self.session, entry, request))
+            && pending_reply.refusal.is_none()
+            && !self.server.is_loading()
+    }
+
+    fn needs_majority(&self, number: usize) -> bool {
+        self.pending[self.sub_commands[number].pending_reply].found.is_some_and(|entry| entry.command.needs_majority())
+    }
+
+    /// How a subcommand would wait if it found nothing.
+    fn block(&self, next: usize) -> Option<(&'static Entry, Block)> {
+        let position = self.sub_commands.get(next)?.pending_reply;
+        let entry = self.pending[position].found.filter(|_| !self.pending[position].child)?;
+        let block = blocking::wanted(self.session, entry, &self.requests[position].arguments)?;
+        Some((entry, block))
+    }
+
+    fn is_script(&self, number: usize) -> bool {
+        let Some(SubCommand { pending_reply, .. }) = self.sub_commands.get(number) else { return false };
+        let pending_reply = &self.pending[*pending_reply];
+        pending_reply.found.is_some_and(|entry| entry.command.runs_script()) && !pending_reply.child
+    }
+
+    /// Whether several scripts that may share a transaction start here. Monitors and client tracking need each by itself.
+    fn starts_scripts(&self, next: usize) -> bool {
+        self.is_script(next)
+            && self.is_script(next + 1)
+            && self.session.transaction.is_none()
+            && self.session.tracking.is_none()
+            && !self.server.clients.is_watched()
+    }
+
+    async fn run_scripts(&mut self, next: usize) {
+        let (first, mut count) = (self.sub_commands[next].pending_reply, 0);
+        while count < SHARED_SCRIPTS_MAX && self.is_script(next + count) && !self.is_held(next + count) {
+            let (pending_reply, arguments) =
+                (&mut self.pending[first + count], &self.requests[first + count].arguments);
+            let admitted = admit(pending_reply.found, arguments, self.session, false, &mut pending_reply.permitted);
+            if admitted.is_err() || pending_reply.refusal.is_some() || self.server.is_loading() {
+                break;
+            }
+            count += 1;
+        }
+        self.session.databases = self.server.coordinator.databases();
+        self.timings.read();
+        self.script_replies =
+            script::run_together(self.server, self.session, &self.requests[first..first + count]).await.into();
+        // After a failed attempt, the handler runs all of these scripts one by one.
+        self.isolation.end =
+            next + if self.script_replies.is_empty() { count.max(1) } else { self.script_replies.len() };
+        self.now_ms();
+    }
+}
