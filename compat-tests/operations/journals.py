@@ -57,15 +57,18 @@ class Journals:
         return sorted(self.events["added"].keys() - self.events["ran"].keys())
 
     def lost_without_cause(self) -> int:
-        """Counts the lost jobs that a library cannot have dropped itself, if it removes a job from the server to fetch it.
+        """Counts the lost jobs that Sidekiq cannot have dropped itself.
 
-        Such a worker drops a job if it cannot write it back, and one job for each fetch whose reply it may have missed.
+        It holds a delayed or failed job only in memory while it moves the job to another key. A worker drops such a job if it
+        cannot write it back, and one for each request for a due job whose reply it may have missed.
         """
 
         def at_workers(job: int, events: tuple[str, ...]) -> int:
             return sum(entry.process.startswith("worker") for entry in self.of(job, *events))
 
-        return max(0, sum(not at_workers(job, FAILURES) for job in self.lost()) - at_workers(-1, UNCERTAIN))
+        moved = [job for job in self.lost() if job % 20 in (1, 2)]
+        not_written_back = sum(not at_workers(job, FAILURES) for job in moved)
+        return len(self.lost()) - len(moved) + max(0, not_written_back - at_workers(-1, UNCERTAIN))
 
     def repeats(self) -> dict[str, list[int]]:
         """The jobs that ran again after a success, by the failure that explains it, or under "unexplained"."""
