@@ -9,6 +9,9 @@ use indexmap::IndexMap;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The most bytes that the names of the tracked keys may have together.
+const NAME_BYTES_MAX: usize = 128 << 20;
+
 /// What a change of the table asks of its caller.
 #[derive(Default)]
 pub struct Effects {
@@ -41,6 +44,7 @@ pub struct Table {
     /// The reads of readers that have left are removed lazily.
     keys: IndexMap<Bytes, Reads, foldhash::fast::RandomState>,
     items: usize,
+    name_bytes: usize,
     /// 0 stands for no limit.
     keys_max: usize,
     prefixes: BTreeMap<Bytes, BTreeSet<u64>>,
@@ -134,8 +138,9 @@ impl Table {
             reader.late.insert(key.clone());
         }
         let is_new = !self.keys.contains_key(&key);
-        if is_new && self.keys_max > 0 {
-            self.evict_down_to(self.keys_max - 1, effects);
+        if is_new {
+            self.name_bytes += key.len();
+            self.evict_down_to(self.keys_max.checked_sub(1).unwrap_or(usize::MAX), effects);
         }
         // The caller has to wait for the topic even if another reader has added the key a moment ago.
         effects.held.push(topic);
@@ -161,10 +166,11 @@ impl Table {
     }
 
     fn evict_down_to(&mut self, count: usize, effects: &mut Effects) {
-        while self.keys.len() > count {
+        while self.keys.len() > count || self.name_bytes > NAME_BYTES_MAX {
             let at = self.tick() as usize % self.keys.len();
             let Some((key, reads)) = self.keys.swap_remove_index(at) else { return };
             self.items -= reads.len();
+            self.name_bytes -= key.len();
             effects.released.push(topic(&key));
             for (id, read_at) in reads {
                 match self.readers.get_mut(&id) {
@@ -196,6 +202,7 @@ impl Table {
             self.items += reads.len();
             if reads.is_empty() {
                 self.keys.swap_remove_index(at);
+                self.name_bytes -= stored.user_key().len();
                 effects.released.push(Topic::of(stored.token()));
             }
         }
@@ -222,10 +229,28 @@ impl Table {
         });
         self.keys.shrink_to_fit();
         self.items = self.keys.values().map(Reads::len).sum();
+        self.name_bytes = self.keys.keys().map(Bytes::len).sum();
     }
 
     /// Its size.
     pub fn counts(&self) -> Counts {
         Counts { clients: self.readers.len(), keys: self.keys.len(), items: self.items, prefixes: self.prefixes.len() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_names_are_evicted_before_the_key_limit_is_reached() {
+        let (mut table, mut effects) = (Table::default(), Effects::default());
+        let (reader, fitting) = (table.add_reader(), NAME_BYTES_MAX / KEY_BYTES_MAX);
+        for number in 0..fitting + 10 {
+            table.begin_batch(reader);
+            table.track(reader, &number.to_le_bytes().repeat(KEY_BYTES_MAX / 8), false, &mut effects);
+            table.end_batch(reader, &mut effects);
+        }
+        assert_eq!((table.counts().keys, effects.messages.len()), (fitting, 10));
     }
 }
