@@ -74,3 +74,9 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires soon; replace the file named by tls-cert-file. No restart is needed"
+      # The age is -1 until the first backup, so this rule is silent for a cluster that has never had one.
+      - alert: DynamisBackupOld
+        expr: dynamis_last_backup_age_seconds > 26 * 3600
+        labels: { severity: warning }
+        annotations:
+          summary: "The last complete backup known to {{ $labels.instance }} is more than 26 hours old; check the log of the dynamis-backup service or CronJob, and run dynamis-server backup create"

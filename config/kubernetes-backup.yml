@@ -1,0 +1,50 @@
+# Backs up the cluster of kubernetes.yml to S3 every day, and then deletes all but the newest 30 backups.
+#
+# Set the image and the repository below. The secret dynamis-backup holds the AWS_* variables; for a provider other than AWS,
+# add AWS_ENDPOINT to it. Then:
+#
+#   kubectl create secret generic dynamis-backup --from-literal=AWS_REGION=… \
+#     --from-literal=AWS_ACCESS_KEY_ID=… --from-literal=AWS_SECRET_ACCESS_KEY=…
+#   kubectl apply -f config/kubernetes-backup.yml
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: dynamis-backup
+spec:
+  # DynamisBackupOld in alerts.yml expects a backup at least every 26 hours.
+  schedule: "0 3 * * *"
+  timeZone: Etc/UTC
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      # A retry continues the interrupted backup. It waits until the previous pod has exited, so the two never overlap.
+      backoffLimit: 3
+      podReplacementPolicy: Failed
+      template:
+        metadata:
+          # With "app: dynamis", the services and the disruption budget would treat this pod as a node.
+          labels: { app: dynamis-backup }
+        spec:
+          restartPolicy: Never
+          securityContext: { runAsNonRoot: true, runAsUser: 999 }
+          containers:
+            - name: backup
+              image: dynamis
+              command:
+                - sh
+                - -ec
+                - |
+                  # Status 3 means that the backup is complete but degraded, for example because a node was down.
+                  dynamis-server backup create "$REPOSITORY" --from redis://dynamis:6379 || [ $? -eq 3 ]
+                  dynamis-server backup prune "$REPOSITORY" --keep 30
+              env:
+                - name: REPOSITORY
+                  value: s3://my-bucket/dynamis
+                - name: DYNAMIS_PASSWORD
+                  valueFrom: { secretKeyRef: { name: dynamis, key: password } }
+              envFrom:
+                - secretRef: { name: dynamis-backup }
+              # A backup needs about 512 MiB plus a few times the largest key.
+              resources:
+                requests: { memory: 512Mi }
+                limits: { memory: 2Gi }
