@@ -10,6 +10,8 @@ FROM debian:bookworm-slim
 RUN groupadd --system --gid 999 dynamis && useradd --system --uid 999 --gid 999 --home-dir /data dynamis
 RUN install --directory --owner=dynamis --group=dynamis /data
 COPY --from=build /source/target/release/dynamis-server /usr/local/bin/
+# For backups to S3.
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 USER 999:999
 VOLUME /data
 # Clients, cluster clients, other nodes, metrics.

@@ -16,6 +16,7 @@
 pub mod step;
 pub mod failure;
 pub mod arguments;
+pub mod rdb;
 pub mod run;
 pub mod string;
 pub mod generic;
@@ -127,6 +128,8 @@ pub struct Server {
     pub paces: Mutex<Paces>,
     /// How long keys that expire have left.
     pub lifetimes: Arc<Lifetimes>,
+    /// Limits the RDB exports that run at once.
+    pub exports: tokio::sync::Semaphore,
     /// What SAVE and BGSAVE did.
     pub saves: Saves,
     /// Whether the node is not in its cluster yet: then only what Redis answers while it loads is answered.
@@ -196,6 +199,7 @@ impl Server {
             rates: Rates::default(),
             paces: Mutex::default(),
             lifetimes: Arc::default(),
+            exports: tokio::sync::Semaphore::new(2),
             saves,
             loading: AtomicBool::new(true),
             stopping: AtomicBool::new(false),

@@ -30,6 +30,7 @@ pub mod interest;
 pub mod pubsub;
 pub mod scan;
 pub mod scripts;
+mod stable;
 pub mod transaction;
 
 use crate::domain::key::StorageKey;

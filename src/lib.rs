@@ -32,6 +32,7 @@
 //! | [`command`] | the command table and the handlers |
 //! | [`server`] | the listeners for clients and the admin port |
 //! | [`node`] | assembling, starting and stopping a node |
+//! | [`cli`] | the subcommands that connect as clients: backup, restore and import |
 //! | [`program`] | the command line and the process's signals |
 //!
 //! # The path of a write
@@ -61,4 +62,5 @@ pub mod command;
 pub mod server;
 
 pub mod node;
+pub mod cli;
 pub mod program;

@@ -18,7 +18,6 @@ mod protection;
 mod recovery;
 mod start;
 pub mod threads;
-pub mod watch;
 
 use crate::command::Server;
 use crate::coordinator::Coordinator;

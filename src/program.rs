@@ -1,9 +1,10 @@
-//! The program: reads the command line, and runs a node, a development cluster or `--watch` until a signal ends it.
+//! The program: reads the command line, and runs a subcommand, a node, a development cluster or `--watch`.
 
+use crate::cli;
 use crate::config::load::{self, Asked, Loaded};
 use crate::node::logging::LogHandle;
 use crate::node::threads::Threads;
-use crate::node::{Node, StartError, dev_cluster, hidden_flags, logging, notify, watch};
+use crate::node::{Node, StartError, dev_cluster, hidden_flags, logging, notify};
 use crate::runtime::env::spawn;
 use crate::runtime::memory_budget::sizes::Sizes;
 use std::ffi::OsString;
@@ -25,6 +26,9 @@ fn choose_page_size(sizes: Sizes) {
 
 /// Runs the program. `leave_memory` is called by a thread that is about to stand by, so that others can reuse its memory.
 pub fn run(leave_memory: fn()) -> ExitCode {
+    if let Some(status) = cli::run(&std::env::args_os().collect::<Vec<_>>()) {
+        return status;
+    }
     let loaded = match load::load(arguments().into_iter()) {
         Ok(Asked::Print(text)) => {
             // A reader such as `head` may close the pipe early.
@@ -34,6 +38,10 @@ pub fn run(leave_memory: fn()) -> ExitCode {
         Ok(Asked::Run(loaded)) => loaded,
         Err(error) => return refuse(&error),
     };
+    if let Some(address) = &loaded.watch {
+        return cli::watch::run(address, &loaded.config.requirepass)
+            .map_or_else(|error| refuse(&error), |()| ExitCode::SUCCESS);
+    }
     choose_page_size(Sizes::of(&loaded.config));
     let log = logging::start(loaded.config.loglevel, loaded.config.log_format);
     let threads = match Threads::start(loaded.config.io_threads.into(), leave_memory) {
@@ -45,9 +53,6 @@ pub fn run(leave_memory: fn()) -> ExitCode {
     };
     let last_words = log.clone();
     let ended = threads.block_on(async {
-        if let Some(address) = &loaded.watch {
-            return watch::run(address, &loaded.config.requirepass).await.map_err(|error| error.to_string());
-        }
         ignore_hangups().map_err(|error| error.to_string())?;
         match loaded.dev_cluster {
             Some(cluster) => dev_cluster::run(cluster, &loaded).await.map_err(|error| error.to_string()),

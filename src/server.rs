@@ -12,6 +12,7 @@
 //! The server knows nothing about commands; it passes requests to [`crate::command::run::batch`].
 
 mod ended;
+mod export;
 pub mod admin;
 pub mod connection;
 mod reply_writer;

@@ -23,6 +23,7 @@ use crate::coordinator::request::acks::AckLog;
 use crate::coordinator::request::read_budget::ReadBudget;
 use crate::domain::key::StorageKey;
 use crate::domain::key::databases::Databases;
+use crate::dynamo::scan::slot_ranges::SlotRanges;
 use crate::resp::encode::Protocol;
 use client::NO_TRANSACTION;
 use clients::Entry;
@@ -80,6 +81,19 @@ pub struct ClusterSession {
     pub is_tls: bool,
 }
 
+/// What a client has asked of an RDB export.
+#[derive(Debug, Default)]
+pub struct Export {
+    /// Whether it accepts a file that ends with a mark instead of starting with its size.
+    pub takes_mark: bool,
+    /// Whether it wants only the file, and not the later changes.
+    pub is_only_file: bool,
+    /// Whether it wants only the function libraries.
+    pub omits_keys: bool,
+    /// The slots to export, once it has sent `SYNC`.
+    pub slots: Option<SlotRanges>,
+}
+
 /// One connection's state.
 pub struct Session {
     /// Where it came in.
@@ -134,6 +148,8 @@ pub struct Session {
     pub is_script: bool,
     /// The state of `CLIENT TRACKING`; `None` while that is off.
     pub tracking: Option<Box<Tracking>>,
+    /// The state of `REPLCONF` and `SYNC`.
+    pub export: Export,
 }
 
 impl Session {
@@ -184,6 +200,7 @@ impl Session {
             waiter: None,
             is_script: false,
             tracking: None,
+            export: Export::default(),
         }
     }
 

@@ -6,9 +6,13 @@
 #![allow(dead_code, reason = "each fuzz target uses one of them")]
 
 use bytes::{Bytes, BytesMut};
+use dynamis::cli::backup::index;
 use dynamis::command::acl::rules::{Manner, Unknown, describe, read};
-use dynamis::command::generic::dump::payload;
+use dynamis::command::rdb::file_reader::{FileReader, Item};
+use dynamis::command::rdb::file_writer::FileWriter;
+use dynamis::command::rdb::payload;
 use dynamis::domain::causality::token;
+use dynamis::domain::collection::Held;
 use dynamis::domain::object::Object;
 use dynamis::domain::object::record::Record;
 use dynamis::dynamo::gossip::registers::Registers;
@@ -112,5 +116,27 @@ pub fn cluster_state(bytes: &[u8]) {
         if let Ok(rules) = read(text, manner) {
             assert_eq!(read(&describe(&rules), manner), Ok(rules));
         }
+    }
+}
+
+/// An RDB file, or the index of a backup. Whatever is read can be written, and then read again.
+pub fn files(bytes: &[u8]) {
+    let (mut rest, mut entries) = (bytes, Vec::new());
+    while let Ok(Some((key, digest))) = index::read(&mut rest) {
+        index::encode(&mut entries, &key, digest.as_ref());
+    }
+    assert!(bytes.starts_with(&entries));
+
+    let Ok(mut reader) = FileReader::open(bytes) else { return };
+    while let Ok(Some(item)) = reader.next_item() {
+        let Item::Key { record, .. } = item else { continue };
+        let mut writer = FileWriter::default();
+        record.encode(&mut writer.out);
+        let again = FileReader::open(&writer.finish()[..]).unwrap().next_item().unwrap();
+        let Some(Item::Key { record: again, .. }) = again else { panic!("{again:?}") };
+        // The format that is written has no active times of a stream's consumers.
+        let is_exact = !matches!(&record.held, Held::Collection(all) if all.kind.name() == "stream")
+            && record.held != Held::Nothing;
+        assert!(again.key == record.key && (!is_exact || again == record));
     }
 }

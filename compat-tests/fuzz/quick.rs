@@ -1,12 +1,13 @@
 //! Runs the fuzz targets on any Rust toolchain. Each target receives its corpus and seeded mutations of it.
 //!
 //! `FUZZ_SEED` selects different mutations, and `FUZZ_ROUNDS` sets their number. `cargo test --test fuzz -- --ignored`
-//! generates the corpus from data that this release encodes and from a fixed list of requests.
+//! generates the corpus from data that this release encodes and from a fixed list of requests. The corpus of `files` is not
+//! generated; most of it was saved by Redis.
 
 mod properties;
 
 use bytes::{Bytes, BytesMut};
-use dynamis::command::generic::dump::payload;
+use dynamis::command::rdb::payload;
 use dynamis::domain::causality::{Actor, Context, Dot, Hlc, NodeId, NodeTag, token};
 use dynamis::domain::key::Partitions;
 use dynamis::domain::object::record::Record;
@@ -101,6 +102,11 @@ fn records() {
 #[test]
 fn cluster_state() {
     hold("cluster_state", properties::cluster_state);
+}
+
+#[test]
+fn files() {
+    hold("files", properties::files);
 }
 
 #[test]

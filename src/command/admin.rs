@@ -4,6 +4,7 @@ pub mod config;
 pub mod maxclients;
 pub mod command_info;
 pub mod server;
+pub mod replication;
 pub mod save;
 pub mod shutdown;
 pub mod module;

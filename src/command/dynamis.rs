@@ -16,6 +16,7 @@
 //! - [`policy`] implements `DYN.QUORUM` and `DYN.DATABASE`. [`cluster`] implements `DYN.RING`, `DYN.MEMBERS` and
 //!   `DYN.EXPLAIN`.
 
+pub mod backup;
 pub mod cluster;
 mod field;
 mod options;

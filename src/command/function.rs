@@ -6,13 +6,15 @@
 //! - Cluster clients send a change to every node, so repeating one on the cluster view is not an error.
 
 use super::arguments::is;
-use super::generic::dump::libraries;
+use super::rdb::libraries;
 use super::script::cache::LongRun;
 use super::script::catalog::{self, Author, BYTES_MAX, Conflict, Policy};
 use super::step::Step;
-use super::{CommandContext, Server, done, failure, help_lines, text};
+use super::{CommandContext, SCRIPT_BYTES_MAX, Server, done, failure, help_lines, text};
 use crate::dynamo::gossip::registers::Registers;
+use crate::lua::STACK_BYTES;
 use crate::lua::host::Host;
+use crate::lua::interpreter::Interpreter;
 use crate::lua::library::{self, Declaration, Library};
 use crate::resp::reply::Reply;
 use crate::runtime::env::spawn;
@@ -31,6 +33,8 @@ const WAIT_MAX: Duration = Duration::from_secs(8);
 
 /// The longest name of a library. It must fit into the name of a register.
 const NAME_BYTES_MAX: usize = 1000;
+
+const TIMED_OUT: &str = "ERR Error registering functions: ERR FUNCTION LOAD timeout";
 
 /// The host of a library that is being loaded, which cannot call commands.
 struct Loading(Instant);
@@ -246,19 +250,29 @@ async fn examine(server: &Server, source: &Bytes) -> Result<Library, Reply> {
     if source.len() > BYTES_MAX {
         return Err(too_large());
     }
-    let name = library::name_of(source).map_err(Reply::Error)?;
-    if name.len() > NAME_BYTES_MAX {
-        return Err(Reply::error(format!("ERR a library's name may have at most {NAME_BYTES_MAX} bytes")));
+    let source = source.clone();
+    match timeout(WAIT_MAX, server.scripts.threads.run(move |interpreter| library_of(interpreter, &source))).await {
+        Ok(loaded) => loaded.flatten().map_err(Reply::Error),
+        Err(_) => Err(Reply::error(TIMED_OUT)),
     }
-    let script = library::script_of(source.clone());
-    let loaded = script.clone();
-    let loading =
-        server.scripts.threads.run(move |interpreter| interpreter.declarations(&loaded, &mut Loading(Instant::now())));
-    match timeout(WAIT_MAX, loading).await {
-        Ok(Ok(Ok(Some(functions)))) if functions.is_empty() => Err(Reply::error("ERR No functions registered")),
-        Ok(Ok(Ok(Some(functions)))) => Ok(Library { name, script, functions }),
-        Ok(Ok(Err(line)) | Err(line)) => Err(Reply::Error(line)),
-        Ok(Ok(Ok(None))) | Err(_) => Err(Reply::error("ERR Error registering functions: ERR FUNCTION LOAD timeout")),
+}
+
+/// Checks that a node could load a library. An error is an error line.
+pub fn check_library(source: &Bytes) -> Result<(), String> {
+    let source = source.clone();
+    let check = move || library_of(&mut Interpreter::new(SCRIPT_BYTES_MAX as usize)?, &source).map(drop);
+    let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(check).map_err(|error| error.to_string())?;
+    thread.join().map_err(|_| "ERR the interpreter has failed")?
+}
+
+fn library_of(interpreter: &mut Interpreter, source: &Bytes) -> Result<Library, String> {
+    let (name, script) = (library::name_of(source)?, library::script_of(source.clone()));
+    if name.len() > NAME_BYTES_MAX {
+        return Err(format!("ERR a library's name may have at most {NAME_BYTES_MAX} bytes"));
+    }
+    match interpreter.declarations(&script, &mut Loading(Instant::now()))?.ok_or(TIMED_OUT)? {
+        functions if functions.is_empty() => Err("ERR No functions registered".to_owned()),
+        functions => Ok(Library { name, script, functions }),
     }
 }
 

@@ -3,7 +3,7 @@
 //! Contract: every runnable command appears here exactly once, under its full name (`client|id`). There are no other
 //! entries.
 
-use super::admin::{command_info, config, debug, flush, lolwut, module, save, server, shutdown, swapdb};
+use super::admin::{command_info, config, debug, flush, lolwut, module, replication, save, server, shutdown, swapdb};
 use super::generic::{dump, expiry, keys, object, rename, scan};
 use super::observe::{background, info, latency, memory, monitor, slowlog};
 use super::run::collection::{self, blocking_pops};
@@ -175,6 +175,9 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("latency|reset", latency::reset),
     // upkeep
     ("save", save::save),
+    ("replconf", replication::replconf),
+    ("sync", replication::sync),
+    ("psync", replication::psync),
     ("bgsave", save::bgsave),
     ("bgrewriteaof", save::bgrewriteaof),
     ("lastsave", save::lastsave),
@@ -266,6 +269,10 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("dyn.get", dynamis::get),
     ("dyn.set", dynamis::set),
     ("dyn.del", dynamis::del),
+    ("dyn.scan", dynamis::backup::scan),
+    ("dyn.dump", dynamis::backup::dump),
+    ("dyn.stable", dynamis::backup::stable),
+    ("dyn.backedup", dynamis::backup::backed_up),
     ("dyn.explain", dynamis::cluster::explain),
     ("dyn.quorum", dynamis::policy::quorums),
     ("dyn.database", dynamis::policy::database),
@@ -279,6 +286,7 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("dyn.plan", dynamis::ring::plan),
     ("dyn.slowlog", slowlog::explained),
     ("dyn.background", background::list),
+    ("dyn.background|client", background::client),
     ("dyn.background|help", background::help),
     ("dyn.background|pause", background::pause),
     ("dyn.background|rate", background::rate),

@@ -233,7 +233,8 @@ fn command() -> Command {
         .about(env!("CARGO_PKG_DESCRIPTION"))
         .after_help(
             "Flags override the file, and the file overrides the defaults. -h prints a summary; --help explains each \
-             setting.",
+             setting.\n\n\
+             These subcommands connect to a running cluster, and each has its own --help: backup, restore, import.",
         )
         .next_line_help(true)
         .args([file, dev_cluster, watch])

@@ -72,6 +72,16 @@ impl Scan {
         self
     }
 
+    /// Starts at a position, which may lie among the keys of one token.
+    pub fn starting_at(self, position: Position) -> Scan {
+        Scan { at: Some(position), ..self }
+    }
+
+    /// Where it continues; `None` when it is over.
+    pub fn position(&self) -> Option<&Position> {
+        self.at.as_ref()
+    }
+
     /// The token to go on from: 0 when the walk is over; none while the keys of one token are being told.
     pub fn cursor(&self) -> Option<u64> {
         self.at.as_ref().map_or(Some(0), Position::as_token)
@@ -84,7 +94,13 @@ impl Scan {
 
     /// Goes on by about so many keys. After an error the walk is where it was, and goes on in small steps.
     pub async fn step(&mut self, keys_max: usize) -> Result<ScanResult, Failure> {
-        let Some(at) = self.at.clone() else { return Ok(ScanResult::default()) };
+        let (before, merged) = (self.at.clone(), self.list(keys_max).await?);
+        self.resolve(merged).await.inspect_err(|_| (self.at, self.window) = (before, Some(1)))
+    }
+
+    /// As [`Scan::step`], but does not read the keys on which the replicas disagree.
+    pub async fn list(&mut self, keys_max: usize) -> Result<Merged, Failure> {
+        let Some(at) = self.at.clone() else { return Ok(Merged { until: None, keys: Vec::new(), looked: 0 }) };
         // Before the ring is looked at: nobody reads by an older one once all that began by it has ended.
         let _epoch = self.coordinator.replica.in_flight.enter();
         let view = self.coordinator.view();
@@ -111,7 +127,6 @@ impl Scan {
             Some(until) => Some(until.clone()),
             None => end,
         };
-        let told = self.resolve(merged).await?;
         self.window = Some(match &next {
             Some(next) if partition_ranges.last().is_some_and(|last| next.slot() <= last.slots.last) => {
                 partition_ranges
@@ -123,12 +138,12 @@ impl Scan {
             _ => asked * 2,
         });
         self.at = next;
-        Ok(told)
+        Ok(merged)
     }
 
     /// Reads the keys on which the copies do not agree.
     async fn resolve(&self, merged: Merged) -> Result<ScanResult, Failure> {
-        let looked = merged.looked;
+        let (_epoch, looked) = (self.coordinator.replica.in_flight.enter(), merged.looked);
         let mut keys = Vec::with_capacity(merged.keys.len());
         let mut unsure = Vec::new();
         for (key, found) in merged.keys {

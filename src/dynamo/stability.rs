@@ -282,6 +282,11 @@ impl StabilityTracker {
         self.others.iter().all(|node| self.reports.get(node).is_some_and(|r| r.tag == self.tag && r.stage >= stage))
     }
 
+    /// The watermark of a node, as far as it is known here.
+    pub fn watermark_of(&self, node: NodeTag) -> Hlc {
+        if node == self.me { self.watermark } else { self.reports.get(&node).map_or(Hlc(0), |report| report.watermark) }
+    }
+
     /// Whether a round is under way: watermarks stand still.
     pub fn in_round(&self) -> bool {
         self.round
@@ -315,8 +320,7 @@ impl StabilityTracker {
 
     /// The cluster watermark, no lower than what others have computed; and whose watermark is the least.
     pub fn cluster_watermark(&self) -> (Hlc, NodeTag) {
-        let watermark = |node: &NodeTag| self.reports.get(node).map_or(Hlc(0), |report| report.watermark);
-        let watermarks = self.others.iter().map(|node| (watermark(node), *node)).chain([(self.watermark, self.me)]);
+        let watermarks = self.others.iter().chain([&self.me]).map(|node| (self.watermark_of(*node), *node));
         let (least, holder) = watermarks.min().unwrap_or((self.watermark, self.me));
         (self.gc_watermarks().fold(least, Hlc::max), holder)
     }

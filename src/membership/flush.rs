@@ -17,10 +17,11 @@ use super::call::ask;
 use super::driver::Driver;
 use super::peer_table::Peer;
 use super::{Collected, Command, Done, Membership, NotDone};
-use crate::domain::causality::NodeTag;
+use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::DATABASES;
 use crate::dynamo::message::control::{Control, Reached, Refusal};
 use crate::membership::health::LATE_MAX;
+use crate::peer::link::Link;
 use crate::runtime::env::{boxed, spawn};
 use std::sync::Weak;
 use std::time::Duration;
@@ -40,6 +41,14 @@ impl Membership {
         let unknown =
             || NotDone::NotEverywhere("the node is stopping; the flush may or may not have taken effect".into());
         outcome.await.unwrap_or_else(|_| Err(unknown()))
+    }
+
+    /// The latest timestamp that the node behind a link has issued; `None` if it does not respond.
+    pub async fn last_timestamp(&self, link: &Link) -> Option<Hlc> {
+        match ask(link, Control::Reach(0), REACH_TIMEOUT).await {
+            Ok(Control::Reached(reached)) => Some(reached.own),
+            _ => None,
+        }
     }
 }
 

@@ -106,6 +106,11 @@ impl StabilityDriver {
         self.machine.lock().compared(generation, node);
     }
 
+    /// The watermark of a node, as far as it is known here.
+    pub fn watermark_of(&self, node: NodeTag) -> Hlc {
+        self.machine.lock().watermark_of(node)
+    }
+
     /// How it stands.
     pub fn status(&self) -> StabilityStatus {
         let machine = self.machine.lock();

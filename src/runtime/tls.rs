@@ -8,6 +8,7 @@
 //! - A [`Stream`] without TLS adds only one branch per system call.
 
 pub mod ciphers;
+pub mod client;
 pub mod credentials;
 mod der;
 pub mod expiry;

@@ -11,6 +11,7 @@
 
 use super::batch_limit::{BATCH_BYTES_MAX, BatchLimit};
 use super::ended::Ended;
+use super::export;
 use super::progress::Progress;
 use super::reply_writer::ReplyWriter;
 use crate::command::observe::phases::Phase;
@@ -152,6 +153,9 @@ impl Connection {
             self.refuse().await?;
         }
         if self.session.closing {
+            if let Some(slots) = self.session.export.slots.take() {
+                Box::pin(export::run(&self.server, &self.session, &mut self.writer, slots)).await;
+            }
             return Err(Ended::Asked);
         }
         if let Err(ended) = gathered {

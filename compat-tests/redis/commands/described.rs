@@ -34,6 +34,7 @@ const DIFFERENT: &[(&str, &str, &str)] = &[
     ("client|kill", "arguments", "MAXAGE is there, and the words of SKIPME and TYPE are told one by one"),
     ("client|list", "arguments", "TYPE is told as for KILL"),
     ("debug", "doc_flags", "Redis marks its own system commands"),
+    ("replconf", "doc_flags", "Redis marks its own system commands"),
     ("cluster|forget", "arguments", "FORCE, where half of the voters are gone for good"),
     ("cluster|forget", "arity", "FORCE"),
     ("command|getkeys", "arguments", "Redis 7.0 left them out"),

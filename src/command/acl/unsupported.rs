@@ -9,8 +9,8 @@ const COMMANDS: &str = "arcount ardel ardelrange arget argetrange argrep arinfo 
     cluster|slot-stats cluster|syncslots delex digest failover \
     hexpire hexpireat hexpiretime hgetdel hgetex hotkeys hotkeys|get hotkeys|help hotkeys|reset hotkeys|start \
     hotkeys|stop hpersist hpexpire hpexpireat hpexpiretime hpttl hsetex httl increx migrate module|load \
-    module|loadex module|unload msetex pfdebug pfselftest psync replconf replicaof restore-asking \
-    script|debug slaveof sync trimslots vadd vcard \
+    module|loadex module|unload msetex pfdebug pfselftest replicaof restore-asking \
+    script|debug slaveof trimslots vadd vcard \
     vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim xackdel xcfgset xdelex \
     xidmprecord xnack";
 

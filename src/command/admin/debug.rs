@@ -12,8 +12,8 @@
 
 use crate::command::arguments::target::Target;
 use crate::command::arguments::{is, parse_integer};
-use crate::command::generic::dump::payload;
 use crate::command::generic::object::encoding_of;
+use crate::command::rdb::payload;
 use crate::command::step::Step;
 use crate::command::{CommandContext, done, help_lines, text};
 use crate::config::DebugCommand;

@@ -10,18 +10,11 @@
 //! - `IDLETIME` and `FREQ` are parsed but ignored, because Dynamis never evicts keys.
 //! - Replies, errors and the order of error checks match Redis 7.0.
 
-mod containers;
-pub mod libraries;
-pub mod lzf;
-pub mod payload;
-mod reader;
-mod stream;
-mod writer;
-
 use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, or_reply, put, put_held};
 use crate::command::arguments::{Form, integer, is, syntax_error};
 use crate::command::failure;
+use crate::command::rdb::payload;
 use crate::command::step::Step;
 use crate::command::string::substrings::value_bytes_max;
 use crate::domain::allowance::{Allowance, Claim, Refused};

@@ -70,6 +70,7 @@ fn backlog(server: &Server, task: Task) -> Option<u64> {
         Task::Flush => Some(replica.slots_to_purge().into()),
         Task::Count => Some(replica.slots_to_count().into()),
         Task::Compaction => None,
+        Task::Export => Some(0),
         Task::Scrub => Some(replica.stats.scrub_percent_left.load(Ordering::Relaxed)),
     }
 }
@@ -77,7 +78,7 @@ fn backlog(server: &Server, task: Task) -> Option<u64> {
 /// What a task's backlog counts.
 fn unit(task: Task) -> &'static str {
     match task {
-        Task::Handoff | Task::Compaction => "bytes",
+        Task::Handoff | Task::Compaction | Task::Export => "bytes",
         Task::Exchange => "members",
         Task::Transfer | Task::Rebuild => "partitions",
         Task::Reap => "keys",
@@ -253,11 +254,19 @@ pub fn rate(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     })
 }
 
+/// `DYN.BACKGROUND CLIENT`. Without it, the large pipelines of a backup would look like waiting clients, and it would throttle itself.
+pub fn client(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
+    context.session.acks.set_background();
+    done(Reply::Ok)
+}
+
 /// `DYN.BACKGROUND HELP`
 pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     help_lines(
         "DYN.BACKGROUND [<subcommand> <task> [<arg>]]. Without a subcommand it lists the tasks. Subcommands are:",
         &[
+            "CLIENT",
+            "    Mark this connection as background work, whose latency does not slow the tasks down.",
             "PAUSE <task> [<seconds>]",
             "    Pause a task for the given number of seconds (default: 3600), or until this node restarts.",
             "RATE <task> <bytes>",

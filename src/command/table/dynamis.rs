@@ -1,8 +1,8 @@
 //! Command table rows for the `DYN.*` commands, which expose siblings, contexts, quorums and replica placement.
 
-use super::argument::{Argument, integer, key, one_of, string, token, unix_time};
+use super::argument::{Argument, block, integer, key, one_of, string, token, unix_time};
 use super::build::command;
-use super::flag::{ADMIN, DENYOOM, FAST, LOADING, READONLY, WRITE};
+use super::flag::{ADMIN, DENYOOM, FAST, LOADING, NO_MULTI, READONLY, WRITE};
 use super::{Command, Group};
 
 const KEY: Argument = key("key");
@@ -52,6 +52,27 @@ pub(super) const COMMANDS: &[Command] = &[
             "Deletes the siblings covered by the context. Without a context, deletes all that the coordinator holds.",
         )
         .takes_arguments(&[KEY, CONTEXT, W]),
+    command("dyn.scan", -2, READONLY, Group::Dynamis)
+        .tips(&["nondeterministic_output"])
+        .costs("O(N) in the number of returned keys")
+        .help(SINCE, "Lists keys with their digests, in storage order, from a majority of their home nodes.")
+        .takes_arguments(&[
+            string("cursor"),
+            block("slots", &[integer("first"), integer("last")]).after("SLOTS").optional(),
+            integer("count").after("COUNT").optional(),
+        ]),
+    command("dyn.dump", 2, READONLY, Group::Dynamis)
+        .one_key(&["RO", "access"])
+        .tips(&["nondeterministic_output"])
+        .costs("O(N) in the length of the value")
+        .help(SINCE, "Returns a key's digest and its RDB record, from a majority of its home nodes.")
+        .takes_arguments(&[KEY]),
+    command("dyn.stable", 2, NO_MULTI, Group::Dynamis)
+        .help(SINCE, "Waits until every earlier write is on the disks of all its home nodes.")
+        .takes_arguments(&[integer("timeout-ms")]),
+    command("dyn.backedup", 2, ADMIN, Group::Dynamis)
+        .help(SINCE, "Records that a backup which began this long ago is complete.")
+        .takes_arguments(&[integer("age-ms")]),
     command("dyn.explain", -2, READONLY, Group::Dynamis)
         .one_key(&["RO", "access"])
         .tips(&["nondeterministic_output"])
@@ -123,6 +144,8 @@ pub(super) const COMMANDS: &[Command] = &[
 const TASK: Argument = string("task");
 
 const BACKGROUND: &[Command] = &[
+    command("client", 2, CHANGES, Group::Dynamis)
+        .help(SINCE, "Marks this connection as background work, whose latency does not slow other tasks down."),
     command("help", 2, LOADING, Group::Dynamis).help(SINCE, "Lists the subcommands."),
     command("pause", -3, CHANGES, Group::Dynamis)
         .help(SINCE, "Pauses a task for a given time, or until this node restarts.")

@@ -1,8 +1,8 @@
 //! Command table rows for the server commands.
 
-use super::argument::{Argument, block, one_of, pattern, string, token};
+use super::argument::{Argument, block, integer, one_of, pattern, string, token};
 use super::build::{command, container};
-use super::flag::{ADMIN, FAST, LOADING, NOSCRIPT, STALE, WRITE};
+use super::flag::{ADMIN, ALLOW_BUSY, FAST, LOADING, NO_ASYNC_LOADING, NO_MULTI, NOSCRIPT, STALE, WRITE};
 use super::{Command, Group};
 
 const DEFAULT: u16 = LOADING | STALE;
@@ -12,6 +12,13 @@ const FLUSH_TYPE: Argument = one_of("async", &[token("async", "ASYNC"), token("s
 const UNORDERED: &[&str] = &["nondeterministic_output_order"];
 
 pub(super) const COMMANDS: &[Command] = &[
+    command("replconf", -1, ADMIN | NOSCRIPT | LOADING | STALE | ALLOW_BUSY, Group::Server)
+        .help("3.0.0", "Sets the options of a following SYNC."),
+    command("sync", 1, ADMIN | NOSCRIPT | NO_ASYNC_LOADING | NO_MULTI, Group::Server)
+        .help("1.0.0", "Sends the data of the cluster as an RDB file, for redis-cli --rdb."),
+    command("psync", -3, ADMIN | NOSCRIPT | NO_ASYNC_LOADING | NO_MULTI, Group::Server)
+        .help("2.8.0", "Returns an error, because Dynamis has no Redis replicas.")
+        .takes_arguments(&[string("replicationid"), integer("offset")]),
     command("info", -1, DEFAULT, Group::Server)
         .categories(&["dangerous"])
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])

@@ -31,6 +31,7 @@ pub struct AckLog {
     /// Spares plain commands that lock.
     has_transaction: AtomicBool,
     writer: AtomicU64,
+    is_background: AtomicBool,
 }
 
 #[derive(Default)]
@@ -93,6 +94,16 @@ impl Log {
 }
 
 impl AckLog {
+    /// Marks the connection as background work.
+    pub fn set_background(&self) {
+        self.is_background.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether the throttle ignores the connection's latency.
+    pub fn is_background(&self) -> bool {
+        self.is_background.load(Ordering::Relaxed)
+    }
+
     /// The number under which this node's listener hears of the connection's changes; 0 unless it was set.
     #[inline]
     pub fn writer(&self) -> u64 {

@@ -8,7 +8,7 @@ use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{Partition, StorageKey};
 use crate::domain::policy::Policy;
 use crate::domain::ring_config::Phase;
-use crate::dynamo::message::operation::Operation;
+use crate::dynamo::message::operation::{MAJORITY_OF_HOMES, Operation};
 use crate::dynamo::quorum::latency::rank;
 use crate::dynamo::quorum::{Candidate, Candidates, put};
 use crate::membership::view::View;
@@ -28,9 +28,16 @@ pub enum Forwarding {
 /// The policy an operation runs under: its database's, with the R and W it asks for.
 pub fn policy(view: &View, operation: &Operation) -> Policy {
     let capped = view.policies[usize::from(operation.key.database())];
-    let (r, w) = (operation.r.unwrap_or(capped.r), operation.w.unwrap_or(capped.w));
-    let w = w.min(capped.n);
-    Policy { r: r.min(capped.n), w, dw: capped.dw.min(w), ..capped }
+    let w = operation.w.unwrap_or(capped.w).min(capped.n);
+    Policy { w, dw: capped.dw.min(w), ..with_r(capped, operation.r) }
+}
+
+/// A policy with the R that a read asks for.
+pub fn with_r(policy: Policy, r: Option<u8>) -> Policy {
+    match r {
+        Some(MAJORITY_OF_HOMES) => Policy { r: policy.n / 2 + 1, sloppy: false, ..policy },
+        r => Policy { r: r.unwrap_or(policy.r).min(policy.n), ..policy },
+    }
 }
 
 /// The thresholds of a write in the ring that serves reads, and in the other ring during a change. `policy` comes from

@@ -152,7 +152,9 @@ impl Coordinator {
         holder.iter().for_each(|holder| holder.give_back());
         let ended = Instant::now();
         let took = ended - begun;
-        self.replica.throttle.observe(took);
+        if !asker.acks.is_some_and(AckLog::is_background) {
+            self.replica.throttle.observe(took);
+        }
         if let Some(turn) = turn {
             turn.ended(took, allowed);
         }

@@ -1,6 +1,6 @@
 //! Queries nodes about ranges of the ring, by driving [`crate::dynamo::scan::range_quorum`].
 
-use crate::coordinator::request::route::{candidates_in, readable, typical_us};
+use crate::coordinator::request::route::{candidates_in, readable, typical_us, with_r};
 use crate::domain::causality::Hlc;
 use crate::domain::key::Slots;
 use crate::domain::policy::Policy;
@@ -21,8 +21,7 @@ pub fn slots(question: &RangeRequest, partition_ranges: &[PartitionRange]) -> Ve
 
 /// The reads of a database, with its policy: with another R if one was asked for.
 pub fn policy(view: &View, database: u8, r: Option<u8>) -> (u8, Policy) {
-    let policy = view.policies[usize::from(database)];
-    (database, Policy { r: r.unwrap_or(policy.r).min(policy.n), ..policy })
+    (database, with_r(view.policies[usize::from(database)], r))
 }
 
 /// Asks about each range of a database until R have answered, at least one of them a home node. `ask` puts a question to its node, which may take so long, and gives nothing

@@ -13,6 +13,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
+/// A value of R that stands for a majority of the home nodes, without fallback nodes. It is larger than any N.
+pub const MAJORITY_OF_HOMES: u8 = u8::MAX;
+
 /// One thing to do with one key.
 #[derive(Clone, Debug)]
 pub struct Operation {

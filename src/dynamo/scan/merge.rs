@@ -11,6 +11,7 @@
 
 use super::Position;
 use crate::domain::key::StorageKey;
+use crate::domain::object::digest::Digest;
 use crate::dynamo::message::keys::{KeysPage, Listed, State};
 
 /// A page, and who gave it.
@@ -25,8 +26,8 @@ pub struct NodePage {
 /// What a key turned out to be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Found {
-    /// It shows a value.
-    Live,
+    /// It shows a value, and its copies have this digest.
+    Live(Digest),
     /// That is to be found out by reading it.
     Unsure,
 }
@@ -78,6 +79,7 @@ fn evaluate(copies: &[Copy], now_ms: u64) -> Option<Found> {
         return None;
     }
     let agree = states.iter().all(|state| state.digest == states[0].digest);
-    let found = if agree && copies.iter().any(|copy| copy.sure) { Found::Live } else { Found::Unsure };
+    let found =
+        if agree && copies.iter().any(|copy| copy.sure) { Found::Live(states[0].digest) } else { Found::Unsure };
     Some(found)
 }

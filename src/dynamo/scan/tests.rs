@@ -167,11 +167,11 @@ fn what_one_home_lacks_the_other_tells_and_what_differs_is_to_be_read() {
     let live = || whole(vec![listed("a", 1, u64::MAX)]);
     let deleted = || whole(vec![listed("a", 2, 0)]);
     let expired = || whole(vec![listed("a", 3, NOW_MS)]);
-    assert_eq!(found(vec![given(live()), given(live())]), [Found::Live]);
-    assert_eq!(found(vec![given(live()), given(whole(vec![]))]), [Found::Live], "absence covers nothing");
+    assert_eq!(found(vec![given(live()), given(live())]), [Found::Live(Digest(1))]);
+    assert_eq!(found(vec![given(live()), given(whole(vec![]))]), [Found::Live(Digest(1))], "absence covers nothing");
     assert_eq!(found(vec![given(live()), given(deleted())]), [Found::Unsure]);
     assert_eq!(found(vec![given(deleted()), given(expired())]), []);
-    assert_eq!(found(vec![given(whole(vec![listed("a", 1, NOW_MS + 1)]))]), [Found::Live]);
+    assert_eq!(found(vec![given(whole(vec![listed("a", 1, NOW_MS + 1)]))]), [Found::Live(Digest(1))]);
     let damaged = || whole(vec![Listed { key: key(9, 0, "a"), state: None }]);
     assert_eq!(found(vec![given(damaged()), given(live())]), [Found::Unsure]);
 }
@@ -183,7 +183,7 @@ fn a_fallback_copy_or_a_copy_under_another_flush_line_counts_only_beside_a_sure_
     let unflushed = || given(KeysPage { flush_digest: LINE + 1, ..live() });
     for doubtful in [&fallback as &dyn Fn() -> NodePage, &unflushed] {
         assert_eq!(found(vec![doubtful(), given(whole(vec![]))]), [Found::Unsure]);
-        assert_eq!(found(vec![doubtful(), given(live())]), [Found::Live]);
+        assert_eq!(found(vec![doubtful(), given(live())]), [Found::Live(Digest(1))]);
     }
 }
 

@@ -5,7 +5,7 @@
 //!   as long as it has a record here, because another node may not know of the deletion.
 //! - The node lists nothing if one of the requested slots is incomplete.
 
-use crate::domain::object::record::Record;
+use crate::domain::object::record::{self, Record};
 use crate::dynamo::message::keys::{KeysPage, KeysRequest, Listed, State};
 use crate::dynamo::scan::page::{PageBuilder, is_of, key_of};
 use crate::replica::Replica;
@@ -57,6 +57,12 @@ impl Replica {
     /// How a record stands; `None` if its key makes no sense.
     fn listed(&self, key: &[u8], value: &[u8]) -> Option<Listed> {
         let key = key_of(key)?;
+        if let Some((_, packed)) = record::packed(value)
+            && self.flushes.spares(key.database(), packed.lowest())
+        {
+            let state = State { digest: packed.digest(&key), until_ms: packed.register().1.unwrap_or(u64::MAX) };
+            return Some(Listed { key, state: Some(state) });
+        }
         let state = match Record::decode(&Bytes::copy_from_slice(value)) {
             Ok(mut record) => {
                 self.drop_flushed_siblings(key.database(), &mut record.object);

@@ -21,6 +21,8 @@ pub enum Task {
     Compaction,
     /// All stored data is read and compared with its checksums.
     Scrub,
+    /// An RDB file is sent to a client.
+    Export,
 }
 
 /// Whether a task may be paused.
@@ -36,7 +38,7 @@ pub enum Pausing {
 
 impl Task {
     /// All of them.
-    pub const ALL: [Task; 9] = [
+    pub const ALL: [Task; 10] = [
         Task::Handoff,
         Task::Exchange,
         Task::Transfer,
@@ -46,6 +48,7 @@ impl Task {
         Task::Count,
         Task::Compaction,
         Task::Scrub,
+        Task::Export,
     ];
 
     /// What operators call it.
@@ -60,6 +63,7 @@ impl Task {
             Task::Count => "count",
             Task::Compaction => "compaction",
             Task::Scrub => "scrub",
+            Task::Export => "export",
         }
     }
 
@@ -90,6 +94,7 @@ impl Task {
                  disk fills up",
             ),
             Task::Scrub => Pausing::Free("damage to data that is never read stays undetected"),
+            Task::Export => Pausing::Never("its client is waiting"),
             Task::Rebuild => Pausing::Never("this node is missing data until it finishes"),
             Task::Flush => Pausing::Never("it frees disk space, and FLUSHALL SYNC waits for it"),
             Task::Count => Pausing::Never("DBSIZE, anti-entropy and garbage collection wait for it"),

@@ -48,10 +48,13 @@ pub(super) fn provider(
     if versions.contains(&&TLS12) {
         suites.extend(chosen("tls-ciphers", &config.tls_ciphers, &TLS12_CIPHERS)?);
     }
-    // It lacks key exchanges that quantum computers cannot break; the provider that has them is a large build in C.
-    #[expect(deprecated, reason = "see above")]
-    let provider = ring::default_provider();
-    Ok((Arc::new(CryptoProvider { cipher_suites: suites, ..provider }), versions))
+    Ok((Arc::new(CryptoProvider { cipher_suites: suites, ..default_provider() }), versions))
+}
+
+/// All algorithms that this build supports.
+#[expect(deprecated, reason = "it has no post-quantum key exchange, but the provider with one is a large build in C")]
+pub fn default_provider() -> CryptoProvider {
+    ring::default_provider()
 }
 
 static OLD: [&SupportedProtocolVersion; 1] = [&TLS12];

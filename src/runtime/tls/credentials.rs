@@ -223,7 +223,7 @@ fn read(setting: &'static str, path: &str) -> Result<Vec<u8>, TlsError> {
     }
 }
 
-fn certificates(setting: &'static str, path: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+pub(super) fn certificates(setting: &'static str, path: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     const LABELS: [&str; 3] = ["CERTIFICATE", "X509 CERTIFICATE", "TRUSTED CERTIFICATE"];
     let file = read(setting, path)?;
     let sections = pem::sections(&file).into_iter().filter(|section| LABELS.contains(&&*section.label));
@@ -240,7 +240,7 @@ fn certificates(setting: &'static str, path: &str) -> Result<Vec<CertificateDer<
 }
 
 /// A private key; an encrypted one is decrypted with the password that `pass` names and holds.
-fn key(setting: &'static str, path: &str, pass: Setting<'_>) -> Result<PrivateKeyDer<'static>, TlsError> {
+pub(super) fn key(setting: &'static str, path: &str, pass: Setting<'_>) -> Result<PrivateKeyDer<'static>, TlsError> {
     let file = read(setting, path)?;
     let unusable = |why: String| unusable(setting, path, why);
     let section = pem::sections(&file).into_iter().find(|section| section.label.ends_with("PRIVATE KEY"));

@@ -3,6 +3,7 @@
 use super::metric::{counter, gauge};
 use super::section::{line, section};
 use crate::command::Server;
+use crate::command::dynamis::backup::last_backup_age_s;
 use crate::command::observe::background;
 use crate::domain::ring_config::Phase;
 use crate::repair::stability;
@@ -28,6 +29,8 @@ section! {
             stability::lag_ms(stable.cluster_watermark, replica.clock.last()).map_or(-1, |lag| lag as i64);
     }
     "node_id": view.nodes[view.me].id,
+    "cluster_name": view.cluster_name,
+    "cluster_id": format!("{:016x}", view.cluster_id),
     "members": view.nodes.len()
         => gauge("dynamis_members", "Nodes in the cluster."),
     "members_up": members.members_up
@@ -117,6 +120,8 @@ section! {
         => counter("dynamis_keys_repaired_total", "Keys repaired by anti-entropy exchanges."),
     "exchange_bytes": replica.stats.exchange_bytes.load(Relaxed)
         => counter("dynamis_exchange_bytes_total", "Bytes transferred by anti-entropy exchanges."),
+    "last_backup_age_s": last_backup_age_s(server).map_or(-1, u64::cast_signed)
+        => gauge("dynamis_last_backup_age_seconds", "Time since the last complete backup began; -1 if there is none."),
     "background_budget": throttle.bytes_per_s
         => gauge("dynamis_background_budget_bytes_per_second",
             "Current rate limit shared by handoff, anti-entropy, rebuilding and garbage collection."),

@@ -1,4 +1,4 @@
-use crate::command::generic::dump::payload::{self, Unopened};
+use crate::command::rdb::payload::{self, Unopened};
 use crate::domain::collection::{Collection, Held, Kind, Member, score_bytes};
 use bytes::Bytes;
 

@@ -4,22 +4,15 @@
 //! It is an ordinary client that sends `DYN.RING CHANGE` twice a second. If the output is not a terminal, it prints a
 //! line whenever something has changed.
 
-use bytes::{Buf, Bytes};
+use super::connection::{Connection, Endpoint, Shapes, is_permanent};
+use crate::resp::reply::Reply;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
-use redis_protocol::resp2::decode::decode_bytes;
-use redis_protocol::resp2::types::BytesFrame;
 use std::collections::BTreeMap;
-use std::io::{IsTerminal, stdout};
+use std::io::{self, ErrorKind, IsTerminal, stdout};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
 
 /// How often the node is asked.
 const PERIOD: Duration = Duration::from_millis(500);
-
-/// How long it may take to answer.
-const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often in a row the ring has to be stable: a change that was just asked for, or copies that are still to be handed over, show
 /// a moment later.
@@ -51,12 +44,14 @@ struct Member {
 }
 
 /// Shows how the cluster of the node at `address` changes, and returns when its ring is stable.
-pub async fn run(address: &str, password: &str) -> std::io::Result<()> {
+pub fn run(address: &str, password: &str) -> io::Result<()> {
+    let password = Some(password.to_owned()).filter(|password| !password.is_empty());
+    let endpoint = Endpoint { address: address.to_owned(), password, ..Endpoint::default() };
     let mut shown = Shown::new();
     let (mut failures, mut stable) = (0, 0);
     let mut connection = None;
     loop {
-        match ask(&mut connection, address, password).await {
+        match ask(&mut connection, &endpoint) {
             Ok(change) => {
                 failures = 0;
                 shown.update(&change);
@@ -69,101 +64,46 @@ pub async fn run(address: &str, password: &str) -> std::io::Result<()> {
             Err(error) => {
                 connection = None;
                 failures += 1;
-                let refused = error.kind() == std::io::ErrorKind::Other;
-                if failures >= FAILURES_MAX || refused {
+                if failures >= FAILURES_MAX || is_permanent(&error) {
                     return Err(error);
                 }
             }
         }
-        sleep(PERIOD).await;
+        std::thread::sleep(PERIOD);
     }
 }
 
-async fn ask(connection: &mut Option<TcpStream>, address: &str, password: &str) -> std::io::Result<Change> {
-    let exchange = async {
-        let stream = match connection {
-            Some(stream) => stream,
-            None => {
-                let mut stream = TcpStream::connect(address).await?;
-                if !password.is_empty() {
-                    command(&mut stream, &["AUTH", password]).await?;
-                }
-                connection.insert(stream)
-            }
-        };
-        Ok(change(&command(stream, &["DYN.RING", "CHANGE"]).await?))
+fn ask(connection: &mut Option<Connection>, endpoint: &Endpoint) -> io::Result<Change> {
+    let connection = match connection {
+        Some(connection) => connection,
+        None => connection.insert(Connection::open(endpoint)?),
     };
-    timeout(TIMEOUT, exchange).await.map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))?
-}
-
-async fn command(stream: &mut TcpStream, words: &[&str]) -> std::io::Result<BytesFrame> {
-    let mut request = format!("*{}\r\n", words.len());
-    words.iter().for_each(|word| request += &format!("${}\r\n{word}\r\n", word.len()));
-    stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
-    loop {
-        let mut piece = [0; 4096];
-        let length = stream.read(&mut piece).await?;
-        if length == 0 {
-            return Err(std::io::ErrorKind::UnexpectedEof.into());
-        }
-        answer.extend_from_slice(&piece[..length]);
-        let mut bytes = Bytes::copy_from_slice(&answer);
-        match decode_bytes(&bytes).map_err(std::io::Error::other)? {
-            Some((BytesFrame::Error(why), _)) => return Err(std::io::Error::other(why.to_string())),
-            Some((frame, read)) => {
-                bytes.advance(read);
-                return Ok(frame);
-            }
-            None => {}
-        }
+    match connection.call(&["DYN.RING", "CHANGE"])? {
+        Reply::Error(line) => Err(io::Error::new(ErrorKind::PermissionDenied, line)),
+        reply => Ok(change(&reply)),
     }
 }
 
-/// The entries of a map, which RESP2 writes as a list of names and values.
-fn entries(frame: &BytesFrame) -> BTreeMap<String, &BytesFrame> {
-    let BytesFrame::Array(words) = frame else { return BTreeMap::new() };
-    words.chunks_exact(2).map(|pair| (text(&pair[0]), &pair[1])).collect()
-}
-
-fn text(frame: &BytesFrame) -> String {
-    match frame {
-        BytesFrame::BulkString(text) | BytesFrame::SimpleString(text) => String::from_utf8_lossy(text).into_owned(),
-        _ => String::new(),
-    }
-}
-
-fn number(frame: Option<&&BytesFrame>) -> i64 {
-    if let Some(BytesFrame::Integer(number)) = frame { *number } else { 0 }
-}
-
-fn list<'a>(frame: Option<&&'a BytesFrame>) -> &'a [BytesFrame] {
-    if let Some(BytesFrame::Array(list)) = frame { list } else { &[] }
-}
-
-fn change(frame: &BytesFrame) -> Change {
-    let all = entries(frame);
-    let word = |name: &str| all.get(name).map(|value| text(value)).unwrap_or_default();
-    let member = |frame: &BytesFrame| {
-        let of = entries(frame);
-        let count = |name: &str| number(of.get(name)).unsigned_abs();
+fn change(reply: &Reply) -> Change {
+    let member = |member: &Reply| {
+        let count = |name: &str| member.field(name).integer().unsigned_abs();
         Member {
-            address: of.get("address").map(|value| text(value)).unwrap_or_default(),
+            address: member.field("address").to_text(),
             partitions: count("partitions"),
             partitions_done: count("partitions-done"),
             bytes: count("bytes"),
             bytes_done: count("bytes-done"),
             bytes_per_s: count("bytes-per-s"),
             to_hand_over: count("partitions-to-hand-over"),
-            trouble: of.get("trouble").map(|value| text(value)).unwrap_or_default(),
+            trouble: member.field("trouble").to_text(),
         }
     };
     Change {
-        version: number(all.get("version")),
-        state: word("state"),
-        reason: word("reason"),
-        waits_for: list(all.get("waits-for")).iter().map(text).collect(),
-        members: list(all.get("members")).iter().map(member).collect(),
+        version: reply.field("version").integer(),
+        state: reply.field("state").to_text(),
+        reason: reply.field("reason").to_text(),
+        waits_for: reply.field("waits-for").items().iter().map(Shapes::to_text).collect(),
+        members: reply.field("members").items().iter().map(member).collect(),
     }
 }
 
@@ -259,13 +199,13 @@ impl Shown {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::connection::read_reply;
 
     #[test]
     fn what_dyn_ring_says_is_read() {
         let reply = "*10\r\n$7\r\nversion\r\n:3\r\n$5\r\nstate\r\n$7\r\ncopying\r\n$9\r\nwaits-for\r\n*1\r\n$3\r\na:1\r\n$6\r\nreason\r\n$0\r\n\r\n\
                      $7\r\nmembers\r\n*1\r\n*4\r\n$7\r\naddress\r\n$3\r\na:1\r\n$15\r\npartitions-done\r\n:7\r\n";
-        let (frame, _) = decode_bytes(&Bytes::from_static(reply.as_bytes())).unwrap().unwrap();
-        let read = change(&frame);
+        let read = change(&read_reply(&mut reply.as_bytes(), &mut Vec::new(), 0).unwrap());
         assert_eq!((read.version, read.headline()), (3, "copying: a:1".to_owned()));
         assert_eq!((read.members[0].address.as_str(), read.members[0].partitions_done), ("a:1", 7));
     }

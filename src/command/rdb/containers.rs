@@ -2,10 +2,13 @@
 //!
 //! ```text
 //! type        11 set: intset · 10 list, 12 sorted set, 13 hash: ziplist · 16 hash, 17 sorted set, 20 set: listpack
+//!             9 hash: zipmap
 //!             14 list: a count, then that many ziplists
 //!             18 list: a count, then that many nodes, each preceded by a length (1: a plain string, 2: a listpack)
 //!
 //! intset      u32 integer width (2, 4, 8), u32 count, the integers
+//! zipmap      u8 count, pairs, 0xff
+//!   pair      length, name, length, u8 unused bytes, value, those bytes. A length is a u8, or 0xfe and u32
 //! ziplist     u32 size in bytes, u32 offset of the last entry, u16 count, entries, 0xff
 //!   entry     length of the previous entry (u8, or 0xfe and u32), then one of
 //!             string:  00LLLLLL · 01LLLLLL u8 · 0x80 u32 big-endian
@@ -21,7 +24,7 @@
 use super::reader::{Limits, open_string, take, take_bytes, take_length};
 use crate::domain::collection::{Collection, Kind, Member, score_bytes};
 use bytes::{Buf, Bytes};
-use std::collections::HashSet;
+use foldhash::{HashSet, HashSetExt};
 
 const END: u8 = 0xff;
 
@@ -31,10 +34,11 @@ pub fn open(number: u8, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<(K
         10 | 14 | 18 => Kind::List,
         11 | 20 => Kind::Set,
         12 | 17 => Kind::SortedSet,
-        13 | 16 => Kind::Hash,
+        9 | 13 | 16 => Kind::Hash,
         _ => return None,
     };
     let items = match number {
+        9 => zipmap(open_string(bytes, limits)?, limits)?,
         11 => intset(open_string(bytes, limits)?, limits)?,
         10 | 12 | 13 => ziplist(open_string(bytes, limits)?, limits)?,
         14 | 18 => {
@@ -111,6 +115,22 @@ fn intset(mut bytes: Bytes, limits: &mut Limits<'_>) -> Option<Vec<Bytes>> {
     let is_sound = matches!(width, 2 | 4 | 8) && count.checked_mul(width) == Some(bytes.len());
     is_sound.then(|| limits.count_items(count))??;
     Some((0..count).map(|_| digits(bytes.get_int_le(width))).collect())
+}
+
+fn zipmap(mut bytes: Bytes, limits: &mut Limits<'_>) -> Option<Vec<Bytes>> {
+    take::<1>(&mut bytes)?;
+    let mut items = Vec::new();
+    loop {
+        let length = match take::<1>(&mut bytes)? {
+            [END] => return bytes.is_empty().then_some(items),
+            [0xfe] => u32::from_le_bytes(take(&mut bytes)?),
+            [length] => length.into(),
+        };
+        let [unused] = if items.len() % 2 == 1 { take(&mut bytes)? } else { [0] };
+        limits.count_items(1)?;
+        items.push(take_bytes(&mut bytes, length.into())?);
+        take_bytes(&mut bytes, unused.into())?;
+    }
 }
 
 fn ziplist(mut bytes: Bytes, limits: &mut Limits<'_>) -> Option<Vec<Bytes>> {

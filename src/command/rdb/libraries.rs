@@ -7,7 +7,7 @@ use crate::domain::allowance::Allowance;
 use bytes::Bytes;
 
 /// Redis's `RDB_OPCODE_FUNCTION2`.
-const LIBRARY: u8 = 245;
+pub(super) const LIBRARY: u8 = 245;
 
 /// Packs the sources of some libraries.
 pub fn pack<'a>(sources: impl Iterator<Item = &'a Bytes>) -> Vec<u8> {

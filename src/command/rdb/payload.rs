@@ -37,16 +37,16 @@ use crate::command::arguments::parse_integer;
 use crate::domain::allowance::{Allowance, Meter};
 use crate::domain::collection::{self, Collection, Held, Kind, Member};
 use bytes::Bytes;
-use crc::{CRC_64_REDIS, Crc};
+use crc::{CRC_64_REDIS, Crc, Table};
 
 /// The version that is written, that of Redis 7.0: it and all later ones take it.
 const RDB_VERSION: u16 = 10;
 
 /// The greatest version of Redis that is opened, that of the latest Redis 8. (7.2 has 11, 7.4 and 8.0 have 12.)
-const REDIS_VERSION_MAX: u16 = 15;
+pub(super) const REDIS_VERSION_MAX: u16 = 15;
 
 /// Valkey's since its release 9. Before it had Redis 7.2's.
-const VALKEY_VERSION: u16 = 80;
+pub(super) const VALKEY_VERSION: u16 = 80;
 
 const TYPE_STRING: u8 = 0;
 const TYPE_LIST: u8 = 1;
@@ -66,7 +66,7 @@ pub const FOOTER_BYTES: usize = 10;
 /// A number of more digits is kept as it is written.
 const NUMBER_BYTES_MAX: usize = 11;
 
-const CRC: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
+pub(super) static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 
 /// Why a payload cannot be opened. The lines begin with Redis's words.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -100,33 +100,46 @@ pub fn pack(value: &[u8]) -> Vec<u8> {
 pub fn pack_collection(collection: &Collection) -> Vec<u8> {
     let bytes: usize = collection.members.iter().map(|member| member.name.len() + member.value.len() + 18).sum();
     let mut out = Vec::with_capacity(bytes + 1 + 9 + FOOTER_BYTES);
-    out.push(match collection.kind {
+    out.push(type_of_kind(collection.kind));
+    put_collection(&mut out, collection);
+    sealed(out)
+}
+
+/// The type with which a value is written.
+pub(super) fn type_of(held: &Held) -> u8 {
+    if let Held::Collection(collection) = held { type_of_kind(collection.kind) } else { TYPE_STRING }
+}
+
+fn type_of_kind(kind: Kind) -> u8 {
+    match kind {
         Kind::List => TYPE_LIST,
         Kind::Set => TYPE_SET,
         Kind::Hash => TYPE_HASH,
         Kind::SortedSet => TYPE_SORTED_SET,
         Kind::Stream => stream::TYPE_WITH_COUNTERS,
-    });
-    if collection.kind == Kind::Stream {
-        stream::pack(&mut out, &collection.members);
-        return sealed(out);
     }
-    put_length(&mut out, collection.members.len() as u64);
+}
+
+/// Appends a collection without its type.
+pub(super) fn put_collection(out: &mut Vec<u8>, collection: &Collection) {
+    if collection.kind == Kind::Stream {
+        return stream::pack(out, &collection.members);
+    }
+    put_length(out, collection.members.len() as u64);
     for Member { name, value } in &collection.members {
         match collection.kind {
-            Kind::List => put_string(&mut out, value),
-            Kind::Set => put_string(&mut out, name),
+            Kind::List => put_string(out, value),
+            Kind::Set => put_string(out, name),
             Kind::Hash | Kind::Stream => {
-                put_string(&mut out, name);
-                put_string(&mut out, value);
+                put_string(out, name);
+                put_string(out, value);
             }
             Kind::SortedSet => {
-                put_string(&mut out, name);
+                put_string(out, name);
                 out.extend_from_slice(&collection::score(value).unwrap_or_default().to_le_bytes());
             }
         }
     }
-    sealed(out)
 }
 
 /// Adds version and checksum.
@@ -173,49 +186,52 @@ pub fn open_metered(payload: &Bytes, limit: u64, meter: &mut Meter) -> Result<He
         VALKEY_VERSION => number == TYPE_VALKEY_EXPIRING_HASH,
         _ => matches!(number, TYPE_EXPIRING_HASH | TYPE_EXPIRING_LISTPACK),
     };
-    if fields_may_expire {
-        let (items, expires) = open_expiring_hash(number, &mut bytes, &mut limits).ok_or(Unopened::Content)?;
-        if expires {
-            return Err(Unopened::Type(EXPIRING_HASH));
-        }
-        return containers::collected(Kind::Hash, items).map(Held::Collection).ok_or(Unopened::Content);
-    }
-    if let Some(name) = other_type(number) {
+    if let Some(name) = other_type(number).filter(|_| !fields_may_expire) {
         return Err(Unopened::Type(name));
     }
-    open_value(number, &mut bytes, &mut limits).ok_or(Unopened::Content)
+    let (held, times) = open_with_field_expiry(number, &mut bytes, &mut limits).ok_or(Unopened::Content)?;
+    if times.iter().all(Option::is_none) { Ok(held) } else { Err(Unopened::Type(EXPIRING_HASH)) }
 }
 
-/// Reads the names and values of a hash whose fields may expire, and whether any field does.
-fn open_expiring_hash(number: u8, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<(Vec<Bytes>, bool)> {
-    let (mut items, mut expires) = (Vec::new(), false);
-    if number != TYPE_VALKEY_EXPIRING_HASH {
-        // The earliest deadline stays when its field is made permanent, so it says nothing.
-        take::<8>(bytes)?;
-    }
-    if number == TYPE_EXPIRING_LISTPACK {
-        for field in containers::listpack(open_string(bytes, limits)?, limits)?.chunks(3) {
-            let [name, value, deadline] = field else { return None };
-            items.extend([name.clone(), value.clone()]);
-            expires |= parse_integer(deadline)? != 0;
+/// Reads a value of type `number`. If it is a hash whose fields may expire, also returns when each of them does.
+pub(super) fn open_with_field_expiry(
+    number: u8,
+    bytes: &mut Bytes,
+    limits: &mut Limits<'_>,
+) -> Option<(Held, Vec<Option<u64>>)> {
+    let (mut items, mut times) = (Vec::new(), Vec::new());
+    match number {
+        TYPE_EXPIRING_LISTPACK => {
+            take::<8>(bytes)?;
+            for field in containers::listpack(open_string(bytes, limits)?, limits)?.chunks(3) {
+                let [name, value, time] = field else { return None };
+                items.extend([name.clone(), value.clone()]);
+                times.push(Some(parse_integer(time)?.cast_unsigned()).filter(|time| *time != 0));
+            }
         }
-        return Some((items, expires));
+        TYPE_EXPIRING_HASH => {
+            let earliest = u64::from_le_bytes(take(bytes)?);
+            for _ in 0..take_length(bytes)? {
+                times.push(take_length(bytes)?.checked_sub(1).map(|later| earliest.saturating_add(later)));
+                items.extend([open_string(bytes, limits)?, open_string(bytes, limits)?]);
+            }
+        }
+        TYPE_VALKEY_EXPIRING_HASH => {
+            for _ in 0..take_length(bytes)? {
+                items.extend([open_string(bytes, limits)?, open_string(bytes, limits)?]);
+                times.push(u64::try_from(i64::from_le_bytes(take(bytes)?)).ok());
+            }
+        }
+        _ => return open_value(number, bytes, limits).map(|held| (held, times)),
     }
-    for _ in 0..take_length(bytes)? {
-        expires |= number == TYPE_EXPIRING_HASH && take_length(bytes)? != 0;
-        items.extend([open_string(bytes, limits)?, open_string(bytes, limits)?]);
-        expires |= number == TYPE_VALKEY_EXPIRING_HASH && i64::from_le_bytes(take(bytes)?) != -1;
-    }
-    Some((items, expires))
+    containers::collected(Kind::Hash, items).map(|hash| (Held::Collection(hash), times))
 }
 
 /// What a payload holds whose first byte is this; `None`: something that is kept here, or nothing known.
 fn other_type(number: u8) -> Option<&'static str> {
     Some(match number {
-        9 => "hash in the format of Redis 2.4",
         22..=25 => EXPIRING_HASH,
         6 | 7 => "module's value",
-        26 | 27 => "stream in a format of Redis 8",
         28 => "Redis array",
         243 => "key with module metadata",
         _ => return None,
@@ -237,7 +253,17 @@ fn put_number(out: &mut Vec<u8>, number: i32) {
 
 /// Whether a payload, or the type number at its start, stands for a stream.
 pub fn holds_stream(payload: &[u8]) -> bool {
-    matches!(payload, [stream::TYPE_FIRST | stream::TYPE_WITH_COUNTERS | stream::TYPE_WITH_ACTIVE_TIME, ..])
+    matches!(
+        payload,
+        [
+            stream::TYPE_FIRST
+                | stream::TYPE_WITH_COUNTERS
+                | stream::TYPE_WITH_ACTIVE_TIME
+                | stream::TYPE_WITH_PRODUCERS
+                | stream::TYPE_WITH_RELEASED,
+            ..
+        ]
+    )
 }
 
 /// Reads the value at the start of `bytes`, whose type has this number.

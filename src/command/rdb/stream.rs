@@ -34,6 +34,10 @@ pub const TYPE_FIRST: u8 = 15;
 pub const TYPE_WITH_COUNTERS: u8 = 19;
 /// The type of Redis 7.2.
 pub const TYPE_WITH_ACTIVE_TIME: u8 = 21;
+/// The type of Redis 8.6, which ends with a record of idempotent producers. That record is not read.
+pub const TYPE_WITH_PRODUCERS: u8 = 26;
+/// The type of Redis 8.8, in which each group ends with the IDs of the pending entries that no consumer owns.
+pub const TYPE_WITH_RELEASED: u8 = 27;
 
 const DELETED: i64 = 1;
 const SHARED_FIELDS: i64 = 2;
@@ -120,7 +124,8 @@ pub fn open(number: u8, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<Co
         take_id(bytes)?;
         (max_deleted_id, entries_added) = (take_id(bytes)?, take_length(bytes)?);
     }
-    if stated_length != progress.length || last_id < stream.header.last_id {
+    // Early releases of Redis 5 miscounted the entries after a trim.
+    if (stated_length != progress.length && number != TYPE_FIRST) || last_id < stream.header.last_id {
         return None;
     }
     stream.header = Header { last_id, max_deleted_id, entries_added };
@@ -214,6 +219,17 @@ fn open_group(
             limits.meter.add(2 * (name.len() + consumer.len())).ok()?;
             stream.put_pending(&name, id, &Pending { delivered_ms, deliveries, consumer: consumer.clone() }).ok()?;
         }
+    }
+    for _ in 0..if number >= TYPE_WITH_RELEASED { take_length(bytes)? } else { 0 } {
+        // Here every pending entry has an owner. Other consumers can claim the entries of this one at once.
+        let id = Id(u128::from_be_bytes(take(bytes)?));
+        let (_, deliveries) = unowned.remove(&id)?;
+        limits.meter.add(2 * name.len()).ok()?;
+        stream
+            .consumer(&name, b"")
+            .is_none()
+            .then(|| stream.put_consumer(&name, b"", Consumer { seen_ms: 0, active_ms: None }));
+        stream.put_pending(&name, id, &Pending { delivered_ms: 0, deliveries, consumer: Bytes::new() }).ok()?;
     }
     unowned.is_empty().then_some(())
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 pub(super) const INT8: u8 = 0xc0;
 pub(super) const INT16: u8 = 0xc1;
 pub(super) const INT32: u8 = 0xc2;
-const LZF: u8 = 0xc3;
+pub(super) const LZF: u8 = 0xc3;
 
 /// The memory that a string of a collection takes beside its bytes: in the list of strings, as a member, and in the check for repeated names.
 const ITEM_BYTES: usize = 192;

@@ -1,0 +1,67 @@
+//! The subcommands of `dynamis-server`, which connect to a cluster as ordinary clients.
+//!
+//! A leaderless cluster has no natural owner for a long job, so these run outside the nodes. That also keeps storage
+//! credentials out of the nodes. They use blocking I/O.
+//!
+//! | module | job |
+//! |---|---|
+//! | `connection`, `cluster`, `pace` | one connection; failover among nodes; the rate limit |
+//! | `progress`, `arguments` | what the operator sees and types |
+//! | `loader` | writes keys so that retries and crashes neither lose nor double them |
+//! | `import` | RDB files |
+//! | [`backup`] | backups and their restore |
+//! | [`watch`] | `--watch` |
+
+mod connection;
+mod pace;
+mod cluster;
+mod progress;
+mod selection;
+mod arguments;
+mod loader;
+mod import;
+pub mod backup;
+pub mod watch;
+
+use clap::ArgMatches;
+use progress::Summary;
+use std::ffi::OsString;
+use std::path::Path;
+use std::process::ExitCode;
+
+/// Runs the subcommand that the arguments start with. Returns `None` if they start with none.
+pub fn run(arguments: &[OsString]) -> Option<ExitCode> {
+    let command = arguments::command();
+    // A configuration file may have any name.
+    arguments.get(1).filter(|name| command.find_subcommand(name).is_some() && !Path::new(name).is_file())?;
+    let matches = match command.try_get_matches_from(arguments) {
+        Ok(matches) => matches,
+        Err(error) => {
+            // A reader such as `head` may close the pipe early.
+            let _ = error.print();
+            return Some(ExitCode::from(u8::from(error.use_stderr())));
+        }
+    };
+    Some(match dispatch(&matches) {
+        Ok(summary) => summary.print(matches.get_flag("json")),
+        Err(error) => {
+            progress::notice(&error);
+            ExitCode::FAILURE
+        }
+    })
+}
+
+fn dispatch(matches: &ArgMatches) -> Result<Summary, String> {
+    match matches.subcommand() {
+        Some(("backup", matches)) => match matches.subcommand() {
+            Some(("create", options)) => backup::create::run(options),
+            Some(("list", options)) => backup::upkeep::list(options),
+            Some(("verify", options)) => backup::upkeep::verify(options),
+            Some(("prune", options)) => backup::upkeep::prune(options),
+            _ => unreachable!("clap requires a subcommand"),
+        },
+        Some(("restore", options)) => backup::restore::run(options),
+        Some(("import", options)) => import::run(options),
+        _ => unreachable!("clap requires a subcommand"),
+    }
+}

@@ -1,0 +1,171 @@
+//! The command line of the subcommands.
+
+use super::cluster::Cluster;
+use super::connection::Endpoint;
+use super::pace::Pace;
+use super::selection::{Selection, mapping};
+use crate::config::value::memory;
+use crate::runtime::tls::{self, client::Verified};
+use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The values of `--skip`.
+pub const KINDS: [&str; 6] = ["streams", "functions", "modules", "arrays", "oversized", "field-expiry"];
+
+fn option(name: &'static str, value: &'static str, help: &'static str) -> Arg {
+    Arg::new(name).long(name).value_name(value).help(help)
+}
+
+fn flag(name: &'static str, help: &'static str) -> Arg {
+    Arg::new(name).long(name).action(ArgAction::SetTrue).help(help)
+}
+
+/// The options for connecting to the nodes that the option `side` names.
+fn connecting(side: &'static str, timeout_s: &'static str) -> Vec<Arg> {
+    let rate = |text: &str| memory(text).filter(|rate| *rate > 0).ok_or("write a number of bytes, such as 20mb");
+    vec![
+        option(side, "URL", "A node, as redis://[user@]host[:port] or rediss://…; can be repeated")
+            .action(ArgAction::Append)
+            .required(true),
+        option("password-file", "FILE", "A file with the password [default: $DYNAMIS_PASSWORD or $REDISCLI_AUTH]"),
+        option("cacert", "FILE", "The CA that signs the servers' certificates [default: those of the system]"),
+        option("cert", "FILE", "The client certificate").requires("key"),
+        option("key", "FILE", "The key of the client certificate").requires("cert"),
+        option("sni", "HOST", "The name that the servers' certificates must have"),
+        flag("insecure", "Do not verify the servers' certificates"),
+        option("rate", "BYTES", "The most bytes per second").value_parser(rate),
+        option("timeout", "SECONDS", "How long to wait for nodes that are down")
+            .value_parser(value_parser!(u32).range(1..))
+            .default_value(timeout_s),
+    ]
+}
+
+fn loading() -> Vec<Arg> {
+    vec![
+        option("db", "FROM[:TO]", "Only this database, optionally into another; can be repeated")
+            .action(ArgAction::Append)
+            .value_parser(mapping),
+        option("match", "PATTERN", "Only the keys that match").value_parser(value_parser!(OsString)),
+        flag("replace", "Overwrite existing keys and function libraries"),
+        option("state-dir", "DIR", "Where the checkpoint and the list of skipped keys are kept")
+            .value_parser(value_parser!(PathBuf))
+            .default_value("."),
+    ]
+}
+
+/// All subcommands.
+pub fn command() -> Command {
+    let in_repository = |name, about| {
+        let repository =
+            Arg::new("repository").value_name("REPOSITORY").required(true).help("A directory, or s3://bucket/prefix");
+        Command::new(name).about(about).arg(repository)
+    };
+    let backup = Command::new("backup").about("Take and manage backups").subcommand_required(true).subcommands([
+        in_repository("create", "Back up a running cluster")
+            .args(connecting("from", "30"))
+            .arg(flag("full", "Do not build on the previous backup")),
+        in_repository("list", "List the backups"),
+        in_repository("verify", "Read and check every file").arg(option("id", "ID", "Only this backup")),
+        in_repository("prune", "Delete old backups").arg(
+            option("keep", "N", "How many of the newest backups to keep")
+                .value_parser(value_parser!(u32).range(1..))
+                .required(true),
+        ),
+    ]);
+    let restore = in_repository("restore", "Load a backup into a running cluster")
+        .args(connecting("to", "600"))
+        .args(loading())
+        .arg(option("id", "ID", "This backup instead of the newest"))
+        .arg(flag("settings", "Overwrite the database policies and the users"));
+    let import = Command::new("import")
+        .about("Load RDB files of Redis or Valkey into a running cluster")
+        .arg(
+            Arg::new("path")
+                .value_name("PATH")
+                .value_parser(value_parser!(PathBuf))
+                .num_args(1..)
+                .required(true)
+                .help("The files"),
+        )
+        .args(connecting("to", "600"))
+        .mut_arg("to", |to| to.required(false).required_unless_present("check"))
+        .args(loading())
+        .arg(flag("check", "Only check the files"))
+        .arg(
+            option("skip", "KINDS", "What to leave out, separated by commas")
+                .value_delimiter(',')
+                .action(ArgAction::Append)
+                .value_parser(KINDS),
+        );
+    Command::new("dynamis-server")
+        .arg(flag("json", "Print the summary as JSON").global(true))
+        .subcommands([backup, restore, import])
+}
+
+/// The value of an option that is text.
+pub fn text<'a>(options: &'a ArgMatches, name: &str) -> Option<&'a str> {
+    options.get_one::<String>(name).map(String::as_str)
+}
+
+/// The keys that `--db` and `--match` select.
+pub fn selection(options: &ArgMatches) -> Result<Selection, String> {
+    let pattern = options.get_one::<OsString>("match").cloned().map(OsString::into_vec);
+    Selection::new(options.get_many("db").into_iter().flatten().copied().collect(), pattern)
+}
+
+/// Connects to the nodes that the option `side` names.
+pub fn cluster(options: &ArgMatches, side: &str) -> Result<Cluster, String> {
+    let password = password(text(options, "password-file"), &["DYNAMIS_PASSWORD", "REDISCLI_AUTH"])?;
+    let urls = options.get_many::<String>(side).into_iter().flatten();
+    let endpoints = urls
+        .map(|url| endpoint(options, url, password.clone()).map_err(|why| format!("--{side}: {why}")))
+        .collect::<Result<_, _>>()?;
+    let timeout = Duration::from_secs(options.get_one::<u32>("timeout").copied().unwrap_or_default().into());
+    let connected =
+        Cluster::connect(endpoints, timeout, Pace::new(options.get_one("rate").copied().unwrap_or(u64::MAX)));
+    connected.map_err(|error| {
+        if error.contains("NOAUTH") { format!("{error} Set DYNAMIS_PASSWORD, or use --password-file") } else { error }
+    })
+}
+
+fn password(file: Option<&str>, variables: &[&str]) -> Result<Option<String>, String> {
+    let Some(path) = file else {
+        return Ok(variables.iter().find_map(|name| std::env::var(name).ok().filter(|password| !password.is_empty())));
+    };
+    let text =
+        std::fs::read_to_string(path).map_err(|error| format!("cannot read the password file {path}: {error}"))?;
+    Ok(Some(text.trim_end_matches(['\r', '\n']).to_owned()))
+}
+
+/// No error quotes the URL, because it may contain a password.
+fn endpoint(options: &ArgMatches, url: &str, password: Option<String>) -> Result<Endpoint, String> {
+    let Some((scheme @ ("redis" | "rediss"), rest)) = url.split_once("://") else {
+        return Err("a URL must start with redis:// or rediss://".to_owned());
+    };
+    let (user, place) = rest.rsplit_once('@').map_or((None, rest), |(user, place)| (Some(user), place));
+    if user.is_some_and(|user| user.contains(':')) {
+        return Err(
+            "a URL must not contain a password, because the process list shows it; use a password file".to_owned()
+        );
+    }
+    let place = place.trim_end_matches('/');
+    if place.is_empty() || place.contains(['/', '?']) {
+        return Err("a URL must end with its host and port; select databases with --db".to_owned());
+    }
+    let (host, port) = place.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).unwrap_or((place, "6379"));
+    let tls = (scheme == "rediss").then(|| {
+        let identity = text(options, "cert").zip(text(options, "key"));
+        let verified = match text(options, "sni") {
+            _ if options.get_flag("insecure") => Verified::Nothing,
+            Some(_) => Verified::Name,
+            None => Verified::Signature,
+        };
+        let config = tls::client::config(text(options, "cacert"), identity, verified);
+        let name = text(options, "sni").unwrap_or(host.trim_matches(['[', ']']));
+        config.map(|config| (config, name.to_owned())).map_err(|error| error.to_string())
+    });
+    Ok(Endpoint { address: format!("{host}:{port}"), user: user.map(str::to_owned), password, tls: tls.transpose()? })
+}

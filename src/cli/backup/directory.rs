@@ -1,0 +1,71 @@
+//! A repository in a directory. Only its owner can read the files, because they hold all data and the password hashes.
+
+use super::store::{Store, Stored};
+use crate::runtime::env::random_u64;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+use std::time::UNIX_EPOCH;
+
+/// A repository at this path.
+pub struct Directory(pub PathBuf);
+
+/// Another process may delete a file at any time.
+fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    result.map(Some).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(None) } else { Err(error) })
+}
+
+impl Store for Directory {
+    fn get(&self, name: &str, bytes_max: u64) -> io::Result<Bytes> {
+        let file = File::open(self.0.join(name))?;
+        let mut bytes = Vec::with_capacity(file.metadata()?.len().min(bytes_max) as usize + 1);
+        file.take(bytes_max.saturating_add(1)).read_to_end(&mut bytes)?;
+        Ok(bytes.into())
+    }
+
+    fn put(&self, name: &str, bytes: Bytes) -> io::Result<()> {
+        let (path, temporary) = (self.0.join(name), self.0.join(format!("{name}.{:x}.new", random_u64())));
+        let folders = || path.ancestors().skip(1).take(name.split('/').count());
+        folders().take(1).try_for_each(fs::create_dir_all)?;
+        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
+        let written =
+            file.write_all(&bytes).and_then(|()| file.sync_all()).and_then(|()| fs::rename(&temporary, &path));
+        // The first error is the one to report.
+        written.inspect_err(|_| drop(fs::remove_file(&temporary)))?;
+        folders().try_for_each(|folder| File::open(folder)?.sync_all())
+    }
+
+    fn list(&self, folder: &str) -> io::Result<BTreeMap<String, Stored>> {
+        let mut files = BTreeMap::new();
+        for entry in unless_missing(fs::read_dir(self.0.join(folder)))?.into_iter().flatten() {
+            let entry = entry?;
+            let name = format!("{folder}/{}", entry.file_name().to_string_lossy());
+            match unless_missing(entry.metadata())? {
+                Some(facts) if facts.is_dir() => files.append(&mut self.list(&name)?),
+                Some(facts) => {
+                    let modified_ms =
+                        facts.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+                    files.insert(name, Stored { bytes: facts.len(), modified_ms });
+                }
+                None => {}
+            }
+        }
+        Ok(files)
+    }
+
+    fn delete(&self, name: &str) -> io::Result<()> {
+        let path = self.0.join(name);
+        unless_missing(fs::remove_file(&path))?;
+        let Some(folder) = path.parent() else { return Ok(()) };
+        if name.starts_with("data/") {
+            // This fails unless the file was the last one of its backup.
+            let _ = fs::remove_dir(folder);
+            return Ok(());
+        }
+        // A deleted manifest must not return after its data is gone.
+        unless_missing(File::open(folder))?.map_or(Ok(()), |folder| folder.sync_all())
+    }
+}

@@ -1,0 +1,179 @@
+//! The manifest of a backup, which names every file that it needs. The progress file of an unfinished one has the same form.
+//!
+//! It is TOML. The first line is a comment with the SHA-256 hash of the rest.
+
+use crate::domain::key::{DATABASES, SLOTS, Slots};
+use chrono::DateTime;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+pub const FORMAT: u32 = 1;
+
+/// The number of slot ranges in a database.
+pub const RANGES: u8 = 16;
+
+/// A backup.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Manifest {
+    pub format: u32,
+    pub id: String,
+    /// The full backup on which it builds, which may be itself.
+    pub base: String,
+    /// The number of increments since then.
+    pub increments: u32,
+    pub cluster_name: String,
+    pub cluster_id: String,
+    /// In Unix milliseconds.
+    pub started_ms: u64,
+    pub finished_ms: u64,
+    /// Why it may miss writes that were on fewer than a majority of their home nodes.
+    pub degraded: Option<String>,
+    pub settings: Settings,
+    pub parts: Vec<Part>,
+}
+
+/// What a backup holds beside keys.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Settings {
+    /// For each database, the arguments of `DYN.DATABASE`.
+    pub policies: Vec<String>,
+    /// The lines of `ACL LIST`.
+    pub users: Vec<String>,
+    /// The sources of the function libraries, in Base64.
+    pub functions: Vec<String>,
+}
+
+/// One range of slots in one database.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Part {
+    pub database: u8,
+    pub range: u8,
+    /// The live keys, so far as it has been read.
+    pub keys: u64,
+    /// The database's generation when it was read.
+    pub generation: Option<String>,
+    /// The token, in hexadecimal, from which it still has to be read.
+    pub unread: Option<String>,
+    /// The segments of the oldest run come first.
+    pub segments: Vec<Segment>,
+}
+
+/// An RDB file and its index.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Segment {
+    /// The backup that has written it.
+    pub backup: String,
+    pub data_hash: String,
+    pub data_bytes: u64,
+    pub index_hash: String,
+    pub index_bytes: u64,
+    pub keys: u64,
+    pub deleted: u64,
+}
+
+/// A file that a backup needs.
+pub struct Needed<'a> {
+    pub name: String,
+    pub hash: &'a str,
+    pub bytes: u64,
+}
+
+/// The SHA-256 hash of some bytes, in hexadecimal.
+pub fn hash(bytes: &[u8]) -> String {
+    Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// A time in UTC, in one of chrono's formats.
+pub fn format_time(unix_ms: u64, format: &str) -> String {
+    DateTime::from_timestamp_millis(unix_ms.cast_signed()).unwrap_or_default().format(format).to_string()
+}
+
+/// Whether a name cannot lead out of the repository.
+pub fn is_plain(name: &str) -> bool {
+    !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+}
+
+impl Segment {
+    pub fn data(&self) -> Needed<'_> {
+        Needed {
+            name: format!("data/{}/{}.rdb.lz4", self.backup, self.data_hash),
+            hash: &self.data_hash,
+            bytes: self.data_bytes,
+        }
+    }
+
+    pub fn index(&self) -> Needed<'_> {
+        Needed {
+            name: format!("data/{}/{}.index.lz4", self.backup, self.index_hash),
+            hash: &self.index_hash,
+            bytes: self.index_bytes,
+        }
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.data_bytes + self.index_bytes
+    }
+}
+
+impl Part {
+    pub fn slots(&self) -> Slots {
+        let width = SLOTS / u16::from(RANGES);
+        Slots { first: u16::from(self.range) * width, last: u16::from(self.range) * width + (width - 1) }
+    }
+
+    /// Forgets what a backup has read of it.
+    pub fn restart(&mut self, backup: &str) {
+        self.segments.retain(|segment| segment.backup != backup);
+        (self.keys, self.generation, self.unread) = (0, None, Some("0".to_owned()));
+    }
+}
+
+impl Manifest {
+    pub fn segments(&self) -> impl Iterator<Item = &Segment> {
+        self.parts.iter().flat_map(|part| &part.segments)
+    }
+
+    /// The segments that one backup has written.
+    pub fn segments_of<'a>(&'a self, backup: &'a str) -> impl Iterator<Item = &'a Segment> {
+        self.segments().filter(move |segment| segment.backup == backup)
+    }
+
+    pub fn files(&self) -> impl Iterator<Item = Needed<'_>> {
+        self.segments().flat_map(|segment| [segment.data(), segment.index()])
+    }
+
+    pub fn keys(&self) -> u64 {
+        self.parts.iter().map(|part| part.keys).sum()
+    }
+
+    pub fn kind(&self) -> &'static str {
+        if self.base == self.id { "full" } else { "incremental" }
+    }
+
+    pub fn encode(&self) -> Result<Vec<u8>, String> {
+        let text = toml::to_string(self).map_err(|error| error.to_string())?;
+        Ok(format!("# {}\n{text}", hash(text.as_bytes())).into_bytes())
+    }
+
+    /// The error is a clause about the file.
+    pub fn decode(bytes: &[u8]) -> Result<Manifest, String> {
+        #[derive(Deserialize)]
+        struct Header {
+            format: u32,
+        }
+        let parts = std::str::from_utf8(bytes).ok().and_then(|text| text.strip_prefix("# ")?.split_once('\n'));
+        let (_, text) = parts
+            .filter(|(stated, text)| *stated == hash(text.as_bytes()))
+            .ok_or("it does not match the hash at offset 2")?;
+        if toml::from_str::<Header>(text).is_ok_and(|header| header.format > FORMAT) {
+            return Err("it was written by a later release of Dynamis".to_owned());
+        }
+        let manifest: Manifest = toml::from_str(text).map_err(|error| error.message().to_owned())?;
+        let is_sound = is_plain(&manifest.id)
+            && manifest.parts.iter().all(|part| part.database < DATABASES && part.range < RANGES)
+            && manifest.segments().all(|segment| {
+                [&segment.backup, &segment.data_hash, &segment.index_hash].iter().all(|name| is_plain(name))
+            });
+        if is_sound { Ok(manifest) } else { Err("it names a file or a database that cannot exist".to_owned()) }
+    }
+}

@@ -1,0 +1,204 @@
+//! Backs up one part: compares the cluster's keys with the earlier runs, and stores the differences as a new run.
+//!
+//! # Contract
+//! - A failed read is retried or fails the backup. It never counts as an absent key.
+//! - The index holds the digest that came with a record. That of the scan may describe another version.
+//! - A segment ends between two tokens, so the part can continue from the next token.
+
+use super::index::{Digest, Key};
+use super::manifest::{Part, Segment};
+use super::merge::Merge;
+use super::repository::Repository;
+use super::segment::{Entry, SegmentWriter};
+use crate::cli::cluster::{Cluster, Patience, is_transient};
+use crate::cli::connection::{Shapes, encode};
+use crate::cli::progress::{Progress, shown};
+use crate::command::dynamis::backup::cursor_at;
+use crate::dynamo::scan::Position;
+use crate::resp::reply::Reply;
+use std::collections::VecDeque;
+
+/// The most steps that wait, and the most bytes of their requests. Those must fit into the socket's buffer.
+const STEPS_MAX: usize = 1024;
+const REQUEST_BYTES_MAX: usize = 32 << 10;
+
+/// What a listed key costs beside its name, for the rate limit.
+const KEY_BYTES: usize = 32;
+
+/// The longest run of keys after which an increment that finds few changes still saves its progress.
+const UNSAVED_KEYS_MAX: u64 = 1_000_000;
+
+/// What is to be done for a key.
+enum Step {
+    Keep,
+    Delete,
+    /// With its digest in the earlier runs.
+    Fetch(Option<Digest>),
+}
+
+/// What the threads of a backup share.
+pub struct Shared<'a> {
+    pub repository: &'a Repository,
+    pub id: &'a str,
+    pub progress: &'a Progress,
+    /// Is told whenever a part has advanced.
+    pub save: &'a (dyn Fn(&Part) -> Result<(), String> + Sync),
+}
+
+struct Run<'a> {
+    shared: &'a Shared<'a>,
+    cluster: &'a mut Cluster,
+    part: Part,
+    segment: SegmentWriter,
+    /// The steps in storage order, and the size of their requests.
+    steps: (VecDeque<(Key, Step)>, usize),
+    last_token: Option<u64>,
+    /// The part's keys when it was last saved.
+    saved_keys: u64,
+}
+
+fn digest(reply: &Reply) -> Option<Digest> {
+    if let Reply::Bulk(bytes) = reply { bytes[..].try_into().ok() } else { None }
+}
+
+/// Reads the rest of a part. If its database has been flushed or swapped, the part is saved as unread instead.
+pub fn back_up(shared: &Shared<'_>, cluster: &mut Cluster, part: Part) -> Result<(), String> {
+    let from = part.unread.as_ref().and_then(|token| u64::from_str_radix(token, 16).ok()).unwrap_or(0);
+    let earlier: Vec<Segment> = part.segments.iter().filter(|segment| segment.backup != shared.id).cloned().collect();
+    let mut earlier = Merge::new(shared.repository, &earlier, false);
+    let mut next_old = move || loop {
+        match earlier.next_entry() {
+            Ok(Some(entry)) if entry.key.token < from => {}
+            other => return other.map_err(|error| format!("{error}; take a backup with --full")),
+        }
+    };
+    let (database, slots, saved_keys) = (part.database, part.slots(), part.keys);
+    let mut run = Run {
+        shared,
+        cluster,
+        part,
+        segment: SegmentWriter::new(database),
+        steps: Default::default(),
+        last_token: None,
+        saved_keys,
+    };
+    let (mut cursor, mut old): (_, Option<Entry>) = (cursor_at(&Position::token(from)), next_old()?);
+    while cursor != "0" {
+        run.cluster.poll()?;
+        let request =
+            ["DYN.SCAN", &cursor, "SLOTS", &slots.first.to_string(), &slots.last.to_string(), "COUNT", "4096"];
+        let page = run.cluster.call(database, &request)?;
+        let [next, generation, listed] = page.items() else {
+            return Err("the reply to DYN.SCAN is malformed".to_owned());
+        };
+        if *run.part.generation.get_or_insert_with(|| generation.to_text()) != generation.to_text() {
+            run.part.restart(shared.id);
+            return (shared.save)(&run.part);
+        }
+        for pair in listed.items().chunks_exact(2) {
+            let key = Key::new(pair[0].bulk());
+            while let Some(missing) = old.take_if(|old| old.key < key) {
+                run.push(missing.key, Step::Delete)?;
+                old = next_old()?;
+            }
+            let before = old.take_if(|old| old.key == key).and_then(|old| old.digest);
+            if before.is_some() {
+                old = next_old()?;
+            }
+            run.push(
+                key,
+                if before.is_some() && digest(&pair[1]) == before { Step::Keep } else { Step::Fetch(before) },
+            )?;
+        }
+        cursor = next.to_text();
+    }
+    while let Some(missing) = old {
+        run.push(missing.key, Step::Delete)?;
+        old = next_old()?;
+    }
+    run.drain()?;
+    run.end_segment(None)
+}
+
+impl Run<'_> {
+    fn push(&mut self, key: Key, step: Step) -> Result<(), String> {
+        self.steps.1 += if matches!(step, Step::Fetch(_)) { key.name.len() + KEY_BYTES } else { 0 };
+        self.steps.0.push_back((key, step));
+        if self.steps.0.len() >= STEPS_MAX || self.steps.1 >= REQUEST_BYTES_MAX { self.drain() } else { Ok(()) }
+    }
+
+    /// Takes all waiting steps.
+    fn drain(&mut self) -> Result<(), String> {
+        let (mut steps, _) = std::mem::take(&mut self.steps);
+        let mut patience = Patience::new(self.cluster.timeout);
+        self.cluster.poll()?;
+        loop {
+            let before = steps.len();
+            let Err(error) = self.take_steps(&mut steps)? else { return Ok(()) };
+            if steps.len() < before {
+                patience.renew();
+            }
+            let key = steps.front().map(|(key, _)| shown(&key.name)).unwrap_or_default();
+            patience.wait(&format!("cannot read the key {key} from {}", self.cluster.fail_over(&error)))?;
+        }
+    }
+
+    /// Takes steps until a read fails. The inner error is one after which a retry may succeed.
+    fn take_steps(&mut self, steps: &mut VecDeque<(Key, Step)>) -> Result<Result<(), String>, String> {
+        let (database, mut requests) = (self.part.database, Vec::new());
+        let fetched = steps.iter().filter(|(_, step)| matches!(step, Step::Fetch(_)));
+        fetched.for_each(|(key, _)| encode(&mut requests, &[b"DYN.DUMP", &key.name]));
+        if let Err(error) = self.cluster.connection(database)?.send(&requests) {
+            return Ok(Err(error.to_string()));
+        }
+        let (mut keys, mut bytes) = (0, 0);
+        while let Some((key, step)) = steps.front() {
+            if self.last_token != Some(key.token)
+                && (self.segment.is_full() || self.part.keys >= self.saved_keys + UNSAVED_KEYS_MAX)
+            {
+                self.end_segment(Some(key.token))?;
+            }
+            match step {
+                Step::Keep => self.part.keys += 1,
+                Step::Delete => self.segment.delete(key),
+                Step::Fetch(before) => match self.cluster.connection(database)?.receive() {
+                    Err(error) => return Ok(Err(error.to_string())),
+                    Ok(Reply::Error(line)) if is_transient(&line) => return Ok(Err(line)),
+                    Ok(Reply::Error(line)) => return Err(format!("cannot read the key {}: {line}", shown(&key.name))),
+                    Ok(Reply::Null) => before.iter().for_each(|_| self.segment.delete(key)),
+                    Ok(reply) => bytes += self.add(key, before.as_ref(), &reply)?,
+                },
+            }
+            (self.last_token, keys, bytes) =
+                (Some(key.token), keys + u64::from(!matches!(step, Step::Delete)), bytes + key.name.len() + KEY_BYTES);
+            steps.pop_front();
+            if steps.is_empty() || bytes >= REQUEST_BYTES_MAX {
+                self.shared.progress.add(keys, bytes as u64, keys);
+                self.cluster.pace.take(bytes);
+                (keys, bytes) = (0, 0);
+            }
+        }
+        Ok(Ok(()))
+    }
+
+    /// Adds the reply of `DYN.DUMP`, and returns its size.
+    fn add(&mut self, key: &Key, before: Option<&Digest>, reply: &Reply) -> Result<usize, String> {
+        let (Some(digest), Some(Reply::Bulk(record))) = (reply.items().first().and_then(digest), reply.items().get(1))
+        else {
+            return Err("the reply to DYN.DUMP is malformed".to_owned());
+        };
+        if before != Some(&digest) {
+            self.segment.add(key, &digest, record);
+        }
+        self.part.keys += 1;
+        Ok(record.len())
+    }
+
+    /// Stores the segment. `next` is the token at which the part continues.
+    fn end_segment(&mut self, next: Option<u64>) -> Result<(), String> {
+        let segment = std::mem::replace(&mut self.segment, SegmentWriter::new(self.part.database));
+        self.part.segments.extend(segment.store(self.shared.repository, self.shared.id)?);
+        (self.part.unread, self.saved_keys) = (next.map(|token| format!("{token:x}")), self.part.keys);
+        (self.shared.save)(&self.part)
+    }
+}

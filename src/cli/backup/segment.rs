@@ -1,0 +1,151 @@
+//! Writes and reads one segment. Both of its files are LZ4 frames, and are held in memory in that form.
+
+use super::index::{self, Digest, Key};
+use super::manifest::{Segment, hash};
+use super::repository::Repository;
+use crate::command::rdb::file_reader::{FileReader, Item};
+use crate::command::rdb::file_writer::FileWriter;
+use crate::command::rdb::record::Record;
+use bytes::Bytes;
+use lz4_flex::frame::{BlockSize, FrameDecoder, FrameEncoder, FrameInfo};
+use std::io::{Cursor, Write};
+
+/// A segment ends at the next token once its records, or its index, have this size.
+const DATA_BYTES_MAX: usize = 16 << 20;
+const INDEX_BYTES_MAX: usize = 2 << 20;
+
+type Decoder = FrameDecoder<Cursor<Bytes>>;
+
+fn compress(bytes: Vec<u8>) -> Result<Vec<u8>, String> {
+    let mut encoder = FrameEncoder::with_frame_info(FrameInfo::new().block_size(BlockSize::Max64KB), Vec::new());
+    encoder.write_all(&bytes).map_err(|error| error.to_string())?;
+    encoder.finish().map_err(|error| error.to_string())
+}
+
+/// A segment that is being filled.
+pub struct SegmentWriter {
+    data: FileWriter,
+    index: Vec<u8>,
+    keys: u64,
+    deleted: u64,
+}
+
+impl SegmentWriter {
+    pub fn new(database: u8) -> SegmentWriter {
+        let mut data = FileWriter::default();
+        data.select(database);
+        SegmentWriter { data, index: Vec::new(), keys: 0, deleted: 0 }
+    }
+
+    /// Adds a key with its encoded record.
+    pub fn add(&mut self, key: &Key, digest: &Digest, record: &[u8]) {
+        index::encode(&mut self.index, key, Some(digest));
+        // The end of the file must fit too, or a large record would be copied again.
+        self.data.out.reserve(record.len() + 16);
+        self.data.out.extend_from_slice(record);
+        self.keys += 1;
+    }
+
+    pub fn delete(&mut self, key: &Key) {
+        index::encode(&mut self.index, key, None);
+        self.deleted += 1;
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.data.out.len() >= DATA_BYTES_MAX || self.index.len() >= INDEX_BYTES_MAX
+    }
+
+    /// Stores it, unless it is empty.
+    pub fn store(self, repository: &Repository, backup: &str) -> Result<Option<Segment>, String> {
+        if self.index.is_empty() {
+            return Ok(None);
+        }
+        let (data, index) = (compress(self.data.finish())?, compress(self.index)?);
+        let segment = Segment {
+            backup: backup.to_owned(),
+            data_hash: hash(&data),
+            data_bytes: data.len() as u64,
+            index_hash: hash(&index),
+            index_bytes: index.len() as u64,
+            keys: self.keys,
+            deleted: self.deleted,
+        };
+        repository.put(&segment.data().name, data)?;
+        repository.put(&segment.index().name, index)?;
+        Ok(Some(segment))
+    }
+}
+
+/// One key of a segment.
+pub struct Entry {
+    pub key: Key,
+    /// `None` if it was deleted.
+    pub digest: Option<Digest>,
+    /// `None` if it was deleted, or if only the index is read.
+    pub record: Option<Record>,
+}
+
+/// A segment whose hashes have been checked.
+pub struct SegmentReader<'a> {
+    repository: &'a Repository,
+    segment: &'a Segment,
+    index: Decoder,
+    data: Option<FileReader<Decoder>>,
+    /// The live and the deleted keys so far.
+    counts: (u64, u64),
+}
+
+impl<'a> SegmentReader<'a> {
+    pub fn open(
+        repository: &'a Repository,
+        segment: &'a Segment,
+        reads_data: bool,
+    ) -> Result<SegmentReader<'a>, String> {
+        let decoder = |file| repository.get(&file).map(|bytes| FrameDecoder::new(Cursor::new(bytes)));
+        let data = || {
+            FileReader::open(decoder(segment.data())?)
+                .map_err(|error| repository.failed("read", &segment.data().name, &error))
+        };
+        Ok(SegmentReader {
+            repository,
+            segment,
+            index: decoder(segment.index())?,
+            data: reads_data.then(data).transpose()?,
+            counts: (0, 0),
+        })
+    }
+
+    /// The next entry. After the last one, it checks the counts.
+    pub fn next_entry(&mut self) -> Result<Option<Entry>, String> {
+        let SegmentReader { repository, segment, counts, .. } = *self;
+        let bad_index = |problem: &dyn std::fmt::Display| {
+            repository.failed("read", &segment.index().name, &format!("at entry {}: {problem}", counts.0 + counts.1))
+        };
+        let Some((key, digest)) = index::read(&mut self.index).map_err(|error| bad_index(&error))? else {
+            self.record(None)?;
+            return if counts == (segment.keys, segment.deleted) {
+                Ok(None)
+            } else {
+                Err(bad_index(&"its manifest has other counts"))
+            };
+        };
+        *if digest.is_some() { &mut self.counts.0 } else { &mut self.counts.1 } += 1;
+        let record = if digest.is_some() { self.record(Some(&key))? } else { None };
+        Ok(Some(Entry { key, digest, record }))
+    }
+
+    /// Reads the record of a key, or the end of the file.
+    fn record(&mut self, key: Option<&Key>) -> Result<Option<Record>, String> {
+        let Some(data) = &mut self.data else { return Ok(None) };
+        let (offset, failed) = (data.offset(), |problem: &dyn std::fmt::Display| {
+            self.repository.failed("read", &self.segment.data().name, problem)
+        });
+        match (data.next_item().map_err(|error| failed(&error))?, key) {
+            (Some(Item::Key { record, unsupported: None, .. }), Some(key)) if record.key == key.name => {
+                Ok(Some(record))
+            }
+            (None, None) => Ok(None),
+            _ => Err(failed(&format!("at offset {offset}: it does not match its index"))),
+        }
+    }
+}

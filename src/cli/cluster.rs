@@ -1,0 +1,271 @@
+//! A client of a Dynamis cluster, which takes turns among the nodes that the operator has named and avoids those that fail.
+
+use super::connection::{Connection, Endpoint, Shapes, is_permanent};
+use super::pace::Pace;
+use crate::domain::key::DATABASES;
+use crate::resp::reply::Reply;
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+/// How long a node is avoided after it has failed.
+const AVOIDED_FOR: Duration = Duration::from_secs(10);
+
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// The longest single `DYN.STABLE`, which keeps it well within the timeout of a connection.
+const STABLE_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Whether an error line means that nothing was changed, and that the same request may succeed later.
+pub fn is_transient(line: &str) -> bool {
+    ["NOREPLICAS", "LOADING", "BUSY ", "TRYAGAIN", "MISCONF", "OOM"].iter().any(|prefix| line.starts_with(prefix))
+}
+
+/// Bounds a series of retries.
+pub struct Patience {
+    limit: Duration,
+    failing_since: Option<Instant>,
+}
+
+impl Patience {
+    pub fn new(limit: Duration) -> Patience {
+        Patience { limit, failing_since: None }
+    }
+
+    /// Notes that something has succeeded.
+    pub fn renew(&mut self) {
+        self.failing_since = None;
+    }
+
+    /// Waits before the next attempt, or returns the error once attempts have failed for too long.
+    pub fn wait(&mut self, error: &str) -> Result<(), String> {
+        if self.failing_since.get_or_insert_with(Instant::now).elapsed() >= self.limit {
+            return Err(format!("{error} (gave up after {} s)", self.limit.as_secs()));
+        }
+        std::thread::sleep(RETRY_DELAY);
+        Ok(())
+    }
+}
+
+struct Node {
+    endpoint: Endpoint,
+    /// The connection, and the database that it has selected.
+    connection: Option<(Connection, Option<u8>)>,
+    failed_at: Option<Instant>,
+}
+
+/// The connections of one thread.
+pub struct Cluster {
+    nodes: Vec<Node>,
+    current: usize,
+    /// How long it waits for nodes that are down.
+    pub timeout: Duration,
+    pub pace: Arc<Pace>,
+    id: Arc<OnceLock<String>>,
+    /// The N of each database that has been selected.
+    replicas: [u8; DATABASES as usize],
+    /// The latest `INFO`, and when it was read.
+    info: (BTreeMap<String, String>, Option<Instant>),
+}
+
+fn refused(line: String) -> io::Error {
+    io::Error::new(if is_transient(&line) { ErrorKind::Other } else { ErrorKind::PermissionDenied }, line)
+}
+
+fn call(connection: &mut Connection, arguments: &[&str]) -> io::Result<Reply> {
+    match connection.call(arguments)? {
+        Reply::Error(line) if line.starts_with("ERR unknown") => {
+            Err(refused("it is not a Dynamis node of this release".to_owned()))
+        }
+        Reply::Error(line) => Err(refused(line)),
+        reply => Ok(reply),
+    }
+}
+
+impl Cluster {
+    /// Connects to one of the nodes. If none answers, the addresses are probably wrong, so it does not wait.
+    pub fn connect(endpoints: Vec<Endpoint>, timeout: Duration, pace: Pace) -> Result<Cluster, String> {
+        let mut cluster = Cluster::of(endpoints, Duration::ZERO, Arc::new(pace), Arc::default());
+        cluster.connection(0)?;
+        cluster.timeout = timeout;
+        cluster.poll()?;
+        Ok(cluster)
+    }
+
+    fn of(endpoints: Vec<Endpoint>, timeout: Duration, pace: Arc<Pace>, id: Arc<OnceLock<String>>) -> Cluster {
+        let nodes =
+            endpoints.into_iter().map(|endpoint| Node { endpoint, connection: None, failed_at: None }).collect();
+        Cluster { nodes, current: 0, timeout, pace, id, replicas: Default::default(), info: Default::default() }
+    }
+
+    /// A client of the same nodes without connections, which starts at the node with this number.
+    pub fn duplicate(&self, first: usize) -> Cluster {
+        let endpoints = self.nodes.iter().map(|node| node.endpoint.clone()).collect();
+        Cluster {
+            current: first % self.nodes.len(),
+            ..Cluster::of(endpoints, self.timeout, self.pace.clone(), self.id.clone())
+        }
+    }
+
+    /// The user as whom it logs in.
+    pub fn user(&self) -> &str {
+        self.nodes[self.current].endpoint.user.as_deref().unwrap_or("default")
+    }
+
+    /// Moves on to the next node that has not failed recently, if there is one.
+    pub fn rotate(&mut self) {
+        let mut others = (1..=self.nodes.len()).map(|step| (self.current + step) % self.nodes.len());
+        let is_usable = |at: &usize| self.nodes[*at].failed_at.is_none_or(|at| at.elapsed() >= AVOIDED_FOR);
+        self.current = others.find(is_usable).unwrap_or((self.current + 1) % self.nodes.len());
+    }
+
+    /// Closes the current connection, and moves on. Returns the error with the node's address.
+    pub fn fail_over(&mut self, error: &dyn std::fmt::Display) -> String {
+        let node = &mut self.nodes[self.current];
+        (node.connection, node.failed_at) = (None, Some(Instant::now()));
+        let error = format!("{}: {error}", node.endpoint);
+        self.rotate();
+        error
+    }
+
+    /// A connection that has selected a database, and uses a majority for R and W.
+    pub fn connection(&mut self, database: u8) -> Result<&mut Connection, String> {
+        let (mut patience, mut failures) = (Patience::new(self.timeout), 0);
+        while let Err(error) = self.prepare(database) {
+            let message = format!("cannot use {}", self.fail_over(&error));
+            failures += 1;
+            if is_permanent(&error) || (self.timeout.is_zero() && failures >= self.nodes.len()) {
+                return Err(message);
+            } else if failures >= self.nodes.len() {
+                patience.wait(&message)?;
+            }
+        }
+        Ok(&mut self.nodes[self.current].connection.as_mut().expect("it was just prepared").0)
+    }
+
+    fn prepare(&mut self, database: u8) -> io::Result<()> {
+        let node = &mut self.nodes[self.current];
+        let (connection, selected) = match &mut node.connection {
+            Some(open) => open,
+            None => node.connection.insert((Connection::open(&node.endpoint)?, None)),
+        };
+        if *selected == Some(database) {
+            return Ok(());
+        }
+        let is_new = selected.is_none();
+        if is_new {
+            call(connection, &["DYN.BACKGROUND", "CLIENT"])?;
+        }
+        let index = database.to_string();
+        let replicas = call(connection, &["DYN.DATABASE", &index])?.field("n").integer() as u8;
+        if is_new {
+            let id = call(connection, &["INFO", "dynamo"])?.info_fields().remove("cluster_id").unwrap_or_default();
+            if *self.id.get_or_init(|| id.clone()) != id {
+                return Err(refused("it belongs to another cluster than the other nodes".to_owned()));
+            }
+        }
+        call(connection, &["SELECT", &index])?;
+        let majority = (replicas / 2 + 1).to_string();
+        call(connection, &["DYN.QUORUM", "R", &majority, "W", &majority])?;
+        (*selected, self.replicas[usize::from(database)]) = (Some(database), replicas);
+        Ok(())
+    }
+
+    /// Sends a request that is safe to repeat, until it has succeeded or has failed for good.
+    pub fn try_call(&mut self, database: u8, arguments: &[impl AsRef<[u8]>]) -> Result<Reply, String> {
+        let mut patience = Patience::new(self.timeout);
+        loop {
+            let error = match self.connection(database)?.call(arguments) {
+                Ok(Reply::Error(line)) if is_transient(&line) || line.starts_with("NOQUORUM") => self.fail_over(&line),
+                Ok(reply) => return Ok(reply),
+                Err(error) => self.fail_over(&error),
+            };
+            patience.wait(&error)?;
+        }
+    }
+
+    /// As [`Cluster::try_call`], but an error reply is an error too.
+    pub fn call(&mut self, database: u8, arguments: &[impl AsRef<[u8]>]) -> Result<Reply, String> {
+        match self.try_call(database, arguments)? {
+            Reply::Error(line) => Err(format!("{} failed: {line}", arguments[0].as_ref().escape_ascii())),
+            reply => Ok(reply),
+        }
+    }
+
+    /// The database that needs no `SELECT`.
+    fn selected(&self) -> u8 {
+        self.nodes[self.current].connection.as_ref().and_then(|(_, selected)| *selected).unwrap_or(0)
+    }
+
+    /// Reads `INFO` and the background budget in it, at most once a second.
+    pub fn poll(&mut self) -> Result<(), String> {
+        if self.info.1.is_none_or(|at| at.elapsed() >= Duration::from_secs(1)) {
+            self.info = (self.call(self.selected(), &["INFO", "dynamo"])?.info_fields(), Some(Instant::now()));
+            self.pace.set_budget(self.info("background_budget").parse().unwrap_or(u64::MAX));
+        }
+        Ok(())
+    }
+
+    /// A field of the latest `INFO`.
+    pub fn info(&self, name: &str) -> &str {
+        self.info.0.get(name).map_or("", String::as_str)
+    }
+
+    /// The number of nodes that were down at the latest poll.
+    pub fn members_down(&self) -> usize {
+        self.info("members_down").parse().unwrap_or(0)
+    }
+
+    /// Waits while a key could lack a majority of its home nodes. A write would then miss the copy that it should replace.
+    pub fn wait_for_majority(&mut self, database: u8) -> Result<(), String> {
+        let mut patience = Patience::new(self.timeout);
+        loop {
+            self.connection(database)?;
+            self.poll()?;
+            let replicas =
+                usize::from(self.replicas[usize::from(database)]).min(self.info("members").parse().unwrap_or(1));
+            if self.members_down() < replicas.div_ceil(2) {
+                return Ok(());
+            }
+            self.rotate();
+            patience.wait(&format!(
+                "{} nodes are down, so some keys have no majority; DYN.MEMBERS shows them",
+                self.members_down()
+            ))?;
+        }
+    }
+
+    /// Waits until all earlier writes are on the disks of all their home nodes. The inner error says why they were not in time.
+    pub fn wait_until_stable(&mut self, limit: Duration) -> Result<Result<(), String>, String> {
+        let deadline = Instant::now() + limit;
+        loop {
+            let wait_ms = deadline.saturating_duration_since(Instant::now()).min(STABLE_WAIT_MAX).as_millis().max(1);
+            let why = match self.connection(self.selected())?.call(&["DYN.STABLE", &wait_ms.to_string()]) {
+                Ok(Reply::Error(line)) if is_transient(&line) => line.trim_start_matches("TRYAGAIN ").to_owned(),
+                Ok(Reply::Error(line)) => return Err(format!("DYN.STABLE failed: {line}")),
+                Ok(_) => return Ok(Ok(())),
+                Err(error) => self.fail_over(&error),
+            };
+            if Instant::now() >= deadline {
+                return Ok(Err(why));
+            }
+            self.rotate();
+            std::thread::sleep(RETRY_DELAY);
+        }
+    }
+
+    /// The generation of each database, which changes when it is flushed or swapped.
+    pub fn generations(&mut self) -> Result<Vec<String>, String> {
+        let generation = |database| {
+            let page = self.call(database, &["DYN.SCAN", "0", "SLOTS", "0", "0", "COUNT", "1"])?;
+            Ok(page.items().get(1).map(Shapes::to_text).unwrap_or_default())
+        };
+        (0..DATABASES).map(generation).collect()
+    }
+
+    /// The number of keys in all databases.
+    pub fn key_count(&mut self) -> Result<u64, String> {
+        (0..DATABASES).map(|database| Ok(self.call(database, &["DBSIZE"])?.integer().unsigned_abs())).sum()
+    }
+}

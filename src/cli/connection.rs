@@ -1,0 +1,211 @@
+//! A blocking RESP2 connection to a Dynamis node or a Redis server.
+
+use crate::resp::reply::Reply;
+use crate::util::codec::integer::parse_integer;
+use bytes::Bytes;
+use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, ClientConnection, StreamOwned};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
+use std::net::{TcpStream, ToSocketAddrs};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a server may take to accept a connection and its login.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long it may be silent after that. A reply with the largest value can take a minute to start.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The longest line, and the deepest nesting, of a reply.
+const LINE_BYTES_MAX: u64 = 64 << 10;
+const DEPTH_MAX: usize = 16;
+
+/// A server, and how to log in there.
+#[derive(Clone, Default)]
+pub struct Endpoint {
+    /// `host:port`
+    pub address: String,
+    pub user: Option<String>,
+    pub password: Option<String>,
+    /// The TLS settings, and the name to expect.
+    pub tls: Option<(Arc<ClientConfig>, String)>,
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.write_str(&self.address)
+    }
+}
+
+trait Stream: Read + Write + Send {}
+impl<T: Read + Write + Send> Stream for T {}
+
+/// A connection that has logged in.
+pub struct Connection {
+    stream: BufReader<Box<dyn Stream>>,
+    socket: TcpStream,
+}
+
+/// Appends a request.
+pub fn encode(out: &mut Vec<u8>, arguments: &[&[u8]]) {
+    let header = |out: &mut Vec<u8>, kind: u8, count: usize| {
+        out.push(kind);
+        out.extend_from_slice(itoa::Buffer::new().format(count).as_bytes());
+        out.extend_from_slice(b"\r\n");
+    };
+    header(out, b'*', arguments.len());
+    for argument in arguments {
+        out.reserve(argument.len() + 128);
+        header(out, b'$', argument.len());
+        out.extend_from_slice(argument);
+        out.extend_from_slice(b"\r\n");
+    }
+}
+
+/// Whether another attempt would fail in the same way, because the login or the protocol is wrong.
+pub fn is_permanent(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::InvalidData | ErrorKind::InvalidInput)
+}
+
+fn not_resp() -> io::Error {
+    io::Error::new(
+        ErrorKind::InvalidData,
+        "the reply is not in the Redis protocol; check the port, and whether it needs rediss://",
+    )
+}
+
+impl Connection {
+    /// Connects and logs in.
+    pub fn open(endpoint: &Endpoint) -> io::Result<Connection> {
+        let mut connected = Err(ErrorKind::NotFound.into());
+        for address in endpoint.address.to_socket_addrs()? {
+            connected = connected.or_else(|_| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT));
+        }
+        let socket = connected?;
+        socket.set_nodelay(true)?;
+        socket.set_write_timeout(Some(TIMEOUT))?;
+        socket.set_read_timeout(Some(CONNECT_TIMEOUT))?;
+        let stream: Box<dyn Stream> = match &endpoint.tls {
+            Some((config, name)) => {
+                let name = ServerName::try_from(name.clone())
+                    .map_err(|error| io::Error::new(ErrorKind::InvalidInput, error))?;
+                let session = ClientConnection::new(config.clone(), name).map_err(io::Error::other)?;
+                Box::new(StreamOwned::new(session, socket.try_clone()?))
+            }
+            None => Box::new(socket.try_clone()?),
+        };
+        let mut connection = Connection { stream: BufReader::with_capacity(64 << 10, stream), socket };
+        let reply = match (&endpoint.user, &endpoint.password) {
+            (Some(user), password) => connection.call(&["AUTH", user, password.as_deref().unwrap_or_default()])?,
+            (None, Some(password)) => connection.call(&["AUTH", password])?,
+            (None, None) => connection.call(&["PING"])?,
+        };
+        match reply {
+            Reply::Error(line) if ["NOAUTH", "WRONGPASS", "DENIED"].iter().any(|prefix| line.starts_with(prefix)) => {
+                Err(io::Error::new(ErrorKind::PermissionDenied, line))
+            }
+            _ => connection.socket.set_read_timeout(Some(TIMEOUT)).map(|()| connection),
+        }
+    }
+
+    /// Sends [encoded](encode) requests.
+    pub fn send(&mut self, requests: &[u8]) -> io::Result<()> {
+        self.stream.get_mut().write_all(requests)?;
+        self.stream.get_mut().flush()
+    }
+
+    /// Sends one request, and returns its reply.
+    pub fn call(&mut self, arguments: &[impl AsRef<[u8]>]) -> io::Result<Reply> {
+        let mut request = Vec::new();
+        encode(&mut request, &arguments.iter().map(AsRef::as_ref).collect::<Vec<_>>());
+        self.send(&request)?;
+        self.receive()
+    }
+
+    /// The next reply.
+    pub fn receive(&mut self) -> io::Result<Reply> {
+        read_reply(&mut self.stream, &mut Vec::with_capacity(32), 0).map_err(|error| match error.kind() {
+            ErrorKind::WouldBlock => io::Error::new(ErrorKind::TimedOut, "it does not respond"),
+            ErrorKind::UnexpectedEof => io::Error::new(ErrorKind::UnexpectedEof, "it has closed the connection"),
+            _ => error,
+        })
+    }
+}
+
+/// Reads a reply. Its memory grows with the bytes that arrive, not with the lengths that it claims.
+pub fn read_reply(input: &mut dyn BufRead, line: &mut Vec<u8>, depth: usize) -> io::Result<Reply> {
+    line.clear();
+    input.take(LINE_BYTES_MAX).read_until(b'\n', line)?;
+    let [kind, text @ .., b'\r', b'\n'] = &line[..] else {
+        return Err(if line.ends_with(b"\n") || line.len() as u64 == LINE_BYTES_MAX {
+            not_resp()
+        } else {
+            ErrorKind::UnexpectedEof.into()
+        });
+    };
+    match (kind, parse_integer(text)) {
+        (b'+', _) if text == b"OK" => Ok(Reply::Ok),
+        (b'+', _) => Ok(Reply::Status(String::from_utf8_lossy(text).into_owned())),
+        (b'-', _) => Ok(Reply::Error(String::from_utf8_lossy(text).into_owned())),
+        (b':', Some(number)) => Ok(Reply::Integer(number)),
+        (b'$' | b'*', Some(-1)) => Ok(Reply::Null),
+        (b'$', Some(length @ 0..)) => {
+            let (length, mut bytes) = (length as usize, Vec::with_capacity(length.min(1 << 20) as usize));
+            input.take(length as u64).read_to_end(&mut bytes)?;
+            input.read_exact(&mut [0; 2])?;
+            Ok(Reply::Bulk(bytes.into()))
+        }
+        (b'*', Some(count @ 0..)) if depth < DEPTH_MAX => {
+            (0..count).map(|_| read_reply(input, line, depth + 1)).collect::<io::Result<_>>().map(Reply::Array)
+        }
+        _ => Err(not_resp()),
+    }
+}
+
+/// Ways to look at a reply, which give an empty result if it has another shape.
+pub trait Shapes {
+    fn bulk(&self) -> Bytes;
+    fn to_text(&self) -> String;
+    fn integer(&self) -> i64;
+    fn items(&self) -> &[Reply];
+    /// The value of an entry of a map, which RESP2 sends as a list of names and values.
+    fn field(&self, name: &str) -> &Reply;
+    /// The fields of an `INFO` reply.
+    fn info_fields(&self) -> BTreeMap<String, String>;
+}
+
+impl Shapes for Reply {
+    fn bulk(&self) -> Bytes {
+        if let Reply::Bulk(bytes) = self { bytes.clone() } else { Bytes::new() }
+    }
+
+    fn to_text(&self) -> String {
+        match self {
+            Reply::Status(text) => text.clone(),
+            Reply::Integer(number) => number.to_string(),
+            other => String::from_utf8_lossy(&other.bulk()).into_owned(),
+        }
+    }
+
+    fn integer(&self) -> i64 {
+        if let Reply::Integer(number) = self { *number } else { 0 }
+    }
+
+    fn items(&self) -> &[Reply] {
+        if let Reply::Array(items) = self { items } else { &[] }
+    }
+
+    fn field(&self, name: &str) -> &Reply {
+        self.items().chunks_exact(2).find(|pair| pair[0].to_text() == name).map_or(&Reply::Null, |pair| &pair[1])
+    }
+
+    fn info_fields(&self) -> BTreeMap<String, String> {
+        self.to_text()
+            .lines()
+            .filter_map(|line| line.split_once(':'))
+            .map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .collect()
+    }
+}

@@ -1,0 +1,231 @@
+//! `import`: checks RDB files, and then loads them into a running cluster.
+//!
+//! Every file is read to its end before anything is written, so that an import neither fails halfway nor loses data silently.
+
+use super::arguments;
+use super::loader::{Loader, interrupted};
+use super::progress::{Progress, Summary, notice, seconds, shown};
+use super::selection::Selection;
+use crate::command::function::check_library;
+use crate::command::rdb::file_reader::{FileReader, Item, Unsupported};
+use crate::command::rdb::record::Record;
+use crate::command::script::catalog;
+use crate::coordinator::request::oversized::SENT_BYTES_MAX;
+use crate::domain::collection::{Held, Kind};
+use crate::domain::key::{DATABASES, KEY_BYTES_MAX};
+use crate::replica::write::edit::{COLLECTION_BYTES_MAX, COLLECTION_MEMBERS_MAX};
+use crate::runtime::env::wall_ms;
+use clap::ArgMatches;
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::BufReader;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+/// About how many bytes a stored member has beside its name and value.
+const MEMBER_BYTES: usize = 32;
+
+/// The kinds that `--skip` names.
+pub struct Skipped<'a>(Vec<&'a str>);
+
+impl<'a> Skipped<'a> {
+    pub fn of(options: &'a ArgMatches) -> Skipped<'a> {
+        Skipped(options.get_many::<String>("skip").into_iter().flatten().map(String::as_str).collect())
+    }
+
+    pub fn contains(&self, kind: &str) -> bool {
+        self.0.contains(&kind)
+    }
+
+    /// The kind that keeps a key from being stored as it is.
+    pub fn obstacle(&self, record: &Record, unsupported: Option<&Unsupported>) -> Option<&'static str> {
+        let is_oversized = match &record.held {
+            Held::Nothing => false,
+            Held::String(value) => value.len() > SENT_BYTES_MAX,
+            Held::Collection(all) if all.kind == Kind::Stream && self.contains("streams") => return Some("streams"),
+            Held::Collection(all) => {
+                let bytes: usize =
+                    all.members.iter().map(|member| member.name.len() + member.value.len() + MEMBER_BYTES).sum();
+                all.members.len() > COLLECTION_MEMBERS_MAX || bytes > COLLECTION_BYTES_MAX
+            }
+        };
+        match unsupported {
+            _ if is_oversized || record.key.len() > KEY_BYTES_MAX => Some("oversized"),
+            Some(Unsupported::Oversized) => Some("oversized"),
+            Some(Unsupported::Module) => Some("modules"),
+            Some(Unsupported::Array) => Some("arrays"),
+            Some(Unsupported::FieldExpiry(_)) => Some("field-expiry"),
+            None => None,
+        }
+    }
+}
+
+/// Drops the fields of a hash that have expired.
+pub fn drop_expired_fields(record: &mut Record, times: &[Option<u64>]) {
+    if let Held::Collection(hash) = &mut record.held {
+        let (mut times, now_ms) = (times.iter(), wall_ms());
+        hash.members.retain(|_| times.next().copied().flatten().is_none_or(|at| at > now_ms));
+        if hash.members.is_empty() {
+            record.held = Held::Nothing;
+        }
+    }
+}
+
+/// Passes each selected item of a file to `visit`, with its target database and its offset.
+fn read(
+    path: &Path,
+    selection: &Selection,
+    progress: &Progress,
+    visit: &mut dyn FnMut(Item, u64) -> Result<(), String>,
+) -> Result<Option<u16>, String> {
+    let failed = |error: &dyn std::fmt::Display| format!("cannot read {} {error}", path.display());
+    let file = File::open(path).map_err(|error| failed(&format!("({error})")))?;
+    let mut reader = FileReader::open(BufReader::with_capacity(256 << 10, file)).map_err(|error| failed(&error))?;
+    let mut offset = reader.offset();
+    while let Some(mut item) = reader.next_item().map_err(|error| failed(&error))? {
+        let is_selected = match &mut item {
+            Item::Key { database, record, .. } => {
+                selection.target(*database).map(|target| *database = target).is_some() && selection.matches(&record.key)
+            }
+            Item::Library(_) | Item::ModuleData => selection.is_everything(),
+        };
+        let start = std::mem::replace(&mut offset, reader.offset());
+        progress.add(1, offset - start, offset - start);
+        if is_selected {
+            visit(item, start)?;
+        }
+    }
+    Ok(reader.unknown_version())
+}
+
+/// What the first pass has found.
+#[derive(Default)]
+struct Findings {
+    keys: u64,
+    skipped: u64,
+    libraries: u64,
+    library_bytes: usize,
+    has_module_data: bool,
+    /// For each problem with its remedy, how often it occurs and its first example.
+    problems: BTreeMap<String, (u64, String)>,
+}
+
+impl Findings {
+    fn add(&mut self, item: Item, skipped: &Skipped<'_>, place: &dyn Fn() -> String) {
+        let (problem, example) = match item {
+            Item::ModuleData => return self.has_module_data = true,
+            Item::Library(_) if skipped.contains("functions") => return self.skipped += 1,
+            Item::Library(source) => {
+                (self.libraries, self.library_bytes) = (self.libraries + 1, self.library_bytes + source.len());
+                let checked = if self.library_bytes > catalog::BYTES_MAX {
+                    Err("together they exceed 1 MiB".to_owned())
+                } else {
+                    check_library(&source)
+                };
+                let Err(line) = checked else { return };
+                ("functions (leave them out with --skip functions)".to_owned(), line)
+            }
+            Item::Key { database, record, .. } if database >= DATABASES.into() => (
+                format!("database {database} (name each database to import, for example --db 0 --db {database}:1)"),
+                shown(&record.key),
+            ),
+            Item::Key { record, unsupported, .. } => match skipped.obstacle(&record, unsupported.as_ref()) {
+                None => return self.keys += 1,
+                Some(kind) if skipped.contains(kind) => return self.skipped += 1,
+                Some(kind) => (format!("{kind} (leave them out with --skip {kind})"), shown(&record.key)),
+            },
+        };
+        // A damaged file could name millions of databases.
+        if self.problems.len() < 100 || self.problems.contains_key(&problem) {
+            self.problems.entry(problem).or_insert_with(|| (0, format!("{example} {}", place()))).0 += 1;
+        }
+    }
+}
+
+fn check(paths: &[&PathBuf], selection: &Selection, skipped: &Skipped<'_>, bytes: u64) -> Result<Findings, String> {
+    let (mut findings, progress) = (Findings::default(), Progress::new("checking", bytes));
+    for path in paths {
+        let mut visit = |item, offset| {
+            findings.add(item, skipped, &|| format!("in {} at offset {offset}", path.display()));
+            Ok(())
+        };
+        if let Some(version) = read(path, selection, &progress, &mut visit)? {
+            notice(&format!("{} has the unknown RDB version {version}, but all its types are known", path.display()));
+        }
+    }
+    if findings.has_module_data {
+        notice("module data that belongs to no key is skipped");
+    }
+    let problems = findings
+        .problems
+        .iter()
+        .map(|(problem, (count, example))| format!("\n  {problem}: {count}, such as {example}"));
+    if findings.problems.is_empty() {
+        Ok(findings)
+    } else {
+        Err(format!("Dynamis cannot store all of this data:{}", problems.collect::<String>()))
+    }
+}
+
+fn load(loader: &mut Loader, item: Item, skipped: &Skipped<'_>) -> Result<(), String> {
+    let (database, mut record, unsupported) = match item {
+        Item::ModuleData => return Ok(()),
+        Item::Library(source) if skipped.contains("functions") => {
+            return loader.skip(0, source.split(|byte| *byte == b'\n').next().unwrap_or_default(), "functions");
+        }
+        Item::Library(source) => return loader.add_library(&source),
+        Item::Key { database, record, unsupported } => {
+            (u8::try_from(database).ok().filter(|index| *index < DATABASES), record, unsupported)
+        }
+    };
+    let database = database.ok_or("the file has changed since it was checked")?;
+    match (skipped.obstacle(&record, unsupported.as_ref()), unsupported) {
+        (Some(kind @ "field-expiry"), Some(Unsupported::FieldExpiry(times))) => {
+            loader.skip(database, &record.key, kind)?;
+            drop_expired_fields(&mut record, &times);
+            // A key that holds nothing counts as expired, and keeps its place in the checkpoint's numbering.
+            record.expiry = if record.held == Held::Nothing { Some(0) } else { record.expiry };
+            loader.add(database, record)
+        }
+        (Some(kind), _) => loader.skip(database, &record.key, kind),
+        (None, _) if record.held == Held::Nothing => Ok(()),
+        (None, _) => loader.add(database, record),
+    }
+}
+
+/// Runs the subcommand.
+pub fn run(options: &ArgMatches) -> Result<Summary, String> {
+    let (started, selection, skipped) = (Instant::now(), arguments::selection(options)?, Skipped::of(options));
+    let paths: Vec<&PathBuf> = options.get_many("path").into_iter().flatten().collect();
+    let (mut input, mut bytes) = (format!("import {selection:?} {:?}", skipped.0), 0);
+    for path in &paths {
+        let facts = path.metadata().map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+        if !facts.is_file() {
+            return Err(format!("{} is not a regular file, and an import has to read its input twice", path.display()));
+        }
+        input += &format!("{:?} {} {:?}", path.canonicalize().ok(), facts.len(), facts.modified().ok());
+        bytes += facts.len();
+    }
+    // A wrong address should not show only after a long check.
+    let cluster = (!options.get_flag("check")).then(|| arguments::cluster(options, "to")).transpose()?;
+    let found = check(&paths, &selection, &skipped, bytes).map_err(|error| format!("{error}\nNothing was written."))?;
+    let Some(cluster) = cluster else {
+        let (Findings { keys, skipped, libraries, .. }, seconds) = (found, seconds(started));
+        let text = format!(
+            "The input is sound. It has {keys} keys and {libraries} function libraries to import, and {skipped} to skip."
+        );
+        return Ok(Summary {
+            text,
+            fields: json!({"keys": keys, "skipped": skipped, "functions": libraries, "seconds": seconds}),
+            status: 0,
+        });
+    };
+    let (mut loader, progress) = (Loader::open(cluster, options, &input)?, Progress::new("importing", bytes));
+    for path in paths {
+        read(path, &selection, &progress, &mut |item, _| load(&mut loader, item, &skipped)).map_err(interrupted)?;
+        // The next file may have the same keys.
+        loader.settle().map_err(interrupted)?;
+    }
+    loader.finish(started)
+}

@@ -1,0 +1,281 @@
+//! Loads a sequence of keys into a running cluster, for `restore` and `import`.
+//!
+//! # Contract
+//! - Unless it replaces, it writes only keys that do not exist.
+//! - A key whose write is in doubt is set aside, and written again after `DYN.STABLE`.
+//! - The checkpoint advances only after `DYN.STABLE`, and success is reported only after it.
+//! - A key that takes several requests is noted in the checkpoint first, and is replaced when it is repeated. Otherwise
+//!   half a collection would pass for a client's value, and be kept.
+
+mod checkpoint;
+pub mod steps;
+pub mod writer;
+
+use super::cluster::{Cluster, Patience};
+use super::connection::Shapes;
+use super::progress::{Summary, notice, seconds, shown};
+use crate::command::rdb::record::Record;
+use crate::resp::reply::Reply;
+use crate::runtime::env::wall_ms;
+use bytes::Bytes;
+use checkpoint::Checkpoint;
+use clap::ArgMatches;
+use serde_json::json;
+use std::fs::File;
+use std::io::Write;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+use steps::Outcome;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// The most keys and bytes in one pipeline. Its replies must fit into the socket's buffer, because they are read afterwards.
+pub const BATCH_KEYS_MAX: usize = 256;
+pub const BATCH_BYTES_MAX: usize = 1 << 20;
+
+/// With this many bytes set aside, it waits for the node that is down.
+const ASIDE_BYTES_MAX: usize = 16 << 20;
+
+/// The time between checkpoints doubles from the first value to the second, because each takes a second or two.
+const CHECKPOINT_INTERVALS: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(60)];
+
+/// How long `DYN.STABLE` may take before the load goes on without a checkpoint, or says what it is waiting for.
+const STABLE_SOON: Duration = Duration::from_secs(5);
+
+/// A key on its way to the cluster.
+struct Pending {
+    number: u64,
+    database: u8,
+    record: Record,
+    was_in_doubt: bool,
+}
+
+#[derive(Default)]
+struct Counts {
+    written: u64,
+    existing: u64,
+    expired: u64,
+    skipped: u64,
+    failed: u64,
+    functions: u64,
+}
+
+/// A load in progress.
+pub struct Loader {
+    pub cluster: Cluster,
+    pub checkpoint: Checkpoint,
+    replaces: bool,
+    /// The number of the next key.
+    next: u64,
+    /// Atomic records of one database, and their size.
+    batch: (Vec<Pending>, usize),
+    aside: (Vec<Pending>, usize),
+    /// When the last checkpoint was tried, and the time until the next.
+    checkpointed: (Instant, Duration),
+    counts: Counts,
+    /// The file that lists the skipped and refused keys, once there is one.
+    report: Option<File>,
+}
+
+impl Loader {
+    /// Starts or continues a load. `input` describes its keys and their order, so it must differ if those do.
+    pub fn open(mut cluster: Cluster, options: &ArgMatches, input: &str) -> Result<Loader, String> {
+        let replaces = options.get_flag("replace");
+        // After a flush, or in another cluster, the keys before the checkpoint are missing.
+        let identity = xxh3_64(format!("{input} {replaces} {:?}", cluster.generations()?).as_bytes());
+        let folder = options.get_one::<PathBuf>("state-dir").cloned().unwrap_or_default();
+        let checkpoint = Checkpoint::open(folder.join(format!("dynamis-{identity:016x}.checkpoint")))?;
+        let mut loader = Loader {
+            cluster,
+            counts: Counts { failed: checkpoint.failed, ..Counts::default() },
+            checkpoint,
+            replaces,
+            next: 0,
+            batch: Default::default(),
+            aside: Default::default(),
+            checkpointed: (Instant::now(), CHECKPOINT_INTERVALS[0]),
+            report: None,
+        };
+        if loader.checkpoint.is_resumed {
+            let Checkpoint { position, path, .. } = &loader.checkpoint;
+            notice(&format!("continuing after key {position}; to start from the beginning, delete {}", path.display()));
+            loader.wait_until_stable()?;
+        }
+        Ok(loader)
+    }
+
+    /// Takes the number of the next key; `None` if an earlier run has loaded it.
+    fn take_number(&mut self) -> Option<u64> {
+        self.next += 1;
+        Some(self.next - 1).filter(|number| *number >= self.checkpoint.position)
+    }
+
+    /// Loads the next key.
+    pub fn add(&mut self, database: u8, record: Record) -> Result<(), String> {
+        let Some(number) = self.take_number() else { return Ok(()) };
+        match steps::unexpired(record, wall_ms()) {
+            Some(record) => self.enqueue(Pending { number, database, record, was_in_doubt: false })?,
+            None => self.counts.expired += 1,
+        }
+        if self.aside.1 >= ASIDE_BYTES_MAX {
+            self.settle()?;
+        } else if self.checkpointed.0.elapsed() >= self.checkpointed.1 {
+            self.flush()?;
+            if self.cluster.members_down() == 0 && self.cluster.wait_until_stable(STABLE_SOON)?.is_ok() {
+                self.use_stability()?;
+            }
+            self.checkpointed = (Instant::now(), (self.checkpointed.1 * 2).min(CHECKPOINT_INTERVALS[1]));
+        }
+        Ok(())
+    }
+
+    /// Lists the next key as skipped.
+    pub fn skip(&mut self, database: u8, key: &[u8], why: &str) -> Result<(), String> {
+        self.counts.skipped += 1;
+        self.take_number().map_or(Ok(()), |_| self.report(database, key, &format!("skipped: {why}")))
+    }
+
+    /// Loads a function library.
+    pub fn add_library(&mut self, source: &Bytes) -> Result<(), String> {
+        let request: &[&[u8]] =
+            if self.replaces { &[b"FUNCTION", b"LOAD", b"REPLACE", source] } else { &[b"FUNCTION", b"LOAD", source] };
+        match self.cluster.try_call(0, request)? {
+            Reply::Error(line) if line.starts_with("ERR Library") && line.ends_with("already exists") => {}
+            Reply::Error(line) => {
+                let name = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
+                self.counts.failed += 1;
+                self.report(0, name, &format!("function library refused: {line}"))?;
+            }
+            _ => self.counts.functions += 1,
+        }
+        Ok(())
+    }
+
+    fn report_path(&self) -> PathBuf {
+        self.checkpoint.path.with_extension("report")
+    }
+
+    fn report(&mut self, database: u8, key: &[u8], what: &str) -> Result<(), String> {
+        let (path, is_resumed) = (self.report_path(), self.checkpoint.is_resumed);
+        let opened = self.report.take().map_or_else(
+            || File::options().create(true).write(true).append(is_resumed).truncate(!is_resumed).open(&path),
+            Ok,
+        );
+        let line = format!("database {database}, key \"{}\": {what}\n", key.escape_ascii());
+        let written = opened.and_then(|file| self.report.insert(file).write_all(line.as_bytes()));
+        written.map_err(|error| format!("cannot write {}: {error}", path.display()))
+    }
+
+    fn enqueue(&mut self, pending: Pending) -> Result<(), String> {
+        if !steps::is_atomic(&pending.record) {
+            let outcome = self.write_in_steps(&pending)?;
+            return self.count(pending, outcome);
+        }
+        if self.batch.0.first().is_some_and(|first| first.database != pending.database) {
+            self.flush()?;
+        }
+        self.batch.1 += steps::bytes(&pending.record);
+        self.batch.0.push(pending);
+        if self.batch.0.len() >= BATCH_KEYS_MAX || self.batch.1 >= BATCH_BYTES_MAX { self.flush() } else { Ok(()) }
+    }
+
+    fn write_in_steps(&mut self, Pending { number, database, record, .. }: &Pending) -> Result<Outcome, String> {
+        let replaces = self.replaces || self.checkpoint.begun.contains(number);
+        if !replaces {
+            // Otherwise a crash after the note would make the next run replace the existing key.
+            self.cluster.wait_for_majority(*database)?;
+            if self.cluster.call(*database, &[&b"EXISTS"[..], &record.key])?.integer() > 0 {
+                return Ok(Outcome::Exists);
+            }
+            self.checkpoint.record("begun", *number)?;
+        }
+        writer::write_in_steps(&mut self.cluster, *database, record, replaces)
+    }
+
+    fn flush(&mut self) -> Result<(), String> {
+        let (batch, _) = std::mem::take(&mut self.batch);
+        let Some(first) = batch.first() else { return Ok(()) };
+        let records: Vec<&Record> = batch.iter().map(|pending| &pending.record).collect();
+        let outcomes = writer::write_batch(&mut self.cluster, first.database, &records, self.replaces)?;
+        batch.into_iter().zip(outcomes).try_for_each(|(pending, outcome)| self.count(pending, outcome))
+    }
+
+    fn count(&mut self, pending: Pending, outcome: Outcome) -> Result<(), String> {
+        match outcome {
+            Outcome::Exists if !pending.was_in_doubt => self.counts.existing += 1,
+            Outcome::Written | Outcome::Exists => self.counts.written += 1,
+            Outcome::InDoubt => {
+                self.aside.1 += steps::bytes(&pending.record) + size_of::<Pending>();
+                self.aside.0.push(Pending { was_in_doubt: true, ..pending });
+            }
+            Outcome::Refused(line) | Outcome::Unchanged(line) | Outcome::Fatal(line) => {
+                if self.counts.failed == 0 {
+                    notice(&format!("the cluster refuses the key {}: {line}", shown(&pending.record.key)));
+                }
+                self.counts.failed += 1;
+                let state =
+                    if steps::is_atomic(&pending.record) { "refused" } else { "refused, and may be incomplete" };
+                self.report(pending.database, &pending.record.key, &format!("{state}: {line}"))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until all earlier writes are on the disks of all their home nodes.
+    pub fn wait_until_stable(&mut self) -> Result<(), String> {
+        let Err(why) = self.cluster.wait_until_stable(STABLE_SOON.min(self.cluster.timeout))? else { return Ok(()) };
+        notice(&format!("waiting: {why}"));
+        self.cluster.wait_until_stable(self.cluster.timeout)?
+    }
+
+    /// After a successful `DYN.STABLE`, repeats the writes that were in doubt, or else saves a checkpoint and returns true.
+    fn use_stability(&mut self) -> Result<bool, String> {
+        let (aside, _) = std::mem::take(&mut self.aside);
+        if !aside.is_empty() {
+            return aside.into_iter().try_for_each(|pending| self.enqueue(pending)).map(|()| false);
+        }
+        self.checkpoint.record("failed", self.counts.failed)?;
+        self.checkpoint.record("position", self.next.max(self.checkpoint.position)).map(|()| true)
+    }
+
+    /// Waits until all keys so far are durable.
+    pub fn settle(&mut self) -> Result<(), String> {
+        let mut patience = Patience::new(self.cluster.timeout);
+        loop {
+            self.flush()?;
+            self.wait_until_stable()?;
+            if self.use_stability()? {
+                return Ok(());
+            }
+            patience.wait("the nodes keep failing to confirm some writes; check their logs")?;
+        }
+    }
+
+    /// Ends a load that has [settled](Loader::settle).
+    pub fn finish(self, started: Instant) -> Result<Summary, String> {
+        self.checkpoint.remove()?;
+        let (Counts { written, existing, expired, skipped, failed, functions }, seconds) =
+            (&self.counts, seconds(started));
+        let mut fields = json!({
+            "written": written, "existing": existing, "expired": expired, "skipped": skipped, "failed": failed,
+            "functions": functions, "resumed": self.checkpoint.is_resumed, "seconds": seconds,
+        });
+        let mut text = format!("Wrote {written} keys and {functions} function libraries in {seconds} s.");
+        let others = [
+            (existing, "already existed and were kept"),
+            (expired, "had expired"),
+            (skipped, "were skipped"),
+            (failed, "were refused"),
+        ];
+        others.iter().filter(|(count, _)| **count > 0).for_each(|(count, what)| text += &format!(" {count} {what}."));
+        if skipped + failed > 0 {
+            fields["report"] = json!(self.report_path().to_string_lossy());
+            text += &format!("\n{} lists the skipped and refused ones.", self.report_path().display());
+        }
+        Ok(Summary { text, fields, status: u8::from(*failed > 0) })
+    }
+}
+
+/// Completes an error that has interrupted a load.
+pub fn interrupted(error: String) -> String {
+    format!("{error}\nSome keys may have been written. Run the same command again to continue.")
+}

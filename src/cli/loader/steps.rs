@@ -1,0 +1,194 @@
+//! Turns a record into the requests that write it, and says what their replies mean. It does no I/O.
+//!
+//! Most keys take one request. A large collection is written in pieces, so that no request needs much memory. Siblings
+//! are written oldest first, so that readers see the same value as before.
+
+use crate::cli::cluster::is_transient;
+use crate::cli::connection::encode;
+use crate::command::failure::is_in_doubt;
+use crate::command::rdb::payload::pack_collection;
+use crate::command::rdb::record::{Older, Record};
+use crate::domain::collection::{Collection, Held, Kind, Member, score};
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+use std::collections::HashMap;
+
+/// The most members in one piece, and the bytes after which a piece ends.
+const PIECE_MEMBERS_MAX: usize = 8192;
+const PIECE_BYTES_MAX: usize = 1 << 20;
+
+/// The result of one request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    Written,
+    /// The key exists, and was kept.
+    Exists,
+    /// Nothing was changed, and a retry may succeed.
+    Unchanged(String),
+    /// It may have taken effect, or may still do so.
+    InDoubt,
+    /// The cluster will not take this key.
+    Refused(String),
+    /// The cluster will not take any key.
+    Fatal(String),
+}
+
+impl Outcome {
+    pub fn of(reply: Reply) -> Outcome {
+        let Reply::Error(line) = reply else {
+            return if reply == Reply::Null { Outcome::Exists } else { Outcome::Written };
+        };
+        match line.split(' ').next() {
+            Some("BUSYKEY") => Outcome::Exists,
+            Some("ERR" | "WRONGTYPE") => Outcome::Refused(line),
+            _ if is_in_doubt(&line) => Outcome::InDoubt,
+            _ if is_transient(&line) => Outcome::Unchanged(line),
+            _ => Outcome::Fatal(line),
+        }
+    }
+}
+
+/// Removes what has expired. Returns `None` if nothing is left.
+pub fn unexpired(mut record: Record, now_ms: u64) -> Option<Record> {
+    let is_live = |expiry: Option<u64>| expiry.is_none_or(|at| at > now_ms);
+    record.older.retain(|older| is_live(older.expiry));
+    match &record.held {
+        _ if is_live(record.expiry) => Some(record),
+        Held::String(_) => {
+            record.older.pop().map(|older| Record { held: Held::String(older.value), expiry: older.expiry, ..record })
+        }
+        _ => None,
+    }
+}
+
+fn member_bytes(member: &Member) -> usize {
+    member.name.len() + member.value.len()
+}
+
+/// The size of a record's key and values.
+pub fn bytes(record: &Record) -> usize {
+    let value = match &record.held {
+        Held::Nothing => 0,
+        Held::String(value) => value.len(),
+        Held::Collection(collection) => collection.members.iter().map(member_bytes).sum(),
+    };
+    record.key.len() + value + record.older.iter().map(|older| older.value.len()).sum::<usize>()
+}
+
+/// The number of members in the next piece.
+fn piece_length(members: &[Member]) -> usize {
+    let mut bytes = 0;
+    members
+        .iter()
+        .take(PIECE_MEMBERS_MAX)
+        .take_while(|member| (bytes < PIECE_BYTES_MAX, bytes += member_bytes(member)).0)
+        .count()
+}
+
+/// Whether it is written completely or not at all. A large stream takes one request, but the nodes store it in chunks.
+pub fn is_atomic(record: &Record) -> bool {
+    record.older.is_empty()
+        && !matches!(&record.held, Held::Collection(all) if piece_length(&all.members) < all.members.len())
+}
+
+/// Passes each request to `send`, until that returns false. Unless it `replaces`, the first one fails if the key exists.
+pub fn requests(record: &Record, replaces: bool, send: &mut dyn FnMut(&[&[u8]]) -> bool) {
+    // A stop only means that the caller has seen enough.
+    let _ = match &record.held {
+        Held::Nothing => send(&[b"DEL", &record.key]),
+        Held::String(value) => string_requests(record, value, replaces, send),
+        Held::Collection(collection) => collection_requests(record, collection, replaces, send),
+    };
+}
+
+/// Appends the one request of an [atomic](is_atomic) record.
+pub fn encode_atomic(out: &mut Vec<u8>, record: &Record, replaces: bool) {
+    requests(record, replaces, &mut |request| (encode(out, request), true).1);
+}
+
+/// `RESTORE` cannot carry the largest string, because its payload is longer than the value.
+fn string_requests(record: &Record, value: &Bytes, replaces: bool, send: &mut dyn FnMut(&[&[u8]]) -> bool) -> bool {
+    let siblings = record.older.iter().map(|older| (&older.value, older.expiry)).chain([(value, record.expiry)]);
+    siblings.enumerate().all(|(number, (value, expiry))| {
+        let mut digits = itoa::Buffer::new();
+        let mut request: Vec<&[u8]> = vec![if number == 0 { b"SET" } else { b"DYN.SET" }, &record.key, value];
+        if let Some(at) = expiry {
+            request.extend([b"PXAT", digits.format(at).as_bytes()]);
+        }
+        request.extend((number == 0 && !replaces).then_some(&b"NX"[..]));
+        send(&request)
+    })
+}
+
+fn value_text(kind: Kind, value: &Bytes) -> Bytes {
+    if kind == Kind::SortedSet { score(value).unwrap_or_default().to_string().into() } else { value.clone() }
+}
+
+fn collection_requests(
+    record: &Record,
+    collection: &Collection,
+    replaces: bool,
+    send: &mut dyn FnMut(&[&[u8]]) -> bool,
+) -> bool {
+    let (key, kind, expiry) = (&record.key[..], collection.kind, record.expiry.unwrap_or(0).to_string());
+    let mut restore = |collection: &Collection| {
+        let payload = pack_collection(collection);
+        send(
+            &[
+                &[&b"RESTORE"[..], key, expiry.as_bytes(), &payload, b"ABSTTL"][..],
+                if replaces { &[b"REPLACE"] } else { &[] },
+            ]
+            .concat(),
+        )
+    };
+    if kind == Kind::Stream || is_atomic(record) {
+        return restore(collection);
+    }
+    let mut older = HashMap::<&Bytes, Vec<&Bytes>>::new();
+    record.older.iter().for_each(|Older { name, value, .. }| older.entry(name).or_default().push(value));
+    let oldest = |member: &Member| Member {
+        value: older.get(&member.name).map_or(&member.value, |values| values[0]).clone(),
+        name: member.name.clone(),
+    };
+    let (first, mut rest) = collection.members.split_at(piece_length(&collection.members));
+    if !restore(&Collection { kind, members: first.iter().map(oldest).collect() }) {
+        return false;
+    }
+    while let Some(piece) = rest.split_off(..piece_length(rest)).filter(|piece| !piece.is_empty()) {
+        if !send_piece(key, kind, piece.iter().map(oldest), send) {
+            return false;
+        }
+    }
+    let later = collection.members.iter().filter_map(|member| Some((member, older.get(&member.name)?)));
+    let mut later = later.flat_map(|(member, older)| {
+        older[1..].iter().copied().chain([&member.value]).map(|value| (&member.name, value))
+    });
+    later.all(|(name, value)| send(&[b"DYN.SET", key, b"FIELD", name, &value_text(kind, value)]))
+        // If the key has expired meanwhile, the later requests have created it again.
+        && (record.expiry.is_none() || send(&[b"PEXPIREAT", key, expiry.as_bytes()]))
+}
+
+/// Adds members to a hash, a set, a sorted set or the tail of a list.
+fn send_piece(
+    key: &[u8],
+    kind: Kind,
+    members: impl Iterator<Item = Member>,
+    send: &mut dyn FnMut(&[&[u8]]) -> bool,
+) -> bool {
+    let mut items = Vec::new();
+    for Member { name, value } in members {
+        match kind {
+            Kind::Hash => items.extend([name, value]),
+            Kind::SortedSet => items.extend([value_text(kind, &value), name]),
+            Kind::Set => items.push(name),
+            Kind::List | Kind::Stream => items.push(value),
+        }
+    }
+    let command: &[u8] = match kind {
+        Kind::Hash => b"HSET",
+        Kind::SortedSet => b"ZADD",
+        Kind::Set => b"SADD",
+        Kind::List | Kind::Stream => b"RPUSH",
+    };
+    send(&[command, key].into_iter().chain(items.iter().map(|item| &item[..])).collect::<Vec<_>>())
+}

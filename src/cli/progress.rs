@@ -1,0 +1,110 @@
+//! What a subcommand shows: progress and notices on the standard error stream, and a summary on the standard output.
+
+use indicatif::{HumanBytes, HumanCount, HumanDuration};
+use parking_lot::Mutex;
+use serde_json::Value;
+use std::io::{IsTerminal, Write, stderr, stdout};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+/// How often progress is shown on a terminal, and in a log.
+const TERMINAL_INTERVAL: Duration = Duration::from_millis(250);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Returns to the start of a terminal's line, and clears it.
+const CLEAR: &str = "\r\x1b[K";
+
+/// Prints a line, in place of the progress line if there is one. A closed stream must not end the work.
+pub fn notice(text: &str) {
+    let _ =
+        writeln!(stderr(), "{}dynamis-server: {}", if stderr().is_terminal() { CLEAR } else { "" }, printable(text));
+}
+
+/// Keeps text from a server or a file from controlling the terminal.
+fn printable(text: &str) -> String {
+    text.replace(|letter: char| letter.is_control() && letter != '\n', " ")
+}
+
+/// A key as text.
+pub fn shown(key: &[u8]) -> String {
+    format!("\"{}{}\"", key[..key.len().min(200)].escape_ascii(), if key.len() > 200 { "…" } else { "" })
+}
+
+/// The progress of one phase, to which any thread may add.
+pub struct Progress {
+    phase: &'static str,
+    /// The amount of work, in any unit.
+    total: u64,
+    started: Instant,
+    state: Mutex<State>,
+}
+
+struct State {
+    keys: u64,
+    bytes: u64,
+    done: u64,
+    due: Instant,
+}
+
+impl Progress {
+    pub fn new(phase: &'static str, total: u64) -> Progress {
+        let started = Instant::now();
+        Progress {
+            phase,
+            total,
+            started,
+            state: Mutex::new(State { keys: 0, bytes: 0, done: 0, due: started + Duration::from_secs(1) }),
+        }
+    }
+
+    /// Counts keys and bytes, and `done` units of work.
+    pub fn add(&self, keys: u64, bytes: u64, done: u64) {
+        let mut state = self.state.lock();
+        (state.keys, state.bytes, state.done) = (state.keys + keys, state.bytes + bytes, state.done + done);
+        if Instant::now() < state.due {
+            return;
+        }
+        let (seconds, is_terminal) = (self.started.elapsed().as_secs_f64(), stderr().is_terminal());
+        state.due = Instant::now() + if is_terminal { TERMINAL_INTERVAL } else { LOG_INTERVAL };
+        let left = seconds * self.total.saturating_sub(state.done) as f64 / state.done.max(1) as f64;
+        let line = format!(
+            "{}: {} keys, {}, {}/s, about {} left",
+            self.phase,
+            HumanCount(state.keys),
+            HumanBytes(state.bytes),
+            HumanBytes((state.bytes as f64 / seconds) as u64),
+            HumanDuration(Duration::from_secs(left.min(1e9) as u64)),
+        );
+        let _ = if is_terminal { write!(stderr(), "{CLEAR}{line}") } else { writeln!(stderr(), "{line}") };
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        if stderr().is_terminal() {
+            let _ = write!(stderr(), "{CLEAR}");
+        }
+    }
+}
+
+/// The result of a subcommand that has run to its end.
+pub struct Summary {
+    /// For people.
+    pub text: String,
+    /// For `--json`.
+    pub fields: Value,
+    /// The exit status.
+    pub status: u8,
+}
+
+impl Summary {
+    pub fn print(self, as_json: bool) -> ExitCode {
+        let _ = writeln!(stdout(), "{}", if as_json { self.fields.to_string() } else { printable(&self.text) });
+        ExitCode::from(self.status)
+    }
+}
+
+/// The time since `started` in seconds, with one decimal.
+pub fn seconds(started: Instant) -> f64 {
+    (started.elapsed().as_secs_f64() * 10.0).round() / 10.0
+}

@@ -1,0 +1,48 @@
+//! `--db` and `--match`: which keys are copied, and into which databases.
+
+use crate::domain::key::DATABASES;
+use crate::util::glob;
+use std::collections::BTreeMap;
+
+/// A selection of keys.
+#[derive(Clone, Debug, Default)]
+pub struct Selection {
+    /// The target of each selected database. If it is empty, all are selected and keep their index.
+    databases: BTreeMap<u64, u8>,
+    pattern: Option<Vec<u8>>,
+}
+
+/// Parses the value of `--db`.
+pub fn mapping(text: &str) -> Result<(u64, u8), String> {
+    let (from, to) = text.split_once(':').unwrap_or((text, text));
+    let mapping = from.parse().ok().zip(to.parse().ok().filter(|to| *to < DATABASES));
+    mapping.ok_or_else(|| format!("write FROM or FROM:TO, where the target is a database from 0 to {}", DATABASES - 1))
+}
+
+impl Selection {
+    /// Fails if two mappings have the same source or the same target.
+    pub fn new(mappings: Vec<(u64, u8)>, pattern: Option<Vec<u8>>) -> Result<Selection, String> {
+        for (at, (from, to)) in mappings.iter().enumerate() {
+            if mappings[..at].iter().any(|other| other.0 == *from || other.1 == *to) {
+                return Err(
+                    "--db names the same source or the same target twice; run the command once for each".to_owned()
+                );
+            }
+        }
+        Ok(Selection { databases: mappings.into_iter().collect(), pattern })
+    }
+
+    /// Whether it selects all keys.
+    pub fn is_everything(&self) -> bool {
+        self.databases.is_empty() && self.pattern.is_none()
+    }
+
+    /// Where the keys of a database go, if it is selected. Without a mapping, Dynamis may have no such database.
+    pub fn target(&self, database: u64) -> Option<u64> {
+        if self.databases.is_empty() { Some(database) } else { self.databases.get(&database).map(|to| u64::from(*to)) }
+    }
+
+    pub fn matches(&self, key: &[u8]) -> bool {
+        self.pattern.as_ref().is_none_or(|pattern| pattern == b"*" || glob::matches(pattern, key, false))
+    }
+}

@@ -1,0 +1,17 @@
+//! RDB, Redis's serialization format.
+//!
+//! A [`payload`] is one value, as `DUMP` returns it. A [`record`] is a value with its key, expiry time and siblings. An
+//! RDB file is a sequence of records: [`file_writer`] writes those of backups and exports, and [`file_reader`] reads those
+//! of any Redis version.
+
+mod containers;
+pub mod file_reader;
+pub mod file_writer;
+mod input;
+pub mod libraries;
+pub mod lzf;
+pub mod payload;
+mod reader;
+pub mod record;
+mod stream;
+mod writer;

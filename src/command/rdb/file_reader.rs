@@ -1,0 +1,242 @@
+//! Reads the RDB files of Redis 1 to 8 and of Valkey, one item at a time.
+//!
+//! # Contract
+//! - Every value is decoded, so a file that has been read to its end is known to be sound.
+//! - Memory depends on the largest key, and not on the size of the file.
+//! - A newer version is read as long as all its types are known. A checksum of zero means that there is none.
+//! - Nothing after the checksum is read, so an append-only file can continue there.
+
+use super::file_writer::{END, SELECT};
+use super::input::{Input, invalid};
+use super::libraries::LIBRARY;
+use super::payload::{self, REDIS_VERSION_MAX, VALKEY_VERSION};
+use super::reader::{Limits, open_string};
+use super::record::{AUXILIARY, EXPIRY_MS, Older, Record, SIBLINGS, open_siblings};
+use crate::domain::allowance::{Account, Allowance, Claim, Refused};
+use crate::domain::collection::Held;
+use bytes::Bytes;
+use std::io::{self, BufRead, ErrorKind};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
+/// A value is not decoded beyond this size, which is more than the largest collection needs.
+const DECODED_BYTES_MAX: u64 = 2 << 30;
+
+/// Why a file cannot be read.
+#[derive(Debug, thiserror::Error)]
+#[error("at offset {offset}: {problem}")]
+pub struct Unreadable {
+    /// Where the item with the problem starts.
+    pub offset: u64,
+    /// What is wrong.
+    pub problem: String,
+}
+
+/// What Dynamis cannot store of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Unsupported {
+    /// The value belongs to a module.
+    Module,
+    /// It is an array of Redis 8.8.
+    Array,
+    /// It is too large to decode.
+    Oversized,
+    /// It is a hash with these expiry times of its fields, in Unix milliseconds.
+    FieldExpiry(Vec<Option<u64>>),
+}
+
+/// One item of a file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Item {
+    /// A key.
+    Key {
+        /// The index of its database.
+        database: u64,
+        /// Its contents, as far as Dynamis has them. An empty collection holds nothing.
+        record: Record,
+        /// What is missing from the record.
+        unsupported: Option<Unsupported>,
+    },
+    /// The source of a function library.
+    Library(Bytes),
+    /// Data of a module that belongs to no key.
+    ModuleData,
+}
+
+/// An RDB file.
+pub struct FileReader<R> {
+    input: Input<R>,
+    version: u16,
+    is_valkey: bool,
+    database: u64,
+    /// Where the latest item starts.
+    start: u64,
+    budget: Arc<Budget>,
+}
+
+/// Counts the decoded bytes of one item.
+#[derive(Default)]
+struct Budget(AtomicU64);
+
+impl Account for Budget {
+    fn claim(&self, bytes: u64, _may_defer: bool) -> Result<Claim, Refused> {
+        let total = self.0.fetch_add(bytes.min(DECODED_BYTES_MAX), Relaxed).saturating_add(bytes);
+        if total <= DECODED_BYTES_MAX { Ok(Claim::default()) } else { Err(Refused::NoMemory) }
+    }
+}
+
+/// Whether a file that starts with these bytes is an RDB file.
+pub fn has_magic(start: &[u8]) -> bool {
+    start.starts_with(b"REDIS") || start.starts_with(b"VALKEY")
+}
+
+fn unreadable(offset: u64, error: &io::Error) -> Unreadable {
+    let is_cut = error.kind() == ErrorKind::UnexpectedEof;
+    Unreadable {
+        offset,
+        problem: if is_cut { "the file is truncated, or a length is damaged".to_owned() } else { error.to_string() },
+    }
+}
+
+impl<R: BufRead> FileReader<R> {
+    /// Reads the header.
+    pub fn open(source: R) -> Result<FileReader<R>, Unreadable> {
+        let mut input = Input::new(source);
+        let header: [u8; 9] = input.array().map_err(|error| unreadable(0, &error))?;
+        let is_valkey = header.starts_with(b"VALKEY");
+        let digits = std::str::from_utf8(&header[if is_valkey { 6 } else { 5 }..]).ok();
+        match digits.and_then(|digits| digits.parse().ok()).filter(|_| has_magic(&header)) {
+            Some(version @ 1..) => {
+                Ok(FileReader { input, version, is_valkey, database: 0, start: 0, budget: Arc::default() })
+            }
+            _ => Err(Unreadable { offset: 0, problem: "it does not start like an RDB file".to_owned() }),
+        }
+    }
+
+    /// The file's version, if it is newer than those that this release knows.
+    pub fn unknown_version(&self) -> Option<u16> {
+        Some(self.version).filter(|version| *version > if self.is_valkey { VALKEY_VERSION } else { REDIS_VERSION_MAX })
+    }
+
+    /// The number of bytes that have been read.
+    pub fn offset(&self) -> u64 {
+        self.input.offset
+    }
+
+    /// The next item. `None` means that the file has ended and its checksum is right; do not read further.
+    pub fn next_item(&mut self) -> Result<Option<Item>, Unreadable> {
+        self.read().map_err(|error| unreadable(self.start, &error))
+    }
+
+    fn read(&mut self) -> io::Result<Option<Item>> {
+        let (mut expiry, mut older) = (None, Some(Vec::new()));
+        loop {
+            self.start = self.input.offset;
+            self.budget.0.store(0, Relaxed);
+            let [opcode] = self.input.array()?;
+            self.input.discard();
+            match opcode {
+                END => return self.check_sum().map(|()| None),
+                SELECT => self.database = self.input.length()?,
+                253 => expiry = Some(u64::from(u32::from_le_bytes(self.input.array()?)) * 1000),
+                EXPIRY_MS => expiry = Some(i64::from_le_bytes(self.input.array()?).max(0).cast_unsigned()),
+                AUXILIARY => match (self.string()?, self.string()?) {
+                    (Some(name), siblings) if name == SIBLINGS => {
+                        let damaged =
+                            || invalid("the siblings of a key are damaged, or were written by a later release");
+                        older = siblings.map(|siblings| open_siblings(siblings).ok_or_else(damaged)).transpose()?;
+                    }
+                    _ => {}
+                },
+                // These are size hints and access statistics.
+                251 => self.input.parts("LL")?,
+                249 => self.input.parts("1")?,
+                248 => self.input.parts("L")?,
+                244 => self.input.parts("LLL")?,
+                247 => {
+                    self.input.parts("LLL")?;
+                    return self.input.module_items().map(|()| Some(Item::ModuleData));
+                }
+                LIBRARY | 246 => return self.library(opcode).map(|source| Some(Item::Library(source))),
+                243 if self.is_valkey => {
+                    return Err(invalid("the file was saved during a slot import; save it again afterwards"));
+                }
+                243 => return Err(invalid("a key has metadata of a module, which Dynamis can neither read nor skip")),
+                number => return self.key(number, expiry, older).map(Some),
+            }
+        }
+    }
+
+    fn check_sum(&mut self) -> io::Result<()> {
+        let computed = self.input.checksum();
+        match if self.version < 5 { 0 } else { u64::from_le_bytes(self.input.array()?) } {
+            stored if stored == 0 || stored == computed => Ok(()),
+            _ => Err(invalid("the checksum does not match, so some byte before this offset is damaged")),
+        }
+    }
+
+    /// Decodes the bytes that were just read. Returns `None` if they are too large.
+    fn decode<T>(
+        &mut self,
+        what: impl FnOnce() -> String,
+        open: impl FnOnce(&mut Bytes, &mut Limits<'_>) -> Option<T>,
+    ) -> io::Result<Option<T>> {
+        let Some(mut bytes) = self.input.take() else { return Ok(None) };
+        let mut meter = Allowance::immediate(self.budget.clone()).meter();
+        let opened = open(&mut bytes, &mut Limits { string_bytes: u64::MAX, meter: &mut meter });
+        match meter.finish() {
+            Ok(_) => opened.map(Some).ok_or_else(|| invalid(format!("{} is damaged", what()))),
+            Err(_) => Ok(None),
+        }
+    }
+
+    fn string(&mut self) -> io::Result<Option<Bytes>> {
+        self.input.discard();
+        self.input.parts("S")?;
+        self.decode(|| "a compressed string".to_owned(), open_string)
+    }
+
+    fn small_string(&mut self) -> io::Result<Bytes> {
+        self.string()?.ok_or_else(|| invalid("a name or a function library is too large"))
+    }
+
+    fn library(&mut self, opcode: u8) -> io::Result<Bytes> {
+        if opcode == LIBRARY {
+            return self.small_string();
+        }
+        // The release candidates of Redis 7.0 stored the name, the engine and a description beside the source.
+        let (name, engine) = (self.small_string()?, self.small_string()?);
+        if self.input.length()? != 0 {
+            self.small_string()?;
+        }
+        let source = self.small_string()?;
+        Ok([b"#!", &engine[..], b" name=", &name, b"\n", &source].concat().into())
+    }
+
+    /// Reads a key and its value. `older` is `None` if its siblings were too large.
+    fn key(&mut self, number: u8, expiry: Option<u64>, older: Option<Vec<Older>>) -> io::Result<Item> {
+        let (key, is_valkey) = (self.small_string()?, self.is_valkey);
+        self.input.value(number, is_valkey)?;
+        let what = || format!("the value of the key \"{}\"", key[..key.len().min(200)].escape_ascii());
+        let open = |bytes: &mut Bytes, limits: &mut Limits<'_>| match (number, &bytes[..]) {
+            // Redis skips the empty collections that some of its releases have saved.
+            (1..=5 | 14 | 18, [0]) => Some((Held::Nothing, Vec::new())),
+            _ => payload::open_with_field_expiry(number, bytes, limits),
+        };
+        let (held, unsupported) = match number {
+            7 => (Held::Nothing, Some(Unsupported::Module)),
+            28 => (Held::Nothing, Some(Unsupported::Array)),
+            _ => match self.decode(what, open)?.filter(|_| older.is_some()) {
+                Some((held, times)) if times.iter().all(Option::is_none) => (held, None),
+                Some((held, times)) => (held, Some(Unsupported::FieldExpiry(times))),
+                None => (Held::Nothing, Some(Unsupported::Oversized)),
+            },
+        };
+        let record = Record { key, held, expiry, older: older.unwrap_or_default() };
+        Ok(Item::Key { database: self.database, record, unsupported })
+    }
+}
+
+#[cfg(test)]
+mod tests;

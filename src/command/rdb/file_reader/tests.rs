@@ -1,0 +1,62 @@
+use super::*;
+use crate::command::arguments::target::trial::{NOW_MS, object};
+use crate::command::rdb::file_writer::FileWriter;
+use crate::domain::collection::{Collection, Kind, Member, score_bytes};
+
+fn read(file: &[u8]) -> Result<Vec<Item>, Unreadable> {
+    let mut reader = FileReader::open(file)?;
+    std::iter::from_fn(|| reader.next_item().transpose()).collect()
+}
+
+fn records() -> Vec<Record> {
+    let siblings = object(&[(1, Some("old"), Some(NOW_MS + 5)), (2, Some("gone"), Some(1)), (3, Some("12"), None)]);
+    let collection = |kind, name: &'static str, value: Bytes| Record {
+        key: format!("{kind:?}").into(),
+        held: Held::Collection(Collection { kind, members: vec![Member { name: name.into(), value }] }),
+        expiry: Some(NOW_MS),
+        older: Vec::new(),
+    };
+    vec![
+        Record::of(Bytes::new(), &siblings, NOW_MS).unwrap(),
+        collection(Kind::Hash, "field", "x".repeat(100).into()),
+        collection(Kind::Set, "70000", Bytes::new()),
+        collection(Kind::SortedSet, "member", score_bytes(f64::INFINITY)),
+        collection(Kind::List, "", "element".into()),
+    ]
+}
+
+fn file() -> Vec<u8> {
+    let mut writer = FileWriter::default();
+    writer.add_library(b"source");
+    let start = writer.take();
+    writer.select(7);
+    records().iter().for_each(|record| record.encode(&mut writer.out));
+    [start, writer.finish()].concat()
+}
+
+#[test]
+fn records_keep_their_live_siblings_and_expiry_times() {
+    assert_eq!(records()[0].older, [Older { name: Bytes::new(), value: "old".into(), expiry: Some(NOW_MS + 5) }]);
+    assert_eq!((&records()[0].held, records()[0].expiry), (&Held::String("12".into()), None));
+    let keys = records().into_iter().map(|record| Item::Key { database: 7, record, unsupported: None });
+    assert_eq!(read(&file()).unwrap(), [Item::Library("source".into())].into_iter().chain(keys).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_file_that_is_cut_or_changed_at_any_byte_is_refused() {
+    let file = file();
+    for at in 0..file.len() {
+        assert!(read(&file[..at]).unwrap_err().offset <= at as u64);
+        let mut changed = file.clone();
+        changed[at] ^= 0x40;
+        assert!(read(&changed).is_err(), "{at}");
+    }
+}
+
+#[test]
+fn a_length_that_the_file_does_not_deliver_allocates_nothing() {
+    let huge = [0x81, 0x7f, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff];
+    for before in [&b"\x00\x01k"[..], b"\x04\x01k", b"\x00\x01k\xc3\x01", b"\xfa"] {
+        assert_eq!(read(&[b"REDIS0009", before, &huge, b"\x00"].concat()).unwrap_err().offset, 9);
+    }
+}

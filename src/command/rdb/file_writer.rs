@@ -1,0 +1,53 @@
+//! Writes the frame of an RDB file around its [records](super::record).
+
+use super::libraries::LIBRARY;
+use super::payload::CRC;
+use super::writer::{put_length, put_raw_string};
+use crc::{Digest, Table};
+
+pub(super) const SELECT: u8 = 254;
+pub(super) const END: u8 = 255;
+
+/// Redis 6.2 refuses later versions, and later servers accept their own types in a file of this one.
+const HEADER: &[u8] = b"REDIS0009";
+
+/// An RDB file that is being written in pieces.
+pub struct FileWriter {
+    /// The bytes that have not been taken yet. The caller appends records to them.
+    pub out: Vec<u8>,
+    checksum: Digest<'static, u64, Table<16>>,
+}
+
+impl Default for FileWriter {
+    fn default() -> FileWriter {
+        FileWriter { out: HEADER.to_vec(), checksum: CRC.digest() }
+    }
+}
+
+impl FileWriter {
+    /// Says to which database the following records belong.
+    pub fn select(&mut self, database: u8) {
+        self.out.push(SELECT);
+        put_length(&mut self.out, database.into());
+    }
+
+    /// Adds a function library.
+    pub fn add_library(&mut self, source: &[u8]) {
+        self.out.push(LIBRARY);
+        put_raw_string(&mut self.out, source);
+    }
+
+    /// Takes the next piece of the file.
+    pub fn take(&mut self) -> Vec<u8> {
+        self.checksum.update(&self.out);
+        std::mem::take(&mut self.out)
+    }
+
+    /// Returns the last piece.
+    pub fn finish(mut self) -> Vec<u8> {
+        self.out.push(END);
+        let mut rest = self.take();
+        rest.extend_from_slice(&self.checksum.finalize().to_le_bytes());
+        rest
+    }
+}

@@ -1,0 +1,120 @@
+//! One key in an RDB file.
+//!
+//! ```text
+//! optional   250, the string `dynamis-siblings`, and a string with the older siblings
+//! optional   252, and the expiry time in Unix milliseconds (u64, little-endian)
+//!            the type, the key as a string, and the value that readers see (see `payload`)
+//!
+//! siblings   the format number 1, then for each sibling, oldest first:
+//!            a string with the member's name, a string with the value, and the expiry time as a length (0: none)
+//! ```
+//! The siblings are an auxiliary field, which Redis ignores.
+
+use super::payload::{put_collection, put_string, type_of};
+use super::reader::{Limits, open_string, take, take_length};
+use super::writer::{put_length, put_raw_string};
+use crate::domain::allowance::Allowance;
+use crate::domain::collection::{Held, Kind};
+use crate::domain::object::Object;
+use bytes::Bytes;
+use foldhash::HashMap;
+
+pub(super) const AUXILIARY: u8 = 250;
+pub(super) const EXPIRY_MS: u8 = 252;
+pub(super) const SIBLINGS: &[u8] = b"dynamis-siblings";
+const SIBLINGS_FORMAT: u8 = 1;
+
+/// A sibling that is older than the one that readers see.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Older {
+    /// The hash field or sorted set member; empty for a string.
+    pub name: Bytes,
+    /// The string, the field's value, or the encoded score.
+    pub value: Bytes,
+    /// When a string expires, in Unix milliseconds.
+    pub expiry: Option<u64>,
+}
+
+/// The live contents of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Record {
+    /// The name of the key.
+    pub key: Bytes,
+    /// What readers see.
+    pub held: Held,
+    /// When that expires, in Unix milliseconds.
+    pub expiry: Option<u64>,
+    /// The other siblings, oldest first.
+    pub older: Vec<Older>,
+}
+
+impl Record {
+    /// The record of an object; `None` if it has no live value.
+    pub fn of(key: Bytes, object: &Object, now_ms: u64) -> Option<Record> {
+        let (held, mut expiry, mut older) = (object.held(now_ms), object.expiry(now_ms), Vec::new());
+        match &held {
+            Held::Nothing => return None,
+            _ if object.siblings.len() == 1 => {}
+            Held::String(_) => {
+                let siblings = object.shown_siblings(now_ms);
+                older.extend(siblings.map(|(sibling, value)| Older {
+                    name: Bytes::new(),
+                    value,
+                    expiry: sibling.expiry.1,
+                }));
+                expiry = older.pop()?.expiry;
+            }
+            Held::Collection(shown)
+                if matches!(shown.kind, Kind::Hash | Kind::SortedSet)
+                    && object.siblings.len() > shown.members.len() =>
+            {
+                let newest: HashMap<&Bytes, &Bytes> =
+                    shown.members.iter().map(|member| (&member.name, &member.value)).collect();
+                // The siblings of a counter all show the same sum, and must not be stored as conflicts.
+                let all = object.all_members(shown.kind, now_ms).into_iter();
+                let others = all.filter(|member| newest.get(&member.name).is_some_and(|value| **value != member.value));
+                older.extend(others.map(|member| Older { name: member.name, value: member.value, expiry: None }));
+            }
+            Held::Collection(_) => {}
+        }
+        Some(Record { key, held, expiry, older })
+    }
+
+    /// Appends it.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        if !self.older.is_empty() {
+            let mut siblings = vec![SIBLINGS_FORMAT];
+            for Older { name, value, expiry } in &self.older {
+                put_raw_string(&mut siblings, name);
+                put_raw_string(&mut siblings, value);
+                put_length(&mut siblings, expiry.unwrap_or(0));
+            }
+            out.push(AUXILIARY);
+            put_raw_string(out, SIBLINGS);
+            put_raw_string(out, &siblings);
+        }
+        if let Some(expiry) = self.expiry {
+            out.push(EXPIRY_MS);
+            out.extend_from_slice(&expiry.to_le_bytes());
+        }
+        out.push(type_of(&self.held));
+        put_raw_string(out, &self.key);
+        match &self.held {
+            Held::Nothing => put_string(out, &[]),
+            Held::String(value) => put_string(out, value),
+            Held::Collection(collection) => put_collection(out, collection),
+        }
+    }
+}
+
+/// Reads the value of the auxiliary field with the siblings.
+pub(super) fn open_siblings(mut bytes: Bytes) -> Option<Vec<Older>> {
+    take(&mut bytes).filter(|format| *format == [SIBLINGS_FORMAT])?;
+    let mut limits = Limits { string_bytes: bytes.len() as u64, meter: &mut Allowance::default().meter() };
+    let mut older = Vec::new();
+    while !bytes.is_empty() {
+        let (name, value) = (open_string(&mut bytes, &mut limits)?, open_string(&mut bytes, &mut limits)?);
+        older.push(Older { name, value, expiry: Some(take_length(&mut bytes)?).filter(|at| *at > 0) });
+    }
+    Some(older)
+}

@@ -1,0 +1,102 @@
+//! The TLS settings of the program's own clients, such as a backup.
+//!
+//! With a CA file, the server's certificate must be signed by that CA, and by default its names do not matter, as in `redis-cli` and
+//! between nodes. The system's CAs sign certificates for anyone, so with those the name must match too.
+
+use super::ciphers::default_provider;
+use super::credentials::{CaCertificates, TlsError, certificates, key};
+use super::verify::OfOurs;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use std::sync::Arc;
+
+/// What is verified of a server's certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verified {
+    /// Nothing at all.
+    Nothing,
+    /// Its signature, and its name if a CA of the system has signed it.
+    Signature,
+    /// Its signature and its name.
+    Name,
+}
+
+/// The settings for these files. `identity` holds the paths of a certificate and its key.
+pub fn config(
+    ca_file: Option<&str>,
+    identity: Option<(&str, &str)>,
+    verified: Verified,
+) -> Result<Arc<ClientConfig>, TlsError> {
+    let refused = |error: Error| TlsError::Refused(error.to_string());
+    let provider = Arc::new(default_provider());
+    let builder =
+        ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions().map_err(refused)?;
+    let mut roots = RootCertStore::empty();
+    let builder = match ca_file {
+        _ if verified == Verified::Nothing => builder
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(AnyCertificate(provider.signature_verification_algorithms))),
+        Some(path) if verified == Verified::Name => {
+            roots.add_parsable_certificates(certificates("--cacert", path)?);
+            builder.with_root_certificates(roots)
+        }
+        Some(path) => {
+            let certificates = certificates("--cacert", path)?;
+            roots.add_parsable_certificates(certificates.iter().cloned());
+            let trusted = Arc::new(CaCertificates { roots: Arc::new(roots), certificates });
+            builder.dangerous().with_custom_certificate_verifier(OfOurs::new(&trusted, &provider, false)?)
+        }
+        None => {
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            builder.with_root_certificates(roots)
+        }
+    };
+    Ok(Arc::new(match identity {
+        Some((chain, key_file)) => {
+            let (chain, key) = (certificates("--cert", chain)?, key("--key", key_file, ("a password for it", ""))?);
+            builder.with_client_auth_cert(chain, key).map_err(refused)?
+        }
+        None => builder.with_no_client_auth(),
+    }))
+}
+
+/// The verifier of `--insecure`.
+#[derive(Debug)]
+struct AnyCertificate(WebPkiSupportedAlgorithms);
+
+impl ServerCertVerifier for AnyCertificate {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, certificate, signed, &self.0)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, certificate, signed, &self.0)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_schemes()
+    }
+}

@@ -1,0 +1,189 @@
+//! Sends the data of the cluster as one RDB file, in reply to `SYNC`.
+//!
+//! The reply is `$EOF:`, a random mark and a line break, then the file, and then the mark again.
+//!
+//! # Contract
+//! - The file has the promise of a backup, and contains each key at most once.
+//! - After any failure, the connection closes without the second mark, so a short file cannot pass for a complete one.
+//! - Keys are read only as fast as the client and the background budget allow.
+
+use super::reply_writer::ReplyWriter;
+use crate::command::Server;
+use crate::command::dynamis::backup::generation;
+use crate::command::failure;
+use crate::command::rdb::file_writer::FileWriter;
+use crate::command::rdb::record::Record;
+use crate::command::run::batch::ClientReply;
+use crate::coordinator::scan::Scan;
+use crate::domain::key::{DATABASES, StorageKey};
+use crate::dynamo::message::operation::{Failure, MAJORITY_OF_HOMES, Operation, OperationKind, Outcome};
+use crate::dynamo::scan::slot_ranges::SlotRanges;
+use crate::resp::reply::Reply;
+use crate::runtime::env::random_bytes;
+use crate::runtime::throttle::task::Task;
+use crate::session::Session;
+use bytes::Bytes;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// How long it waits for earlier writes to reach all their home nodes.
+const STABLE_WAIT: Duration = Duration::from_secs(10);
+
+/// How long it retries reads that have no majority.
+const RETRY_MAX: Duration = Duration::from_secs(30);
+
+/// How long the client may take to read one [piece](PIECE_BYTES).
+const WRITE_WAIT: Duration = Duration::from_secs(60);
+
+const PIECE_BYTES: usize = 1 << 20;
+
+/// The keys that are read in one batch.
+const READS_MAX: usize = 256;
+
+struct Export<'a> {
+    server: &'a Arc<Server>,
+    session: &'a Session,
+    writer: &'a mut ReplyWriter,
+    file: FileWriter,
+    /// When reads began to fail.
+    failing_since: Option<Instant>,
+}
+
+/// Exports the keys in some slots. The connection has to be closed afterwards.
+pub(super) async fn run(server: &Arc<Server>, session: &Session, writer: &mut ReplyWriter, slots: SlotRanges) {
+    let mut export = Export { server, session, writer, file: FileWriter::default(), failing_since: None };
+    let result = match server.exports.try_acquire() {
+        Ok(_permit) => export.send_file(slots).await,
+        Err(_) => {
+            export
+                .send(
+                    b"-ERR this node is already running two exports; try again later, or use another node\r\n".to_vec(),
+                )
+                .await
+        }
+    };
+    if let Err(why) = result {
+        tracing::warn!(client = session.client.address, "an RDB export has failed: {why}");
+    }
+}
+
+impl Export<'_> {
+    async fn send(&mut self, bytes: Vec<u8>) -> Result<(), String> {
+        let mut rest = Bytes::from(bytes);
+        while !rest.is_empty() {
+            let reply = Reply::Encoded(rest.split_to(rest.len().min(PIECE_BYTES)));
+            let answer = ClientReply { reply, protocol: self.session.protocol, after: 0 };
+            let written = timeout(WRITE_WAIT, self.writer.write(vec![answer], true)).await;
+            written.map_err(|_| "the client has stopped reading")?.map_err(|ended| ended.to_string())?;
+        }
+        Ok(())
+    }
+
+    async fn send_file(&mut self, slots: SlotRanges) -> Result<(), String> {
+        let (server, coordinator) = (self.server, &self.server.coordinator);
+        self.session.acks.set_background();
+        let mut stable = pin!(coordinator.wait_until_stable(STABLE_WAIT));
+        // Clients take empty lines for a sign of life.
+        let stable = loop {
+            match timeout(Duration::from_secs(1), &mut stable).await {
+                Ok(stable) => break stable,
+                Err(_) => self.send(b"\n".to_vec()).await?,
+            }
+        };
+        if let Err(why) = stable {
+            tracing::warn!(
+                "an RDB export may miss writes that are on fewer than a majority of their home nodes, because {why}"
+            );
+        }
+        let mark: String = random_bytes::<20>().iter().map(|byte| format!("{byte:02x}")).collect();
+        self.send(format!("$EOF:{mark}\r\n").into_bytes()).await?;
+        server.functions().libraries.values().for_each(|library| self.file.add_library(&library.script.body));
+        let databases = coordinator.databases();
+        for index in (0..DATABASES).filter(|_| !self.session.export.omits_keys) {
+            let (stored, before) = (databases.stored(index), generation(server, databases.stored(index)));
+            self.file.select(index);
+            self.send_database(Scan::new(coordinator, stored, Some(MAJORITY_OF_HOMES), slots.clone(), 0)).await?;
+            if generation(server, coordinator.databases().stored(index)) != before {
+                return Err(format!("database {index} was flushed or swapped meanwhile; start the export again"));
+            }
+        }
+        let rest = std::mem::take(&mut self.file).finish();
+        self.send([rest, mark.into_bytes()].concat()).await
+    }
+
+    async fn send_database(&mut self, mut scan: Scan) -> Result<(), String> {
+        while !scan.is_over() {
+            let mut keys: Vec<StorageKey> = match scan.list(usize::MAX).await {
+                Ok(merged) => merged.keys.into_iter().map(|(key, _)| key).collect(),
+                Err(failed) => {
+                    self.wait_after(failed).await?;
+                    continue;
+                }
+            };
+            self.failing_since = None;
+            while !keys.is_empty() {
+                let batch = keys.split_off(keys.len().saturating_sub(READS_MAX));
+                keys.extend(self.send_keys(batch).await?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the keys that have to be read again.
+    async fn send_keys(&mut self, keys: Vec<StorageKey>) -> Result<Vec<StorageKey>, String> {
+        let (coordinator, Session { acks, read_budget, client, .. }) = (&self.server.coordinator, self.session);
+        if self.server.is_stopping() || client.is_killed() {
+            return Err("the node is stopping, or the client was killed".to_owned());
+        }
+        let read = |key: &StorageKey| Operation {
+            key: key.clone(),
+            kind: OperationKind::Get,
+            r: Some(MAJORITY_OF_HOMES),
+            w: None,
+            is_for_write: false,
+        };
+        let (outcomes, _) = coordinator.run_timed(keys.iter().map(read).collect(), acks, read_budget).await;
+        let (now_ms, asked, mut again, mut failure) = (coordinator.now_ms(), keys.len(), Vec::new(), None);
+        for (key, outcome) in keys.into_iter().zip(outcomes) {
+            if let Outcome::Got(object) = outcome {
+                let record = Record::of(Bytes::copy_from_slice(key.user_key()), &object, now_ms);
+                record.iter().for_each(|record| record.encode(&mut self.file.out));
+                continue;
+            } else if let Outcome::Failed(failed) = outcome {
+                failure = Some(failed);
+            }
+            again.push(key);
+        }
+        let piece = self.file.take();
+        coordinator.replica().throttle.take(Task::Export, piece.len() as u64).await;
+        self.send(piece).await?;
+        let has_progressed = again.len() < asked;
+        if has_progressed {
+            self.failing_since = None;
+        }
+        if failure.is_some() || again.is_empty() {
+            read_budget.renew();
+        } else if !read_budget.widen(has_progressed).await {
+            failure = Some(Failure::NoMemory);
+        }
+        if let Some(failed) = failure {
+            self.wait_after(failed).await?;
+        }
+        Ok(again)
+    }
+
+    /// Waits before a retry, unless reads have failed for too long.
+    async fn wait_after(&mut self, failed: Failure) -> Result<(), String> {
+        let is_over =
+            self.failing_since.get_or_insert_with(Instant::now).elapsed() >= RETRY_MAX || self.server.is_stopping();
+        match failure::reply_to_read(failed) {
+            Reply::Error(line) if is_over => Err(line),
+            _ => {
+                sleep(Duration::from_millis(200)).await;
+                Ok(())
+            }
+        }
+    }
+}
