@@ -53,21 +53,39 @@ def target_killed(stage: Stage) -> None:
     assert_restored(target, expected)
 
 
-def write_stranded(stage: Stage) -> None:
+def stored_on(target: Cluster, index: int) -> set[int]:
+    """Returns the numbers of the lists that one node has stored itself."""
+    connection, stored = target.connect(index), set()
+    for number in range(LISTS):
+        connection.send("DYN.GET", f"list:{number}", "LOCAL")
+        if connection.receive() != [None, []]:
+            stored.add(number)
+    return stored
+
+
+def write_stranded(stage: Stage) -> str:
     """The first node stores some lists alone and dies. It returns only after the restore could have repeated them elsewhere."""
     expected, target = back_up_lists(stage), Cluster(stage, 3)
-    running = restore(target, "--replace", "--rate", LISTS_BYTES // 8)
-    running.run_until("some lists are restored", lambda: target.connect()("DBSIZE") > LISTS // 10)
-    target.send_signal(signal.SIGSTOP, 1, 2)
-    time.sleep(2)
-    # Killing the stopped nodes discards the writes that wait in their sockets.
-    target.kill(0, 1, 2)
+    running = restore(target, "--replace", "--rate", LISTS_BYTES // 12)
+    running.run_until("some lists are restored", lambda: target.connect()("DBSIZE") > 0)
+    target.kill(1)
+    # A write begins with a read, so the third node has to answer reads while it refuses writes.
+    target.connect(2)("CONFIG", "SET", "free-space-min-bytes", 1 << 50)
+    running.run_until("the third node refuses writes", lambda: target.connect(2).info()["disk_writable"] == "0")
+    before = stored_on(target, 0)
+    running.run_until("the first node has stored more lists", lambda: stored_on(target, 0) - before)
+    running.process.send_signal(signal.SIGSTOP)
+    stranded = stored_on(target, 0) - stored_on(target, 2)
+    assert stranded, "no list is only on the first node"
+    target.kill(0, 2)
     target.start(1, 2)
-    running.run_until("the restore has continued without the node", lambda: target.connect(1)("DBSIZE") > LISTS // 2)
+    running.process.send_signal(signal.SIGCONT)
+    running.run_until("the restore has continued without the node", lambda: target.connect(1)("DBSIZE") > LISTS * 3 // 4)
     time.sleep(3)
     target.start(0)
     expect(running.summary(), failed=0)
     assert_restored(target, expected)
+    return f"{len(stranded)} lists were only on the dead node"
 
 
 def restore_killed(stage: Stage) -> None:
