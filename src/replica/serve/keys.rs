@@ -22,6 +22,10 @@ impl Replica {
         }
         // Before any record: what is flushed after this makes the asker look closer.
         let flush_digest = self.flush_digest(request.database);
+        if self.has_never_held(request.database) {
+            // The keys of all databases are interleaved, so a search would read every record.
+            return Ok(Some(KeysPage { flush_digest, ..KeysPage::default() }));
+        }
         let mut page = PageBuilder::new(request.keys_max);
         let mut until = None;
         for slots in &request.slots {

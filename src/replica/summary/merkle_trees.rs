@@ -36,6 +36,11 @@ const LISTING_BYTES: usize = 256 << 10;
 const VERSION: u8 = 1;
 
 impl Replica {
+    /// Whether it is certain that no record of a database is stored here, not even a tombstone.
+    pub fn has_never_held(&self, database: u8) -> bool {
+        !self.is_backfilling() && self.trees.databases[usize::from(database)].get().is_none()
+    }
+
     /// The trees as bytes, for a file written at a clean stop of incarnation `incarnation`: version, life u64, then for each database
     /// its number and its tree, until the end.
     pub fn trees_saved(&self, incarnation: u64) -> Vec<u8> {
