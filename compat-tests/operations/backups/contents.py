@@ -28,7 +28,9 @@ def pairs(reply: list) -> dict:
 def stream(reply: list) -> dict:
     """Keeps the stored state in a reply of XINFO STREAM FULL, and drops what depends on the server's version or layout."""
     info = pairs(reply)
-    result = {name: info[name] for name in (b"entries", b"last-generated-id", b"max-deleted-entry-id", b"entries-added")}
+    result = {name: info[name] for name in (b"entries", b"last-generated-id", b"max-deleted-entry-id")}
+    # Some files of Redis 5 store a wrong length. Redis 7.0 copies it into both of these fields, and Dynamis counts the entries.
+    result["entries removed"] = info[b"entries-added"] - info[b"length"]
     for group in map(pairs, info[b"groups"]):
         consumers = {each[b"name"]: (each[b"seen-time"], each[b"pending"]) for each in map(pairs, group[b"consumers"])}
         # Dynamis gives the entries that XNACK has released to a consumer with an empty name, which Redis does not list.
