@@ -1,7 +1,6 @@
 """Restores during which a target node or the subcommand is killed."""
 
 import signal
-import time
 from pathlib import Path
 
 from operations.backups import contents
@@ -79,9 +78,9 @@ def write_stranded(stage: Stage) -> str:
     assert stranded, "no list is only on the first node"
     target.kill(0, 2)
     target.start(1, 2)
+    earlier = len(running.messages())
     running.process.send_signal(signal.SIGCONT)
-    running.run_until("the restore has continued without the node", lambda: target.connect(1)("DBSIZE") > LISTS * 3 // 4)
-    time.sleep(3)
+    running.run_until("the restore waits for the dead node", lambda: "waiting: " in running.messages()[earlier:])
     target.start(0)
     expect(running.summary(), failed=0)
     assert_restored(target, expected)
