@@ -66,10 +66,10 @@ def with_siblings(connection: Connection, key: bytes, entry: Entry) -> Entry:
     return entry._replace(value=fields)
 
 
-def read(connection: Connection, siblings: bool = True) -> Contents:
+def read(connection: Connection, siblings: bool = True, databases: int = 16) -> Contents:
     """Reads all databases and function libraries. Leaves the connection in database 0."""
     contents = {}
-    for database in reversed(range(16)):
+    for database in reversed(range(databases)):
         connection("SELECT", database)
         keys = scan(connection)
         types = connection.pipeline(("TYPE", key) for key in keys)

@@ -1,4 +1,4 @@
-"""Takes commands from docs/backup.md, so that the tests run what an operator would copy."""
+"""Takes commands from the pages in docs/, so that the tests run what an operator would copy."""
 
 import re
 from pathlib import Path
@@ -6,5 +6,5 @@ from pathlib import Path
 PAGE = Path(__file__).resolve().parents[3] / "docs/backup.md"
 
 
-def code_blocks(language: str) -> list[str]:
-    return re.findall(rf"^```{language}\n(.*?)^```", PAGE.read_text(), re.DOTALL | re.MULTILINE)
+def code_blocks(language: str, page: Path = PAGE) -> list[str]:
+    return re.findall(rf"^```{language}\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)

@@ -16,12 +16,17 @@ PACKAGES = {REDIS_8: "redis-server", VALKEY: "valkey-server"}
 
 def start(stage: Stage, server: str, file: Path | None = None, *settings) -> tuple[subprocess.Popen, Connection | None]:
     """Returns no connection if the server refuses the file."""
-    # Debian's redis-tools has the server as redis-check-rdb, which behaves according to the name that it is called by.
-    program = shutil.which("redis-check-rdb") if server == REDIS_7 else conda.install(PACKAGES[server]) / PACKAGES[server]
     folder, port = stage.path("redis"), stage.port()
     folder.mkdir()
     if file:
         shutil.copyfile(file, folder / "dump.rdb")
+    return start_in(stage, server, folder, port, *settings)
+
+
+def start_in(stage: Stage, server: str, folder: Path, port: int, *settings) -> tuple[subprocess.Popen, Connection | None]:
+    """Starts a server in an existing directory, as for a restart."""
+    # Debian's redis-tools has the server as redis-check-rdb, which behaves according to the name that it is called by.
+    program = shutil.which("redis-check-rdb") if server == REDIS_7 else conda.install(PACKAGES[server]) / PACKAGES[server]
     command = ["redis-server", "--bind", "127.0.0.1", "--port", port, "--dir", folder, "--save", "", "--logfile", "log", *settings]
     process = stage.spawn(command, executable=program, stdout=subprocess.DEVNULL)
     wait_until(f"{server} has started", lambda: process.poll() is not None or Connection(port)("PING") == "PONG")

@@ -42,7 +42,8 @@ class Stage(ExitStack):
     def spawn(self, command: list, environment: dict[str, str] | None = None, **options) -> subprocess.Popen:
         """The process inherits only PATH, so it cannot pick up the caller's passwords, proxies or cloud credentials."""
         environment = {"PATH": os.environ["PATH"]} | (environment or {})
-        process = subprocess.Popen(list(map(str, command)), cwd=self.folder, env=environment, stdin=subprocess.DEVNULL, **options)
+        options.setdefault("stdin", subprocess.DEVNULL)
+        process = subprocess.Popen(list(map(str, command)), cwd=self.folder, env=environment, **options)
         self.callback(process.wait)
         self.callback(process.kill)
         return process

@@ -11,11 +11,11 @@ from operations.lab import wait_until
 class Subcommand:
     """The constructor starts the process and does not wait for it."""
 
-    def __init__(self, stage: Stage, *arguments, environment: dict[str, str] | None = None):
+    def __init__(self, stage: Stage, *arguments, environment: dict[str, str] | None = None, **options):
         self.name = " ".join(map(str, arguments))
         self.stdout, self.stderr = stage.path("summary.json"), stage.path(f"{arguments[0]}.log")
         with self.stdout.open("wb") as stdout, self.stderr.open("wb") as stderr:
-            self.process = stage.spawn([stage.binary, *arguments, "--json"], environment, stdout=stdout, stderr=stderr)
+            self.process = stage.spawn([stage.binary, *arguments, "--json"], environment, stdout=stdout, stderr=stderr, **options)
 
     def messages(self) -> str:
         return self.stderr.read_text(errors="replace")
