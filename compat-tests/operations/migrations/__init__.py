@@ -1,0 +1,1 @@
+"""The scenarios of compat-tests/migrations, and what they share."""
