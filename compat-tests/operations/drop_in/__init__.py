@@ -1,0 +1,1 @@
+"""The scenarios of compat-tests/drop-in, and what they share."""

@@ -1,0 +1,193 @@
+"""Checks how a node reads the syntax and the directives of a redis.conf, and Redis's flags."""
+
+import re
+import subprocess
+import tomllib
+from pathlib import Path
+
+from operations.backups import contents
+from operations.backups.connection import Connection
+from operations.backups.stage import Stage
+from operations.client import Refused
+from operations.drop_in.first_start import debian_file
+from operations.drop_in.server import Server, new_folder
+
+PASSWORD = 'two "words" # \\ A'
+SECRET = "hunter2"
+# Each directive, and a word of its remedy.
+REFUSED = {
+    "replicaof 127.0.0.1 1": "migrate",
+    "SLAVEOF 127.0.0.1 1": "migrate",
+    f"rename-command CONFIG {SECRET}": "ACL",
+    "loadmodule missing.so": "module",
+    "min-replicas-to-write 1": r"\bw\b",
+    "tls-auth-clients-user CN": "AUTH|password",
+    "databases 17": "16",
+    "cluster-enabled yes": "seeds",
+    f"requirepas {SECRET}": "unknown|requirepass",
+}
+
+
+def write_file(folder: Path, name: str, *lines: str) -> Path:
+    (folder / name).write_text("".join(f"{line}\n" for line in lines))
+    return folder / name
+
+
+def settings(connection: Connection) -> dict[str, str]:
+    return {name.decode(): value.decode() for name, value in contents.pairs(connection("CONFIG", "GET", "*")).items()}
+
+
+def assert_settings(connection: Connection, expected: dict[str, str]) -> None:
+    actual = settings(connection)
+    differing = {name: (actual.get(name), value) for name, value in expected.items() if actual.get(name) != value}
+    assert not differing, f"these settings differ (actual, expected): {differing}"
+
+
+def error_of(connection: Connection, *request) -> str:
+    connection.send(*request)
+    reply = connection.receive()
+    assert isinstance(reply, Refused), f"{request} returned {reply}"
+    return str(reply)
+
+
+def assert_converts(stage: Stage, file: Path, server: Server, *flags, password: str = "") -> None:
+    """Replaces the running node with one that reads the converted file."""
+    connection = server.connect(password)
+    assert "convert-config" in error_of(connection, "CONFIG", "REWRITE")
+    expected, users = settings(connection), connection("ACL", "LIST")
+    server.stop()
+    converted = stage.path("converted.toml")
+    with converted.open("wb") as output:
+        process = stage.spawn([stage.binary, "convert-config", file], stdout=output, stderr=subprocess.PIPE)
+    errors = process.communicate(timeout=60)[1]
+    assert process.returncode == 0, errors
+    assert "127.0.0.1" in tomllib.loads(converted.read_text())["bind"]
+    connection = Server(stage, converted, *flags, port=server.port).connect(password)
+    assert_settings(connection, expected)
+    assert connection("ACL", "LIST") == users
+    assert connection("CONFIG", "REWRITE") == "OK"
+
+
+def syntax(stage: Stage) -> None:
+    folder, port, parts = new_folder(stage, "data with spaces"), stage.port(), new_folder(stage, "parts")
+    write_file(parts, "1.conf", "slowlog-max-len 1", "maxclients 500")
+    write_file(parts, "2.conf", "slowlog-max-len 2")
+    write_file(parts, "3.disabled", "slowlog-max-len 3")
+    included = write_file(stage.folder, "included.conf", "timeout 700", "tcp-keepalive 70", f"include {parts}/*.conf")
+    lines = [
+        "BIND 127.0.0.1",
+        "  # A comment with an 'open quote",
+        "",
+        f"\tPort \t {port}  ",
+        "timeout 1",
+        f"include {included.name}",
+        "tcp-keepalive 71",
+        f"dir '{folder.name}'",
+        r'requirepass "two \"words\" # \\ \x41"',
+        "appendfsync ALWAYS",
+        "maxmemory 1GB",
+        "proto-max-bulk-len 2m",
+        "availability-zone east",
+        'notify-keyspace-events ""',
+        "save 900 1",
+        "save 300 10",
+        "databases 8",
+        "min-replicas-to-write 0",
+        "unixsocket node.sock",
+        "user alice on >first ~app:* +@read",
+        'USER bob on ">with space" ~* +set',
+        "client-output-buffer-limit normal 1mb 2kb 3",
+        "client-output-buffer-limit pubsub 4mb 5kb 6",
+    ]
+    file = stage.folder / "redis.conf"
+    text = b"\xef\xbb\xbf" + "\r\n".join(lines).encode()
+    file.write_bytes(text)
+    server = Server(stage, file.name, port=port)
+    connection = server.connect(PASSWORD)
+    expected = {
+        "timeout": "700",
+        "tcp-keepalive": "71",
+        "slowlog-max-len": "2",
+        "maxclients": "500",
+        "appendfsync": "always",
+        "maxmemory": str(2**30),
+        "proto-max-bulk-len": "2000000",
+        "zone": "east",
+        "client-output-buffer-limit": "normal 1048576 2048 3 slave 268435456 67108864 60 pubsub 4194304 5120 6",
+    }
+    assert_settings(connection, expected)
+    assert (folder / "node.sock").is_socket(), "a relative path does not start at dir"
+    assert "NOAUTH" in error_of(Connection(port), "GET", "key")
+    connection("AUTH", "bob", "with space")
+    connection("SET", "app:key", "value")
+    connection("AUTH", "alice", "first")
+    assert connection("GET", "app:key") == b"value"
+    assert "NOPERM" in error_of(connection, "GET", "other")
+    assert_converts(stage, file, server, password=PASSWORD)
+    assert file.read_bytes() == text
+
+
+def converted_stock_file(stage: Stage) -> None:
+    port = stage.port()
+    flags = ["--port", port, "--dir", new_folder(stage), "--bind", "127.0.0.1"]
+    assert_converts(stage, debian_file(), Server(stage, debian_file(), *flags, port=port), *flags)
+
+
+def refused_directives(stage: Stage) -> None:
+    folder = new_folder(stage)
+    start = ["bind 127.0.0.1", f"dir {folder}", f"requirepass {SECRET}", f"masterauth {SECRET}"]
+
+    def refusal(*lines: str) -> str:
+        file = write_file(stage.folder, "redis.conf", *start, *lines)
+        error = Server(stage, file).refusal() + stage.run([stage.binary, "convert-config", file], status=1)
+        assert SECRET not in error, f"an error shows a password: {error}"
+        return error
+
+    def about(error: str, number: int, file: str = "redis.conf") -> str:
+        found = [line for line in error.splitlines() if re.search(rf"{file}(:|,? line ){number}\b", line)]
+        assert found, f"the error does not name line {number} of {file}: {error}"
+        return found[0]
+
+    error = refusal(*REFUSED)
+    for number, (directive, remedy) in enumerate(REFUSED.items(), len(start) + 1):
+        line = about(error, number)
+        assert directive.split()[0].lower() in line.lower() and re.search(remedy, line), f"{directive} lacks its remedy: {line}"
+
+    malformed = [f'requirepass "{SECRET}', f"requirepass {SECRET} {SECRET}", f"user carol on >{SECRET} nonsense", "maxmemory lots", "timeout"]
+    error = refusal(*malformed)
+    for number in range(len(malformed)):
+        about(error, len(start) + 1 + number)
+
+    inner = write_file(stage.folder, "inner.conf", "# The next line is wrong.", "no-such-directive 1")
+    assert "no-such-directive" in about(refusal(f"include {inner}"), 2, inner.name)
+    assert "absent.conf" in refusal(f"include {stage.folder}/absent.conf")
+    loop = write_file(stage.folder, "loop.conf", f"include {stage.folder}/redis.conf")
+    assert "include" in refusal(f"include {loop}")
+    assert not list(folder.iterdir()), "a refused start wrote into dir"
+
+
+def redis_flags(stage: Stage) -> None:
+    flags = ["--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lru", "--save", "", "--appendonly", "no"]
+    connection = Server(stage, "--dir", new_folder(stage), *flags).connect()
+    assert_settings(connection, {"maxmemory": str(2**30), "maxmemory-policy": "allkeys-lru"})
+    connection("CONFIG", "SET", "maxmemory", 1)
+    assert connection("SET", "key", "value") == "OK"
+
+    file = write_file(stage.folder, "redis.conf", "bind 127.0.0.1", "timeout 100", "maxclients 100")
+    flags = ["--timeout", 200, "--save", 60, 1, "--loglevel", "warning", "--protected-mode", "no", "--logfile", ""]
+    assert_settings(Server(stage, file, "--dir", new_folder(stage), *flags).connect(), {"timeout": "200", "maxclients": "100"})
+
+    for flags in (["--loadmodule", "x"], ["--replicaof", "127.0.0.1", 1], ["--databases", 17], ["--no-such-flag", 1]):
+        error = Server(stage, "--dir", new_folder(stage), *flags).refusal()
+        assert flags[0].removeprefix("--") in error, error
+
+
+def toml_named_conf(stage: Stage) -> None:
+    file = write_file(stage.folder, "node.conf", "# Written in TOML.", 'bind = "127.0.0.1"', f'dir = "{new_folder(stage)}"', "timeout = 123")
+    connection = Server(stage, file).connect()
+    assert_settings(connection, {"timeout": "123"})
+    connection.pipeline([("CONFIG", "SET", "timeout", 124), ("CONFIG", "REWRITE")])
+    assert tomllib.loads(file.read_text())["timeout"] == 124
+
+
+SCENARIOS = [syntax, converted_stock_file, refused_directives, redis_flags, toml_named_conf]
