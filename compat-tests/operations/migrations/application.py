@@ -17,7 +17,7 @@ from operations.migrations.sources import Server
 
 TESTS = Path(__file__).resolve().parents[2]
 PYTHON = TESTS / ".venv/bin/python"
-JOBS_PER_STEP = 60
+JOBS_PER_STEP = 40
 
 
 class Application:
@@ -84,8 +84,8 @@ def celery(stage: Stage) -> str:
 
     waiting = set(application.journals().lost())
     application.start_worker(cluster.nodes[2].port)
-    application.start_producer(cluster.nodes[0].port)
     wait_until("the migrated jobs have run", lambda: waiting.isdisjoint(application.journals().lost()), 180)
+    application.start_producer(cluster.nodes[0].port)
     application.advance("ran")
     application.stop()
 

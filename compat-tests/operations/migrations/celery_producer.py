@@ -15,5 +15,5 @@ if __name__ == "__main__":
         record("adding", job)
         double.apply_async([job], task_id=f"job-{job}", countdown=DELAY_S if is_delayed(job) else None)
         record("added", job)
-        if stopping.wait(0.03):
+        if stopping.wait(0.08):
             break

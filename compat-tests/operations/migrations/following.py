@@ -2,6 +2,7 @@
 
 import random
 import time
+from functools import partial
 
 from operations.backups import contents
 from operations.backups.connection import Connection
@@ -67,12 +68,12 @@ def resharding(stage: Stage) -> None:
 
     source.move(GROUPS[10], halfway=crash_halfway)
     for index, group in enumerate(GROUPS[11:20]):
-        source.move(group, halfway=source.servers[index % 3].break_links)
+        source.move(group, halfway=partial(source.break_links, index % 3))
         migration.wait_until_copied(f"{group}:marker")
     new = source.add_shard()
     source.wait_until_agreed()
     for group in GROUPS[20:]:
-        source.move(group, new, halfway=lambda group=group: migration.wait_until_copied(f"{group}:marker"))
+        source.move(group, new, halfway=partial(migration.wait_until_copied, f"{group}:marker"))
     migration.finish(writer)
     for server in source.servers:
         server.assert_nothing_denied()

@@ -118,6 +118,10 @@ class Shards:
     def url(self, user: str = "") -> str:
         return self.servers[0].url(user)
 
+    def break_links(self, index: int) -> None:
+        self.servers[index].break_links()
+        self.router = Router(self.port)
+
     def owner(self, slot: int) -> Server:
         port = next(primary[1] for first, last, primary, *_ in self.servers[0]("CLUSTER", "SLOTS") if first <= slot <= last)
         return next(server for server in self.servers if server.port == port)
