@@ -19,6 +19,8 @@ REDIS_7_DIRECTORY = FOLDER / "own/redis-7.0-appendonlydir"
 REDIS_8_DIRECTORY = FOLDER / "own/redis-8.8-appendonlydir"
 INCREMENT = "appendonly.aof.2.incr.aof"
 WITH_MODULE = FOLDER / "redis-replicator/appendonly6.aof"
+# It ends with functions in the format of a release candidate of Redis 7.0. Redis ignores their errors, and the import must not.
+WITH_OLD_FUNCTIONS = FOLDER / "redis-replicator/appendonly-with-ts.aof"
 
 
 def read(connection: Connection) -> contents.Contents:
@@ -73,6 +75,11 @@ def aof_files(stage: Stage) -> str:
     sources = [REDIS_7_DIRECTORY] if stage.is_short else sorted(set(everything) - {WITH_MODULE})
     assert REDIS_7_DIRECTORY in sources
     for source in sources:
+        if source == WITH_OLD_FUNCTIONS:
+            error = import_files(cluster, [source]).error()
+            offset = int(re.search(r"at offset (\d+): function failed", error)[1])
+            source = stage.path("without-functions.aof")
+            source.write_bytes(WITH_OLD_FUNCTIONS.read_bytes()[:offset])
         imported, _ = assert_imports(cluster, source, REDIS_8 if source == REDIS_8_DIRECTORY else REDIS_7)
         if source.parent.name == "own":
             keys = {key for _, key in imported}
