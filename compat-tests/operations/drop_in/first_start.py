@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 
 from operations import conda, packages
-from operations.backups import contents, data, real_servers
+from operations.backups import contents, real_servers
 from operations.backups.connection import Connection
 from operations.backups.stage import Skipped, Stage
 from operations.drop_in import append_only, mixed_load
@@ -35,7 +35,7 @@ def leave_files(stage: Stage, *settings, strings: int = 0, server: str = real_se
     folder = new_folder(stage)
     process, redis = real_servers.start(stage, server, None, "--dir", folder, *settings)
     mixed_load.run(redis, 100, 0)
-    data.write_strings(redis, strings, "bulk")
+    redis.pipeline(("SET", f"bulk:{number}", os.urandom(2000)) for number in range(strings))
     redis.pipeline([("SET", "doomed", "value"), ("SAVE",)])
     has_aof = redis("CONFIG", "GET", "appendonly")[1] == b"yes"
     if has_aof:
@@ -107,7 +107,7 @@ def named_files(stage: Stage) -> None:
 
 
 def crash_and_restart(stage: Stage, mode: str) -> None:
-    folder, expected = leave_files(stage, "--appendonly", mode, strings=100_000)
+    folder, expected = leave_files(stage, "--appendonly", mode, strings=20_000)
     before, size = fingerprints(folder.rglob("*")), disk_use(folder)
     server = start_stock(stage, debian_file(), folder, "--appendonly", mode)
     server.wait_for("a part of the data is imported", lambda: disk_use(folder) > size + 5 * 2**20)
