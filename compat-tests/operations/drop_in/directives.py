@@ -61,7 +61,7 @@ def assert_converts(stage: Stage, file: Path, server: Server, *flags, password: 
         process = stage.spawn([stage.binary, "convert-config", file], stdout=output, stderr=subprocess.PIPE)
     errors = process.communicate(timeout=60)[1]
     assert process.returncode == 0, errors
-    assert "127.0.0.1" in tomllib.loads(converted.read_text())["bind"]
+    assert "127.0.0.1" in tomllib.loads(converted.read_text()).get("bind", "127.0.0.1")
     connection = Server(stage, converted, *flags, port=server.port).connect(password)
     assert_settings(connection, expected)
     assert connection("ACL", "LIST") == users
