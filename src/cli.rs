@@ -8,7 +8,12 @@
 //! | `connection`, `cluster`, `pace` | one connection; failover among nodes; the rate limit |
 //! | `progress`, `arguments` | what the operator sees and types |
 //! | `loader` | writes keys so that retries and crashes neither lose nor double them |
-//! | `import` | RDB files |
+//! | `side`, `source` | lists and reads the keys of a cluster, and of any Redis |
+//! | `difference`, `pass`, `compare` | what differs between two values, and between two servers |
+//! | `local_node` | a private node in a child process |
+//! | `import` | RDB files and append-only files |
+//! | `migrate` | live migration |
+//! | [`first_start`], `convert` | replacing a Redis that has a `redis.conf` |
 //! | [`backup`] | backups and their restore |
 //! | [`watch`] | `--watch` |
 
@@ -18,10 +23,22 @@ mod cluster;
 mod progress;
 mod selection;
 mod arguments;
+mod side;
+mod source;
+mod difference;
+mod pass;
+mod compare;
 mod loader;
+mod local_node;
 mod import;
+mod migrate;
+pub mod first_start;
+mod convert;
 pub mod backup;
 pub mod watch;
+
+pub use import::aof;
+pub use local_node::random_secret;
 
 use clap::ArgMatches;
 use progress::Summary;
@@ -62,6 +79,9 @@ fn dispatch(matches: &ArgMatches) -> Result<Summary, String> {
         },
         Some(("restore", options)) => backup::restore::run(options),
         Some(("import", options)) => import::run(options),
+        Some(("migrate", options)) => migrate::run(options),
+        Some(("compare", options)) => compare::run(options),
+        Some(("convert-config", options)) => convert::run(options),
         _ => unreachable!("clap requires a subcommand"),
     }
 }

@@ -40,6 +40,7 @@ use crate::dynamo::message::operation::{Failure, Operation, OperationKind};
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::runtime::env::{Instant, random_bytes};
+use crate::runtime::memory_budget::sizes::Sizes;
 use crate::runtime::tls::Tls;
 use crate::session::Session;
 use crate::session::clients::Clients;
@@ -122,6 +123,8 @@ pub struct Server {
     pub started: Instant,
     /// Bytes of memory in RAM when clients were first served.
     pub startup_bytes: u64,
+    /// The memory budgets, which were fixed at the start.
+    pub sizes: Sizes,
     /// How much is happening just now.
     pub rates: Rates,
     /// How fast work in the background goes.
@@ -181,6 +184,7 @@ impl Server {
             tracker: Tracker::new(coordinator.clone(), clients.clone(), &config),
             scripts: Scripts::new(coordinator.memory.request_bytes_max().min(SCRIPT_BYTES_MAX) as usize),
             run_command,
+            sizes: Sizes::of(&config),
             coordinator,
             users: Users::new(&config),
             config: ArcSwap::from_pointee(config),

@@ -21,6 +21,7 @@
 pub mod check;
 pub mod database;
 pub mod dev_cluster;
+pub mod directives;
 pub mod error;
 pub mod file;
 pub mod fixed;
@@ -32,6 +33,7 @@ pub mod output;
 pub mod percentiles;
 pub mod range;
 pub mod redact;
+pub mod redis_conf;
 pub mod rewrite;
 pub mod table;
 pub mod value;
@@ -138,6 +140,11 @@ impl Config {
     /// Whether it is a fact that no configuration changes.
     pub fn is_fixed(name: &str) -> bool {
         setting(name).is_none() && fixed::find(name).is_some()
+    }
+
+    /// The disk space at which an evicting policy acts; 0 if there is none.
+    pub fn disk_limit(&self) -> u64 {
+        if self.maxdisk > 0 { self.maxdisk } else { self.maxmemory.saturating_mul(4) }
     }
 
     /// `unixsocketperm` as a file mode, unless it has a digit that is not octal.
@@ -285,8 +292,8 @@ mod tests {
         let mut config = Config::default();
         assert_eq!(config.change("port", "1").unwrap_err().reason(), "can't set immutable config");
         assert_eq!(
-            config.change("maxmemory", "100mb").unwrap_err().reason(),
-            "can't set immutable config: it is always '0' here, because values are stored on disk, so memory does not limit them"
+            config.change("save", "60 1").unwrap_err().reason(),
+            "can't set immutable config: it is always '' here, because there are no periodic snapshots; the log holds everything"
         );
         assert_eq!(config.change("appendonly", "YES"), Ok(()));
         let refused = config.change("timeout", "x").unwrap_err();

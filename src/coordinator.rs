@@ -23,6 +23,7 @@ pub mod request;
 pub mod first_homes;
 pub mod deliveries;
 pub mod peer_service;
+pub mod eviction;
 pub mod expiry_events;
 pub mod explain;
 pub mod fsync;
@@ -50,6 +51,7 @@ use crate::runtime::memory_budget::policy::Lane;
 use crate::util::striped::StripedCounter;
 use arc_swap::Guard;
 use deliveries::state::Deliveries;
+use eviction::Eviction;
 use first_homes::FirstHomes;
 use interest::state::Interests;
 use parking_lot::ReentrantMutex;
@@ -148,6 +150,8 @@ pub struct Coordinator {
     pub locks: Arc<Locks>,
     /// The journal of popped elements that are on their way to clients.
     pub deliveries: Deliveries,
+    /// What eviction has done, and how much it slows writers down.
+    pub eviction: Eviction,
     executor: Executor,
     participant: Participant,
     /// Held from when members of a collection are changed here until that is handed to the links.
@@ -177,6 +181,7 @@ impl Coordinator {
             busy_keys: BusyKeys::default(),
             locks: Arc::default(),
             deliveries: Deliveries::default(),
+            eviction: Eviction::default(),
             executor: Executor::default(),
             participant: Participant::default(),
             membership,

@@ -13,5 +13,6 @@ pub mod scan;
 pub mod handoff;
 pub mod stability;
 pub mod transfer;
+pub mod eviction;
 pub mod expiry_events;
 pub mod interest;

@@ -32,7 +32,7 @@
 //! | [`command`] | the command table and the handlers |
 //! | [`server`] | the listeners for clients and the admin port |
 //! | [`node`] | assembling, starting and stopping a node |
-//! | [`cli`] | the subcommands that connect as clients: backup, restore and import |
+//! | [`cli`] | the subcommands that connect as clients: backup, restore, import and migration |
 //! | [`program`] | the command line and the process's signals |
 //!
 //! # The path of a write

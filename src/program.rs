@@ -1,6 +1,8 @@
 //! The program: reads the command line, and runs a subcommand, a node, a development cluster or `--watch`.
 
 use crate::cli;
+use crate::command::acl;
+use crate::config::ConfigError;
 use crate::config::load::{self, Asked, Loaded};
 use crate::node::logging::LogHandle;
 use crate::node::threads::Threads;
@@ -29,13 +31,17 @@ pub fn run(leave_memory: fn()) -> ExitCode {
     if let Some(status) = cli::run(&std::env::args_os().collect::<Vec<_>>()) {
         return status;
     }
-    let loaded = match load::load(arguments().into_iter()) {
+    let mut loaded = match load::load(arguments().into_iter(), acl::configured::check) {
         Ok(Asked::Print(text)) => {
             // A reader such as `head` may close the pipe early.
             let _ = std::io::stdout().write_all(text.as_bytes());
             return ExitCode::SUCCESS;
         }
         Ok(Asked::Run(loaded)) => loaded,
+        Err(ConfigError::Directives(problems)) => {
+            problems.iter().for_each(|problem| logging::print_error(problem));
+            return refuse(&"the node has not started; correct the settings above");
+        }
         Err(error) => return refuse(&error),
     };
     if let Some(address) = &loaded.watch {
@@ -44,6 +50,10 @@ pub fn run(leave_memory: fn()) -> ExitCode {
     }
     choose_page_size(Sizes::of(&loaded.config));
     let log = logging::start(loaded.config.loglevel, loaded.config.log_format);
+    if let Err(error) = replace_redis(&mut loaded) {
+        error.lines().for_each(|line| log.refuse(&line));
+        return ExitCode::FAILURE;
+    }
     let threads = match Threads::start(loaded.config.io_threads.into(), leave_memory) {
         Ok(threads) => threads,
         Err(error) => {
@@ -69,6 +79,21 @@ pub fn run(leave_memory: fn()) -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Does what a node needs before it can stand in for a Redis.
+fn replace_redis(loaded: &mut Loaded) -> Result<(), String> {
+    if dev_cluster::has_parent() {
+        return Ok(());
+    }
+    if let Some(notice) = loaded.redis.notice() {
+        tracing::info!("{notice}");
+    }
+    if loaded.has_open_bus() {
+        loaded.config.cluster_secret = cli::random_secret();
+        tracing::info!("no other node can join this one until cluster-secret is set");
+    }
+    if loaded.dev_cluster.is_some() { Ok(()) } else { cli::first_start::import(loaded) }
 }
 
 /// The command line. Secrets on it are taken out of the process list first: the program starts itself again without them.

@@ -18,6 +18,7 @@ pub mod summary;
 pub mod clock;
 mod rebuild;
 pub mod damage;
+pub mod eviction;
 pub mod flush;
 pub mod hints;
 #[cfg(feature = "simulation")]

@@ -18,5 +18,4 @@ pub mod reply;
 pub mod request;
 pub mod encode;
 pub mod scalar;
-pub mod inline;
 pub mod request_parser;

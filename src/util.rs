@@ -2,6 +2,7 @@
 
 pub mod codec;
 pub mod glob;
+pub mod inline;
 pub mod striped;
 pub mod grace_period;
 pub mod histogram;

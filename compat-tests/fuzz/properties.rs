@@ -6,6 +6,7 @@
 #![allow(dead_code, reason = "each fuzz target uses one of them")]
 
 use bytes::{Bytes, BytesMut};
+use dynamis::cli::aof;
 use dynamis::cli::backup::index;
 use dynamis::command::acl::rules::{Manner, Unknown, describe, read};
 use dynamis::command::rdb::file_reader::{FileReader, Item};
@@ -119,13 +120,23 @@ pub fn cluster_state(bytes: &[u8]) {
     }
 }
 
-/// An RDB file, or the index of a backup. Whatever is read can be written, and then read again.
+/// An RDB file, an append-only file, its manifest, or the index of a backup. Whatever is read can be written, and then read again.
 pub fn files(bytes: &[u8]) {
     let (mut rest, mut entries) = (bytes, Vec::new());
     while let Ok(Some((key, digest))) = index::read(&mut rest) {
         index::encode(&mut entries, &key, digest.as_ref());
     }
     assert!(bytes.starts_with(&entries));
+
+    assert!(aof::manifest(bytes).iter().flatten().all(|name| !name.contains('/')));
+    let is_inside = |offset: u64| offset < bytes.len() as u64;
+    let cut = aof::read(&mut &*bytes, &mut |_, offset| {
+        assert!(is_inside(offset));
+        Ok(())
+    });
+    if let Ok(Some(offset)) = cut {
+        assert!(matches!(aof::read(&mut &bytes[..offset as usize], &mut |_, _| Ok(())), Ok(None)));
+    }
 
     let Ok(mut reader) = FileReader::open(bytes) else { return };
     while let Ok(Some(item)) = reader.next_item() {

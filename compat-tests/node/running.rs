@@ -133,8 +133,8 @@ fn a_misplaced_secret_is_not_printed() {
 
 #[test]
 fn a_file_in_another_format_is_named_as_such() {
-    let error = refusal_of_file("# Redis\nbind 127.0.0.1 -::1\nport 6379\nsave 900 1\n");
-    assert!(error.contains("this is a Redis configuration file (redis.conf)"), "{error}");
+    let error = refusal_of_file("# Redis\nbind 127.0.0.1 -::1\nport 6379\nloadmodule x\n");
+    assert!(error.contains("line 4: loadmodule: there are no modules"), "{error}");
     let error = refusal_of_file("port = 7001\ntimeout 5\n");
     assert!(error.contains("line 2") && error.contains("write timeout = "), "{error}");
     assert!(refusal_of_file("port =\u{a0}1\n").contains("non-breaking"));

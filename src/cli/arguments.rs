@@ -9,7 +9,7 @@ use crate::runtime::tls::{self, client::Verified};
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// The values of `--skip`.
@@ -23,13 +23,16 @@ fn flag(name: &'static str, help: &'static str) -> Arg {
     Arg::new(name).long(name).action(ArgAction::SetTrue).help(help)
 }
 
+fn urls(side: &'static str) -> Arg {
+    let help = "A server, as redis://[user@]host[:port] or rediss://…; can be repeated";
+    option(side, "URL", help).action(ArgAction::Append).required(true)
+}
+
 /// The options for connecting to the nodes that the option `side` names.
 fn connecting(side: &'static str, timeout_s: &'static str) -> Vec<Arg> {
     let rate = |text: &str| memory(text).filter(|rate| *rate > 0).ok_or("write a number of bytes, such as 20mb");
     vec![
-        option(side, "URL", "A node, as redis://[user@]host[:port] or rediss://…; can be repeated")
-            .action(ArgAction::Append)
-            .required(true),
+        urls(side),
         option("password-file", "FILE", "A file with the password [default: $DYNAMIS_PASSWORD or $REDISCLI_AUTH]"),
         option("cacert", "FILE", "The CA that signs the servers' certificates [default: those of the system]"),
         option("cert", "FILE", "The client certificate").requires("key"),
@@ -43,14 +46,19 @@ fn connecting(side: &'static str, timeout_s: &'static str) -> Vec<Arg> {
     ]
 }
 
-fn loading() -> Vec<Arg> {
+fn selecting() -> Vec<Arg> {
     vec![
         option("db", "FROM[:TO]", "Only this database, optionally into another; can be repeated")
             .action(ArgAction::Append)
             .value_parser(mapping),
         option("match", "PATTERN", "Only the keys that match").value_parser(value_parser!(OsString)),
+    ]
+}
+
+fn loading() -> Vec<Arg> {
+    vec![
         flag("replace", "Overwrite existing keys and function libraries"),
-        option("state-dir", "DIR", "Where the checkpoint and the list of skipped keys are kept")
+        option("state-dir", "DIR", "Where the checkpoint, the list of skipped keys and temporary data are kept")
             .value_parser(value_parser!(PathBuf))
             .default_value("."),
     ]
@@ -77,32 +85,53 @@ pub fn command() -> Command {
     ]);
     let restore = in_repository("restore", "Load a backup into a running cluster")
         .args(connecting("to", "600"))
+        .args(selecting())
         .args(loading())
         .arg(option("id", "ID", "This backup instead of the newest"))
         .arg(flag("settings", "Overwrite the database policies and the users"));
+    let skip = option("skip", "KINDS", "What to leave out, separated by commas")
+        .value_delimiter(',')
+        .action(ArgAction::Append)
+        .value_parser(KINDS);
     let import = Command::new("import")
-        .about("Load RDB files of Redis or Valkey into a running cluster")
+        .about("Load RDB files or append-only files of Redis or Valkey into a running cluster")
         .arg(
             Arg::new("path")
                 .value_name("PATH")
                 .value_parser(value_parser!(PathBuf))
                 .num_args(1..)
                 .required(true)
-                .help("The files"),
+                .help("The files, or the directories of append-only files"),
         )
         .args(connecting("to", "600"))
         .mut_arg("to", |to| to.required(false).required_unless_present("check"))
+        .args(selecting())
         .args(loading())
         .arg(flag("check", "Only check the files"))
-        .arg(
-            option("skip", "KINDS", "What to leave out, separated by commas")
-                .value_delimiter(',')
-                .action(ArgAction::Append)
-                .value_parser(KINDS),
+        .arg(skip.clone());
+    let with_source = |name, about, timeout_s| {
+        let password = option(
+            "source-password-file",
+            "FILE",
+            "A file with the password for --from [default: $DYNAMIS_SOURCE_PASSWORD]",
         );
+        Command::new(name)
+            .about(about)
+            .args([urls("from"), password])
+            .args(connecting("to", timeout_s))
+            .args(selecting())
+    };
+    let migrate = with_source("migrate", "Copy a running Redis, Valkey or Redis Cluster into a cluster", "600")
+        .arg(flag("follow", "Follow the source's changes until Enter or SIGUSR1 asks for the cut-over"))
+        .arg(flag("mirror", "Allow a target that is not empty, and DELETE the keys that the source lacks"))
+        .arg(skip);
+    let compare = with_source("compare", "List the keys that differ between two servers", "30");
+    let convert = Command::new("convert-config")
+        .about("Print the TOML file that is equivalent to a redis.conf")
+        .arg(Arg::new("file").value_name("FILE").value_parser(value_parser!(PathBuf)).required(true));
     Command::new("dynamis-server")
         .arg(flag("json", "Print the summary as JSON").global(true))
-        .subcommands([backup, restore, import])
+        .subcommands([backup, restore, import, migrate, compare, convert])
 }
 
 /// The value of an option that is text.
@@ -116,16 +145,36 @@ pub fn selection(options: &ArgMatches) -> Result<Selection, String> {
     Selection::new(options.get_many("db").into_iter().flatten().copied().collect(), pattern)
 }
 
+pub fn state_dir(options: &ArgMatches) -> &Path {
+    options.get_one::<PathBuf>("state-dir").expect("it has a default")
+}
+
+pub fn timeout(options: &ArgMatches) -> Duration {
+    Duration::from_secs(options.get_one::<u32>("timeout").copied().unwrap_or_default().into())
+}
+
+pub fn pace(options: &ArgMatches) -> Pace {
+    Pace::new(options.get_one("rate").copied().unwrap_or(u64::MAX))
+}
+
+/// The servers that the option `side` names.
+pub fn endpoints(options: &ArgMatches, side: &str) -> Result<Vec<Endpoint>, String> {
+    with_password(options, side, password(text(options, "password-file"), &["DYNAMIS_PASSWORD", "REDISCLI_AUTH"])?)
+}
+
+/// The servers that `--from` names, for a subcommand that has `--to` too.
+pub fn source_endpoints(options: &ArgMatches) -> Result<Vec<Endpoint>, String> {
+    with_password(options, "from", password(text(options, "source-password-file"), &["DYNAMIS_SOURCE_PASSWORD"])?)
+}
+
+fn with_password(options: &ArgMatches, side: &str, password: Option<String>) -> Result<Vec<Endpoint>, String> {
+    let urls = options.get_many::<String>(side).into_iter().flatten();
+    urls.map(|url| endpoint(options, url, password.clone()).map_err(|why| format!("--{side}: {why}"))).collect()
+}
+
 /// Connects to the nodes that the option `side` names.
 pub fn cluster(options: &ArgMatches, side: &str) -> Result<Cluster, String> {
-    let password = password(text(options, "password-file"), &["DYNAMIS_PASSWORD", "REDISCLI_AUTH"])?;
-    let urls = options.get_many::<String>(side).into_iter().flatten();
-    let endpoints = urls
-        .map(|url| endpoint(options, url, password.clone()).map_err(|why| format!("--{side}: {why}")))
-        .collect::<Result<_, _>>()?;
-    let timeout = Duration::from_secs(options.get_one::<u32>("timeout").copied().unwrap_or_default().into());
-    let connected =
-        Cluster::connect(endpoints, timeout, Pace::new(options.get_one("rate").copied().unwrap_or(u64::MAX)));
+    let connected = Cluster::connect(endpoints(options, side)?, timeout(options), pace(options));
     connected.map_err(|error| {
         if error.contains("NOAUTH") { format!("{error} Set DYNAMIS_PASSWORD, or use --password-file") } else { error }
     })

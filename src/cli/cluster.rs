@@ -2,6 +2,7 @@
 
 use super::connection::{Connection, Endpoint, Shapes, is_permanent};
 use super::pace::Pace;
+use super::progress::notice;
 use crate::domain::key::DATABASES;
 use crate::resp::reply::Reply;
 use std::collections::BTreeMap;
@@ -16,6 +17,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The longest single `DYN.STABLE`, which keeps it well within the timeout of a connection.
 const STABLE_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// `DYN.STABLE` takes less than this in a healthy cluster.
+pub const STABLE_SOON: Duration = Duration::from_secs(5);
 
 /// Whether an error line means that nothing was changed, and that the same request may succeed later.
 pub fn is_transient(line: &str) -> bool {
@@ -253,6 +257,13 @@ impl Cluster {
             self.rotate();
             std::thread::sleep(RETRY_DELAY);
         }
+    }
+
+    /// Waits for that as long as the operator allows, and says why if it takes long.
+    pub fn require_stable(&mut self) -> Result<(), String> {
+        let Err(why) = self.wait_until_stable(STABLE_SOON.min(self.timeout))? else { return Ok(()) };
+        notice(&format!("waiting: {why}"));
+        self.wait_until_stable(self.timeout)?
     }
 
     /// The generation of each database, which changes when it is flushed or swapped.

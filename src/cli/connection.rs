@@ -124,6 +124,11 @@ impl Connection {
         self.receive()
     }
 
+    /// Makes reads fail with `WouldBlock` after this long.
+    pub fn set_read_timeout(&self, timeout: Duration) -> io::Result<()> {
+        self.socket.set_read_timeout(Some(timeout))
+    }
+
     /// The next reply.
     pub fn receive(&mut self) -> io::Result<Reply> {
         read_reply(&mut self.stream, &mut Vec::with_capacity(32), 0).map_err(|error| match error.kind() {
@@ -132,6 +137,19 @@ impl Connection {
             _ => error,
         })
     }
+}
+
+impl Read for Connection {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.stream.read(buffer)
+    }
+}
+
+/// The words of a command, which has the form of a reply; `None` if it is no command.
+pub fn words(command: &Reply) -> Option<Vec<Bytes>> {
+    let words =
+        command.items().iter().map(|word| if let Reply::Bulk(bytes) = word { Some(bytes.clone()) } else { None });
+    words.collect::<Option<Vec<_>>>().filter(|words| !words.is_empty())
 }
 
 /// Reads a reply. Its memory grows with the bytes that arrive, not with the lengths that it claims.
@@ -154,8 +172,9 @@ pub fn read_reply(input: &mut dyn BufRead, line: &mut Vec<u8>, depth: usize) -> 
         (b'$', Some(length @ 0..)) => {
             let (length, mut bytes) = (length as usize, Vec::with_capacity(length.min(1 << 20) as usize));
             input.take(length as u64).read_to_end(&mut bytes)?;
-            input.read_exact(&mut [0; 2])?;
-            Ok(Reply::Bulk(bytes.into()))
+            let mut end = [0; 2];
+            input.read_exact(&mut end)?;
+            if end == *b"\r\n" { Ok(Reply::Bulk(bytes.into())) } else { Err(not_resp()) }
         }
         (b'*', Some(count @ 0..)) if depth < DEPTH_MAX => {
             (0..count).map(|_| read_reply(input, line, depth + 1)).collect::<io::Result<_>>().map(Reply::Array)

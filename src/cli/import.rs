@@ -1,9 +1,13 @@
-//! `import`: checks RDB files, and then loads them into a running cluster.
+//! `import`: checks RDB files and append-only files, and then loads them into a running cluster.
 //!
 //! Every file is read to its end before anything is written, so that an import neither fails halfway nor loses data silently.
 
+pub mod aof;
+mod replay;
+mod translate;
+
 use super::arguments;
-use super::loader::{Loader, interrupted};
+use super::loader::{Loader, interrupted, steps};
 use super::progress::{Progress, Summary, notice, seconds, shown};
 use super::selection::Selection;
 use crate::command::function::check_library;
@@ -15,7 +19,9 @@ use crate::domain::collection::{Held, Kind};
 use crate::domain::key::{DATABASES, KEY_BYTES_MAX};
 use crate::replica::write::edit::{COLLECTION_BYTES_MAX, COLLECTION_MEMBERS_MAX};
 use crate::runtime::env::wall_ms;
+use aof::RedisFile;
 use clap::ArgMatches;
+use replay::Replayed;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -72,36 +78,55 @@ pub fn drop_expired_fields(record: &mut Record, times: &[Option<u64>]) {
     }
 }
 
-/// Passes each selected item of a file to `visit`, with its target database and its offset.
-fn read(
-    path: &Path,
-    selection: &Selection,
-    progress: &Progress,
-    visit: &mut dyn FnMut(Item, u64) -> Result<(), String>,
-) -> Result<Option<u16>, String> {
-    let failed = |error: &dyn std::fmt::Display| format!("cannot read {} {error}", path.display());
-    let file = File::open(path).map_err(|error| failed(&format!("({error})")))?;
-    let mut reader = FileReader::open(BufReader::with_capacity(256 << 10, file)).map_err(|error| failed(&error))?;
-    let mut offset = reader.offset();
-    while let Some(mut item) = reader.next_item().map_err(|error| failed(&error))? {
-        let is_selected = match &mut item {
-            Item::Key { database, record, .. } => {
-                selection.target(*database).map(|target| *database = target).is_some() && selection.matches(&record.key)
-            }
-            Item::Library(_) | Item::ModuleData => selection.is_everything(),
+/// Something to import.
+enum Input {
+    Dump(PathBuf),
+    /// With the path of its last part.
+    Log(PathBuf, Replayed),
+}
+
+/// Is given an item, and a description of where it is.
+type Visit<'a> = &'a mut dyn FnMut(Item, &dyn Fn() -> String) -> Result<(), String>;
+
+impl Input {
+    /// Passes each selected item to `visit`, with its target database. Returns the RDB version if that is unknown.
+    fn read(&self, selection: &Selection, progress: &Progress, visit: Visit<'_>) -> Result<Option<u16>, String> {
+        let mut visit = |mut item: Item, bytes: u64, place: &dyn Fn() -> String| {
+            let is_selected = match &mut item {
+                Item::Key { database, record, .. } => {
+                    selection.target(*database).map(|target| *database = target).is_some()
+                        && selection.matches(&record.key)
+                }
+                Item::Library(_) | Item::ModuleData => selection.is_everything(),
+            };
+            progress.add(1, bytes, bytes);
+            if is_selected { visit(item, place) } else { Ok(()) }
         };
-        let start = std::mem::replace(&mut offset, reader.offset());
-        progress.add(1, offset - start, offset - start);
-        if is_selected {
-            visit(item, start)?;
+        let path = match self {
+            Input::Dump(path) => path,
+            Input::Log(path, replayed) => {
+                let size =
+                    |item: &Item| if let Item::Key { record, .. } = item { steps::bytes(record) as u64 } else { 0 };
+                let read = replayed.read(&mut |item| {
+                    let bytes = size(&item);
+                    visit(item, bytes, &|| format!("in {}", path.display()))
+                });
+                return read.map(|()| None);
+            }
+        };
+        let failed = |error: &dyn std::fmt::Display| format!("cannot read {} {error}", path.display());
+        let file = File::open(path).map_err(|error| failed(&format!("({error})")))?;
+        let mut reader = FileReader::open(BufReader::with_capacity(256 << 10, file)).map_err(|error| failed(&error))?;
+        while let (offset, Some(item)) = (reader.offset(), reader.next_item().map_err(|error| failed(&error))?) {
+            visit(item, reader.offset() - offset, &|| format!("in {} at offset {offset}", path.display()))?;
         }
+        Ok(reader.unknown_version())
     }
-    Ok(reader.unknown_version())
 }
 
 /// What the first pass has found.
 #[derive(Default)]
-struct Findings {
+pub struct Findings {
     keys: u64,
     skipped: u64,
     libraries: u64,
@@ -143,28 +168,85 @@ impl Findings {
     }
 }
 
-fn check(paths: &[&PathBuf], selection: &Selection, skipped: &Skipped<'_>, bytes: u64) -> Result<Findings, String> {
-    let (mut findings, progress) = (Findings::default(), Progress::new("checking", bytes));
-    for path in paths {
-        let mut visit = |item, offset| {
-            findings.add(item, skipped, &|| format!("in {} at offset {offset}", path.display()));
-            Ok(())
-        };
-        if let Some(version) = read(path, selection, &progress, &mut visit)? {
-            notice(&format!("{} has the unknown RDB version {version}, but all its types are known", path.display()));
+/// The inputs of one import.
+pub struct Import<'a> {
+    inputs: Vec<Input>,
+    selection: Selection,
+    skipped: Skipped<'a>,
+    bytes: u64,
+    /// Identifies the keys and their order, for the checkpoint.
+    pub description: String,
+}
+
+impl<'a> Import<'a> {
+    /// Replays the append-only files among the inputs, below `state_dir`.
+    fn new(
+        files: Vec<RedisFile>,
+        selection: Selection,
+        skipped: Skipped<'a>,
+        state_dir: &Path,
+    ) -> Result<Import<'a>, String> {
+        let (mut description, mut bytes, mut inputs) = (format!("import {selection:?} {:?}", skipped.0), 0, Vec::new());
+        for path in files.iter().flat_map(RedisFile::paths) {
+            let facts = path.metadata().map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+            description += &format!("{:?} {} {:?}", path.canonicalize().ok(), facts.len(), facts.modified().ok());
+            bytes += facts.len();
+        }
+        for file in files {
+            inputs.push(match file {
+                RedisFile::Dump(path) => Input::Dump(path),
+                RedisFile::Log(paths) => {
+                    Input::Log(paths[paths.len() - 1].clone(), Replayed::new(&paths, state_dir, &skipped)?)
+                }
+            });
+        }
+        Ok(Import { inputs, selection, skipped, bytes, description })
+    }
+
+    /// An import that leaves nothing out.
+    pub fn of_everything(file: RedisFile, state_dir: &Path) -> Result<Import<'a>, String> {
+        Import::new(vec![file], Selection::default(), Skipped(Vec::new()), state_dir)
+    }
+
+    /// Reads everything, and fails if some of it cannot be stored.
+    pub fn check(&self) -> Result<Findings, String> {
+        let Import { inputs, selection, skipped, bytes, .. } = self;
+        let (mut findings, progress) = (Findings::default(), Progress::new("checking", *bytes));
+        for input in inputs {
+            let version =
+                input.read(selection, &progress, &mut |item, place| (findings.add(item, skipped, place), Ok(())).1)?;
+            if let (Input::Dump(path), Some(version)) = (input, version) {
+                notice(&format!(
+                    "{} has the unknown RDB version {version}, but all its types are known",
+                    path.display()
+                ));
+            }
+        }
+        if findings.has_module_data {
+            notice("module data that belongs to no key is skipped");
+        }
+        let problems = findings
+            .problems
+            .iter()
+            .map(|(problem, (count, example))| format!("\n  {problem}: {count}, such as {example}"));
+        if findings.problems.is_empty() {
+            Ok(findings)
+        } else {
+            Err(format!("Dynamis cannot store all of this data:{}", problems.collect::<String>()))
         }
     }
-    if findings.has_module_data {
-        notice("module data that belongs to no key is skipped");
-    }
-    let problems = findings
-        .problems
-        .iter()
-        .map(|(problem, (count, example))| format!("\n  {problem}: {count}, such as {example}"));
-    if findings.problems.is_empty() {
-        Ok(findings)
-    } else {
-        Err(format!("Dynamis cannot store all of this data:{}", problems.collect::<String>()))
+
+    /// Writes everything.
+    pub fn load(&self, mut loader: Loader, started: Instant) -> Result<Summary, String> {
+        let progress = Progress::new("importing", self.bytes);
+        for input in &self.inputs {
+            input
+                .read(&self.selection, &progress, &mut |item, _| load(&mut loader, item, &self.skipped))
+                .map_err(interrupted)?;
+            // The next file may have the same keys.
+            loader.settle().map_err(interrupted)?;
+        }
+        loader.finish(started)
     }
 }
 
@@ -197,19 +279,13 @@ fn load(loader: &mut Loader, item: Item, skipped: &Skipped<'_>) -> Result<(), St
 /// Runs the subcommand.
 pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let (started, selection, skipped) = (Instant::now(), arguments::selection(options)?, Skipped::of(options));
-    let paths: Vec<&PathBuf> = options.get_many("path").into_iter().flatten().collect();
-    let (mut input, mut bytes) = (format!("import {selection:?} {:?}", skipped.0), 0);
-    for path in &paths {
-        let facts = path.metadata().map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-        if !facts.is_file() {
-            return Err(format!("{} is not a regular file, and an import has to read its input twice", path.display()));
-        }
-        input += &format!("{:?} {} {:?}", path.canonicalize().ok(), facts.len(), facts.modified().ok());
-        bytes += facts.len();
-    }
+    let paths = options.get_many::<PathBuf>("path").into_iter().flatten();
+    let files = paths.map(|path| RedisFile::open(path)).collect::<Result<_, _>>()?;
     // A wrong address should not show only after a long check.
     let cluster = (!options.get_flag("check")).then(|| arguments::cluster(options, "to")).transpose()?;
-    let found = check(&paths, &selection, &skipped, bytes).map_err(|error| format!("{error}\nNothing was written."))?;
+    let unwritten = |error| format!("{error}\nNothing was written.");
+    let import = Import::new(files, selection, skipped, arguments::state_dir(options)).map_err(unwritten)?;
+    let found = import.check().map_err(unwritten)?;
     let Some(cluster) = cluster else {
         let (Findings { keys, skipped, libraries, .. }, seconds) = (found, seconds(started));
         let text = format!(
@@ -221,11 +297,5 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
             status: 0,
         });
     };
-    let (mut loader, progress) = (Loader::open(cluster, options, &input)?, Progress::new("importing", bytes));
-    for path in paths {
-        read(path, &selection, &progress, &mut |item, _| load(&mut loader, item, &skipped)).map_err(interrupted)?;
-        // The next file may have the same keys.
-        loader.settle().map_err(interrupted)?;
-    }
-    loader.finish(started)
+    import.load(Loader::open(cluster, options, &import.description)?, started)
 }

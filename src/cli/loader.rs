@@ -11,7 +11,7 @@ mod checkpoint;
 pub mod steps;
 pub mod writer;
 
-use super::cluster::{Cluster, Patience};
+use super::cluster::{Cluster, Patience, STABLE_SOON};
 use super::connection::Shapes;
 use super::progress::{Summary, notice, seconds, shown};
 use crate::command::rdb::record::Record;
@@ -23,7 +23,7 @@ use clap::ArgMatches;
 use serde_json::json;
 use std::fs::File;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use steps::Outcome;
 use xxhash_rust::xxh3::xxh3_64;
@@ -37,9 +37,6 @@ const ASIDE_BYTES_MAX: usize = 16 << 20;
 
 /// The time between checkpoints doubles from the first value to the second, because each takes a second or two.
 const CHECKPOINT_INTERVALS: [Duration; 2] = [Duration::from_secs(10), Duration::from_secs(60)];
-
-/// How long `DYN.STABLE` may take before the load goes on without a checkpoint, or says what it is waiting for.
-const STABLE_SOON: Duration = Duration::from_secs(5);
 
 /// A key on its way to the cluster.
 struct Pending {
@@ -78,11 +75,14 @@ pub struct Loader {
 
 impl Loader {
     /// Starts or continues a load. `input` describes its keys and their order, so it must differ if those do.
-    pub fn open(mut cluster: Cluster, options: &ArgMatches, input: &str) -> Result<Loader, String> {
-        let replaces = options.get_flag("replace");
+    pub fn open(cluster: Cluster, options: &ArgMatches, input: &str) -> Result<Loader, String> {
+        Loader::open_in(cluster, super::arguments::state_dir(options), options.get_flag("replace"), input)
+    }
+
+    /// As [`Loader::open`], with the checkpoint in `folder`.
+    pub fn open_in(mut cluster: Cluster, folder: &Path, replaces: bool, input: &str) -> Result<Loader, String> {
         // After a flush, or in another cluster, the keys before the checkpoint are missing.
         let identity = xxh3_64(format!("{input} {replaces} {:?}", cluster.generations()?).as_bytes());
-        let folder = options.get_one::<PathBuf>("state-dir").cloned().unwrap_or_default();
         let checkpoint = Checkpoint::open(folder.join(format!("dynamis-{identity:016x}.checkpoint")))?;
         let mut loader = Loader {
             cluster,
@@ -98,7 +98,7 @@ impl Loader {
         if loader.checkpoint.is_resumed {
             let Checkpoint { position, path, .. } = &loader.checkpoint;
             notice(&format!("continuing after key {position}; to start from the beginning, delete {}", path.display()));
-            loader.wait_until_stable()?;
+            loader.cluster.require_stable()?;
         }
         Ok(loader)
     }
@@ -220,13 +220,6 @@ impl Loader {
         Ok(())
     }
 
-    /// Waits until all earlier writes are on the disks of all their home nodes.
-    pub fn wait_until_stable(&mut self) -> Result<(), String> {
-        let Err(why) = self.cluster.wait_until_stable(STABLE_SOON.min(self.cluster.timeout))? else { return Ok(()) };
-        notice(&format!("waiting: {why}"));
-        self.cluster.wait_until_stable(self.cluster.timeout)?
-    }
-
     /// After a successful `DYN.STABLE`, repeats the writes that were in doubt, or else saves a checkpoint and returns true.
     fn use_stability(&mut self) -> Result<bool, String> {
         let (aside, _) = std::mem::take(&mut self.aside);
@@ -242,7 +235,7 @@ impl Loader {
         let mut patience = Patience::new(self.cluster.timeout);
         loop {
             self.flush()?;
-            self.wait_until_stable()?;
+            self.cluster.require_stable()?;
             if self.use_stability()? {
                 return Ok(());
             }

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 /// How often progress is shown on a terminal, and in a log.
 const TERMINAL_INTERVAL: Duration = Duration::from_millis(250);
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
+const STATUS_LOG_INTERVAL: Duration = Duration::from_secs(2);
+const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Returns to the start of a terminal's line, and clears it.
 const CLEAR: &str = "\r\x1b[K";
@@ -30,6 +31,35 @@ pub fn shown(key: &[u8]) -> String {
     format!("\"{}{}\"", key[..key.len().min(200)].escape_ascii(), if key.len() > 200 { "…" } else { "" })
 }
 
+/// A line that says what a subcommand is doing. On a terminal, each one replaces the last.
+pub struct StatusLine {
+    due: Instant,
+    log_interval: Duration,
+}
+
+impl StatusLine {
+    pub fn new() -> StatusLine {
+        StatusLine { due: Instant::now() + Duration::from_secs(1), log_interval: STATUS_LOG_INTERVAL }
+    }
+
+    /// Shows a line, if one is due.
+    pub fn show(&mut self, line: impl FnOnce() -> String) {
+        if Instant::now() >= self.due {
+            let (line, is_terminal) = (line(), stderr().is_terminal());
+            self.due = Instant::now() + if is_terminal { TERMINAL_INTERVAL } else { self.log_interval };
+            let _ = if is_terminal { write!(stderr(), "{CLEAR}{line}") } else { writeln!(stderr(), "{line}") };
+        }
+    }
+}
+
+impl Drop for StatusLine {
+    fn drop(&mut self) {
+        if stderr().is_terminal() {
+            let _ = write!(stderr(), "{CLEAR}");
+        }
+    }
+}
+
 /// The progress of one phase, to which any thread may add.
 pub struct Progress {
     phase: &'static str,
@@ -43,47 +73,37 @@ struct State {
     keys: u64,
     bytes: u64,
     done: u64,
-    due: Instant,
+    line: StatusLine,
 }
 
 impl Progress {
     pub fn new(phase: &'static str, total: u64) -> Progress {
-        let started = Instant::now();
+        let mut line = StatusLine::new();
+        line.log_interval = PROGRESS_LOG_INTERVAL;
         Progress {
             phase,
             total,
-            started,
-            state: Mutex::new(State { keys: 0, bytes: 0, done: 0, due: started + Duration::from_secs(1) }),
+            started: Instant::now(),
+            state: Mutex::new(State { keys: 0, bytes: 0, done: 0, line }),
         }
     }
 
     /// Counts keys and bytes, and `done` units of work.
     pub fn add(&self, keys: u64, bytes: u64, done: u64) {
-        let mut state = self.state.lock();
+        let state = &mut *self.state.lock();
         (state.keys, state.bytes, state.done) = (state.keys + keys, state.bytes + bytes, state.done + done);
-        if Instant::now() < state.due {
-            return;
-        }
-        let (seconds, is_terminal) = (self.started.elapsed().as_secs_f64(), stderr().is_terminal());
-        state.due = Instant::now() + if is_terminal { TERMINAL_INTERVAL } else { LOG_INTERVAL };
-        let left = seconds * self.total.saturating_sub(state.done) as f64 / state.done.max(1) as f64;
-        let line = format!(
-            "{}: {} keys, {}, {}/s, about {} left",
-            self.phase,
-            HumanCount(state.keys),
-            HumanBytes(state.bytes),
-            HumanBytes((state.bytes as f64 / seconds) as u64),
-            HumanDuration(Duration::from_secs(left.min(1e9) as u64)),
-        );
-        let _ = if is_terminal { write!(stderr(), "{CLEAR}{line}") } else { writeln!(stderr(), "{line}") };
-    }
-}
-
-impl Drop for Progress {
-    fn drop(&mut self) {
-        if stderr().is_terminal() {
-            let _ = write!(stderr(), "{CLEAR}");
-        }
+        state.line.show(|| {
+            let seconds = self.started.elapsed().as_secs_f64();
+            let left = seconds * self.total.saturating_sub(state.done) as f64 / state.done.max(1) as f64;
+            format!(
+                "{}: {} keys, {}, {}/s, about {} left",
+                self.phase,
+                HumanCount(state.keys),
+                HumanBytes(state.bytes),
+                HumanBytes((state.bytes as f64 / seconds) as u64),
+                HumanDuration(Duration::from_secs(left.min(1e9) as u64)),
+            )
+        });
     }
 }
 

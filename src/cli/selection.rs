@@ -42,6 +42,16 @@ impl Selection {
         if self.databases.is_empty() { Some(database) } else { self.databases.get(&database).map(|to| u64::from(*to)) }
     }
 
+    /// The source's databases that `--db` names.
+    pub fn named_databases(&self) -> impl Iterator<Item = u64> {
+        self.databases.keys().copied()
+    }
+
+    /// Whether keys are copied into this database.
+    pub fn has_target(&self, database: u64) -> bool {
+        self.databases.is_empty() || self.databases.values().any(|to| u64::from(*to) == database)
+    }
+
     pub fn matches(&self, key: &[u8]) -> bool {
         self.pattern.as_ref().is_none_or(|pattern| pattern == b"*" || glob::matches(pattern, key, false))
     }

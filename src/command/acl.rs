@@ -16,8 +16,8 @@ pub mod rules;
 mod unsupported;
 pub mod users;
 
+use super::admin::shared_settings;
 use super::arguments::{integer, is};
-use super::observe::keyspace_events;
 use super::step::Step;
 use super::table::{Found, find, table};
 use super::{CommandContext, Server, done, failure, help_lines, text};
@@ -52,7 +52,7 @@ pub fn follow(server: &Arc<Server>) {
     let follower = Arc::downgrade(server);
     server.coordinator.registers.follow(Box::new(move |registers| {
         if let Some(server) = follower.upgrade() {
-            keyspace_events::setting::follow(&server, registers);
+            shared_settings::follow(&server, registers);
             server.users.follow(registers, &server.config.load(), &server.clients);
         }
     }));

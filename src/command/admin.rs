@@ -6,6 +6,7 @@ pub mod command_info;
 pub mod server;
 pub mod replication;
 pub mod save;
+pub mod shared_settings;
 pub mod shutdown;
 pub mod module;
 pub mod lolwut;

@@ -69,12 +69,14 @@ pub enum ConfigError {
     /// The file is not TOML.
     #[error("not a TOML file: {0}")]
     Syntax(String),
-    /// The file is a `redis.conf`.
+    /// The file to rewrite is a `redis.conf`.
     #[error(
-        "this is a Redis configuration file (redis.conf), but Dynamis reads TOML; write each setting as name = \"value\", \
-         such as bind = \"127.0.0.1\", or pass the settings as flags; config/dynamis.toml lists them all"
+        "this is a redis.conf, which Dynamis does not change; convert it with `dynamis-server convert-config`, and start the node with the result"
     )]
     RedisConf,
+    /// Directives of Redis that are refused, each with its place and its remedy.
+    #[error("these settings cannot be used:\n  {}", .0.join("\n  "))]
+    Directives(Vec<String>),
     /// Something is wrong in that file.
     #[error("{}: {why}", path.display())]
     InFile {

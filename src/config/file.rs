@@ -6,6 +6,7 @@
 use super::database::DatabaseSettings;
 use super::{Config, ConfigError};
 use std::collections::BTreeSet;
+use std::path::Path;
 use toml::{Table, Value};
 
 /// The key of the tables that seed a new cluster's policies.
@@ -38,14 +39,17 @@ pub fn keys(text: &str) -> BTreeSet<String> {
     text.parse::<Table>().map(|table| table.keys().cloned().collect()).unwrap_or_default()
 }
 
-/// Explains why the text is not TOML. It never quotes the line, which may hold a secret.
-fn syntax(text: &str, error: &toml::de::Error) -> ConfigError {
+/// Whether a file has Redis's syntax. TOML comes first, because a TOML file may have any name.
+pub fn is_redis_conf(path: &Path, text: &str) -> bool {
     let directives = text.lines().filter(|line| redis_directive(line).is_some()).count();
     let assignments =
         text.lines().filter(|line| split_key(line).is_some_and(|(_, rest)| rest.starts_with('='))).count();
-    if directives > assignments {
-        return ConfigError::RedisConf;
-    }
+    let has_name = path.extension().is_some_and(|extension| extension == "conf");
+    (directives > assignments || (has_name && assignments == 0)) && text.parse::<Table>().is_err()
+}
+
+/// Explains why the text is not TOML. It never quotes the line, which may hold a secret.
+fn syntax(text: &str, error: &toml::de::Error) -> ConfigError {
     let words = error.message().replace('\n', "; ");
     let Some(before) = error.span().and_then(|span| text.get(..span.start)) else { return ConfigError::Syntax(words) };
     let index = before.matches('\n').count();

@@ -1,9 +1,10 @@
 //! Redis settings that have one fixed value here, and that clients read with `CONFIG GET`.
 //!
-//! They describe every node and cannot be changed: there is always a log, nothing is evicted, and there is no snapshot
+//! They describe every node and cannot be changed: there is always a log, and there is no snapshot
 //! file. Tools read them to learn what kind of server they are talking to (redis-benchmark reads `save` and
 //! `appendonly`). Setting one to its current value is allowed. Any other value would promise behaviour that the node
-//! does not have, so it is rejected with the reason. Settings that merely tune Redis are in [`super::inert`].
+//! does not have, so `CONFIG SET` and a TOML file reject it with the reason. A `redis.conf` or a flag may give one
+//! ([`super::directives`]). Settings that merely tune Redis are in [`super::inert`].
 
 /// A fact: its name in redis.conf, and its one value.
 #[derive(Clone, Copy, Debug)]
@@ -38,8 +39,6 @@ const BY_REASON: &[Reason] = &[
         &[("appendonly", "yes")],
     ),
     ("there is no snapshot file", &[("dbfilename", "")]),
-    ("values are stored on disk, so memory does not limit them", &[("maxmemory", "0")]),
-    ("acknowledged data is never evicted", &[("maxmemory-policy", "noeviction")]),
     ("a single node is a cluster of one", &[("cluster-enabled", "yes")]),
     ("there are no snapshot files", &[("rdbchecksum", "no")]),
     ("writes are refused when the disk cannot store them", &[("stop-writes-on-bgsave-error", "yes")]),

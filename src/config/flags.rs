@@ -1,7 +1,7 @@
 //! The command line: `dynamis-server [CONFIG.toml] [--key value ...]`.
 //!
-//! Every setting in the table is also a flag. Redis settings with a fixed value (`--appendonly yes`) or without effect
-//! (`--hz 100`) are accepted too, but the help does not list them.
+//! Every setting in the table is also a flag. Redis's other flags are treated like the [directives] of a `redis.conf`,
+//! and the help does not list them.
 //!
 //! Flags follow Redis's rules, which clap cannot express, so clap only renders the help:
 //! - The argument after a flag is its value even if it begins with `-`, unless it is another known flag.
@@ -14,7 +14,7 @@
 use super::dev_cluster::FIRST_PORT;
 use super::range::Range;
 use super::table::{SETTINGS, Setting};
-use super::{Config, ConfigError};
+use super::{Config, ConfigError, directives};
 use clap::{Arg, Command};
 use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
@@ -28,7 +28,10 @@ const WATCH: &str = "watch";
 /// The most nodes that `--dev-cluster` starts.
 const DEV_NODES_MAX: u16 = 64;
 /// The settings that take several words although their [`Range`] is not a list.
-const OTHER_LISTS: [&str; 7] = [
+const OTHER_LISTS: [&str; 10] = [
+    "loadmodule",
+    "rename-command",
+    "sentinel",
     "tls-protocols",
     "save",
     "replicaof",
@@ -163,7 +166,7 @@ fn split_flag(text: &str) -> (&str, &str) {
 
 /// The names of all flags that take a value.
 fn names() -> impl Iterator<Item = &'static str> {
-    Config::names().chain([DEV_CLUSTER, WATCH])
+    Config::names().chain(directives::other_names()).chain([DEV_CLUSTER, WATCH])
 }
 
 fn known(name: &str) -> Option<&'static str> {
@@ -197,7 +200,7 @@ fn list_separator(name: &str) -> Option<&'static str> {
 }
 
 /// Adds a flag's value, which replaces what an earlier flag said about the same thing.
-fn add_override(overrides: &mut Vec<(String, String)>, name: &str, value: String) {
+pub(super) fn add_override(overrides: &mut Vec<(String, String)>, name: &str, value: String) {
     let earlier = overrides.iter().position(|(known, _)| known == name).map(|at| overrides.remove(at).1);
     let value = match (earlier, super::setting(name).map(|setting| setting.range)) {
         // Dropping `--user default off` because another user follows would leave the node open.
@@ -219,7 +222,8 @@ fn node_count(text: &str) -> Result<u16, ConfigError> {
 
 /// The command for the help text, built from the table.
 fn command() -> Command {
-    let file = Arg::new(FILE).help("The configuration file; config/dynamis.toml explains every key");
+    let file = Arg::new(FILE)
+        .help("The configuration file, in TOML or as a redis.conf; config/dynamis.toml explains every key");
     let dev_cluster = Arg::new(DEV_CLUSTER).long(DEV_CLUSTER).value_name("N").help(format!(
         "Start a development cluster of N nodes on this machine, on consecutive ports from --port [{FIRST_PORT}]; \
          Ctrl-C stops them all"
@@ -234,7 +238,7 @@ fn command() -> Command {
         .after_help(
             "Flags override the file, and the file overrides the defaults. -h prints a summary; --help explains each \
              setting.\n\n\
-             These subcommands connect to a running cluster, and each has its own --help: backup, restore, import.",
+             Each of these subcommands has its own --help: backup, restore, import, migrate, compare, convert-config.",
         )
         .next_line_help(true)
         .args([file, dev_cluster, watch])

@@ -148,7 +148,7 @@ pub const INERT: &[Inert] = &[
     yes_no("lazyfree-lazy-server-del", "no"),
     yes_no("lazyfree-lazy-user-del", "no"),
     yes_no("lazyfree-lazy-user-flush", "no"),
-    // Eviction, of which there is none.
+    // The tuning of Redis's eviction.
     number("maxmemory-samples", "5", 1, 64),
     number("maxmemory-eviction-tenacity", "10", 0, 100),
     number("lfu-log-factor", "10", 0, INT_MAX),

@@ -2,7 +2,9 @@
 //!
 //! This is the only part of `config` that touches the file system.
 
+use super::directives::FromRedis;
 use super::flags::{self, Flags};
+use super::redis_conf::{self, Directive, Files};
 use super::rewrite::rewritten;
 use super::{Config, ConfigError, DevCluster, file};
 use std::collections::BTreeSet;
@@ -40,6 +42,16 @@ pub struct Loaded {
     pub given: BTreeSet<String>,
     /// The flags, name and text, to hand on to the nodes of a dev cluster.
     pub overrides: Vec<(String, String)>,
+    /// What a `redis.conf` and Redis's flags have said beside settings.
+    pub redis: FromRedis,
+}
+
+impl Loaded {
+    /// Whether a `redis.conf` would let strangers past its password through the cluster bus, which its author does not expect.
+    pub fn has_open_bus(&self) -> bool {
+        let Config { protected_mode, seeds, cluster_secret, .. } = &self.config;
+        self.redis.is_file && !protected_mode && seeds.is_empty() && cluster_secret.is_empty()
+    }
 }
 
 impl std::fmt::Debug for Loaded {
@@ -52,21 +64,52 @@ impl std::fmt::Debug for Loaded {
 }
 
 /// Reads the command line (with the program's name first, as the system gives it) and the file it names.
-pub fn load(args: impl Iterator<Item = OsString>) -> Result<Asked, ConfigError> {
+/// `check_user` is given each `user` directive of a `redis.conf`, so that its problems are reported with the others.
+pub fn load(
+    args: impl Iterator<Item = OsString>,
+    check_user: fn(&str) -> Result<(), String>,
+) -> Result<Asked, ConfigError> {
     let (file, dev_cluster, watch, overrides) = match flags::parse(args)? {
         Flags::Print(text) => return Ok(Asked::Print(text)),
         Flags::Run { file, dev_cluster, watch, overrides } => (file, dev_cluster, watch, overrides),
     };
     let text = file.as_deref().map(read).transpose()?.unwrap_or_default();
-    let mut config = file::parse(&text).map_err(|error| error.in_file(file.as_deref().unwrap_or(Path::new(""))))?;
-    let mut given = file::keys(&text);
-    given.extend(overrides.iter().map(|(name, _)| name.clone()));
-    for (name, text) in &overrides {
-        config.set(name, text)?;
+    let (path, mut redis) = (file.as_deref().unwrap_or(Path::new("")), FromRedis::default());
+    let (mut config, mut given) = if file::is_redis_conf(path, &text) {
+        let (mut config, parsed) = (Config::default(), redis_conf::parse(path, &text, &Disk));
+        redis.problems = parsed.problems;
+        let given = redis.apply_file(&mut config, &parsed.directives);
+        for Directive { place, value, .. } in parsed.directives.iter().filter(|directive| directive.name == "user") {
+            redis.problems.extend(check_user(value).err().map(|why| format!("{place}: user: {why}")));
+        }
+        (config, given)
+    } else {
+        (file::parse(&text).map_err(|error| error.in_file(path))?, file::keys(&text))
+    };
+    given.extend(overrides.iter().map(|(name, _)| if name == "availability-zone" { "zone" } else { name }.to_owned()));
+    for (name, value) in overrides.iter().cloned() {
+        match super::setting(&name) {
+            Some(_) => config.set(&name, &value)?,
+            None => redis.apply(&mut config, &Directive { place: "on the command line".to_owned(), name, value }),
+        }
     }
+    redis.finish(&config)?;
     config.check()?;
     let dev_cluster = dev_cluster.map(|nodes| DevCluster::new(nodes, &overrides)).transpose()?;
-    Ok(Asked::Run(Box::new(Loaded { config, dev_cluster, watch, file, given, overrides })))
+    Ok(Asked::Run(Box::new(Loaded { config, dev_cluster, watch, file, given, overrides, redis })))
+}
+
+/// The files that a `redis.conf` includes.
+struct Disk;
+
+impl Files for Disk {
+    fn read(&self, path: &Path) -> Result<String, String> {
+        read(path).map_err(|error| error.to_string())
+    }
+
+    fn list(&self, folder: &Path) -> Vec<OsString> {
+        fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.file_name()).collect()
+    }
 }
 
 /// Reads a file of text, as far as one may be long.
@@ -92,6 +135,9 @@ fn read(path: &Path) -> Result<String, ConfigError> {
 /// one or the new one, whole. Who could read it still can, and nobody else. Blocks.
 pub fn store(path: &Path, running: &Config) -> Result<(), ConfigError> {
     let old = read(path)?;
+    if file::is_redis_conf(path, &old) {
+        return Err(ConfigError::RedisConf.in_file(path));
+    }
     let new = rewritten(&old, running).map_err(|error| error.in_file(path))?;
     if new == old {
         return Ok(());
@@ -128,7 +174,7 @@ mod tests {
     use std::io::Write;
 
     fn run(args: &[&str]) -> Result<Loaded, String> {
-        match load(std::iter::once("dynamis-server").chain(args.iter().copied()).map(Into::into)) {
+        match load(std::iter::once("dynamis-server").chain(args.iter().copied()).map(Into::into), |_| Ok(())) {
             Ok(Asked::Run(loaded)) => Ok(*loaded),
             Ok(Asked::Print(text)) => Err(text),
             Err(error) => Err(error.to_string()),

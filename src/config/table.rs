@@ -9,8 +9,8 @@ use super::output::OutputLimits;
 use super::percentiles::Percentiles;
 use super::range::{Range, Refusal};
 use super::value::{
-    AclPubsubDefault, AppendFsync, Conflict, DebugCommand, LogFormat, LogLevel, PortChoice, StorageEngine,
-    TlsAuthClients, TlsCluster, UserLines, Value,
+    AclPubsubDefault, AppendFsync, Conflict, DebugCommand, EvictionPolicy, LogFormat, LogLevel, PortChoice,
+    StorageEngine, TlsAuthClients, TlsCluster, UserLines, Value,
 };
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -340,6 +340,20 @@ settings! {
              other nodes, and fallback nodes take its place. Reads continue, and writes resume once there is space \
              again. The reserve leaves space for the work that reclaims space. With 0, writes continue until the disk \
              is full.";
+        maxmemory("maxmemory"): u64 = "0", "bytes", Range::Memory(0, 1 << 60), mutable,
+            "The most memory that the node uses, but at least 256mb; 0 means the machine's memory or the cgroup limit. \
+             The caches and buffers are sized from it when the node starts. Data is stored on disk, so this never \
+             causes a write to be refused or a key to be evicted. It also sets the default of maxdisk.";
+        maxmemory_policy("maxmemory-policy"): EvictionPolicy = "noeviction", "", Range::OneOf(EvictionPolicy::WORDS), mutable,
+            "Which keys are evicted when the store approaches maxdisk. noeviction: none. The volatile policies evict \
+             only keys with an expiry time. lru and lfu both evict the least recently written keys, because reads are \
+             not recorded. This setting applies to the whole cluster: CONFIG SET, or a node that starts with a value, \
+             changes it on all nodes.";
+        maxdisk("maxdisk"): u64 = "0", "bytes", Range::Memory(0, 1 << 62), mutable,
+            "The disk space that an evicting maxmemory-policy allows this node. 0 means four times maxmemory, and no \
+             limit if that is 0 too. At 85% of it, the node evicts keys until about 60% is left. If it is at least \
+             256mb and is set when the node starts, disk use stays within 1.5 times this value. With noeviction it has \
+             no effect.";
         memtable_bytes("memtable-bytes"): u64 = "0", "bytes", Range::Memory(0, 1 << 30), at_start,
             "The size at which a memtable is flushed to an SSTable. Memtables can take up to four times this much \
              memory. 0 means a quarter of the memory for records, between 24mb and 128mb, or less if the memory limit \

@@ -71,6 +71,25 @@ words! {
         /// When the operating system likes.
         No = "no",
     }
+    /// Which keys are evicted; Redis's words and order.
+    EvictionPolicy {
+        /// Those with an expiry time, the least recently written first.
+        VolatileLru = "volatile-lru",
+        /// The same, because accesses are not counted.
+        VolatileLfu = "volatile-lfu",
+        /// Those with an expiry time, in any order.
+        VolatileRandom = "volatile-random",
+        /// Those that expire first.
+        VolatileTtl = "volatile-ttl",
+        /// The least recently written.
+        AllKeysLru = "allkeys-lru",
+        /// The same, because accesses are not counted.
+        AllKeysLfu = "allkeys-lfu",
+        /// Any keys.
+        AllKeysRandom = "allkeys-random",
+        /// None.
+        NoEviction = "noeviction",
+    }
     /// Who may run DEBUG; Redis's words and order.
     DebugCommand {
         /// Nobody.
@@ -136,6 +155,13 @@ words! {
         Siblings = "siblings",
         /// Keeps the newest.
         Newest = "newest",
+    }
+}
+
+impl EvictionPolicy {
+    /// Whether it evicts only keys with an expiry time.
+    pub fn is_volatile(self) -> bool {
+        matches!(self, Self::VolatileLru | Self::VolatileLfu | Self::VolatileRandom | Self::VolatileTtl)
     }
 }
 

@@ -1,7 +1,7 @@
 //! A function library: its source, its `#!lua name=…` line and the functions that it registers.
 
 use super::script::{Script, sha1_hex};
-use crate::resp::inline;
+use crate::util::inline;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 

@@ -11,6 +11,7 @@ use crate::config::load::Loaded;
 use crate::config::{CLUSTER_PORT_OFFSET, Config, DevCluster, VIEW_PORT_OFFSET};
 use crate::node::{hidden_flags, logging};
 use crate::runtime::memory_budget::sizes::Sizes;
+use crate::storage::data_dir::DataDir;
 use bytes::{Buf, Bytes};
 use node_log::NodeLog;
 use redis_protocol::resp2::decode::decode_bytes;
@@ -26,7 +27,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
 /// Set for the nodes, so that they end with the process that started them.
-const PARENT_VARIABLE: &str = "DYNAMIS_DEV_CLUSTER_PARENT";
+pub const PARENT_VARIABLE: &str = "DYNAMIS_DEV_CLUSTER_PARENT";
 
 /// Flags of which each node gets its own value.
 const OWN_FLAGS: [&str; 3] = ["port", "dir", "admin-port"];
@@ -113,7 +114,7 @@ async fn start_and_watch(
     // A node that was added by hand since the last run belongs to the cluster too.
     let is_member = |index: &u16| {
         let dir = dir_of(&base, *index);
-        dir.join("identity").exists() && !dir.join(REMOVED_FILE).exists()
+        DataDir::is_used(&dir) && !dir.join(REMOVED_FILE).exists()
     };
     for index in (0..cluster.nodes).chain((cluster.nodes..NODES_MAX).filter(is_member)) {
         nodes.push(spawn(index, cluster, &base, loaded)?);
@@ -292,7 +293,12 @@ async fn stop(nodes: &mut [DevNode]) {
     }
 }
 
-/// Makes a node of a dev cluster end when the process that started it is gone.
+/// Whether this node was started by another process of this program.
+pub fn has_parent() -> bool {
+    std::env::var_os(PARENT_VARIABLE).is_some()
+}
+
+/// Makes such a node end when the process that started it is gone.
 pub fn follow_parent() {
     let Some(parent) = std::env::var(PARENT_VARIABLE).ok().and_then(|pid| pid.parse().ok()) else { return };
     tokio::spawn(async move {

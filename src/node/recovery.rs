@@ -48,7 +48,11 @@ pub(super) fn engine(config: &Config) -> EngineChoice {
             let settings = DiskSettings::sized(bytes / 8, bytes / 16 * 5, unflushed_bytes);
             let settings = DiskSettings { checkpoint: Some(Checkpoint::default()), ..settings };
             EngineChoice::Disk(match config.memtable_bytes {
-                0 => settings,
+                0 if config.disk_limit() == 0 => settings,
+                // The log and the output of a compaction grow with the memtables, and must be small beside the limit.
+                0 => settings
+                    .clone()
+                    .with_memtables(settings.memtable_bytes.min((config.disk_limit() / 64).max(4 << 20))),
                 bytes => settings.with_memtables(bytes),
             })
         }

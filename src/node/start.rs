@@ -8,6 +8,7 @@ use super::notify;
 use super::protection::{self, Protection, is_exposed};
 use super::recovery::{engine, fsync, open_storage, take_gc_watermark, take_sums, wind_clock};
 use super::{Node, note_removal};
+use crate::command::admin::shared_settings;
 use crate::command::cluster::tls_ports;
 use crate::command::connection::pubsub::local_subscribers::LocalSubscribers;
 use crate::command::observe::{keyspace_events, latency};
@@ -172,9 +173,9 @@ impl Node {
         let exchange_interval = Arc::new(exchange::Interval::new(config.exchange_interval_ms));
         let (id, port, cluster_port) = (opened.node_id, config.main_port(), config.cluster_port());
         let apply = apply_settings(coordinator.clone(), exchange_interval.clone(), protection, log);
-        let events = config.notify_keyspace_events;
+        let configured = config.clone();
         let server = Server::new(coordinator.clone(), config, file, tls.clone(), apply, batch::run_for_script);
-        keyspace_events::setting::take(&server, events);
+        shared_settings::take(&server, &configured);
         coordinator.replica().set_evaluator(Evaluator {
             evaluate: collection::evaluate_request,
             evaluate_stream: collection::evaluate_stream,
@@ -203,7 +204,7 @@ impl Node {
             note_removal(&data_dir);
         };
         let client_server = open_to_clients(found, entrances, &server, gone).await?;
-        keyspace_events::setting::found(&server, events).await;
+        shared_settings::found(&server, &configured, given).await;
         tracing::info!(%id, port, cluster_port, "ready");
         if has_files {
             let (scrubbed, place, configured) = (replica.clone(), data_dir.clone(), server.clone());
@@ -211,6 +212,8 @@ impl Node {
                 let configured = configured.clone();
                 scrub::run(scrubbed.clone(), place.clone(), move || configured.config.load().scrub_interval_ms)
             }));
+            let evicting = server.clone();
+            tasks.push(for_ever("evicting", move || evict(evicting.clone())));
         }
         let following = stability.clone();
         tasks.extend(repairs(&membership, &replica, &data_dir, stability, exchange_interval));
@@ -415,6 +418,10 @@ async fn renew_lease(replica: Arc<Replica>, data_dir: Arc<DataDir>) {
             Err(_) => return,
         }
     }
+}
+
+async fn evict(server: Arc<Server>) {
+    server.coordinator.evict(&|| server.config.load_full(), &|key| keyspace_events::tell_evicted(&server, key)).await;
 }
 
 /// Lets background work yield to requests, for ever.

@@ -25,8 +25,8 @@
 //! The parser does not read sockets, send replies or know any commands. The connection detects HTTP's `POST` and
 //! `Host:`.
 
-use crate::resp::inline;
 use crate::resp::request::Request;
+use crate::util::inline;
 use bytes::{Buf, Bytes, BytesMut};
 use smallvec::SmallVec;
 

@@ -23,8 +23,12 @@ use tokio::task::JoinHandle;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 
+/// The environment variable that sets the wall clock back by some milliseconds. Only a node that replays a log has it.
+pub const CLOCK_BEHIND_VARIABLE: &str = "DYNAMIS_REPLAY_CLOCK_BEHIND_MS";
+
 #[cfg(not(feature = "simulation"))]
 mod real {
+    use std::sync::LazyLock;
     use std::time::{SystemTime, UNIX_EPOCH};
     use tokio::task::JoinHandle;
 
@@ -38,8 +42,11 @@ mod real {
 
     /// The wall clock, in Unix milliseconds.
     pub fn wall_ms() -> u64 {
+        static BEHIND_MS: LazyLock<u64> = LazyLock::new(|| {
+            std::env::var(super::CLOCK_BEHIND_VARIABLE).ok().and_then(|ms| ms.parse().ok()).unwrap_or(0)
+        });
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(since.as_millis()).unwrap_or(u64::MAX).saturating_sub(*BEHIND_MS)
     }
 
     /// Random bytes nobody can guess.

@@ -212,6 +212,15 @@ impl Connection {
             self.server.stats.phases.add(Phase::Receive, since.elapsed().as_micros() as u64);
         }
         self.server.coordinator.writable(Size::Short).await;
+        let eviction = &self.server.coordinator.eviction;
+        if eviction.is_behind() && self.requests.iter().any(|request| batch::may_write(&self.session, request)) {
+            let bytes = self
+                .requests
+                .iter()
+                .flat_map(|request| &request.arguments)
+                .map(|argument| argument.len() + WORD_BYTES / 4);
+            Box::pin(eviction.delay(bytes.sum())).await;
+        }
         let mut was_blocked = false;
         loop {
             let holder = self.session.read_budget.holder.clone();

@@ -109,6 +109,18 @@ impl DataDir {
         })
     }
 
+    /// Whether a node has ever started in a directory.
+    pub fn is_used(dir: &Path) -> bool {
+        dir.join(IDENTITY).exists()
+    }
+
+    /// Waits while a node is running in a directory, and returns whether it has ended in time. Blocks.
+    pub fn wait_until_unlocked(dir: &Path, limit: Duration) -> bool {
+        let is_locked =
+            || File::open(dir.join(LOCK)).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)));
+        (0..=limit.as_millis() / 100).any(|_| !is_locked() || (std::thread::sleep(Duration::from_millis(100)), false).1)
+    }
+
     /// The directory.
     pub fn dir(&self) -> &Path {
         &self.dir

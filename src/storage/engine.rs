@@ -116,6 +116,8 @@ pub struct Background {
     pub runs_most: u64,
     /// Bytes of sorted runs that are due to be merged.
     pub compaction_backlog_bytes: u64,
+    /// Whether the work that [`Engine::compact_all`] has started is still going on.
+    pub is_compacting_all: bool,
     /// Memory of records read or written lately, written out or not.
     pub record_bytes: u64,
     /// Memory of the tables' Bloom filters.
@@ -164,6 +166,9 @@ pub trait Engine: Send + Sync + 'static {
     /// Has merges of sorted runs wait, but for those that writes would soon have to wait for; and allows the others so many bytes a
     /// second, 0: any number.
     fn steer_compaction(&self, _is_paused: bool, _bytes_per_s: u64) {}
+
+    /// Starts to merge all runs of every partition, which frees the space of all replaced records.
+    fn compact_all(&self) {}
 
     /// What the engine's background work has done and is doing.
     fn background(&self) -> Background {

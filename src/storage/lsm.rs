@@ -350,6 +350,10 @@ impl Engine for DiskEngine {
         self.state.tables.objects().steer(is_paused, bytes_per_s);
     }
 
+    fn compact_all(&self) {
+        self.state.tables.objects().compact_all();
+    }
+
     fn background(&self) -> Background {
         Background { record_bytes: self.state.record_bytes(), ..self.state.tables.objects().background() }
     }

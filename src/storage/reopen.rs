@@ -108,6 +108,14 @@ impl Engine for Reopenable {
         });
     }
 
+    fn compact_all(&self) {
+        // One that is closed has nothing to merge.
+        let _ = self.with(|engine| {
+            engine.compact_all();
+            Ok(())
+        });
+    }
+
     fn background(&self) -> Background {
         self.with(|engine| Ok(engine.background())).unwrap_or_default()
     }

@@ -144,8 +144,6 @@ fn promises_nobody_keeps_are_refused() {
     let cluster = Cluster::single(&[]);
     let mut connection = cluster.connect(0);
     for (name, value, reason) in [
-        ("maxmemory", "100mb", "it is always '0' here, because values are stored on disk"),
-        ("maxmemory-policy", "allkeys-lru", "it is always 'noeviction' here"),
         ("appendonly", "no", "it is always 'yes' here"),
         ("save", "\"900 1\"", "it is always '' here"),
         ("replicaof", "\"127.0.0.1 1\"", "it is always '' here"),

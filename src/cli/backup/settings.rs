@@ -49,7 +49,7 @@ pub fn restore_policies(loader: &mut Loader, settings: &Settings, selection: &Se
                 .cluster
                 .call(0, &["DYN.DATABASE", &index].into_iter().chain(wanted.split(' ')).collect::<Vec<_>>())?;
             // Another N changes the ring, and the size of a majority.
-            loader.wait_until_stable()?;
+            loader.cluster.require_stable()?;
             loader.cluster = loader.cluster.duplicate(0);
         }
     }

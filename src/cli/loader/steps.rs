@@ -5,6 +5,7 @@
 
 use crate::cli::cluster::is_transient;
 use crate::cli::connection::encode;
+use crate::cli::side::runs;
 use crate::command::failure::is_in_doubt;
 use crate::command::rdb::payload::pack_collection;
 use crate::command::rdb::record::{Older, Record};
@@ -166,6 +167,31 @@ fn collection_requests(
     later.all(|(name, value)| send(&[b"DYN.SET", key, b"FIELD", name, &value_text(kind, value)]))
         // If the key has expired meanwhile, the later requests have created it again.
         && (record.expiry.is_none() || send(&[b"PEXPIREAT", key, expiry.as_bytes()]))
+}
+
+/// Passes the requests to `send` that change and remove members of a hash, a set or a sorted set, and set its expiry time.
+pub fn edit(
+    record: &Record,
+    kind: Kind,
+    changed: &[Member],
+    removed: &[Bytes],
+    send: &mut dyn FnMut(&[&[u8]]) -> bool,
+) {
+    let remove: &[u8] = match kind {
+        Kind::Hash => b"HDEL",
+        Kind::SortedSet => b"ZREM",
+        _ => b"SREM",
+    };
+    let cost = |bytes: usize| bytes + PIECE_BYTES_MAX / PIECE_MEMBERS_MAX;
+    let _ = runs(changed, PIECE_BYTES_MAX, |member| cost(member_bytes(member)))
+        .all(|piece| send_piece(&record.key, kind, piece.iter().cloned(), send))
+        && runs(removed, PIECE_BYTES_MAX, |name| cost(name.len())).all(|names| {
+            send(&[remove, &record.key].into_iter().chain(names.iter().map(|name| &name[..])).collect::<Vec<_>>())
+        })
+        && match record.expiry {
+            Some(at) => send(&[b"PEXPIREAT", &record.key, at.to_string().as_bytes()]),
+            None => send(&[b"PERSIST", &record.key]),
+        };
 }
 
 /// Adds members to a hash, a set, a sorted set or the tail of a list.

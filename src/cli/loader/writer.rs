@@ -62,8 +62,17 @@ pub fn write_batch(
 
 /// Writes any record, one request at a time. The outcome is that of the first request that was not written.
 pub fn write_in_steps(cluster: &mut Cluster, database: u8, record: &Record, replaces: bool) -> Result<Outcome, String> {
+    write_each(cluster, database, |send| steps::requests(record, replaces, send))
+}
+
+/// Sends the requests that `requests` produces one at a time, until one is not written.
+pub fn write_each(
+    cluster: &mut Cluster,
+    database: u8,
+    requests: impl FnOnce(&mut dyn FnMut(&[&[u8]]) -> bool),
+) -> Result<Outcome, String> {
     let mut result = Ok(Outcome::Written);
-    steps::requests(record, replaces, &mut |request| {
+    requests(&mut |request| {
         result = write_step(cluster, database, request);
         result == Ok(Outcome::Written)
     });

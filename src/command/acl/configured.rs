@@ -32,6 +32,12 @@ pub fn read(config: &Config) -> Result<Vec<(String, Rules)>, String> {
     file::parse(&lines, "user", manner).map_err(|why| format!("invalid users in the configuration: {why}"))
 }
 
+/// Checks a user's name and rules.
+pub fn check(line: &str) -> Result<(), String> {
+    let rules: Vec<&str> = line.split_ascii_whitespace().skip(1).collect();
+    rules::read_configured(&rules, users::manner(&Config::default())).map(drop).map_err(|why| why.to_string())
+}
+
 /// Applies the edits since the last read, and adds the users that the cluster has never had. A node that is new to the
 /// cluster has no edits.
 pub async fn apply(server: &Server, users: &[(String, Rules)], is_new_to_cluster: bool) {

@@ -12,11 +12,10 @@
 //!   ([`crate::config::fixed`]), or accept any value and have no effect ([`crate::config::inert`]).
 //! - `REWRITE` writes the current settings to the file that the node was started with.
 
-use super::maxclients;
+use super::{maxclients, shared_settings};
 use crate::command::acl::users::PREFIX;
 use crate::command::arguments::is;
 use crate::command::cluster::tls_ports;
-use crate::command::observe::keyspace_events;
 use crate::command::step::Step;
 use crate::command::{CommandContext, Server, acl, done, failure, help_lines, text};
 use crate::config::{Config, REDACTED, load};
@@ -111,7 +110,7 @@ fn moves(before: &Config, after: &Config) -> bool {
 fn take(server: &Server, after: Config) {
     (server.apply)(&after);
     server.tracker.configure(&after);
-    keyspace_events::setting::take(server, after.notify_keyspace_events);
+    shared_settings::take(server, &after);
     server.config.store(Arc::new(after));
     server.users.follow(&server.coordinator.registers.get(), &server.config.load(), &server.clients);
 }
@@ -120,7 +119,7 @@ fn take(server: &Server, after: Config) {
 fn is_slow(server: &Server, before: &Config, after: &Config, pairs: &[Bytes]) -> bool {
     tls::differs(before, after)
         || before.announced_tls_port() != after.announced_tls_port()
-        || before.notify_keyspace_events != after.notify_keyspace_events
+        || shared_settings::NAMES.iter().any(|name| before.get(name) != after.get(name))
         || (names_password(pairs) && knows_default_user(server))
 }
 
@@ -172,11 +171,11 @@ async fn apply_steps(server: &Arc<Server>, pairs: &[Bytes], applied: &mut Vec<&'
         }
         applied.push("the announced TLS port");
     }
-    let events = after.notify_keyspace_events;
-    if before.notify_keyspace_events != events
-        && let Err(NotDone::NothingChanged(why)) = keyspace_events::setting::spread(server, events).await
-    {
-        return Err(failed("notify-keyspace-events", &why));
+    for name in shared_settings::NAMES.into_iter().filter(|name| before.get(name) != after.get(name)) {
+        if let Err(NotDone::NothingChanged(why)) = shared_settings::spread(server, &after, name).await {
+            return Err(failed(name, &why));
+        }
+        applied.push(name);
     }
     take(server, changed(&server.config.load(), pairs)?);
     Ok(())
@@ -255,6 +254,7 @@ pub fn resetstat(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     context.server.stats.reset();
     context.server.rates.clear();
     context.server.coordinator.replica().stats.expired.store(0, std::sync::atomic::Ordering::Relaxed);
+    context.server.coordinator.eviction.evicted.store(0, std::sync::atomic::Ordering::Relaxed);
     done(Reply::Ok)
 }
 

@@ -49,7 +49,7 @@ pub fn exists(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }
 }
 
-/// `TOUCH key [key …]`: as [`exists`]; nothing is evicted by age here, so there is no age to renew.
+/// `TOUCH key [key …]`: as [`exists`]; reads are not recorded, so it does not protect a key from eviction.
 pub fn touch(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     exists(context, arguments)
 }

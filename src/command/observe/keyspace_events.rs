@@ -10,7 +10,6 @@
 
 pub mod switch;
 mod rules;
-pub mod setting;
 mod trace;
 
 pub use rules::Event;
@@ -55,6 +54,16 @@ fn publish(coordinator: &Coordinator, acks: Option<&AckLog>, wanted: KeyspaceEve
 /// Publishes that a key has expired.
 pub fn tell_expired(server: &Server, key: &StorageKey) {
     publish(&server.coordinator, None, server.keyspace_events.get(), &Event::expired(key));
+}
+
+/// Publishes that a key was evicted.
+pub fn tell_evicted(server: &Server, key: &StorageKey) {
+    publish(
+        &server.coordinator,
+        None,
+        server.keyspace_events.get(),
+        &Event { class: b'e', name: "evicted", key: key.clone() },
+    );
 }
 
 /// The commands of a batch whose events are to be published.

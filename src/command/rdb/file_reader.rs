@@ -99,7 +99,33 @@ fn unreadable(offset: u64, error: &io::Error) -> Unreadable {
     }
 }
 
+/// Decodes one [`Record`].
+pub fn read_record(bytes: &[u8]) -> io::Result<(Record, Option<Unsupported>)> {
+    match FileReader::headless(Input::new(bytes), REDIS_VERSION_MAX, false).read()? {
+        Some(Item::Key { record, unsupported, .. }) => Ok((record, unsupported)),
+        _ => Err(invalid("it is not a record")),
+    }
+}
+
+/// Decodes a key's [`payload`]. Unlike `RESTORE`, it accepts and describes what Dynamis cannot store.
+pub fn read_payload(key: Bytes, payload: &[u8], expiry: Option<u64>) -> io::Result<(Record, Option<Unsupported>)> {
+    let Some(([number, value @ ..], [low, high, ..])) = payload.split_last_chunk::<{ payload::FOOTER_BYTES }>() else {
+        return Err(invalid("the payload is too short"));
+    };
+    let version = u16::from_le_bytes([*low, *high]);
+    FileReader::headless(Input::new(value), version, version >= VALKEY_VERSION).value(
+        key,
+        *number,
+        expiry,
+        Some(Vec::new()),
+    )
+}
+
 impl<R: BufRead> FileReader<R> {
+    fn headless(input: Input<R>, version: u16, is_valkey: bool) -> FileReader<R> {
+        FileReader { input, version, is_valkey, database: 0, start: 0, budget: Arc::default() }
+    }
+
     /// Reads the header.
     pub fn open(source: R) -> Result<FileReader<R>, Unreadable> {
         let mut input = Input::new(source);
@@ -107,9 +133,7 @@ impl<R: BufRead> FileReader<R> {
         let is_valkey = header.starts_with(b"VALKEY");
         let digits = std::str::from_utf8(&header[if is_valkey { 6 } else { 5 }..]).ok();
         match digits.and_then(|digits| digits.parse().ok()).filter(|_| has_magic(&header)) {
-            Some(version @ 1..) => {
-                Ok(FileReader { input, version, is_valkey, database: 0, start: 0, budget: Arc::default() })
-            }
+            Some(version @ 1..) => Ok(FileReader::headless(input, version, is_valkey)),
             _ => Err(Unreadable { offset: 0, problem: "it does not start like an RDB file".to_owned() }),
         }
     }
@@ -163,7 +187,11 @@ impl<R: BufRead> FileReader<R> {
                     return Err(invalid("the file was saved during a slot import; save it again afterwards"));
                 }
                 243 => return Err(invalid("a key has metadata of a module, which Dynamis can neither read nor skip")),
-                number => return self.key(number, expiry, older).map(Some),
+                number => {
+                    let key = self.small_string()?;
+                    let (record, unsupported) = self.value(key, number, expiry, older)?;
+                    return Ok(Some(Item::Key { database: self.database, record, unsupported }));
+                }
             }
         }
     }
@@ -214,10 +242,15 @@ impl<R: BufRead> FileReader<R> {
         Ok([b"#!", &engine[..], b" name=", &name, b"\n", &source].concat().into())
     }
 
-    /// Reads a key and its value. `older` is `None` if its siblings were too large.
-    fn key(&mut self, number: u8, expiry: Option<u64>, older: Option<Vec<Older>>) -> io::Result<Item> {
-        let (key, is_valkey) = (self.small_string()?, self.is_valkey);
-        self.input.value(number, is_valkey)?;
+    /// Reads the value of a key. `older` is `None` if its siblings were too large.
+    fn value(
+        &mut self,
+        key: Bytes,
+        number: u8,
+        expiry: Option<u64>,
+        older: Option<Vec<Older>>,
+    ) -> io::Result<(Record, Option<Unsupported>)> {
+        self.input.value(number, self.is_valkey)?;
         let what = || format!("the value of the key \"{}\"", key[..key.len().min(200)].escape_ascii());
         let open = |bytes: &mut Bytes, limits: &mut Limits<'_>| match (number, &bytes[..]) {
             // Redis skips the empty collections that some of its releases have saved.
@@ -233,8 +266,7 @@ impl<R: BufRead> FileReader<R> {
                 None => (Held::Nothing, Some(Unsupported::Oversized)),
             },
         };
-        let record = Record { key, held, expiry, older: older.unwrap_or_default() };
-        Ok(Item::Key { database: self.database, record, unsupported })
+        Ok((Record { key, held, expiry, older: older.unwrap_or_default() }, unsupported))
     }
 }
 

@@ -166,7 +166,7 @@ pub async fn released<P: Presence>(server: &Arc<Server>, session: &Session, requ
 }
 
 /// Whether a request, or an EXEC with its whole transaction, may change something, or be told to other nodes.
-fn may_write(session: &Session, request: &Request) -> bool {
+pub fn may_write(session: &Session, request: &Request) -> bool {
     let Found::Command(entry) = table::find(&request.arguments) else { return false };
     let changes = |entry: &Entry| entry.command.is(flag::WRITE) || entry.command.publishes();
     let writes = |arguments: &[Bytes]| matches!(table::find(arguments), Found::Command(entry) if changes(entry));

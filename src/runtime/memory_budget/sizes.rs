@@ -14,6 +14,9 @@ const MIB: u64 = 1 << 20;
 /// The program itself, thread stacks, network buffers, and the buffers of flushes and compactions.
 const FIXED_BYTES: u64 = 48 * MIB;
 
+/// The lowest limit that `maxmemory` can set.
+const ALLOWED_BYTES_MIN: u64 = 256 * MIB;
+
 /// The most that one request may hold on a large machine: the largest request, and the largest value beside it.
 pub const REQUEST_BYTES_USUAL: u64 = (1024 + 512) * MIB;
 
@@ -37,7 +40,8 @@ pub struct Sizes {
 impl Sizes {
     /// The budgets of this process.
     pub fn of(config: &Config) -> Sizes {
-        Sizes::within(allowed_bytes(), config)
+        let chosen = if config.maxmemory == 0 { u64::MAX } else { config.maxmemory.max(ALLOWED_BYTES_MIN) };
+        Sizes::within(allowed_bytes().min(chosen), config)
     }
 
     fn within(allowed_bytes: u64, config: &Config) -> Sizes {

@@ -374,6 +374,16 @@ impl Store {
         self.shared.engine.steer_compaction(is_paused, bytes_per_s);
     }
 
+    /// See [`Engine::compact_all`].
+    pub fn compact_all(&self) {
+        self.shared.engine.compact_all();
+    }
+
+    /// The size of the store's files.
+    pub fn disk_bytes(&self) -> u64 {
+        self.shared.engine.disk_bytes()
+    }
+
     /// Whether the disk has so little room left that whatever makes some must go on.
     pub fn is_short_of_room(&self) -> bool {
         self.shared.is_short_of_room()

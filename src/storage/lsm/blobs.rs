@@ -113,6 +113,8 @@ pub(super) struct Blobs {
     /// Values written or read lately.
     near: Cache<BlobRef, Bytes, Weight>,
     bytes: AtomicU64,
+    /// When `bytes` is next counted afresh.
+    recount_at: Mutex<Instant>,
 }
 
 impl Blobs {
@@ -143,6 +145,7 @@ impl Blobs {
             looking: Mutex::default(),
             near: Cache::with_weighter(32, near_bytes, Weight),
             bytes: AtomicU64::new(bytes),
+            recount_at: Mutex::new(Instant::now()),
         })
     }
 
@@ -426,8 +429,21 @@ impl Blobs {
         if !collectable.is_empty() {
             let has_doubts = self.blob_gc.lock().has_doubts();
             *self.waits_since.lock() = has_doubts.then(Instant::now);
+            self.recount();
         }
         Ok(collectable.len() == GONE_PER_ROUND)
+    }
+
+    /// Corrects `bytes`, using at most a hundredth of the time. It drifts, because a file's size on disk is inexact during writeback.
+    fn recount(&self) {
+        let (mut due, started) = (self.recount_at.lock(), Instant::now());
+        if started >= *due
+            && let Ok(files) = std::fs::read_dir(&self.folder)
+        {
+            let sizes = files.flatten().filter_map(|file| file.metadata().ok()).map(|metadata| allocated(&metadata));
+            self.bytes.store(sizes.sum(), Ordering::Relaxed);
+            *due = started + started.elapsed() * 100;
+        }
     }
 
     /// Looks at some blobs of earlier lives. Whether there are more.

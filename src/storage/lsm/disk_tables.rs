@@ -223,7 +223,8 @@ impl DiskTables {
 
     /// What the tables take up on disk.
     pub(super) fn disk_bytes(&self) -> u64 {
-        self.database.disk_space().unwrap_or_default() + self.objects.disk_bytes()
+        // The database's own figure would include its journal, which is a sparse file of 64 MiB that stays empty.
+        self.fjall_bytes() + self.objects.disk_bytes()
     }
 }
 

@@ -43,6 +43,11 @@ pub const NODE_ENTRIES: usize = 100;
 /// Evaluates a stream command.
 pub type EvaluateStream = fn(&Call<'_>, &mut Stream<'_>) -> Result<Reply, Reply>;
 
+/// Whether the member with this name holds a consumer's times.
+pub fn is_consumer(name: &[u8]) -> bool {
+    name.first() == Some(&CONSUMER)
+}
+
 /// The counters of a stream.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Header {

@@ -41,7 +41,8 @@ section! {
     "expired_stale_perc": "0.00",
     "expired_time_cap_reached_count": 0,
     "expire_cycle_cpu_milliseconds": 0,
-    "evicted_keys": 0,
+    "evicted_keys": server.coordinator.eviction.evicted.load(std::sync::atomic::Ordering::Relaxed)
+        => counter("dynamis_evicted_keys_total", "Keys that this node has evicted to stay within maxdisk."),
     "evicted_clients": 0,
     "total_eviction_exceeded_time": 0,
     "current_eviction_exceeded_time": 0,

@@ -7,7 +7,6 @@ use crate::command::dynamis::backup::last_backup_age_s;
 use crate::command::observe::background;
 use crate::domain::ring_config::Phase;
 use crate::repair::stability;
-use crate::runtime::memory_budget::sizes::Sizes;
 use crate::storage::damage_log;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -22,7 +21,7 @@ section! {
         let backfilled = replica.backfilled();
         let throttle = replica.throttle.stats();
         let large = server.coordinator.memory.stats();
-        let sizes = Sizes::of(&server.config.load());
+        let sizes = server.sizes;
         let stable = server.coordinator.stability().status();
         let holder = view.index_of_tag(stable.holder).map(|at| view.nodes[at].id.to_string()).unwrap_or_default();
         let watermark_lag_ms =

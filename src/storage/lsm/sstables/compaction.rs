@@ -9,6 +9,7 @@
 //!   its newest runs as fit.
 //! - While paused by an operator, the thread merges only partitions with enough runs that writes would soon stall. The
 //!   rate limit does not apply to those partitions either.
+//! - A compaction of everything visits each partition once, even during a pause, and skips one whose merge fails.
 //! - When the [`Compactor`] is dropped, a merge in progress is abandoned within a thousand entries.
 
 use std::collections::HashMap;
@@ -79,6 +80,8 @@ impl Drop for Compactor {
 enum Job {
     /// Merge the newest runs of a partition.
     Merge { partition: usize, runs: usize },
+    /// Merge all runs of a partition, as part of a compaction of everything.
+    Sweep { partition: usize },
     /// Cut a partition in two.
     Split { partition: usize },
 }
@@ -115,6 +118,8 @@ impl Worker {
                 Some(job) => {
                     self.work(&version, job);
                     MutexGuard::unlock_fair(merging);
+                    drop(version);
+                    self.tree.remove_obsolete();
                 }
                 None => {
                     drop((version, merging));
@@ -159,7 +164,8 @@ impl Worker {
         let largest = version.partitions.iter().enumerate().filter(|(_, partition)| may_split && is_large(partition));
         let splits = largest.filter(|(at, partition)| partition.split(version.end_of(*at)).is_some());
         let largest = splits.max_by_key(|(_, partition)| partition.bytes());
-        largest.map(|(partition, _)| Job::Split { partition })
+        let sweep = || self.tree.sweep.lock().as_ref().map(|from| Job::Sweep { partition: version.partition_of(from) });
+        largest.map(|(partition, _)| Job::Split { partition }).or_else(sweep)
     }
 
     /// Whether a merge of it failed a short while ago.
@@ -169,6 +175,12 @@ impl Worker {
 
     fn work(&mut self, version: &Version, job: Job) {
         let (partition, done) = match job {
+            Job::Sweep { partition } => {
+                if let runs @ 2.. = version.partitions[partition].runs.len() {
+                    self.work(version, Job::Merge { partition, runs });
+                }
+                return *self.tree.sweep.lock() = version.end_of(partition).map(Bytes::copy_from_slice);
+            }
             Job::Split { partition } => (partition, self.split(version, partition)),
             Job::Merge { partition, runs } => {
                 let merge = || self.merge(version, partition, runs);
@@ -191,7 +203,6 @@ impl Worker {
                     and writes continue; check this node's disk if it keeps failing");
             }
         }
-        self.tree.remove_obsolete();
     }
 
     fn split(&self, version: &Version, partition: usize) -> Result<(), Failed> {

@@ -62,6 +62,8 @@ pub(in crate::storage) struct SsTables {
     pub(super) bytes_per_s_max: AtomicU64,
     /// The first keys of the partitions whose merges fail, for example because of a damaged block.
     pub(super) stuck: Mutex<HashSet<Bytes>>,
+    /// During a compaction of everything, the first key that it has not reached.
+    pub(super) sweep: Mutex<Option<Bytes>>,
     /// Held by a merge and by the repair of a table, because each replaces runs that the other may be reading.
     pub(super) merging: Mutex<()>,
     /// Tells a running merge to give up, so that a repair can start.
@@ -127,6 +129,7 @@ impl SsTables {
             is_paused: AtomicBool::new(false),
             bytes_per_s_max: AtomicU64::new(0),
             stuck: Mutex::default(),
+            sweep: Mutex::default(),
             merging: Mutex::new(()),
             is_repair_waiting: AtomicBool::new(false),
         }
@@ -247,6 +250,12 @@ impl SsTables {
         }
     }
 
+    /// See [`Engine::compact_all`](crate::storage::engine::Engine::compact_all).
+    pub(in crate::storage) fn compact_all(&self) {
+        *self.sweep.lock() = Some(Bytes::new());
+        self.wake();
+    }
+
     /// Whether a partition has enough runs to override an operator's pause or rate limit.
     pub(super) fn is_urgent(&self) -> bool {
         self.current.load().most_runs() > RUNS_PAUSED_MAX
@@ -267,6 +276,7 @@ impl SsTables {
             compaction_bytes: read(&self.counters.written_bytes),
             flushed_bytes: read(&self.counters.ingested_bytes),
             runs_most: version.most_runs() as u64,
+            is_compacting_all: self.sweep.lock().is_some(),
             record_bytes: 0,
             filter_bytes: self.folder.filter_bytes(),
             compaction_backlog_bytes: version.partitions.iter().map(due).sum(),

@@ -1,4 +1,4 @@
-//! Inline requests: splits a line typed by hand into arguments.
+//! Splits a line into arguments, as Redis does for an inline request and for its configuration file.
 //!
 //! Quoting works much as in a shell: an argument that contains a space goes between `"` or `'`. Double quotes support
 //! the escapes `\n \r \t \b \a`, `\xHH` and `\` before any other byte. Single quotes support only `\'`. A quote may

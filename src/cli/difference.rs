@@ -1,0 +1,81 @@
+//! Compares two values by what readers see, whatever their encodings are. It does no I/O.
+
+use super::side::Value;
+use crate::command::collection::stream::layout::is_consumer;
+use crate::domain::collection::{Collection, Held, Kind, Member, score};
+use bytes::Bytes;
+use foldhash::HashMap;
+
+/// How far the clocks of two servers, and the times of two reads, may be apart.
+const TOLERANCE_MS: u64 = 2000;
+
+/// How the second value differs from the first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Difference {
+    Missing,
+    Extra,
+    Value,
+    Expiry,
+}
+
+impl Difference {
+    pub fn name(self) -> &'static str {
+        match self {
+            Difference::Missing => "missing",
+            Difference::Extra => "extra",
+            Difference::Value => "value",
+            Difference::Expiry => "expiry",
+        }
+    }
+}
+
+/// How two values differ, if they do.
+pub fn between(first: &Value, second: &Value) -> Option<Difference> {
+    let tolerance = if first.is_approximate || second.is_approximate { TOLERANCE_MS } else { 0 };
+    let has_same_expiry = match (first.record.expiry, second.record.expiry) {
+        (Some(first), Some(second)) => first.abs_diff(second) <= tolerance,
+        (first, second) => first == second,
+    };
+    let has_same_value = match (&first.record.held, &second.record.held) {
+        (Held::Collection(first), Held::Collection(second)) => are_equal(first, second),
+        (first, second) => first == second,
+    };
+    match (first.exists(), second.exists()) {
+        (true, false) => Some(Difference::Missing),
+        (false, true) => Some(Difference::Extra),
+        _ if !has_same_value || first.unsupported.is_some() != second.unsupported.is_some() => Some(Difference::Value),
+        _ => (!has_same_expiry).then_some(Difference::Expiry),
+    }
+}
+
+/// Whether a key may have expired on one side only.
+pub fn is_expiring(first: &Value, second: &Value, now_ms: u64) -> bool {
+    [first, second]
+        .iter()
+        .all(|value| !value.exists() || value.record.expiry.is_some_and(|at| at <= now_ms + TOLERANCE_MS))
+}
+
+fn are_equal(first: &Collection, second: &Collection) -> bool {
+    let mut pairs = first.members.iter().zip(&second.members);
+    first.kind == second.kind
+        && first.members.len() == second.members.len()
+        && match first.kind {
+            Kind::List => pairs.all(|(first, second)| first.value == second.value),
+            // Redis does not replicate the times at which a consumer was seen.
+            Kind::Stream => pairs.all(|(a, b)| a.name == b.name && (a.value == b.value || is_consumer(&a.name))),
+            Kind::Hash | Kind::Set | Kind::SortedSet => edits(first, second).0.is_empty(),
+        }
+}
+
+/// The members to write and the names to remove, which turn a hash, a set or a sorted set into the `wanted` one.
+pub fn edits(wanted: &Collection, present: &Collection) -> (Vec<Member>, Vec<Bytes>) {
+    let mut others: HashMap<&Bytes, &Bytes> =
+        present.members.iter().map(|member| (&member.name, &member.value)).collect();
+    // The scores 0 and -0 are equal.
+    let is_same = |a: &Bytes, b: &Bytes| a == b || (wanted.kind == Kind::SortedSet && score(a) == score(b));
+    let changed = wanted
+        .members
+        .iter()
+        .filter(|member| !others.remove(&member.name).is_some_and(|old| is_same(old, &member.value)));
+    (changed.cloned().collect(), others.into_keys().cloned().collect())
+}

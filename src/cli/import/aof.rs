@@ -1,0 +1,136 @@
+//! Finds the parts of an append-only file, and reads their commands.
+
+use crate::cli::connection::{read_reply, words};
+use crate::command::rdb::file_reader::{FileReader, Item, Unreadable, has_magic};
+use crate::util::inline;
+use bytes::Bytes;
+use std::fs::{self, File};
+use std::io::{BufRead, ErrorKind, Read};
+use std::path::{Path, PathBuf};
+
+/// The largest manifest that is read.
+const MANIFEST_BYTES_MAX: u64 = 1 << 20;
+
+/// The data of one Redis server.
+pub enum RedisFile {
+    /// An RDB file.
+    Dump(PathBuf),
+    /// The parts of an append-only file, in order.
+    Log(Vec<PathBuf>),
+}
+
+impl RedisFile {
+    /// Recognizes an RDB file, an append-only file, a manifest, or the directory of a manifest.
+    pub fn open(path: &Path) -> Result<RedisFile, String> {
+        let failed = |why: &dyn std::fmt::Display| format!("cannot read {}: {why}", path.display());
+        let (facts, is_manifest) =
+            (path.metadata().map_err(|error| failed(&error))?, |path: &Path| has_extension(path, "manifest"));
+        if facts.is_dir() {
+            let entries = fs::read_dir(path).map_err(|error| failed(&error))?.flatten().map(|entry| entry.path());
+            let is_temporary =
+                |path: &Path| path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"temp-"));
+            return match &entries.filter(|path| is_manifest(path) && !is_temporary(path)).collect::<Vec<_>>()[..] {
+                [manifest] if !manifest.is_dir() => RedisFile::open(manifest),
+                _ => Err(failed(&"a directory must have exactly one .manifest file; name the file to import instead")),
+            };
+        } else if !facts.is_file() {
+            return Err(format!("{} is not a regular file, and an import has to read its input twice", path.display()));
+        }
+        let (mut start, limit) = (Vec::new(), if is_manifest(path) { MANIFEST_BYTES_MAX } else { 16 });
+        File::open(path).and_then(|file| file.take(limit).read_to_end(&mut start)).map_err(|error| failed(&error))?;
+        if is_manifest(path) {
+            let names = manifest(&start).map_err(|why| failed(&why))?;
+            return Ok(RedisFile::Log(names.iter().map(|name| path.with_file_name(name)).collect()));
+        }
+        let is_log = matches!(start.first(), Some(b'*' | b'#')) || has_extension(path, "aof");
+        Ok(if is_log { RedisFile::Log(vec![path.to_owned()]) } else { RedisFile::Dump(path.to_owned()) })
+    }
+
+    /// The files that hold the data.
+    pub fn paths(&self) -> &[PathBuf] {
+        match self {
+            RedisFile::Dump(path) => std::slice::from_ref(path),
+            RedisFile::Log(paths) => paths,
+        }
+    }
+}
+
+fn has_extension(path: &Path, extension: &str) -> bool {
+    path.extension().is_some_and(|found| found == extension)
+}
+
+/// The names of a manifest's base file and incremental files, in that order.
+pub fn manifest(text: &[u8]) -> Result<Vec<String>, String> {
+    let mut names = Vec::new();
+    for (number, line) in (1..).zip(text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii)) {
+        if line.is_empty() || line.starts_with(b"#") {
+            continue;
+        }
+        let words = inline::split(&Bytes::copy_from_slice(line)).unwrap_or_default();
+        let field =
+            |name| words.chunks_exact(2).find(|pair| pair[0] == name).and_then(|pair| str::from_utf8(&pair[1]).ok());
+        match (field("file").filter(|name| !name.contains('/')), field("type")) {
+            (Some(name), Some("b")) => names.insert(0, name.to_owned()),
+            (Some(name), Some("i")) => names.push(name.to_owned()),
+            (Some(_), Some("h")) => {}
+            _ => return Err(format!("line {number} does not name a file in the same directory and its type")),
+        }
+    }
+    if names.is_empty() { Err("the manifest names no file".to_owned()) } else { Ok(names) }
+}
+
+/// What an append-only file consists of.
+pub enum Entry {
+    /// An item of its RDB preamble.
+    Item(Item),
+    /// A command. Those of a transaction come only once its `EXEC` has been read.
+    Command(Vec<Bytes>),
+}
+
+/// Passes each entry and its offset to `visit`. If the file is truncated, it returns the offset of the incomplete rest.
+pub fn read(
+    input: &mut dyn BufRead,
+    visit: &mut dyn FnMut(Entry, u64) -> Result<(), Unreadable>,
+) -> Result<Option<u64>, Unreadable> {
+    let (mut input, damaged) =
+        (input.take(u64::MAX), |offset, why: &dyn ToString| Unreadable { offset, problem: why.to_string() });
+    if has_magic(input.fill_buf().map_err(|error| damaged(0, &error))?) {
+        let mut preamble = FileReader::open(&mut input)?;
+        while let (offset, Some(item)) = (preamble.offset(), preamble.next_item()?) {
+            visit(Entry::Item(item), offset)?;
+        }
+    }
+    // The offset of an open `MULTI`, and its commands.
+    let (mut transaction, mut line) = (None::<(u64, Vec<(Vec<Bytes>, u64)>)>, Vec::new());
+    loop {
+        let offset = u64::MAX - input.limit();
+        let (open, not_a_command) =
+            (transaction.as_ref().map(|(offset, _)| *offset), "this is not a command, so the file is damaged");
+        let command = match input.fill_buf().map_err(|error| damaged(offset, &error))?.first() {
+            None => return Ok(open),
+            Some(b'#') => {
+                input.skip_until(b'\n').map_err(|error| damaged(offset, &error))?;
+                continue;
+            }
+            Some(b'*') => match read_reply(&mut input, &mut line, 0) {
+                Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(open.or(Some(offset))),
+                Err(error) if error.kind() != ErrorKind::InvalidData => return Err(damaged(offset, &error)),
+                read => read.ok().as_ref().and_then(words),
+            },
+            Some(_) => None,
+        };
+        let command = command.ok_or_else(|| damaged(offset, &not_a_command))?;
+        match (&command[0].to_ascii_uppercase()[..], &mut transaction) {
+            (b"MULTI", None) => transaction = Some((offset, Vec::new())),
+            (b"EXEC", Some(_)) => {
+                let mut commands = transaction.take().into_iter().flat_map(|(_, commands)| commands);
+                commands.try_for_each(|(command, offset)| visit(Entry::Command(command), offset))?;
+            }
+            (b"MULTI" | b"EXEC", _) => {
+                return Err(damaged(offset, &"MULTI and EXEC do not alternate, so the file is damaged"));
+            }
+            (_, Some((_, commands))) => commands.push((command, offset)),
+            (_, None) => visit(Entry::Command(command), offset)?,
+        }
+    }
+}

@@ -1,0 +1,187 @@
+//! Follows the replication stream of one primary, and notes which keys it changes.
+//!
+//! It never waits for the target, because a primary drops a replica that falls behind.
+
+use super::changes::Changes;
+use super::link::{Link, Offsets};
+use crate::cli::cluster::Patience;
+use crate::cli::connection::{Connection, Endpoint, Shapes, is_permanent};
+use crate::cli::progress::notice;
+use crate::cli::selection::Selection;
+use crate::cli::source::history::History;
+use crate::cli::source::{self, accepted};
+use crate::resp::reply::Reply;
+use crate::util::codec::integer::parse_integer;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::{Duration, Instant};
+
+/// What all listeners share.
+#[derive(Clone)]
+pub struct Shared {
+    pub changes: Arc<Mutex<Changes>>,
+    pub history: Arc<Mutex<History>>,
+    pub selection: Selection,
+    pub timeout: Duration,
+}
+
+/// The first key, the last key and the step of each command whose keys have fixed positions.
+type KeyPositions = HashMap<Vec<u8>, (usize, i64, usize)>;
+
+struct Listener {
+    shared: Shared,
+    endpoint: Endpoint,
+    replication_id: Option<String>,
+    /// The database that the stream has selected.
+    database: u64,
+    /// Whether the operator has been told that the link is down.
+    is_reported: bool,
+}
+
+/// Starts a listener, which runs until it is cancelled.
+pub fn start(shared: Shared, endpoint: Endpoint) -> Arc<Offsets> {
+    let offsets = Arc::<Offsets>::default();
+    let (own, mut listener) =
+        (offsets.clone(), Listener { shared, endpoint, replication_id: None, database: 0, is_reported: false });
+    std::thread::spawn(move || {
+        if let Err(error) = listener.run(&own) {
+            listener.shared.changes.lock().failure = Some(error);
+        }
+    });
+    offsets
+}
+
+fn key_positions(table: &Reply) -> KeyPositions {
+    let positions = |command: &Reply| match command.items() {
+        [name, _, flags, first, last, step, ..]
+            if first.integer() > 0 && !flags.items().iter().any(|flag| flag.to_text() == "movablekeys") =>
+        {
+            Some((
+                name.bulk().to_ascii_uppercase(),
+                (first.integer() as usize, last.integer(), step.integer().max(1) as usize),
+            ))
+        }
+        _ => None,
+    };
+    table.items().iter().filter_map(positions).collect()
+}
+
+/// The keys of a command, as the source itself finds them, so that commands of later versions are understood too.
+fn keys(
+    name: &[u8],
+    command: &[Bytes],
+    positions: &KeyPositions,
+    asking: &mut Connection,
+) -> io::Result<Option<Vec<Bytes>>> {
+    if let Some(&(first, last, step)) = positions.get(name) {
+        let end = if last < 0 { command.len() as i64 + last + 1 } else { last + 1 };
+        return Ok(Some(command.iter().take(end.max(0) as usize).skip(first).step_by(step).cloned().collect()));
+    }
+    let request = [&b"COMMAND"[..], b"GETKEYS"].into_iter().chain(command.iter().map(|word| &word[..]));
+    match asking.call(&request.collect::<Vec<_>>())? {
+        Reply::Error(line) if line.starts_with("ERR") => Ok(None),
+        reply => Ok(Some(accepted(reply)?.items().iter().map(Shapes::bulk).collect())),
+    }
+}
+
+fn number(word: Option<&Bytes>) -> Option<u64> {
+    parse_integer(word?)?.try_into().ok()
+}
+
+impl Listener {
+    fn run(&mut self, offsets: &Offsets) -> Result<(), String> {
+        let mut patience = Patience::new(self.shared.timeout);
+        loop {
+            let Err(error) = self.follow(offsets);
+            if offsets.is_connected.swap(false, SeqCst) {
+                patience.renew();
+            }
+            if offsets.is_cancelled.load(SeqCst) {
+                return Ok(());
+            }
+            let why = if error.kind() == ErrorKind::UnexpectedEof {
+                &"it has closed the connection"
+            } else {
+                &error as &dyn std::fmt::Display
+            };
+            let message = format!("cannot follow {}: {why}", self.endpoint);
+            if is_permanent(&error) {
+                return Err(message);
+            } else if !std::mem::replace(&mut self.is_reported, true) {
+                notice(&format!("{message}; reconnecting"));
+            }
+            patience.wait(&message)?;
+        }
+    }
+
+    fn follow(&mut self, offsets: &Offsets) -> io::Result<std::convert::Infallible> {
+        let open = || source::open(&self.endpoint, Some(&self.shared.history)).map(|(connection, _)| connection);
+        let (mut asking, connection) = (open()?, open()?);
+        let positions = key_positions(&accepted(asking.call(&["COMMAND"])?)?);
+        let (mut link, start) = Link::open(connection, self.replication_id.as_deref(), offsets)?;
+        if let Some(id) = start.replication_id {
+            self.shared.history.lock().note(&id);
+            self.replication_id = Some(id);
+        }
+        if let Some(offset) = start.offset {
+            let mut changes = self.shared.changes.lock();
+            changes.needs_pass = true;
+            offsets.copied.store(0, SeqCst);
+            offsets.received.store(offset, SeqCst);
+        }
+        offsets.is_connected.store(true, SeqCst);
+        self.is_reported = false;
+        loop {
+            let (command, length) = link.next_command()?;
+            self.note(&command, &positions, &mut asking)?;
+            offsets.received.fetch_add(length, SeqCst);
+        }
+    }
+
+    fn note(&mut self, command: &[Bytes], positions: &KeyPositions, asking: &mut Connection) -> io::Result<()> {
+        let name = command[0].to_ascii_uppercase();
+        match &name[..] {
+            b"PING" | b"MULTI" | b"EXEC" | b"REPLCONF" | b"PUBLISH" | b"SPUBLISH" | b"SCRIPT" => {}
+            b"SELECT" => self.database = number(command.get(1)).unwrap_or_default(),
+            b"FUNCTION" => self.shared.changes.lock().has_new_functions = true,
+            b"FLUSHDB" if self.shared.selection.target(self.database).is_none() => {}
+            b"FLUSHDB" | b"FLUSHALL" | b"SWAPDB" => self.shared.changes.lock().needs_pass = true,
+            b"EVAL" | b"EVALSHA" => {
+                let why = "it replicates scripts instead of their effects, so their keys are unknown; set \
+                           lua-replicate-commands yes there, and run the command again with --mirror";
+                return Err(io::Error::new(ErrorKind::InvalidData, why));
+            }
+            _ => match keys(&name, command, positions, asking)? {
+                Some(keys) => self.note_keys(&name, command, &keys),
+                // A write without known keys could have changed any of them.
+                None => self.shared.changes.lock().needs_pass = true,
+            },
+        }
+        Ok(())
+    }
+
+    fn note_keys(&self, name: &[u8], command: &[Bytes], keys: &[Bytes]) {
+        let other_database = match name {
+            b"MOVE" => number(command.get(2)),
+            b"COPY" => {
+                let option = command.iter().skip(3).rposition(|word| word.eq_ignore_ascii_case(b"DB"));
+                option.and_then(|at| number(command.get(at + 4)))
+            }
+            _ => None,
+        };
+        let databases = [Some(self.database), other_database];
+        let (selection, now, mut changes) = (&self.shared.selection, Instant::now(), self.shared.changes.lock());
+        for database in databases.into_iter().flatten().filter(|database| selection.target(*database).is_some()) {
+            for key in keys.iter().filter(|key| selection.matches(key)) {
+                changes.add(database, key.clone(), now);
+                if !matches!(name, b"DEL" | b"UNLINK") {
+                    changes.written_at = Some(now);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,378 @@
+//! Reads any server that speaks the Redis protocol: Redis or Valkey with its replicas, a Redis Cluster, or Dynamis.
+//!
+//! # Contract
+//! - It never writes.
+//! - A failed read is retried or is an error. It never counts as an absent key.
+//! - With a [`History`], it reads only from primaries that continue that history, and checks this on every connection.
+
+pub mod history;
+mod topology;
+
+use super::cluster::Patience;
+use super::connection::{Connection, Endpoint, Shapes, encode, is_permanent};
+use super::progress::shown;
+use super::side::{Cursor, Side, Value, pipelines, runs};
+use crate::command::rdb::file_reader::read_payload;
+use crate::domain::key::{DATABASES, slot};
+use crate::resp::reply::Reply;
+use crate::runtime::env::wall_ms;
+use bytes::Bytes;
+use history::History;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use topology::Topology;
+
+/// How old the list of primaries may be.
+const TOPOLOGY_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// The most bytes of values that are read at once, unless one value is larger.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+
+/// After this many redirections of one key, the shards disagree, and it is retried later.
+const REDIRECTIONS_MAX: usize = 5;
+
+/// The error for an error reply. It is [permanent](is_permanent) unless the server is in a passing state.
+pub fn refusal(line: String) -> io::Error {
+    let passing =
+        ["LOADING", "BUSY ", "TRYAGAIN", "CLUSTERDOWN", "MASTERDOWN", "NOMASTERLINK", "NOREPLICAS", "NOQUORUM", "OOM"];
+    let is_passing = passing.iter().any(|prefix| line.starts_with(prefix));
+    io::Error::new(if is_passing { ErrorKind::Other } else { ErrorKind::PermissionDenied }, line)
+}
+
+/// Turns an error reply into an error.
+pub fn accepted(reply: Reply) -> io::Result<Reply> {
+    if let Reply::Error(line) = reply { Err(refusal(line)) } else { Ok(reply) }
+}
+
+/// Connects to a server, and returns its `INFO` fields too. With a history, it must be a primary that continues it.
+pub fn open(
+    endpoint: &Endpoint,
+    history: Option<&Mutex<History>>,
+) -> io::Result<(Connection, BTreeMap<String, String>)> {
+    let mut connection = Connection::open(endpoint)?;
+    let info = accepted(connection.call(&["INFO"])?)?.info_fields();
+    match history {
+        Some(_) if info.get("loading").is_some_and(|flag| flag == "1") => {
+            Err(io::Error::other("it is loading its data"))
+        }
+        Some(_) if is_replica(&info) => Err(io::Error::other("it is a replica; name its primary with --from too")),
+        Some(history) if !history.lock().admit(&endpoint.address, &info) => Err(io::Error::new(
+            ErrorKind::InvalidData,
+            "it has restarted without its replication history, so it may have lost data. Check it, and if its data is right, \
+             run the command again with --mirror",
+        )),
+        _ => Ok((connection, info)),
+    }
+}
+
+fn is_replica(info: &BTreeMap<String, String>) -> bool {
+    info.get("role").is_some_and(|role| role != "master")
+}
+
+struct Server {
+    connection: Connection,
+    database: u64,
+    is_cluster: bool,
+    has_expiry_time: bool,
+}
+
+/// The connections to a source.
+pub struct Source {
+    seeds: Vec<Endpoint>,
+    timeout: Duration,
+    history: Option<Arc<Mutex<History>>>,
+    servers: BTreeMap<String, Server>,
+    topology: Topology,
+    /// The server that has told the topology, and when. `None` makes it outdated.
+    told: (String, Option<Instant>),
+    run_ids: BTreeMap<String, String>,
+    /// Grows whenever the primaries change or one restarts, which invalidates scan cursors.
+    epoch: u64,
+}
+
+impl Source {
+    /// Connects. If no server answers, the addresses are probably wrong, so it does not wait.
+    pub fn connect(
+        seeds: Vec<Endpoint>,
+        timeout: Duration,
+        history: Option<Arc<Mutex<History>>>,
+    ) -> Result<Source, String> {
+        let (servers, topology, run_ids) = Default::default();
+        let told = (seeds[0].address.clone(), None);
+        let mut source = Source { seeds, timeout, history, servers, topology, told, run_ids, epoch: 0 };
+        source.discover().map_err(|error| match error.to_string() {
+            error if error.contains("NOAUTH") => format!("cannot use {error} See --help for the password options."),
+            error => format!("cannot use {error}"),
+        })?;
+        Ok(source)
+    }
+
+    /// How to connect to one of the servers.
+    pub fn endpoint(&self, address: &str) -> Endpoint {
+        let seed = self.seeds.iter().find(|seed| seed.address == address).unwrap_or(&self.seeds[0]);
+        Endpoint { address: address.to_owned(), ..seed.clone() }
+    }
+
+    /// Uses the connection to a server, and closes it if that fails.
+    fn with<T>(&mut self, address: &str, work: impl FnOnce(&mut Server) -> io::Result<T>) -> io::Result<T> {
+        let opened = self.servers.remove(address).map_or_else(|| self.open_server(address), Ok);
+        let result = opened.and_then(|mut server| Ok((work(&mut server)?, server)));
+        let (value, server) = result.map_err(|error| io::Error::new(error.kind(), format!("{address}: {error}")))?;
+        self.servers.insert(address.to_owned(), server);
+        Ok(value)
+    }
+
+    fn open_server(&mut self, address: &str) -> io::Result<Server> {
+        let (connection, info) = open(&self.endpoint(address), self.history.as_deref())?;
+        let field = |name: &str| info.get(name).cloned().unwrap_or_default();
+        if self.run_ids.insert(address.to_owned(), field("run_id")).is_some_and(|old| old != field("run_id")) {
+            self.epoch += 1;
+        }
+        let major: u32 = field("redis_version").split('.').next().and_then(|major| major.parse().ok()).unwrap_or(0);
+        Ok(Server { connection, database: 0, is_cluster: field("cluster_enabled") == "1", has_expiry_time: major >= 7 })
+    }
+
+    /// Asks one server after another for the topology, starting with the one that has told it last.
+    fn discover(&mut self) -> io::Result<()> {
+        let seeds = self.seeds.iter().map(|seed| &seed.address);
+        let mut candidates: Vec<String> = seeds.chain(&self.topology.primaries).cloned().collect();
+        candidates.retain(|address| *address != self.told.0);
+        let mut failure: Option<io::Error> = None;
+        for address in [self.told.0.clone()].into_iter().chain(candidates) {
+            match self.ask_for_topology(&address) {
+                Ok(topology) => {
+                    self.epoch += u64::from(topology.primaries != self.topology.primaries);
+                    self.servers.retain(|other, _| *other == address || topology.primaries.contains(other));
+                    (self.topology, self.told) = (topology, (address, Some(Instant::now())));
+                    return Ok(());
+                }
+                Err(error) if failure.is_none() || is_permanent(&error) => failure = Some(error),
+                Err(_) => {}
+            }
+        }
+        Err(failure.expect("there is a candidate"))
+    }
+
+    fn ask_for_topology(&mut self, address: &str) -> io::Result<Topology> {
+        let of_cluster = |connection: &mut Connection| {
+            let topology = Topology::of_cluster(&accepted(connection.call(&["CLUSTER", "NODES"])?)?.to_text(), address);
+            if topology.primaries.is_empty() {
+                Err(io::Error::other("its cluster has no primary"))
+            } else {
+                Ok(topology)
+            }
+        };
+        let needs_primary = self.history.is_some();
+        let asked = self.with(address, |server| match server.is_cluster {
+            true => of_cluster(&mut server.connection),
+            false
+                if needs_primary
+                    && is_replica(&accepted(server.connection.call(&["INFO", "replication"])?)?.info_fields()) =>
+            {
+                Err(io::Error::other("it has become a replica; name its primary with --from too"))
+            }
+            false => Ok(Topology::single(address)),
+        });
+        // A replica in a cluster knows the primaries too.
+        asked.or_else(|error| match error.kind() {
+            ErrorKind::Other => {
+                Connection::open(&self.endpoint(address)).and_then(|mut c| of_cluster(&mut c)).or(Err(error))
+            }
+            _ => Err(error),
+        })
+    }
+
+    /// Repeats `attempt` with a current topology until it succeeds, or has failed for good.
+    fn retry<T>(&mut self, mut attempt: impl FnMut(&mut Source) -> io::Result<T>) -> Result<T, String> {
+        let mut patience = Patience::new(self.timeout);
+        loop {
+            let is_current = self.told.1.is_some_and(|at| at.elapsed() < TOPOLOGY_AGE_MAX);
+            match if is_current { Ok(()) } else { self.discover() }.and_then(|()| attempt(self)) {
+                Ok(value) => return Ok(value),
+                Err(error) if is_permanent(&error) => return Err(format!("cannot read from {error}")),
+                Err(error) => patience.wait(&format!("cannot read from {error}"))?,
+            }
+            self.told.1 = None;
+        }
+    }
+
+    /// The addresses of the primaries, as of at most a second ago.
+    pub fn primaries(&mut self) -> Result<Vec<String>, String> {
+        self.retry(|source| Ok(source.topology.primaries.clone()))
+    }
+
+    /// The reply of each primary to a request. It is an error reply if the primary lacks the command.
+    pub fn ask_all(&mut self, request: &[&str]) -> Result<Vec<(String, Reply)>, String> {
+        self.retry(|source| {
+            let ask = |server: &mut Server| match server.connection.call(request)? {
+                Reply::Error(line) if !line.starts_with("ERR unknown") => Err(refusal(line)),
+                reply => Ok(reply),
+            };
+            let primaries = source.topology.primaries.clone().into_iter();
+            primaries.map(|address| source.with(&address, ask).map(|reply| (address, reply))).collect()
+        })
+    }
+
+    /// Sends some commands for each key to its primary, and returns their replies. There are none if the database does not exist.
+    fn exchange(&mut self, database: u64, keys: &[Bytes], commands: Commands) -> Result<Vec<Vec<Reply>>, String> {
+        let mut all = Vec::with_capacity(keys.len());
+        for keys in pipelines(keys) {
+            all.extend(self.retry(|source| source.route(database, keys, commands))?);
+        }
+        Ok(all)
+    }
+
+    fn route(&mut self, database: u64, keys: &[Bytes], commands: Commands) -> io::Result<Vec<Vec<Reply>>> {
+        // The positions of the keys for each server, and for whether they need `ASKING` there.
+        let (mut all, mut routes) = (vec![Vec::new(); keys.len()], BTreeMap::<(String, bool), Vec<usize>>::new());
+        for (at, key) in keys.iter().enumerate() {
+            routes.entry((self.topology.owner(slot(key)).to_owned(), false)).or_default().push(at);
+        }
+        for _ in 0..=REDIRECTIONS_MAX {
+            for ((address, asks), positions) in std::mem::take(&mut routes) {
+                let own = positions.iter().map(|at| &keys[*at]);
+                let answered = self.with(&address, |server| server.pipeline(database, own, commands, asks))?;
+                for (at, replies) in positions.into_iter().zip(answered) {
+                    match replies.iter().find_map(redirection) {
+                        Some((to, asks)) => {
+                            routes.entry((topology::complete(to, &address), asks)).or_default().push(at)
+                        }
+                        None => all[at] = replies,
+                    }
+                }
+            }
+        }
+        match routes.into_keys().next() {
+            None => Ok(all),
+            Some((address, _)) => {
+                Err(io::Error::other(format!("{address}: the shards keep redirecting to each other")))
+            }
+        }
+    }
+
+    /// Those of the keys that do not exist.
+    pub fn absent(&mut self, database: u64, keys: &[Bytes]) -> Result<Vec<Bytes>, String> {
+        let found = keys.iter().zip(self.exchange(database, keys, |_| &[&["EXISTS"]])?);
+        Ok(found
+            .filter(|(_, replies)| replies.iter().all(|reply| reply.integer() == 0))
+            .map(|(key, _)| key.clone())
+            .collect())
+    }
+
+    /// The keys with their approximate sizes, which are 0 if the server does not tell them.
+    pub fn sized(&mut self, database: u64, keys: Vec<Bytes>) -> Result<Vec<(Bytes, usize)>, String> {
+        let all = self.exchange(database, &keys, |_| &[&["MEMORY", "USAGE"]])?;
+        Ok(keys
+            .into_iter()
+            .zip(all.iter().map(|replies| replies.first().map_or(0, Shapes::integer).max(0) as usize))
+            .collect())
+    }
+
+    /// Splits [sized](Source::sized) keys into batches that can be read at once, each with its size.
+    pub fn batches(sized: &[(Bytes, usize)]) -> impl Iterator<Item = (Vec<Bytes>, usize)> {
+        runs(sized, BATCH_BYTES_MAX, |(key, bytes)| key.len() + bytes)
+            .map(|run| (run.iter().map(|(key, _)| key.clone()).collect(), run.iter().map(|(_, bytes)| bytes).sum()))
+    }
+}
+
+/// The commands to send to a server for each key, without the key.
+type Commands = fn(&Server) -> &'static [&'static [&'static str]];
+
+/// Where a `MOVED` or `ASK` reply points, and whether it is `ASK`.
+fn redirection(reply: &Reply) -> Option<(&str, bool)> {
+    let Reply::Error(line) = reply else { return None };
+    let (kind, rest) = line.split_once(' ').filter(|(kind, _)| ["MOVED", "ASK"].contains(kind))?;
+    Some((rest.split_once(' ')?.1, kind == "ASK"))
+}
+
+impl Server {
+    /// Selects a database, and returns whether it exists.
+    fn select(&mut self, database: u64) -> io::Result<bool> {
+        if self.database != database {
+            match self.connection.call(&["SELECT", &database.to_string()])? {
+                Reply::Error(line) if line.starts_with("ERR") => return Ok(false),
+                reply => accepted(reply).map(|_| self.database = database)?,
+            }
+        }
+        Ok(true)
+    }
+
+    fn pipeline<'a>(
+        &mut self,
+        database: u64,
+        keys: impl ExactSizeIterator<Item = &'a Bytes>,
+        commands: Commands,
+        asks: bool,
+    ) -> io::Result<Vec<Vec<Reply>>> {
+        let (count, commands, mut requests) = (keys.len(), commands(self), Vec::new());
+        if !self.select(database)? {
+            return Ok(Vec::new());
+        }
+        for (key, command) in keys.flat_map(|key| commands.iter().map(move |command| (key, command))) {
+            if asks {
+                encode(&mut requests, &[b"ASKING"]);
+            }
+            encode(&mut requests, &command.iter().map(|word| word.as_bytes()).chain([&key[..]]).collect::<Vec<_>>());
+        }
+        self.connection.send(&requests)?;
+        let mut receive = |command: &&[&str]| {
+            if asks {
+                accepted(self.connection.receive()?)?;
+            }
+            match (command[0], self.connection.receive()?) {
+                (_, reply) if redirection(&reply).is_some() => Ok(reply),
+                // Hosted services often forbid it, and the size is only a hint.
+                ("MEMORY", Reply::Error(_)) => Ok(Reply::Null),
+                ("PTTL", Reply::Integer(left @ 0..)) => Ok(Reply::Array(vec![Reply::Integer(wall_ms() as i64 + left)])),
+                (_, reply) => accepted(reply),
+            }
+        };
+        (0..count).map(|_| commands.iter().map(&mut receive).collect()).collect()
+    }
+}
+
+impl Side for Source {
+    fn databases(&mut self) -> Result<BTreeSet<u64>, String> {
+        let names =
+            self.ask_all(&["INFO", "keyspace"])?.into_iter().flat_map(|(_, reply)| reply.info_fields().into_keys());
+        Ok(names.filter_map(|name| name.strip_prefix("db")?.parse().ok()).chain(0..DATABASES.into()).collect())
+    }
+
+    fn page(&mut self, database: u64, cursor: &mut Cursor) -> Result<Option<Vec<Bytes>>, String> {
+        self.retry(|source| {
+            if cursor.epoch != source.epoch {
+                *cursor = Cursor { epoch: source.epoch, ..Cursor::default() };
+            }
+            let Some(address) = source.topology.primaries.get(cursor.shard).cloned() else { return Ok(None) };
+            let request = ["SCAN", cursor.position.as_deref().unwrap_or("0"), "COUNT", "500"];
+            let page = source.with(&address, |server| match server.select(database)? {
+                true => accepted(server.connection.call(&request)?),
+                false => Ok(Reply::Null),
+            })?;
+            cursor.position = page.items().first().map(Shapes::to_text).filter(|next| next != "0");
+            cursor.shard += usize::from(cursor.position.is_none());
+            Ok(Some(page.items().get(1).map_or(&[][..], Shapes::items).iter().map(Shapes::bulk).collect()))
+        })
+    }
+
+    fn read(&mut self, database: u64, keys: &[Bytes]) -> Result<Vec<Value>, String> {
+        let commands: Commands =
+            |server| if server.has_expiry_time { &[&["DUMP"], &["PEXPIRETIME"]] } else { &[&["DUMP"], &["PTTL"]] };
+        let value = |(key, replies): (&Bytes, Vec<Reply>)| {
+            let [Reply::Bulk(payload), expiry] = &replies[..] else { return Ok(Value::absent(key)) };
+            // A time that was computed from `PTTL` is wrapped in an array.
+            let (expiry, is_approximate) =
+                expiry.items().first().map_or((expiry.integer(), false), |at| (at.integer(), true));
+            if expiry == -2 {
+                return Ok(Value::absent(key));
+            }
+            let (record, unsupported) = read_payload(key.clone(), payload, u64::try_from(expiry).ok())
+                .map_err(|error| format!("cannot decode the key {} in database {database}: {error}", shown(key)))?;
+            Ok(Value { record, unsupported, is_approximate })
+        };
+        keys.iter().zip(self.exchange(database, keys, commands)?).map(value).collect()
+    }
+}

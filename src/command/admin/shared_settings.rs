@@ -1,0 +1,66 @@
+//! The settings that apply to the whole cluster, and are kept in the shared registers under their own names.
+//!
+//! A subscriber on one node should receive the keyspace events of all nodes, and an eviction deletes a key on all of them.
+//!
+//! # Contract
+//! - `CONFIG SET` changes such a setting on every node, and the change survives restarts.
+//! - A node that starts with its own value, from its configuration file or a flag, sets that value for all nodes.
+
+use crate::command::Server;
+use crate::config::Config;
+use crate::dynamo::gossip::registers::Registers;
+use crate::membership::NotDone;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// Their names.
+pub const NAMES: [&str; 2] = ["notify-keyspace-events", "maxmemory-policy"];
+
+/// Gives a setting the value that it has in `config`, on all nodes.
+pub async fn spread(server: &Server, config: &Config, name: &str) -> Result<(), NotDone> {
+    let coordinator = &server.coordinator;
+    let (me, now_ms, value) = (coordinator.view().own().tag, coordinator.now_ms(), config.get(name));
+    let change = |registers: &mut Registers| {
+        if registers.get(name).map(str::to_owned).or_else(|| Config::default().get(name)) != value {
+            registers.set(name, value, now_ms, me);
+        }
+    };
+    coordinator.registers.change(change).await
+}
+
+/// Adopts the values in the registers.
+pub fn follow(server: &Server, registers: &Registers) {
+    for (name, value) in NAMES.into_iter().filter_map(|name| Some((name, registers.get(name)?))) {
+        if server.config.load().get(name).as_deref() != Some(value) {
+            server.config.rcu(|config| {
+                let mut config = Config::clone(config);
+                // A value of a later release is left to the nodes that know it.
+                let _ = config.set(name, value);
+                Arc::new(config)
+            });
+        }
+    }
+    take(server, &server.config.load());
+}
+
+/// Puts the values of `config` into effect on this node.
+pub fn take(server: &Server, config: &Config) {
+    let events = config.notify_keyspace_events;
+    server.keyspace_events.set(events);
+    server.coordinator.set_publishes_expiry(events.is_on() && events.has(b'x'));
+}
+
+/// Spreads the values with which this node was started. `given` names the settings that somebody has chosen.
+pub async fn found(server: &Server, config: &Config, given: &BTreeSet<String>) {
+    // Stock files have an empty list of events, which must not silence the whole cluster.
+    for name in NAMES
+        .into_iter()
+        .filter(|name| given.contains(*name) && config.get(name).is_some_and(|value| !value.is_empty()))
+    {
+        match spread(server, config, name).await {
+            Ok(()) => {}
+            Err(NotDone::NothingChanged(why)) => tracing::error!("could not apply {name}: {why}"),
+            Err(NotDone::NotEverywhere(why)) => tracing::info!("{name} has not reached every node yet: {why}"),
+        }
+    }
+}

@@ -1,0 +1,214 @@
+//! Decides what becomes of each directive of a `redis.conf`, and of each of Redis's flags.
+//!
+//! A directive that Dynamis has too is applied. One that it lacks is refused if ignoring it would endanger data, security or
+//! connectivity, and is otherwise ignored.
+
+use super::redis_conf::Directive;
+use super::{Config, ConfigError, fixed, flags, inert};
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+/// The tuning settings of Redis 7.2 to 8.8 and of Valkey, and others that `CONFIG GET` does not show.
+const NEWER: &str = "active-defrag-cycle-us aof-load-corrupt-tail-max-size aof-rewrite-cpulist array-slice-size \
+    array-sparse-kmax array-sparse-kmin bgsave-cpulist bio-cpulist cluster-announce-human-nodename cluster-blacklist-ttl \
+    cluster-compatibility-sample-ratio cluster-config-save-behavior cluster-databases cluster-manual-failover-timeout \
+    cluster-slot-migration-handoff-max-lag-bytes cluster-slot-migration-log-max-len cluster-slot-migration-write-pause-timeout \
+    cluster-slot-stats-enabled commandlog-execution-slower-than commandlog-large-reply-max-len commandlog-large-request-max-len \
+    commandlog-reply-larger-than commandlog-request-larger-than commandlog-slow-execution-max-len dual-channel-replication-enabled \
+    extended-redis-compatibility gopher-enabled hash-seed hide-user-data-from-log import-mode key-memory-histograms \
+    list-max-ziplist-entries list-max-ziplist-value locale-collate log-timestamp-format lookahead lua-replicate-commands \
+    max-new-connections-per-cycle max-new-tls-connections-per-cycle mptcp prefetch-batch-max-size primaryauth primaryuser \
+    rdb-version-check rdma-bind rdma-completion-vector rdma-rx-size repl-mptcp replica-full-sync-buffer-limit server-cpulist \
+    slot-migration-max-failover-repl-bytes slowlog-entry-max-argc slowlog-entry-max-string-len stream-idmp-duration \
+    stream-idmp-maxsize tls-auto-reload-interval vset-force-single-threaded-execution";
+
+/// The directives that are refused: their names, the values with which they have no effect, and the remedy.
+const REFUSED: &[(&str, &[&str], &str)] = &[
+    (
+        "replicaof slaveof",
+        &["", "no one"],
+        "a node cannot be a replica of Redis; remove it, and copy the data with `dynamis-server migrate`",
+    ),
+    (
+        "rename-command",
+        &[],
+        "commands cannot be renamed; remove it, and restrict the command with an ACL rule such as -flushall",
+    ),
+    ("loadmodule", &[], "there are no modules; remove it if your application uses none of their commands"),
+    (
+        "min-replicas-to-write min-slaves-to-write",
+        &["0"],
+        "remove it, and set w to the number of replicas that must store a write",
+    ),
+    (
+        "tls-auth-clients-user",
+        &["", "off"],
+        "a certificate cannot log a client in; remove it, and give the users passwords",
+    ),
+    (
+        "cluster-preferred-endpoint-type",
+        &["ip"],
+        "cluster clients are always given IP addresses; remove it if they can reach those",
+    ),
+    (
+        "cluster-announce-client-ipv4 cluster-announce-client-ipv6 cluster-announce-client-port cluster-announce-client-tls-port",
+        &["", "0"],
+        "use cluster-announce-ip, cluster-announce-port or cluster-announce-tls-port instead",
+    ),
+    ("unixsocketgroup", &[""], "remove it, and put the socket in a directory that has that group and the setgid bit"),
+    ("rdma-port", &["0"], "clients must connect by TCP; remove it"),
+    ("sentinel", &[], "this is the file of a Sentinel, which Dynamis does not need"),
+];
+
+/// The directives that say which of Redis's files hold its data.
+const PERSISTENCE: [&str; 5] = ["appendonly", "appendfilename", "appenddirname", "dbfilename", "save"];
+
+/// The settings whose relative paths start at `dir`.
+const PATHS: [&str; 8] = [
+    "aclfile",
+    "unixsocket",
+    "tls-cert-file",
+    "tls-key-file",
+    "tls-client-cert-file",
+    "tls-client-key-file",
+    "tls-ca-cert-file",
+    "tls-ca-cert-dir",
+];
+
+/// The names of the directives that are no settings here, and that `CONFIG GET` does not show either.
+pub fn other_names() -> impl Iterator<Item = &'static str> {
+    let refused = REFUSED.iter().flat_map(|(names, ..)| names.split(' '));
+    NEWER.split(' ').chain(refused).chain(["availability-zone"]).filter(|name| fixed::find(name).is_none())
+}
+
+/// Where Redis has kept its data, relative to `dir`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RedisFiles {
+    /// Whether it would load the append-only file instead of the dump.
+    pub is_append_only: bool,
+    /// The dump.
+    pub dump: String,
+    /// The append-only file, or the prefix of its parts.
+    pub log: String,
+    /// The directory of those parts.
+    pub log_folder: String,
+}
+
+impl Default for RedisFiles {
+    fn default() -> RedisFiles {
+        RedisFiles {
+            is_append_only: false,
+            dump: "dump.rdb".into(),
+            log: "appendonly.aof".into(),
+            log_folder: "appendonlydir".into(),
+        }
+    }
+}
+
+impl RedisFiles {
+    /// The files that Redis would try to load, in order.
+    pub fn candidates(&self, dir: &Path) -> Vec<PathBuf> {
+        match self.is_append_only {
+            true => vec![dir.join(&self.log_folder).join(format!("{}.manifest", self.log)), dir.join(&self.log)],
+            false => vec![dir.join(&self.dump)],
+        }
+    }
+}
+
+/// What the directives have said beside settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FromRedis {
+    /// Whether the file is a `redis.conf`.
+    pub is_file: bool,
+    /// The names of the ignored directives.
+    pub ignored: BTreeSet<String>,
+    /// The data to import on the first start; `None` unless a file or a flag of Redis was given.
+    pub files: Option<RedisFiles>,
+    /// The refused directives, each with its place and its remedy.
+    pub problems: Vec<String>,
+    /// Where `cluster-enabled yes` was given.
+    clustered: Option<String>,
+}
+
+impl FromRedis {
+    /// Applies the directives of a file, and returns the names of the settings that it gives.
+    pub fn apply_file(&mut self, config: &mut Config, directives: &[Directive]) -> BTreeSet<String> {
+        (self.is_file, self.files) = (true, Some(RedisFiles::default()));
+        // These are Redis's defaults.
+        let mut values = vec![("bind".to_owned(), "* -::*".to_owned()), ("dir".to_owned(), ".".to_owned())];
+        values.iter().for_each(|(name, value)| drop(config.set(name, value)));
+        for directive in directives {
+            let mut directive = directive.clone();
+            if directive.name == "availability-zone" {
+                directive.name = "zone".to_owned();
+            }
+            if super::setting(&directive.name).is_some() {
+                flags::add_override(&mut values, &directive.name, directive.value);
+                directive.value = values.last().map(|(_, value)| value.clone()).unwrap_or_default();
+            }
+            self.apply(config, &directive);
+        }
+        for (name, path) in values.iter().filter(|(name, path)| PATHS.contains(&&**name) && !path.is_empty()) {
+            let path = config.dir.join(path);
+            self.problems.extend(config.set(name, &path.to_string_lossy()).err().map(|error| error.to_string()));
+        }
+        values.into_iter().map(|(name, _)| name).collect()
+    }
+
+    /// Applies, ignores or refuses one directive.
+    pub fn apply(&mut self, config: &mut Config, directive: &Directive) {
+        if let Err(problem) = self.try_apply(config, directive) {
+            self.problems.push(format!("{}: {problem}", directive.place));
+        }
+    }
+
+    fn try_apply(&mut self, config: &mut Config, Directive { place, name, value }: &Directive) -> Result<(), String> {
+        let (name, is) = (name.as_str(), |word: &&str| value.eq_ignore_ascii_case(word));
+        let mut set = |name, value| config.set(name, value).map_err(|error| error.to_string());
+        match name {
+            "availability-zone" => return set("zone", value),
+            "loglevel" if is(&"nothing") => return set(name, "warning"),
+            _ if super::setting(name).is_some() => return set(name, value),
+            _ if inert::find(name).is_some() => set(name, value)?,
+            "cluster-enabled" => self.clustered = is(&"yes").then(|| place.clone()),
+            "databases" if value.parse::<u64>().is_ok_and(|count| count <= 16) => {}
+            "databases" => return Err("databases: there are only 16; write 16, and move the keys of higher ones with `dynamis-server import --db`".to_owned()),
+            "appendonly" if !["yes", "no"].iter().any(is) => return Err("appendonly must be yes or no".to_owned()),
+            _ if PERSISTENCE.contains(&name) => {
+                let files = self.files.get_or_insert_default();
+                match name {
+                    "appendonly" => files.is_append_only = is(&"yes"),
+                    "appendfilename" => files.log.clone_from(value),
+                    "appenddirname" => files.log_folder.clone_from(value),
+                    "dbfilename" => files.dump.clone_from(value),
+                    _ => {}
+                }
+            }
+            _ => match REFUSED.iter().find(|(names, ..)| names.split(' ').any(|refused| refused == name)) {
+                Some((_, harmless, remedy)) if !harmless.iter().any(is) => return Err(format!("{name}: {remedy}")),
+                _ if fixed::find(name).is_some() || other_names().any(|other| other == name) => {}
+                _ => return Err(ConfigError::mistyped("directive", name, Config::names().chain(other_names())).to_string()),
+            },
+        }
+        if !fixed::find(name).is_some_and(|fact| is(&fact.value)) {
+            self.ignored.insert(name.to_owned());
+        }
+        Ok(())
+    }
+
+    /// Fails with all refused directives, once the flags have been applied too.
+    pub fn finish(&mut self, config: &Config) -> Result<(), ConfigError> {
+        if let Some(place) = self.clustered.take().filter(|_| config.seeds.is_empty()) {
+            self.problems.push(format!(
+                "{place}: cluster-enabled: without seeds, every shard would found a cluster of its own; remove it, or set seeds"
+            ));
+        }
+        if self.problems.is_empty() { Ok(()) } else { Err(ConfigError::Directives(std::mem::take(&mut self.problems))) }
+    }
+
+    /// The sentence about the ignored directives, if there are any.
+    pub fn notice(&self) -> Option<String> {
+        let names = self.ignored.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+        (!names.is_empty()).then(|| format!("these Redis directives do not apply to Dynamis, and are ignored: {names}"))
+    }
+}

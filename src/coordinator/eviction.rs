@@ -1,0 +1,258 @@
+//! Drives [eviction](crate::dynamo::eviction).
+//!
+//! # Contract
+//! - An eviction is an ordinary delete at W. Anti-entropy would undo a local removal.
+//! - It deletes only the version that was chosen, so a fresh write survives, and a collection goes whole or not at all.
+//! - It never refuses a write. While a round is behind, it delays each batch of writes for at most [`DELAY_MAX`].
+
+use super::Coordinator;
+use super::request::acks::AckLog;
+use crate::config::Config;
+use crate::config::value::EvictionPolicy;
+use crate::domain::key::{StorageKey, Token};
+use crate::domain::object::watch_version::WatchVersion;
+use crate::dynamo::eviction::{Rank, Rounds, Usage, write_rate};
+use crate::dynamo::message::operation::{Basis, Edit, EditResult, Operation, OperationKind, Outcome, Put, Work};
+use crate::replica::eviction::{Candidate, usage_of};
+use crate::runtime::env::{random_u64, spawn_blocking};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// How often the disk usage is checked, with a policy and without one.
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+const IDLE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A sample reads this many records at each of this many places.
+const SAMPLE_RECORDS: usize = 64;
+const SAMPLE_PLACES: usize = 64;
+
+/// The records that are read at a time, and the keys that are deleted in one batch.
+const PAGE_RECORDS: usize = 8192;
+const BATCH_KEYS: usize = 256;
+
+const DELAY_MAX: Duration = Duration::from_secs(1);
+
+/// The state that eviction shares with clients.
+#[derive(Default)]
+pub struct Eviction {
+    /// The keys that this node has evicted.
+    pub evicted: AtomicU64,
+    /// The bytes per second that clients may write; 0 stands for no limit.
+    write_rate: AtomicU64,
+    /// When the writes so far are within that rate.
+    paid_at: Mutex<Option<Instant>>,
+}
+
+impl Eviction {
+    /// Whether writes have to be [delayed](Eviction::delay).
+    #[inline]
+    pub fn is_behind(&self) -> bool {
+        self.write_rate.load(Relaxed) > 0
+    }
+
+    /// Waits until a client may write this many bytes.
+    pub async fn delay(&self, bytes: usize) {
+        let (now, rate) = (Instant::now(), self.write_rate.load(Relaxed));
+        let until = {
+            let mut paid_at = self.paid_at.lock();
+            let cost = if rate == 0 { Duration::ZERO } else { Duration::from_secs_f64(bytes as f64 / rate as f64) };
+            let until = (paid_at.map_or(now, |at| at.max(now)) + cost).min(now + DELAY_MAX);
+            *paid_at.insert(until)
+        };
+        // A timer takes at least a millisecond, which would be a far lower limit for small writes.
+        if until > now + Duration::from_millis(2) {
+            sleep_until(until).await;
+        }
+    }
+}
+
+/// Is told of each evicted key.
+pub type Tell<'a> = &'a (dyn Fn(&StorageKey) + Sync);
+
+/// One round.
+struct Round<'a> {
+    coordinator: &'a Arc<Coordinator>,
+    settings: &'a (dyn Fn() -> Arc<Config> + Sync),
+    policy: EvictionPolicy,
+    tell: Tell<'a>,
+    acks: AckLog,
+    /// The number and the size of the keys that stay.
+    kept: (u64, u64),
+}
+
+impl Coordinator {
+    /// Evicts keys whenever the settings ask for it, for ever.
+    pub async fn evict(self: &Arc<Self>, settings: &(dyn Fn() -> Arc<Config> + Sync), tell: Tell<'_>) {
+        let (mut rounds, mut applied, store) = (Rounds::default(), None, self.replica.store());
+        loop {
+            self.eviction.write_rate.store(0, Relaxed);
+            let config = settings();
+            let wanted = Some((config.maxmemory_policy, config.disk_limit()))
+                .filter(|(policy, limit)| *policy != EvictionPolicy::NoEviction && *limit > 0);
+            if std::mem::replace(&mut applied, wanted) != wanted {
+                rounds = Rounds::default();
+                wanted.iter().for_each(|(policy, maxdisk)| {
+                    let remark = if policy.word().contains("-l") {
+                        "; this evicts the least recently written keys, because reads are not recorded"
+                    } else {
+                        ""
+                    };
+                    tracing::info!(
+                        policy = policy.word(),
+                        maxdisk,
+                        "keys will be evicted to limit the data on disk{remark}"
+                    );
+                });
+            }
+            let start_bytes = wanted.map_or(0, |_| store.disk_bytes());
+            let Some((policy, limit)) =
+                wanted.filter(|(_, limit)| rounds.is_due(start_bytes, *limit) && !self.replica.is_backfilling())
+            else {
+                sleep(if wanted.is_some() { CHECK_INTERVAL } else { IDLE_INTERVAL }).await;
+                continue;
+            };
+            let slow_writers = async {
+                loop {
+                    self.eviction
+                        .write_rate
+                        .store(write_rate(store.disk_bytes(), start_bytes, limit).unwrap_or(0), Relaxed);
+                    sleep(CHECK_INTERVAL).await;
+                }
+            };
+            let round = Round { coordinator: self, settings, policy, tell, acks: AckLog::default(), kept: (0, 0) };
+            tokio::select! {
+                biased;
+                () = round.run(&mut rounds, start_bytes, limit) => {}
+                () = slow_writers => {}
+            }
+        }
+    }
+}
+
+impl Round<'_> {
+    async fn run(mut self, rounds: &mut Rounds, start_bytes: u64, limit: u64) {
+        let replica = &self.coordinator.replica;
+        self.acks.set_background();
+        let cutoff = rounds.cutoff(&self.sample().await, self.policy, (replica.live_keys(), start_bytes), limit);
+        // Nodes that evict at the same time start at different places, so that they share the work.
+        let (start, mut evicted) = (Bytes::copy_from_slice(&random_u64().to_be_bytes()), 0);
+        for (from, to) in [(start.clone(), None), (Bytes::new(), Some(start))] {
+            let mut next = Some(from);
+            while let Some(from) = next.filter(|_| (self.settings)().maxmemory_policy == self.policy) {
+                let candidates;
+                (candidates, next) = self.page(from, to.clone(), PAGE_RECORDS).await;
+                evicted += self.evict(candidates, cutoff).await;
+            }
+        }
+        replica.reclaim().await;
+        replica.store().compact_all();
+        while replica.store().stats().background.is_compacting_all {
+            sleep(CHECK_INTERVAL).await;
+        }
+        let disk_bytes = replica.store().disk_bytes();
+        // What was written during the round has not been considered yet.
+        rounds.end(evicted > 0, self.kept, disk_bytes.min(start_bytes));
+        if evicted == 0 && disk_bytes > limit && self.kept.1 > limit {
+            tracing::warn!(
+                disk_bytes,
+                maxdisk = limit,
+                "the data exceeds maxdisk, but no key could be evicted; check maxmemory-policy, and whether nodes are down"
+            );
+        }
+    }
+
+    /// Some candidates with their usage, and where to continue.
+    async fn page(&self, from: Bytes, to: Option<Bytes>, records: usize) -> (Vec<(Candidate, Usage)>, Option<Bytes>) {
+        let replica = self.coordinator.replica.clone();
+        let (candidates, next) = match spawn_blocking(move || replica.candidates(&from, to.as_deref(), records)).await {
+            Ok(Ok(page)) => page,
+            Ok(Err(error)) => {
+                tracing::warn!(%error, "could not search for keys to evict; check this node's disk");
+                Default::default()
+            }
+            Err(_) => Default::default(),
+        };
+        let mut known = Vec::with_capacity(candidates.len());
+        for candidate in candidates {
+            let usage = match candidate.usage {
+                None => self.coordinator.replica.usage_of_large(&candidate.key).await,
+                usage => usage,
+            };
+            known.extend(usage.map(|usage| (candidate, usage)));
+        }
+        (known, next)
+    }
+
+    async fn sample(&self) -> Vec<Usage> {
+        let mut sample = Vec::new();
+        for slot in (0..SAMPLE_PLACES).filter_map(|_| self.coordinator.replica.random_slot()) {
+            // The keys of one hash tag fill a single slot, and a slot of a small store may hold only one key.
+            let within = slot.0 | random_u64() >> (64 - Token::SLOT_SHIFT);
+            for token in [within, slot.0] {
+                let (found, _) = self.page(Bytes::copy_from_slice(&token.to_be_bytes()), None, SAMPLE_RECORDS).await;
+                sample.extend(found.iter().map(|(_, usage)| *usage));
+                if !found.is_empty() {
+                    break;
+                }
+            }
+        }
+        sample
+    }
+
+    /// Evicts the candidates up to the cutoff, and returns how many are gone.
+    async fn evict(&mut self, candidates: Vec<(Candidate, Usage)>, cutoff: Option<Rank>) -> u64 {
+        let (coordinator, policy) = (self.coordinator, self.policy);
+        let is_chosen = |usage: &Usage| usage.rank(policy).is_some_and(|rank| Some(rank) <= cutoff);
+        let operation = |key, kind| Operation { key, kind, r: None, w: None, is_for_write: false };
+        let (mut deletes, mut reads) = (Vec::new(), Vec::new());
+        for (Candidate { key, context, .. }, usage) in candidates {
+            match context {
+                _ if !is_chosen(&usage) => self.kept = (self.kept.0 + 1, self.kept.1 + usage.bytes),
+                // A context does not cover the expiry time, so it could not spare a key that has just been made permanent.
+                Some(context) if !policy.is_volatile() => {
+                    deletes.push(operation(
+                        key,
+                        OperationKind::Put(Put { value: None, expiry: None, basis: Basis::given(context), id: None }),
+                    ));
+                }
+                _ => reads.push((operation(key, OperationKind::GetMetadata), usage.bytes)),
+            }
+        }
+        // The metadata of a large collection is large too.
+        for batch in reads.chunk_by(|a, b| a.1.max(b.1) < 64 << 10).flat_map(|similar| similar.chunks(BATCH_KEYS)) {
+            let outcomes = coordinator.run(batch.iter().map(|(read, _)| read.clone()).collect(), &self.acks).await;
+            for ((Operation { key, .. }, _), outcome) in batch.iter().zip(outcomes) {
+                if let (Outcome::GotMetadata(head), now_ms) = (outcome, coordinator.now_ms())
+                    && usage_of(key, &head, 0, now_ms).is_some_and(|usage| is_chosen(&usage))
+                {
+                    let edit = Edit {
+                        work: Work::deletion(),
+                        seen: Some(WatchVersion::of_live(key, &head, now_ms)),
+                        is_atomic: false,
+                    };
+                    deletes.push(operation(key.clone(), OperationKind::Edit(Box::new(edit))));
+                }
+            }
+        }
+        let mut evicted = 0;
+        for batch in deletes.chunks(BATCH_KEYS) {
+            for (Operation { key, .. }, outcome) in batch.iter().zip(coordinator.run(batch.to_vec(), &self.acks).await)
+            {
+                if matches!(&outcome, Outcome::Written(_))
+                    || matches!(&outcome, Outcome::Edited(edited) if edited.result == EditResult::Changed)
+                {
+                    (self.tell)(key);
+                    evicted += 1;
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+        coordinator.eviction.evicted.fetch_add(evicted, Relaxed);
+        evicted
+    }
+}

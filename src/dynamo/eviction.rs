@@ -1,0 +1,159 @@
+//! Eviction: decides when a node deletes keys to stay within `maxdisk`, which keys, and how much it slows writers meanwhile.
+//!
+//! A delete frees no space until its table has been compacted, so a loop on the disk usage would empty the store. Eviction
+//! therefore works in *rounds*. A round estimates the live data from a sample, deletes the keys whose rank lies below a
+//! *cutoff*, and then compacts everything.
+//!
+//! # Contract
+//! - Nothing is evicted while the live data is below the target, however much garbage the disk holds.
+//! - A key has the same rank on all its home nodes, so nodes that evict at the same time choose the same keys.
+
+use crate::config::value::EvictionPolicy;
+
+/// The share of the limit, in percent, at which a round starts, and the share that it leaves.
+const START_PERCENT: u64 = 85;
+const TARGET_PERCENT: u64 = 60;
+
+/// Writers are slowed down while the usage rises from the first to the second percentage above the start of a round.
+const SLOWDOWN_PERCENTS: [u64; 2] = [10, 35];
+
+/// The rates that writers get at those two points, in bytes per second.
+const SLOWDOWN_RATES: [f64; 2] = [128e6, 128e3];
+
+/// What eviction knows of a live key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Usage {
+    /// The timestamp of its last write.
+    pub written: u64,
+    /// When it expires, in Unix milliseconds.
+    pub expiry: Option<u64>,
+    /// A hash of its version.
+    pub hash: u64,
+    /// Its size before compression.
+    pub bytes: u64,
+}
+
+/// Keys with a lower rank are evicted first.
+pub type Rank = (u64, u64);
+
+impl Usage {
+    /// `None` if the policy never evicts it.
+    pub fn rank(&self, policy: EvictionPolicy) -> Option<Rank> {
+        use EvictionPolicy::*;
+        let first = match policy {
+            NoEviction => return None,
+            _ if policy.is_volatile() && self.expiry.is_none() => return None,
+            AllKeysLru | AllKeysLfu | VolatileLru | VolatileLfu => self.written,
+            VolatileTtl => self.expiry?,
+            AllKeysRandom | VolatileRandom => 0,
+        };
+        Some((first, self.hash))
+    }
+}
+
+/// The memory of one node's rounds.
+#[derive(Debug, Default)]
+pub struct Rounds {
+    /// The mean size of the keys that the last round has left. A sample can miss a few huge ones.
+    bytes_per_key: u64,
+    /// The usage after the last round, if that found nothing to evict.
+    fruitless_bytes: u64,
+}
+
+fn percent(limit: u64, percent: u64) -> u64 {
+    limit / 100 * percent
+}
+
+impl Rounds {
+    /// Whether a round is to start.
+    pub fn is_due(&self, disk_bytes: u64, limit: u64) -> bool {
+        // If nothing can be evicted, the store must grow by a quarter before it is compacted again.
+        let after_fruitless =
+            if self.fruitless_bytes >= percent(limit, START_PERCENT) { self.fruitless_bytes / 4 * 5 } else { 0 };
+        disk_bytes >= percent(limit, START_PERCENT).max(after_fruitless)
+    }
+
+    /// The highest rank to evict; `None` if compaction is enough. `keys` is the number of live keys.
+    pub fn cutoff(
+        &self,
+        sample: &[Usage],
+        policy: EvictionPolicy,
+        (keys, disk_bytes): (u64, u64),
+        limit: u64,
+    ) -> Option<Rank> {
+        let sampled: u64 = sample.iter().map(|usage| usage.bytes).sum();
+        let live =
+            sampled.checked_div(sample.len() as u64)?.max(self.bytes_per_key).saturating_mul(keys).min(disk_bytes);
+        let excess = live.checked_sub(percent(limit, TARGET_PERCENT)).filter(|excess| *excess > 0)?;
+        let mut left = (u128::from(sampled) * u128::from(excess) / u128::from(live)) as u64;
+        let mut ranked: Vec<(Rank, u64)> =
+            sample.iter().filter_map(|usage| Some((usage.rank(policy)?, usage.bytes))).collect();
+        ranked.sort_unstable();
+        let last = ranked.into_iter().find(|(_, bytes)| {
+            left = left.saturating_sub(*bytes);
+            left == 0
+        });
+        Some(last.map_or((u64::MAX, u64::MAX), |(rank, _)| rank))
+    }
+
+    /// Notes the end of a round, with the number and the size of the keys that it has kept.
+    pub fn end(&mut self, has_evicted: bool, (keys, bytes): (u64, u64), disk_bytes: u64) {
+        self.bytes_per_key = bytes.checked_div(keys).unwrap_or(0);
+        self.fruitless_bytes = if has_evicted { 0 } else { disk_bytes };
+    }
+}
+
+/// The most bytes per second that clients may write during a round that began at `start_bytes`; `None` stands for no limit.
+pub fn write_rate(disk_bytes: u64, start_bytes: u64, limit: u64) -> Option<u64> {
+    let [from, to] = SLOWDOWN_PERCENTS.map(|share| percent(limit, share));
+    // A store that is far too large, as after a change of the limit, only has to stop growing.
+    let usual = percent(limit, START_PERCENT);
+    let base = if start_bytes > 2 * limit { start_bytes } else { usual };
+    let pressure = (disk_bytes.checked_sub(base + from)? as f64 / (to - from).max(1) as f64).min(1.0);
+    Some((SLOWDOWN_RATES[0] * (SLOWDOWN_RATES[1] / SLOWDOWN_RATES[0]).powf(pressure * pressure)) as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use EvictionPolicy::*;
+
+    /// A thousand keys of 1,000 bytes, of which every second one expires. Later writes expire sooner.
+    fn keys() -> Vec<Usage> {
+        (0..1000)
+            .map(|n| Usage { written: n, expiry: (n % 2 == 0).then_some(5000 - n), hash: n * 7919 % 1000, bytes: 1000 })
+            .collect()
+    }
+
+    fn evicted(policy: EvictionPolicy, disk_bytes: u64, limit: u64) -> Vec<u64> {
+        let cutoff = Rounds::default().cutoff(&keys(), policy, (1000, disk_bytes), limit);
+        keys()
+            .iter()
+            .filter(|usage| usage.rank(policy).is_some_and(|rank| Some(rank) <= cutoff))
+            .map(|usage| usage.written)
+            .collect()
+    }
+
+    #[test]
+    fn a_round_evicts_down_to_the_target_in_the_order_of_its_policy() {
+        assert_eq!(evicted(AllKeysLru, 1_000_000, 1_000_000), Vec::from_iter(0..400));
+        assert_eq!(evicted(VolatileLru, 1_000_000, 1_000_000), Vec::from_iter((0..800).step_by(2)));
+        assert_eq!(evicted(VolatileTtl, 1_000_000, 1_000_000), Vec::from_iter((200..1000).step_by(2)));
+        assert_eq!(evicted(AllKeysRandom, 1_000_000, 1_000_000).len(), 400);
+        assert_eq!(evicted(VolatileRandom, 1_000_000, 100_000).len(), 500);
+        assert!(evicted(NoEviction, 1_000_000, 100_000).is_empty());
+    }
+
+    #[test]
+    fn garbage_on_the_disk_causes_no_eviction() {
+        assert!(evicted(AllKeysLru, 50_000_000, 2_000_000).is_empty());
+    }
+
+    #[test]
+    fn a_store_without_evictable_keys_is_not_compacted_again_and_again() {
+        let mut rounds = Rounds::default();
+        assert!(!rounds.is_due(840, 1000) && rounds.is_due(2000, 1000));
+        rounds.end(false, (1, 2000), 2000);
+        assert!(!rounds.is_due(2400, 1000) && rounds.is_due(2500, 1000));
+    }
+}
