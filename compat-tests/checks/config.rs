@@ -11,7 +11,7 @@ fn folder() -> PathBuf {
 
 /// Loads one file as `dynamis-server FILE` would.
 fn loaded(name: &str) -> Loaded {
-    match load(["dynamis-server".into(), folder().join(name).into_os_string()].into_iter()) {
+    match load(["dynamis-server".into(), folder().join(name).into_os_string()].into_iter(), |_| Ok(())) {
         Ok(Asked::Run(loaded)) => *loaded,
         other => panic!("{name}: {other:?}"),
     }
