@@ -17,6 +17,7 @@ import limits
 import redis
 from django.conf import settings
 from django.core.cache import caches
+from django_redis.client import DefaultClient
 from django_redis.exceptions import ConnectionInterrupted
 
 STOP_FILE, ADDRESSES = Path(sys.argv[1]), sys.argv[2:]
@@ -92,6 +93,14 @@ def hit(node):
         count(("admitted" if LIMITERS[node].hit(LIMIT, str(user)) else "denied", user))
     except redis.RedisError:
         count(("doubtful", user))
+
+
+def refuse_fallback(*_arguments, **_options):
+    """After any error reply, django-redis calls TTL and then increments with GET and SET, which can set the counter back."""
+    raise redis.RedisError("the script was refused")
+
+
+DefaultClient.ttl = refuse_fallback
 
 
 def increment(node):

@@ -11,8 +11,15 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 /// What is no figure, or a setting, in INFO's section of what only Dynamis has.
-const NO_METRICS: [&str; 5] =
-    ["node_id", "ring_phase", "cluster_watermark_held_by", "exchange_interval_ms", "background_paused"];
+const NO_METRICS: [&str; 7] = [
+    "node_id",
+    "cluster_name",
+    "cluster_id",
+    "ring_phase",
+    "cluster_watermark_held_by",
+    "exchange_interval_ms",
+    "background_paused",
+];
 
 /// Older names of fields that have one.
 const OLDER_NAMES: [&str; 4] = ["mark_lag_ms", "mark_held_by", "settling_round", "filling"];

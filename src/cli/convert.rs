@@ -14,7 +14,7 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let arguments = ["dynamis-server".into(), PathBuf::from(".").join(path).into_os_string()];
     let loaded = match load::load(arguments.into_iter(), acl::configured::check).map_err(|error| error.to_string())? {
         Asked::Run(loaded) if loaded.redis.is_file => loaded,
-        _ => return Err(format!("{} is not a redis.conf; the name of one must end with .conf", path.display())),
+        _ => return Err(format!("{} is not in the syntax of a redis.conf, so it needs no conversion", path.display())),
     };
     let mut text = rewritten("", &loaded.config).map_err(|error| error.to_string())?;
     if loaded.has_open_bus() {

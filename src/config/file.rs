@@ -189,8 +189,9 @@ mod tests {
     #[test]
     fn redis_syntax_is_recognized() {
         for text in ["# Redis\nbind 127.0.0.1 -::1\n", "\u{feff}PORT\t1\r\n", "include a.conf", "requirepass a=b"] {
-            assert!(refused(text).starts_with("this is a Redis configuration file"), "{text}");
+            assert!(is_redis_conf(Path::new("settings"), text), "{text}");
         }
+        assert!(!is_redis_conf(Path::new("dynamis.conf"), "port = 1\nrequirepass sesame"));
         assert!(refused("port = 1\nrequirepass sesame").ends_with("file; write requirepass = \"value\""));
         assert!(!refused("port: 1").contains("Redis"));
     }

@@ -138,6 +138,7 @@ impl Round<'_> {
     async fn run(mut self, rounds: &mut Rounds, start_bytes: u64, limit: u64) {
         let replica = &self.coordinator.replica;
         self.acks.set_background();
+        let flushed_before = replica.store().stats().background.flushed_bytes;
         let cutoff = rounds.cutoff(&self.sample().await, self.policy, (replica.live_keys(), start_bytes), limit);
         // Nodes that evict at the same time start at different places, so that they share the work.
         let (start, mut evicted) = (Bytes::copy_from_slice(&random_u64().to_be_bytes()), 0);
@@ -156,7 +157,8 @@ impl Round<'_> {
         }
         let disk_bytes = replica.store().disk_bytes();
         // What was written during the round has not been considered yet.
-        rounds.end(evicted > 0, self.kept, disk_bytes.min(start_bytes));
+        let fresh_bytes = replica.store().stats().background.flushed_bytes.saturating_sub(flushed_before);
+        rounds.end(evicted > 0, self.kept, disk_bytes.saturating_sub(fresh_bytes));
         if evicted == 0 && disk_bytes > limit && self.kept.1 > limit {
             tracing::warn!(
                 disk_bytes,

@@ -49,10 +49,7 @@ pub(super) fn engine(config: &Config) -> EngineChoice {
             let settings = DiskSettings { checkpoint: Some(Checkpoint::default()), ..settings };
             EngineChoice::Disk(match config.memtable_bytes {
                 0 if config.disk_limit() == 0 => settings,
-                // The log and the output of a compaction grow with the memtables, and must be small beside the limit.
-                0 => settings
-                    .clone()
-                    .with_memtables(settings.memtable_bytes.min((config.disk_limit() / 64).max(4 << 20))),
+                0 => settings.with_disk_limit(config.disk_limit()),
                 bytes => settings.with_memtables(bytes),
             })
         }

@@ -28,6 +28,9 @@ pub(super) const TABLE_BYTES_MAX: u64 = 64 * MIB;
 /// A larger part of the key space than so many SSTables is cut in two before it is merged.
 pub(super) const PARTITION_TABLES: u64 = 16;
 
+/// Under a disk limit, a partition takes at most one part in this many, because a merge needs its size a second time.
+const LIMITED_PARTITIONS: u64 = 8;
+
 /// A memtable is not cut into parts smaller than this.
 pub(super) const PART_BYTES_MIN: u64 = MIB;
 
@@ -48,6 +51,8 @@ pub struct DiskSettings {
     pub value_bytes: u64,
     /// Bytes after which a memtable is written out. Up to four of them are in memory.
     pub memtable_bytes: u64,
+    /// The disk space that eviction keeps the store within.
+    pub disk_limit: Option<u64>,
     /// What is saved before a table is written out, if anything is.
     pub checkpoint: Option<Checkpoint>,
 }
@@ -71,7 +76,7 @@ impl DiskSettings {
         let record_bytes = record_cache_bytes - value_bytes + unflushed_bytes;
         let (least, most) = (unflushed_bytes / (FULL_TABLES_MAX as u64 + 1), MEMTABLE_BYTES.1);
         let memtable_bytes = (record_bytes / MEMTABLE_SHARE).clamp(least, most);
-        DiskSettings { cache_bytes, record_bytes, value_bytes, memtable_bytes, checkpoint: None }
+        DiskSettings { cache_bytes, record_bytes, value_bytes, memtable_bytes, disk_limit: None, checkpoint: None }
     }
 
     /// Memtables of so many bytes, whatever the cache has.
@@ -79,15 +84,26 @@ impl DiskSettings {
         DiskSettings { memtable_bytes, ..self }
     }
 
+    /// Keeps the log and the output of a compaction small beside this much disk space.
+    pub fn with_disk_limit(self, limit: u64) -> DiskSettings {
+        DiskSettings {
+            memtable_bytes: self.memtable_bytes.min((limit / 64).max(4 * MIB)),
+            disk_limit: Some(limit),
+            ..self
+        }
+    }
+
     /// Those of the SSTables.
     pub(super) fn tables(&self) -> TableSettings {
         let table_bytes = self.memtable_bytes.min(TABLE_BYTES_MAX);
+        let (partition_bytes_max, partitions) =
+            self.disk_limit.map_or((u64::MAX, 1), |limit| (limit / LIMITED_PARTITIONS, 2 * LIMITED_PARTITIONS));
         TableSettings {
             cache_bytes: self.cache_bytes,
             open_files: tables(),
             table_bytes,
-            partition_bytes: table_bytes * PARTITION_TABLES,
-            partitions_max: (self.memtable_bytes / PART_BYTES_MIN).max(1) as usize,
+            partition_bytes: (table_bytes * PARTITION_TABLES).min(partition_bytes_max),
+            partitions_max: (self.memtable_bytes / PART_BYTES_MIN).max(partitions) as usize,
         }
     }
 

@@ -11,7 +11,14 @@ use super::*;
 
 /// Tables so small that a handful of commits fill one.
 fn small() -> DiskSettings {
-    DiskSettings { cache_bytes: 1 << 20, record_bytes: 5_000, value_bytes: 0, memtable_bytes: 2_000, checkpoint: None }
+    DiskSettings {
+        cache_bytes: 1 << 20,
+        record_bytes: 5_000,
+        value_bytes: 0,
+        memtable_bytes: 2_000,
+        disk_limit: None,
+        checkpoint: None,
+    }
 }
 
 fn write(space: Keyspace, key: u8, value: Option<u8>) -> Write {

@@ -120,7 +120,7 @@ section! {
     "exchange_bytes": replica.stats.exchange_bytes.load(Relaxed)
         => counter("dynamis_exchange_bytes_total", "Bytes transferred by anti-entropy exchanges."),
     "last_backup_age_s": last_backup_age_s(server).map_or(-1, u64::cast_signed)
-        => gauge("dynamis_last_backup_age_seconds", "Time since the last complete backup began; -1 if there is none."),
+        => gauge("dynamis_last_backup_age_seconds", "Time since the last complete backup began; -1 if there is none.").signed(),
     "background_budget": throttle.bytes_per_s
         => gauge("dynamis_background_budget_bytes_per_second",
             "Current rate limit shared by handoff, anti-entropy, rebuilding and garbage collection."),

@@ -24,6 +24,7 @@ fn small() -> DiskSettings {
         record_bytes: 1_000,
         value_bytes: 100_000,
         memtable_bytes: 600,
+        disk_limit: None,
         checkpoint: None,
     }
 }
