@@ -6,7 +6,7 @@
 //! | module | job |
 //! |---|---|
 //! | `connection`, `cluster`, `pace` | one connection; failover among nodes; the rate limit |
-//! | `progress`, `arguments` | what the operator sees and types |
+//! | `progress`, `arguments`, `selection`, `skipped` | what the operator sees and types |
 //! | `loader` | writes keys so that retries and crashes neither lose nor double them |
 //! | `side`, `source` | lists and reads the keys of a cluster, and of any Redis |
 //! | `difference`, `pass`, `compare` | what differs between two values, and between two servers |
@@ -22,6 +22,7 @@ mod pace;
 mod cluster;
 mod progress;
 mod selection;
+mod skipped;
 mod arguments;
 mod side;
 mod source;

@@ -10,15 +10,12 @@ use super::arguments;
 use super::loader::{Loader, interrupted, steps};
 use super::progress::{Progress, Summary, notice, seconds, shown};
 use super::selection::Selection;
+use super::skipped::{Skipped, drop_expired_fields};
 use crate::command::function::check_library;
 use crate::command::rdb::file_reader::{FileReader, Item, Unsupported};
-use crate::command::rdb::record::Record;
 use crate::command::script::catalog;
-use crate::coordinator::request::oversized::SENT_BYTES_MAX;
-use crate::domain::collection::{Held, Kind};
-use crate::domain::key::{DATABASES, KEY_BYTES_MAX};
-use crate::replica::write::edit::{COLLECTION_BYTES_MAX, COLLECTION_MEMBERS_MAX};
-use crate::runtime::env::wall_ms;
+use crate::domain::collection::Held;
+use crate::domain::key::DATABASES;
 use aof::RedisFile;
 use clap::ArgMatches;
 use replay::Replayed;
@@ -28,55 +25,6 @@ use std::fs::File;
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
-
-/// About how many bytes a stored member has beside its name and value.
-const MEMBER_BYTES: usize = 32;
-
-/// The kinds that `--skip` names.
-pub struct Skipped<'a>(Vec<&'a str>);
-
-impl<'a> Skipped<'a> {
-    pub fn of(options: &'a ArgMatches) -> Skipped<'a> {
-        Skipped(options.get_many::<String>("skip").into_iter().flatten().map(String::as_str).collect())
-    }
-
-    pub fn contains(&self, kind: &str) -> bool {
-        self.0.contains(&kind)
-    }
-
-    /// The kind that keeps a key from being stored as it is.
-    pub fn obstacle(&self, record: &Record, unsupported: Option<&Unsupported>) -> Option<&'static str> {
-        let is_oversized = match &record.held {
-            Held::Nothing => false,
-            Held::String(value) => value.len() > SENT_BYTES_MAX,
-            Held::Collection(all) if all.kind == Kind::Stream && self.contains("streams") => return Some("streams"),
-            Held::Collection(all) => {
-                let bytes: usize =
-                    all.members.iter().map(|member| member.name.len() + member.value.len() + MEMBER_BYTES).sum();
-                all.members.len() > COLLECTION_MEMBERS_MAX || bytes > COLLECTION_BYTES_MAX
-            }
-        };
-        match unsupported {
-            _ if is_oversized || record.key.len() > KEY_BYTES_MAX => Some("oversized"),
-            Some(Unsupported::Oversized) => Some("oversized"),
-            Some(Unsupported::Module) => Some("modules"),
-            Some(Unsupported::Array) => Some("arrays"),
-            Some(Unsupported::FieldExpiry(_)) => Some("field-expiry"),
-            None => None,
-        }
-    }
-}
-
-/// Drops the fields of a hash that have expired.
-pub fn drop_expired_fields(record: &mut Record, times: &[Option<u64>]) {
-    if let Held::Collection(hash) = &mut record.held {
-        let (mut times, now_ms) = (times.iter(), wall_ms());
-        hash.members.retain(|_| times.next().copied().flatten().is_none_or(|at| at > now_ms));
-        if hash.members.is_empty() {
-            record.held = Held::Nothing;
-        }
-    }
-}
 
 /// Something to import.
 enum Input {
@@ -186,7 +134,7 @@ impl<'a> Import<'a> {
         skipped: Skipped<'a>,
         state_dir: &Path,
     ) -> Result<Import<'a>, String> {
-        let (mut description, mut bytes, mut inputs) = (format!("import {selection:?} {:?}", skipped.0), 0, Vec::new());
+        let (mut description, mut bytes, mut inputs) = (format!("import {selection:?} {skipped:?}"), 0, Vec::new());
         for path in files.iter().flat_map(RedisFile::paths) {
             let facts = path.metadata().map_err(|error| format!("cannot read {}: {error}", path.display()))?;
             description += &format!("{:?} {} {:?}", path.canonicalize().ok(), facts.len(), facts.modified().ok());
@@ -205,7 +153,7 @@ impl<'a> Import<'a> {
 
     /// An import that leaves nothing out.
     pub fn of_everything(file: RedisFile, state_dir: &Path) -> Result<Import<'a>, String> {
-        Import::new(vec![file], Selection::default(), Skipped(Vec::new()), state_dir)
+        Import::new(vec![file], Selection::default(), Skipped::default(), state_dir)
     }
 
     /// Reads everything, and fails if some of it cannot be stored.

@@ -3,8 +3,9 @@
 //! A directive that Dynamis has too is applied. One that it lacks is refused if ignoring it would endanger data, security or
 //! connectivity, and is otherwise ignored.
 
+use super::range::Range;
 use super::redis_conf::Directive;
-use super::{Config, ConfigError, fixed, flags, inert};
+use super::{Config, ConfigError, fixed, inert};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -81,6 +82,22 @@ pub fn other_names() -> impl Iterator<Item = &'static str> {
     NEWER.split(' ').chain(refused).chain(["availability-zone"]).filter(|name| fixed::find(name).is_none())
 }
 
+/// Adds a flag's value, which replaces what an earlier flag said about the same thing.
+pub(super) fn add_override(overrides: &mut Vec<(String, String)>, name: &str, value: String) {
+    let earlier = overrides.iter().position(|(known, _)| known == name).map(|at| overrides.remove(at).1);
+    let value = match (earlier, super::setting(name).map(|setting| setting.range)) {
+        // Dropping `--user default off` because another user follows would leave the node open.
+        (Some(earlier), Some(Range::Users)) => {
+            let is_replaced =
+                |old: &str| value.lines().any(|new| new.split_whitespace().next() == old.split_whitespace().next());
+            earlier.lines().filter(|old| !is_replaced(old)).chain(value.lines()).collect::<Vec<_>>().join("\n")
+        }
+        (Some(earlier), Some(Range::OutputLimits)) => format!("{earlier} {value}"),
+        _ => value,
+    };
+    overrides.push((name.to_owned(), value));
+}
+
 /// Where Redis has kept its data, relative to `dir`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RedisFiles {
@@ -143,7 +160,7 @@ impl FromRedis {
                 directive.name = "zone".to_owned();
             }
             if super::setting(&directive.name).is_some() {
-                flags::add_override(&mut values, &directive.name, directive.value);
+                add_override(&mut values, &directive.name, directive.value);
                 directive.value = values.last().map(|(_, value)| value.clone()).unwrap_or_default();
             }
             self.apply(config, &directive);

@@ -189,9 +189,9 @@ mod tests {
     #[test]
     fn redis_syntax_is_recognized() {
         for text in ["# Redis\nbind 127.0.0.1 -::1\n", "\u{feff}PORT\t1\r\n", "include a.conf", "requirepass a=b"] {
-            assert!(is_redis_conf(Path::new("settings"), text), "{text}");
+            assert!(super::is_redis_conf("settings".as_ref(), text), "{text}");
         }
-        assert!(!is_redis_conf(Path::new("dynamis.conf"), "port = 1\nrequirepass sesame"));
+        assert!(!super::is_redis_conf("dynamis.conf".as_ref(), "port = 1\nrequirepass sesame"));
         assert!(refused("port = 1\nrequirepass sesame").ends_with("file; write requirepass = \"value\""));
         assert!(!refused("port: 1").contains("Redis"));
     }

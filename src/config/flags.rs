@@ -86,7 +86,7 @@ pub fn parse(args: impl Iterator<Item = OsString>) -> Result<Flags, ConfigError>
             Item::File(path) => file = Some(path),
             Item::Flag { name: DEV_CLUSTER, value, .. } => dev_cluster = Some(node_count(&value)?),
             Item::Flag { name: WATCH, value, .. } => watch = Some(value),
-            Item::Flag { name, value, .. } => add_override(&mut overrides, name, value),
+            Item::Flag { name, value, .. } => directives::add_override(&mut overrides, name, value),
         }
     }
     if dev_cluster.is_some() && watch.is_some() {
@@ -197,22 +197,6 @@ fn list_separator(name: &str) -> Option<&'static str> {
         Some(Range::Hosts | Range::Users | Range::OutputLimits | Range::Percentiles) => Some(" "),
         _ => OTHER_LISTS.contains(&name).then_some(" "),
     }
-}
-
-/// Adds a flag's value, which replaces what an earlier flag said about the same thing.
-pub(super) fn add_override(overrides: &mut Vec<(String, String)>, name: &str, value: String) {
-    let earlier = overrides.iter().position(|(known, _)| known == name).map(|at| overrides.remove(at).1);
-    let value = match (earlier, super::setting(name).map(|setting| setting.range)) {
-        // Dropping `--user default off` because another user follows would leave the node open.
-        (Some(earlier), Some(Range::Users)) => {
-            let is_replaced =
-                |old: &str| value.lines().any(|new| new.split_whitespace().next() == old.split_whitespace().next());
-            earlier.lines().filter(|old| !is_replaced(old)).chain(value.lines()).collect::<Vec<_>>().join("\n")
-        }
-        (Some(earlier), Some(Range::OutputLimits)) => format!("{earlier} {value}"),
-        _ => value,
-    };
-    overrides.push((name.to_owned(), value));
 }
 
 fn node_count(text: &str) -> Result<u16, ConfigError> {

@@ -3,7 +3,7 @@
 //! # Contract
 //! - An eviction is an ordinary delete at W. Anti-entropy would undo a local removal.
 //! - It deletes only the version that was chosen, so a fresh write survives, and a collection goes whole or not at all.
-//! - It never refuses a write. While a round is behind, it delays each batch of writes for at most [`DELAY_MAX`].
+//! - It never refuses a write. While a round is behind, it delays each batch of writes for at most a second.
 
 use super::Coordinator;
 use super::request::acks::AckLog;
@@ -14,14 +14,12 @@ use crate::domain::object::watch_version::WatchVersion;
 use crate::dynamo::eviction::{Rank, Rounds, Usage, write_rate};
 use crate::dynamo::message::operation::{Basis, Edit, EditResult, Operation, OperationKind, Outcome, Put, Work};
 use crate::replica::eviction::{Candidate, usage_of};
-use crate::runtime::env::{random_u64, spawn_blocking};
+use crate::runtime::env::{random_u64, spawn_blocking, yield_to_ready};
 use bytes::Bytes;
-use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::sleep;
 
 /// How often the disk usage is checked, with a policy and without one.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -34,42 +32,6 @@ const SAMPLE_PLACES: usize = 64;
 /// The records that are read at a time, and the keys that are deleted in one batch.
 const PAGE_RECORDS: usize = 8192;
 const BATCH_KEYS: usize = 256;
-
-const DELAY_MAX: Duration = Duration::from_secs(1);
-
-/// The state that eviction shares with clients.
-#[derive(Default)]
-pub struct Eviction {
-    /// The keys that this node has evicted.
-    pub evicted: AtomicU64,
-    /// The bytes per second that clients may write; 0 stands for no limit.
-    write_rate: AtomicU64,
-    /// When the writes so far are within that rate.
-    paid_at: Mutex<Option<Instant>>,
-}
-
-impl Eviction {
-    /// Whether writes have to be [delayed](Eviction::delay).
-    #[inline]
-    pub fn is_behind(&self) -> bool {
-        self.write_rate.load(Relaxed) > 0
-    }
-
-    /// Waits until a client may write this many bytes.
-    pub async fn delay(&self, bytes: usize) {
-        let (now, rate) = (Instant::now(), self.write_rate.load(Relaxed));
-        let until = {
-            let mut paid_at = self.paid_at.lock();
-            let cost = if rate == 0 { Duration::ZERO } else { Duration::from_secs_f64(bytes as f64 / rate as f64) };
-            let until = (paid_at.map_or(now, |at| at.max(now)) + cost).min(now + DELAY_MAX);
-            *paid_at.insert(until)
-        };
-        // A timer takes at least a millisecond, which would be a far lower limit for small writes.
-        if until > now + Duration::from_millis(2) {
-            sleep_until(until).await;
-        }
-    }
-}
 
 /// Is told of each evicted key.
 pub type Tell<'a> = &'a (dyn Fn(&StorageKey) + Sync);
@@ -252,7 +214,7 @@ impl Round<'_> {
                     evicted += 1;
                 }
             }
-            tokio::task::yield_now().await;
+            yield_to_ready().await;
         }
         coordinator.eviction.evicted.fetch_add(evicted, Relaxed);
         evicted

@@ -3,7 +3,6 @@
 //! The node's clock is set back, so that no key expires during the replay. Otherwise `SET k v PXAT past` followed by `PERSIST k`
 //! would lose the key, and followed by `INCR k` would create a key that never expires.
 
-use super::Skipped;
 use super::aof::{self, Entry};
 use super::translate::translate;
 use crate::cli::connection::{Connection, Shapes, encode};
@@ -11,6 +10,7 @@ use crate::cli::loader::steps;
 use crate::cli::local_node::LocalNode;
 use crate::cli::progress::{Progress, notice};
 use crate::cli::side::{Cursor, Side, Value};
+use crate::cli::skipped::Skipped;
 use crate::command::rdb::file_reader::{Item, Unreadable, Unsupported};
 use crate::command::rdb::libraries;
 use crate::command::script::catalog;

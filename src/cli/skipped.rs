@@ -1,0 +1,60 @@
+//! `--skip`: the kinds of data that Dynamis cannot store, or that the operator wants to leave out.
+
+use crate::command::rdb::file_reader::Unsupported;
+use crate::command::rdb::record::Record;
+use crate::coordinator::request::oversized::SENT_BYTES_MAX;
+use crate::domain::collection::{Held, Kind};
+use crate::domain::key::KEY_BYTES_MAX;
+use crate::replica::write::edit::{COLLECTION_BYTES_MAX, COLLECTION_MEMBERS_MAX};
+use crate::runtime::env::wall_ms;
+use clap::ArgMatches;
+
+/// About how many bytes a stored member has beside its name and value.
+const MEMBER_BYTES: usize = 32;
+
+/// The kinds that `--skip` names.
+#[derive(Debug, Default)]
+pub struct Skipped<'a>(Vec<&'a str>);
+
+impl<'a> Skipped<'a> {
+    pub fn of(options: &'a ArgMatches) -> Skipped<'a> {
+        Skipped(options.get_many::<String>("skip").into_iter().flatten().map(String::as_str).collect())
+    }
+
+    pub fn contains(&self, kind: &str) -> bool {
+        self.0.contains(&kind)
+    }
+
+    /// The kind that keeps a key from being stored as it is.
+    pub fn obstacle(&self, record: &Record, unsupported: Option<&Unsupported>) -> Option<&'static str> {
+        let is_oversized = match &record.held {
+            Held::Nothing => false,
+            Held::String(value) => value.len() > SENT_BYTES_MAX,
+            Held::Collection(all) if all.kind == Kind::Stream && self.contains("streams") => return Some("streams"),
+            Held::Collection(all) => {
+                let bytes: usize =
+                    all.members.iter().map(|member| member.name.len() + member.value.len() + MEMBER_BYTES).sum();
+                all.members.len() > COLLECTION_MEMBERS_MAX || bytes > COLLECTION_BYTES_MAX
+            }
+        };
+        match unsupported {
+            _ if is_oversized || record.key.len() > KEY_BYTES_MAX => Some("oversized"),
+            Some(Unsupported::Oversized) => Some("oversized"),
+            Some(Unsupported::Module) => Some("modules"),
+            Some(Unsupported::Array) => Some("arrays"),
+            Some(Unsupported::FieldExpiry(_)) => Some("field-expiry"),
+            None => None,
+        }
+    }
+}
+
+/// Drops the fields of a hash that have expired.
+pub fn drop_expired_fields(record: &mut Record, times: &[Option<u64>]) {
+    if let Held::Collection(hash) = &mut record.held {
+        let (mut times, now_ms) = (times.iter(), wall_ms());
+        hash.members.retain(|_| times.next().copied().flatten().is_none_or(|at| at > now_ms));
+        if hash.members.is_empty() {
+            record.held = Held::Nothing;
+        }
+    }
+}
