@@ -33,7 +33,7 @@ enum Input {
     Log(PathBuf, Replayed),
 }
 
-/// Is given an item, and a description of where it is.
+/// Called with an item and a description of where it is.
 type Visit<'a> = &'a mut dyn FnMut(Item, &dyn Fn() -> String) -> Result<(), String>;
 
 impl Input {

@@ -33,7 +33,7 @@ const SAMPLE_PLACES: usize = 64;
 const PAGE_RECORDS: usize = 8192;
 const BATCH_KEYS: usize = 256;
 
-/// Is told of each evicted key.
+/// Called for each evicted key.
 pub type Tell<'a> = &'a (dyn Fn(&StorageKey) + Sync);
 
 /// One round.

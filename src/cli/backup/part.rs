@@ -41,7 +41,7 @@ pub struct Shared<'a> {
     pub repository: &'a Repository,
     pub id: &'a str,
     pub progress: &'a Progress,
-    /// Is told whenever a part has advanced.
+    /// Called whenever a part has advanced.
     pub save: &'a (dyn Fn(&Part) -> Result<(), String> + Sync),
 }
 

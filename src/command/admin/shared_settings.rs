@@ -50,7 +50,7 @@ pub fn take(server: &Server, config: &Config) {
     server.coordinator.set_publishes_expiry(events.is_on() && events.has(b'x'));
 }
 
-/// Spreads the values with which this node was started. `given` names the settings that somebody has chosen.
+/// Publishes the values with which this node was started. `given` names the settings that were set explicitly.
 pub async fn found(server: &Server, config: &Config, given: &BTreeSet<String>) {
     // Stock files have an empty list of events, which must not silence the whole cluster.
     for name in NAMES
