@@ -45,6 +45,7 @@ mod cluster {
     mod ring_change;
     mod siblings;
     mod slow;
+    mod status;
     mod takeover;
     mod tombstone_gc;
     mod transaction_faults;
@@ -73,6 +74,7 @@ mod storage {
 
 mod node {
     mod admin;
+    mod console;
     mod dev_cluster;
     mod limits;
     mod protection;

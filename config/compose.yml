@@ -3,6 +3,8 @@
 #   export DYNAMIS_PASSWORD=… DYNAMIS_SECRET=…
 #   docker compose -f config/compose.yml up --build --detach
 #   redis-cli -p 7001 -a "$DYNAMIS_PASSWORD" SET greeting hello
+#
+# The console is at http://127.0.0.1:9121/.
 name: dynamis
 
 x-node: &node

@@ -53,6 +53,7 @@ use admin::shutdown::signal::Shutdown;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use cluster::cluster_map::{ClusterMap, ClusterMapCache};
+use observe::alerts::Alerts;
 use observe::background::pace::Paces;
 use observe::info::lifetimes::Lifetimes;
 use observe::keyspace_events::switch::Switch;
@@ -60,6 +61,7 @@ use observe::latency::events::Events;
 use observe::rate::Rates;
 use observe::slowlog::log::SlowLog;
 use observe::stats::Stats;
+use observe::traffic::Traffic;
 use parking_lot::Mutex;
 use run::retry_queues::RetryQueues;
 use script::cache::Scripts;
@@ -127,6 +129,10 @@ pub struct Server {
     pub sizes: Sizes,
     /// How much is happening just now.
     pub rates: Rates,
+    /// The throughput and latency of the last minutes.
+    pub traffic: Mutex<Traffic>,
+    /// The recent growth of the counters that have alerts.
+    pub alerts: Mutex<Alerts>,
     /// How fast work in the background goes.
     pub paces: Mutex<Paces>,
     /// How long keys that expire have left.
@@ -162,6 +168,7 @@ impl Server {
             if tick.is_multiple_of(2) {
                 self.paces.lock().sample(&self);
             }
+            self.traffic.lock().sample(self.coordinator.now_ms() / 1000, &self.stats);
             if self.cluster_maps.cluster_clients() > 0 {
                 self.cluster_map();
             }
@@ -201,6 +208,8 @@ impl Server {
             started: Instant::now(),
             startup_bytes: observe::process::resident_bytes(),
             rates: Rates::default(),
+            traffic: Mutex::default(),
+            alerts: Mutex::default(),
             paces: Mutex::default(),
             lifetimes: Arc::default(),
             exports: tokio::sync::Semaphore::new(2),

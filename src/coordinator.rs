@@ -33,6 +33,7 @@ pub mod pubsub;
 pub mod scan;
 pub mod scripts;
 mod stable;
+mod status;
 pub mod transaction;
 
 use crate::domain::key::StorageKey;
@@ -41,6 +42,7 @@ use crate::domain::object::Object;
 use crate::domain::policy::Policy;
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::message::script::ScriptRequest;
+use crate::dynamo::message::status::StatusRequest;
 use crate::membership::registers::SharedRegisters;
 use crate::membership::view::View;
 use crate::membership::{Membership, NotDone};
@@ -117,6 +119,9 @@ pub struct CoordinatorStats {
 /// Serves another node's request about scripts. It is called on the links' tasks, and must not block.
 pub type ServeScripts = Box<dyn Fn(ScriptRequest) -> Vec<u8> + Send + Sync>;
 
+/// Reports this node's status to itself or to another node.
+pub type ServeStatus = Box<dyn Fn(StatusRequest) -> Vec<u8> + Send + Sync>;
+
 /// Who asks.
 #[derive(Clone, Copy, Default)]
 pub struct Asker<'a> {
@@ -140,6 +145,7 @@ pub struct Coordinator {
     overdue: Overdue,
     subscribers: OnceLock<Box<dyn Subscribers>>,
     scripts: OnceLock<ServeScripts>,
+    status: OnceLock<ServeStatus>,
     interests: Interests,
     large_writes: LargeWriteLimiter,
     catch_ups: CatchUps,
@@ -194,6 +200,7 @@ impl Coordinator {
             overdue: Overdue::default(),
             subscribers: OnceLock::new(),
             scripts: OnceLock::new(),
+            status: OnceLock::new(),
             interests: Interests::default(),
             large_writes: LargeWriteLimiter::default(),
             catch_ups: CatchUps::default(),

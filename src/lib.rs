@@ -30,7 +30,7 @@
 //! | [`lua`] | the sandboxed interpreter for scripts |
 //! | [`session`] | the state of client connections |
 //! | [`command`] | the command table and the handlers |
-//! | [`server`] | the listeners for clients and the admin port |
+//! | [`server`] | the listeners for clients, the admin port and the web console |
 //! | [`node`] | assembling, starting and stopping a node |
 //! | [`cli`] | the subcommands that connect as clients: backup, restore, import and migration |
 //! | [`program`] | the command line and the process's signals |

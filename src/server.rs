@@ -13,8 +13,10 @@
 
 mod ended;
 mod export;
+mod http;
 pub mod admin;
 pub mod connection;
+mod console;
 mod reply_writer;
 pub mod batch_limit;
 mod progress;
@@ -27,8 +29,8 @@ use crate::resp::reply::Reply;
 use crate::runtime::env::net::{self, Keepalive, TcpListener, TcpStream};
 use crate::runtime::env::{wall_ms, yield_to_ready};
 use crate::runtime::tls::stream::Stream;
+use crate::session::PortKind;
 use crate::session::client::Client;
-use crate::session::{PortKind, Session};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -188,18 +190,10 @@ impl Acceptor {
     }
 
     fn admit(&self, stream: TcpStream, from: String, local: String) {
-        let limit = self.server.config.load().maxclients as usize;
-        let entered = self.server.clients.enter(limit, from, local, net::descriptor(&stream));
-        let Some(client) = entered else {
-            self.server.stats.connections_refused.add(1);
+        let Some(mut session) = connection::admit(&self.server, &stream, from, local) else {
             self.reject(stream, "ERR max number of clients reached");
             return;
         };
-        self.server.stats.connections.add(1);
-        let (mut session, default) = (Session::new(client, true), self.server.users.default());
-        let is_open = default.rules().needs_no_password();
-        session.become_user(default, is_open);
-        session.read_budget = self.server.coordinator.read_budget();
         session.port_kind = self.port_kind;
         session.cluster_session.is_tls = self.is_tls;
         let cluster_client = (self.port_kind == PortKind::ClusterView).then(|| self.server.cluster_maps.count_client());

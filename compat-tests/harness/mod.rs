@@ -18,6 +18,7 @@ pub mod certificates;
 pub mod cluster;
 pub mod disk;
 pub mod faketime;
+pub mod http;
 pub mod info;
 pub mod network;
 pub mod node;

@@ -1,14 +1,13 @@
 //! Tests the admin port: metrics that agree with `INFO`, and the liveness and readiness checks.
 
 use crate::harness::cluster::{Cluster, free_port};
+use crate::harness::http::{get, send};
 use crate::harness::prometheus;
 use crate::harness::resp::{Connection, Value};
 use crate::harness::wait;
 use dynamis::command::observe::info::metrics;
 use std::collections::BTreeMap;
-use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
-use std::time::Duration;
 
 /// What is no figure, or a setting, in INFO's section of what only Dynamis has.
 const NO_METRICS: [&str; 7] = [
@@ -23,25 +22,6 @@ const NO_METRICS: [&str; 7] = [
 
 /// Older names of fields that have one.
 const OLDER_NAMES: [&str; 4] = ["mark_lag_ms", "mark_held_by", "settling_round", "filling"];
-
-/// Sends these bytes; gives the status and all that comes.
-fn send(address: SocketAddr, request: &[u8]) -> (u16, String) {
-    let mut stream = TcpStream::connect(address).expect("the admin port is open");
-    stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout can be set");
-    stream.write_all(request).expect("a request can be sent");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("an answer in UTF-8, and then the end");
-    let status = answer.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)?.parse().ok());
-    (status.unwrap_or_else(|| panic!("no answer by HTTP: {answer}")), answer)
-}
-
-/// Asks for a path, with more lines of the head if need be; gives the status and the body.
-fn get(address: SocketAddr, path: &str, more: &str) -> (u16, String) {
-    let (status, answer) = send(address, format!("GET {path} HTTP/1.1\r\nHost: {address}\r\n{more}\r\n").as_bytes());
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
-    assert!(head.contains(&format!("\r\nContent-Length: {}\r\n", body.len())), "{head}");
-    (status, body.to_owned())
-}
 
 /// A node with an admin port, and its address.
 fn watched() -> (Cluster, SocketAddr) {
@@ -184,14 +164,15 @@ fn what_is_no_request_for_it_is_refused() {
         ("POST /metrics HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nbody".to_owned(), 405),
         ("*1\r\n$4\r\nPING\r\n\r\n".to_owned(), 400),
         (format!("GET /metrics HTTP/1.1\r\nHost: {}", "a".repeat(20_000)), 431),
-        ("GET /metr".to_owned(), 408),
+        // An incomplete request is closed after a few seconds.
+        ("GET /metr".to_owned(), 0),
     ] {
         assert_eq!(send(admin, request.as_bytes()).0, wanted, "{request:.60}");
     }
     let (status, head) = send(admin, b"HEAD /metrics HTTP/1.0\r\n\r\n");
     assert!(status == 200 && head.ends_with("\r\n\r\n"), "{head}");
     // More than are answered at a time, and none of them asks.
-    let silent: Vec<TcpStream> = (0..40).map(|_| TcpStream::connect(admin).expect("it listens")).collect();
+    let silent: Vec<TcpStream> = (0..100).map(|_| TcpStream::connect(admin).expect("it listens")).collect();
     drop(silent);
     assert_eq!(get(admin, "/healthz", "").0, 200);
 }
@@ -204,7 +185,7 @@ fn other_machines_are_answered_when_clients_are() {
     let node = &mut cluster.nodes[0];
     node.restart();
     let admin = SocketAddr::new(node.address.ip(), 9121);
-    for path in ["/metrics", "/readyz"] {
+    for path in ["/metrics", "/readyz", "/", "/commands"] {
         let (status, why) = get(admin, path, "");
         assert!(status == 403 && why.contains("requirepass"), "{why}");
     }

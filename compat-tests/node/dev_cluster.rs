@@ -1,6 +1,7 @@
 //! `--dev-cluster 3`: the README's first command.
 
 use crate::harness::clients::run;
+use crate::harness::http::get;
 use crate::harness::node::{binary, command};
 use crate::harness::permits::Permit;
 use crate::harness::resp::Connection;
@@ -29,6 +30,7 @@ struct DevCluster {
     parent: Child,
     nodes: Vec<Line>,
     commands: Vec<String>,
+    console: Option<SocketAddr>,
     dir: TempDir,
 }
 
@@ -49,17 +51,19 @@ impl DevCluster {
             .spawn()
             .expect("the program starts");
         let output = BufReader::new(parent.stdout.take().expect("its output was piped"));
-        let (mut nodes, mut commands) = (Vec::new(), Vec::new());
+        let (mut nodes, mut commands, mut console) = (Vec::new(), Vec::new(), None);
         for line in output.lines().map(|line| line.expect("its output is text")) {
             if let Some(node) = node_of(&line, dir.path()) {
                 nodes.push(node);
             } else if line.trim_start().starts_with("redis-cli ") {
                 commands.push(line.trim().to_owned());
+            } else if let Some((_, address)) = line.split_once("http://") {
+                console = address.trim_end_matches('/').parse().ok();
             } else if line.contains("Ctrl-C") {
                 break;
             }
         }
-        DevCluster { parent, nodes, commands, dir }
+        DevCluster { parent, nodes, commands, console, dir }
     }
 
     fn signal(&self, signal: Signal) {
@@ -107,7 +111,11 @@ fn node_of(line: &str, base: &Path) -> Option<Line> {
 fn three_nodes_to_try_and_ctrl_c_stops_them_all() {
     let _permit = Permit::take(3);
     let _ports = PORTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let usual_console = TcpListener::bind("127.0.0.1:9001");
     let mut cluster = DevCluster::start();
+    let console = cluster.console.expect("the console's address is printed, although its usual port is taken");
+    assert!(console.port() != 9001 && get(console, "/", "").1.contains("<title>Dynamis</title>"));
+    drop(usual_console);
     let addresses: Vec<String> = cluster.nodes.iter().map(|node| node.address.to_string()).collect();
     assert_eq!(addresses, ["127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003"]);
     for (at, node) in cluster.nodes.iter().enumerate() {

@@ -2,9 +2,9 @@
 //! list.
 
 use crate::harness::cluster::{Cluster, free_port};
+use crate::harness::http::get;
 use crate::harness::wait;
-use std::io::{Read, Write};
-use std::net::{Ipv4Addr, TcpStream};
+use std::net::Ipv4Addr;
 
 /// How all secrets of this test begin: none of them may be found anywhere.
 const MARK: &str = "sesame";
@@ -106,14 +106,11 @@ fn process_list(pid: u32) -> String {
 }
 
 fn metrics(port: u16) -> String {
-    let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).expect("the admin port is open");
     // alice:sesame-alice
-    let login = "Authorization: Basic YWxpY2U6c2VzYW1lLWFsaWNl";
-    write!(stream, "GET /metrics HTTP/1.0\r\n{login}\r\n\r\n").expect("a request can be sent");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("an answer");
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-    answer
+    let login = "Authorization: Basic YWxpY2U6c2VzYW1lLWFsaWNl\r\n";
+    let (status, page) = get((Ipv4Addr::LOCALHOST, port).into(), "/metrics", login);
+    assert_eq!(status, 200, "{page}");
+    page
 }
 
 /// A node that does not start, or refuses a flag, does not show it either.

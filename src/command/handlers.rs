@@ -5,7 +5,7 @@
 
 use super::admin::{command_info, config, debug, flush, lolwut, module, replication, save, server, shutdown, swapdb};
 use super::generic::{dump, expiry, keys, object, rename, scan};
-use super::observe::{background, info, latency, memory, monitor, slowlog};
+use super::observe::{background, info, latency, memory, monitor, slowlog, status};
 use super::run::collection::{self, blocking_pops};
 use super::run::stream;
 use super::step::Step;
@@ -284,7 +284,9 @@ const HANDLERS: &[(&str, Handler)] = &[
     ("dyn.cancel", dynamis::ring::cancel),
     ("dyn.acceptloss", dynamis::cluster::accept_loss),
     ("dyn.plan", dynamis::ring::plan),
-    ("dyn.slowlog", slowlog::explained),
+    ("dyn.slowlog", status::slow_log),
+    ("dyn.status", status::status),
+    ("dyn.traffic", status::traffic),
     ("dyn.background", background::list),
     ("dyn.background|client", background::client),
     ("dyn.background|help", background::help),

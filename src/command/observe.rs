@@ -14,4 +14,7 @@ pub mod memory;
 pub mod background;
 pub mod info;
 pub mod metrics;
+pub mod alerts;
+pub mod traffic;
+pub mod status;
 pub mod keyspace_events;

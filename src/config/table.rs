@@ -250,9 +250,10 @@ settings! {
              A for nearly all. CONFIG SET changes it on all nodes, and they persist it; starting a node with a \
              non-empty value does the same. Each event costs one message to every node.";
         admin_port("admin-port"): u16 = "0", "", Range::Between(0, 65535), at_start,
-            "The TCP port for HTTP monitoring; 0 disables it. It serves /metrics (Prometheus text format), /healthz \
-             (the node is alive) and /readyz (the node can serve clients). protected-mode applies to it as it does to \
-             clients. If requirepass is set, /metrics requires it as the password of the default user.";
+            "The TCP port for HTTP; 0 disables it. It serves the web console, /metrics (Prometheus text format), \
+             /healthz (the node is alive) and /readyz (the node can serve clients). protected-mode applies to it as it \
+             does to clients. If requirepass is set, /metrics requires it as the password of the default user. If \
+             tls-port is set, this port also accepts TLS, with the same certificates.";
         admin_bind("admin-bind"): Vec<String> = "127.0.0.1", "", Range::Hosts, at_start,
             "The addresses on which admin-port listens, in the syntax of bind. If Prometheus runs on another machine, \
              list an address that it can reach.";
@@ -260,6 +261,13 @@ settings! {
             "Whether /metrics requires a user's name and password when the default user has a password. Set it to no for \
              scrapers that cannot send one, such as Prometheus with Kubernetes annotations. The metrics contain no keys or \
              values, and protected-mode still applies.";
+        console("console"): bool = "yes", "", Range::YesNo, mutable,
+            "Whether admin-port serves the web console. The console runs commands as an ACL user, so anyone who can \
+             reach admin-port can then do what a client can. With no, the port serves only metrics and probes.";
+        console_hosts("console-hosts"): String = "", "", Range::Text(4096), mutable,
+            "More host names under which browsers may open the console, separated by spaces. IP addresses, localhost \
+             and the name under which other nodes reach this one always work. Any other name is refused, to prevent DNS \
+             rebinding.";
         enable_debug_command("enable-debug-command"): DebugCommand = "no", "", Range::OneOf(DebugCommand::WORDS), at_start,
             "Which clients may run DEBUG. Tests use it to block connections and to leave expired keys in place. no: \
              none. local: clients from 127.0.0.1 or ::1. yes: every client that is allowed to connect.";

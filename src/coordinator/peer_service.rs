@@ -108,7 +108,7 @@ fn not_yet(body: &Bytes, answer: Responder) {
         Some(RequestKind::Probe | RequestKind::Transaction | RequestKind::Script | RequestKind::Interest) => {
             answer.send(Vec::new())
         }
-        Some(RequestKind::Fsync) => answer.send(Vec::new()),
+        Some(RequestKind::Fsync | RequestKind::Status) => answer.send(Vec::new()),
         Some(RequestKind::Count | RequestKind::Keys | RequestKind::Reconcile | RequestKind::Rebuild) => {
             answer.send(Vec::new())
         }
@@ -302,6 +302,10 @@ fn data(coordinator: Arc<Coordinator>, from: NodeId, body: Bytes, answer: Respon
         Some(RequestKind::Interest) => {
             let request = transaction::decode(&rest).ok_or(Damaged::Malformed("subscription to changes"));
             request.map(|request| answer.send(transaction::encode(&coordinator.serve_subscribe(from, request))))
+        }
+        Some(RequestKind::Status) => {
+            let request = transaction::decode(&rest).ok_or(Damaged::Malformed("request for the status"));
+            request.map(|request| drop(spawn(async move { answer.send(coordinator.serve_status(request)) })))
         }
         None => Err(Damaged::Malformed("question")),
     };

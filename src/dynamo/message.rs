@@ -20,4 +20,5 @@ pub mod probe;
 pub mod publish;
 pub mod script;
 pub mod stability;
+pub mod status;
 pub mod transaction;

@@ -1,7 +1,7 @@
 //! `--dev-cluster N`: a development cluster of N processes on this machine.
 //!
 //! Each node runs this program with its own port, directory and log file. Client ports start at 7001 or `--port`; the cluster
-//! view is 1,000 higher and the cluster bus 10,000 higher. The parent process starts the nodes, prints how to connect, shows
+//! view is 1,000 higher, the console 2,000 and the cluster bus 10,000. The parent process starts the nodes, prints how to connect, shows
 //! their warnings, and stops them when it is stopped. If the parent is killed, the nodes exit too ([`follow_parent`]).
 
 mod node_log;
@@ -31,6 +31,9 @@ pub const PARENT_VARIABLE: &str = "DYNAMIS_DEV_CLUSTER_PARENT";
 
 /// Flags of which each node gets its own value.
 const OWN_FLAGS: [&str; 3] = ["port", "dir", "admin-port"];
+
+/// How far above its client port a node's admin port is, unless the operator has set one.
+const ADMIN_PORT_OFFSET: u16 = 2000;
 
 /// The most nodes that are started, those that have joined by hand among them.
 const NODES_MAX: u16 = 64;
@@ -83,6 +86,7 @@ pub enum DevClusterError {
 
 struct DevNode {
     port: u16,
+    admin_port: u16,
     dir: PathBuf,
     log: NodeLog,
     child: Child,
@@ -180,10 +184,13 @@ fn spawn(index: u16, cluster: DevCluster, base: &Path, loaded: &Loaded) -> Resul
     command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--seeds", &seeds.join(",")]);
     command.args(["--cluster-port", &(port + CLUSTER_PORT_OFFSET).to_string()]).arg("--dir").arg(&dir);
     command.args(["--cluster-view-port", &(port + VIEW_PORT_OFFSET).to_string()]);
-    if loaded.config.admin_port > 0 {
+    let admin_port = match loaded.config.admin_port {
+        0 if loaded.overrides.iter().any(|(name, _)| name == "admin-port") => 0,
+        0 => free_port(port + ADMIN_PORT_OFFSET),
         // One too high for a port is refused by the node, as taken.
-        command.args(["--admin-port", &loaded.config.admin_port.saturating_add(index).to_string()]);
-    }
+        first => first.saturating_add(index),
+    };
+    command.args(["--admin-port", &admin_port.to_string()]);
     if loaded.config.cache_bytes == 0 {
         // Together they take what one would.
         command
@@ -196,7 +203,13 @@ fn spawn(index: u16, cluster: DevCluster, base: &Path, loaded: &Loaded) -> Resul
     let opened = std::fs::create_dir_all(base).and_then(|()| NodeLog::open(&path));
     let (writer, log) = opened.map_err(|why| DevClusterError::Log { path, why })?;
     let child = command.stderr(writer).spawn().map_err(|why| DevClusterError::Spawn { port, why })?;
-    Ok(DevNode { port, dir, log, child })
+    Ok(DevNode { port, admin_port, dir, log, child })
+}
+
+/// Returns this port, or another if it is in use. Nobody has asked for it, so it must not make the start fail.
+fn free_port(preferred: u16) -> u16 {
+    let bound = |port| std::net::TcpListener::bind(("127.0.0.1", port))?.local_addr();
+    bound(preferred).or_else(|_| bound(0)).map_or(0, |address| address.port())
 }
 
 fn ended(nodes: &mut [DevNode]) -> Result<(), DevClusterError> {
@@ -259,6 +272,9 @@ fn announce(nodes: &[DevNode], base: &Path) -> std::io::Result<()> {
         writeln!(out, "  127.0.0.1:{}  pid {pid}  {}  (log: {})", node.port, node.dir.display(), log.display())?;
     }
     let port = |index: usize| nodes[index.min(nodes.len() - 1)].port;
+    if nodes[0].admin_port != 0 {
+        writeln!(out, "The console shows the cluster in your browser: http://127.0.0.1:{}/", nodes[0].admin_port)?;
+    }
     writeln!(out, "Any node accepts any command. In another terminal, try:")?;
     writeln!(out, "  redis-cli -p {} SET greeting hello", port(0))?;
     writeln!(out, "  redis-cli -p {} GET greeting", port(1))?;

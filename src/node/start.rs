@@ -11,7 +11,7 @@ use super::{Node, note_removal};
 use crate::command::admin::shared_settings;
 use crate::command::cluster::tls_ports;
 use crate::command::connection::pubsub::local_subscribers::LocalSubscribers;
-use crate::command::observe::{keyspace_events, latency};
+use crate::command::observe::{keyspace_events, latency, status};
 use crate::command::run::{batch, collection};
 use crate::command::{self, Apply, Server, acl};
 use crate::config::Config;
@@ -187,6 +187,10 @@ impl Node {
         coordinator.set_scripts(Box::new(move |request| {
             scripts.upgrade().map_or_else(Vec::new, |server| server.scripts.serve(request))
         }));
+        let reporting = Arc::downgrade(&server);
+        coordinator.set_status(Box::new(move |request| {
+            reporting.upgrade().map_or_else(Vec::new, |server| status::serve(&server, request))
+        }));
         acl::follow(&server);
         let watched = server.clone();
         tasks.push(for_ever("watching the TLS files", move || {
@@ -228,6 +232,8 @@ impl Node {
         tasks.push(for_ever("publishing expiry events", move || coordinating.clone().tell_expired(tell.clone())));
         let watched = server.clone();
         tasks.push(for_ever("watching rates", move || watched.clone().watch_rates()));
+        let watched = server.clone();
+        tasks.push(for_ever("watching alerts", move || status::watch_alerts(watched.clone())));
         Ok(Node { data_dir, replica, membership, coordinator, server, client_server, tasks })
     }
 }

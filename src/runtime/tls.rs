@@ -119,6 +119,11 @@ impl Tls {
         accept(stream, loaded.clients.clone()).await
     }
 
+    /// Accepts a client on a port that serves both TLS and plain connections.
+    pub async fn accept_client_or_plain(&self, mut stream: TcpStream) -> io::Result<Stream> {
+        if begins_tls(&mut stream).await? { self.accept_client(stream).await } else { Ok(Stream::Plain(stream)) }
+    }
+
     /// Greets another node that came in; without TLS, where that is not set.
     pub async fn accept_node(&self, mut stream: TcpStream) -> io::Result<Stream> {
         let Some(loaded) = self.loaded.load_full() else { return Ok(Stream::Plain(stream)) };

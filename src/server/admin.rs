@@ -1,15 +1,14 @@
-//! The admin port: serves metrics, liveness and readiness over HTTP.
+//! The admin port, which serves metrics, liveness and readiness checks, and the [console](super::console) over HTTP.
 //!
 //! # Contract
-//! - It serves `GET` and `HEAD` for `/metrics`, `/healthz` and `/readyz`, with one request per connection.
+//! - It serves one request per connection. A node that has a `tls-port` also accepts TLS here, on the same port.
 //! - It is protected like the client port: in protected mode without a password, requests from other machines are
 //!   refused. If the default user has a password, `/metrics` requires a user who may run INFO, unless `metrics-auth` is
-//!   off. The other two paths reveal only yes or no, and need no authentication.
-//! - It serves at most [`CONNECTIONS_MAX`] connections, each for at most [`CONNECTION_MAX`], with a request of at most
-//!   [`request::BYTES_MAX`]. Further connections wait.
+//!   off. `/healthz` and `/readyz` reveal only yes or no, and need no authentication.
+//! - It serves at most [`CONNECTIONS_MAX`] connections, each for at most [`CONNECTION_MAX`]. Further connections wait.
 
-pub mod request;
-
+use super::console::Console;
+use super::http::{self, Origin, Response, plain};
 use super::is_refused;
 use crate::command::acl::users::Users;
 use crate::command::observe::metrics;
@@ -18,8 +17,17 @@ use crate::command::{Server, table};
 use crate::config::Config;
 use crate::runtime::env::boxed;
 use crate::runtime::env::net::{TcpListener, TcpStream};
+use crate::runtime::tls::stream::Stream;
 use crate::session::user::Rules;
-use request::{Refusal, Request};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use hyper::body::Incoming;
+use hyper::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Method, Request, StatusCode};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,53 +37,27 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// How many are answered at a time.
-pub const CONNECTIONS_MAX: usize = 16;
+/// The maximum number of open connections.
+pub const CONNECTIONS_MAX: usize = 64;
 
-/// How long a request may take to come.
+/// How long the TLS handshake may take, and then again the request's headers.
 pub const REQUEST_MAX: Duration = Duration::from_secs(5);
 
 /// How long a connection may last.
 pub const CONNECTION_MAX: Duration = Duration::from_secs(15);
 
-/// The pause after the system refused to accept.
+/// The maximum size of a request's headers. A browser also sends the cookies of other programs on the same host.
+const HEADER_BYTES_MAX: usize = 16 << 10;
+
+/// The pause after a failure to accept a connection.
 const REST: Duration = Duration::from_millis(100);
 
-/// What is read and thrown away after an answer, so that the answer is not lost with it.
-const IGNORED_BYTES_MAX: usize = 64 << 10;
+/// How much input is discarded after a response. Closing a socket with unread input would discard the response.
+const IGNORED_BYTES_MAX: u64 = 8 << 20;
 
-const PLAIN: &str = "text/plain; charset=utf-8";
-
-/// An answer.
-#[derive(Debug, PartialEq, Eq)]
-struct Response {
-    status: &'static str,
-    content_type: &'static str,
-    /// A line of the head beside the usual ones, with its end.
-    header: &'static str,
-    body: String,
-}
-
-impl Response {
-    fn plain(status: &'static str, text: impl Into<String>) -> Response {
-        Response { status, content_type: PLAIN, header: "", body: text.into() + "\n" }
-    }
-
-    /// The bytes to send; a HEAD has no body, but its length.
-    fn encode(&self, has_body: bool) -> String {
-        let Response { status, content_type, header, body } = self;
-        format!(
-            "HTTP/1.1 {status}\r\nContent-Type: {content_type}\r\nContent-Length: {}\r\nCache-Control: no-store\r\n{header}\
-             Connection: close\r\n\r\n{}",
-            body.len(),
-            if has_body { body } else { "" }
-        )
-    }
-}
-
-/// Answers at this socket, for ever; dropped, it closes every connection.
+/// Serves this socket until the future is dropped, which closes every connection.
 pub async fn serve(listener: TcpListener, server: Arc<Server>) {
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let (places, console) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), Arc::new(Console::new(server.clone())));
     let mut connections = JoinSet::new();
     while let Ok(place) = places.clone().acquire_owned().await {
         let accepted = loop {
@@ -89,10 +71,11 @@ pub async fn serve(listener: TcpListener, server: Arc<Server>) {
         };
         match accepted {
             Ok((stream, from)) => {
-                let server = server.clone();
+                let (server, console) = (server.clone(), console.clone());
                 connections.spawn(boxed(async move {
-                    // Whoever is too slow, or has gone, asks again.
-                    let _ = timeout(CONNECTION_MAX, converse(stream, from, &server)).await;
+                    if let Ok(Err(why)) = timeout(CONNECTION_MAX, converse(stream, from, &server, &console)).await {
+                        tracing::debug!("a connection from {from} to the admin port failed: {why}");
+                    }
                     drop(place);
                 }));
             }
@@ -107,131 +90,121 @@ pub async fn serve(listener: TcpListener, server: Arc<Server>) {
     }
 }
 
-async fn converse(mut stream: TcpStream, from: SocketAddr, server: &Arc<Server>) -> io::Result<()> {
-    let mut head = Vec::new();
-    let read = timeout(REQUEST_MAX, request::read(&mut stream, &mut head)).await;
-    let asked = match read {
-        Ok(Ok(())) => request::parse(&head),
-        Ok(Err(refusal)) => Err(refusal),
-        Err(_) => Err(Refusal::Late),
+async fn converse(stream: TcpStream, from: SocketAddr, server: &Arc<Server>, console: &Console) -> io::Result<()> {
+    let local = stream.local_addr()?;
+    let mut stream = match server.config.load().tls_port {
+        0 => Stream::Plain(stream),
+        _ => timeout(REQUEST_MAX, server.tls.accept_client_or_plain(stream)).await??,
     };
-    let (answer, has_body) = match &asked {
-        Ok(request) => (answer(request, from, server), !request.is_head),
-        Err(Refusal::Gone) => return Ok(()),
-        Err(refusal) => {
-            let header = if *refusal == Refusal::Method { "Allow: GET, HEAD\r\n" } else { "" };
-            (Response { header, ..Response::plain(refusal.status(), refusal.to_string()) }, true)
-        }
-    };
-    stream.write_all(answer.encode(has_body).as_bytes()).await?;
-    stream.shutdown().await?;
-    let mut ignored = [0; 1024];
-    for _ in 0..IGNORED_BYTES_MAX / ignored.len() {
-        if stream.read(&mut ignored).await? == 0 {
-            break;
-        }
+    let origin = Origin { from, local, is_tls: stream.is_tls() };
+    let service =
+        service_fn(|request| async move { Ok::<_, Infallible>(respond(request, origin, server, console).await) });
+    let served = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(REQUEST_MAX)
+        .max_buf_size(HEADER_BYTES_MAX)
+        .keep_alive(false)
+        .half_close(true)
+        .title_case_headers(true)
+        .serve_connection(TokioIo::new(&mut stream), service)
+        .await;
+    if !served.as_ref().is_err_and(hyper::Error::is_timeout) {
+        stream.shutdown().await?;
+        tokio::io::copy(&mut stream.take(IGNORED_BYTES_MAX), &mut tokio::io::sink()).await?;
     }
-    Ok(())
+    served.map_err(io::Error::other)
 }
 
-fn answer(request: &Request<'_>, from: SocketAddr, server: &Arc<Server>) -> Response {
-    let config = server.config.load();
-    if let Some(refusal) = guard(request, from, &config, &server.users) {
+async fn respond(request: Request<Incoming>, origin: Origin, server: &Arc<Server>, console: &Console) -> Response {
+    let (config, path) = (server.config.load_full(), request.uri().path());
+    if let Some(refusal) = guard(path, request.headers(), origin.from, &config, &server.users) {
         return refusal;
     }
-    match request.path {
-        "/metrics" => {
-            let format = if request.takes_openmetrics { Format::OpenMetrics } else { Format::Text };
-            let body = metrics::render(server, format);
-            Response { status: "200 OK", content_type: format.content_type(), header: "", body }
+    match path {
+        "/metrics" | "/healthz" | "/readyz" if ![Method::GET, Method::HEAD].contains(request.method()) => {
+            http::wrong_method("GET, HEAD")
         }
-        "/healthz" => Response::plain("200 OK", "ok"),
+        "/metrics" => {
+            let mut accepted = request.headers().get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
+            let takes_openmetrics = accepted.any(|value| value.contains("application/openmetrics-text"));
+            let format = if takes_openmetrics { Format::OpenMetrics } else { Format::Text };
+            http::response(StatusCode::OK, format.content_type(), metrics::render(server, format))
+        }
+        "/healthz" => plain(StatusCode::OK, "ok"),
         "/readyz" => match unready(server, &config) {
-            None => Response::plain("200 OK", "ready"),
-            Some(why) => Response::plain("503 Service Unavailable", why),
+            None => plain(StatusCode::OK, "ready"),
+            Some(why) => plain(StatusCode::SERVICE_UNAVAILABLE, why),
         },
-        _ => Response::plain("404 Not Found", "the available paths are /metrics, /healthz and /readyz"),
+        _ => console.respond(request, origin).await,
     }
 }
 
-/// Why this one is not answered, if so.
-fn guard(request: &Request<'_>, from: SocketAddr, config: &Config, users: &Users) -> Option<Response> {
+/// The refusal of a request that protected mode or `metrics-auth` forbids.
+fn guard(path: &str, headers: &HeaderMap, from: SocketAddr, config: &Config, users: &Users) -> Option<Response> {
     if is_refused(users, config, from) {
         let remedy = "protected mode: without requirepass, only requests from this machine are served; set requirepass, or set \
              protected-mode no";
-        return Some(Response::plain("403 Forbidden", remedy));
+        return Some(plain(StatusCode::FORBIDDEN, remedy));
     }
     let may_ask = |(name, password): (Vec<u8>, Vec<u8>)| {
         let info = table::table().named(b"info").map(|entry| entry.number);
         let allows = |rules: &Rules| rules.selectors.iter().any(|one| info.is_some_and(|info| one.allows(info, None)));
         users.log_in(&name, &password).is_some_and(|user| allows(&user.rules()))
     };
-    let is_open = request.path != "/metrics" || !config.metrics_auth || users.default().rules().needs_no_password();
-    if is_open || request.login().is_some_and(may_ask) {
+    let is_open = path != "/metrics" || !config.metrics_auth || users.default().rules().needs_no_password();
+    if is_open || basic_login(headers).is_some_and(may_ask) {
         return None;
     }
-    let answer = Response::plain(
-        "401 Unauthorized",
-        "give the name and password of a user who may run INFO, or set metrics-auth no",
-    );
-    Some(Response { header: "WWW-Authenticate: Basic realm=\"dynamis\", charset=\"UTF-8\"\r\n", ..answer })
+    let remedy = "give the name and password of a user who may run INFO, or set metrics-auth no";
+    let mut refusal = plain(StatusCode::UNAUTHORIZED, remedy);
+    let challenge = HeaderValue::from_static("Basic realm=\"dynamis\", charset=\"UTF-8\"");
+    refusal.headers_mut().insert(WWW_AUTHENTICATE, challenge);
+    Some(refusal)
 }
 
-/// Why a client that comes now would not be served; none: it would be.
+/// The user name and password of HTTP's basic authentication.
+fn basic_login(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
+    let (scheme, credentials) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    let credentials = STANDARD.decode(credentials.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
+    let colon = credentials.iter().position(|byte| *byte == b':')?;
+    Some((credentials[..colon].to_vec(), credentials[colon + 1..].to_vec()))
+}
+
+/// The reason why a new client would not be served now.
 fn unready(server: &Server, config: &Config) -> Option<&'static str> {
-    if server.is_stopping() {
-        Some("the node is stopping")
-    } else if server.is_loading() {
-        Some("the node is looking for its cluster")
-    } else if server.clients.count() >= config.maxclients as usize {
-        Some("the number of clients has reached maxclients")
-    } else {
-        None
-    }
+    let is_full = server.clients.count() >= config.maxclients as usize;
+    http::not_serving(server).or(is_full.then_some("the number of clients has reached maxclients"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// The status with which one is turned away who comes from there; none: he is answered.
-    fn turned_away(config: &Config, from: &str, head: &str) -> Option<&'static str> {
-        let head = format!("{head}\r\nHost: a\r\n\r\n");
-        let request = request::parse(head.as_bytes()).unwrap();
-        guard(&request, from.parse().unwrap(), config, &Users::new(config)).map(|answer| answer.status)
+    fn refusal(config: &Config, from: &str, path: &str, authorization: &str) -> Option<u16> {
+        let headers = HeaderMap::from_iter([(AUTHORIZATION, authorization.parse().unwrap())]);
+        let refusal = guard(path, &headers, from.parse().unwrap(), config, &Users::new(config));
+        refusal.map(|refusal| refusal.status().as_u16())
     }
 
     #[test]
     fn it_is_guarded_as_clients_are() {
         let mut config = Config::default();
-        let metrics = "GET /metrics HTTP/1.1";
-        assert_eq!(turned_away(&config, "127.0.0.1:1", metrics), None);
-        assert_eq!(turned_away(&config, "[::ffff:127.0.0.1]:1", metrics), None);
-        for path in ["/metrics", "/healthz", "/readyz", "/"] {
-            assert_eq!(turned_away(&config, "10.0.0.1:1", &format!("GET {path} HTTP/1.1")), Some("403 Forbidden"));
+        assert_eq!(refusal(&config, "127.0.0.1:1", "/metrics", ""), None);
+        assert_eq!(refusal(&config, "[::ffff:127.0.0.1]:1", "/metrics", ""), None);
+        for path in ["/metrics", "/healthz", "/readyz", "/", "/commands"] {
+            assert_eq!(refusal(&config, "10.0.0.1:1", path, ""), Some(403));
         }
         config.set("requirepass", "sesame").unwrap();
-        assert_eq!(turned_away(&config, "10.0.0.1:1", "GET /readyz HTTP/1.1"), None);
+        assert_eq!(refusal(&config, "10.0.0.1:1", "/readyz", ""), None);
         for from in ["10.0.0.1:1", "127.0.0.1:1"] {
-            assert_eq!(turned_away(&config, from, metrics), Some("401 Unauthorized"));
-            // default:simsim, other:sesame, default:sesame
-            for wrong in ["ZGVmYXVsdDpzaW1zaW0=", "b3RoZXI6c2VzYW1l"] {
-                let head = format!("{metrics}\r\nAuthorization: Basic {wrong}");
-                assert_eq!(turned_away(&config, from, &head), Some("401 Unauthorized"));
+            // The logins are default:simsim, other:sesame and default:sesame.
+            for wrong in ["", "Basic ZGVmYXVsdDpzaW1zaW0=", "Basic b3RoZXI6c2VzYW1l"] {
+                assert_eq!(refusal(&config, from, "/metrics", wrong), Some(401));
             }
-            let head = format!("{metrics}\r\nauthorization: basic ZGVmYXVsdDpzZXNhbWU=");
-            assert_eq!(turned_away(&config, from, &head), None);
+            assert_eq!(refusal(&config, from, "/metrics", "basic ZGVmYXVsdDpzZXNhbWU="), None);
         }
         config.set("requirepass", "").unwrap();
         config.set("protected-mode", "no").unwrap();
-        assert_eq!(turned_away(&config, "10.0.0.1:1", metrics), None);
-    }
-
-    #[test]
-    fn a_head_has_the_length_and_no_body() {
-        let answer = Response::plain("200 OK", "ok");
-        let (whole, head) = (answer.encode(true), answer.encode(false));
-        assert!(whole.contains("Content-Length: 3\r\n") && whole.ends_with("\r\n\r\nok\n"), "{whole}");
-        assert_eq!(whole.strip_suffix("ok\n"), Some(&*head));
+        assert_eq!(refusal(&config, "10.0.0.1:1", "/metrics", ""), None);
     }
 }

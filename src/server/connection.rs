@@ -25,7 +25,7 @@ use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::resp::request_parser::{Limits, RequestParser};
 use crate::runtime::env::Instant;
-use crate::runtime::env::net::is_gone;
+use crate::runtime::env::net::{self, TcpStream, is_gone};
 use crate::runtime::memory_budget::{BUDGETED_BYTES_MIN, Holder, NoSpace, Share};
 use crate::runtime::tls::stream::Stream;
 use crate::session::Session;
@@ -58,6 +58,21 @@ enum Came {
     Requests,
     /// Others left something for the client.
     Pushed,
+}
+
+/// Registers a new client as the default user. Returns `None` if `maxclients` are connected.
+pub fn admit(server: &Server, stream: &TcpStream, from: String, local: String) -> Option<Session> {
+    let limit = server.config.load().maxclients as usize;
+    let Some(client) = server.clients.enter(limit, from, local, net::descriptor(stream)) else {
+        server.stats.connections_refused.add(1);
+        return None;
+    };
+    server.stats.connections.add(1);
+    let (mut session, default) = (Session::new(client, true), server.users.default());
+    let is_open = default.rules().needs_no_password();
+    session.become_user(default, is_open);
+    session.read_budget = server.coordinator.read_budget();
+    Some(session)
 }
 
 /// Serves a client until it leaves or is disconnected.

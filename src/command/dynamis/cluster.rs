@@ -9,7 +9,7 @@
 
 use crate::command::CommandContext;
 use crate::command::arguments::target::{Target, or_reply};
-use crate::command::arguments::{is, syntax_error};
+use crate::command::arguments::{integer, is, syntax_error};
 use crate::command::dynamis::policy;
 use crate::command::dynamis::ring::shown_change;
 use crate::command::failure;
@@ -24,6 +24,9 @@ use crate::membership::view::View;
 use crate::repair::rebuild::report;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
+
+/// How much of each value `DYN.EXPLAIN … PREVIEW` returns.
+const PREVIEW_BYTES: usize = 128;
 
 /// `DYN.RING [CHANGE]`: epoch, number of partitions, N of the connection's database, for each partition its first and last slot and the
 /// addresses of its homes, in order; and how far a change of the ring is. With CHANGE only that.
@@ -51,15 +54,21 @@ pub fn members(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     Step::Reply(shown_members(&context.server.coordinator.view(), copies, |home| replica.hinted_bytes(home)))
 }
 
-/// `DYN.EXPLAIN key [FIELD name]`: slot and partition, and for each replica in the order of the preference list who it is, whether it
+/// `DYN.EXPLAIN key [FIELD name] [PREVIEW count]`: slot and partition, and for each replica in the order of the preference list who it is, whether it
 /// is a home, can be reached and agrees with the merge of all, and what it holds; of a collection perhaps only this member.
 pub fn explain(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let now_ms = context.now_ms;
-    let name = match &arguments[2..] {
-        [] => None,
-        [argument, name] if is(argument, "FIELD") => Some(name.clone()),
-        _ => return Step::Reply(syntax_error()),
-    };
+    let (mut name, mut preview) = (None, None);
+    for option in arguments[2..].chunks(2) {
+        match option {
+            [option, field] if is(option, "FIELD") => name = Some(field.clone()),
+            [option, count] if is(option, "PREVIEW") => match integer(count).map(usize::try_from) {
+                Ok(Ok(count)) => preview = Some(count),
+                _ => return Step::Reply(Reply::error("ERR value is out of range, must be positive")),
+            },
+            _ => return Step::Reply(syntax_error()),
+        }
+    }
     or_reply(Target::named(context, &arguments[1]).map(|target| {
         let explanation = context.server.coordinator.explain(target.key().clone());
         Step::Wait(Box::pin(async move {
@@ -69,7 +78,7 @@ pub fn explain(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
                     object.siblings.retain(|sibling| sibling.name.as_ref().is_none_or(|own| own.name == name));
                 }
             }
-            shown_explanation(&explanation, now_ms)
+            shown_explanation(&explanation, preview, now_ms)
         }))
     }))
 }
@@ -146,8 +155,8 @@ fn shown_members(view: &View, copies: u8, hinted_bytes: impl Fn(NodeTag) -> u64)
     Reply::Array(rows.collect())
 }
 
-fn shown_explanation(explanation: &Explanation, now_ms: u64) -> Reply {
-    let replicas = explanation.replicas.iter().map(|replica| shown_replica(replica, now_ms)).collect();
+fn shown_explanation(explanation: &Explanation, preview: Option<usize>, now_ms: u64) -> Reply {
+    let replicas = explanation.replicas.iter().map(|replica| shown_replica(replica, preview, now_ms)).collect();
     Reply::Map(vec![
         number("slot", explanation.slot),
         number("partition", explanation.partition),
@@ -156,7 +165,7 @@ fn shown_explanation(explanation: &Explanation, now_ms: u64) -> Reply {
     ])
 }
 
-fn shown_replica(replica: &ReplicaView, now_ms: u64) -> Reply {
+fn shown_replica(replica: &ReplicaView, preview: Option<usize>, now_ms: u64) -> Reply {
     let mut entries = vec![
         text("node", &*replica.node),
         text("address", &*replica.address),
@@ -168,9 +177,10 @@ fn shown_replica(replica: &ReplicaView, now_ms: u64) -> Reply {
             entries.push(yes_or_no("agrees", replica.agrees));
             entries.push(shown_context(object));
             let deadlines = object.deadlines();
-            let shown = |sibling| shown_sibling(sibling, deadlines, now_ms);
-            let siblings = object.siblings.iter().map(shown).collect();
+            let shown = |sibling| shown_sibling(sibling, deadlines, preview.is_some(), now_ms);
+            let siblings = object.siblings.iter().take(preview.unwrap_or(usize::MAX)).map(shown).collect();
             entries.push((Reply::text("siblings"), Reply::Array(siblings)));
+            entries.extend(preview.map(|_| number("siblings-total", object.siblings.len() as u64)));
         }
         Err(reason) => entries.push(text("error", &**reason)),
     }
@@ -182,7 +192,7 @@ fn shown_context(object: &Object) -> (Reply, Reply) {
     (Reply::text("context"), token)
 }
 
-fn shown_sibling(sibling: &Sibling, deadlines: Deadlines, now_ms: u64) -> Reply {
+fn shown_sibling(sibling: &Sibling, deadlines: Deadlines, shows_value: bool, now_ms: u64) -> Reply {
     let state = match &sibling.value {
         None => "tombstone",
         Some(_) if deadlines.is_live(sibling, now_ms) => "live",
@@ -199,6 +209,10 @@ fn shown_sibling(sibling: &Sibling, deadlines: Deadlines, now_ms: u64) -> Reply 
     if let Some(Name { kind, name }) = &sibling.name {
         entries.push(text("member-of", kind.name()));
         entries.push((Reply::text("name"), Reply::Bulk(name.clone())));
+    }
+    if let Some(value) = sibling.value.as_ref().filter(|_| shows_value) {
+        let start = Bytes::copy_from_slice(&value[..value.len().min(PREVIEW_BYTES)]);
+        entries.push((Reply::text("value"), Reply::Bulk(start)));
     }
     if sibling.counter {
         entries.push(yes_or_no("counter", true));
@@ -244,7 +258,8 @@ mod tests {
     fn an_explanation_shows_what_each_replica_holds() {
         let held = object(&[(1, Some("four"), None), (2, None, None), (3, Some("x"), Some(NOW_MS))]);
         let replicas = vec![replica(Ok(held)), replica(Err("timed out".to_owned()))];
-        let shown = shown_explanation(&Explanation { slot: 12182, partition: 190, replicas, locked_by: None }, NOW_MS);
+        let shown =
+            shown_explanation(&Explanation { slot: 12182, partition: 190, replicas, locked_by: None }, None, NOW_MS);
         assert_eq!(entry(&shown, "slot"), Some(&Reply::Integer(12182)));
         assert_eq!(entry(&shown, "partition"), Some(&Reply::Integer(190)));
         let Some(Reply::Array(replicas)) = entry(&shown, "replicas") else { panic!("{shown:?}") };
@@ -261,7 +276,7 @@ mod tests {
 
     #[test]
     fn a_replica_that_knows_nothing_of_the_key_has_no_context() {
-        let shown = shown_replica(&replica(Ok(Object::default())), NOW_MS);
+        let shown = shown_replica(&replica(Ok(Object::default())), None, NOW_MS);
         assert_eq!(entry(&shown, "context"), Some(&Reply::Null));
         assert_eq!(entry(&shown, "siblings"), Some(&Reply::Array(Vec::new())));
     }

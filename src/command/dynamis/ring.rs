@@ -51,7 +51,8 @@ fn node_id(argument: &[u8]) -> Result<NodeId, Reply> {
     })
 }
 
-fn known_id(context: &CommandContext, argument: &[u8]) -> Result<NodeId, Reply> {
+/// Parses the id of a node of this cluster.
+pub fn known_id(context: &CommandContext, argument: &[u8]) -> Result<NodeId, Reply> {
     let id = node_id(argument)?;
     match context.server.coordinator.view().index_of(&id) {
         Some(_) => Ok(id),

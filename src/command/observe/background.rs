@@ -134,7 +134,12 @@ impl Row {
         }
     }
 
-    fn shown(&self) -> Reply {
+    /// Whether the task has nothing to do.
+    pub(super) fn is_idle(&self) -> bool {
+        self.state() == "idle"
+    }
+
+    pub(super) fn shown(&self) -> Reply {
         let text = |name: &str, value: &str| (Reply::text(name), Reply::text(value));
         let number = |name: &str, value: Option<u64>| {
             let value = value.map_or(Reply::Null, |value| Reply::Integer(i64::try_from(value).unwrap_or(i64::MAX)));

@@ -7,9 +7,10 @@
 //! - Labels identify command groups, phases, tasks, databases and nodes, so their cardinality does not grow with the
 //!   data.
 
+use super::alerts::Values;
 use super::background::{self, Row};
 use super::info;
-use super::info::metric::Kind;
+use super::info::metric::{Kind, Metric};
 use super::latency::histogram::Merged;
 use super::phases::Phase;
 use crate::command::table::{Entry, table as commands};
@@ -63,15 +64,24 @@ pub fn render(server: &Arc<Server>, format: Format) -> String {
     page.text
 }
 
-/// What INFO says.
-fn of_info(text: &str, page: &mut Page) {
+/// The current values of the metrics that are also fields of INFO.
+pub fn values(server: &Arc<Server>) -> Values {
+    known(&info::numbers(server)).map(|(metric, value)| (metric.name, value)).collect()
+}
+
+/// The metrics whose values this text of INFO gives.
+fn known(text: &str) -> impl Iterator<Item = (&'static Metric, f64)> {
     let found: HashMap<&str, &str> = text.lines().filter_map(|line| line.split_once(':')).collect();
-    for metric in info::metrics() {
-        let number = found.get(metric.field).and_then(|text| text.parse::<f64>().ok());
-        if let Some(number) = number.filter(|number| metric.is_signed || *number >= 0.0) {
-            page.family(metric.name, metric.kind, metric.help);
-            page.sample(metric.name, "", number / metric.divisor);
-        }
+    info::metrics().filter_map(move |metric| {
+        let number = found.get(metric.field)?.parse::<f64>().ok()?;
+        (metric.is_signed || number >= 0.0).then_some((metric, number / metric.divisor))
+    })
+}
+
+fn of_info(text: &str, page: &mut Page) {
+    for (metric, value) in known(text) {
+        page.family(metric.name, metric.kind, metric.help);
+        page.sample(metric.name, "", value);
     }
 }
 

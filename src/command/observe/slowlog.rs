@@ -17,7 +17,7 @@ use super::phases::Phase;
 use super::redact::shown;
 use crate::command::arguments::{parse_integer, syntax_error};
 use crate::command::step::Step;
-use crate::command::{CommandContext, done, help_lines, text};
+use crate::command::{CommandContext, Server, done, help_lines, text};
 use crate::coordinator::request::waits::Waits;
 use crate::dynamo::gossip::state::address;
 use crate::membership::view::View;
@@ -91,19 +91,19 @@ fn wanted(count: &[u8]) -> Result<usize, Reply> {
     }
 }
 
-/// `DYN.SLOWLOG [count]`: the entries with where their time went, and the replica that was waited for.
-pub fn explained(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    let count = match &arguments[1..] {
+/// The number of entries that the arguments of `DYN.SLOWLOG` ask for.
+pub(super) fn count(arguments: &[Bytes]) -> Result<usize, Reply> {
+    match arguments {
         [] => Ok(SHOWN),
         [count] => wanted(count),
         _ => Err(syntax_error()),
-    };
-    let view = context.server.coordinator.view();
-    let log = context.server.slow_log.lock();
-    done(match count {
-        Ok(count) => Reply::Array(log.newest().take(count).map(|(id, slow)| explanation(id, slow, &view)).collect()),
-        Err(refusal) => refusal,
-    })
+    }
+}
+
+/// The newest entries, each with the time that it spent in each phase and the replica that it waited for.
+pub(super) fn explained(server: &Server, count: usize) -> Reply {
+    let (view, log) = (server.coordinator.view(), server.slow_log.lock());
+    Reply::Array(log.newest().take(count).map(|(id, slow)| explanation(id, slow, &view)).collect())
 }
 
 fn explanation(id: u64, slow: &Slow, view: &View) -> Reply {

@@ -2,7 +2,7 @@
 
 use super::argument::{Argument, block, integer, key, one_of, string, token, unix_time};
 use super::build::command;
-use super::flag::{ADMIN, DENYOOM, FAST, LOADING, NO_MULTI, READONLY, WRITE};
+use super::flag::{ADMIN, DENYOOM, FAST, LOADING, NO_MULTI, READONLY, SKIP_SLOWLOG, WRITE};
 use super::{Command, Group};
 
 const KEY: Argument = key("key");
@@ -78,7 +78,7 @@ pub(super) const COMMANDS: &[Command] = &[
         .tips(&["nondeterministic_output"])
         .costs("O(N) in the number of replicas")
         .help(SINCE, "Returns the replicas of a key and what each of them stores.")
-        .takes_arguments(&[KEY, FIELD]),
+        .takes_arguments(&[KEY, FIELD, integer("count").after("PREVIEW").optional()]),
     command("dyn.quorum", -1, FAST, Group::Dynamis)
         .categories(&["connection"])
         .help(SINCE, "Gets or sets how many replicas this connection's standard commands wait for.")
@@ -130,11 +130,23 @@ pub(super) const COMMANDS: &[Command] = &[
         .tips(&["nondeterministic_output"])
         .costs("O(N) in the number of nodes")
         .help(SINCE, "Lists the nodes of the cluster."),
-    command("dyn.slowlog", -1, CHANGES, Group::Dynamis)
+    command("dyn.slowlog", -1, CHANGES | SKIP_SLOWLOG, Group::Dynamis)
         .tips(&["nondeterministic_output"])
         .costs("O(N) in the number of entries")
         .help(SINCE, "Shows where slow commands spent their time, and which replica they waited for.")
-        .takes_arguments(&[integer("count").optional()]),
+        .takes_arguments(&[integer("count").optional(), token("cluster", "CLUSTER").optional()]),
+    // These two wait for a slow node as often as a console polls, which would fill the slow log.
+    command("dyn.status", 1, READONLY | SKIP_SLOWLOG, Group::Dynamis)
+        .categories(&["dangerous"])
+        .tips(&["nondeterministic_output"])
+        .costs("O(N) in the number of nodes")
+        .help(SINCE, "Returns the resources, background work and alerts of every node."),
+    command("dyn.traffic", -1, READONLY | SKIP_SLOWLOG, Group::Dynamis)
+        .categories(&["dangerous"])
+        .tips(&["nondeterministic_output"])
+        .costs("O(N) in the number of nodes and seconds")
+        .help(SINCE, "Returns the recent throughput and latency of the cluster or of one node.")
+        .takes_arguments(&[block("range", &[integer("seconds"), string("node-id").optional()]).optional()]),
     command("dyn.background", -1, READONLY | LOADING, Group::Dynamis)
         .tips(&["nondeterministic_output"])
         .with_subcommands(BACKGROUND)

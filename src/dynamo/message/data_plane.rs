@@ -43,9 +43,11 @@ pub enum RequestKind {
     Interest = 14,
     /// Fsyncs the log at once. The response is a byte 1 if that succeeded. Release 36286b7 does not know it.
     Fsync = 15,
+    /// A request for a node's status: [`super::status`]. Release 36286b7 does not know it.
+    Status = 16,
 }
 
-const ALL: [RequestKind; 16] = [
+const ALL: [RequestKind; 17] = [
     RequestKind::Replicate,
     RequestKind::Forward,
     RequestKind::Count,
@@ -62,6 +64,7 @@ const ALL: [RequestKind; 16] = [
     RequestKind::Script,
     RequestKind::Interest,
     RequestKind::Fsync,
+    RequestKind::Status,
 ];
 
 impl RequestKind {

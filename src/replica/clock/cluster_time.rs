@@ -173,6 +173,12 @@ impl ClusterTime {
         }
     }
 
+    /// How far this node's wall clock is ahead of the median, in milliseconds. It is 0 while the median is unknown.
+    pub fn own_ahead_ms(&self) -> i64 {
+        let own = i64::try_from(wall_ms()).unwrap_or(i64::MAX).saturating_sub(self.steady_ms());
+        self.state.lock().clocks.median(own).map_or(0, |median| median.distance(own))
+    }
+
     /// The other members whose clocks are further off than allowed.
     pub fn wrong_clocks(&self) -> Vec<WrongClock> {
         let own = i64::try_from(wall_ms()).unwrap_or(i64::MAX).saturating_sub(self.steady_ms());

@@ -29,6 +29,11 @@ fn range(us: u64) -> usize {
     bucket(us, BITS).min(RANGES - 1)
 }
 
+fn percentile_us(counts: impl Iterator<Item = u64> + Clone, percent: f64) -> Option<u64> {
+    let found = percentile(counts, percent)?;
+    Some(if found + 1 < RANGES { greatest(found, BITS) } else { least(found, BITS) })
+}
+
 impl Histogram {
     /// So many runs took so long each.
     pub fn add(&self, us: u64, runs: u64) {
@@ -50,8 +55,7 @@ impl Histogram {
 
     /// The time within which so many percent of the runs came, at most a sixteenth too long. `None` if nothing ran.
     pub fn percentile_us(&self, percent: f64) -> Option<u64> {
-        let found = percentile((0..RANGES).map(|range| self.count(range)), percent)?;
-        Some(if found + 1 < RANGES { greatest(found, BITS) } else { least(found, BITS) })
+        percentile_us((0..RANGES).map(|range| self.count(range)), percent)
     }
 
     /// Redis's form: bounds in microseconds that double, each with how many runs took no longer. Bounds that add nothing are
@@ -87,6 +91,24 @@ impl Merged {
     /// Adds all that one has counted.
     pub fn add(&mut self, times: &Histogram) {
         times.counts().for_each(|(range, count)| self.0[range] += count);
+    }
+
+    /// The buckets that have grown since an earlier reading, each with its number and its growth.
+    pub fn since(&self, earlier: &Merged) -> Vec<(u16, u64)> {
+        let growth = self.0.iter().zip(&earlier.0).map(|(now, before)| now.saturating_sub(*before));
+        (0..).zip(growth).filter(|(_, growth)| *growth > 0).collect()
+    }
+
+    /// Adds buckets that [`Merged::since`] has returned on any node.
+    pub fn add_buckets(&mut self, buckets: &[(u16, u64)]) {
+        for (bucket, count) in buckets {
+            self.0[usize::from(*bucket).min(RANGES - 1)] += count;
+        }
+    }
+
+    /// As [`Histogram::percentile_us`].
+    pub fn percentile_us(&self, percent: f64) -> Option<u64> {
+        percentile_us(self.0.iter().copied(), percent)
     }
 
     /// How many runs took less than this power of two in microseconds.

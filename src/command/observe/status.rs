@@ -1,0 +1,204 @@
+//! The commands that report on every node: `DYN.STATUS`, `DYN.TRAFFIC` and `DYN.SLOWLOG … CLUSTER`.
+//!
+//! # Contract
+//! - The node that receives the command checks the user's permission, and then asks all nodes at once.
+//! - A node that does not respond within the request timeout gets an `error` in the reply. It never fails the command.
+
+use super::alerts::Values;
+use super::alerts::rules::{self, Rule};
+use super::traffic::{self, HISTORY_S, INTERVAL_S};
+use super::{background, metrics, slowlog};
+use crate::command::arguments::{integer, is, syntax_error};
+use crate::command::dynamis::ring::known_id;
+use crate::command::step::Step;
+use crate::command::{CommandContext, DYNAMIS_VERSION, Server, done};
+use crate::dynamo::gossip::state::address;
+use crate::dynamo::message::status::{Interval, StatusRequest};
+use crate::membership::view::{Node, View};
+use crate::resp::encode::Protocol;
+use crate::resp::reply::Reply;
+use bytes::Bytes;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How often the counters that have alerts are sampled. It is the error in the length of their windows.
+const SAMPLE_EVERY: Duration = Duration::from_secs(30);
+
+/// The maximum number of slow log entries that `DYN.SLOWLOG … CLUSTER` returns for each node.
+const SLOW_PER_NODE_MAX: usize = 128;
+
+/// The numeric fields of a node's status, and the metrics from which they come.
+const FIGURES: [(&str, &str); 9] = [
+    ("uptime-s", "dynamis_uptime_seconds"),
+    ("clients", "dynamis_connected_clients"),
+    ("disk-used-bytes", "dynamis_disk_used_bytes"),
+    ("disk-free-bytes", "dynamis_disk_free_bytes"),
+    ("memory-bytes", "dynamis_memory_resident_bytes"),
+    ("memory-limit-bytes", "dynamis_memory_limit_bytes"),
+    ("disk-writable", "dynamis_disk_writable"),
+    ("rebuilding", "dynamis_rebuilding"),
+    ("last-backup-age-s", "dynamis_last_backup_age_seconds"),
+];
+
+fn map<const FIELDS: usize>(fields: [(&'static str, Reply); FIELDS]) -> Vec<(Reply, Reply)> {
+    fields.into_iter().map(|(name, value)| (Reply::Bulk(name.into()), value)).collect()
+}
+
+fn number(value: u64) -> Reply {
+    Reply::Integer(i64::try_from(value).unwrap_or(i64::MAX))
+}
+
+fn client_address(node: &Node) -> String {
+    address(&node.host, node.port)
+}
+
+/// `DYN.STATUS`
+pub fn status(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
+    each_node(context, "status", StatusRequest::Summary { is_resp3: context.session.protocol == Protocol::Resp3 })
+}
+
+/// `DYN.SLOWLOG [count] [CLUSTER]`
+pub fn slow_log(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let is_cluster = arguments.len() > 1 && is(&arguments[arguments.len() - 1], "CLUSTER");
+    match slowlog::count(&arguments[1..arguments.len() - usize::from(is_cluster)]) {
+        Err(refusal) => done(refusal),
+        Ok(count) if is_cluster => {
+            let is_resp3 = context.session.protocol == Protocol::Resp3;
+            each_node(
+                context,
+                "entries",
+                StatusRequest::SlowLog { is_resp3, count: count.min(SLOW_PER_NODE_MAX) as u32 },
+            )
+        }
+        Ok(count) => done(slowlog::explained(context.server, count)),
+    }
+}
+
+/// Returns a map for each node, in which `field` holds the node's response.
+fn each_node(context: &CommandContext, field: &'static str, request: StatusRequest) -> Step {
+    let coordinator = context.server.coordinator.clone();
+    Step::Wait(Box::pin(async move {
+        let view = coordinator.view();
+        let nodes: Vec<&Node> = view.nodes.iter().collect();
+        let rows = nodes.iter().zip(coordinator.ask_status(&nodes, request).await).map(|(node, response)| {
+            Reply::Map(map([
+                ("id", Reply::text(node.id.to_string())),
+                ("address", Reply::text(client_address(node))),
+                response.map_or_else(|why| ("error", Reply::text(why)), |reply| (field, Reply::Encoded(reply))),
+            ]))
+        });
+        Reply::Array(rows.collect())
+    }))
+}
+
+/// `DYN.TRAFFIC [seconds [node-id]]`
+pub fn traffic(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
+    let seconds = match arguments.get(1).map_or(Ok(HISTORY_S as i64), |seconds| integer(seconds)) {
+        _ if arguments.len() > 3 => return done(syntax_error()),
+        Ok(seconds) if (1..=HISTORY_S as i64).contains(&seconds) => seconds.unsigned_abs(),
+        Ok(_) => return done(Reply::Error(format!("ERR seconds must be between 1 and {HISTORY_S}"))),
+        Err(refusal) => return done(refusal),
+    };
+    let only = match arguments.get(2).map(|id| known_id(context, id)).transpose() {
+        Ok(only) => only,
+        Err(refusal) => return done(refusal),
+    };
+    let (coordinator, now_s) = (context.server.coordinator.clone(), context.now_ms / 1000);
+    Step::Wait(Box::pin(async move {
+        let view = coordinator.view();
+        let nodes: Vec<&Node> = view.nodes.iter().filter(|node| only.is_none_or(|id| id == node.id)).collect();
+        let request = StatusRequest::Traffic { after_s: now_s.saturating_sub(seconds) };
+        let responses = coordinator.ask_status(&nodes, request).await.into_iter().flatten();
+        let intervals = responses.flat_map(|body| postcard::from_bytes::<Vec<Interval>>(&body).unwrap_or_default());
+        // A node whose clock is far ahead must not multiply the totals.
+        let totals = traffic::totals(intervals.filter(|interval| interval.end_s <= now_s + INTERVAL_S));
+        let rows = totals.into_iter().map(|(end_s, total)| {
+            let percentile = |percent| total.latencies.percentile_us(percent).map_or(Reply::Null, number);
+            Reply::Map(map([
+                ("unix-time", number(end_s)),
+                ("seconds", number(INTERVAL_S)),
+                ("nodes", number(total.nodes)),
+                ("commands", number(total.commands)),
+                ("p50-us", percentile(50.0)),
+                ("p99-us", percentile(99.0)),
+                ("p99.9-us", percentile(99.9)),
+            ]))
+        });
+        Reply::Array(rows.collect())
+    }))
+}
+
+/// Reports this node's part, for one of the commands above on any node.
+pub fn serve(server: &Arc<Server>, request: StatusRequest) -> Vec<u8> {
+    let encoded =
+        |reply: Reply, is_resp3| reply.encoded(if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 }).into();
+    match request {
+        StatusRequest::Summary { is_resp3 } => encoded(summary(server), is_resp3),
+        StatusRequest::SlowLog { is_resp3, count } => encoded(slowlog::explained(server, count as usize), is_resp3),
+        StatusRequest::Traffic { after_s } => {
+            postcard::to_allocvec(&server.traffic.lock().after(after_s)).unwrap_or_default()
+        }
+    }
+}
+
+/// Samples the counters that have alerts, for as long as the node runs.
+pub async fn watch_alerts(server: Arc<Server>) {
+    loop {
+        let values = metrics::values(&server);
+        server.alerts.lock().sample(server.started.elapsed().as_secs(), &values);
+        tokio::time::sleep(SAMPLE_EVERY).await;
+    }
+}
+
+fn summary(server: &Arc<Server>) -> Reply {
+    let (values, view, replica) = (metrics::values(server), server.coordinator.view(), server.coordinator.replica());
+    let mut fields = map([
+        ("version", Reply::text(DYNAMIS_VERSION)),
+        ("commit", Reply::text(env!("DYNAMIS_COMMIT"))),
+        ("clock-ahead-ms", Reply::Integer(replica.clock.time.own_ahead_ms())),
+    ]);
+    fields.extend(FIGURES.map(|(name, metric)| {
+        let known = values.get(metric).filter(|value| **value >= 0.0);
+        (Reply::Bulk(name.into()), known.map_or(Reply::Null, |value| number(*value as u64)))
+    }));
+    let hints = view.nodes.iter().map(|node| (node, replica.hinted_bytes(node.tag))).filter(|(_, bytes)| *bytes > 0);
+    let hints = hints.map(|(node, bytes)| (Reply::text(node.id.to_string()), number(bytes)));
+    let rows = background::rows(server);
+    fields.extend(map([
+        ("hinted-bytes", Reply::Map(hints.collect())),
+        ("tasks", Reply::Array(rows.iter().filter(|row| !row.is_idle()).map(background::Row::shown).collect())),
+        ("alerts", Reply::Array(alerts(server, &view, &values))),
+    ]));
+    Reply::Map(fields)
+}
+
+fn alerts(server: &Server, view: &View, values: &Values) -> Vec<Reply> {
+    let firing = server.alerts.lock().firing(values);
+    let problems = firing.into_iter().flat_map(|rule| problems(server, view, rule).map(move |problem| (rule, problem)));
+    let shown = |(rule, problem): (&Rule, String)| {
+        Reply::Map(map([
+            ("name", Reply::text(rule.name)),
+            ("rank", number(rules::RULES.iter().take_while(|earlier| earlier.name != rule.name).count() as u64)),
+            ("severity", Reply::text(rule.severity)),
+            ("problem", Reply::text(problem)),
+            ("remedy", Reply::text(rule.remedy)),
+        ]))
+    };
+    problems.map(shown).collect()
+}
+
+/// Describes a firing rule, once for each node that it blames.
+fn problems(server: &Server, view: &View, rule: &Rule) -> impl Iterator<Item = String> + use<> {
+    let culprits: Vec<Option<usize>> = match rule.name {
+        rules::MEMBER_DOWN => (0..view.nodes.len()).filter(|at| !view.nodes[*at].is_reachable()).map(Some).collect(),
+        rules::NOTHING_FORGOTTEN => vec![view.index_of_tag(server.coordinator.stability().status().holder)],
+        rules::CLOCK_WRONG => {
+            let clocks = server.coordinator.replica().clock.time.wrong_clocks();
+            clocks.iter().map(|clock| view.index_of(&clock.member)).collect()
+        }
+        _ => vec![None],
+    };
+    let problem = rule.problem.replace("{node}", &client_address(view.own()));
+    let name = |at: Option<usize>| at.map_or_else(|| "A node".to_owned(), |at| client_address(&view.nodes[at]));
+    culprits.into_iter().map(|at| problem.replace("{culprit}", &name(at))).collect::<Vec<_>>().into_iter()
+}

@@ -1,0 +1,45 @@
+//! The messages with which one node collects the status of all nodes, encoded with postcard. Release 36286b7 does not
+//! know them.
+
+use super::data_plane::{DATA, RequestKind};
+use serde::{Deserialize, Serialize};
+
+/// A request for part of a node's status. An empty response means that the node is still starting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StatusRequest {
+    /// The response is the node's part of the reply to `DYN.STATUS`.
+    Summary {
+        /// Whether to encode it in RESP3 instead of RESP2.
+        is_resp3: bool,
+    },
+    /// The response is the node's reply to `DYN.SLOWLOG count`.
+    SlowLog {
+        /// Whether to encode it in RESP3 instead of RESP2.
+        is_resp3: bool,
+        /// The maximum number of entries.
+        count: u32,
+    },
+    /// The response is a list of [`Interval`]s.
+    Traffic {
+        /// Intervals that ended at or before this Unix time in seconds are omitted.
+        after_s: u64,
+    },
+}
+
+impl StatusRequest {
+    /// The body of its frame.
+    pub fn body(&self) -> Vec<u8> {
+        postcard::to_extend(self, vec![DATA, RequestKind::Status as u8]).unwrap_or_default()
+    }
+}
+
+/// The commands that a node ran during a few seconds.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Interval {
+    /// When the interval ended, in Unix seconds.
+    pub end_s: u64,
+    /// The number of commands.
+    pub commands: u64,
+    /// Their latency histogram: the number of each bucket that is not empty, and its count.
+    pub latencies: Vec<(u16, u64)>,
+}
