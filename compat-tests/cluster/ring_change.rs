@@ -128,14 +128,12 @@ fn three_nodes_become_five_and_then_four_whoever_dies_meanwhile() {
     cluster.nodes[3].kill9();
     load.wait_for(100);
     cluster.nodes[3].start();
-    // One at a time: W = 2 of three homes does without one.
-    wait::until("who was killed is back", CHANGE_SECONDS, || {
-        let reaches_all = |at: usize| {
-            let members = cluster.connect(at).run("DYN.MEMBERS");
-            !members.is_error() && members.items().iter().all(|member| member.field("reachable").text() == "yes")
-        };
-        (0..3).all(reaches_all)
+    // A write tolerates the loss of one home node. A node that is starting is reachable, but still refuses writes, and
+    // a write that began before its return does not count on it.
+    wait::until("the killed node is back", CHANGE_SECONDS, || {
+        (0..3).all(|at| !cluster.connect(at).done("DYN.STATUS").to_string().contains("\"error\""))
     });
+    load.wait_for(100);
     load.turn_to(addresses(&cluster, &[0, 2]));
     cluster.nodes[1].kill9();
     load.wait_for(100);

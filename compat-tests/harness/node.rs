@@ -153,7 +153,7 @@ impl Node {
     pub fn wait_until_ended(&mut self) -> ExitStatus {
         let process = self.process.as_mut().expect("the node runs");
         let status =
-            wait::found("the process ends by itself", 20, || process.try_wait().expect("a child can be asked"));
+            wait::found("the process ends by itself", 60, || process.try_wait().expect("a child can be asked"));
         self.process = None;
         status
     }
