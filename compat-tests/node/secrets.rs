@@ -67,6 +67,7 @@ fn secrets_are_nowhere_to_be_seen() {
         "COMMAND DOCS acl",
         "LATENCY DOCTOR",
         "DYN.MEMBERS",
+        "DYN.STATUS",
         "CLUSTER NODES",
     ] {
         told += &format!("{}\n", client.run(line));

@@ -359,6 +359,8 @@ const ROWS: &[Row] = &[
     row("dyn.background|resume", &["DYN.BACKGROUND RESUME x"]).not_redis(OURS),
     row("dyn.slowlog", &["DYN.SLOWLOG"]).told(Told::Type).not_redis(OURS),
     row("dyn.members", &["DYN.MEMBERS"]).told(Told::Type).not_redis(OURS),
+    row("dyn.status", &["DYN.STATUS"]).told(Told::Type).not_redis(OURS),
+    row("dyn.traffic", &["DYN.TRAFFIC", "DYN.TRAFFIC x"]).told(Told::Type).not_redis(OURS),
     // The connection.
     row("ping", &["PING", "PING $value"]),
     row("echo", &["ECHO $value"]),

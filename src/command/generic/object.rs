@@ -38,6 +38,9 @@ const SHARED_REFERENCES: i64 = i32::MAX as i64;
 const NOT_LFU: &str = "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when \
                        switching between policies at runtime LRU and LFU data will take some time to adjust.";
 
+const NOT_TRACKED: &str =
+    "ERR access frequency is not tracked; in Dynamis, the LFU policies evict the least recently written keys";
+
 /// `OBJECT ENCODING key`: `int`, `embstr` or `raw`; of collections what the settings say.
 pub fn encoding(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let config = context.server.config.load_full();
@@ -64,9 +67,10 @@ pub fn idletime(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     or_reply(Target::named(context, &arguments[2]).map(|target| target.probe(idle)))
 }
 
-/// `OBJECT FREQ key`: an error, as in a Redis that does not evict by frequency.
+/// `OBJECT FREQ key`: always an error, because reads are not counted.
 pub fn freq(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    tell(context, arguments, |_| Reply::error(NOT_LFU))
+    let is_lfu = context.server.config.load().maxmemory_policy.word().ends_with("-lfu");
+    tell(context, arguments, move |_| Reply::error(if is_lfu { NOT_TRACKED } else { NOT_LFU }))
 }
 
 /// `OBJECT HELP`
