@@ -3,6 +3,7 @@
 //!
 //! This file only sets up the allocator. Anything asynchronous here would be compiled again for the binary.
 
+use dynamis::program::FreedMemory;
 use std::process::ExitCode;
 
 #[cfg(feature = "mimalloc")]
@@ -79,19 +80,28 @@ fn leave_memory() {}
 #[cfg(feature = "mimalloc")]
 const FREED_MEMORY_KEPT_MS: std::ffi::c_long = 1000;
 
+/// Sets when freed memory goes back to the system. The operator's `MIMALLOC_*` variables take precedence.
 #[cfg(feature = "mimalloc")]
 #[expect(unsafe_code, reason = "the allocator is not written in Rust")]
-fn keep_freed_memory() {
-    /// `mi_option_purge_delay`, for which the bindings have no name.
+fn set_freed_memory(policy: FreedMemory) {
+    // The bindings have no names for these options.
+    const ABANDONED_PAGE_PURGE: libmimalloc_sys::mi_option_t = 12;
     const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
-    // SAFETY: sets a number. An operator's MIMALLOC_PURGE_DELAY goes first.
-    unsafe { libmimalloc_sys::mi_option_set_default(PURGE_DELAY, FREED_MEMORY_KEPT_MS) }
+    let (delay_ms, purges_abandoned) = match policy {
+        FreedMemory::Keep => (FREED_MEMORY_KEPT_MS, 0),
+        FreedMemory::Return => (10, 1),
+    };
+    // SAFETY: each call only sets a number.
+    unsafe {
+        libmimalloc_sys::mi_option_set_default(PURGE_DELAY, delay_ms);
+        libmimalloc_sys::mi_option_set_default(ABANDONED_PAGE_PURGE, purges_abandoned);
+    }
 }
 
 #[cfg(not(feature = "mimalloc"))]
-fn keep_freed_memory() {}
+fn set_freed_memory(_: FreedMemory) {}
 
 fn main() -> ExitCode {
-    keep_freed_memory();
-    dynamis::program::run(leave_memory)
+    set_freed_memory(FreedMemory::Keep);
+    dynamis::program::run(leave_memory, set_freed_memory)
 }

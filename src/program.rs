@@ -26,8 +26,21 @@ fn choose_page_size(sizes: Sizes) {
     }
 }
 
+/// What the allocator does with freed memory.
+#[derive(Clone, Copy, Debug)]
+pub enum FreedMemory {
+    /// It keeps the memory for a second, which makes large values cheaper.
+    Keep,
+    /// It returns the memory to the system promptly.
+    Return,
+}
+
+/// The lowest memory limit that has room for freed memory. A node that reads many collections frees over 100 MiB a second.
+const KEEPS_FREED_MEMORY_FROM_BYTES: u64 = 1 << 30;
+
 /// Runs the program. `leave_memory` is called by a thread that is about to stand by, so that others can reuse its memory.
-pub fn run(leave_memory: fn()) -> ExitCode {
+/// `set_freed_memory` changes the allocator's policy.
+pub fn run(leave_memory: fn(), set_freed_memory: fn(FreedMemory)) -> ExitCode {
     if let Some(status) = cli::run(&std::env::args_os().collect::<Vec<_>>()) {
         return status;
     }
@@ -48,7 +61,11 @@ pub fn run(leave_memory: fn()) -> ExitCode {
         return cli::watch::run(address, &loaded.config.requirepass)
             .map_or_else(|error| refuse(&error), |()| ExitCode::SUCCESS);
     }
-    choose_page_size(Sizes::of(&loaded.config));
+    let sizes = Sizes::of(&loaded.config);
+    choose_page_size(sizes);
+    if sizes.allowed_bytes < KEEPS_FREED_MEMORY_FROM_BYTES {
+        set_freed_memory(FreedMemory::Return);
+    }
     let log = logging::start(loaded.config.loglevel, loaded.config.log_format);
     if let Err(error) = replace_redis(&mut loaded) {
         error.lines().for_each(|line| log.refuse(&line));

@@ -10,7 +10,7 @@
 use crate::util::glob;
 use arc_swap::{ArcSwap, Guard};
 use sha2::{Digest, Sha256};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
 use subtle::ConstantTimeEq;
@@ -77,7 +77,7 @@ pub struct Selector {
     /// What may be run.
     pub commands: Commands,
     /// Of other commands: with which first arguments they may be run nevertheless (`+select|0`).
-    pub first_arguments: BTreeMap<u16, Vec<String>>,
+    pub first_arguments: BTreeMap<u16, BTreeSet<String>>,
     /// The rules after `+@all` or `-@all` that produced `commands` and `first_arguments`, in order. They are stored
     /// instead of their result, because a category covers more commands in a later release.
     pub command_rules: Vec<String>,
@@ -101,7 +101,7 @@ impl Selector {
 
     /// Whether a command may be run, whatever it is about.
     pub fn allows(&self, command: u16, first_argument: Option<&[u8]>) -> bool {
-        let is_listed = |allowed: &Vec<String>| {
+        let is_listed = |allowed: &BTreeSet<String>| {
             first_argument.is_some_and(|given| allowed.iter().any(|one| given.eq_ignore_ascii_case(one.as_bytes())))
         };
         self.commands.has(command) || self.first_arguments.get(&command).is_some_and(is_listed)

@@ -322,10 +322,7 @@ fn change_commands(selector: &mut Selector, allows: bool, name: &str) -> Result<
         () if entry.has_subcommands() => Err(RuleError::Unknown),
         () if selector.commands.has(entry.number) => Ok(()),
         () => {
-            let allowed = selector.first_arguments.entry(entry.number).or_default();
-            if !allowed.iter().any(|known| known == argument) {
-                allowed.push(argument.to_owned());
-            }
+            selector.first_arguments.entry(entry.number).or_default().insert(argument.to_owned());
             Ok(())
         }
     }
@@ -468,6 +465,12 @@ mod tests {
     fn listing_every_command_of_a_category_does_not_grant_the_category() {
         let listed = "+multi +exec +discard +watch +unwatch";
         assert_eq!(commands(listed), format!("-@all {listed}"));
+    }
+
+    #[test]
+    fn repeating_a_first_argument_does_not_change_the_rules_after_a_round_trip() {
+        let rules = changed("+select|1 +select|2 +select|1").unwrap();
+        assert_eq!(read(&describe(&rules), MANNER), Ok(rules));
     }
 
     #[test]
