@@ -80,6 +80,10 @@ fn leave_memory() {}
 #[cfg(feature = "mimalloc")]
 const FREED_MEMORY_KEPT_MS: std::ffi::c_long = 1000;
 
+/// mimalloc's own default.
+#[cfg(feature = "mimalloc")]
+const FREED_MEMORY_RETURNED_MS: std::ffi::c_long = 10;
+
 /// Sets when freed memory goes back to the system. The operator's `MIMALLOC_*` variables take precedence.
 #[cfg(feature = "mimalloc")]
 #[expect(unsafe_code, reason = "the allocator is not written in Rust")]
@@ -89,7 +93,7 @@ fn set_freed_memory(policy: FreedMemory) {
     const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
     let (delay_ms, purges_abandoned) = match policy {
         FreedMemory::Keep => (FREED_MEMORY_KEPT_MS, 0),
-        FreedMemory::Return => (10, 1),
+        FreedMemory::Return => (FREED_MEMORY_RETURNED_MS, 1),
     };
     // SAFETY: each call only sets a number.
     unsafe {

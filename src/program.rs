@@ -35,7 +35,7 @@ pub enum FreedMemory {
     Return,
 }
 
-/// The lowest memory limit that has room for freed memory. A node that reads many collections frees over 100 MiB a second.
+/// Below this memory limit, the freed memory that the allocator keeps could push a busy node over the limit.
 const KEEPS_FREED_MEMORY_FROM_BYTES: u64 = 1 << 30;
 
 /// Runs the program. `leave_memory` is called by a thread that is about to stand by, so that others can reuse its memory.
