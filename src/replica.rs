@@ -120,6 +120,8 @@ pub struct Replica {
     actor_epochs_valid_from: AtomicU64,
     /// The store's losses that this takes into account.
     losses_seen: AtomicU64,
+    /// The store's failed commits when the last backfill for them began.
+    failures_recounted: AtomicU64,
     siblings_max: AtomicU32,
     rebuild: Rebuild,
     gc_watermark: AtomicU64,
@@ -173,6 +175,7 @@ impl Replica {
             clock: Arc::new(clock),
             actor_epochs_valid_from: AtomicU64::new(actor_epochs_valid_from.0),
             losses_seen: AtomicU64::new(0),
+            failures_recounted: AtomicU64::new(0),
             siblings_max: AtomicU32::new(siblings_max),
             rebuild: Rebuild::default(),
             gc_watermark: AtomicU64::new(0),
@@ -296,7 +299,11 @@ impl Replica {
         let told: Done = Box::new(move |result| {
             if let Err(error) = &result {
                 replica.stats.commits_failed.fetch_add(1, Ordering::Relaxed);
-                replica.trees.mark_all_dirty();
+                // The key counts and the Merkle trees include the writes that were lost.
+                let failures = replica.store.failures();
+                if replica.failures_recounted.fetch_max(failures, Ordering::AcqRel) < failures {
+                    replica.begin_backfill();
+                }
                 replica.actor_epochs_valid_from.fetch_max(replica.clock.last().0 + 1, Ordering::AcqRel);
                 tracing::error!(%error, "could not store a batch; this node did not acknowledge its writes; check this node's disk");
             }

@@ -1,8 +1,8 @@
 //! Online backfill of the data that is derived from the records: key counts, Merkle trees and garbage-collection
 //! candidates.
 //!
-//! After an unclean shutdown these summaries are unknown. A background scan reads all records once, in key order, while
-//! the node serves clients. [`Frontier`] decides which concurrent changes are applied to the summaries.
+//! After an unclean shutdown or a failed commit, these summaries are unknown. A background scan reads all records once,
+//! in key order, while the node serves clients. [`Frontier`] decides which concurrent changes are applied to them.
 //!
 //! # Contract
 //! - The summaries are correct for every slot that the scan has passed ([`Replica::is_counted`]), and unknown for the

@@ -5,12 +5,11 @@
 //! under the key's lock. Damaged records count as absent, so anti-entropy finds them missing and replaces them with a
 //! peer's copy.
 //!
-//! A leaf can still become wrong in two ways: a record that was intact when it was added is later found to be damaged
-//! ([`Trees::mark_dirty`]), or a batch fails to commit and its writes are lost ([`Trees::mark_all_dirty`]). Such a leaf
-//! is recomputed when no write to it is in progress.
+//! A leaf can still become wrong if a record that was intact when it was added is later found to be damaged
+//! ([`Trees::mark_dirty`]). Such a leaf is recomputed when no write to it is in progress. A failed commit starts a
+//! [backfill](super::backfill) instead, because it makes the key counts wrong too.
 //!
 //! [`Trees::mark_dirty`]: state::Trees::mark_dirty
-//! [`Trees::mark_all_dirty`]: state::Trees::mark_all_dirty
 
 pub mod state;
 

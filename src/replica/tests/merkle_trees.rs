@@ -3,7 +3,7 @@
 use super::super::write::NotStored;
 use super::{key, put, replica, replica_over, value};
 use crate::domain::causality::Hlc;
-use crate::domain::key::StorageKey;
+use crate::domain::key::{Slots, StorageKey};
 use crate::domain::object::Object;
 use crate::domain::policy::Conflict;
 use crate::dynamo::merkle::exchange::LISTED_KEYS_MAX;
@@ -114,9 +114,11 @@ fn writes_that_a_failed_commit_lost_are_no_longer_added_up() {
     }
     engine.refuse_writes(false);
     assert_ne!((sum(&replica, 0), sum(&replica, 1)), (stored, Sum::default()));
-    replica.recount(replica.trees.take_dirty()).unwrap();
+    let counts = || [0, 1].map(|database| replica.count(Slots::ALL, database).unwrap());
+    assert_eq!(counts(), [1, 0], "during the backfill");
+    while replica.backfill_page().unwrap().is_some() {}
     assert_eq!((sum(&replica, 0), sum(&replica, 1)), (stored, Sum::default()));
-    assert_eq!(replica.trees.take_dirty(), []);
+    assert_eq!((counts(), replica.live_keys()), ([1, 0], 1));
 }
 
 #[test]

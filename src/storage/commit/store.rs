@@ -236,6 +236,11 @@ impl Store {
         self.shared.counters.losses.load(Ordering::Acquire)
     }
 
+    /// Like [`Store::losses`], but a commit is counted only after its writes can no longer be read.
+    pub fn failures(&self) -> u64 {
+        self.shared.counters.failures.load(Ordering::Acquire)
+    }
+
     /// Adds a change in another space than [`Keyspace::Objects`]; visible once committed. Within one key, batches apply in
     /// the order of submission. A key no engine holds makes the whole batch fail when it is submitted.
     pub fn put_meta(&self, batch: &mut Batch, space: Keyspace, key: Bytes, value: Option<Bytes>) {
