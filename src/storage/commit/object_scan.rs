@@ -5,12 +5,16 @@ use super::paged::delta_chain::{block_key, key_after, record_of};
 use super::paged::delta_writer::PIECE_BYTES;
 use super::paged::indexes::{QUICK_BYTES_MAX, Skip};
 use super::store::Store;
+use crate::domain::object::PAGED_BYTES_MIN;
 use crate::domain::object::indexed::root::Layout;
 use crate::domain::object::record::{is_large_collection, is_root};
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
 use std::ops::ControlFlow;
+
+/// A scan reads a collection of up to this size whole. Indexing each one would fill the index cache with unused entries.
+const READ_WHOLE_BYTES_MAX: usize = 2 * PAGED_BYTES_MIN;
 
 /// As [`Visit`](crate::storage::engine::Visit), where some values are not shown.
 type VisitSome<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> ControlFlow<()> + 'a;
@@ -66,7 +70,7 @@ impl Store {
         if skip == Skip::Slow && self.has_longer_chain(key, &layout, bytes_max)? {
             return Ok(true);
         }
-        if is_paged {
+        if is_paged && (skip != Skip::Slow || layout.bytes > READ_WHOLE_BYTES_MAX) {
             self.load_index(key)?;
         }
         Ok(shared.indexes.is_open(key))

@@ -59,7 +59,7 @@ pub enum Skip {
     Nothing,
     /// Of those that have an index now, or lie in pages.
     Indexed,
-    /// Also of those that would take long to read.
+    /// Of those that have an index now, or would take long to read.
     Slow,
     /// Of any.
     All,
