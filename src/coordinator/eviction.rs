@@ -72,9 +72,7 @@ impl Coordinator {
                 });
             }
             let start_bytes = wanted.map_or(0, |_| store.disk_bytes());
-            let Some((policy, limit)) =
-                wanted.filter(|(_, limit)| rounds.is_due(start_bytes, *limit) && !self.replica.is_backfilling())
-            else {
+            let Some((policy, limit)) = wanted.filter(|(_, limit)| rounds.is_due(start_bytes, *limit)) else {
                 sleep(if wanted.is_some() { CHECK_INTERVAL } else { IDLE_INTERVAL }).await;
                 continue;
             };
@@ -98,18 +96,29 @@ impl Coordinator {
 
 impl Round<'_> {
     async fn run(mut self, rounds: &mut Rounds, start_bytes: u64, limit: u64) {
-        let replica = &self.coordinator.replica;
+        let (coordinator, replica) = (self.coordinator, &self.coordinator.replica);
+        // The cutoff needs the number of keys. Waiting within the round keeps the writers slowed down meanwhile.
+        if !replica.counted().await {
+            return;
+        }
         self.acks.set_background();
         let flushed_before = replica.store().stats().background.flushed_bytes;
         let cutoff = rounds.cutoff(&self.sample().await, self.policy, (replica.live_keys(), start_bytes), limit);
         // Nodes that evict at the same time start at different places, so that they share the work.
         let (start, mut evicted) = (Bytes::copy_from_slice(&random_u64().to_be_bytes()), 0);
         for (from, to) in [(start.clone(), None), (Bytes::new(), Some(start))] {
-            let mut next = Some(from);
-            while let Some(from) = next.filter(|_| (self.settings)().maxmemory_policy == self.policy) {
-                let candidates;
-                (candidates, next) = self.page(from, to.clone(), PAGE_RECORDS).await;
-                evicted += self.evict(candidates, cutoff).await;
+            let (mut candidates, mut next) = (Vec::new(), Some(from));
+            while (next.is_some() || !candidates.is_empty()) && (self.settings)().maxmemory_policy == self.policy {
+                // Another thread reads the next page while this one's keys are deleted.
+                let read_ahead = async {
+                    match next {
+                        Some(from) => page(coordinator, from, to.clone(), PAGE_RECORDS).await,
+                        None => Default::default(),
+                    }
+                };
+                let count;
+                ((candidates, next), count) = tokio::join!(biased; read_ahead, self.evict(candidates, cutoff));
+                evicted += count;
             }
         }
         replica.reclaim().await;
@@ -130,35 +139,14 @@ impl Round<'_> {
         }
     }
 
-    /// Some candidates with their usage, and where to continue.
-    async fn page(&self, from: Bytes, to: Option<Bytes>, records: usize) -> (Vec<(Candidate, Usage)>, Option<Bytes>) {
-        let replica = self.coordinator.replica.clone();
-        let (candidates, next) = match spawn_blocking(move || replica.candidates(&from, to.as_deref(), records)).await {
-            Ok(Ok(page)) => page,
-            Ok(Err(error)) => {
-                tracing::warn!(%error, "could not search for keys to evict; check this node's disk");
-                Default::default()
-            }
-            Err(_) => Default::default(),
-        };
-        let mut known = Vec::with_capacity(candidates.len());
-        for candidate in candidates {
-            let usage = match candidate.usage {
-                None => self.coordinator.replica.usage_of_large(&candidate.key).await,
-                usage => usage,
-            };
-            known.extend(usage.map(|usage| (candidate, usage)));
-        }
-        (known, next)
-    }
-
     async fn sample(&self) -> Vec<Usage> {
         let mut sample = Vec::new();
         for slot in (0..SAMPLE_PLACES).filter_map(|_| self.coordinator.replica.random_slot()) {
             // The keys of one hash tag fill a single slot, and a slot of a small store may hold only one key.
             let within = slot.0 | random_u64() >> (64 - Token::SLOT_SHIFT);
             for token in [within, slot.0] {
-                let (found, _) = self.page(Bytes::copy_from_slice(&token.to_be_bytes()), None, SAMPLE_RECORDS).await;
+                let (found, _) =
+                    page(self.coordinator, Bytes::copy_from_slice(&token.to_be_bytes()), None, SAMPLE_RECORDS).await;
                 sample.extend(found.iter().map(|(_, usage)| *usage));
                 if !found.is_empty() {
                     break;
@@ -219,4 +207,31 @@ impl Round<'_> {
         coordinator.eviction.evicted.fetch_add(evicted, Relaxed);
         evicted
     }
+}
+
+/// Some candidates with their usage, and where to continue.
+async fn page(
+    coordinator: &Coordinator,
+    from: Bytes,
+    to: Option<Bytes>,
+    records: usize,
+) -> (Vec<(Candidate, Usage)>, Option<Bytes>) {
+    let replica = coordinator.replica.clone();
+    let (candidates, next) = match spawn_blocking(move || replica.candidates(&from, to.as_deref(), records)).await {
+        Ok(Ok(page)) => page,
+        Ok(Err(error)) => {
+            tracing::warn!(%error, "could not search for keys to evict; check this node's disk");
+            Default::default()
+        }
+        Err(_) => Default::default(),
+    };
+    let mut known = Vec::with_capacity(candidates.len());
+    for candidate in candidates {
+        let usage = match candidate.usage {
+            None => coordinator.replica.usage_of_large(&candidate.key).await,
+            usage => usage,
+        };
+        known.extend(usage.map(|usage| (candidate, usage)));
+    }
+    (known, next)
 }

@@ -15,7 +15,7 @@ use crate::domain::object::Object;
 use crate::domain::object::gc::GcBounds;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::record::Record;
-use crate::dynamo::merkle::tree::Run;
+use crate::dynamo::merkle::tree::{LEAF_BITS, Run};
 use crate::replica::Replica;
 use crate::replica::write::keyed;
 use crate::storage::commit::batch::{Batch, Edit};
@@ -25,10 +25,13 @@ use bytes::Bytes;
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 
-/// So many records of a leaf are changed at once.
+/// The most records that one scan changes.
 const REAPED_MAX: usize = 512;
 
-/// What came of one leaf.
+/// Starting a scan costs about as much as reading this many records, so a scan continues across a gap that holds fewer.
+const GAP_RECORDS_MAX: u64 = 16;
+
+/// The result of reaping some leaves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reaped {
     /// Records changed or deleted.
@@ -45,8 +48,8 @@ impl Replica {
         }
     }
 
-    /// Forgets what is settled in some marked leaves, of the keys that `may` be reaped: those this node is a complete home of. A
-    /// mark goes unless something is left to be forgotten later. Reads the disk.
+    /// Collects the garbage in some marked leaves, in ascending order, from the keys that `may` be reaped: those of which this
+    /// node is a complete home node. A leaf stays marked if it still holds garbage. Reads the disk.
     pub fn reap(
         &self,
         database: u8,
@@ -58,71 +61,80 @@ impl Replica {
         // Only now: who marks a leaf after this is found next time, and what was marked before is on the disk.
         let settled = self.store.commit_barrier();
         let (mut batch, mut reaped) = (Batch::new(), Reaped::default());
-        let mut failed = settled.err();
-        for leaf in leaves {
-            let found = match failed {
-                None => self.reap_leaf(&mut batch, &mut reaped, (database, *leaf), below, may),
-                Some(_) => Ok(true),
-            };
-            if found.as_ref().copied().unwrap_or(true) {
-                self.gc_candidates.mark(database, *leaf);
-            }
-            failed = failed.or(found.err());
+        let records = self.live_keys() + self.gc_candidates.tombstones().max(0).unsigned_abs();
+        let gap_max = (GAP_RECORDS_MAX << LEAF_BITS) / records.max(1);
+        let result = settled.and_then(|()| {
+            leaves.chunk_by(|leaf, next| u64::from(next - leaf - 1) <= gap_max).try_for_each(|mut near| {
+                while !near.is_empty() {
+                    near = self.reap_range(&mut batch, &mut reaped, (database, near), below, may)?;
+                }
+                Ok(())
+            })
+        });
+        if result.is_err() {
+            leaves.iter().for_each(|leaf| self.gc_candidates.mark(database, *leaf));
         }
-        failed.map_or(Ok((batch, reaped)), Err)
+        result.map(|()| (batch, reaped))
     }
 
-    /// Whether something is left to be forgotten later.
-    fn reap_leaf(
+    /// Reaps some ascending leaves with one scan, and marks those that still hold garbage. Returns the leaves that the
+    /// scan has not reached.
+    fn reap_range<'a>(
         &self,
         batch: &mut Batch,
         reaped: &mut Reaped,
-        (database, leaf): (u8, u32),
+        (database, leaves): (u8, &'a [u32]),
         below: &GcBounds<'_>,
         may: &dyn Fn(&StorageKey) -> bool,
-    ) -> Result<bool, StorageError> {
-        let (mut collectable, mut left) = (Vec::new(), false);
-        let (from, to) = Run::range_of_leaves(leaf, 1);
+    ) -> Result<&'a [u32], StorageError> {
+        let (Some(first), Some(last)) = (leaves.first(), leaves.last()) else { return Ok(leaves) };
+        let keep_marked = |key: &StorageKey| self.gc_candidates.mark(database, Run::leaf_of(key.token()));
+        let mut collectable = Vec::new();
+        let (from, to) = Run::range_of_leaves(*first, last - first + 1);
         self.store.scan_objects(&from, to.as_ref().map(|to| to.as_slice()), Skip::Indexed, &mut |key, value| {
             reaped.bytes += (key.len() + value.map_or(0, <[u8]>::len)) as u64;
-            let key = StorageKey::from_bytes(Bytes::copy_from_slice(key)).filter(|key| key.database() == database);
+            let key = StorageKey::from_bytes(Bytes::copy_from_slice(key))
+                .filter(|key| key.database() == database && leaves.binary_search(&Run::leaf_of(key.token())).is_ok());
             let Some(key) = key else { return ControlFlow::Continue(()) };
-            let Some(value) = value else {
-                match self.indexed_collectable_from(&key) {
-                    // It is being changed, or was a moment ago, or has time left: nothing of it can be forgotten yet.
+            // A damaged record is left to anti-entropy.
+            match value.map(|value| Record::decode(&Bytes::copy_from_slice(value))) {
+                None => match self.indexed_collectable_from(&key) {
+                    // It has changed recently, or has not expired yet.
                     Some(from) if from > below.gc_watermark => {
-                        left = true;
+                        keep_marked(&key);
                         self.gc_candidates.expect(from);
                     }
                     Some(_) if may(&key) => collectable.push(key),
-                    Some(_) => left = true,
+                    Some(_) => keep_marked(&key),
                     None => {}
+                },
+                Some(Ok(Record { object, .. })) if object.may_have_garbage() => {
+                    if may(&key) && object.clone().collect_garbage(below) {
+                        collectable.push(key);
+                    } else {
+                        keep_marked(&key);
+                        self.gc_candidates.expect_after(below, &object);
+                    }
                 }
-                return ControlFlow::Continue(());
-            };
-            // A damaged record is for exchange to mend.
-            let Ok(record) = Record::decode(&Bytes::copy_from_slice(value)) else { return ControlFlow::Continue(()) };
-            if record.object.may_have_garbage() {
-                let is_collectable = may(&key) && record.object.clone().collect_garbage(below);
-                left |= !is_collectable;
-                if is_collectable {
-                    collectable.push(key);
-                } else {
-                    self.gc_candidates.expect_after(below, &record.object);
-                }
+                Some(_) => {}
             }
             if collectable.len() < REAPED_MAX { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
-        if collectable.len() == REAPED_MAX {
-            left = true;
+        let mut reached = leaves.len();
+        if let Some(key) = collectable.get(REAPED_MAX - 1) {
+            // The rest of this key's leaf waits for the next pass.
+            keep_marked(key);
             self.gc_candidates.expect(below.gc_watermark);
+            reached = leaves.partition_point(|leaf| *leaf <= Run::leaf_of(key.token()));
         }
         for key in collectable {
             let (changed, may_have_garbage) = self.collect_garbage(batch, &key, below)?;
             reaped.records += u64::from(changed);
-            left |= may_have_garbage;
+            if may_have_garbage {
+                keep_marked(&key);
+            }
         }
-        Ok(left)
+        Ok(&leaves[reached..])
     }
 
     /// [`Indexed::collectable_from`] of a long collection; any watermark where its index cannot say.

@@ -79,6 +79,33 @@ fn sums(replica: &Replica) -> (u64, (u64, u64), i64) {
 }
 
 #[test]
+fn a_pass_over_many_leaves_keeps_exactly_those_marked_that_still_hold_garbage() {
+    let replica = replica();
+    let keys: Vec<_> =
+        (0..3000).map(|number| StorageKey::new(0, format!("key:{number}").as_bytes()).unwrap()).collect();
+    let mut batch = Batch::new();
+    for put in [value("v", Basis::Local), Put { value: None, ..value("", Basis::Local) }] {
+        keys.iter()
+            .for_each(|key| drop(replica.put(&mut batch, key, &put, Conflict::Siblings, None, wall_ms()).unwrap()));
+    }
+    replica.submit(batch, false, |result| assert!(result.is_ok()));
+    let below =
+        GcBounds { gc_watermark: replica.clock.last(), drift_ms_max: 500, is_member: &|_| true, ids_from: Hlc(0) };
+    let spared = &keys[..100];
+    let (batch, reaped) =
+        replica.reap(0, &replica.gc_candidates.leaves(0), &below, &|key| !spared.contains(key)).unwrap();
+    replica.submit(batch, false, |result| assert!(result.is_ok()));
+
+    let left: Vec<_> = keys.iter().filter(|key| replica.store().get(key.as_bytes()).unwrap().is_some()).collect();
+    assert_eq!(reaped.records as usize + left.len(), keys.len());
+    // Each of the five scans that stop early may leave the rest of one leaf, and keeps that leaf marked.
+    assert!((100..=105).contains(&left.len()), "{} keys are left", left.len());
+    let marked = replica.gc_candidates.leaves(0);
+    assert!(left.iter().all(|key| marked.contains(&Run::leaf_of(key.token()))));
+    assert!(marked.len() <= 105, "{} leaves are marked", marked.len());
+}
+
+#[test]
 fn a_home_refuses_what_may_be_forgotten_and_changes_nothing() {
     let replica = with_gc_watermark();
     let old = written([sibling(2, 100, Some("old"))]);
