@@ -271,14 +271,22 @@ impl Membership {
         drop(waited);
     }
 
-    /// Returns once this node knows what some other member knew after its start, or `limit` later. One that has been away
-    /// learns here what was flushed meanwhile. At once when there is no other member.
+    /// Waits until a node that has just started has the cluster state of some other node, which includes the flushes that it
+    /// missed, and has tried to connect to every node. Returns after `limit` at the latest, because they may all be down.
     pub async fn caught_up(&self, limit: Duration) {
-        if self.view().nodes.len() > 1 {
-            let mut compared = self.compared.subscribe();
-            // Either way it goes on: the others may all be away.
-            drop(timeout(limit, compared.wait_for(|compared| *compared)).await);
+        if self.view().nodes.len() == 1 {
+            return;
         }
+        let catching_up = async {
+            drop(self.compared.subscribe().wait_for(|compared| *compared).await);
+            // A request fails at once if it needs a node whose link is still connecting.
+            for node in &self.view().nodes {
+                if let Some(link) = &node.link {
+                    link.dialed().await;
+                }
+            }
+        };
+        drop(timeout(limit, catching_up).await);
     }
 
     /// A node has dialed us: a link to it that waits to try again should try now.

@@ -314,6 +314,22 @@ fn reach(test_node: &TestNode, own: u64, seen: &[(u8, &TestNode, u64)]) {
 }
 
 #[tokio::test]
+async fn a_restarted_node_catches_up_only_after_it_has_tried_every_link() {
+    let [_running, mut slow, restarted] = three_nodes().await;
+    restarted.close().await;
+    slow.close().await;
+    drop((&mut slow.serving).await);
+    // The kernel accepts connections to this port, but the handshake gets no response.
+    let silent = TcpListener::bind(("127.0.0.1", slow.port)).await.unwrap();
+    let restarted = try_open((3, 2), listen().await, &[], restarted.disk).await.unwrap();
+    until("the running node responds", || *restarted.membership.compared.borrow()).await;
+    let mut caught_up = std::pin::pin!(restarted.membership.caught_up(2 * SOON));
+    assert!(timeout(Duration::ZERO, &mut caught_up).await.is_err(), "one link is still connecting");
+    drop(silent);
+    assert!(timeout(SOON, caught_up).await.is_ok(), "a failed attempt ends the wait");
+}
+
+#[tokio::test]
 async fn a_flush_strikes_out_what_anyone_reachable_wrote_or_has_of_others() {
     let mut test_nodes = three_nodes().await;
     test_nodes[2].close().await;

@@ -45,7 +45,7 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// How long clients are not accepted at most while this node asks what was flushed since it stopped.
+/// The longest that a starting node keeps clients waiting while it connects to the other nodes and learns what it missed.
 const CATCH_UP: Duration = Duration::from_millis(500);
 
 /// How long clients are not accepted at most while this node looks for its cluster. A usual start takes less, and nobody hears

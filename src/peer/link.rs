@@ -89,6 +89,8 @@ struct State {
     sweeping: bool,
     /// Since when calls have gone out without a byte coming back.
     unheard_since: Option<Instant>,
+    /// Whether the first attempt to connect has succeeded or failed.
+    has_dialed: bool,
     stopped: bool,
 }
 
@@ -100,6 +102,7 @@ pub struct Link {
     on_change: OnChange,
     state: Mutex<State>,
     next_id: AtomicU64,
+    dialed: Notify,
     retry: Notify,
     sweep: Notify,
     stop: watch::Sender<bool>,
@@ -116,6 +119,7 @@ impl Link {
             on_change,
             state: Mutex::default(),
             next_id: AtomicU64::new(1),
+            dialed: Notify::new(),
             retry: Notify::new(),
             sweep: Notify::new(),
             stop: watch::Sender::new(false),
@@ -193,6 +197,14 @@ impl Link {
     /// Whether the connection stands, as far as is known.
     pub fn is_up(&self) -> bool {
         self.state.lock().outbox.is_some()
+    }
+
+    /// Waits until the first attempt to connect has ended. Until then, the link is down even if the peer is running.
+    pub async fn dialed(&self) {
+        let dialed = self.dialed.notified();
+        if !self.state.lock().has_dialed {
+            dialed.await;
+        }
     }
 
     /// Whom the link leads to.

@@ -22,6 +22,7 @@ impl Link {
             };
             // Whatever became of it, nobody waits for answers that cannot come.
             self.go_down(&mut up);
+            self.mark_dialed();
             if ended.is_ok() {
                 return;
             }
@@ -47,12 +48,18 @@ impl Link {
                 }
                 Err(error) => self.note(error, &mut trouble),
             }
+            self.mark_dialed();
             tokio::select! {
                 biased;
                 () = self.retry.notified() => pause = Pause::new(&self.settings.limits),
                 () = sleep(pause.next(self.settings.jitter())) => {}
             }
         }
+    }
+
+    fn mark_dialed(&self) {
+        self.state.lock().has_dialed = true;
+        self.dialed.notify_waiters();
     }
 
     /// A link that stays down is mentioned once per reason, not once per try.
@@ -81,6 +88,7 @@ impl Link {
         *up = true;
         tracing::info!(peer = %self.peer, address = self.address, "connected");
         (self.on_change)(self.peer, true);
+        self.mark_dialed();
         // A task of its own, so that a fault ends the connection and not the link. A set, so that the task ends with this
         // function.
         let mut tasks = JoinSet::new();
