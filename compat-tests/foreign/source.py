@@ -53,6 +53,13 @@ CHANGED = [
             ("r lpush srclist{t} element", "        $watching_client exec"),
         )
     ),
+    # It closes two blocked clients, which the next test would mistake for its own until the server has noticed.
+    (
+        "unit/type/list.tcl",
+        "$rd2 close\n        r ping\n    } {PONG}\n\nforeach",
+        "$rd2 close\nwait_for_condition 500 10 {![regexp cmd=brpoplpush [r client list]] && [s blocked_clients] == 0} else {fail {still connected}}\n"
+        "r ping\n} {PONG}\n\nforeach",
+    ),
 ]
 REDIS_PY_VERSION = "8.1.0"
 REDIS_PY = f"redis-{REDIS_PY_VERSION}.tar.gz"
