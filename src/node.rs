@@ -194,5 +194,5 @@ async fn finish_forwarded(coordinator: &Coordinator, replica: &Replica) {
     }
 }
 
-#[cfg(all(test, not(feature = "simulation")))]
+#[cfg(test)]
 mod tests;

@@ -21,7 +21,6 @@ pub mod damage;
 pub mod eviction;
 pub mod flush;
 pub mod hints;
-#[cfg(feature = "simulation")]
 mod inspection;
 mod index_loader;
 mod read_indexed;

@@ -8,3 +8,4 @@ pub mod grace_period;
 pub mod histogram;
 pub mod btree;
 pub mod prefetch;
+pub mod simulated;

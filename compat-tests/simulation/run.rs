@@ -81,6 +81,7 @@ pub type Awaited = Rc<RefCell<Option<Value>>>;
 impl Run {
     /// Nodes that have formed a cluster.
     pub fn new(plan: Plan) -> Result<Run, String> {
+        dynamis::util::simulated::simulate();
         let epoch = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
         let mut sim = turmoil::Builder::new()
             .rng_seed(plan.seed)

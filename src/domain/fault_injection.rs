@@ -4,6 +4,7 @@
 //! Inject a fault with `if is_broken(Mutation::…)` at the place that upholds the rule. In a server [`is_broken`] is the
 //! constant `false`, so the branch needs no `cfg` attribute and costs nothing.
 
+use crate::util::simulated::is_simulated;
 use std::cell::Cell;
 
 /// A rule to be broken on purpose, to see that the simulation notices.
@@ -232,7 +233,6 @@ thread_local! {
 }
 
 /// From now on this rule is broken on this thread.
-#[cfg(feature = "simulation")]
 pub fn mutate(mutation: Option<Mutation>) {
     MUTATION.set(mutation);
 }
@@ -240,5 +240,5 @@ pub fn mutate(mutation: Option<Mutation>) {
 /// Whether this rule is to be broken.
 #[inline]
 pub fn is_broken(mutation: Mutation) -> bool {
-    cfg!(feature = "simulation") && MUTATION.get() == Some(mutation)
+    is_simulated() && MUTATION.get() == Some(mutation)
 }

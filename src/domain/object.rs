@@ -53,11 +53,15 @@ pub(crate) mod trial;
 
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::collection::Kind;
+use crate::util::simulated::is_simulated;
 use bytes::Bytes;
 
 /// The record size from which a collection is stored in pages and changed by [deltas](delta). The simulation uses a small
 /// value, so that a few members reach it.
-pub const PAGED_BYTES_MIN: usize = if cfg!(feature = "simulation") { 200 } else { 8 << 10 };
+#[inline]
+pub fn paged_bytes_min() -> usize {
+    if is_simulated() { 200 } else { 8 << 10 }
+}
 
 /// A key's replica: its siblings and what they have seen. The context covers every sibling's dot. What stands for the values is
 /// said in [`value`].

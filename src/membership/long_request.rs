@@ -9,11 +9,14 @@ use super::call::answer_to;
 use crate::dynamo::message::control::{Control, Patched};
 use crate::peer::link::Link;
 use crate::util::codec::patch;
+use crate::util::simulated::is_simulated;
 use bytes::Bytes;
 use std::time::Duration;
 
-/// So short a question is asked in full. (In tests none is.)
-const WHOLE_BYTES_MAX: usize = if cfg!(any(test, feature = "simulation")) { 0 } else { 4096 };
+/// The size up to which a request is always sent whole. Tests send a patch whenever they can.
+fn whole_bytes_max() -> usize {
+    if cfg!(test) || is_simulated() { 0 } else { 4096 }
+}
 
 /// See the module.
 #[derive(Clone)]
@@ -26,11 +29,11 @@ impl LongRequest {
     /// `known`: the encoded state that most members have.
     pub(super) fn new(request: &Control, known: &[u8]) -> LongRequest {
         let whole = request.encode();
-        let patched = (whole.len() > WHOLE_BYTES_MAX && !known.is_empty()).then(|| {
+        let patched = (whole.len() > whole_bytes_max() && !known.is_empty()).then(|| {
             let pieces = patch::between(known, &whole);
             Control::Patched(Patched { known: Patched::digest(known), pieces }).encode()
         });
-        let patched = patched.filter(|patched| patched.len() < whole.len() / 2 || WHOLE_BYTES_MAX == 0);
+        let patched = patched.filter(|patched| patched.len() < whole.len() / 2 || whole_bytes_max() == 0);
         LongRequest { whole: whole.into(), patched: patched.map(Bytes::from) }
     }
 

@@ -38,6 +38,7 @@ use crate::session::PortKind;
 use crate::session::user::Rules;
 use crate::storage::data_dir::DataDir;
 use crate::storage::open::EngineChoice;
+use crate::util::simulated::is_simulated;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -116,10 +117,11 @@ impl Node {
         ];
         let writing = replica.clone();
         tasks.push(for_ever("writing back collections", move || writing.clone().write_back()));
-        #[cfg(not(feature = "simulation"))]
-        tasks.push(spawn(replica.store().run_inline()));
+        if !is_simulated() {
+            tasks.push(spawn(replica.store().run_inline()));
+        }
         // The simulated disk has no files that could rot.
-        let has_files = !cfg!(feature = "simulation");
+        let has_files = !is_simulated();
         if has_files {
             let damaged = replica.clone();
             tasks.push(for_ever("repairing damaged data", move || damage::run(damaged.clone())));

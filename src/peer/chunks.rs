@@ -14,11 +14,15 @@
 
 use super::frame::{Frame, FrameError, Kind, metadata_of};
 use crate::util::codec::body::Body;
+use crate::util::simulated::is_simulated;
 use bytes::{Buf, Bytes, BytesMut};
 use std::collections::VecDeque;
 
-/// The longest chunk. What comes between two waits no longer than this takes.
-pub const CHUNK_BYTES: usize = if cfg!(feature = "simulation") { 32 } else { 256 * 1024 };
+/// The maximum size of a chunk. Other frames wait for at most one chunk.
+#[inline]
+pub fn chunk_bytes() -> usize {
+    if is_simulated() { 32 } else { 256 * 1024 }
+}
 
 /// So many chunks may be on the way unacknowledged. What waits in the kernel's buffers is in the way of everything, too.
 pub const CHUNKS_UNACKED_MAX: usize = 4;
@@ -49,7 +53,7 @@ impl Chunker {
         while self.parts.len() > 1 && self.parts[0].is_empty() {
             self.parts.pop_front();
         }
-        let chunk = self.parts.front_mut().map(|part| part.split_to(part.len().min(CHUNK_BYTES))).unwrap_or_default();
+        let chunk = self.parts.front_mut().map(|part| part.split_to(part.len().min(chunk_bytes()))).unwrap_or_default();
         self.bytes_left -= chunk.len();
         let mut before = BytesMut::new();
         if self.bytes_left == 0 {
@@ -117,12 +121,14 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    const LIMIT: usize = 4 * CHUNK_BYTES;
+    fn limit() -> usize {
+        4 * chunk_bytes()
+    }
 
     proptest! {
         #[test]
         fn a_body_comes_back_whole_and_others_come_between_its_pieces(
-            lengths in proptest::collection::vec(prop_oneof![0usize..3, CHUNK_BYTES - 1..CHUNK_BYTES + 2], 1..4),
+            lengths in proptest::collection::vec(prop_oneof![0usize..3, chunk_bytes() - 1..chunk_bytes() + 2], 1..4),
         ) {
             let mut body = Body::default();
             for (byte, length) in lengths.iter().enumerate() {
@@ -133,7 +139,7 @@ mod tests {
             loop {
                 encode_into(&mut stream, Kind::Call, 8, b"short");
                 let (before, chunk, is_last) = cut.next_chunk();
-                prop_assert!(chunk.len() <= CHUNK_BYTES);
+                prop_assert!(chunk.len() <= chunk_bytes());
                 stream.extend_from_slice(&before);
                 stream.extend_from_slice(&chunk);
                 chunks += 1;
@@ -141,7 +147,7 @@ mod tests {
                     break;
                 }
             }
-            let mut reader = FrameReader::new(LIMIT);
+            let mut reader = FrameReader::new(limit());
             for chunk in 1..=chunks {
                 let short = reader.next(&mut stream).unwrap().unwrap();
                 prop_assert_eq!((short.id, &short.payload[..]), (8, &b"short"[..]));

@@ -26,6 +26,7 @@ use super::settings::{PeerSettings, PeerStats};
 use crate::domain::causality::NodeId;
 use crate::runtime::env::spawn;
 use crate::util::codec::body::Body;
+use crate::util::simulated::is_simulated;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -37,7 +38,6 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::Instant;
 
 mod connection;
-#[cfg(feature = "simulation")]
 mod fault_injection;
 mod reconnect;
 
@@ -155,8 +155,9 @@ impl Link {
         let frame = OutgoingFrame::new(Kind::Call, id, body).counted(&self.settings.memory);
         // Held over the push: the answer must not overtake the entry it belongs to.
         let mut state = self.state.lock();
-        #[cfg(feature = "simulation")]
-        fault_injection::send_again(state.outbox.clone(), &frame.body);
+        if is_simulated() {
+            fault_injection::send_again(state.outbox.clone(), &frame.body);
+        }
         let Some(batch) = self.push(&state, frame) else { return Err(done) };
         state.pending.insert(id, Pending { deadline, batch, done });
         if state.unheard_since.is_none() {

@@ -8,7 +8,7 @@
 //! - A connection is closed if a large frame stalls partway for `Limits::silence`.
 //! - When a node connects with a new incarnation, the connections of its other incarnations are closed.
 
-use super::chunks::CHUNK_BYTES;
+use super::chunks::chunk_bytes;
 use super::dial::{Connection, DialError, accept};
 use super::frame::{FrameError, FrameReader, HEAD_BYTES, Kind};
 use super::handshake::{HandshakeError, Hello, Refusal};
@@ -37,8 +37,10 @@ const CALL_WEIGHT_BYTES: usize = 1024;
 /// The pause after the system refused to accept (out of file descriptors, mostly).
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// A longer answer with copies goes in chunks.
-const UNCUT_BYTES_MAX: usize = 16 * CHUNK_BYTES;
+/// The size above which a response with copies is sent in chunks.
+fn uncut_bytes_max() -> usize {
+    16 * chunk_bytes()
+}
 
 /// What stands behind the listener. Its methods run on the connection's task and must not block.
 pub trait Service: Send + Sync + 'static {
@@ -79,7 +81,7 @@ impl Responder {
     /// Answers with copies that may be very long. Those go in chunks, one answer after the other: in one piece they would hold up all other answers, and
     /// fill the queue so that these are dropped. Waits until those before have left, or the connection is gone.
     pub async fn send_copies(mut self, copies: Vec<u8>) {
-        if copies.len() <= UNCUT_BYTES_MAX {
+        if copies.len() <= uncut_bytes_max() {
             return self.send(copies);
         }
         let (share, mut body) = (self.settings.memory.holder(Lane::Replica).take(copies.len() as u64), Body::default());

@@ -21,7 +21,7 @@ use super::stream::Writer;
 use crate::runtime::env::yield_to_ready;
 use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::memory_budget::{BUDGETED_BYTES_MIN, Memory, Share};
-use crate::util::codec::body::{BLOB_BYTES_MIN, Body};
+use crate::util::codec::body::{Body, blob_bytes_min};
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -220,7 +220,7 @@ impl Outbox {
     /// Counts a call of so many bytes towards the load until it is released. One long call at a time is not counted: else
     /// nothing could be read beside it.
     pub fn hold(&self, bytes: usize) -> Hold {
-        if bytes >= BLOB_BYTES_MIN && !self.spares_one.swap(true, Ordering::AcqRel) {
+        if bytes >= blob_bytes_min() && !self.spares_one.swap(true, Ordering::AcqRel) {
             return Hold::Spared;
         }
         self.load.fetch_add(bytes, Ordering::Relaxed);
@@ -374,7 +374,7 @@ mod tests {
 
     fn long() -> OutgoingFrame {
         let mut body = Body::default();
-        body.put_bytes(&vec![0; BLOB_BYTES_MIN].into());
+        body.put_bytes(&vec![0; blob_bytes_min()].into());
         OutgoingFrame::new(Kind::Call, 2, body)
     }
 
@@ -404,13 +404,13 @@ mod tests {
     #[test]
     fn one_long_call_on_hold_leaves_room_for_others() {
         let outbox = Outbox::new(10, 100);
-        let first = outbox.hold(BLOB_BYTES_MIN);
+        let first = outbox.hold(blob_bytes_min());
         assert!(outbox.has_room(Size::Short));
-        let second = outbox.hold(BLOB_BYTES_MIN);
+        let second = outbox.hold(blob_bytes_min());
         assert!(!outbox.has_room(Size::Short));
         outbox.release(first);
         outbox.release(second);
-        assert!(outbox.has_room(Size::Short) && matches!(outbox.hold(BLOB_BYTES_MIN), Hold::Spared));
+        assert!(outbox.has_room(Size::Short) && matches!(outbox.hold(blob_bytes_min()), Hold::Spared));
     }
 
     #[tokio::test]

@@ -1,6 +1,6 @@
 //! Tests of the transport, with both ends on real sockets.
 
-use super::chunks::CHUNK_BYTES;
+use super::chunks::chunk_bytes;
 use super::dial::{AskError, Connection, DialError, accept, ask_address, dial, identify};
 use super::frame::{FrameReader, Kind, encode_into};
 use super::handshake::{HandshakeError, Hello, Refusal};
@@ -164,11 +164,11 @@ async fn only_unordered_bodies_overtake_a_long_body() {
         link.call(body, SOON, Box::new(move |answer| sender.send((name, answer.unwrap().len() == bytes)).unwrap()));
     };
     let mut long = Body::default();
-    long.put_bytes(&vec![7; 100 * CHUNK_BYTES].into());
+    long.put_bytes(&vec![7; 100 * chunk_bytes()].into());
     call("long", long);
     call("in order", vec![1].into());
     // Some of its pieces are on their way.
-    until(|| link.queued_bytes() < 99 * CHUNK_BYTES).await;
+    until(|| link.queued_bytes() < 99 * chunk_bytes()).await;
     call("unordered", Body::from(vec![2]).unordered());
     for name in ["unordered", "long", "in order"] {
         assert_eq!(timeout(SOON, answered.recv()).await.expect("in time"), Some((name, true)));
@@ -185,7 +185,7 @@ async fn long_copies_come_one_after_the_other_and_no_answer_is_dropped_for_them(
     let copies = [1, 2, 3].map(|number| {
         let (link, mut body) = (link.clone(), Body::from(vec![b'*']));
         // Chunks go both ways at a time.
-        body.put(&vec![number; 40 * CHUNK_BYTES].into());
+        body.put(&vec![number; 40 * chunk_bytes()].into());
         tokio::spawn(async move { link.ask(body.clone(), SOON).await == Ok(body.into_bytes()) })
     });
     while !copies.iter().all(JoinHandle::is_finished) {

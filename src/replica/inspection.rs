@@ -1,4 +1,4 @@
-//! Lets the simulation's checker observe a replica. A server does not include this module.
+//! Lets the simulation's checker observe a replica. A server never calls this module.
 
 use super::Replica;
 use super::clock::NodeClock;

@@ -9,7 +9,7 @@ use super::{Replica, refusal};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
-use crate::domain::object::record::{INLINE_COLLECTION_BYTES_MAX, is_slow_collection};
+use crate::domain::object::record::{inline_collection_bytes_max, is_slow_collection};
 use crate::domain::policy::Policy;
 use crate::dynamo::message::data::{
     ONE_OF_SEVERAL, Refusal, Request, Response, SEND_ONCE_BYTES_MIN, looking, looks_for,
@@ -115,14 +115,14 @@ impl Replica {
         self.submit(batch, sync, done);
     }
 
-    /// Whether a request may need all members of a [slow](INLINE_COLLECTION_BYTES_MAX) collection, its own or this node's.
+    /// Whether a request may need all members of a [slow](inline_collection_bytes_max) collection, its own or this node's.
     pub fn is_slow(&self, request: &Request) -> bool {
         match request {
             Request::Write { key, object, .. } => {
-                is_slow_collection(object) || self.paged_bytes(key) > INLINE_COLLECTION_BYTES_MAX
+                is_slow_collection(object) || self.paged_bytes(key) > inline_collection_bytes_max()
             }
             Request::Read { key, known } => {
-                self.paged_bytes(key) > INLINE_COLLECTION_BYTES_MAX && !self.refuses_paged_copy(key, *known)
+                self.paged_bytes(key) > inline_collection_bytes_max() && !self.refuses_paged_copy(key, *known)
             }
             Request::Compare { .. } | Request::WriteMetadata { .. } | Request::WriteChanges { .. } => false,
         }

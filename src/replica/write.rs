@@ -29,6 +29,7 @@ use crate::domain::policy::Conflict;
 use crate::dynamo::message::operation::{Basis, Counted, Edited, Failure, Put};
 use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
+use crate::util::simulated::is_simulated;
 use bytes::Bytes;
 use std::borrow::Cow;
 use std::convert::Infallible;
@@ -191,8 +192,9 @@ impl Replica {
                 return Ok(is_moved.then_some(Record { actor_epoch: Some(actor_epoch), object }));
             }
             let dots = object.restamp(old, timestamp, name);
-            #[cfg(feature = "simulation")]
-            super::inspection::note_restamped(key, &object, dots);
+            if is_simulated() {
+                super::inspection::note_restamped(key, &object, dots);
+            }
             Ok(dots.map(|_| Record { actor_epoch: Some(actor_epoch), object }))
         })?;
         let stored = Stored { counted: written.counted, edited: written.edited, first, ..stored };
@@ -315,8 +317,9 @@ impl Replica {
         let actor = requested.unwrap_or(actor_of(self.tag, actor_epoch));
         let sibling =
             Sibling::new(Dot { hlc: timestamp, actor }, self.tag, put.value.clone().map(Held::Here), put.expiry);
-        #[cfg(feature = "simulation")]
-        super::inspection::note_minted(key, &sibling, &object, given);
+        if is_simulated() {
+            super::inspection::note_minted(key, &sibling, &object, given);
+        }
         let object = match given {
             None => object.overwritten(sibling),
             Some(context) => {

@@ -14,7 +14,7 @@
 use crate::domain::collection::{Member, score};
 use crate::resp::listed::{Listed, Shape};
 use crate::resp::reply::Reply;
-use crate::util::codec::body::{BLOB_BYTES_MIN, Body};
+use crate::util::codec::body::{Body, blob_bytes_min};
 use bytes::Bytes;
 
 /// So many members are read at a time.
@@ -39,7 +39,7 @@ impl Reply {
         let bytes = match self {
             Reply::Integer(0) => return Bytes::from_static(b":0\r\n"),
             Reply::Integer(1) => return Bytes::from_static(b":1\r\n"),
-            Reply::Bulk(value) if value.len() < BLOB_BYTES_MIN => value.len(),
+            Reply::Bulk(value) if value.len() < blob_bytes_min() => value.len(),
             _ => 0,
         };
         let mut out = Body::from(Vec::with_capacity(bytes + FRAMING_BYTES));
@@ -244,7 +244,7 @@ fn put_each(pairs: &[(Reply, Reply)], protocol: Protocol, out: &mut Body) {
 }
 
 fn put_value(value: &Bytes, out: &mut Body) {
-    if value.len() < BLOB_BYTES_MIN {
+    if value.len() < blob_bytes_min() {
         return put_bulk(value, out);
     }
     put_length(b'$', value.len(), out);

@@ -4,61 +4,62 @@
 //! # Contract
 //! - All node and client sockets, wall-clock time, elapsed time, randomness and blocking work come from this module.
 //!   The exception is tokio's timers, which follow the runtime that they are used on.
-//! - Without the `simulation` feature, every name here is the real implementation.
-//! - With that feature, a whole node runs on one thread inside turmoil, and the same seed always produces the same
+//! - Unless the process [is simulated](is_simulated), every name here is the real implementation.
+//! - In a simulation, a whole node runs on one thread inside turmoil, and the same seed always produces the same
 //!   history. See the `simulation` submodule.
 //!
 //! This module makes no decisions and keeps no state.
 
 pub mod net;
 pub mod open_files;
+pub mod simulation;
 
+use crate::util::simulated::is_simulated;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::{Pin, pin};
+use std::sync::LazyLock;
 use std::task::Poll;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::task::JoinHandle;
 
+#[cfg(not(feature = "simulation"))]
+pub use std::time::Instant;
+// Outside a simulation, Tokio reads the same clock as the standard library.
 #[cfg(feature = "simulation")]
-pub mod simulation;
+pub use tokio::time::Instant;
 
 /// The environment variable that sets the wall clock back by some milliseconds. Only a node that replays a log has it.
 pub const CLOCK_BEHIND_VARIABLE: &str = "DYNAMIS_REPLAY_CLOCK_BEHIND_MS";
 
-#[cfg(not(feature = "simulation"))]
-mod real {
-    use std::sync::LazyLock;
-    use std::time::{SystemTime, UNIX_EPOCH};
-    use tokio::task::JoinHandle;
-
-    pub use std::time::Instant;
-
-    /// Runs blocking work on another thread. The work is boxed for the same reason as a [task](super::boxed).
-    pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
-        let work: Box<dyn FnOnce() -> T + Send> = Box::new(work);
-        tokio::task::spawn_blocking(work)
-    }
-
-    /// The wall clock, in Unix milliseconds.
-    pub fn wall_ms() -> u64 {
-        static BEHIND_MS: LazyLock<u64> = LazyLock::new(|| {
-            std::env::var(super::CLOCK_BEHIND_VARIABLE).ok().and_then(|ms| ms.parse().ok()).unwrap_or(0)
+/// Runs blocking work on another thread. The work is boxed for the same reason as a [task](boxed).
+pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    let work: Box<dyn FnOnce() -> T + Send> = Box::new(work);
+    if is_simulated() {
+        let delay = simulation::blocking_time();
+        return spawn(async move {
+            tokio::time::sleep(delay).await;
+            work()
         });
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        u64::try_from(since.as_millis()).unwrap_or(u64::MAX).saturating_sub(*BEHIND_MS)
     }
-
-    /// Random bytes nobody can guess.
-    pub fn random_bytes<const COUNT: usize>() -> [u8; COUNT] {
-        rand::random()
-    }
+    tokio::task::spawn_blocking(work)
 }
 
-#[cfg(not(feature = "simulation"))]
-pub use real::{Instant, random_bytes, spawn_blocking, wall_ms};
-#[cfg(feature = "simulation")]
-pub use simulation::{Instant, random_bytes, spawn_blocking, wall_ms};
+/// The wall clock, in Unix milliseconds.
+pub fn wall_ms() -> u64 {
+    static BEHIND_MS: LazyLock<u64> =
+        LazyLock::new(|| std::env::var(CLOCK_BEHIND_VARIABLE).ok().and_then(|ms| ms.parse().ok()).unwrap_or(0));
+    if is_simulated() {
+        return simulation::wall_ms();
+    }
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX).saturating_sub(*BEHIND_MS)
+}
+
+/// Random bytes nobody can guess.
+pub fn random_bytes<const COUNT: usize>() -> [u8; COUNT] {
+    if is_simulated() { simulation::random_bytes() } else { rand::random() }
+}
 
 /// Erases the type of a task before it is spawned. Tokio compiles its task machinery again for each type, which would be a
 /// tenth of all the code in this crate.

@@ -19,7 +19,7 @@ use crate::command::failure;
 use crate::command::step::{Operations, Outcomes, Step, Then};
 use crate::domain::collection::{Collection, Held};
 use crate::domain::object::watch_version::WatchVersion;
-use crate::domain::object::{Object, PAGED_BYTES_MIN};
+use crate::domain::object::{Object, paged_bytes_min};
 use crate::dynamo::message::operation::{Basis, Edit, OperationKind, Outcome, Work};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
@@ -183,7 +183,7 @@ impl Way {
     /// What deletes the old key if it is as it was read; `None` if it is to stay.
     fn removal(&self, old: Object, now_ms: u64) -> Option<OperationKind> {
         self.moves.then(|| {
-            if old.has_members() && old.encoded_bytes() >= PAGED_BYTES_MIN {
+            if old.has_members() && old.encoded_bytes() >= paged_bytes_min() {
                 let seen = Some(WatchVersion::of_live(self.from.key(), &old, now_ms));
                 return OperationKind::Edit(Box::new(Edit { work: Work::deletion(), seen, is_atomic: false }));
             }

@@ -13,7 +13,7 @@ use crate::domain::collection::AccessPattern;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::object::digest::Digest;
-use crate::domain::object::record::INLINE_COLLECTION_BYTES_MAX;
+use crate::domain::object::record::inline_collection_bytes_max;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Length;
 use crate::domain::policy::Policy;
@@ -37,7 +37,9 @@ const HEDGE_DELAY_MIN: Duration = Duration::from_millis(1);
 
 /// A larger collection goes to a fallback node only if a write needs that node for its quorum. A fallback node receives
 /// and returns the whole collection, whereas a returning home node needs only what it has missed.
-const HINTED_BYTES_MAX: usize = 16 * INLINE_COLLECTION_BYTES_MAX;
+fn hinted_bytes_max() -> usize {
+    16 * inline_collection_bytes_max()
+}
 
 /// The local writes and outgoing frames that starting a batch produces.
 pub struct Dispatch<'a> {
@@ -435,10 +437,10 @@ impl<'a> Dispatch<'a> {
         op
     }
 
-    /// Whether a write changes some members of a collection that is [too long for a hint](HINTED_BYTES_MAX).
+    /// Whether a write changes some members of a collection that is [too long for a hint](hinted_bytes_max).
     fn spares_fallbacks(&self, key: &StorageKey, kind: &OperationKind) -> bool {
         let OperationKind::Edit(edit) = kind else { return false };
-        self.ctx.coordinator.replica.paged_bytes(key) > HINTED_BYTES_MAX
+        self.ctx.coordinator.replica.paged_bytes(key) > hinted_bytes_max()
             && !edit.work.deletes()
             && !edit.work.replaces()
     }

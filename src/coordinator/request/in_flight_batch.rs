@@ -19,7 +19,7 @@ use crate::domain::causality::Hlc;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
-use crate::domain::object::record::INLINE_COLLECTION_BYTES_MAX;
+use crate::domain::object::record::inline_collection_bytes_max;
 use crate::dynamo::message::data::read_responses;
 use crate::dynamo::message::forward;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome, Work};
@@ -126,7 +126,7 @@ impl InFlightBatch {
             // The size is checked before the operation, which may delete the key, and after it, when the key has been
             // loaded.
             let before = coordinator.replica.paged_bytes(&operation.key);
-            reads_long |= before > INLINE_COLLECTION_BYTES_MAX && matches!(operation.kind, OperationKind::Get);
+            reads_long |= before > inline_collection_bytes_max() && matches!(operation.kind, OperationKind::Get);
             if let OperationKind::Edit(edit) = &operation.kind
                 && matches!(edit.work, Work::Write { .. })
             {

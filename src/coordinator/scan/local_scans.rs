@@ -37,7 +37,7 @@ impl LocalScans {
     }
 }
 
-#[cfg(all(test, not(feature = "simulation")))]
+#[cfg(test)]
 mod tests {
     use super::*;
     use std::sync::mpsc::channel;

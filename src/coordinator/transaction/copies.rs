@@ -4,7 +4,7 @@ use super::calls::{Calls, homes_of};
 use crate::coordinator::Coordinator;
 use crate::coordinator::request::catch_up::{CaughtUp, Lagging, RETRY_DELAYS, Waiting};
 use crate::domain::key::StorageKey;
-use crate::domain::object::record::INLINE_COLLECTION_BYTES_MAX;
+use crate::domain::object::record::inline_collection_bytes_max;
 use crate::domain::policy::Conflict;
 use crate::dynamo::message::data::Refusal;
 use crate::dynamo::message::transaction::{Copies, NewState, Request, Response, Source, Write};
@@ -131,7 +131,7 @@ impl Coordinator {
                 NewState::Changes(_) => self.replica.load_index(&write.key).await,
                 NewState::Object(_) => bytes += self.replica.paged_bytes(&write.key),
             }
-            let is_merged = if bytes <= INLINE_COLLECTION_BYTES_MAX {
+            let is_merged = if bytes <= inline_collection_bytes_max() {
                 merge(&self.replica, batch, &write, conflict).is_ok()
             } else {
                 let (replica, write, mut moved) = (self.replica.clone(), write.clone(), std::mem::take(batch));

@@ -12,7 +12,7 @@ use super::encode::{
     entry, member_bytes, put_dot, put_header, read_entries, read_lifetime,
 };
 use super::gc::{ENTRIES_SPARE, gone};
-use super::{PAGED_BYTES_MIN, Register};
+use super::{Register, paged_bytes_min};
 use crate::domain::causality::{Context, Dot, Hlc};
 use crate::domain::collection::{Kind, Member};
 use crate::domain::key::StorageKey;
@@ -104,7 +104,7 @@ impl<'a> Packed<'a> {
         let mut reader = Reader::new(bytes);
         let lifetime = match reader.u8().ok()? {
             VERSION => None,
-            VERSION_OF_MEMBERS if bytes.len() < PAGED_BYTES_MIN => Some(read_lifetime(&mut reader).ok()?),
+            VERSION_OF_MEMBERS if bytes.len() < paged_bytes_min() => Some(read_lifetime(&mut reader).ok()?),
             _ => return None,
         };
         let entries = read_entries(&mut reader).ok()?;

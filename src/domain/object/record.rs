@@ -15,10 +15,11 @@
 use super::encode::{VERSION_OF_MEMBERS, has_members};
 use super::packed::Packed;
 use super::value::{BlobRef, Held, Value};
-use super::{Object, PAGED_BYTES_MIN};
+use super::{Object, paged_bytes_min};
 use crate::domain::causality::Hlc;
 use crate::util::codec::small_bytes::build;
 use crate::util::codec::{self, Damaged, Reader, put_u8, put_u64};
+use crate::util::simulated::is_simulated;
 use bytes::Bytes;
 
 const WHOLE: u8 = 1;
@@ -122,19 +123,22 @@ pub fn packed_unchecked(record: &[u8]) -> Option<Packed<'_>> {
     Packed::of(record.get(HEADER_BYTES..record.len().checked_sub(SEAL_BYTES)?)?)
 }
 
-/// To look at all members of a longer one takes more than a few milliseconds: that is done on a thread that serves nobody, and without the key's lock.
-pub const INLINE_COLLECTION_BYTES_MAX: usize =
-    if cfg!(feature = "simulation") { 2 * PAGED_BYTES_MIN } else { 256 << 10 };
+/// Visiting every member of a larger collection takes more than a few milliseconds, so a blocking thread does it, without the
+/// key's lock.
+#[inline]
+pub fn inline_collection_bytes_max() -> usize {
+    if is_simulated() { 2 * paged_bytes_min() } else { 256 << 10 }
+}
 
-/// Whether these are the bytes of an object with members, and [many](INLINE_COLLECTION_BYTES_MAX).
+/// Whether these are the bytes of an object with members, and [many](inline_collection_bytes_max).
 pub fn is_slow_collection(object: &[u8]) -> bool {
-    object.len() > INLINE_COLLECTION_BYTES_MAX && object[0] == VERSION_OF_MEMBERS
+    object.len() > inline_collection_bytes_max() && object[0] == VERSION_OF_MEMBERS
 }
 
 /// Whether it is the record of a long collection: one that has all members, or the root of their pages.
 pub fn is_large_collection(record: &[u8]) -> bool {
     is_root(record)
-        || (record.len() >= PAGED_BYTES_MIN && record[0] == WHOLE && record[HEADER_BYTES] == VERSION_OF_MEMBERS)
+        || (record.len() >= paged_bytes_min() && record[0] == WHOLE && record[HEADER_BYTES] == VERSION_OF_MEMBERS)
 }
 
 /// Whether it is a [root record](super::indexed::root). That is no [`Record`]: only the store sees it.

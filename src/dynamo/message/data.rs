@@ -27,7 +27,7 @@ use crate::domain::object::Object;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Metadata;
-use crate::util::codec::body::{BLOB_BYTES_MIN, Body};
+use crate::util::codec::body::{Body, blob_bytes_min};
 use crate::util::codec::{Damaged, Reader, put_bytes, put_flag, put_u8, put_u64};
 use bytes::Bytes;
 
@@ -209,7 +209,7 @@ impl Requests {
         gc_watermark: Hlc,
     ) {
         let out = self.body.end();
-        out.reserve(key.as_bytes().len() + object.len().min(BLOB_BYTES_MIN) + WRITE_HEAD_BYTES);
+        out.reserve(key.as_bytes().len() + object.len().min(blob_bytes_min()) + WRITE_HEAD_BYTES);
         put_u8(out, kind);
         put_bytes(out, key.as_bytes());
         self.body.put_bytes(object);
@@ -224,7 +224,7 @@ impl Requests {
     pub fn reserve(&mut self, more: usize) {
         if self.count == 1 {
             let out = self.body.end();
-            out.reserve((out.len() * more.min(REQUESTS_TYPICAL)).min(BLOB_BYTES_MIN));
+            out.reserve((out.len() * more.min(REQUESTS_TYPICAL)).min(blob_bytes_min()));
         }
     }
 

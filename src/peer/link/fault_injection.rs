@@ -1,4 +1,4 @@
-//! Fault injection for simulations: duplicated messages, broken connections, killed nodes. Not part of a server.
+//! Fault injection for simulations: duplicated messages, broken connections, killed nodes. A server never calls it.
 
 mod disconnect;
 

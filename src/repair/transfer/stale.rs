@@ -14,7 +14,7 @@ use crate::domain::causality::Dot;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
-use crate::domain::object::record::INLINE_COLLECTION_BYTES_MAX;
+use crate::domain::object::record::inline_collection_bytes_max;
 use crate::dynamo::message::data::{Refusal, Requests, Response, read_responses};
 use crate::dynamo::transfer::Share;
 use crate::repair::reconcile;
@@ -71,7 +71,7 @@ pub(super) async fn drop_forgotten(ctx: &Ctx, share: &Share) -> Result<(), Strin
 /// Whether an old home holds all that is settled here of a long collection, once that is reconciled with it. One that is being changed comes to a new
 /// home with its next change, and is never the same in two places: all members would have to come from every old home.
 async fn is_held_elsewhere(ctx: &Ctx, share: &Share, key: &StorageKey) -> bool {
-    if ctx.replica.paged_bytes(key) <= INLINE_COLLECTION_BYTES_MAX {
+    if ctx.replica.paged_bytes(key) <= inline_collection_bytes_max() {
         return false;
     }
     let view = ctx.view();

@@ -20,6 +20,7 @@ use crate::domain::object::record::Record;
 use crate::replica::Replica;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
+use crate::util::simulated::is_simulated;
 use bytes::Bytes;
 use state::{Share, token_of};
 use std::collections::HashSet;
@@ -32,8 +33,10 @@ use tokio::time::timeout;
 /// Bytes of records after which a page ends.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// Keys after which a page ends. In a simulation few, so that there are several pages to crash between.
-const PAGE_KEYS: usize = if cfg!(feature = "simulation") { 8 } else { 4096 };
+/// The number of keys in a page. A simulation uses few, so that a node can crash between pages.
+fn page_keys() -> usize {
+    if is_simulated() { 8 } else { 4096 }
+}
 
 /// Who waits for the end gives up when no page was read for so long.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(5);
@@ -179,7 +182,7 @@ impl Page<'_> {
         }
         let (mut end, mut looked, mut bytes) = (None, 0, 0);
         self.replica.store.scan(Keyspace::Objects, from, to, &mut |key, record| {
-            if looked >= PAGE_KEYS || bytes >= PAGE_BYTES {
+            if looked >= page_keys() || bytes >= PAGE_BYTES {
                 end = Some(Bytes::copy_from_slice(key));
                 return ControlFlow::Break(());
             }

@@ -11,7 +11,7 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::delta::Delta;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::difference::{Difference, Outline};
-use crate::domain::object::record::INLINE_COLLECTION_BYTES_MAX;
+use crate::domain::object::record::inline_collection_bytes_max;
 use crate::domain::object::summary::Summary;
 use crate::replica::Replica;
 use crate::replica::clock::wall_ms;
@@ -54,7 +54,7 @@ impl Replica {
             return None;
         }
         let (bytes, arriving) = (difference.part.encoded_bytes(), Arriving { asked, difference, gc_watermark, home });
-        let is_much = bytes > INLINE_COLLECTION_BYTES_MAX.max(self.paged_bytes(key) / SHARE);
+        let is_much = bytes > inline_collection_bytes_max().max(self.paged_bytes(key) / SHARE);
         let made = is_much.then(|| self.made_beforehand(key, arriving.clone())).flatten();
         let _held = self.hints.hold(key, home);
         let summary = made.and_then(|made| self.store_made(batch, key, made)).or_else(|| {

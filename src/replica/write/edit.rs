@@ -20,12 +20,13 @@ use crate::domain::object::edit::{Edited, Editor, NotEdited};
 use crate::domain::object::record::Record;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Held;
-use crate::domain::object::{Object, PAGED_BYTES_MIN, Sibling};
+use crate::domain::object::{Object, Sibling, paged_bytes_min};
 use crate::domain::policy::Conflict;
 use crate::dynamo::message::operation::{self, Edit, EditResult, Failure, NewExpiry, Work};
 use crate::replica::Replica;
 use crate::replica::clock::FUTURE_MS_MAX;
 use crate::storage::commit::batch::Batch;
+use crate::util::simulated::is_simulated;
 use bytes::Bytes;
 
 /// The most bytes a collection may have: what two sides of a cut have made of it still fits into one frame.
@@ -168,7 +169,7 @@ impl Replica {
         }
         let actor = self.actor(record.actor_epoch, now_ms, object.highest())?;
         // Others need not be sent the whole of a long collection.
-        let before = (object.has_members() && object.encoded_bytes() >= PAGED_BYTES_MIN).then(|| object.clone());
+        let before = (object.has_members() && object.encoded_bytes() >= paged_bytes_min()).then(|| object.clone());
         let mut editing = RecordEdit {
             replica: self,
             object,
@@ -195,11 +196,13 @@ impl Replica {
                 return Err(Failure::WrongType.into());
             }
             Work::Write { writes, expiry, .. } => {
-                #[cfg(feature = "simulation")]
-                let found = editing.object.clone();
+                let found = is_simulated().then(|| editing.object.clone());
                 editing.write(writes, *expiry)?.map_err(Full::failure)?;
-                #[cfg(feature = "simulation")]
-                if editing.is_changed && edit.work.deletes() && !found.has_members() {
+                if let Some(found) = found
+                    && editing.is_changed
+                    && edit.work.deletes()
+                    && !found.has_members()
+                {
                     crate::replica::inspection::note_minted(key, &editing.object.siblings[0], &found, None);
                 }
                 Vec::new()

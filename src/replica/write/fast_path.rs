@@ -19,8 +19,8 @@ use crate::domain::causality::{Actor, Context, Dot, Hlc};
 use crate::domain::collection::{self, Collection, EncodedReply, Evaluation, Held, Kind, Member, Request, Write};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
-use crate::domain::object::PAGED_BYTES_MIN;
 use crate::domain::object::packed::{Packed, Totals, put_string, string_bytes};
+use crate::domain::object::paged_bytes_min;
 use crate::domain::object::record::{self, Record, whole_behind};
 use crate::dynamo::message::operation::{Basis, EditResult, Edited, Put, Work};
 use crate::replica::Replica;
@@ -29,6 +29,7 @@ use crate::replica::summary::slot_counter::KeyState;
 use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
 use crate::storage::commit::batch::Batch;
 use crate::storage::key_value::KeyValue;
+use crate::util::simulated::is_simulated;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
@@ -66,8 +67,9 @@ impl Replica {
         let (kept, held) = held.as_ref().map_or((None, None), |(kept, held)| (*kept, Some(held)));
         let (hlc, actor_epoch) = self.name(kept, now_ms, held.map(Packed::highest).unwrap_or_default()).ok()?;
         let dot = Dot { hlc, actor: Actor { node: self.tag, actor_epoch } };
-        #[cfg(feature = "simulation")]
-        crate::replica::inspection::note_overwritten(key, dot, put, held);
+        if is_simulated() {
+            crate::replica::inspection::note_overwritten(key, dot, put, held);
+        }
         let (mut context, mut totals) = (held.map(Packed::context).unwrap_or_default(), Totals::default());
         context.add(dot);
         let new = whole_behind(key.as_bytes(), Some(actor_epoch), string_bytes(value, &context), |out| {
@@ -115,7 +117,7 @@ impl Replica {
             members.push((dot, member));
         }
         // Far below any limit of collections: those are for the general way to enforce.
-        let bytes = Some(held.bytes_with(&members)).filter(|bytes| *bytes < 2 * PAGED_BYTES_MIN)?;
+        let bytes = Some(held.bytes_with(&members)).filter(|bytes| *bytes < 2 * paged_bytes_min())?;
         let mut totals = Totals::default();
         let new = whole_behind(key.as_bytes(), Some(actor.actor_epoch), bytes, |out| {
             totals = held.put_members(key, (kind, &members), &context, out);

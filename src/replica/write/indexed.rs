@@ -22,7 +22,7 @@ use crate::domain::object::indexed::in_place::Unlogged;
 use crate::domain::object::record::Record;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Held;
-use crate::domain::object::{Object, PAGED_BYTES_MIN};
+use crate::domain::object::{Object, paged_bytes_min};
 use crate::dynamo::message::data::Refusal;
 use crate::dynamo::message::operation::{Edit, Edited, Failure, NewExpiry, Work};
 use crate::replica::clock::{FUTURE_MS_MAX, wall_ms};
@@ -126,7 +126,7 @@ impl Replica {
                 // Of what has lost nearly all the rest is less.
                 (
                     delta.written.newest(),
-                    Some(changes).filter(|changes| changes.len() < indexed.bytes().max(PAGED_BYTES_MIN)),
+                    Some(changes).filter(|changes| changes.len() < indexed.bytes().max(paged_bytes_min())),
                 )
             });
             self.note_changes(key, (&before, indexed), &deltas)?;

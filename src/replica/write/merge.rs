@@ -1,7 +1,7 @@
 //! Merges another replica's copy into this node's copy.
 //!
 //! # Contract
-//! - If either copy is a collection that is large enough to be [slow](INLINE_COLLECTION_BYTES_MAX) to merge, its members are processed
+//! - If either copy is a collection that is large enough to be [slow](inline_collection_bytes_max) to merge, its members are processed
 //!   without holding the key's lock, which other keys share. The merge still occupies the caller's thread, and may wait
 //!   for another slow merge.
 //! - If this node already holds the collection, a slow merge applies the copy as a
@@ -23,7 +23,7 @@ use crate::domain::object::digest::Digest;
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::difference::{Difference, Outline};
 use crate::domain::object::indexed::encoded::Encoded;
-use crate::domain::object::record::{INLINE_COLLECTION_BYTES_MAX, Record, is_slow_collection};
+use crate::domain::object::record::{Record, inline_collection_bytes_max, is_slow_collection};
 use crate::domain::object::value::{Held, Metadata, Value};
 use crate::domain::policy::Conflict;
 use crate::replica::clock::wall_ms;
@@ -123,7 +123,7 @@ impl Replica {
 
     fn merge_whole(&self, batch: &mut Batch, key: &StorageKey, object: Object, terms: Terms) -> Result<(), Refusal> {
         let bytes = object.encoded_bytes();
-        if bytes <= INLINE_COLLECTION_BYTES_MAX || !object.has_members() {
+        if bytes <= inline_collection_bytes_max() || !object.has_members() {
             return self.merge_decoded(batch, key, object, terms);
         }
         let mut encoded = Vec::with_capacity(bytes);
@@ -173,7 +173,7 @@ impl Replica {
             return Ok(false);
         };
         self.begin_merge(batch, key, copy.sample(), terms)?;
-        if self.paged_bytes(key) > INLINE_COLLECTION_BYTES_MAX {
+        if self.paged_bytes(key) > inline_collection_bytes_max() {
             // A copy that shares no history with this one is likely to replace it, which a difference does slowly.
             let is_related = |own: &Outline| copy.sample().siblings.iter().any(|one| own.context.covers(&one.dot));
             let difference = |own: &Outline| is_related(own).then(|| copy.difference(key, own))?;
@@ -211,11 +211,11 @@ impl Replica {
         let terms =
             if is_broken(Mutation::MergeDropsSibling) { Terms { conflict: Conflict::Newest, ..terms } } else { terms };
         let (bytes, copy) = (object.encoded_bytes(), object.into_held());
-        let is_slow = bytes > INLINE_COLLECTION_BYTES_MAX && copy.has_members();
+        let is_slow = bytes > inline_collection_bytes_max() && copy.has_members();
         if self.has_index(key) && terms.home.is_none() && self.merge_over_index(batch, key, &copy, terms.conflict) {
             return Ok(());
         }
-        if self.paged_bytes(key) > INLINE_COLLECTION_BYTES_MAX {
+        if self.paged_bytes(key) > inline_collection_bytes_max() {
             let is_current = |other: &Indexed| self.is_current(key, other, self.clock.now_ms());
             let difference = |own: &Outline| Indexed::of_object(&copy, None).filter(is_current)?.difference(key, own);
             if self.merge_as_difference(batch, key, (&copy, difference), terms).is_some() {

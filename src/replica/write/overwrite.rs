@@ -24,6 +24,7 @@ use crate::replica::clock::FUTURE_MS_MAX;
 use crate::storage::commit::batch::Batch;
 use crate::storage::error::StorageError;
 use crate::storage::key_value::KeyValue;
+use crate::util::simulated::is_simulated;
 
 impl Replica {
     /// As [`Replica::put`] at a home.
@@ -52,13 +53,13 @@ impl Replica {
             let mut object = indexed.unseen_by(seen)?;
             let (dot, actor_epoch) = self.dot_above(indexed, seen, now_ms)?;
             let sibling = Sibling::new(dot, self.tag, put.value.clone().map(Held::Here), put.expiry);
-            #[cfg(feature = "simulation")]
-            let minted = sibling.clone();
+            let minted = is_simulated().then(|| sibling.clone());
             object.put(seen, sibling, conflict);
             self.check_siblings(&object).ok()?;
             super::check_context(&indexed.past(), &object, given.is_some()).ok()?;
-            #[cfg(feature = "simulation")]
-            crate::replica::inspection::note_minted(key, &minted, &indexed.record()?.object, given);
+            if let Some(minted) = minted {
+                crate::replica::inspection::note_minted(key, &minted, &indexed.record()?.object, given);
+            }
             Some(Record { actor_epoch: Some(actor_epoch), object })
         })
         .map_err(|error| Failure::Storage(error.to_string()).into())

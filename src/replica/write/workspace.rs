@@ -26,7 +26,7 @@ use crate::domain::object::record::Record;
 use crate::domain::object::request::transaction_epoch;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Held, Value};
-use crate::domain::object::{Object, PAGED_BYTES_MIN};
+use crate::domain::object::{Object, paged_bytes_min};
 use crate::domain::policy::{Conflict, Policy};
 use crate::dynamo::message::operation::{
     Basis, Counted, Edit, EditResult, Edited, Failure, Operation, OperationKind, Outcome, Put, Work,
@@ -333,7 +333,7 @@ impl Draft {
         if let Form::Decoded(Record { actor_epoch, object }) = &self.form
             && self.is_changed
             && object.has_members()
-            && object.encoded_bytes() >= PAGED_BYTES_MIN
+            && object.encoded_bytes() >= paged_bytes_min()
         {
             self.form =
                 Form::Paged(Box::new(Paged { indexed: Indexed::of_object(object, *actor_epoch)?, edits: None }));

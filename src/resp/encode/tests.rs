@@ -149,7 +149,7 @@ fn name() -> impl Strategy<Value = Reply> {
 
 #[test]
 fn a_large_value_is_shared_wherever_it_stands() {
-    let value = Bytes::from(vec![b'v'; BLOB_BYTES_MIN]);
+    let value = Bytes::from(vec![b'v'; blob_bytes_min()]);
     let reply = Reply::Array(vec![Reply::Null, Reply::Bulk(value.clone()), Reply::Ok]);
     let expected = [format!("*3\r\n$-1\r\n${}\r\n", value.len()).as_bytes(), &value, b"\r\n+OK\r\n"].concat();
     assert!(reply.encoded(Protocol::Resp2) == expected);

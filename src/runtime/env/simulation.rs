@@ -17,9 +17,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 use tokio::runtime::{Handle, Id};
-use tokio::task::JoinHandle;
-
-pub use tokio::time::Instant;
 
 /// The longest that something which would block takes, in simulated milliseconds.
 const BLOCKED_MS_MAX: u64 = 3;
@@ -117,7 +114,10 @@ fn current() -> Option<Arc<Host>> {
 
 /// The host's wall clock, in Unix milliseconds; the simulation's where no host is running.
 pub fn wall_ms() -> u64 {
+    #[cfg(feature = "turmoil")]
     let now = turmoil::since_epoch().unwrap_or_default().as_millis() as u64;
+    #[cfg(not(feature = "turmoil"))]
+    let now = 0_u64;
     let skew_ms = current().map_or(0, |host| host.skew_ms.load(Ordering::Relaxed));
     now.saturating_add_signed(skew_ms)
 }
@@ -138,11 +138,7 @@ pub fn some_time(ms_max: u64) -> Duration {
     Duration::from_millis(current().map_or(0, drawn))
 }
 
-/// Runs what would block, as a task and after some time.
-pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
-    let after = some_time(BLOCKED_MS_MAX);
-    tokio::spawn(async move {
-        tokio::time::sleep(after).await;
-        work()
-    })
+/// Draws the time that a piece of blocking work takes.
+pub fn blocking_time() -> Duration {
+    some_time(BLOCKED_MS_MAX)
 }

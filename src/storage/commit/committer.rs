@@ -221,7 +221,6 @@ impl Committer {
     }
 
     /// The commit thread's life in a simulation: a task. Dropped at any moment, it leaves what a killed process leaves.
-    #[cfg(feature = "simulation")]
     pub(super) async fn run_as_task(self: Arc<Self>) {
         const PAUSE_MS_MAX: u64 = 4;
         /// What waits holds those who submitted it, and they the store: a process that dies does not mind.
@@ -242,7 +241,6 @@ impl Committer {
     }
 
     /// Commits what waits, on the caller's thread.
-    #[cfg(feature = "simulation")]
     pub(super) fn commit_waiting(&self) {
         let mut taken = Vec::new();
         let mut group_commit = self.group_commit.lock();

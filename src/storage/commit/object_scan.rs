@@ -2,11 +2,11 @@
 //! tree.
 
 use super::paged::delta_chain::{block_key, key_after, record_of};
-use super::paged::delta_writer::PIECE_BYTES;
+use super::paged::delta_writer::piece_bytes;
 use super::paged::indexes::{QUICK_BYTES_MAX, Skip};
 use super::store::Store;
-use crate::domain::object::PAGED_BYTES_MIN;
 use crate::domain::object::indexed::root::Layout;
+use crate::domain::object::paged_bytes_min;
 use crate::domain::object::record::{is_large_collection, is_root};
 use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
@@ -14,7 +14,9 @@ use bytes::Bytes;
 use std::ops::ControlFlow;
 
 /// A scan reads a collection of up to this size whole. Indexing each one would fill the index cache with unused entries.
-const READ_WHOLE_BYTES_MAX: usize = 2 * PAGED_BYTES_MIN;
+fn read_whole_bytes_max() -> usize {
+    2 * paged_bytes_min()
+}
 
 /// As [`Visit`](crate::storage::engine::Visit), where some values are not shown.
 type VisitSome<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> ControlFlow<()> + 'a;
@@ -66,11 +68,11 @@ impl Store {
         }
         let Some(layout) = layout else { return Ok(skip == Skip::Slow) };
         let is_paged = layout.next_page > 0;
-        let bytes_max = if is_paged { PIECE_BYTES } else { QUICK_BYTES_MAX };
+        let bytes_max = if is_paged { piece_bytes() } else { QUICK_BYTES_MAX };
         if skip == Skip::Slow && self.has_longer_chain(key, &layout, bytes_max)? {
             return Ok(true);
         }
-        if is_paged && (skip != Skip::Slow || layout.bytes > READ_WHOLE_BYTES_MAX) {
+        if is_paged && (skip != Skip::Slow || layout.bytes > read_whole_bytes_max()) {
             self.load_index(key)?;
         }
         Ok(shared.indexes.is_open(key))

@@ -47,7 +47,6 @@ impl Completion {
     }
 
     /// Nobody is there any more to be told.
-    #[cfg(feature = "simulation")]
     pub(super) fn forget(mut self) {
         drop(self.0.take());
     }
@@ -151,10 +150,7 @@ impl Queue {
         if !state.heavy && !state.nudged && !state.closed {
             state.asleep = true;
             match until {
-                #[cfg(not(feature = "simulation"))]
-                Some(until) => drop(self.wake.wait_until(&mut state, until)),
-                #[cfg(feature = "simulation")]
-                Some(until) => drop(self.wake.wait_until(&mut state, until.into_std())),
+                Some(until) => drop(self.wake.wait_for(&mut state, until.saturating_duration_since(Instant::now()))),
                 None => self.wake.wait(&mut state),
             }
             state.asleep = false;

@@ -16,6 +16,7 @@
 //! - While free disk space is below the minimum, edits are refused. Reads, commits and the edits of batches that free
 //!   space continue. See [`recovery`](super::recovery) for what happens after a failed commit.
 
+use crate::util::simulated::is_simulated;
 use std::future::Future;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -78,7 +79,7 @@ impl Store {
         let dirty = engine.can_reopen();
         let shared = Arc::new(Shared::new(engine, settings, data_dir, last.number, dirty));
         catalog::read(&*shared.engine, &shared.indexes);
-        let hint_count = match inline || cfg!(feature = "simulation") {
+        let hint_count = match inline || is_simulated() {
             true => {
                 shared.counters.hints_are(count_hints(&*shared.engine).map_err(std::io::Error::other)?);
                 None
@@ -88,9 +89,8 @@ impl Store {
         let has_threads = !inline && !is_simulated();
         let committer = Arc::new(Committer::new(shared.clone(), last, dirty, has_threads));
         let threads = if has_threads { Some(start_committing(&committer)?) } else { None };
-        #[cfg(feature = "simulation")]
-        if !inline && !has_threads {
-            drop(tokio::spawn(committer.clone().run_as_task()));
+        if !inline && is_simulated() {
+            drop(crate::runtime::env::spawn(committer.clone().run_as_task()));
         }
         Ok(Store { shared, committer, threads: Mutex::new(threads), hint_count: Mutex::new(hint_count) })
     }
@@ -332,8 +332,9 @@ impl Store {
         let (told, hear) = mpsc::sync_channel(1);
         let done = move |result: Result<Committed, StorageError>| drop(told.send(result.map(drop)));
         self.committer.submit(Parts::default(), sync, Box::new(done));
-        #[cfg(feature = "simulation")]
-        self.committer.commit_waiting();
+        if is_simulated() {
+            self.committer.commit_waiting();
+        }
         hear.recv().unwrap_or(Err(StorageError::Stopped))
     }
 
@@ -417,8 +418,9 @@ impl Store {
     /// life), and ends the thread. Later submissions are refused. Blocks; never call it in a `done`.
     pub fn stop(&self) {
         self.shared.announce_stop();
-        #[cfg(feature = "simulation")]
-        self.committer.commit_waiting();
+        if is_simulated() {
+            self.committer.commit_waiting();
+        }
         self.end();
     }
 
@@ -439,15 +441,6 @@ impl Drop for Store {
     fn drop(&mut self) {
         self.end();
     }
-}
-
-/// Whether this is the one thread of a simulation: the committer is a task then. (Unit tests may be built for simulations, and have threads.)
-fn is_simulated() -> bool {
-    #[cfg(feature = "simulation")]
-    let is_simulated = turmoil::in_simulation();
-    #[cfg(not(feature = "simulation"))]
-    let is_simulated = false;
-    is_simulated
 }
 
 /// Starts the commit thread, and those of the background I/O worker, which end with it.

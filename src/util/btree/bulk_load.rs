@@ -2,7 +2,7 @@
 
 use super::RankedMap;
 use super::entry::Entry;
-use super::node::{Branch, CHILDREN_MAX, Child, LEAF_BYTES_MAX, LEAF_ENTRIES_MAX, Leaf, Node, Separator, separator};
+use super::node::{Branch, Child, LEAF_BYTES_MAX, Leaf, Node, Separator, children_max, leaf_entries_max, separator};
 use super::page::Unwritten;
 use std::collections::VecDeque;
 
@@ -24,7 +24,7 @@ impl<T: Entry> RankedMap<T> {
         let empty = || Leaf::of(VecDeque::new(), VecDeque::new());
         let (mut level, mut leaf, mut lower) = (Vec::new(), empty(), Separator::default());
         for (number, entry) in entries {
-            let is_full = leaf.len() == LEAF_ENTRIES_MAX || leaf.bytes + entry.bytes() > LEAF_BYTES_MAX;
+            let is_full = leaf.len() == leaf_entries_max() || leaf.bytes + entry.bytes() > LEAF_BYTES_MAX;
             if is_full && leaf.len() > 0 {
                 let upper = separator(leaf.at(leaf.len() - 1), (number, &entry));
                 let full = Node::Leaf(std::mem::replace(&mut leaf, empty()));
@@ -43,7 +43,7 @@ impl<T: Entry> RankedMap<T> {
             let branch = |children: &[Child<T>]| {
                 store(children[0].separator.clone(), Node::Branch(Branch { height, children: children.to_vec() }))
             };
-            level = level.chunks(CHILDREN_MAX).map(branch).collect();
+            level = level.chunks(children_max()).map(branch).collect();
         }
         RankedMap { root: level.pop().unwrap_or_else(Child::empty), ..RankedMap::default() }
     }

@@ -15,6 +15,7 @@ use super::Key;
 use super::entry::Entry;
 use super::pager::{Pager, Size};
 use crate::util::codec::{self, Damaged, Reader, put_bytes, put_count, put_u8, put_u64};
+use crate::util::simulated::is_simulated;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -24,10 +25,18 @@ use std::sync::{Arc, OnceLock};
 
 /// A leaf of several entries is split when they have more bytes, or are more. In a simulation a few entries make a deep tree.
 pub(super) const LEAF_BYTES_MAX: usize = 8 << 10;
-pub(super) const LEAF_ENTRIES_MAX: usize = if cfg!(feature = "simulation") { 8 } else { 128 };
 
-/// The most children of a branch.
-pub(super) const CHILDREN_MAX: usize = if cfg!(any(test, feature = "simulation")) { 8 } else { 128 };
+/// The maximum number of entries in a leaf.
+#[inline]
+pub(super) fn leaf_entries_max() -> usize {
+    if is_simulated() { 8 } else { 128 }
+}
+
+/// The maximum number of children of a branch.
+#[inline]
+pub(super) fn children_max() -> usize {
+    if cfg!(test) || is_simulated() { 8 } else { 128 }
+}
 
 const BRANCH: u8 = 8;
 
@@ -134,7 +143,7 @@ impl<T: Entry> Leaf<T> {
     /// Gives its upper part, if it is too full since the entry at a place was put in.
     fn split(&mut self, put: usize, around: Around) -> Option<Child<T>> {
         let last = self.len() - 1;
-        if last == 0 || (last < LEAF_ENTRIES_MAX && self.bytes <= LEAF_BYTES_MAX) {
+        if last == 0 || (last < leaf_entries_max() && self.bytes <= LEAF_BYTES_MAX) {
             return None;
         }
         let at = match put {
@@ -146,8 +155,8 @@ impl<T: Entry> Leaf<T> {
         let separator = separator(self.at(at - 1), self.at(at));
         let upper = Leaf::of(self.numbers.split_off(at), self.entries.split_off(at));
         self.bytes -= upper.bytes;
-        self.numbers.shrink_to(LEAF_ENTRIES_MAX + 1);
-        self.entries.shrink_to(LEAF_ENTRIES_MAX + 1);
+        self.numbers.shrink_to(leaf_entries_max() + 1);
+        self.entries.shrink_to(leaf_entries_max() + 1);
         Some(Child::dirty(separator, Node::Leaf(upper)))
     }
 
@@ -192,7 +201,7 @@ impl<T: Entry> Branch<T> {
         if self.children[at].length > 0 {
             let ([.., own], [next, ..]) = self.children.split_at_mut(at + 1) else { return None };
             let is_worth_a_look = own.node(pager)?.fits_in(4, &[])
-                && (self.height > 1 || own.length + next.length <= LEAF_ENTRIES_MAX / 2);
+                && (self.height > 1 || own.length + next.length <= leaf_entries_max() / 2);
             if !is_worth_a_look || !own.node(pager)?.fits_in(2, &[next.node(pager)?]) {
                 return None;
             }
@@ -244,7 +253,7 @@ impl<T: Entry> Node<T> {
     /// Whether it and others of its height fill no more than one of so many parts of a node.
     fn fits_in(&self, parts: usize, others: &[&Node<T>]) -> bool {
         let all = || others.iter().copied().chain([self]);
-        let width_max = if self.height() == 0 { LEAF_ENTRIES_MAX } else { CHILDREN_MAX };
+        let width_max = if self.height() == 0 { leaf_entries_max() } else { children_max() };
         all().all(|node| node.height() == self.height())
             && all().map(Node::width).sum::<usize>() <= width_max / parts
             && all().map(|node| node.size().bytes).sum::<usize>() <= LEAF_BYTES_MAX / parts
@@ -407,8 +416,8 @@ impl<T: Entry> Child<T> {
                     branch.children.insert(at + 1, upper);
                     pager.loaded(0, 1);
                 }
-                let split = (branch.children.len() > CHILDREN_MAX).then(|| {
-                    let children = branch.children.split_off(CHILDREN_MAX / 2);
+                let split = (branch.children.len() > children_max()).then(|| {
+                    let children = branch.children.split_off(children_max() / 2);
                     let separator = children[0].separator.clone();
                     Child::dirty(separator, Node::Branch(Branch { height: branch.height, children }))
                 });

@@ -1,6 +1,6 @@
 //! Tests of the B+ tree against a sorted map, while its nodes are written back, evicted and reloaded.
 
-use super::node::{CHILDREN_MAX, LEAF_BYTES_MAX, LEAF_ENTRIES_MAX, Node};
+use super::node::{LEAF_BYTES_MAX, Node, children_max, leaf_entries_max};
 use super::*;
 use crate::util::codec::put_u32;
 use bytes::Bytes;
@@ -95,12 +95,12 @@ fn check_node(child: &Child<Item>, height: Option<u8>) -> (usize, usize) {
     match &**node {
         Node::Leaf(leaf) => {
             assert_eq!(leaf.bytes, leaf.entries.iter().map(Entry::bytes).sum::<usize>());
-            assert!(leaf.len() <= LEAF_ENTRIES_MAX);
+            assert!(leaf.len() <= leaf_entries_max());
             let memory = node.size().memory_bytes;
             (memory, if child.page.is_none() { memory } else { 0 })
         }
         Node::Branch(branch) => {
-            assert!(branch.children.len() <= CHILDREN_MAX);
+            assert!(branch.children.len() <= children_max());
             assert!(child.page.is_none() || branch.children.iter().all(|child| child.page.is_some()));
             let each = branch.children.iter().map(|child| check_node(child, Some(branch.height - 1)));
             each.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))

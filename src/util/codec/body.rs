@@ -4,10 +4,14 @@
 //! The body always yields the appended bytes in order, whether they were copied or shared.
 
 use super::put_count;
+use crate::util::simulated::is_simulated;
 use bytes::Bytes;
 
-/// A piece of at least so many bytes is shared, not copied. In a simulation many objects are that long.
-pub const BLOB_BYTES_MIN: usize = if cfg!(feature = "simulation") { 64 } else { 64 * 1024 };
+/// The size from which a piece is shared instead of copied. In a simulation, many objects reach it.
+#[inline]
+pub fn blob_bytes_min() -> usize {
+    if is_simulated() { 64 } else { 64 * 1024 }
+}
 
 /// Bytes to be sent.
 #[derive(Clone, Debug, Default)]
@@ -42,7 +46,7 @@ impl Body {
     /// Appends bytes as they are.
     #[inline]
     pub fn put(&mut self, piece: &Bytes) {
-        if piece.len() < BLOB_BYTES_MIN {
+        if piece.len() < blob_bytes_min() {
             self.flat.extend_from_slice(piece);
         } else {
             self.apart.push((self.flat.len(), piece.clone()));
@@ -100,7 +104,7 @@ impl Body {
     /// The bytes, if they are short and in one piece.
     #[inline]
     pub fn short(&self) -> Option<&[u8]> {
-        (self.apart.is_empty() && self.flat.len() < BLOB_BYTES_MIN).then_some(&self.flat)
+        (self.apart.is_empty() && self.flat.len() < blob_bytes_min()).then_some(&self.flat)
     }
 
     /// All bytes in one piece.
@@ -143,7 +147,7 @@ mod tests {
         fn it_holds_what_was_put_in(pieces in proptest::collection::vec((any::<u8>(), any::<bool>(), 0usize..3), 0..6)) {
             let (mut body, mut plain) = (Body::default(), Vec::new());
             for (byte, is_shared, more) in pieces {
-                let piece = Bytes::from(vec![byte; if is_shared { BLOB_BYTES_MIN - 1 + more } else { more }]);
+                let piece = Bytes::from(vec![byte; if is_shared { blob_bytes_min() - 1 + more } else { more }]);
                 body.put_bytes(&piece);
                 put_bytes(&mut plain, &piece);
                 body.end().push(byte);
@@ -159,7 +163,7 @@ mod tests {
 
     #[test]
     fn a_long_piece_is_shared() {
-        let piece = Bytes::from(vec![7; BLOB_BYTES_MIN]);
+        let piece = Bytes::from(vec![7; blob_bytes_min()]);
         let mut body = Body::default();
         body.put_bytes(&piece);
         assert!(body.into_parts().iter().any(|part| part.as_ptr() == piece.as_ptr()));

@@ -3,38 +3,48 @@
 //!
 //! # Contract
 //! - One change writes at most a small multiple of its own size (or of the size of its pages, under memory pressure)
-//!   plus [`PIECE_BYTES`]. No change waits for the whole collection to be written.
+//!   plus [`piece_bytes`]. No change waits for the whole collection to be written.
 //! - While a collection is busy and memory is sufficient, the deltas between two write-backs grow to twice the size of
 //!   the pages that they changed. This amortizes the cost of writing pages over many changes.
 
 use super::delta_chain::{Chain, Strays, block_key, note, note_key};
 use super::pages::PagesOf;
 use super::write_back::WriteBack;
-use crate::domain::object::PAGED_BYTES_MIN;
 use crate::domain::object::delta::{self, Block, Delta};
 use crate::domain::object::indexed::Indexed;
 use crate::domain::object::indexed::root::Layout;
+use crate::domain::object::paged_bytes_min;
 use crate::domain::object::record::is_large_collection;
 use crate::runtime::env::spawn_blocking;
 use crate::storage::key_value::KeyValue;
+use crate::util::simulated::is_simulated;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// A block has about so many bytes when the next one is begun.
-const BLOCK_BYTES: usize = PAGED_BYTES_MIN / 2;
+/// The approximate size of a full block.
+fn block_bytes() -> usize {
+    paged_bytes_min() / 2
+}
 
-/// So many bytes of deltas are not worth a write-back, however few pages they have changed.
-const LOGGED_BYTES_MIN: usize = 4 * PAGED_BYTES_MIN;
+/// Deltas of up to this size are not worth a write-back, however few pages they have changed.
+fn logged_bytes_min() -> usize {
+    4 * paged_bytes_min()
+}
 
-/// So many bytes of pages are written at once, and with their deltas are soon done again.
-pub(in crate::storage::commit) const PIECE_BYTES: usize = 8 * PAGED_BYTES_MIN;
+/// The size of the pages that are written at once. Deltas of this size are also quick to replay.
+#[inline]
+pub(in crate::storage::commit) fn piece_bytes() -> usize {
+    8 * paged_bytes_min()
+}
 
 /// For each byte of deltas so many bytes of pages are written.
 const WRITTEN_PER_LOGGED: usize = 8;
 
-/// So many blocks and pages that no root needs any more are removed at a time. In tests a few are many.
-const REMOVED_AT_ONCE: usize = if cfg!(any(test, feature = "simulation")) { 8 } else { 128 };
+/// The number of obsolete blocks and pages that are removed in one step.
+fn removed_at_once() -> usize {
+    if cfg!(test) || is_simulated() { 8 } else { 128 }
+}
 
 /// A collection with fewer changes between two looks is written back without waiting for more.
 const QUIET_CHANGES: u64 = 64;
@@ -122,7 +132,7 @@ impl Open {
 
     /// About how much memory it takes, with the block that is being filled.
     pub(in crate::storage::commit) fn memory_bytes(&self) -> usize {
-        self.indexed.memory_bytes() + BLOCK_BYTES
+        self.indexed.memory_bytes() + block_bytes()
     }
 
     /// How much of that can be [evicted](Open::evict).
@@ -137,7 +147,7 @@ impl Open {
 
     /// Whether it is soon made again from what is stored.
     pub(in crate::storage::commit) fn is_soon_redone(&self) -> bool {
-        self.write_back.is_none() && self.logged_bytes + self.indexed.dirty().bytes <= PIECE_BYTES
+        self.write_back.is_none() && self.logged_bytes + self.indexed.dirty().bytes <= piece_bytes()
     }
 
     /// Whether it is to be written back once it is quiet.
@@ -165,17 +175,17 @@ impl Open {
         if !self.has_obsolete() || !is_committed(key) || !self.removed.as_ref().is_none_or(|last| is_committed(last)) {
             return Vec::new();
         }
-        let removed = self.obsolete.split_off(self.obsolete.len().saturating_sub(REMOVED_AT_ONCE));
+        let removed = self.obsolete.split_off(self.obsolete.len().saturating_sub(removed_at_once()));
         self.removed = removed.first().cloned();
         removed
     }
 
     fn has_shrunk(&self) -> bool {
-        self.indexed.bytes() < PAGED_BYTES_MIN
+        self.indexed.bytes() < paged_bytes_min()
     }
 
     pub(in crate::storage::commit) fn is_wasteful(&self) -> bool {
-        self.logged_bytes > LOGGED_BYTES_MIN + 2 * self.indexed.dirty().bytes
+        self.logged_bytes > logged_bytes_min() + 2 * self.indexed.dirty().bytes
     }
 
     /// Its record with all members, if that is not long any more.
@@ -220,7 +230,7 @@ impl Open {
         is_under_pressure: bool,
         is_committed: IsCommitted<'_>,
     ) -> Written {
-        if self.block.delta_bytes() >= BLOCK_BYTES {
+        if self.block.delta_bytes() >= block_bytes() {
             self.turn();
         }
         let before = self.block.delta_bytes();
@@ -235,12 +245,12 @@ impl Open {
         let mut bytes = WRITTEN_PER_LOGGED * logged;
         if is_under_pressure {
             // Faster than pages are changed.
-            bytes += PIECE_BYTES + 2 * self.indexed.dirty().bytes.saturating_sub(self.dirty_bytes);
+            bytes += piece_bytes() + 2 * self.indexed.dirty().bytes.saturating_sub(self.dirty_bytes);
         }
         let written = match self.write_back {
             Some(_) => self.write_back(key, bytes, is_committed),
             None if self.is_wasteful() || (is_under_pressure && !self.is_soon_redone()) => {
-                self.write_back(key, bytes.max(PIECE_BYTES), is_committed)
+                self.write_back(key, bytes.max(piece_bytes()), is_committed)
             }
             None => Written::default(),
         };
@@ -279,7 +289,7 @@ impl Open {
         let WriteBack { root, layout, freed, .. } = write_back;
         let mut gone = self.keys_of(key, layout.first_block, freed);
         (self.layout, self.strays, self.obsolete) = (layout, Vec::new(), Vec::new());
-        if gone.len() <= REMOVED_AT_ONCE {
+        if gone.len() <= removed_at_once() {
             return Written { root: Some((root, gone)), ..Written::default() };
         }
         // One commit of all would hold up everybody's.

@@ -16,7 +16,7 @@
 
 use super::catalog;
 use super::delta_chain::{note_key, page_key};
-use super::delta_writer::{Open, PIECE_BYTES, Written};
+use super::delta_writer::{Open, Written, piece_bytes};
 use super::indexes::{CHANGES_UNFIT, Slot};
 pub use super::indexes::{IndexState, Skip};
 use super::pages::Failure;
@@ -294,7 +294,7 @@ impl Store {
         let (is_committed, has_obsolete) = (shared.is_committed(open.losses), open.has_obsolete());
         let written = match has_obsolete {
             true => Written { removed: open.take_obsolete(key, &is_committed), ..Written::default() },
-            false => open.write_back(key, PIECE_BYTES, &is_committed),
+            false => open.write_back(key, piece_bytes(), &is_committed),
         };
         let goes_on = open.has_obsolete() || (!has_obsolete && written.root.is_none());
         self.put_written(batch, &changing, key, (&before, &open), written);

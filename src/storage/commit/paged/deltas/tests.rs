@@ -270,7 +270,7 @@ fn a_collection_is_written_back_in_pieces_and_whole_at_every_moment() {
     fields.extend(first.iter().map(|member| (member.name.clone(), member.value.clone())));
     edit(&mut record.object, &Write::Change(Kind::Hash, first.into_iter().map(Change::Put).collect()));
     put_record(&store, &record);
-    assert!(record.encode().len() > 6 * PIECE_BYTES);
+    assert!(record.encode().len() > 6 * piece_bytes());
     let (mut open, mut states, mut records) = (VecDeque::new(), VecDeque::new(), Vec::new());
     for number in 1..1000usize {
         let mut members =
@@ -286,7 +286,7 @@ fn a_collection_is_written_back_in_pieces_and_whole_at_every_moment() {
         let mut batch = Batch::new();
         write_indexed(&store, &mut batch, &Write::Change(Kind::Hash, changes));
         if number < 400 {
-            assert!(batch.parts.bytes < 4 * PIECE_BYTES as u64, "{} bytes for change {number}", batch.parts.bytes);
+            assert!(batch.parts.bytes < 4 * piece_bytes() as u64, "{} bytes for change {number}", batch.parts.bytes);
             assert!(submit(&store, batch));
         } else {
             // Some are handed in late, and not in their order.
