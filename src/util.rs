@@ -1,5 +1,6 @@
 //! General-purpose data structures and encodings that know nothing about Dynamo.
 
+pub mod simulated;
 pub mod codec;
 pub mod glob;
 pub mod inline;
@@ -8,4 +9,3 @@ pub mod grace_period;
 pub mod histogram;
 pub mod btree;
 pub mod prefetch;
-pub mod simulated;
