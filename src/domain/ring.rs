@@ -42,8 +42,8 @@
 //! The ring does not know which nodes are up: a node that is down keeps its positions (§4.8.1). It does not plan
 //! transfers. It keeps no state, and is recomputed whenever the member list changes. Its only source of history is that
 //! list, so **changing the zone, weight or `joined` of an entry rewrites history** and may move half of all replicas.
-//! To change them, let the node leave and join again under a new id. A node that has left never returns under its old
-//! id.
+//! [The ring configuration](super::ring_config) therefore records such a change as a leave and a join under a new id.
+//! An id that has left never returns.
 //!
 //! # Cost
 //! Each step of the history costs about Q times the number of ranks. On one core, a ring takes 0.1 ms for 3 nodes and Q
