@@ -11,96 +11,58 @@
 //! # Contract
 //! - A scan resumes at the first token of the cursor's cell, and all keys before that token have been returned. The
 //!   keys of one cell are returned together.
-//! - Release 179e777 returns the token divided by two (a *half token*) instead, which can be up to 2^63. Such a cursor
-//!   is recognized by its size or by a failing checksum, and the rest of that scan uses half tokens too. A scan can
-//!   therefore alternate between nodes that use either form. A node of 179e777 treats every cursor as a half token,
-//!   which is before the intended position, so the scan restarts near the beginning at most once.
-//! - A half token that a client has rounded resumes slightly before the intended position.
-//!
-//! A small risk remains. Half tokens below 2^53 belong to the first 16 slots, and one in 524,288 of them passes the
-//! checksum by accident and skips keys. Nodes that use the checksum never return such a cursor.
+//! - As in Redis, every number is a valid cursor, so this module does not verify the checksum. Nodes of release
+//!   0bff53c1 do, and a scan may continue on one of them during an upgrade.
 
-/// Bits of a token below its cell.
+/// The number of bits of a token below its cell.
 const CELL_SHIFT: u32 = 30;
 
-/// Bits of the check.
-const CHECK_BITS: u32 = 19;
+const CHECKSUM_BITS: u32 = 19;
 
-/// From here on doubles round.
-const EXACT_BELOW: u64 = 1 << 53;
+/// The largest cursor, which a double still represents exactly.
+const NUMBER_MAX: u64 = (1 << 53) - 1;
 
-/// How many tokens a rounded half may be off: half a step of doubles below 2^63, and as much again for writing it in few digits.
-const ROUNDED_BY: u64 = 2 * 1024;
-
-/// What a number means.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Form {
-    Cell,
-    Half,
-}
-
-/// A cursor that a client came with.
+/// A cursor that a client sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cursor {
-    form: Form,
-    token: u64,
+    cell: u64,
 }
 
-/// Where a SCAN is to go on.
+/// The position at which a scan continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Next {
-    /// The number to give out; 0: it is over.
+    /// The cursor for the client, or 0 if the scan is complete.
     pub number: u64,
-    /// Keys of this token and later ones will be told then, so they are not to be told now; `None` if it is over.
+    /// The first token that the current reply must leave out, or `None` if the scan is complete.
     pub token: Option<u64>,
 }
 
 impl Cursor {
-    /// What a number says.
+    /// Decodes a cursor. A number that is too large refers to the last cell.
     pub fn read(number: u64) -> Cursor {
-        match number < EXACT_BELOW && is_checked(number) {
-            true => Cursor { form: Form::Cell, token: number >> CHECK_BITS << CELL_SHIFT },
-            false => Cursor { form: Form::Half, token: number.saturating_mul(2) },
-        }
+        Cursor { cell: number.min(NUMBER_MAX) >> CHECKSUM_BITS }
     }
 
-    /// The token to begin with.
+    /// The first token to scan.
     pub fn start(&self) -> u64 {
-        self.token - self.rounded_by()
+        self.cell << CELL_SHIFT
     }
 
-    /// How many tokens the client's rounding may have made of it.
-    fn rounded_by(&self) -> u64 {
-        if self.form == Form::Half && self.token / 2 >= EXACT_BELOW { ROUNDED_BY } else { 0 }
-    }
-
-    /// The cursor for who has been told everything before `token`, or a little less; 0: everything there is. `None` if it would not be
-    /// beyond this one, or could be taken for another.
+    /// Returns the position for a scan that has covered everything before `token`, where 0 means the whole ring.
+    /// Returns `None` if the scan has not left this cursor's cell yet.
     pub fn next(&self, token: u64) -> Option<Next> {
         if token == 0 {
             return Some(Next { number: 0, token: None });
         }
-        let (number, token) = match self.form {
-            Form::Cell => {
-                let cell = token >> CELL_SHIFT;
-                (cell << CHECK_BITS | check(cell), cell << CELL_SHIFT)
-            }
-            Form::Half => (token / 2, token & !1),
-        };
-        // Also once it is rounded.
-        let is_beyond = token > self.token.saturating_add(2 * self.rounded_by());
-        let is_clear = Cursor::read(number).form == self.form;
-        (is_beyond && is_clear).then_some(Next { number, token: Some(token) })
+        let cell = token >> CELL_SHIFT;
+        let number = cell << CHECKSUM_BITS | checksum(cell);
+        (cell > self.cell).then_some(Next { number, token: Some(cell << CELL_SHIFT) })
     }
 }
 
-fn check(cell: u64) -> u64 {
-    // Fibonacci hashing: the high bits of the product depend on all of the cell.
-    cell.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (64 - CHECK_BITS)
-}
-
-fn is_checked(number: u64) -> bool {
-    check(number >> CHECK_BITS) == number & ((1 << CHECK_BITS) - 1)
+fn checksum(cell: u64) -> u64 {
+    // Fibonacci hashing: the high bits of the product depend on all bits of the cell.
+    cell.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (64 - CHECKSUM_BITS)
 }
 
 #[cfg(test)]
@@ -110,81 +72,49 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeSet;
 
-    /// One call of SCAN: the number that was answered, and the tokens that were told.
-    type Answer = (u64, Vec<u64>);
-
-    /// A node that keeps these tokens, in order, and tells so many in a call.
-    fn scan(tokens: &[u64], number: u64, count: usize) -> Answer {
+    /// Models one `SCAN` call on a node with these sorted tokens. Returns the next cursor and the tokens of the reply.
+    fn scan(tokens: &[u64], number: u64, count: usize) -> (u64, Vec<u64>) {
         let cursor = Cursor::read(number);
-        let mut told: Vec<u64> = Vec::new();
+        let mut found: Vec<u64> = Vec::new();
         let mut ahead = tokens.iter().copied().skip_while(|token| *token < cursor.start()).peekable();
         loop {
-            told.extend(ahead.next());
+            found.extend(ahead.next());
             let next = cursor.next(ahead.peek().copied().unwrap_or(0));
-            if let Some(next) = next.filter(|next| told.len() >= count || next.number == 0) {
-                told.retain(|token| next.token.is_none_or(|until| *token < until));
-                return (next.number, told);
+            if let Some(next) = next.filter(|next| found.len() >= count || next.number == 0) {
+                found.retain(|token| next.token.is_none_or(|until| *token < until));
+                return (next.number, found);
             }
         }
-    }
-
-    /// The same node in release 179e777.
-    fn scan_of_179e777(tokens: &[u64], number: u64, count: usize) -> Answer {
-        let from = number.saturating_mul(2);
-        let mut told: Vec<u64> = Vec::new();
-        let mut ahead = tokens.iter().copied().skip_while(|token| *token < from).peekable();
-        loop {
-            told.extend(ahead.next());
-            let next = ahead.peek().copied().unwrap_or(0);
-            // The one half in 524,288 is left out here: see the module.
-            if next == 0 || (told.len() >= count && next & !1 > from && !is_checked(next / 2)) {
-                return (next / 2, told);
-            }
-        }
-    }
-
-    /// What a client does to a number that keeps it in a double: exactly, or in as many digits as it takes to find the double again.
-    fn rounded(number: u64, digits: bool) -> u64 {
-        let double = number as f64;
-        if digits { shortest(double) } else { double as u64 }
-    }
-
-    /// As JavaScript writes it: the shortest digits, and zeros behind them.
-    fn shortest(double: f64) -> u64 {
-        let text = format!("{double:e}");
-        let (digits, exponent) = text.split_once('e').unwrap();
-        let digits = digits.replace('.', "");
-        format!("{digits:0<width$}", width = exponent.parse::<usize>().unwrap() + 1).parse().unwrap()
     }
 
     #[test]
-    fn a_cursor_is_exact_in_a_double_and_comes_back() {
+    fn a_cursor_resumes_at_the_start_of_its_cell() {
         let begin = Cursor::read(0);
         assert_eq!((begin.start(), begin.next(0)), (0, Some(Next { number: 0, token: None })));
-        assert_eq!(begin.next((1 << CELL_SHIFT) - 1), None, "a cell is not parted");
+        assert_eq!(begin.next((1 << CELL_SHIFT) - 1), None, "a cell must not be split");
         for token in [1 << CELL_SHIFT, Token::first_of(1).0, Token::first_of(SLOTS - 1).0 + 7, u64::MAX] {
             let next = begin.next(token).unwrap();
-            assert!(next.number > 0 && next.number < EXACT_BELOW, "{token:x}");
+            assert!((1..=NUMBER_MAX).contains(&next.number), "{token:x}");
             let read = Cursor::read(next.number);
-            assert_eq!((Some(read.start()), read.form), (next.token, Form::Cell));
+            assert_eq!(Some(read.start()), next.token);
             assert!(read.start() <= token && token - read.start() < 1 << CELL_SHIFT);
-            assert_eq!(read.next(token), None, "it goes on");
+            assert_eq!(read.next(token), None, "a cursor must advance");
         }
     }
 
     #[test]
-    fn halves_are_known_and_answered_with_halves() {
-        for slot in 1..SLOTS {
-            // Where a range of slots ends a node of that release goes on at the first token of the next.
-            assert_eq!(Cursor::read(Token::first_of(slot).0 / 2).form, Form::Half, "slot {slot}");
-        }
-        let half = Cursor::read(5);
-        assert_eq!((half.start(), half.next(13)), (10, Some(Next { number: 6, token: Some(12) })));
-        assert_eq!((half.next(11), half.next(0)), (None, Some(Next { number: 0, token: None })));
-        assert_eq!(Cursor::read(u64::MAX).start(), u64::MAX - ROUNDED_BY);
+    fn cursors_keep_their_released_encoding() {
+        assert_eq!(Cursor::read(0).next(1 << CELL_SHIFT).unwrap().number, 0xc_f1bb);
     }
 
-    /// Keys all over the place, many in one slot among them, and some side by side.
+    #[test]
+    fn an_oversized_cursor_ends_the_scan() {
+        for number in [NUMBER_MAX + 1, u64::MAX] {
+            assert_eq!(scan(&[1, 1 << 63], number, 1), (0, vec![]));
+        }
+    }
+
+    /// Tokens from the whole ring, including many in one slot and some in one cell.
     fn tokens() -> impl Strategy<Value = BTreeSet<u64>> {
         let one_slot = (1u64 << 50..2 << 50).prop_map(|token| token & !((1 << 24) - 1));
         let early = 1u64..16 << 50;
@@ -194,56 +124,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_key_is_told_once_also_to_who_keeps_doubles(tokens in tokens(), count in 1usize..20) {
+        fn a_client_that_stores_doubles_gets_every_key_once(tokens in tokens(), count in 1usize..20) {
             let tokens: Vec<u64> = tokens.into_iter().collect();
-            let (mut number, mut told) = (0, Vec::new());
+            let (mut number, mut found) = (0, Vec::new());
             loop {
                 let (next, keys) = scan(&tokens, number, count);
-                told.extend(keys);
+                found.extend(keys);
                 prop_assert!(next == 0 || next > number);
-                prop_assert_eq!(rounded(next, false), next);
-                prop_assert_eq!(rounded(next, true), next);
+                prop_assert_eq!(next as f64 as u64, next);
                 number = next;
                 if number == 0 {
                     break;
                 }
             }
-            prop_assert_eq!(told, tokens);
-        }
-
-        /// Each call at a node of either release; it comes to its end, and misses nothing.
-        #[test]
-        fn a_scan_goes_back_and_forth_between_releases(
-            tokens in tokens(), count in 1usize..20, at_old in proptest::collection::vec(any::<bool>(), 1..9)
-        ) {
-            let tokens: Vec<u64> = tokens.into_iter().collect();
-            let (mut number, mut told) = (0, BTreeSet::new());
-            for call in 0.. {
-                prop_assert!(call <= 2 * tokens.len() + 2, "it does not end");
-                let scan = if at_old[call % at_old.len()] { scan_of_179e777 } else { scan };
-                let (next, keys) = scan(&tokens, number, count);
-                told.extend(keys);
-                number = next;
-                if number == 0 {
-                    break;
-                }
-            }
-            prop_assert!(tokens.iter().all(|token| told.contains(token)));
-        }
-
-        /// Who began at an old node and rounds what it was given misses nothing from here on.
-        #[test]
-        fn rounded_halves_pass_no_key_by(tokens in tokens(), count in 1usize..20, digits: bool) {
-            let tokens: Vec<u64> = tokens.into_iter().collect();
-            let (mut number, first) = scan_of_179e777(&tokens, 0, count);
-            let mut told: BTreeSet<u64> = first.into_iter().collect();
-            while number != 0 {
-                let (next, keys) = scan(&tokens, rounded(number, digits), count);
-                told.extend(keys);
-                prop_assert!(next == 0 || next > number, "it goes on");
-                number = next;
-            }
-            prop_assert!(tokens.iter().all(|token| told.contains(token)));
+            prop_assert_eq!(found, tokens);
         }
     }
 }
