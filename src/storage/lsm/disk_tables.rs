@@ -27,11 +27,8 @@ use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
-use ::fjall::{
-    AbstractTree, Database, Keyspace as FjallKeyspace, KeyspaceCreateOptions, PersistMode, Readable, UserKey, UserValue,
-};
+use ::fjall::{AbstractTree, Database, Keyspace as FjallKeyspace, KeyspaceCreateOptions, Readable, UserKey, UserValue};
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use lsm_tree::SeqNo;
@@ -281,7 +278,6 @@ fn open_objects(database: &Database, engine: &Path, settings: Settings, meta: &V
         }
         (None, None) => SsTables::create(&folder, settings, &[])?,
         (None, Some(old)) => {
-            flush(database, old).map_err(failed)?;
             // Held until the files have their second names: fjall may be compacting, and deletes tables that nobody holds.
             let version = old.tree.current_version();
             let runs = version.iter_levels().flat_map(|level| level.iter());
@@ -292,19 +288,6 @@ fn open_objects(database: &Database, engine: &Path, settings: Settings, meta: &V
     // The files have a second name by now.
     old.map(|old| database.delete_keyspace(old)).transpose().map_err(failed)?;
     Ok(objects)
-}
-
-/// Flushes what releases before 179e777 wrote into fjall's memtables.
-fn flush(database: &Database, keyspace: &FjallKeyspace) -> Result<(), ::fjall::Error> {
-    if !keyspace.tree.active_memtable().is_empty() {
-        keyspace.rotate_memtable()?;
-    }
-    while keyspace.tree.sealed_memtable_count() > 0 {
-        // This fails once fjall's worker has failed; fjall's own wait would never end then.
-        database.persist(PersistMode::Buffer)?;
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    Ok(())
 }
 
 fn adopted(table: &lsm_tree::Table) -> Adopted {
@@ -356,11 +339,6 @@ impl ReadView {
 
 /// Looks through the tables that a keyspace has now, whatever becomes of it.
 fn lookup(keyspace: &FjallKeyspace) -> Box<Lookup> {
-    // Only releases before 179e777 wrote into fjall's memtables; the first ingestion writes out what they left.
-    if !keyspace.tree.active_memtable().is_empty() || keyspace.tree.sealed_memtable_count() > 0 {
-        let keyspace = keyspace.clone();
-        return Box::new(move |key| Ok(keyspace.get(key)?.map(|value| Bytes::copy_from_slice(&value))));
-    }
     let version = keyspace.tree.current_version();
     Box::new(move |key| {
         let hash = standard_bloom::Builder::get_hash(key);

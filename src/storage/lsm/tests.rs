@@ -392,23 +392,6 @@ fn what_can_be_read_but_may_not_be_on_disk_is_needed_no_more_once_it_is_secure()
 }
 
 #[test]
-fn what_an_older_release_left_in_fjalls_own_journal_is_read() {
-    let folder = tempfile::tempdir().unwrap();
-    let database = ::fjall::Database::builder(folder.path()).open().unwrap();
-    let objects = database.keyspace(Keyspace::Objects.name(), ::fjall::KeyspaceCreateOptions::default).unwrap();
-    objects.insert([1, 1], [9]).unwrap();
-    objects.insert([2, 2], [9]).unwrap();
-    database.persist(::fjall::PersistMode::SyncAll).unwrap();
-    drop((objects, database));
-    let engine = DiskEngine::open(folder.path(), &small()).unwrap();
-    engine.commit(&[write(Keyspace::Objects, 1, None)], true).unwrap();
-    (3..30).for_each(|key| engine.commit(&[write(Keyspace::Objects, key, Some(8))], false).unwrap());
-    rest(&engine);
-    let found = listing(&engine, Keyspace::Objects);
-    assert_eq!((found.len(), &found[0].1[..]), (28, &[9][..]));
-}
-
-#[test]
 fn on_a_slow_disk_a_batch_finds_its_records_in_memory() {
     let folder = tempfile::tempdir().unwrap();
     let open = || DiskEngine::open(folder.path(), &DiskSettings::default()).unwrap();
