@@ -10,8 +10,7 @@
 pub mod ciphers;
 pub mod client;
 pub mod credentials;
-mod der;
-pub mod expiry;
+mod x509;
 mod explain;
 mod pem;
 pub mod stream;
@@ -228,7 +227,7 @@ async fn timestamps(config: Arc<Config>) -> Vec<Timestamp> {
 fn load(config: &Config) -> Result<Loaded, TlsError> {
     let (provider, versions) = ciphers::provider(config)?;
     let own = credentials::own(config, &provider)?;
-    let expires_s = own.cert.first().and_then(|certificate| expiry::expires_s(certificate));
+    let expires_s = own.cert.first().and_then(|certificate| x509::expires_s(certificate));
     let wants_ca = config.tls_cluster != TlsCluster::No || config.tls_auth_clients != TlsAuthClients::No;
     let ca_certificates = if wants_ca { Some(Arc::new(credentials::ca_certificates(config)?)) } else { None };
     let verifier = |ca_certificates, is_optional| OfOurs::new(ca_certificates, &provider, is_optional);

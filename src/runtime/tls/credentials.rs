@@ -1,6 +1,6 @@
 //! Certificates and keys, read from PEM files.
 
-use super::{der, explain, pem};
+use super::{explain, pem, x509};
 use crate::config::redact::redacted;
 use crate::config::{Config, TlsCluster};
 use pkcs8::{EncryptedPrivateKeyInfoRef, pkcs5};
@@ -131,7 +131,7 @@ fn certified_key(
     let chain = certificates(chain_setting, chain_path)?;
     let key = key(key_setting, key_path, pass)?;
     let unusable_chain = |why: String| unusable(chain_setting, chain_path, why);
-    let leaf = chain.first().and_then(|leaf| der::fields(leaf));
+    let leaf = chain.first().and_then(|leaf| x509::fields(leaf));
     let leaf = leaf.ok_or_else(|| unusable_chain("its first certificate is damaged".to_owned()))?;
     // rustls can present a version 1 certificate to clients, but other nodes could not verify it.
     if leaf.is_v1 && config.tls_cluster != TlsCluster::No {
@@ -229,7 +229,7 @@ pub(super) fn certificates(setting: &'static str, path: &str) -> Result<Vec<Cert
     let sections = pem::sections(&file).into_iter().filter(|section| LABELS.contains(&&*section.label));
     // OpenSSL appends its own trust settings to a `TRUSTED CERTIFICATE`.
     let found: Option<Vec<_>> =
-        sections.map(|section| Some(der::first_element(&section.der?)?.to_vec().into())).collect();
+        sections.map(|section| Some(x509::first_element(&section.der?)?.to_vec().into())).collect();
     match found {
         Some(found) if found.is_empty() => {
             Err(unusable(setting, path, explain::not_pem(path, &file, "certificate", "x509")))

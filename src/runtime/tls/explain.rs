@@ -2,8 +2,8 @@
 //!
 //! Each command comes last in its message, after `run: `, so that it can be copied. `compat-tests/node/tls_files.rs` runs them.
 
-use super::der;
 use pkcs8::PrivateKeyInfoRef;
+use pkcs8::der::{AnyRef, Decode, Tag, Tagged};
 use rustls::pki_types::PrivateKeyDer;
 use rustls::{CertificateError, Error, OtherError};
 use std::io;
@@ -56,13 +56,13 @@ pub(super) fn not_pem(path: &str, file: &[u8], what: &str, tool: &str) -> String
     /// A PKCS#12 file begins with its version, the integer 3.
     const PKCS12_VERSION: [u8; 3] = [2, 1, 3];
     let (problem, path) = (format!("it holds no {what} in PEM"), quoted(path));
-    match der::element(file) {
-        Some((0x30, content, [])) if content.starts_with(&PKCS12_VERSION) => {
+    match AnyRef::from_der(file).map(|element| (element.tag(), element.value())) {
+        Ok((Tag::Sequence, content)) if content.starts_with(&PKCS12_VERSION) => {
             format!(
                 "{problem}: it is a PKCS#12 file; to convert it, run: openssl pkcs12 -nodes -in {path} -out new.pem"
             )
         }
-        Some((0x30, _, [])) => {
+        Ok((Tag::Sequence, _)) => {
             format!("{problem}: it is in DER; to convert it, run: openssl {tool} -inform DER -in {path} -out new.pem")
         }
         _ if file.starts_with(b"\xff\xfe") || file.starts_with(b"\xfe\xff") => {

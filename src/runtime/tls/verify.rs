@@ -4,7 +4,7 @@
 //! `openssl req -x509` are used, and it grants nothing new: the holder of that key could sign any certificate.
 
 use super::credentials::{CaCertificates, TlsError};
-use super::{expiry, explain};
+use super::{explain, x509};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
@@ -40,7 +40,7 @@ impl OfOurs {
     fn allow_trusted_ca(&self, error: Error, certificate: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
         let is_allowed = matches!(explain::verifier_error(&error), Some(webpki::Error::CaUsedAsEndEntity))
             && self.ca_certificates.certificates.iter().any(|trusted| **trusted == **certificate)
-            && expiry::expires_s(certificate).is_some_and(|end| now.as_secs().cast_signed() <= end);
+            && x509::expires_s(certificate).is_some_and(|end| now.as_secs().cast_signed() <= end);
         if is_allowed { Ok(()) } else { Err(error) }
     }
 }
