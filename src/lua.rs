@@ -12,7 +12,6 @@ mod number;
 mod state;
 mod native;
 mod failure;
-mod wire;
 mod to_lua;
 mod to_reply;
 mod redis;

@@ -1,4 +1,4 @@
-//! RESP, the Redis protocol: parses bytes into requests and encodes replies as bytes.
+//! RESP, the Redis protocol: parses requests, and encodes and decodes replies.
 //!
 //! # Contract
 //! - [`request_parser::RequestParser`] yields complete [`request::Request`]s in arrival order, however the stream was
@@ -10,12 +10,12 @@
 //!   client declares.
 //! - A request is an array of bulk strings or one inline line, so client input is never nested.
 //!
-//! This module does no I/O and knows no commands. The caller decides what to do with a connection that violates the
-//! protocol.
+//! This module opens no files or sockets and knows no commands. The caller decides what to do with a connection that
+//! violates the protocol.
 
 pub mod listed;
 pub mod reply;
 pub mod request;
 pub mod encode;
-pub mod scalar;
+pub mod decode;
 pub mod request_parser;

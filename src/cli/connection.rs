@@ -1,13 +1,13 @@
 //! A blocking RESP2 connection to a Dynamis node or a Redis server.
 
+use crate::resp::decode::read_reply;
 use crate::resp::reply::Reply;
-use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use std::collections::BTreeMap;
 use std::fmt;
-use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
+use std::io::{self, BufReader, ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,10 +17,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long it may be silent after that. A reply with the largest value can take a minute to start.
 const TIMEOUT: Duration = Duration::from_secs(120);
-
-/// The longest line, and the deepest nesting, of a reply.
-const LINE_BYTES_MAX: u64 = 64 << 10;
-const DEPTH_MAX: usize = 16;
 
 /// A server, and how to log in there.
 #[derive(Clone, Default)]
@@ -67,13 +63,6 @@ pub fn encode(out: &mut Vec<u8>, arguments: &[&[u8]]) {
 /// Whether another attempt would fail in the same way, because the login or the protocol is wrong.
 pub fn is_permanent(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::InvalidData | ErrorKind::InvalidInput)
-}
-
-fn not_resp() -> io::Error {
-    io::Error::new(
-        ErrorKind::InvalidData,
-        "the reply is not in the Redis protocol; check the port, and whether it needs rediss://",
-    )
 }
 
 impl Connection {
@@ -131,7 +120,7 @@ impl Connection {
 
     /// The next reply.
     pub fn receive(&mut self) -> io::Result<Reply> {
-        read_reply(&mut self.stream, &mut Vec::with_capacity(32), 0).map_err(|error| match error.kind() {
+        read_reply(&mut self.stream, &mut Vec::with_capacity(32)).map_err(|error| match error.kind() {
             ErrorKind::WouldBlock => io::Error::new(ErrorKind::TimedOut, "it does not respond"),
             ErrorKind::UnexpectedEof => io::Error::new(ErrorKind::UnexpectedEof, "it has closed the connection"),
             _ => error,
@@ -150,37 +139,6 @@ pub fn words(command: &Reply) -> Option<Vec<Bytes>> {
     let words =
         command.items().iter().map(|word| if let Reply::Bulk(bytes) = word { Some(bytes.clone()) } else { None });
     words.collect::<Option<Vec<_>>>().filter(|words| !words.is_empty())
-}
-
-/// Reads a reply. Its memory grows with the bytes that arrive, not with the lengths that it claims.
-pub fn read_reply(input: &mut dyn BufRead, line: &mut Vec<u8>, depth: usize) -> io::Result<Reply> {
-    line.clear();
-    input.take(LINE_BYTES_MAX).read_until(b'\n', line)?;
-    let [kind, text @ .., b'\r', b'\n'] = &line[..] else {
-        return Err(if line.ends_with(b"\n") || line.len() as u64 == LINE_BYTES_MAX {
-            not_resp()
-        } else {
-            ErrorKind::UnexpectedEof.into()
-        });
-    };
-    match (kind, parse_integer(text)) {
-        (b'+', _) if text == b"OK" => Ok(Reply::Ok),
-        (b'+', _) => Ok(Reply::Status(String::from_utf8_lossy(text).into_owned())),
-        (b'-', _) => Ok(Reply::Error(String::from_utf8_lossy(text).into_owned())),
-        (b':', Some(number)) => Ok(Reply::Integer(number)),
-        (b'$' | b'*', Some(-1)) => Ok(Reply::Null),
-        (b'$', Some(length @ 0..)) => {
-            let (length, mut bytes) = (length as usize, Vec::with_capacity(length.min(1 << 20) as usize));
-            input.take(length as u64).read_to_end(&mut bytes)?;
-            let mut end = [0; 2];
-            input.read_exact(&mut end)?;
-            if end == *b"\r\n" { Ok(Reply::Bulk(bytes.into())) } else { Err(not_resp()) }
-        }
-        (b'*', Some(count @ 0..)) if depth < DEPTH_MAX => {
-            (0..count).map(|_| read_reply(input, line, depth + 1)).collect::<io::Result<_>>().map(Reply::Array)
-        }
-        _ => Err(not_resp()),
-    }
 }
 
 /// Ways to look at a reply, which give an empty result if it has another shape.

@@ -199,13 +199,13 @@ impl Shown {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::connection::read_reply;
+    use crate::resp::decode::read_reply;
 
     #[test]
     fn what_dyn_ring_says_is_read() {
         let reply = "*10\r\n$7\r\nversion\r\n:3\r\n$5\r\nstate\r\n$7\r\ncopying\r\n$9\r\nwaits-for\r\n*1\r\n$3\r\na:1\r\n$6\r\nreason\r\n$0\r\n\r\n\
                      $7\r\nmembers\r\n*1\r\n*4\r\n$7\r\naddress\r\n$3\r\na:1\r\n$15\r\npartitions-done\r\n:7\r\n";
-        let read = change(&read_reply(&mut reply.as_bytes(), &mut Vec::new(), 0).unwrap());
+        let read = change(&read_reply(&mut reply.as_bytes(), &mut Vec::new()).unwrap());
         assert_eq!((read.version, read.headline()), (3, "copying: a:1".to_owned()));
         assert_eq!((read.members[0].address.as_str(), read.members[0].partitions_done), ("a:1", 7));
     }

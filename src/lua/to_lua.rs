@@ -2,7 +2,7 @@
 
 use super::failure::error_table;
 use super::native::{set, string};
-use super::wire;
+use crate::resp::decode::decode;
 use crate::resp::encode::double;
 use crate::resp::reply::Reply;
 use mlua::{Error, Lua, Result, Value};
@@ -38,7 +38,7 @@ pub fn convert(lua: &Lua, reply: &Reply, resp3: bool) -> Result<Value> {
             list(lua, &mut items.iter(), resp3)
         }
         Reply::Attributed(_, reply) => convert(lua, reply, resp3),
-        Reply::Encoded(bytes) => convert(lua, &wire::decode(&mut bytes.clone()).ok_or_else(unreadable)?, resp3),
+        Reply::Encoded(bytes) => convert(lua, &decode(bytes).ok_or_else(unreadable)?, resp3),
         _ => Err(unreadable()),
     }
 }

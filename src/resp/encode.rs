@@ -8,7 +8,7 @@
 //! - Maps keep their order.
 //!
 //! Every reply type is encoded directly instead of through the frames of `redis-protocol`. On the hot path this is
-//! measurably faster (`benches/parser.rs`). For the other types, that crate would lose the order of maps, which it
+//! measurably faster (`benches/micro/parser.rs`). For the other types, that crate would lose the order of maps, which it
 //! stores in a hash map, and would format doubles differently from Redis.
 
 use crate::domain::collection::{Member, score};

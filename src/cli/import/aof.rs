@@ -1,7 +1,8 @@
 //! Finds the parts of an append-only file, and reads their commands.
 
-use crate::cli::connection::{read_reply, words};
+use crate::cli::connection::words;
 use crate::command::rdb::file_reader::{FileReader, Item, Unreadable, has_magic};
+use crate::resp::decode::read_reply;
 use crate::util::inline;
 use bytes::Bytes;
 use std::fs::{self, File};
@@ -112,7 +113,7 @@ pub fn read(
                 input.skip_until(b'\n').map_err(|error| damaged(offset, &error))?;
                 continue;
             }
-            Some(b'*') => match read_reply(&mut input, &mut line, 0) {
+            Some(b'*') => match read_reply(&mut input, &mut line) {
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(open.or(Some(offset))),
                 Err(error) if error.kind() != ErrorKind::InvalidData => return Err(damaged(offset, &error)),
                 read => read.ok().as_ref().and_then(words),

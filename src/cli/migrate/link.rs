@@ -1,7 +1,8 @@
 //! The replica's end of a replication link: the `PSYNC` handshake, the snapshot, and the acknowledgements.
 
-use crate::cli::connection::{Connection, encode, read_reply, words};
+use crate::cli::connection::{Connection, encode, words};
 use crate::cli::source::{accepted, refusal};
+use crate::resp::decode::read_reply;
 use bytes::Bytes;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Take};
 use std::sync::atomic::Ordering::SeqCst;
@@ -136,7 +137,7 @@ impl<'a> Link<'a> {
     /// The next command, and its length in the stream.
     pub fn next_command(&mut self) -> io::Result<(Vec<Bytes>, u64)> {
         let before = self.0.limit();
-        let command = accepted(read_reply(&mut self.0, &mut Vec::new(), 0)?)?;
+        let command = accepted(read_reply(&mut self.0, &mut Vec::new())?)?;
         let words = words(&command);
         Ok((
             words.ok_or_else(|| io::Error::other("it has sent something that is not a command"))?,

@@ -3,7 +3,7 @@
 use super::behavior::AS_IN_REDIS;
 use super::decoders::{binary, expression, format, json_like};
 use super::support::{describe, interpreter, matches, run, script};
-use crate::lua::wire;
+use crate::resp::decode::decode;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -33,7 +33,7 @@ impl Oracle {
             let length = self.0.read(&mut buffer).unwrap();
             assert!(length > 0, "Redis closed the connection");
             received.extend_from_slice(&buffer[..length]);
-            if let Some(reply) = wire::decode(&mut Bytes::copy_from_slice(&received)) {
+            if let Some(reply) = decode(&Bytes::copy_from_slice(&received)) {
                 return reply;
             }
         }

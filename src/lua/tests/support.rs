@@ -69,6 +69,7 @@ pub fn describe(reply: &Reply) -> String {
             Err(_) => bytes.escape_ascii().to_string(),
         },
         Reply::Integer(number) => format!(":{number}"),
+        Reply::Ok => "+OK".to_owned(),
         Reply::Status(text) => format!("+{text}"),
         Reply::Error(line) => format!("-{line}"),
         Reply::Array(items) => format!("[{}]", list(items)),

@@ -15,7 +15,8 @@ use crate::command::table::{Found, find};
 use crate::domain::collection::{Change, EncodedReply, Held, Kind, Query, Request, Write};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::{EditResult, NewExpiry, Operation, OperationKind, Outcome, Work};
-use crate::resp::scalar::Scalar;
+use crate::resp::decode::{decode, is_null};
+use crate::resp::reply::Reply;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::HashSet;
@@ -257,8 +258,7 @@ impl Notification {
                 (told, Some(changed > 0))
             }
             (Notification::Score, Ok(score)) => {
-                let is_changed = Scalar::decode(score) != Some(Scalar::Null)
-                    && all.get(1).is_none_or(|before| before.as_ref() != Ok(score));
+                let is_changed = !is_null(score) && all.get(1).is_none_or(|before| before.as_ref() != Ok(score));
                 (answer, Some(is_changed))
             }
             _ => (answer, None),
@@ -268,9 +268,9 @@ impl Notification {
 
 /// The value of a reply that is a count.
 fn count(reply: Option<&EncodedReply>) -> Option<usize> {
-    match Scalar::decode(reply?.as_ref().ok()?)? {
-        Scalar::Integer(count) => usize::try_from(count).ok(),
-        Scalar::Null => None,
+    match decode(reply?.as_ref().ok()?)? {
+        Reply::Integer(count) => usize::try_from(count).ok(),
+        _ => None,
     }
 }
 

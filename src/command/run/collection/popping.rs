@@ -9,8 +9,8 @@ use crate::command::run::scheduler::{ATTEMPTS_MAX, RACED_OUT};
 use crate::command::step::{Outcomes, Step, Then};
 use crate::domain::collection::Request;
 use crate::dynamo::message::operation::{Edit, Outcome, Work};
+use crate::resp::decode::is_null;
 use crate::resp::reply::Reply;
-use crate::resp::scalar::Scalar;
 use bytes::Bytes;
 use smallvec::smallvec;
 
@@ -38,7 +38,7 @@ fn pop(many: Many, place: usize, attempt: u16) -> Step {
     let request = Request { needs: (many.command.needs)(&arguments), arguments, ..many.request.clone() };
     let operation = many.targets[place].clone().operation(Edit::kind(Work::Run(vec![request])));
     let then = move |outcomes: Outcomes, now_ms| match &outcomes[..] {
-        [Outcome::Edited(edited)] if matches!(edited.result.replies(), [Ok(reply)] if Scalar::decode(reply) == Some(Scalar::Null)) => {
+        [Outcome::Edited(edited)] if matches!(edited.result.replies(), [Ok(reply)] if is_null(reply)) => {
             begin(many, attempt + 1)
         }
         [Outcome::Raced] => begin(many, attempt + 1),
