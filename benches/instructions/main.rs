@@ -11,7 +11,7 @@
 
 #![allow(missing_docs, reason = "the macros make items that nobody can document")]
 
-#[path = "../inputs.rs"]
+#[path = "../micro/inputs.rs"]
 mod inputs;
 
 use bytes::{Bytes, BytesMut};

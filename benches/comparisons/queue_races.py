@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from cpu_races import PIPELINE, Load, System, cpu_us, seed
-from transaction_races import cpu_row
+from comparisons.cpu_races import PIPELINE, Load, System, cpu_us, seed
+from comparisons.transaction_races import cpu_row
 
-BULLMQ = Path(__file__).resolve().parent.parent / "compat-tests/clients/queues/bullmq-speed.mjs"
+BULLMQ = Path(__file__).resolve().parents[2] / "compat-tests/clients/queues/bullmq-speed.mjs"
 BULLMQ_TURNS = 2
 STREAMS = 100
 FIELD_BYTES = 100

@@ -7,7 +7,7 @@
 from collections.abc import Sequence
 from typing import Protocol
 
-from cpu_races import TURNS, System, cpu_us, seed
+from comparisons.cpu_races import TURNS, System, cpu_us, seed
 
 HEAD = ["| Load | Compared with | Theirs | Dynamis | Ratio |", "|---|---|--:|--:|--:|"]
 

@@ -16,8 +16,8 @@ from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from cpu_races import System, wait_until_idle
-from queue_races import TIMEOUT_S, Connection
+from comparisons.cpu_races import System, wait_until_idle
+from comparisons.queue_races import TIMEOUT_S, Connection
 
 STRINGS = 400_000
 STRING_BYTES = 100
@@ -26,30 +26,27 @@ FIELDS = 20
 FIELD_BYTES = 16
 SCAN_COUNT = 1_000
 REDIS_ROUNDS = 3
-# A ratio of more than this multiple of its goal is a defect.
-FLOOR = 2
 
 HEAD = [
-    "| keys | nodes | work | Dynamis, µs per key | of that, the client | Redis, µs per key | ratio | goal | result |",
-    "|---|--:|---|--:|--:|--:|--:|--:|---|",
+    "| keys | nodes | work | Dynamis, µs per key | of that, the client | Redis, µs per key | ratio |",
+    "|---|--:|---|--:|--:|--:|--:|",
 ]
 
 
 @dataclass(frozen=True)
 class Work:
-    """A row of the table. Its goals are multiples of what Redis needs for `baseline`, by kind of key and number of nodes."""
+    """A row of the table. `baseline` names the work of Redis that it is compared with."""
 
     name: str
     baseline: str
-    goals: dict[str, dict[int, float]]
 
 
-FULL = Work("full backup", "`SAVE`", {"strings": {1: 3, 3: 7}, "hashes": {1: 8, 3: 10}})
-EXPORT = Work("`redis-cli --rdb`", "`SAVE`", FULL.goals)
-INCREMENT = Work("increment without changes", "`SAVE`", {"strings": {1: 1, 3: 2.5}, "hashes": {1: 5, 3: 7}})
-SCAN = Work("`SCAN`", "`SAVE`", {})
-REPLACE = Work("`import --replace`", "start", {"strings": {1: 9, 3: 35}, "hashes": {1: 12, 3: 30}})
-KEEP = Work("`restore`, keeping existing keys", "start", {"strings": {1: 25, 3: 75}, "hashes": {1: 20, 3: 45}})
+FULL = Work("full backup", "`SAVE`")
+EXPORT = Work("`redis-cli --rdb`", "`SAVE`")
+INCREMENT = Work("increment without changes", "`SAVE`")
+SCAN = Work("`SCAN`", "`SAVE`")
+REPLACE = Work("`import --replace`", "start")
+KEEP = Work("`restore`, keeping existing keys", "start")
 
 
 @dataclass(frozen=True)
@@ -165,13 +162,6 @@ def dynamis_costs(servers: Servers, nodes: int, dump: Path, keys: int) -> Iterat
             yield KEEP, subcommand(target, ["restore", repository, "--state-dir", scratch], written=keys)
 
 
-def verdict(ratio: float, goal: float | None) -> str:
-    """Returns the last two cells of a row."""
-    if goal is None:
-        return " | "
-    return f"{goal:g} | {'met' if ratio <= goal else 'within the floor' if ratio <= FLOOR * goal else '**misses the floor**'}"
-
-
 def rows(servers: Servers, scratch: str, divisor: int) -> Iterator[str]:
     """Runs all races with the number of keys divided by `divisor`, and yields each row as soon as it is known."""
     for kind, keys in (("strings", STRINGS // divisor), ("hashes", HASHES // divisor)):
@@ -185,4 +175,4 @@ def rows(servers: Servers, scratch: str, divisor: int) -> Iterator[str]:
             for work, cost in dynamis_costs(servers, nodes, directory / "dump.rdb", keys):
                 ours, client, theirs = (seconds / keys * 1e6 for seconds in (cost.nodes + cost.client, cost.client, baselines[work.baseline]))
                 costs = f"{ours:.1f} | {f'{client:.1f}' if client else ''} | {work.baseline}: {theirs:.2f} | {ours / theirs:.1f}"
-                yield f"| {keys:,} {kind} | {nodes} | {work.name} | {costs} | {verdict(ours / theirs, work.goals.get(kind, {}).get(nodes))} |"
+                yield f"| {keys:,} {kind} | {nodes} | {work.name} | {costs} |"

@@ -1,0 +1,1 @@
+"""The comparisons with Redis that `benches/versus` runs."""

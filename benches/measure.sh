@@ -1,0 +1,25 @@
+#!/usr/bin/env bash
+# Builds and runs a benchmark that starts its nodes through the test harness, for benches/faults/run and benches/tail/run.
+#
+#   benches/measure.sh NAME [--binary PATH] [OPTION...]
+set -euo pipefail
+name=$1 profile=bench options=()
+shift
+while (($#)); do
+    case $1 in
+        --binary=*) set -- --binary "${1#*=}" "${@:2}" ;;
+        --binary)
+            [[ -f ${2:-} && -x $2 ]] || { echo "--binary needs the path of a dynamis-server" >&2; exit 2; }
+            COMPAT_BINARY=$(realpath "$2")
+            export COMPAT_BINARY
+            # Cargo builds this checkout's server with every benchmark, so use the optimized profile that takes least time.
+            profile=tuning
+            shift 2
+            ;;
+        *) options+=("$1"); shift ;;
+    esac
+done
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+# A directory of its own keeps the build from replacing the binary that is to be measured.
+[[ $profile == bench ]] || export CARGO_TARGET_DIR=target/benchmarks
+exec cargo bench --quiet --profile "$profile" --bench "$name" -- --measure "${options[@]}"
