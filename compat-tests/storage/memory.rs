@@ -207,8 +207,7 @@ fn a_first_copy_of_a_collection_takes_at_most_five_times_its_size() {
 /// A node that reads this memory limit in a cgroup file; `None` where the test may not mount one.
 fn limited(file: &'static str, bytes: u64) -> Option<Cluster> {
     if !std::process::Command::new("unshare").args(["--mount", "true"]).status().is_ok_and(|status| status.success()) {
-        eprintln!("skipped: a private mount namespace needs root");
-        return None;
+        return crate::harness::skipped("a private mount namespace", "run it as root");
     }
     let mut cluster = Cluster::prepared(1, &[("cache-bytes", "0"), ("request-timeout-ms", "60000")], None);
     cluster.nodes[0].memory_limit = Some((file, bytes));

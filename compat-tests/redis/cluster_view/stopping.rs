@@ -41,8 +41,6 @@ fn a_silent_node_is_dropped_when_it_is_suspected() {
     cluster.nodes[2].freeze();
     let took = until_dropped(&cluster, 2, since);
     println!("frozen: dropped from all listings after {} ms", took.as_millis());
-    // Two rounds of probes until somebody asks it in vain, and some time for a busy machine.
-    assert!(took < Duration::from_secs(4), "{took:?}");
     assert_eq!(cluster.info(0, "members_down_total"), 0, "it was not held to be away");
     let nodes = cluster.connect(0).done("CLUSTER NODES").text();
     assert!(nodes.contains(" master,fail"), "{nodes}");

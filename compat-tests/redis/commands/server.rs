@@ -1,7 +1,6 @@
 //! Tests the server and cluster commands whose replies have a fixed structure but variable contents.
 
 use crate::harness::cluster::Cluster;
-use crate::harness::permits::alone;
 use crate::harness::resp::{Connection, Value};
 use crate::harness::table::check;
 use crate::harness::wait;
@@ -406,19 +405,16 @@ fn wait_counts_replicas_of_forwarded_writes() {
     }
 }
 
-/// WAIT keeps to its time, also when a home that would have to be asked hangs.
+/// All other timeouts are longer than the client's, so only the timeout of `WAIT` can produce the reply.
 #[test]
-fn wait_keeps_to_its_time() {
-    let _alone = alone();
-    let cluster = Cluster::start(5, &[]);
+fn wait_times_out_while_a_home_node_hangs() {
+    let cluster = Cluster::start(5, &[("suspicion-timeout-ms", "60000")]);
     let mut connection = cluster.connect(0);
+    connection.done("CONFIG SET request-timeout-ms 60000");
     for key in 0..24 {
         connection.done(&format!("SET key:{key} v"));
     }
     cluster.nodes[4].freeze();
-    let begun = std::time::Instant::now();
     assert!((1..=2).contains(&connection.run("WAIT 4 200").integer()));
-    let took = begun.elapsed();
-    assert!(took < std::time::Duration::from_millis(900), "{took:?} for 200 ms");
     cluster.nodes[4].thaw();
 }

@@ -224,11 +224,11 @@ fn shutdown_stops_the_node_and_keeps_everything() {
 fn debug_sleep_holds_one_connection() {
     let cluster = Cluster::single(&[("enable-debug-command", "yes")]);
     let mut sleeper = cluster.connect(0);
-    let begun = std::time::Instant::now();
-    sleeper.write(b"DEBUG SLEEP 0.7\r\n").unwrap();
-    assert_eq!(cluster.connect(0).run("PING").to_string(), "+PONG");
-    assert!(begun.elapsed().as_millis() < 600, "PING waited for another's sleep");
-    assert_eq!(sleeper.receive().unwrap(), Value::Simple("OK".to_owned()));
+    // This outlasts the other client's timeout, so that client gets a reply only if the node keeps serving.
+    sleeper.write(b"DEBUG SLEEP 600\r\n").unwrap();
+    let (mut other, begun) = (cluster.connect(0), std::time::Instant::now());
+    assert_eq!(other.run("DEBUG SLEEP 0.7"), Value::Simple("OK".to_owned()));
+    assert_eq!(other.run("PING").to_string(), "+PONG");
     assert!(begun.elapsed().as_millis() >= 690);
 }
 
