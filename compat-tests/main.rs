@@ -2,7 +2,7 @@
 //! sockets.
 //!
 //! All tests form one program, so that it is linked only once. `cargo test --test compat quorum::` runs the tests of
-//! one file. `compat-tests/run` installs the clients that the tests need and runs everything.
+//! one file. `compat-tests/run` installs the clients that the tests need, and has a step for each group below.
 
 mod harness;
 
@@ -12,18 +12,14 @@ mod redis {
     mod clients;
     mod cluster_view;
     mod commands;
-    mod functions;
-    mod isolation;
     mod keyspace_events;
     mod protocol;
     mod pubsub;
     mod redis_7_2;
     mod rename;
     mod scan;
-    mod scripts;
     mod swapdb;
     mod tracking;
-    mod transactions;
     mod users;
 }
 
@@ -48,9 +44,16 @@ mod cluster {
     mod status;
     mod takeover;
     mod tombstone_gc;
-    mod transaction_faults;
     mod tutorial;
     mod wildcard_bind;
+}
+
+mod transactions {
+    mod faults;
+    mod functions;
+    mod isolation;
+    mod multi;
+    mod scripts;
 }
 
 mod collections {

@@ -1,12 +1,12 @@
 """Passwords, users and TLS."""
 
 from operations.backups import contents, data, documentation
-from operations.backups.cluster import Cluster
-from operations.backups.connection import Connection
-from operations.backups.stage import Stage
 from operations.backups.subcommands import Subcommand, expect, restore
 from operations.certificates import Authority
 from operations.client import Refused
+from operations.cluster import Cluster
+from operations.connection import Connection
+from operations.stage import Stage
 
 
 def is_refused(connection: Connection, *request) -> bool:

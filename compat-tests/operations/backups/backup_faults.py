@@ -6,8 +6,6 @@ import time
 from pathlib import Path
 
 from operations.backups import contents, data
-from operations.backups.cluster import Cluster
-from operations.backups.stage import Skipped, Stage
 from operations.backups.subcommands import (
     Subcommand,
     backup,
@@ -17,7 +15,9 @@ from operations.backups.subcommands import (
     restore,
 )
 from operations.backups.writers import Writers
+from operations.cluster import Cluster
 from operations.lab import run
+from operations.stage import Skipped, Stage
 
 KEYS = 4000
 # At this rate, a backup of the strings takes about ten seconds.

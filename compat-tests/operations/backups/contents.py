@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from operations.backups.connection import Connection
+from operations.connection import Connection
 
 # The database number under which the function libraries are listed.
 FUNCTIONS = -1

@@ -3,8 +3,6 @@
 import re
 
 from operations.backups import contents, data, real_servers
-from operations.backups.cluster import Cluster
-from operations.backups.stage import Stage
 from operations.backups.subcommands import (
     Subcommand,
     backup,
@@ -13,6 +11,8 @@ from operations.backups.subcommands import (
     manage,
     restore,
 )
+from operations.cluster import Cluster
+from operations.stage import Stage
 
 
 def flip(content: bytes, offset: int) -> bytes:

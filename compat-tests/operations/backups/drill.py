@@ -5,9 +5,9 @@ import re
 import shlex
 
 from operations.backups import contents, data, documentation
-from operations.backups.cluster import Cluster
-from operations.backups.stage import Stage
 from operations.backups.writers import Writers
+from operations.cluster import Cluster
+from operations.stage import Stage
 
 REPOSITORY = "/var/backups/dynamis"
 

@@ -1,11 +1,11 @@
 """What `redis-cli --rdb` and a Redis replica get from a cluster."""
 
 from operations.backups import contents, data, real_servers
-from operations.backups.cluster import Cluster
-from operations.backups.stage import Stage
 from operations.backups.subcommands import export, import_files
 from operations.client import Refused
+from operations.cluster import Cluster
 from operations.lab import wait_until
+from operations.stage import Stage
 
 
 def whole_cluster_export(stage: Stage) -> None:

@@ -5,8 +5,8 @@ import secrets
 import socket
 
 from operations import conda
-from operations.backups.stage import Stage
 from operations.lab import wait_until
+from operations.stage import Stage
 
 BUCKET = "backups"
 CONFIGURATION = """

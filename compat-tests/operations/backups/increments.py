@@ -6,12 +6,12 @@ import time
 from pathlib import Path
 
 from operations.backups import contents, data
-from operations.backups.cluster import Cluster
-from operations.backups.connection import Connection
 from operations.backups.contents import Entry
-from operations.backups.stage import Stage
 from operations.backups.subcommands import backup, expect, manage, restore
+from operations.cluster import Cluster
+from operations.connection import Connection
 from operations.lab import wait_until
+from operations.stage import Stage
 
 CHAIN_STEPS = 14
 DAY_S = 86_400

@@ -6,9 +6,9 @@ from pathlib import Path
 
 from operations import conda
 from operations.backups import contents
-from operations.backups.connection import Connection
-from operations.backups.stage import Stage
+from operations.connection import Connection
 from operations.lab import wait_until
+from operations.stage import Stage
 
 REDIS_7, REDIS_8, VALKEY = "Redis 7.0", "Redis 8.8", "Valkey 9.1"
 PACKAGES = {REDIS_8: "redis-server", VALKEY: "valkey-server"}

@@ -4,9 +4,9 @@ import signal
 from pathlib import Path
 
 from operations.backups import contents
-from operations.backups.cluster import Cluster
-from operations.backups.stage import Stage
 from operations.backups.subcommands import backup, expect, restore
+from operations.cluster import Cluster
+from operations.stage import Stage
 
 LISTS = 4000
 ELEMENTS = [f"element {number} of a short list" for number in range(8)]

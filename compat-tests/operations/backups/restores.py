@@ -1,11 +1,11 @@
 """Restores into clusters of other sizes, and into a cluster that has data."""
 
 from operations.backups import contents, data
-from operations.backups.cluster import Cluster
 from operations.backups.contents import FUNCTIONS, Entry
-from operations.backups.stage import Stage
 from operations.backups.subcommands import backup, expect, restore
+from operations.cluster import Cluster
 from operations.lab import wait_until
+from operations.stage import Stage
 
 
 def other_sizes(stage: Stage) -> None:

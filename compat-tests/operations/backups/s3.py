@@ -2,11 +2,11 @@
 
 from operations.backups import contents, data
 from operations.backups.backup_faults import SLOWLY, filled
-from operations.backups.cluster import Cluster
 from operations.backups.garage import Garage
-from operations.backups.stage import Stage
 from operations.backups.subcommands import Subcommand, expect
 from operations.backups.writers import Writers
+from operations.cluster import Cluster
+from operations.stage import Stage
 
 
 def start(garage: Garage, command: str, *options, **variables: str) -> Subcommand:

@@ -3,9 +3,9 @@
 import json
 from pathlib import Path
 
-from operations.backups.cluster import Cluster
-from operations.backups.stage import Stage
+from operations.cluster import Cluster
 from operations.lab import wait_until
+from operations.stage import Stage
 
 
 class Subcommand:

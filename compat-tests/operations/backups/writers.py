@@ -4,9 +4,9 @@ import threading
 import time
 
 from operations.backups import contents
-from operations.backups.cluster import Cluster
-from operations.backups.connection import Connection
 from operations.client import Refused
+from operations.cluster import Cluster
+from operations.connection import Connection
 from operations.lab import wait_until
 
 PREFIX = b"counting:"

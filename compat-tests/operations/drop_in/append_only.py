@@ -5,15 +5,15 @@ import shutil
 from pathlib import Path
 
 from operations.backups import contents, real_servers
-from operations.backups.cluster import Cluster
-from operations.backups.connection import Connection
 from operations.backups.files import FOLDER, require_folder
 from operations.backups.real_servers import REDIS_7, REDIS_8, VALKEY
-from operations.backups.stage import Stage
 from operations.backups.subcommands import expect, import_files
+from operations.cluster import Cluster
+from operations.connection import Connection
 from operations.drop_in import mixed_load
 from operations.drop_in.server import fingerprints, new_folder
 from operations.lab import wait_until
+from operations.stage import Stage
 
 REDIS_7_DIRECTORY = FOLDER / "own/redis-7.0-appendonlydir"
 REDIS_8_DIRECTORY = FOLDER / "own/redis-8.8-appendonlydir"

@@ -8,10 +8,10 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from operations.backups.connection import Connection
-from operations.backups.stage import Stage
+from operations.connection import Connection
 from operations.drop_in.eviction import evicted
 from operations.drop_in.server import Server, disk_use, new_folder
+from operations.stage import Stage
 
 MAXDISK = 256 * 2**20
 WRITERS = 4

@@ -6,11 +6,11 @@ import tomllib
 from pathlib import Path
 
 from operations.backups import contents
-from operations.backups.connection import Connection
-from operations.backups.stage import Stage
 from operations.client import Refused
+from operations.connection import Connection
 from operations.drop_in.first_start import debian_file
 from operations.drop_in.server import Server, new_folder
+from operations.stage import Stage
 
 PASSWORD = 'two "words" # \\ A'
 SECRET = "hunter2"

@@ -4,11 +4,11 @@ import random
 import time
 
 from operations.backups import contents
-from operations.backups.cluster import Cluster
-from operations.backups.connection import Connection
 from operations.backups.data import YEAR_2100_MS
-from operations.backups.stage import Stage
+from operations.cluster import Cluster
+from operations.connection import Connection
 from operations.lab import wait_until
+from operations.stage import Stage
 
 SMALL_DISK = ("--maxdisk", "8mb", "--memtable-bytes", "256kb")
 VALUE_BYTES = 2048

@@ -7,10 +7,10 @@ from pathlib import Path
 
 from operations import conda, packages
 from operations.backups import contents, real_servers
-from operations.backups.connection import Connection
-from operations.backups.stage import Skipped, Stage
+from operations.connection import Connection
 from operations.drop_in import append_only, mixed_load
 from operations.drop_in.server import Server, disk_use, fingerprints, new_folder
+from operations.stage import Skipped, Stage
 
 UNIT_FLAGS = ("--supervised", "systemd", "--daemonize", "no")
 

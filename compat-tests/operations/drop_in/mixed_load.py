@@ -3,8 +3,8 @@
 import random
 import time
 
-from operations.backups.connection import Connection
 from operations.backups.data import LIBRARY, YEAR_2100_MS
+from operations.connection import Connection
 
 SHORT_LIFE_MS = 30
 

@@ -5,9 +5,9 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from operations.backups.connection import Connection
-from operations.backups.stage import Stage
+from operations.connection import Connection
 from operations.lab import wait_until
+from operations.stage import Stage
 
 
 class Server:

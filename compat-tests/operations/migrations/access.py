@@ -1,10 +1,9 @@
 """What the subcommand needs from the source, and that it leaves the source unchanged."""
 
 from operations.backups import contents
-from operations.backups.connection import Connection
 from operations.backups.data import LIBRARY
-from operations.backups.stage import Stage
 from operations.backups.subcommands import expect
+from operations.connection import Connection
 from operations.migrations import documentation
 from operations.migrations.migration import (
     Migration,
@@ -15,6 +14,7 @@ from operations.migrations.migration import (
 )
 from operations.migrations.sources import PASSWORD, USER, Server
 from operations.migrations.writers import Writer, fill
+from operations.stage import Stage
 
 
 def assert_read_only(source: Server, commands: list[str]) -> None:

@@ -5,15 +5,15 @@ import subprocess
 from pathlib import Path
 
 from operations.backups import real_servers
-from operations.backups.cluster import Cluster
-from operations.backups.connection import Connection
-from operations.backups.stage import Skipped, Stage
 from operations.backups.subcommands import Subcommand, expect
+from operations.cluster import Cluster
+from operations.connection import Connection
 from operations.journals import Journals
 from operations.lab import wait_until
 from operations.migrations import documentation
 from operations.migrations.migration import READY, assert_equal
 from operations.migrations.sources import Server
+from operations.stage import Skipped, Stage
 
 TESTS = Path(__file__).resolve().parents[2]
 PYTHON = TESTS / ".venv/bin/python"

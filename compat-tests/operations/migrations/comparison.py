@@ -1,12 +1,12 @@
 """The differences that `compare` must find."""
 
 from operations.backups import contents
-from operations.backups.connection import Connection
 from operations.backups.data import YEAR_2100_MS
-from operations.backups.stage import Stage
 from operations.backups.subcommands import expect
+from operations.connection import Connection
 from operations.migrations.migration import Migration, assert_equal, compare, new_target
 from operations.migrations.sources import Server
+from operations.stage import Stage
 
 # For each key: the command that creates it on the source, and the one that then changes it on the target.
 CHANGES = {

@@ -2,11 +2,11 @@
 
 import signal
 
-from operations.backups.stage import Stage
 from operations.lab import wait_until
 from operations.migrations.migration import assert_equal, follow
 from operations.migrations.sources import Server
 from operations.migrations.writers import GROUPS
+from operations.stage import Stage
 
 
 def wait_until_replicating(replica: Server) -> None:

@@ -5,13 +5,13 @@ import time
 from functools import partial
 
 from operations.backups import contents
-from operations.backups.connection import Connection
 from operations.backups.data import LIBRARY
 from operations.backups.real_servers import REDIS_7, REDIS_8, VALKEY
-from operations.backups.stage import Stage
+from operations.connection import Connection
 from operations.migrations.migration import Migration, follow, new_target
 from operations.migrations.sources import USER, Server, Shards
 from operations.migrations.writers import GROUPS, Writer, fill
+from operations.stage import Stage
 
 
 def crash(migration: Migration, writer: Writer, user: str = "") -> Migration:

@@ -3,12 +3,12 @@
 import signal
 
 from operations.backups import contents
-from operations.backups.cluster import Cluster
-from operations.backups.stage import Stage
 from operations.backups.subcommands import Subcommand, expect
+from operations.cluster import Cluster
 from operations.lab import wait_until
 from operations.migrations.sources import PASSWORD, Server, Shards
 from operations.migrations.writers import Writer, fill
+from operations.stage import Stage
 
 READY = "ready for the cut-over"
 WITH_PASSWORD = {"DYNAMIS_SOURCE_PASSWORD": PASSWORD}

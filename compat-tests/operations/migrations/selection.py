@@ -1,10 +1,9 @@
 """Migrations of a part of the data."""
 
 from operations.backups import contents
-from operations.backups.connection import Connection
 from operations.backups.real_servers import VALKEY
-from operations.backups.stage import Stage
 from operations.backups.subcommands import expect
+from operations.connection import Connection
 from operations.migrations.migration import (
     Migration,
     follow,
@@ -13,6 +12,7 @@ from operations.migrations.migration import (
 )
 from operations.migrations.sources import Server
 from operations.migrations.writers import Writer, fill
+from operations.stage import Stage
 
 
 def selected_keys(stage: Stage) -> None:

@@ -3,11 +3,11 @@
 import time
 
 from operations.backups import contents, real_servers
-from operations.backups.connection import Connection
-from operations.backups.stage import Stage
 from operations.client import Refused
+from operations.connection import Connection
 from operations.lab import wait_until
 from operations.migrations import documentation
+from operations.stage import Stage
 
 SLOTS = 16384
 USER, PASSWORD = "migrator", "source secret"

@@ -6,11 +6,11 @@ import statistics
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 
-from operations.backups.cluster import Cluster
-from operations.backups.connection import Connection
-from operations.backups.stage import Stage
+from operations.cluster import Cluster
+from operations.connection import Connection
 from operations.migrations.migration import Migration, assert_equal
 from operations.migrations.sources import Server
+from operations.stage import Stage
 
 RATE, BATCH, KEYS, VALUE_BYTES, SECONDS = 10_000, 100, 50_000, 100, 15
 

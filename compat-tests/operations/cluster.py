@@ -3,10 +3,10 @@
 import shutil
 import signal
 
-from operations.backups.connection import Connection
-from operations.backups.stage import Stage
+from operations.connection import Connection
 from operations.lab import wait_until
 from operations.nodes import Node, wait_until_met
+from operations.stage import Stage
 
 # An overloaded machine must not look like a failure. Few partitions make the nodes cheaper.
 SETTINGS = ("--request-timeout-ms", "10000", "--first-home-timeout-ms", "3000", "--suspicion-timeout-ms", "4000", "--partitions", "64")

@@ -14,7 +14,7 @@ from pathlib import Path
 from types import ModuleType
 
 from operations import conda
-from operations.backups.stage import Skipped, Stage
+from operations.stage import Skipped, Stage
 
 # A scenario may return a remark, which is printed with its result.
 Scenario = Callable[[Stage], str | None]
