@@ -15,7 +15,7 @@ use crate::command::table::Entry;
 use crate::command::{Server, failure};
 use crate::coordinator::deliveries::Delivery;
 use crate::domain::key::StorageKey;
-use crate::resp::decode::is_null;
+use crate::resp::decode;
 use crate::resp::reply::Reply;
 use crate::session::client::Unblock;
 use crate::session::waiters::lines::Line;
@@ -114,7 +114,7 @@ pub async fn finish(
 
 fn is_null(attempt: &PendingReply) -> bool {
     match &attempt.reply {
-        Some(Reply::Encoded(reply)) => is_null(reply),
+        Some(Reply::Encoded(reply)) => decode::is_null(reply),
         reply => matches!(reply, Some(Reply::Null | Reply::NullArray)),
     }
 }
