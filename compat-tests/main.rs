@@ -2,7 +2,7 @@
 //! sockets.
 //!
 //! All tests form one program, so that it is linked only once. `cargo test --test compat quorum::` runs the tests of
-//! one file. `compat-tests/run` installs the clients that the tests need, and has a step for each group below.
+//! one file. `compat-tests/run` installs the clients that the tests need, and divides the tests among its steps.
 
 mod harness;
 

@@ -1,0 +1,1 @@
+"""Builds and runs the steps that compat-tests/run lists."""

@@ -1,0 +1,112 @@
+"""Runs stages of steps, and reports their results."""
+
+import os
+import re
+import signal
+import threading
+import time
+from collections import Counter
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from steps.process import execute
+from steps.step import Step
+
+PASSED, FAILED, SKIPPED, PARTLY_SKIPPED = "passed", "FAILED", "skipped", "partly skipped"
+# A test that this machine cannot run prints such a line, and passes.
+SKIP_NOTICE = re.compile(r"SKIPPED(?:, NOT TESTED)?: (.*)")
+RUST_TOTAL = re.compile(r"(?m)^test result: ok\. (\d+) passed")
+LINES_SHOWN = 1000
+
+
+@dataclass
+class Result:
+    step: Step
+    outcome: str
+    reasons: list[str] = field(default_factory=list)
+    seconds: float = 0
+    output: str = ""
+
+    @property
+    def verdict(self) -> str:
+        """The outcome as it is reported. CI must run everything, so a skip is a failure there."""
+        return FAILED if self.outcome != PASSED and os.environ.get("CI") in ("true", "1") else self.outcome
+
+
+def say(*lines: str) -> None:
+    """Prints with one write, so that the lines of concurrent steps do not mix."""
+    print("".join(f"{line}\n" for line in lines), end="", flush=True)
+
+
+def clock(seconds: float) -> str:
+    minutes, rest = divmod(round(seconds), 60)
+    return f"{minutes}:{rest:02}"
+
+
+def attempt(step: Step, needed: list[Result], log: Path, interrupted: threading.Event) -> Result:
+    if interrupted.is_set():
+        return Result(step, SKIPPED, ["skipped: the run was interrupted"])
+    if missing := [result.step.name for result in needed if result.outcome in (FAILED, SKIPPED)]:
+        return Result(step, SKIPPED, [f"skipped: {' and '.join(missing)} did not pass"])
+    if step.requires and (reason := step.requires()):
+        return Result(step, SKIPPED, [f"skipped: {reason}"])
+    say(f"== {step.name}: started")
+    start = time.monotonic()
+    failure = execute(step, log, interrupted)
+    output = log.read_text(errors="replace")
+    if not failure and RUST_TOTAL.findall(output) == ["0"]:
+        failure = "it ran no tests"
+    reasons = [f"{failure}; see {log}"] if failure else []
+    for reason, count in Counter(SKIP_NOTICE.findall(output)).items():
+        reasons.append(f"skipped: {reason}" + (f" ({count} times)" if count > 1 else ""))
+    outcome = FAILED if failure else PARTLY_SKIPPED if reasons else PASSED
+    return Result(step, outcome, reasons, time.monotonic() - start, output)
+
+
+def announce(result: Result) -> None:
+    heading = f"== {result.step.name}: {result.verdict} in {clock(result.seconds)}"
+    if result.outcome == FAILED:
+        lines = [line for line in result.output.splitlines() if not line.endswith(" ... ok")]
+        say(heading, *lines[-LINES_SHOWN:])
+    else:
+        tests = sum(map(int, RUST_TOTAL.findall(result.output)))
+        say(heading + (f" ({tests} tests)" if tests else ""))
+
+
+def summarize(results: list[Result], seconds: float) -> None:
+    row = "{:14} {:14} {:>6}  {}".format
+    say("", row("step", "result", "time", "command"))
+    say(*(row(result.step.name, result.verdict, clock(result.seconds), result.step.command) for result in results))
+    say(row("total", "", clock(seconds), "").rstrip(), "")
+    say(*(f"{result.step.name}: {reason}" for result in results for reason in result.reasons))
+    if failed := [result.step.name for result in results if result.verdict == FAILED]:
+        say(f"To repeat the failed steps, run: compat-tests/run {' '.join(failed)}")
+    passed = sum(result.verdict == PASSED for result in results)
+    say(f"{passed} passed, {len(failed)} failed, {len(results) - passed - len(failed)} skipped")
+
+
+def run(stages: list[list[Step]], logs: Path) -> int:
+    """Returns the exit status. A failed step is never retried, because it may have found a real race."""
+    logs.mkdir(parents=True, exist_ok=True)
+    start, interrupted = time.monotonic(), threading.Event()
+    futures: dict[str, Future[Result]] = {}
+    for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
+        # A run under nohup must survive a hangup.
+        if (number, signal.getsignal(number)) != (signal.SIGHUP, signal.SIG_IGN):
+            signal.signal(number, lambda *_: interrupted.set())
+
+    def perform(step: Step) -> Result:
+        needed = [futures[name].result() for name in step.needs]
+        result = attempt(step, needed, logs / f"{step.name}.log", interrupted)
+        announce(result)
+        return result
+
+    with ThreadPoolExecutor(sum(map(len, stages))) as pool:
+        for stage in stages:
+            for step in stage:
+                futures[step.name] = pool.submit(perform, step)
+            wait([futures[step.name] for step in stage if not step.in_idle_time])
+    results = [future.result() for future in futures.values()]
+    summarize(results, time.monotonic() - start)
+    return 130 if interrupted.is_set() else int(any(result.verdict == FAILED for result in results))
