@@ -1,0 +1,166 @@
+"""The mixed load of compat-tests/upgrade: short sequences of commands whose replies are known in advance.
+
+Each command goes through a random node, so old and new nodes work on the same keys. The load expects only what release
+0bff53c1 guarantees: a client sees its own writes, and transactions are isolated from each other. A sequence therefore has
+keys of its own, and only scripts touch the one key that the clients share.
+"""
+
+import itertools
+import random
+import threading
+import time
+
+from operations.client import Refused
+from operations.lab import wait_until
+from operations.nodes import Node
+
+TRANSFER = "return{redis.call('DECRBY',KEYS[1],ARGV[1]),redis.call('INCRBY',KEYS[2],ARGV[1])}"
+TAKE_TICKET = "EVAL redis.call('SET',KEYS[1],(redis.call('GET',KEYS[1])or(0))+1)return(redis.call('GET',KEYS[1])) 1 tickets"
+ENTRIES = [["1-0", ["f", "x"]], ["2-0", ["f", "y"]]]
+
+# `@` stands for a new key prefix, and `;` separates commands on one connection. Each sequence ends with a read, which
+# every node must repeat after the upgrade.
+PLAIN = {
+    "strings": [
+        ("SET @a x", "OK"),
+        ("APPEND @a y", 2),
+        ("GETSET @a 1.5", "xy"),
+        ("INCRBYFLOAT @a 0.5", "2"),
+        ("INCR @a", 3),
+        ("SETRANGE @a 1 0", 2),
+        ("SETBIT @a 15 1", 0),
+        ("GET @a", "31"),
+    ],
+    "several keys": [
+        ("MSET @a 1 @b 2 @c 3", "OK"),
+        ("MGET @a @b @c @d", ["1", "2", "3", None]),
+        ("DEL @a @b @d", 2),
+        ("COPY @c @d", 1),
+        ("DEL @c", 1),
+        ("MGET @a @b @c @d", [None, None, None, "3"]),
+    ],
+    "expiry": [
+        ("SET @a x", "OK"),
+        ("SET @b y EX 3600", "OK"),
+        ("EXPIRE @a 3600", 1),
+        ("PERSIST @a", 1),
+        ("TTL @a", -1),
+        ("EXPIRE @b 0", 1),
+        ("MGET @a @b", ["x", None]),
+    ],
+    "collections": [
+        ("HSET @h f 1", 1),
+        ("HINCRBY @h f 2", 3),
+        ("RPUSH @l x y", 2),
+        ("LPOP @l", "x"),
+        ("SADD @s x y", 2),
+        ("SREM @s x", 1),
+        ("ZADD @z 2 x", 1),
+        ("ZUNIONSTORE @z 2 @z @s", 2),
+        ("ZRANGE @z 0 -1", ["y", "x"]),
+    ],
+}
+TRANSACTIONAL = {
+    "MULTI": [
+        ("MULTI; SET @a 1; INCR @b; RPUSH @l x; EXEC", ["OK", 1, 1]),
+        ("MULTI; APPEND @a 0; INCR @b; LPOP @l; EXEC", [2, 2, "x"]),
+        ("MGET @a @b", ["10", "2"]),
+    ],
+    "scripts": [
+        (f"EVAL {TRANSFER} 2 @a @b 5", [-5, 5]),
+        (f"EVAL {TRANSFER} 2 @b @a 2", [3, -3]),
+        ("MGET @a @b", ["-3", "3"]),
+    ],
+    "locks": [("SET @a x NX", "OK"), ("SET @a y NX", None), ("DEL @a", 1), ("SET @a z NX", "OK"), ("GET @a", "z")],
+    "streams": [
+        ("XADD @x 1 f x", "1-0"),
+        ("XGROUP CREATE @x g 0", "OK"),
+        ("XADD @x 2 f y", "2-0"),
+        ("XREADGROUP GROUP g c STREAMS @x >; XACK @x g 1 2", 2),
+        ("XRANGE @x - +", ENTRIES),
+    ],
+}
+SEQUENCES = PLAIN | TRANSACTIONAL
+# A transaction may get these errors while a node restarts or the ring changes.
+TEMPORARY = ("NOQUORUM", "NOREPLICAS", "BUSY")
+
+
+class Abandoned(Exception):
+    """A command failed in a way that the upgrade permits, so its outcome is unknown."""
+
+
+def send(node: Node, commands: str):
+    """Returns the reply to the last command."""
+    client = node.client()
+    return [client(*command.split()) for command in commands.split(";")][-1]
+
+
+class MixedLoad(threading.Thread):
+    """One client. The caller removes a node from `serving` before it stops that node."""
+
+    def __init__(self, name: str, serving: list[Node]):
+        super().__init__(name=name, daemon=True)
+        self.serving, self.prefixes = serving, (f"{name}:{number}:" for number in itertools.count())
+        self.completed: list[tuple[str, str]] = []
+        self.tickets: list[int] = []
+        self.abandoned: list[str] = []
+        self.is_over, self.has_failed = False, True
+
+    def run(self) -> None:
+        kinds = itertools.cycle(SEQUENCES)
+        while not self.is_over:
+            try:
+                self.play(next(kinds), TEMPORARY)
+                self.tickets.append(int(self.call(TAKE_TICKET, TEMPORARY)))
+            except Abandoned as error:
+                self.abandoned.append(str(error))
+            # Leave CPU time for the ring changes.
+            time.sleep(0.05)
+        self.has_failed = False
+
+    def call(self, commands: str, tolerated: tuple[str, ...]):
+        node = random.choice(list(self.serving))
+        try:
+            return send(node, commands)
+        except (OSError, Refused) as error:
+            is_permitted = node not in self.serving if isinstance(error, OSError) else any(word in str(error) for word in tolerated)
+            raise (Abandoned if is_permitted else AssertionError)(f"{commands} on port {node.port}: {error!r}") from error
+
+    def play(self, kind: str, tolerated: tuple[str, ...]) -> None:
+        prefix = next(self.prefixes)
+        for template, expected in SEQUENCES[kind]:
+            commands = template.replace("@", prefix)
+            reply = self.call(commands, tolerated if kind in TRANSACTIONAL else ())
+            assert reply == expected, f"{commands} returned {reply!r} instead of {expected!r}"
+        self.completed.append((kind, prefix))
+
+    def wait_for_every_kind(self) -> None:
+        """Fails if some kind of command does not work with the current mix of releases."""
+        start = len(self.completed)
+
+        def is_done() -> bool:
+            return not self.is_alive() or {kind for kind, _ in self.completed[start:]} == set(SEQUENCES)
+
+        try:
+            wait_until("every kind of command has succeeded", is_done)
+        except BaseException as error:
+            error.add_note(f"the last errors were: {self.abandoned[-5:]}")
+            raise
+        assert self.is_alive(), f"{self.name} failed; see its traceback above"
+
+
+def verify(loads: list[MixedLoad], nodes: list[Node]) -> None:
+    """Checks the upgraded cluster after the loads have stopped. No error is tolerated any more."""
+    for load in loads:
+        assert not load.has_failed, f"{load.name} failed or did not stop"
+        for kind in SEQUENCES:
+            load.play(kind, ())
+        for (kind, prefix), node in itertools.product(load.completed, nodes):
+            read, expected = SEQUENCES[kind][-1]
+            reply = send(node, read.replace("@", prefix))
+            assert reply == expected, f"{kind} at {prefix} reads {reply!r} on port {node.port} instead of {expected!r}"
+    tickets = [ticket for load in loads for ticket in load.tickets]
+    abandoned = sum(len(load.abandoned) for load in loads)
+    assert len(set(tickets)) == len(tickets), "two scripts took the same ticket"
+    assert max(tickets) <= int(send(nodes[0], "GET tickets")) <= len(tickets) + abandoned, "a script was lost or ran twice"
+    print(f"mixed load: {sum(len(load.completed) for load in loads)} sequences verified, {abandoned} permitted errors")
