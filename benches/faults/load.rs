@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Clients of each node: few, so that two cores are not so busy that a gap is only a wait for one of them.
+/// There are few clients, so that a gap is not merely a wait for one of two busy cores.
 const CLIENTS_PER_NODE: usize = 2;
-/// Requests sent before their replies are read, where nothing is timed.
-const PORTION: usize = 500;
-/// Shorter times between two answers are not noted.
+/// The pipeline depth of requests that are not timed.
+const PIPELINE: usize = 500;
+/// Shorter gaps between two replies are not recorded.
 const GAP_MIN: Duration = Duration::from_millis(1);
 /// How long a client waits before it connects again to a node that refuses.
 const RECONNECT_AFTER: Duration = Duration::from_millis(5);
@@ -22,12 +22,12 @@ pub fn key(number: usize) -> String {
     format!("key:{number:09}")
 }
 
-/// A value of 100 bytes that tells its version.
+/// A value of 100 bytes that contains its version.
 pub fn value(version: u64) -> String {
     format!("{version:020}{}", "v".repeat(80))
 }
 
-/// The version that a value tells.
+/// Extracts the version from a value.
 pub fn version(value: &Value) -> Option<u64> {
     match value {
         Value::Bulk(bytes) => std::str::from_utf8(bytes.get(..20)?).ok()?.parse().ok(),
@@ -44,7 +44,7 @@ pub fn fill(addresses: &[SocketAddr], keys: std::ops::Range<usize>, version: u64
             scope.spawn(move || {
                 let mut connection = Connection::open(*address).expect("a node takes connections");
                 let mine: Vec<String> = keys.skip(at).step_by(nodes).map(key).collect();
-                for portion in mine.chunks(PORTION) {
+                for portion in mine.chunks(PIPELINE) {
                     portion.iter().for_each(|key| connection.send(&["SET", key, value]).expect("it takes requests"));
                     for key in portion {
                         let reply = connection.receive().expect("it answers");
@@ -56,11 +56,11 @@ pub fn fill(addresses: &[SocketAddr], keys: std::ops::Range<usize>, version: u64
     });
 }
 
-/// The versions of keys on a node's own disk; 0 where there is none. None: the node does not answer.
+/// Returns each key's version on a node's own disk (0 if it is missing), or `None` if the node does not respond.
 pub fn held(address: SocketAddr, keys: &[usize]) -> Option<Vec<u64>> {
     let mut connection = Connection::open(address).ok()?;
     let mut held = Vec::with_capacity(keys.len());
-    for portion in keys.chunks(PORTION) {
+    for portion in keys.chunks(PIPELINE) {
         for number in portion {
             connection.send(&["DYN.GET", &key(*number), "LOCAL"]).ok()?;
         }
@@ -76,15 +76,15 @@ pub fn held(address: SocketAddr, keys: &[usize]) -> Option<Vec<u64>> {
 /// What one client saw.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
-    /// Operations that were answered well.
+    /// The number of successful operations.
     pub done: u64,
     /// Errors and broken connections; failed attempts to connect are not operations.
     pub failed: u64,
-    /// Times between two good answers that were not short.
+    /// The gaps of at least [`GAP_MIN`] between successful replies.
     pub gaps: Vec<Gap>,
 }
 
-/// When a good answer came, and when the next one did.
+/// The times of two consecutive successful replies.
 #[derive(Clone, Copy, Debug)]
 pub struct Gap {
     pub from: Instant,
@@ -95,12 +95,12 @@ struct Shared {
     stop: AtomicBool,
     /// The highest version acknowledged, for each key.
     acknowledged: Vec<AtomicU64>,
-    /// Times of what happened before this are forgotten.
+    /// Each client's results since [`Load::begin`].
     seen: Vec<Mutex<Seen>>,
 }
 
 impl Seen {
-    /// The longest gap and when it ended, the times left out in which the whole machine stood still.
+    /// Returns the longest gap and when it ended, not counting pauses of the whole machine.
     pub fn longest_gap(&self, standstills: &Standstills) -> (Duration, Option<Instant>) {
         let own = |gap: &Gap| (gap.to - gap.from) - standstills.within(gap.from, gap.to);
         self.gaps.iter().map(|gap| (own(gap), Some(gap.to))).max().unwrap_or_default()
@@ -134,7 +134,7 @@ impl Load {
         self.shared.seen.iter().for_each(|seen| *seen.lock().expect("no client panicked") = Seen::default());
     }
 
-    /// What the clients of a node have seen, together.
+    /// Combines the results of a node's clients.
     pub fn seen(&self, node: usize, nodes: usize) -> Seen {
         let mine = self.shared.seen.iter().skip(node).step_by(nodes);
         mine.map(|seen| seen.lock().expect("no client panicked").clone()).fold(Seen::default(), |sum, seen| Seen {
@@ -159,7 +159,7 @@ impl Load {
 fn run(shared: &Shared, client: usize, clients: usize, address: SocketAddr) {
     let mut connection = None;
     let mut last = Instant::now();
-    // A step that visits its keys in no order.
+    // The prime stride below visits the client's keys in a scattered order.
     let mine = shared.acknowledged.len() / clients;
     for turn in 0u64.. {
         if shared.stop.load(Ordering::Relaxed) {
@@ -187,7 +187,7 @@ fn run(shared: &Shared, client: usize, clients: usize, address: SocketAddr) {
     }
 }
 
-/// One SET and one GET; gives the connection, if it still stands, and whether both were answered well.
+/// Sends one `SET` and one `GET`. Returns the connection if it is still open, and whether both succeeded.
 fn operate(shared: &Shared, mut open: Connection, number: usize, version: u64) -> (Option<Connection>, bool) {
     let key = key(number);
     match open.try_ask(&["SET", &key, &value(version)]) {

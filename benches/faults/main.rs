@@ -18,9 +18,9 @@
 //! - *whole after*: the time from the node's return (it answers PING, or the partition heals) until its own disk holds
 //!   every write that was acknowledged before the return. This includes the time that the check takes.
 //!
-//! The `difference` row uses `--million` keys in a strict database, which stores no hints. One key in a thousand is changed
-//! while the third node is down. The row shows how long anti-entropy takes to repair that node, and how many bytes the
-//! exchanges of all nodes transfer in that time.
+//! The `difference` row uses `--million` keys in a strict database, which stores no hints. One key in a thousand is
+//! changed while the third node is down. The row shows how long anti-entropy takes to repair that node, and how many
+//! bytes the exchanges of all nodes transfer in that time.
 //!
 //! A further table shows how soon another node takes over from a first home node: see [`takeover`].
 
@@ -40,12 +40,12 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 const NODES: usize = 3;
-/// The node that suffers.
+/// The node that fails.
 const VICTIM: usize = 2;
-/// When the last look is taken, after the load has ended, whatever it shows.
+/// The longest wait for a node to be repaired.
 const WHOLE_SECONDS_MAX: u64 = 300;
 
-/// What is done to the third node.
+/// The fault that is applied to the third node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     Kill,
@@ -56,7 +56,7 @@ enum Fault {
 fn main() {
     let matches = command().get_matches();
     if !matches.get_flag("measure") {
-        // A plain `cargo bench` weighs the hot parts; this one takes minutes.
+        // A plain `cargo bench` runs only the microbenchmarks, because this benchmark takes minutes.
         println!("what faults cost is measured by benches/faults/run");
         return;
     }
@@ -71,7 +71,7 @@ fn main() {
     let standstills = Standstills::watch();
     for (name, fault) in [("kill", Fault::Kill), ("wipe", Fault::Wipe), ("cut", Fault::Cut)] {
         if wanted(&matches, name) {
-            suffer(fault, keys, Duration::from_secs(seconds), &standstills);
+            measure_fault(fault, keys, Duration::from_secs(seconds), &standstills);
         }
     }
     if wanted(&matches, "difference") {
@@ -101,15 +101,15 @@ fn wanted(matches: &ArgMatches, name: &str) -> bool {
 }
 
 fn cluster() -> Cluster {
-    Cluster::start_apart(NODES, &[]).expect("measuring needs networks of one's own: root, and iproute2")
+    Cluster::start_apart(NODES, &[]).expect("network namespaces need root and iproute2")
 }
 
 fn addresses(cluster: &Cluster) -> Vec<SocketAddr> {
     cluster.nodes.iter().map(|node| node.address).collect()
 }
 
-/// One row of the first table.
-fn suffer(fault: Fault, keys: usize, away: Duration, standstills: &Standstills) {
+/// Prints one row of the first table.
+fn measure_fault(fault: Fault, keys: usize, away: Duration, standstills: &Standstills) {
     let mut cluster = cluster();
     let addresses = addresses(&cluster);
     fill(&addresses, 0..keys, 1);
@@ -137,7 +137,7 @@ fn suffer(fault: Fault, keys: usize, away: Duration, standstills: &Standstills) 
             )
         }
         Fault::Cut => {
-            let network = cluster.network.as_ref().expect("it was started with one");
+            let network = cluster.network.as_ref().expect("the cluster has a network");
             network.cut(&[VICTIM], &others);
             std::thread::sleep(3 * away);
             network.heal(&[VICTIM], &others);
@@ -145,7 +145,7 @@ fn suffer(fault: Fault, keys: usize, away: Duration, standstills: &Standstills) 
         }
     };
     let returned = Instant::now();
-    let whole = whole_after(addresses[VICTIM], &load.acknowledged(), returned);
+    let whole = time_until_repaired(addresses[VICTIM], &load.acknowledged(), returned);
     let (gap, ended) = longest_gap(&load, others, standstills);
     let stood_still = others.map(|node| load.seen(node, NODES).gaps);
     let stood_still = stood_still.iter().flatten().map(|gap| standstills.within(gap.from, gap.to)).max();
@@ -174,8 +174,8 @@ fn milliseconds(time: Duration) -> f64 {
     time.as_secs_f64() * 1000.0
 }
 
-/// When a node's own disk holds at least these versions; keys that do are not looked at again.
-fn whole_after(address: SocketAddr, wanted: &[u64], since: Instant) -> Option<Duration> {
+/// Measures the time until a node's own disk holds at least these versions. Repaired keys are not read again.
+fn time_until_repaired(address: SocketAddr, wanted: &[u64], since: Instant) -> Option<Duration> {
     let mut left: Vec<usize> = (0..wanted.len()).collect();
     while since.elapsed() < Duration::from_secs(WHOLE_SECONDS_MAX) {
         if let Some(held) = held(address, &left) {
@@ -190,14 +190,14 @@ fn whole_after(address: SocketAddr, wanted: &[u64], since: Instant) -> Option<Du
     None
 }
 
-/// Keys of which no node's disk holds what was acknowledged.
+/// Counts the keys whose acknowledged version is on no node's disk.
 fn lost(addresses: &[SocketAddr], acknowledged: &[u64]) -> usize {
     let all: Vec<usize> = (0..acknowledged.len()).collect();
     let held: Vec<Vec<u64>> = addresses.iter().map(|address| held(*address, &all).expect("all nodes are up")).collect();
     all.iter().filter(|number| held.iter().all(|held| held[**number] < acknowledged[**number])).count()
 }
 
-/// The row of the million keys.
+/// Prints the `difference` row.
 fn converge(keys: usize) {
     let mut cluster = cluster();
     cluster.set_policy(0, 0, "SLOPPY no");
@@ -216,14 +216,15 @@ fn converge(keys: usize) {
     let returned = Instant::now();
     let mut wanted = vec![1; keys];
     changed.iter().for_each(|number| wanted[*number] = 2);
-    let wholly = whole_changed(addresses[VICTIM], &changed, returned);
+    let repaired = time_until_updated(addresses[VICTIM], &changed, returned);
     let spent = info::total(&cluster, "exchange_bytes") - before;
     assert_eq!(lost(&addresses, &wanted), 0);
     println!(
         "\n| keys on each of three nodes | changed while one was down | whole after (s) | bytes of comparisons | bytes a changed key |"
     );
     println!("|--:|--:|--:|--:|--:|");
-    let after = wholly.map_or(format!("not within {WHOLE_SECONDS_MAX}"), |after| format!("{:.1}", after.as_secs_f64()));
+    let after =
+        repaired.map_or(format!("not within {WHOLE_SECONDS_MAX}"), |after| format!("{:.1}", after.as_secs_f64()));
     println!("| {keys} | {} | {after} | {spent} | {} |", changed.len(), spent / changed.len() as i64);
 }
 
@@ -236,8 +237,8 @@ fn change(address: SocketAddr, keys: &[usize]) {
     }
 }
 
-/// When a node's own disk holds version 2 of all these keys.
-fn whole_changed(address: SocketAddr, changed: &[usize], since: Instant) -> Option<Duration> {
+/// Measures the time until a node's own disk holds version 2 of all these keys.
+fn time_until_updated(address: SocketAddr, changed: &[usize], since: Instant) -> Option<Duration> {
     while since.elapsed() < Duration::from_secs(WHOLE_SECONDS_MAX) {
         if held(address, changed).is_some_and(|held| held.iter().all(|version| *version == 2)) {
             return Some(since.elapsed());

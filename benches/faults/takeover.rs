@@ -1,7 +1,7 @@
 //! Measures what clients notice when the first home node of their keys is killed or stopped.
 //!
-//! Clients send `INCR` and `HSET` to two of three nodes at a fixed rate. Each request uses an idle connection, or opens a
-//! new one, so a request that is stuck does not delay later ones. The third node is killed (`kill -9`) or stopped
+//! Clients send `INCR` and `HSET` to two of three nodes at a fixed rate. Each request uses an idle connection, or opens
+//! a new one, so a request that is stuck does not delay later ones. The third node is killed (`kill -9`) or stopped
 //! (`SIGSTOP`) for `--seconds`. The figures cover that time, and exclude pauses of the whole machine.
 //!
 //! - *errors*: the requests that got an error or no reply. *Later* requests were sent more than 100 ms after the signal.

@@ -30,22 +30,22 @@ use gungraun::prelude::*;
 use inputs::{PIPELINE, candidates, gets, key, keys, plain, sibling, siblings};
 use std::hint::black_box;
 
-/// Later than everything in the inputs.
+/// A timestamp after all those in the inputs.
 const LATER: u64 = 1000;
 const FRAME_BYTES_MAX: usize = 1 << 20;
 
-fn at_the_gate(stream: String) -> (RequestParser, BytesMut) {
+fn parser_with(stream: String) -> (RequestParser, BytesMut) {
     let mut parser = RequestParser::new(Limits::default());
     parser.set_authenticated(true);
     (parser, BytesMut::from(stream.as_str()))
 }
 
 #[library_benchmark]
-#[bench::sets_16(at_the_gate(inputs::sets()))]
-#[bench::gets_16(at_the_gate(gets()))]
+#[bench::sets_16(parser_with(inputs::sets()))]
+#[bench::gets_16(parser_with(gets()))]
 fn parser((mut parser, mut buffer): (RequestParser, BytesMut)) -> usize {
     let mut taken = 0;
-    while let Some(request) = parser.next(&mut buffer).expect("sound") {
+    while let Some(request) = parser.next(&mut buffer).expect("the input is valid") {
         black_box(&request.arguments);
         taken += 1;
     }
@@ -89,7 +89,7 @@ fn record_encode(record: Record) -> Bytes {
 #[bench::plain(record(plain()).encode())]
 #[bench::siblings(record(siblings()).encode())]
 fn record_decode(bytes: Bytes) -> Record {
-    Record::decode(black_box(&bytes)).expect("sound")
+    Record::decode(black_box(&bytes)).expect("the input is valid")
 }
 
 fn bytes_of_an_object() -> Bytes {
@@ -130,7 +130,7 @@ fn pack_reads(keys: Vec<StorageKey>) -> Body {
 #[bench::writes_16(flat(writes((keys(), bytes_of_an_object()))).slice(2..))]
 #[bench::reads_16(flat(reads(keys())).slice(2..))]
 fn unpack(body: Bytes) -> usize {
-    read_requests(black_box(&body)).expect("sound").len()
+    read_requests(black_box(&body)).expect("the input is valid").len()
 }
 
 #[library_benchmark]
@@ -148,7 +148,10 @@ fn framed(payload: Bytes) -> BytesMut {
 #[library_benchmark]
 #[bench::writes_16(framed(flat(writes((keys(), bytes_of_an_object())))))]
 fn frame_decode(mut buffer: BytesMut) -> Frame {
-    FrameReader::new(FRAME_BYTES_MAX).next(black_box(&mut buffer)).expect("sound").expect("whole")
+    FrameReader::new(FRAME_BYTES_MAX)
+        .next(black_box(&mut buffer))
+        .expect("the input is valid")
+        .expect("the input is complete")
 }
 
 #[library_benchmark]
@@ -156,7 +159,7 @@ fn frame_decode(mut buffer: BytesMut) -> Frame {
 #[bench::one_home_down(Some(2))]
 fn quorum_put(down: Option<u16>) -> put::Put {
     let wanted = put::Wanted { needs: put::Thresholds { n: 3, w: 2, dw: 0 }, other: None, sloppy: true };
-    let (mut put, sends) = put::Put::start(0, candidates(black_box(down)), wanted).expect("enough");
+    let (mut put, sends) = put::Put::start(0, candidates(black_box(down)), wanted).expect("enough nodes");
     for send in &sends {
         put.applied(send.to, false);
     }
@@ -174,7 +177,7 @@ fn held() -> (StorageKey, Object, Digest) {
 #[bench::one_home_down((Some(1), held()))]
 fn quorum_get((down, (key, object, own)): (Option<u16>, (StorageKey, Object, Digest))) -> get::Get {
     let wanted = get::Wanted { n: 3, r: 2, sloppy: true, conflict: Conflict::Siblings, gc_watermark: Hlc(0) };
-    let (mut get, asks) = get::Get::start(0, candidates(black_box(down)), wanted).expect("enough");
+    let (mut get, asks) = get::Get::start(0, candidates(black_box(down)), wanted).expect("enough nodes");
     let mut local = Some(object);
     for node in &asks {
         get.answered(&key, *node, own, local.take());

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-/// What is asked of the server.
+/// The kind of command to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Task {
     /// SET of a random key.
     Set,
     /// GET of a random key.
     Get,
-    /// One or the other, as a coin falls.
+    /// `SET` or `GET`, chosen at random.
     Mixed,
     /// SET of each key once, in order, so that later GETs find something.
     Fill,
@@ -22,16 +22,16 @@ pub enum Waits {
     None,
     /// After each SET.
     Each,
-    /// Once, behind all the SETs of a write.
+    /// Once, after all the `SET` commands of a batch.
     Batch,
 }
 
 /// What one run does. Shared by all connections.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// What is asked.
+    /// The kind of command to send.
     pub task: Task,
-    /// Commands in one write, WAITs not counted.
+    /// The number of commands in one batch, not counting `WAIT`.
     pub pipeline: u64,
     /// When WAIT is sent.
     pub waits: Waits,
@@ -39,17 +39,17 @@ pub struct Plan {
     pub replicas: u64,
     /// How many different keys there are.
     pub keys: u64,
-    /// Bytes of a value.
+    /// The size of each value.
     pub value_bytes: usize,
     /// The values to choose from, concatenated, each of `value_bytes`. Without them, values are random text.
     pub values: Option<Arc<[u8]>>,
     /// Runs with the same seed send the same requests.
     pub seed: u64,
-    /// What is sent instead of SET and GET.
+    /// A command to send instead of `SET` and `GET`.
     pub command: Option<Command>,
 }
 
-/// What stands at the end of a word and differs from request to request.
+/// A placeholder at the end of an argument, which is filled in for each request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Slot {
     /// `{key}`: the number of a key, in twelve digits.
@@ -69,7 +69,7 @@ pub struct Command {
 }
 
 impl Command {
-    /// Reads a command's words.
+    /// Parses a command template.
     pub fn read(text: &str) -> Command {
         let slots =
             [("{key}", Slot::Key), ("{digit}", Slot::Digit), ("{score}", Slot::Score), ("{value}", Slot::Value)];
@@ -81,17 +81,17 @@ impl Command {
     }
 }
 
-/// WAIT's own patience. One that runs out is counted as not replicated.
+/// The timeout of `WAIT`. A write that exceeds it counts as not replicated.
 const WAIT_TIMEOUT_MS: u64 = 1000;
 
 /// A request up to the digits of its key.
 const GET: &[u8] = b"*2\r\n$3\r\nGET\r\n$16\r\nkey:";
 const SET: &[u8] = b"*3\r\n$3\r\nSET\r\n$16\r\nkey:";
 
-/// Random printable bytes that values are cut from: what compresses well would flatter whoever compresses.
+/// The size of the random text that values are taken from. Repetitive values would favor systems that compress.
 const NOISE_BYTES: usize = 1 << 16;
 
-/// Writes requests, from a seed.
+/// Generates requests from a seed.
 #[derive(Debug)]
 pub struct Batches {
     random: u64,
@@ -100,7 +100,7 @@ pub struct Batches {
 }
 
 impl Batches {
-    /// Requests for a plan.
+    /// Creates a generator for a plan.
     pub fn new(plan: &Plan, seed: u64) -> Batches {
         let replicas = plan.replicas.to_string();
         let timeout = WAIT_TIMEOUT_MS.to_string();
@@ -114,8 +114,8 @@ impl Batches {
         batches
     }
 
-    /// Appends `count` commands to `out` and returns how many replies will come. `first` numbers them for [`Task::Fill`]; others
-    /// take their keys from `lot`, if there is one.
+    /// Appends `count` commands to `out`, and returns the number of replies to expect. [`Task::Fill`] starts at key
+    /// `first`. Other tasks choose random keys, from `lot` if it is given.
     pub fn fill(&mut self, plan: &Plan, lot: Option<&[u64]>, first: u64, count: u64, out: &mut Vec<u8>) -> u64 {
         let mut replies = count;
         for index in first..first + count {
@@ -149,7 +149,7 @@ impl Batches {
         replies
     }
 
-    /// Puts a WAIT behind a command, if one belongs there; gives how many.
+    /// Appends a `WAIT` if the plan needs one here, and returns the number appended.
     fn put_wait(&self, plan: &Plan, is_last: bool, out: &mut Vec<u8>) -> u64 {
         let waits = plan.waits == Waits::Each || (plan.waits == Waits::Batch && is_last);
         out.extend_from_slice(if waits { &self.wait } else { &[] });
@@ -203,7 +203,7 @@ impl Batches {
     }
 }
 
-/// A key by its number.
+/// The name of the key with this number.
 pub fn key(number: u64) -> [u8; 16] {
     let mut key = *b"key:000000000000";
     key[4..].copy_from_slice(&digits(number));
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_stand_behind_each_set_or_behind_all() {
+    fn wait_follows_each_set_or_the_whole_batch() {
         const WAIT: &str = "*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$4\r\n1000\r\n";
         let (each, replies) = text(Task::Set, Waits::Each, 4);
         assert_eq!((each.matches(WAIT).count(), replies), (4, 8));
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_come_from_the_lot() {
+    fn only_assigned_keys_are_requested() {
         let plan = plan(Task::Get, Waits::None, 9);
         let mut out = Vec::new();
         Batches::new(&plan, 7).fill(&plan, Some(&[12, 34]), 0, 9, &mut out);
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn mixed_is_about_as_many_of_each() {
+    fn the_mixed_task_balances_gets_and_sets() {
         let (text, replies) = text(Task::Mixed, Waits::None, 1000);
         let (gets, sets) = (text.matches("GET").count(), text.matches("SET").count());
         assert_eq!((gets + sets, replies), (1000, 1000));

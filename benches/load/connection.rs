@@ -2,17 +2,17 @@
 
 use crate::batch::{Batches, Plan};
 use crate::replies::Tally;
-use crate::wire::{Scratch, Wire, Wish};
+use crate::wire::{Interest, Scratch, Wire};
 use hdrhistogram::Histogram;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Instant;
 
-/// The longest latency that is told apart, in nanoseconds.
+/// The upper limit of the latency histogram, in nanoseconds.
 const LATENCY_NS_MAX: u64 = 120_000_000_000;
 
-/// What all connections of a thread share.
+/// The state that all connections of a thread share.
 pub struct Shared {
     /// What to do.
     pub plan: Plan,
@@ -20,16 +20,16 @@ pub struct Shared {
     pub batches: Batches,
     /// The number of the next command.
     pub next: u64,
-    /// The number no command of this thread reaches.
+    /// The number after this thread's last command.
     pub end: u64,
-    /// What came back.
+    /// The counts of replies.
     pub tally: Tally,
     /// Latency of each command in nanoseconds: from the write of its batch until the batch's last reply.
     pub latencies: Histogram<u64>,
 }
 
 impl Shared {
-    /// Commands `first` to `end` (excluded).
+    /// Creates the state for the commands numbered `first..end`.
     pub fn new(plan: &Plan, first: u64, end: u64) -> Result<Shared, String> {
         let latencies = Histogram::new_with_max(LATENCY_NS_MAX, 3).map_err(|error| error.to_string())?;
         let batches = Batches::new(plan, first + 1);
@@ -40,10 +40,10 @@ impl Shared {
 /// One connection.
 pub struct Connection {
     wire: Wire,
-    /// The keys it asks for; none: all.
+    /// The keys that this connection requests, or `None` for all keys.
     lot: Option<Arc<[u64]>>,
     commands: u64,
-    /// Replies that the batch still lacks.
+    /// The number of replies that are still outstanding.
     missing: u64,
     sent: Instant,
 }
@@ -51,16 +51,16 @@ pub struct Connection {
 impl Connection {
     /// Connects, blocking.
     pub fn open(address: SocketAddr, plan: &Plan, lot: Option<Arc<[u64]>>) -> Result<Connection, String> {
-        // What other commands count is not told from what WAIT counts.
+        // The integer replies of a custom command cannot be distinguished from those of `WAIT`.
         let wire = Wire::open(address, if plan.command.is_some() { 0 } else { plan.replicas })?;
         Ok(Connection { wire, lot, commands: 0, missing: 0, sent: Instant::now() })
     }
 
     /// Sends the next batch.
-    pub fn send(&mut self, shared: &mut Shared) -> Result<Wish, String> {
+    pub fn send(&mut self, shared: &mut Shared) -> Result<Interest, String> {
         self.commands = shared.plan.pipeline.min(shared.end - shared.next);
         if self.commands == 0 {
-            return Ok(Wish::Done);
+            return Ok(Interest::Done);
         }
         let lot = self.lot.as_deref();
         self.missing = shared.batches.fill(&shared.plan, lot, shared.next, self.commands, self.wire.out());
@@ -69,16 +69,16 @@ impl Connection {
         self.wire.flush()
     }
 
-    /// Writes and reads what the socket allows; `scratch` is only room.
-    pub fn advance(&mut self, shared: &mut Shared, scratch: &mut Scratch) -> Result<Wish, String> {
-        let wish = self.wire.flush()?;
+    /// Writes and reads without blocking, using `scratch` as the read buffer.
+    pub fn advance(&mut self, shared: &mut Shared, scratch: &mut Scratch) -> Result<Interest, String> {
+        let interest = self.wire.flush()?;
         let came = self.wire.receive(&mut shared.tally, scratch)?;
         if came == 0 {
-            return Ok(wish);
+            return Ok(interest);
         }
         self.missing = self.missing.checked_sub(came).ok_or("more replies than requests")?;
         if self.missing > 0 {
-            return Ok(wish);
+            return Ok(interest);
         }
         let latency_ns = u64::try_from(self.sent.elapsed().as_nanos()).unwrap_or(LATENCY_NS_MAX);
         shared.latencies.saturating_record_n(latency_ns, self.commands);

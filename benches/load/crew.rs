@@ -2,39 +2,39 @@
 
 use crate::batch::Plan;
 use crate::connection::{Connection, Shared};
-use crate::wire::{Wish, scratch};
+use crate::wire::{Interest, scratch};
 use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
 use std::net::SocketAddr;
 use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
-/// One run: the plan, and by whom.
+/// The settings of one run.
 pub struct Run {
     /// What to do.
     pub plan: Plan,
-    /// Commands in all.
+    /// The total number of commands.
     pub requests: u64,
-    /// Connections.
+    /// The number of connections.
     pub clients: u64,
-    /// Threads that share them.
+    /// The number of threads that share the connections.
     pub threads: u64,
-    /// Where connections go, in turn.
+    /// The servers, which are assigned to connections round-robin.
     pub addresses: Vec<SocketAddr>,
-    /// For each address the keys that it is asked for; none at all: any.
+    /// The keys to request from each address. If this is empty, any key can go to any address.
     pub lots: Vec<Arc<[u64]>>,
-    /// When it is given up.
+    /// The time limit of the run.
     pub time_max: Duration,
 }
 
-/// What a run came to.
+/// The result of a run.
 pub struct Done {
-    /// From the moment when all began until the last reply.
+    /// The time from the start of the threads until the last reply.
     pub elapsed: Duration,
-    /// What all threads saw, together.
+    /// The combined results of all threads.
     pub all: Shared,
 }
 
-/// Deals connections and commands out to the threads, lets them start at one moment, and sums up.
+/// Divides the connections and commands among the threads, starts them together, and combines their results.
 pub fn perform(run: &Run) -> Result<Done, String> {
     let mut crews = Vec::new();
     for thread in 0..run.threads {
@@ -81,27 +81,29 @@ fn drive(mut connections: Vec<Connection>, mut shared: Shared, time_max: Duratio
     let failed = |error: rustix::io::Errno| format!("waiting for replies failed: {error}");
     let deadline = Instant::now() + time_max;
     let poll = epoll::create(CreateFlags::CLOEXEC).map_err(failed)?;
-    let flags = |wish| if wish == Wish::ReadAndWrite { EventFlags::IN | EventFlags::OUT } else { EventFlags::IN };
-    let mut wishes = Vec::with_capacity(connections.len());
+    let flags =
+        |interest| if interest == Interest::ReadAndWrite { EventFlags::IN | EventFlags::OUT } else { EventFlags::IN };
+    let mut interests = Vec::with_capacity(connections.len());
     for (at, connection) in connections.iter_mut().enumerate() {
-        let wish = connection.send(&mut shared)?;
-        epoll::add(&poll, &*connection, EventData::new_u64(at as u64), flags(wish)).map_err(failed)?;
-        wishes.push(wish);
+        let interest = connection.send(&mut shared)?;
+        epoll::add(&poll, &*connection, EventData::new_u64(at as u64), flags(interest)).map_err(failed)?;
+        interests.push(interest);
     }
-    let mut busy = wishes.iter().filter(|wish| **wish != Wish::Done).count();
+    let mut busy = interests.iter().filter(|interest| **interest != Interest::Done).count();
     let mut events: Vec<Event> = Vec::with_capacity(connections.len());
-    let mut room = scratch();
-    let patience = rustix::event::Timespec { tv_sec: 1, tv_nsec: 0 };
+    let mut buffer = scratch();
+    let timeout = rustix::event::Timespec { tv_sec: 1, tv_nsec: 0 };
     while busy > 0 {
         events.clear();
-        epoll::wait(&poll, rustix::buffer::spare_capacity(&mut events), Some(&patience)).map_err(failed)?;
+        epoll::wait(&poll, rustix::buffer::spare_capacity(&mut events), Some(&timeout)).map_err(failed)?;
         for event in &events {
             let at = event.data.u64() as usize;
-            let wish = connections[at].advance(&mut shared, &mut room)?;
-            if wish != wishes[at] {
-                epoll::modify(&poll, &connections[at], EventData::new_u64(at as u64), flags(wish)).map_err(failed)?;
-                wishes[at] = wish;
-                busy -= usize::from(wish == Wish::Done);
+            let interest = connections[at].advance(&mut shared, &mut buffer)?;
+            if interest != interests[at] {
+                epoll::modify(&poll, &connections[at], EventData::new_u64(at as u64), flags(interest))
+                    .map_err(failed)?;
+                interests[at] = interest;
+                busy -= usize::from(interest == Interest::Done);
             }
         }
         if Instant::now() > deadline {

@@ -9,7 +9,7 @@ use dynamis::domain::key::{SLOTS, slot};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// For each address the numbers of the keys it is master of, out of `keys`.
+/// Returns, for each address, the key numbers below `keys` for which that node is master.
 pub fn lots(addresses: &[SocketAddr], keys: u64) -> Result<Vec<Arc<[u64]>>, String> {
     let mut masters = vec![usize::MAX; usize::from(SLOTS)];
     for (at, address) in addresses.iter().enumerate() {
@@ -30,7 +30,7 @@ pub fn lots(addresses: &[SocketAddr], keys: u64) -> Result<Vec<Arc<[u64]>>, Stri
     }
 }
 
-/// `5` or `5-9`; what is on its way to another node is in brackets, and neither.
+/// Parses `5` or `5-9`. Returns `None` for a migrating slot, which is written in brackets.
 fn range(word: &str) -> Option<(usize, usize)> {
     let (first, last) = word.split_once('-').unwrap_or((word, word));
     Some((first.parse().ok()?, last.parse().ok()?))

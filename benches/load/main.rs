@@ -42,7 +42,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 fn main() -> ExitCode {
-    match asked(&command().get_matches()).and_then(|run| Ok((perform(&run)?, run))) {
+    match parse_options(&command().get_matches()).and_then(|run| Ok((perform(&run)?, run))) {
         Ok((done, run)) => {
             println!("{}", report(run.requests, &done));
             ExitCode::SUCCESS
@@ -80,7 +80,7 @@ fn command() -> Command {
     ])
 }
 
-fn asked(matches: &ArgMatches) -> Result<Run, String> {
+fn parse_options(matches: &ArgMatches) -> Result<Run, String> {
     let number = |name: &str| *matches.get_one::<u64>(name).expect("has a default");
     let word = |name: &str| matches.get_one::<String>(name).expect("has a default").as_str();
     let task = match word("task") {

@@ -3,7 +3,7 @@
 //! A read may end anywhere in a reply; the incomplete part is kept for the next read. An array counts as one reply once
 //! all its elements have arrived. Nested arrays are rejected, because no command that this tool sends returns one.
 
-/// What was counted. Fields only grow.
+/// Running totals of the replies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     /// Complete replies, errors and misses included.
@@ -21,21 +21,21 @@ pub struct Tally {
 /// Counts the replies of one connection.
 #[derive(Debug)]
 pub struct Counter {
-    /// Bytes that are still to come of a value whose length is known, its line end included.
+    /// The remaining bytes of the current bulk string, including its line ending.
     skip: usize,
-    /// Items that are still to come of an array.
+    /// The remaining elements of the current array.
     items: u64,
-    /// Replicas each WAIT must have counted.
+    /// The number of replicas that each `WAIT` must report.
     replicas: u64,
 }
 
 impl Counter {
-    /// Expects each integer reply, which only WAIT gives, to be at least `replicas`.
+    /// Expects each integer reply, which only `WAIT` returns, to be at least `replicas`.
     pub fn new(replicas: u64) -> Counter {
         Counter { skip: 0, items: 0, replicas }
     }
 
-    /// Counts what is complete and returns how many bytes were used; the rest is to be given again with what follows it.
+    /// Counts the complete replies, and returns the number of bytes consumed. The next call must start with the rest.
     pub fn take(&mut self, bytes: &[u8], tally: &mut Tally) -> Result<usize, String> {
         let mut used = 0;
         loop {
@@ -54,7 +54,7 @@ impl Counter {
         }
     }
 
-    /// A reply has ended, or an item of one.
+    /// Records the end of a reply or of an array element.
     fn ended(&mut self, tally: &mut Tally) {
         self.items = self.items.saturating_sub(1);
         tally.replies += u64::from(self.items == 0);
@@ -115,14 +115,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_reply_is_refused() {
+    fn malformed_and_nested_replies_are_rejected() {
         let take = |bytes| Counter::new(0).take(bytes, &mut Tally::default());
         assert!(take(b"*1\r\n*1\r\n").is_err() && take(b"$x\r\n").is_err() && take(b"\r\n").is_err());
     }
 
     proptest! {
         #[test]
-        fn where_the_stream_is_cut_changes_nothing(a in 0..STREAM.len(), b in 0..STREAM.len()) {
+        fn counts_do_not_depend_on_packet_boundaries(a in 0..STREAM.len(), b in 0..STREAM.len()) {
             let (a, b) = (a.min(b), a.max(b));
             prop_assert_eq!(feed(&[&STREAM[..a], &STREAM[a..b], &STREAM[b..]]), feed(&[STREAM]));
         }

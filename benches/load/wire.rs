@@ -8,21 +8,21 @@ use std::time::Duration;
 
 const READ_BYTES: usize = 64 * 1024;
 
-/// Room for one read, for all connections of a thread.
+/// A read buffer that all connections of a thread share.
 pub type Scratch = [u8; READ_BYTES];
 
 /// What a connection waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wish {
+pub enum Interest {
     /// Replies.
     Read,
-    /// Replies, and room to write the rest of what is to go out.
+    /// Replies, and space in the socket for the remaining requests.
     ReadAndWrite,
     /// Nothing: no commands are left.
     Done,
 }
 
-/// One connection's socket, and what is under way on it.
+/// A socket, with its unsent requests and incomplete replies.
 pub struct Wire {
     stream: TcpStream,
     counter: Counter,
@@ -32,7 +32,7 @@ pub struct Wire {
 }
 
 impl Wire {
-    /// Connects, blocking. `replicas` is what each WAIT must have counted.
+    /// Blocks until it is connected. Each `WAIT` must report at least `replicas`.
     pub fn open(address: SocketAddr, replicas: u64) -> Result<Wire, String> {
         let refused = |error: std::io::Error| format!("{address} cannot be reached: {error}");
         let stream = TcpStream::connect_timeout(&address, Duration::from_secs(5)).map_err(refused)?;
@@ -41,26 +41,26 @@ impl Wire {
         Ok(Wire { stream, counter: Counter::new(replicas), out: Vec::new(), written: 0, held: Vec::new() })
     }
 
-    /// Where requests are appended that [`Wire::flush`] is to send.
+    /// The buffer of requests that [`Wire::flush`] sends.
     pub fn out(&mut self) -> &mut Vec<u8> {
         self.out.drain(..self.written);
         self.written = 0;
         &mut self.out
     }
 
-    /// Writes what the socket takes; never [`Wish::Done`].
-    pub fn flush(&mut self) -> Result<Wish, String> {
+    /// Writes as much as the socket accepts. Never returns [`Interest::Done`].
+    pub fn flush(&mut self) -> Result<Interest, String> {
         while self.written < self.out.len() {
             match self.stream.write(&self.out[self.written..]) {
                 Ok(length) => self.written += length,
-                Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(Wish::ReadAndWrite),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(Interest::ReadAndWrite),
                 Err(error) => return Err(format!("writing failed: {error}")),
             }
         }
-        Ok(Wish::Read)
+        Ok(Interest::Read)
     }
 
-    /// Reads once and counts; returns how many replies came. `scratch` is only room.
+    /// Reads once into `scratch`, and returns the number of replies that were completed.
     pub fn receive(&mut self, tally: &mut Tally, scratch: &mut Scratch) -> Result<u64, String> {
         let length = match self.stream.read(scratch) {
             Ok(0) => return Err("the server closed a connection".to_owned()),
@@ -87,7 +87,7 @@ impl AsFd for Wire {
     }
 }
 
-/// Room for one read.
+/// Allocates a read buffer.
 pub fn scratch() -> Box<Scratch> {
     Box::new([0; READ_BYTES])
 }

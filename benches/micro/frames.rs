@@ -88,7 +88,8 @@ fn frames(c: &mut Criterion) {
     group.bench_function("encode", |bench| bench.iter(framed));
     let mut reader = FrameReader::new(FRAME_BYTES_MAX);
     group.bench_function("decode", |bench| {
-        let decode = |buffer: &mut BytesMut| reader.next(buffer).expect("sound").expect("whole");
+        let decode =
+            |buffer: &mut BytesMut| reader.next(buffer).expect("the input is valid").expect("the input is complete");
         bench.iter_batched_ref(framed, decode, BatchSize::SmallInput);
     });
     group.finish();

@@ -8,7 +8,7 @@ use dynamis::domain::object::{Object, Sibling};
 use dynamis::domain::policy::Conflict;
 use dynamis::dynamo::quorum::{Candidate, Candidates};
 
-/// Commands in one read of a client that pipelines; keys in one frame to a peer.
+/// The number of commands in a client's pipeline, and of keys in one frame to a peer.
 pub const PIPELINE: usize = 16;
 
 /// Sixteen SETs of 100 bytes.
@@ -24,21 +24,21 @@ pub fn gets() -> String {
 
 /// One key.
 pub fn key() -> StorageKey {
-    StorageKey::new(0, b"key:000000000042").expect("short")
+    StorageKey::new(0, b"key:000000000042").expect("the key is short")
 }
 
 /// Sixteen keys.
 pub fn keys() -> Vec<StorageKey> {
-    (0..PIPELINE).map(|n| StorageKey::new(0, format!("key:{n:012}").as_bytes()).expect("short")).collect()
+    (0..PIPELINE).map(|n| StorageKey::new(0, format!("key:{n:012}").as_bytes()).expect("the key is short")).collect()
 }
 
-/// A value of 100 bytes, written by a node at a time.
+/// A value of 100 bytes that `node` wrote at the timestamp `hlc`.
 pub fn sibling(node: u64, hlc: u64) -> Sibling {
     let dot = Dot { hlc: Hlc(hlc), actor: Actor { node: NodeTag(node), actor_epoch: Hlc(1) } };
     Sibling::new(dot, NodeTag(node), Some(Bytes::from(vec![b'v'; 100])), None)
 }
 
-/// What SET leaves: one value by one actor.
+/// The result of a `SET`: one value written by one actor.
 pub fn plain() -> Object {
     let mut object = Object::default();
     object.overwrite(sibling(1, 5));
@@ -54,7 +54,7 @@ pub fn siblings() -> Object {
     object
 }
 
-/// Three homes and two fallbacks; the home of index `down` is unreachable.
+/// Three home nodes and two fallback nodes. The node at index `down` is unreachable.
 pub fn candidates(down: Option<u16>) -> Candidates {
     (0..5).map(|node| Candidate { node, home: node < 3, other_home: false, reachable: Some(node) != down }).collect()
 }

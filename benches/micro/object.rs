@@ -14,7 +14,7 @@ use dynamis::domain::policy::Conflict;
 use inputs::{key, plain, sibling, siblings};
 use std::hint::black_box;
 
-/// Later than everything in the objects below.
+/// A timestamp after all those in the objects below.
 const LATER: u64 = 1000;
 
 fn shapes() -> [(&'static str, Object); 2] {

@@ -36,7 +36,7 @@ fn requests(c: &mut Criterion) {
 
 fn through_parser(parser: &mut RequestParser, buffer: &mut BytesMut) {
     let mut taken = 0;
-    while let Some(request) = parser.next(buffer).expect("sound") {
+    while let Some(request) = parser.next(buffer).expect("the input is valid") {
         black_box(&request.arguments);
         taken += 1;
     }
@@ -45,7 +45,7 @@ fn through_parser(parser: &mut RequestParser, buffer: &mut BytesMut) {
 
 fn through_redis_protocol(buffer: &mut BytesMut) {
     let mut taken = 0;
-    while let Some((frame, _, _)) = decode_bytes_mut(buffer).expect("sound") {
+    while let Some((frame, _, _)) = decode_bytes_mut(buffer).expect("the input is valid") {
         black_box(&frame);
         taken += 1;
     }

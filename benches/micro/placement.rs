@@ -18,13 +18,13 @@ fn main() {
     moves();
 }
 
-/// The mean load of all nodes beside that of the one with the most.
+/// The mean load of the nodes as a percentage of the highest load.
 fn efficiency(loads: &[f64]) -> f64 {
     let most = loads.iter().copied().fold(0.0, f64::max);
     100.0 * loads.iter().sum::<f64>() / loads.len() as f64 / most
 }
 
-/// The first copies that a key gets that lies behind this place on a circle of tokens, each with its node.
+/// Returns the first [`COPIES`] distinct nodes on the ring of tokens, starting at index `from`.
 fn homes(tokens: &[(f64, usize)], from: usize) -> Vec<usize> {
     let mut homes = Vec::new();
     for at in 0..tokens.len() {
@@ -46,7 +46,7 @@ fn tokens(each: usize, random: &mut StdRng) -> Vec<(f64, usize)> {
     tokens
 }
 
-/// Strategy 1: random tokens, and a partition between every two.
+/// Strategy 1: random tokens, with a partition between each pair of neighbors.
 fn by_tokens(each: usize, random: &mut StdRng) -> f64 {
     let tokens = tokens(each, random);
     let mut loads = vec![0.0; NODES];
@@ -57,7 +57,7 @@ fn by_tokens(each: usize, random: &mut StdRng) -> f64 {
     efficiency(&loads)
 }
 
-/// Strategy 2: random tokens, and equal partitions that go to the next tokens.
+/// Strategy 2: random tokens, and equal partitions that are assigned to the following tokens.
 fn by_tokens_and_partitions(each: usize, partitions: usize, random: &mut StdRng) -> f64 {
     let tokens = tokens(each, random);
     let mut loads = vec![0.0; NODES];
@@ -75,7 +75,7 @@ fn id(number: usize) -> NodeId {
     NodeId(bytes)
 }
 
-/// Members that joined one after the other. `kind`: 0 alike, 1 of weights 1 to 4, 2 in three zones.
+/// Nodes that joined one after the other. `kind` is 0 for equal nodes, 1 for weights 1 to 4, and 2 for three zones.
 fn members(count: usize, kind: usize) -> Vec<RingMember> {
     let member = |at: usize| RingMember {
         id: id(at),
@@ -99,13 +99,13 @@ fn load_of(ring: &Ring) -> Vec<f64> {
     loads
 }
 
-/// The mean of some tries with random tokens.
+/// The mean of several trials with random tokens.
 fn mean(mut one: impl FnMut(&mut StdRng) -> f64) -> f64 {
     const TRIES: u64 = 20;
     (0..TRIES).map(|seed| one(&mut StdRng::seed_from_u64(seed))).sum::<f64>() / TRIES as f64
 }
 
-/// Load efficiency at the same size of what each node has to know: a token takes as much as a partition's line.
+/// Compares the strategies with equal amounts of metadata, where a token counts as much as a partition's entry.
 fn figure_8() {
     println!("load efficiency in %, {NODES} nodes, N = {COPIES} (the paper's Figure 8)\n");
     println!("| lines of metadata | 1: tokens | 2: tokens, equal partitions | 3: equal partitions, here |");
@@ -120,7 +120,7 @@ fn figure_8() {
     }
 }
 
-/// How many homes differ, as places among all members of either ring.
+/// Counts the partition copies that move to another node between two rings.
 fn moved(before: &Ring, after: &Ring) -> usize {
     let named = |ring: &Ring, partition: Partition| -> Vec<NodeId> {
         ring.homes(partition, COPIES).iter().map(|home| ring.members()[usize::from(*home)]).collect()
@@ -132,7 +132,7 @@ fn moved(before: &Ring, after: &Ring) -> usize {
     (0..before.partitions().count()).map(|partition| of(Partition(partition as u16))).sum()
 }
 
-/// What the next join, and the leave of the first node, move beside the share of that node.
+/// Compares the copies that move when a node joins, or the first node leaves, with that node's share.
 fn moves() {
     let q = partitions(1024);
     println!(

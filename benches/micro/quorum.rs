@@ -16,7 +16,7 @@ fn puts(c: &mut Criterion) {
     for (name, down) in [("all up", None), ("one home down", Some(2))] {
         c.bench_function(&format!("quorum/put/{name}"), |bench| {
             bench.iter(|| {
-                let (mut put, sends) = put::Put::start(0, candidates(black_box(down)), wanted).expect("enough");
+                let (mut put, sends) = put::Put::start(0, candidates(black_box(down)), wanted).expect("enough nodes");
                 for send in &sends {
                     put.applied(send.to, false);
                 }
@@ -34,7 +34,7 @@ fn gets(c: &mut Criterion) {
     for (name, down) in [("all agree", None), ("one home down", Some(1))] {
         c.bench_function(&format!("quorum/get/{name}"), |bench| {
             let read = |object: Object| {
-                let (mut get, asks) = get::Get::start(0, candidates(black_box(down)), wanted).expect("enough");
+                let (mut get, asks) = get::Get::start(0, candidates(black_box(down)), wanted).expect("enough nodes");
                 let mut local = Some(object);
                 for node in &asks {
                     get.answered(&key, *node, own, local.take());

@@ -17,7 +17,7 @@ use crate::batch::{Batches, Plan};
 use crate::reckoning::sample::{Outcome, Sample, microseconds};
 use crate::reckoning::schedule::Schedule;
 use crate::replies::Tally;
-use crate::wire::{Scratch, Wire, Wish, scratch};
+use crate::wire::{Interest, Scratch, Wire, scratch};
 use rustix::event::Timespec;
 use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
 use std::collections::VecDeque;
@@ -28,62 +28,62 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Connections, over all nodes.
+/// The total number of connections to all nodes.
 pub const CONNECTIONS: usize = 24;
-/// Requests that may be under way; about what a second of a fast machine's load is.
+/// The limit on requests in flight, which is about one second of load on a fast machine.
 const UNANSWERED_MAX: usize = 100_000;
-/// For how many seconds' samples there is room from the beginning; memory that is not used is not taken.
+/// Space for this many seconds of samples is reserved at the start. Unused pages cost no memory.
 const RUN_SECONDS: u64 = 200;
-/// How long answers are waited for when no more requests are sent.
-const LAST_ANSWERS: Duration = Duration::from_secs(5);
-/// The longest sleep: how soon a wish of the control's is seen.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+/// How long the generator waits for outstanding replies after its last request.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest sleep, which determines how soon the generator notices a signal from [`Control`].
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What the generator is told meanwhile.
+/// The signals from [`Control`] to the running generator.
 #[derive(Debug, Default)]
-struct Told {
+struct Signals {
     stop: AtomicBool,
-    /// How often connections were called home.
+    /// The number of calls of [`Control::call_home`].
     calls: AtomicU64,
 }
 
-/// A load under way.
+/// A handle to a running generator.
 pub struct Control {
-    told: Arc<Told>,
-    /// The moment that all times of samples count from.
+    signals: Arc<Signals>,
+    /// The origin of all times in the samples.
     pub begun: Instant,
     thread: JoinHandle<Result<Load, String>>,
 }
 
-/// What a load came to.
+/// The results of a load.
 pub struct Load {
     /// Every request, in the order in which they ended.
     pub samples: Vec<Sample>,
-    /// What came back.
+    /// The counts of replies.
     pub tally: Tally,
 }
 
 impl Control {
-    /// Begins to send. The plan's pipeline is not looked at: a write carries what is due.
+    /// Starts sending. The plan's pipeline depth is ignored, because each write contains all requests that are due.
     pub fn start(addresses: &[SocketAddr], plan: &Plan, per_second: u64) -> Result<Control, String> {
-        let told = Arc::<Told>::default();
+        let signals = Arc::<Signals>::default();
         let begun = Instant::now();
-        let mut generator = Generator::new(addresses, plan, per_second, begun, told.clone())?;
+        let mut generator = Generator::new(addresses, plan, per_second, begun, signals.clone())?;
         let thread = std::thread::spawn(move || {
             generator.run()?;
             Ok(generator.load)
         });
-        Ok(Control { told, begun, thread })
+        Ok(Control { signals, begun, thread })
     }
 
-    /// Lets connections that went to another node go back to their own as soon as they wait for nothing.
+    /// Makes each connection that has failed over return to its original node as soon as it is idle.
     pub fn call_home(&self) {
-        self.told.calls.fetch_add(1, Ordering::Relaxed);
+        self.signals.calls.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Sends no more, waits for the last answers, and gives what all came to.
+    /// Stops sending, waits for the outstanding replies, and returns the results.
     pub fn stop(self) -> Result<Load, String> {
-        self.told.stop.store(true, Ordering::Relaxed);
+        self.signals.stop.store(true, Ordering::Relaxed);
         self.thread.join().map_err(|_| "the load generator panicked".to_owned())?
     }
 }
@@ -99,9 +99,9 @@ struct Line {
     home: usize,
     at: usize,
     wire: Option<Wire>,
-    wish: Wish,
+    interest: Interest,
     pending: VecDeque<Pending>,
-    /// The last call home that was followed.
+    /// The last call of [`Control::call_home`] that this connection has acted on.
     calls: u64,
     /// Whether something waits to be written.
     touched: bool,
@@ -113,10 +113,10 @@ struct Generator {
     batches: Batches,
     schedule: Schedule,
     begun: Instant,
-    told: Arc<Told>,
+    signals: Arc<Signals>,
     poll: OwnedFd,
     lines: Vec<Line>,
-    /// Requests sent so far, and those of them that wait for an answer.
+    /// The number of requests sent so far.
     sent: u64,
     unanswered: usize,
     load: Load,
@@ -128,13 +128,21 @@ impl Generator {
         plan: &Plan,
         per_second: u64,
         begun: Instant,
-        told: Arc<Told>,
+        signals: Arc<Signals>,
     ) -> Result<Generator, String> {
         let line = |number: usize| {
             let home = number % addresses.len();
-            Line { home, at: home, wire: None, wish: Wish::Read, pending: VecDeque::new(), calls: 0, touched: false }
+            Line {
+                home,
+                at: home,
+                wire: None,
+                interest: Interest::Read,
+                pending: VecDeque::new(),
+                calls: 0,
+                touched: false,
+            }
         };
-        // A vector that grew would hold everything up while it moves.
+        // Growing the vector during the run would stall the generator.
         let room = usize::try_from(per_second * RUN_SECONDS).map_err(|error| error.to_string())?;
         let mut generator = Generator {
             addresses: addresses.to_vec(),
@@ -142,7 +150,7 @@ impl Generator {
             batches: Batches::new(plan, 1),
             schedule: Schedule::new(per_second),
             begun,
-            told,
+            signals,
             poll: epoll::create(CreateFlags::CLOEXEC).map_err(poll_failed)?,
             lines: (0..CONNECTIONS).map(line).collect(),
             sent: 0,
@@ -160,8 +168,8 @@ impl Generator {
         let mut room = scratch();
         let mut last = None;
         loop {
-            if last.is_none() && self.told.stop.load(Ordering::Relaxed) {
-                last = Some(Instant::now() + LAST_ANSWERS);
+            if last.is_none() && self.signals.stop.load(Ordering::Relaxed) {
+                last = Some(Instant::now() + DRAIN_TIMEOUT);
             }
             let asleep = match last {
                 None => self.send_due()?,
@@ -170,11 +178,11 @@ impl Generator {
                     (0..CONNECTIONS).for_each(|number| self.fail(number));
                     return Ok(());
                 }
-                Some(_) => LOOK_EVERY,
+                Some(_) => POLL_INTERVAL,
             };
-            let patience = Timespec::try_from(asleep.min(LOOK_EVERY)).map_err(|error| error.to_string())?;
+            let timeout = Timespec::try_from(asleep.min(POLL_INTERVAL)).map_err(|error| error.to_string())?;
             events.clear();
-            epoll::wait(&self.poll, rustix::buffer::spare_capacity(&mut events), Some(&patience))
+            epoll::wait(&self.poll, rustix::buffer::spare_capacity(&mut events), Some(&timeout))
                 .map_err(poll_failed)?;
             for event in &events {
                 self.receive(event.data.u64() as usize, &mut room)?;
@@ -182,7 +190,7 @@ impl Generator {
         }
     }
 
-    /// Sends what is due; returns how long nothing will be.
+    /// Sends the requests that are due, and returns the time until the next one.
     fn send_due(&mut self) -> Result<Duration, String> {
         let due = self.schedule.due_by(self.begun.elapsed());
         while self.sent < due {
@@ -197,9 +205,9 @@ impl Generator {
         Ok(self.schedule.due(self.sent).saturating_sub(self.begun.elapsed()))
     }
 
-    /// Queues a request on a connection, which is opened where there is none.
+    /// Queues a request on a connection, and opens the connection if necessary.
     fn ask(&mut self, number: usize, due: Duration) -> Result<(), String> {
-        let calls = self.told.calls.load(Ordering::Relaxed);
+        let calls = self.signals.calls.load(Ordering::Relaxed);
         let line = &mut self.lines[number];
         if line.calls != calls && line.pending.is_empty() {
             line.calls = calls;
@@ -229,7 +237,7 @@ impl Generator {
         Ok(())
     }
 
-    /// Tries its node first, then the others in turn; none may take it.
+    /// Tries the connection's current node and then the others. If all refuse, the connection stays closed.
     fn connect_somewhere(&mut self, number: usize) -> Result<(), String> {
         let nodes = self.addresses.len();
         let first = self.lines[number].at;
@@ -245,7 +253,7 @@ impl Generator {
         let wire = Wire::open(self.addresses[node], self.plan.replicas)?;
         epoll::add(&self.poll, &wire, EventData::new_u64(number as u64), EventFlags::IN).map_err(poll_failed)?;
         let line = &mut self.lines[number];
-        (line.wire, line.at, line.wish) = (Some(wire), node, Wish::Read);
+        (line.wire, line.at, line.interest) = (Some(wire), node, Interest::Read);
         Ok(())
     }
 
@@ -253,10 +261,11 @@ impl Generator {
         let line = &mut self.lines[number];
         let Some(wire) = &mut line.wire else { return Ok(()) };
         match wire.flush() {
-            Ok(wish) if wish == line.wish => Ok(()),
-            Ok(wish) => {
-                line.wish = wish;
-                let flags = if wish == Wish::ReadAndWrite { EventFlags::IN | EventFlags::OUT } else { EventFlags::IN };
+            Ok(interest) if interest == line.interest => Ok(()),
+            Ok(interest) => {
+                line.interest = interest;
+                let flags =
+                    if interest == Interest::ReadAndWrite { EventFlags::IN | EventFlags::OUT } else { EventFlags::IN };
                 epoll::modify(&self.poll, &*wire, EventData::new_u64(number as u64), flags).map_err(poll_failed)
             }
             Err(_) => {
@@ -275,7 +284,7 @@ impl Generator {
             return Ok(());
         };
         let now = self.begun.elapsed();
-        // Which answers of one read were the errors does not matter: they are counted, and are no latencies.
+        // It does not matter which replies of this read were errors, because errors are only counted.
         let mut errors = self.load.tally.errors - errors;
         for _ in 0..came {
             let pending = line.pending.pop_front().ok_or("more replies than requests")?;
@@ -287,7 +296,7 @@ impl Generator {
         self.flush(number)
     }
 
-    /// What was under way on a connection failed, and the connection goes; the next request looks for another node.
+    /// Closes a connection and fails its outstanding requests. Its next request tries another node.
     fn fail(&mut self, number: usize) {
         let now = self.begun.elapsed();
         let line = &mut self.lines[number];

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-/// Cores, processor, kernel, date, and how busy the machine was, as sentences.
+/// Describes the cores, processor, kernel, date and load average in sentences.
 pub fn about() -> String {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
@@ -16,13 +16,13 @@ pub fn about() -> String {
          isolated from other work (load average at the start: {}).",
         processor.unwrap_or(std::env::consts::ARCH),
         kernel.trim(),
-        said("date", &["+%F"]),
+        output_of("date", &["+%F"]),
         busy.split(' ').next().unwrap_or_default(),
     )
 }
 
-/// What a program prints; nothing where it fails.
-fn said(program: &str, words: &[&str]) -> String {
-    let output = Command::new(program).args(words).output();
+/// Returns a program's output, or an empty string if it cannot run.
+fn output_of(program: &str, arguments: &[&str]) -> String {
+    let output = Command::new(program).args(arguments).output();
     output.map_or_else(|_| String::new(), |output| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }

@@ -49,30 +49,30 @@ use std::time::Duration;
 const VALUE_BYTES: usize = 100;
 /// Connections of the closed loop.
 const CLIENTS: u64 = 50;
-/// Requests that tell how many make some seconds.
+/// The length of the trial that estimates how many requests take [`TOP_SECONDS`].
 const TRIAL_REQUESTS: u64 = 20_000;
 /// How long the top rate is measured.
 const TOP_SECONDS: f64 = 4.0;
 /// Size of the third node's disk; bytes that are not written take no space.
 const DISK_MEBIBYTES: u64 = 4096;
-/// The least by default: memtables are small then, and fill while somebody waits for it.
+/// The smallest default. It keeps memtables small enough to fill during a phase.
 const CACHE_BYTES: &str = "64mb";
 const PAGE: &str = "docs/measurements.md";
 const MARKS: [&str; 2] = ["<!-- benches/tail -->", "<!-- end of benches/tail -->"];
 
-/// How much is done.
+/// The size of a run.
 struct Extent {
     keys: u64,
-    /// Requests a second; none: half of the top rate.
+    /// Requests per second, or `None` for half of the maximum rate.
     rate: Option<u64>,
-    /// What phases' lengths are multiplied by.
+    /// The factor for the duration of each phase.
     scale: f64,
 }
 
 fn main() -> ExitCode {
     let matches = command().get_matches();
     if !matches.get_flag("measure") {
-        // A plain `cargo bench` weighs the hot parts; this one takes minutes.
+        // A plain `cargo bench` runs only the microbenchmarks, because this benchmark takes minutes.
         println!("the tail is measured by benches/tail/run");
         return ExitCode::SUCCESS;
     }
@@ -103,12 +103,12 @@ fn command() -> Command {
     ])
 }
 
-/// Measures, writes what is to be written, and gives the table.
+/// Runs the benchmark, writes the output files, and returns the table.
 fn measure(matches: &ArgMatches) -> Result<Vec<String>, String> {
     let rate = matches.get_one::<u64>("rate").copied();
     let extent = match matches.get_flag("quick") {
         true => Extent { keys: 10_000, rate: rate.or(Some(2_000)), scale: 0.15 },
-        // More than a memtable holds: keys that are overwritten there do not fill it.
+        // The keys must exceed a memtable, because overwriting keys in it does not fill it.
         false => Extent { keys: 400_000, rate, scale: 1.0 },
     };
     let about = machine::about();
@@ -129,7 +129,7 @@ fn measure(matches: &ArgMatches) -> Result<Vec<String>, String> {
     Ok(lines)
 }
 
-/// Fills the nodes, finds the top rate, and plays the disturbances at half of it. Gives top rate, rate, and what came of it.
+/// Fills the nodes, finds the maximum rate, and runs the phases at half of it. Returns both rates and the results.
 fn load(extent: &Extent) -> Result<(Option<u64>, u64, Played), String> {
     let mut cluster = Cluster::prepared(NODES, &[("cache-bytes", CACHE_BYTES)], None);
     let disk = StillDisk::mount(&cluster.nodes[VICTIM].dir, DISK_MEBIBYTES);
@@ -164,7 +164,7 @@ fn plan(task: Task, pipeline: u64, extent: &Extent) -> Plan {
     }
 }
 
-/// So many requests in a closed loop; gives requests a second.
+/// Sends requests in a closed loop, and returns the rate per second.
 fn closed(addresses: &[SocketAddr], task: Task, requests: u64, extent: &Extent) -> Result<f64, String> {
     let plan = plan(task, if task == Task::Fill { 16 } else { 1 }, extent);
     let (addresses, time_max) = (addresses.to_vec(), Duration::from_secs(60));
@@ -177,7 +177,7 @@ fn closed(addresses: &[SocketAddr], task: Task, requests: u64, extent: &Extent) 
     }
 }
 
-/// Where and how this was measured, and what the phases did.
+/// Describes the machine, the load and what happened in the phases.
 fn paragraph(about: &str, extent: &Extent, top: Option<u64>, rate: u64, played: &Played) -> String {
     let why = match top {
         Some(top) => format!("half of the {top} that a closed loop of {CLIENTS} connections reached beforehand"),

@@ -15,28 +15,28 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// One more than a key has homes: with three nodes and three copies there is nobody who could keep a hint.
+/// One more than N, so that a fallback node exists to store hints.
 pub const NODES: usize = 4;
-/// The node that suffers.
+/// The node that fails.
 pub const VICTIM: usize = 2;
 const OTHERS: [usize; 3] = [0, 1, 3];
-/// Smaller tables are not a memtable's: those of hints and of what a node knows about itself.
+/// Smaller tables hold hints or metadata, and are not counted.
 const TABLE_BYTES_MIN: u64 = 1 << 20;
-/// How few bytes of hints a node notes where the exchange is to do the work. The least that can be set.
+/// The smallest allowed limit on hints, which leaves the repair to anti-entropy.
 const HINT_BYTES_MIN: &str = "1024";
-/// How often disks are looked at: rarely, for it is done on the cores that are measured.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// The directories are polled rarely, because polling uses the cores that are being measured.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A large value, and how often one is written.
 const LARGE_BYTES: usize = 16 << 20;
 const LARGE_EVERY: Duration = Duration::from_secs(1);
-/// How long the disk stands still.
+/// How long the disk stalls.
 const STILL_SECONDS: f64 = 1.0;
 
-/// What came of it.
+/// The results of a run.
 pub struct Run {
-    /// In order, each from the end of the one before.
+    /// The phases in order. Each starts when the previous one ends.
     pub phases: Vec<Phase>,
-    /// What was done when.
+    /// The events and their times.
     pub marks: Vec<Mark>,
     /// Every request.
     pub load: Load,
@@ -51,9 +51,9 @@ struct Stage {
     phases: Vec<Phase>,
     marks: Vec<Mark>,
     facts: Vec<String>,
-    /// Large tables on the nodes' disks that were seen.
+    /// The large tables found on the nodes' disks so far.
     tables: HashSet<PathBuf>,
-    /// Those of them that came in the running phase.
+    /// The large tables that appeared during the current phase.
     new_tables: Vec<PathBuf>,
 }
 
@@ -70,7 +70,7 @@ pub fn play(
     let (phases, marks, facts) = (Vec::new(), Vec::new(), Vec::new());
     let (tables, new_tables) = (HashSet::new(), Vec::new());
     let mut stage = Stage { cluster, control, scale, phases, marks, facts, tables, new_tables };
-    // It goes before the cluster whose directory it is mounted in.
+    // The disk must be dropped before the cluster in whose directory it is mounted.
     let disk = disk;
     stage.look_for_tables();
     stage.quiet();
@@ -122,7 +122,7 @@ impl Stage {
         self.facts.push(format!("The slowest of {} writes of 16 MiB took {longest_ms} ms.", took.len()));
     }
 
-    /// A node is stopped cleanly, others note what it misses, and give it back.
+    /// Stops a node cleanly. The other nodes store hints, and deliver them when it returns.
     fn hints(&mut self) -> Result<(), String> {
         let begun = self.begin("the third node is stopped (SIGTERM); hints accumulate");
         self.mark("stopped");
@@ -146,7 +146,7 @@ impl Stage {
         Ok(())
     }
 
-    /// A node is killed, hints are hardly noted, so that comparing all copies makes it whole.
+    /// Kills a node while almost no hints can be stored, so that anti-entropy must repair it.
     fn exchange(&mut self) -> Result<(), String> {
         self.bound_hints(HINT_BYTES_MIN);
         let begun = self.begin("the third node is killed (kill -9)");
@@ -207,7 +207,7 @@ impl Stage {
         self.marks.push(Mark { at: self.now(), text: text.to_owned() });
     }
 
-    /// Begins a phase; gives when.
+    /// Starts a phase, and returns its start time.
     fn begin(&mut self, name: &str) -> Duration {
         eprintln!("{:5.1} s: {name}", self.now().as_secs_f64());
         let begin = self.phases.last().map_or(Duration::ZERO, |phase| phase.end);
@@ -228,7 +228,7 @@ impl Stage {
         }
     }
 
-    /// Lets the running phase last so many seconds from its beginning, or until now, and ends it.
+    /// Waits until the current phase has lasted at least `seconds`, and ends it.
     fn last(&mut self, begun: Duration, seconds: f64) {
         self.rest_until(begun + self.seconds(seconds));
         self.end();
@@ -240,7 +240,7 @@ impl Stage {
         }
     }
 
-    /// Notes tables that have come, then waits a little.
+    /// Records new tables, and then sleeps briefly.
     fn look_for_tables(&mut self) {
         for node in &self.cluster.nodes {
             for table in large_tables(&node.dir) {
@@ -249,7 +249,7 @@ impl Stage {
                 }
             }
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
 
     fn owner(&self, table: &Path) -> Option<PathBuf> {
@@ -257,8 +257,8 @@ impl Stage {
     }
 }
 
-/// Writes the value that [`Stage::large_values`] writes. Do it once before the load: memory that a virtual machine has never touched
-/// costs a second at first, whoever touches it.
+/// Writes the value of [`Stage::large_values`]. Call it once before the load, because a virtual machine's first access
+/// to that much memory takes a second.
 pub fn write_large_value(cluster: &Cluster) {
     let answer = cluster.nodes[0].connect().ask(&[b"SET", &b"large"[..], &vec![b'x'; LARGE_BYTES]]);
     assert!(!answer.is_error(), "{answer}");

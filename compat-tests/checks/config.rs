@@ -4,7 +4,7 @@
 use dynamis::config::{Asked, Config, Conflict, Loaded, load};
 use std::path::PathBuf;
 
-/// The folder of ready configurations.
+/// The directory of example configurations.
 fn folder() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("config")
 }
@@ -17,7 +17,7 @@ fn loaded(name: &str) -> Loaded {
     }
 }
 
-/// Every configuration loads and contradicts itself nowhere, and every file says in its first line what it is for.
+/// Every configuration is valid, and every file states its purpose in its first line.
 #[test]
 fn every_file_loads() {
     let mut files = 0;
@@ -27,7 +27,7 @@ fn every_file_loads() {
         if name.ends_with(".toml") {
             loaded(&name);
         }
-        // Only JSON has no place for a comment.
+        // JSON has no comments, so it needs a title.
         let begins = if name.ends_with(".json") { "{\n \"title\": " } else { "# " };
         assert!(std::fs::read_to_string(&path).expect("readable").starts_with(begins), "{name}");
         files += 1;
@@ -35,7 +35,7 @@ fn every_file_loads() {
     assert!(files >= 7, "{files} files in config/");
 }
 
-/// The manual changes nothing.
+/// `dynamis.toml` documents every setting with its default value.
 #[test]
 fn the_manual_is_the_default() {
     assert_eq!(loaded("dynamis.toml").config, Config::default());
@@ -60,7 +60,7 @@ fn the_local_nodes_are_one_cluster() {
     }
 }
 
-/// §6's three uses: merged by the application, newest wins, read engine with R = 1 and W = N.
+/// Section 6 of the paper describes merging in the application, last write wins, and a read engine (R = 1, W = N).
 #[test]
 fn the_papers_three_uses_have_their_policies() {
     let policy = |name: &str, index: u8| {

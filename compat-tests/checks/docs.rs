@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-/// Folders of this repository whose files the pages name by their path.
+/// The directories whose paths are checked when a page mentions them.
 const FOLDERS: [&str; 5] = ["src/", "docs/", "config/", "compat-tests/", "benches/"];
 
 fn root() -> &'static Path {
@@ -14,7 +14,7 @@ fn read(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// Every page: its path and its text.
+/// Returns the path and text of every page.
 fn pages() -> Vec<(PathBuf, String)> {
     let docs = std::fs::read_dir(root().join("docs")).expect("docs/ can be listed");
     let mut paths: Vec<PathBuf> = docs.map(|entry| entry.expect("an entry").path()).collect();
@@ -23,7 +23,7 @@ fn pages() -> Vec<(PathBuf, String)> {
     paths.into_iter().map(|path| (path.clone(), read(&path))).collect()
 }
 
-/// What stands between two marks in a text, each time; a mark never reaches beyond its line.
+/// Returns each piece of text between `open` and `close` on the same line.
 fn between<'a>(text: &'a str, open: &'a str, close: &'a str) -> impl Iterator<Item = &'a str> {
     text.lines().flat_map(move |line| line.split(open).skip(1).filter_map(move |rest| Some(rest.split_once(close)?.0)))
 }
@@ -36,7 +36,7 @@ fn anchors(text: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn every_link_leads_somewhere() {
+fn every_link_resolves() {
     let mut broken = Vec::new();
     for (page, text) in pages() {
         for link in between(&text, "](", ")").filter(|link| !link.contains("://")) {

@@ -85,7 +85,8 @@ fn source(path: PathBuf, depth: usize) -> Source {
     Source { path, code: without_comments(&text), depth }
 }
 
-/// Strips the comments. A `//` inside a string, such as a URL, also truncates its line; no import follows one in practice.
+/// Strips the comments. A `//` inside a string, such as a URL, also truncates its line; no import follows one in
+/// practice.
 fn without_comments(text: &str) -> String {
     let code = |line: &str| line.split("//").next().unwrap_or_default().to_string() + "\n";
     text.lines().map(code).collect()
@@ -134,7 +135,8 @@ fn heads(group: &str) -> Vec<String> {
     names
 }
 
-/// For each line, its longest run of `super::`, and 1 if it is inside an inline module (the tests at the end of a file).
+/// For each line, its longest run of `super::`, and 1 if it is inside an inline module (the tests at the end of a
+/// file).
 fn climbs(code: &str) -> impl Iterator<Item = (usize, usize)> {
     let mut inside = 0;
     code.lines().map(move |line| {

@@ -1,4 +1,5 @@
-//! Checks of the repository itself, built as one test program: the configuration files, the module layers and the documentation.
+//! Checks of the repository itself, built as one test program: the configuration files, the module layers and the
+//! documentation.
 
 mod config;
 mod docs;

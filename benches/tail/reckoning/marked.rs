@@ -1,6 +1,6 @@
 //! Replaces the section of a text between two markers.
 
-/// The text with the lines given in place of what stands between the marks; none where the marks are missing.
+/// Replaces the text between the markers with `lines`. Returns `None` if a marker is missing.
 pub fn replaced(text: &str, begin: &str, end: &str, lines: &[String]) -> Option<String> {
     let (before, rest) = text.split_once(begin)?;
     let (_, after) = rest.split_once(end)?;
@@ -12,7 +12,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_stood_between_the_marks_goes_and_the_rest_stays() {
+    fn only_the_text_between_the_markers_is_replaced() {
         let text = "a\n<b>\nold\nolder\n<e>\nz\n";
         let lines = ["new".to_owned(), "newer".to_owned()];
         let once = replaced(text, "<b>", "<e>", &lines).unwrap();

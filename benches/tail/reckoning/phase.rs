@@ -4,43 +4,43 @@ use super::sample::{Outcome, Sample, microseconds};
 use hdrhistogram::Histogram;
 use std::time::Duration;
 
-/// The longest latency that is told apart: ten minutes.
+/// The upper limit of the latency histogram: ten minutes.
 const LATENCY_US_MAX: u64 = 600_000_000;
 
-/// A part of a run. Requests belong to the phase in which they were due, wherever their answers came.
+/// A part of a run. A request belongs to the phase in which it was due, even if its reply arrived later.
 #[derive(Clone, Debug)]
 pub struct Phase {
-    /// What went on.
+    /// A description of the phase.
     pub name: String,
-    /// From the beginning of the load.
+    /// The start, relative to the start of the load.
     pub begin: Duration,
-    /// Excluded.
+    /// The end, which is exclusive.
     pub end: Duration,
-    /// Large tables that nodes wrote meanwhile: memtables written out, and merges of such.
+    /// The number of large tables that flushes and compactions wrote during the phase.
     pub tables: u64,
 }
 
-/// What a phase came to. Latencies are those of answered requests, from when they were due, in microseconds.
+/// The results of a phase. Latencies are in microseconds from the scheduled time, and cover only successful requests.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Figures {
-    /// Answered requests in a second.
+    /// Successful requests per second.
     pub reached: f64,
     /// Requests that failed.
     pub failed: u64,
-    /// The middle one.
+    /// The median latency.
     pub p50_us: u64,
-    /// One in a hundred took longer.
+    /// The 99th percentile.
     pub p99_us: u64,
-    /// One in a thousand took longer.
+    /// The 99.9th percentile.
     pub p999_us: u64,
-    /// The longest.
+    /// The maximum latency.
     pub max_us: u64,
-    /// One in a thousand was sent later than this after it was due.
+    /// The 99.9th percentile of the delay between a request's scheduled time and its sending.
     pub sent_late_p999_us: u64,
 }
 
 impl Figures {
-    /// What the requests of a phase came to.
+    /// Computes the results of a phase.
     pub fn of(phase: &Phase, samples: &[Sample]) -> Figures {
         let (mut latencies, mut lateness) = (histogram(), histogram());
         let mut failed = 0;
@@ -64,7 +64,7 @@ impl Figures {
         }
     }
 
-    /// p99.9 over p99: how much worse the worst is than the bad.
+    /// The ratio of p99.9 to p99.
     pub fn ratio(&self) -> f64 {
         if self.p99_us == 0 { 0.0 } else { self.p999_us as f64 / self.p99_us as f64 }
     }
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_phase_has_what_was_due_in_it_even_if_it_was_answered_later() {
+    fn requests_belong_to_the_phase_in_which_they_were_due() {
         let samples =
             [answered(999_999, 1), answered(1_000_000, 5_000_000), answered(2_999_999, 10), answered(3_000_000, 1)];
         let figures = Figures::of(&phase(1, 3), &samples);
@@ -107,14 +107,14 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_counted_and_is_no_latency() {
+    fn failures_are_counted_but_excluded_from_latencies() {
         let lost = Sample { outcome: Outcome::Failed, ..answered(5, 900) };
         let figures = Figures::of(&phase(0, 1), &[lost, answered(6, 100)]);
         assert_eq!((figures.failed, figures.max_us, figures.reached), (1, 100, 1.0));
     }
 
     #[test]
-    fn nothing_is_no_division_by_zero() {
+    fn an_empty_phase_does_not_divide_by_zero() {
         let figures = Figures::of(&phase(0, 0), &[]);
         assert_eq!((figures.reached, figures.ratio()), (0.0, 0.0));
     }

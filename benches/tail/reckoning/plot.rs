@@ -9,34 +9,34 @@ use std::time::Duration;
 
 /// The picture's size.
 const SIZE: (u32, u32) = (1200, 480);
-/// How much time a point of a line stands for, in microseconds.
+/// The interval that one point represents, in microseconds.
 const BUCKET_US: u32 = 100_000;
 
-/// Something that was done.
+/// An event that was applied to a node.
 #[derive(Clone, Debug)]
 pub struct Mark {
-    /// From the beginning of the load.
+    /// The time since the start of the load.
     pub at: Duration,
-    /// What it was, in a few words.
+    /// A short label.
     pub text: String,
 }
 
-/// What was due within one tenth of a second. Times are microseconds.
+/// The results of the requests that were due within one tenth of a second. Times are in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bucket {
-    /// When it began.
+    /// The start of the interval.
     pub at_us: u32,
-    /// The middle latency.
+    /// The median latency.
     pub p50_us: u32,
-    /// One in a hundred took longer.
+    /// The 99th percentile.
     pub p99_us: u32,
-    /// The longest.
+    /// The maximum latency.
     pub max_us: u32,
-    /// Requests that failed; they are in no latency.
+    /// The number of failed requests, which the latencies exclude.
     pub failed: u32,
 }
 
-/// Buckets in order of time; one in which nothing was due is missing.
+/// Returns the buckets in time order, omitting those without requests.
 pub fn buckets(samples: &[Sample]) -> Vec<Bucket> {
     let mut found: BTreeMap<u32, (Vec<u32>, u32)> = BTreeMap::new();
     for sample in samples {
@@ -55,7 +55,7 @@ pub fn buckets(samples: &[Sample]) -> Vec<Bucket> {
     found.into_iter().map(bucket).collect()
 }
 
-/// The powers of ten, in milliseconds, between which all latencies lie: one decade at least.
+/// Returns two different powers of ten, in milliseconds, that enclose all plotted latencies.
 pub fn decades(buckets: &[Bucket]) -> (f64, f64) {
     let shown = buckets.iter().filter(|bucket| bucket.max_us > 0);
     let least = shown.clone().map(|bucket| bucket.p50_us).min().unwrap_or(1000).max(1);
@@ -74,7 +74,7 @@ pub fn draw(phases: &[Phase], marks: &[Mark], samples: &[Sample]) -> Result<Stri
     Ok(picture)
 }
 
-/// What a line shows of a bucket.
+/// Selects the figure that a line plots.
 type Value = fn(&Bucket) -> u32;
 type Area<'a> = DrawingArea<SVGBackend<'a>, plotters::coord::Shift>;
 
@@ -148,7 +148,7 @@ fn paint(
     Ok(())
 }
 
-/// A number as short as it can be written, to the thousandth.
+/// Formats a number with up to three decimals and no trailing zeros.
 fn without_zeros(number: f64) -> String {
     format!("{number:.3}").trim_end_matches('0').trim_end_matches('.').to_owned()
 }
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bucket_is_a_tenth_of_a_second_by_when_requests_were_due() {
+    fn samples_are_bucketed_by_their_scheduled_time() {
         let mut samples: Vec<Sample> = (1..=200).rev().map(|ms| answered(99_999, ms * 1000)).collect();
         samples.push(answered(100_000, 5));
         samples.push(Sample { outcome: Outcome::Failed, ..answered(350_000, 9) });

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-/// How it ended.
+/// How a request ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// By an answer that is no error.
+    /// It got a successful reply.
     Answered,
-    /// By an error, or by nothing: its connection broke, or no node took one.
+    /// It got an error, its connection broke, or no node accepted a connection.
     Failed,
 }
 
@@ -16,15 +16,15 @@ pub enum Outcome {
 pub struct Sample {
     /// When it was due, from the beginning of the load.
     pub due_us: u32,
-    /// From when it was due until it was written to a socket: what the generator itself, or a missing connection, cost.
+    /// The delay from the scheduled time until it was sent, caused by the generator or by connecting.
     pub sent_late_us: u32,
-    /// From when it was due until its answer had come.
+    /// The time from the scheduled time until the reply arrived.
     pub latency_us: u32,
     /// How it ended.
     pub outcome: Outcome,
 }
 
-/// Whole microseconds; 71 minutes at most.
+/// Converts a duration to microseconds, saturating at about 71 minutes.
 pub fn microseconds(time: Duration) -> u32 {
     u32::try_from(time.as_micros()).unwrap_or(u32::MAX)
 }
