@@ -15,7 +15,7 @@ use std::time::Duration;
 /// How long a server may take to accept a connection and its login.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long it may be silent after that. A reply with the largest value can take a minute to start.
+/// How long a server may be silent after the login. A reply with the largest value can take a minute to start.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A server, and how to log in there.
@@ -134,14 +134,14 @@ impl Read for Connection {
     }
 }
 
-/// The words of a command, which has the form of a reply; `None` if it is no command.
+/// Returns the arguments of a command that was decoded as a reply, or `None` if it is not a command.
 pub fn words(command: &Reply) -> Option<Vec<Bytes>> {
     let words =
         command.items().iter().map(|word| if let Reply::Bulk(bytes) = word { Some(bytes.clone()) } else { None });
     words.collect::<Option<Vec<_>>>().filter(|words| !words.is_empty())
 }
 
-/// Ways to look at a reply, which give an empty result if it has another shape.
+/// Accessors for a reply. Each returns an empty value if the reply has another type.
 pub trait Shapes {
     fn bulk(&self) -> Bytes;
     fn to_text(&self) -> String;

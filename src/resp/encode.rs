@@ -8,8 +8,8 @@
 //! - Maps keep their order.
 //!
 //! Every reply type is encoded directly instead of through the frames of `redis-protocol`. On the hot path this is
-//! measurably faster (`benches/micro/parser.rs`). For the other types, that crate would lose the order of maps, which it
-//! stores in a hash map, and would format doubles differently from Redis.
+//! measurably faster (`benches/micro/parser.rs`). For the other types, that crate would lose the order of maps, which
+//! it stores in a hash map, and would format doubles differently from Redis.
 
 use crate::domain::collection::{Member, score};
 use crate::resp::listed::{Listed, Shape};
@@ -17,16 +17,16 @@ use crate::resp::reply::Reply;
 use crate::util::codec::body::{Body, blob_bytes_min};
 use bytes::Bytes;
 
-/// So many members are read at a time.
+/// The number of members that are read from a collection at a time.
 const READ_AT_ONCE: usize = 256;
 
-/// Room for what stands before and behind a bulk string, or for any integer.
+/// Enough bytes for the header and line ending of a bulk string, or for any integer.
 const FRAMING_BYTES: usize = 32;
 
 /// The protocol a connection speaks. Every connection starts with RESP2; HELLO changes it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protocol {
-    /// Redis's protocol up to 5, and the default.
+    /// The default, and the only protocol before Redis 6.
     #[default]
     Resp2,
     /// The protocol of `HELLO 3`.
@@ -34,7 +34,7 @@ pub enum Protocol {
 }
 
 impl Reply {
-    /// The reply's bytes in one piece.
+    /// Encodes the reply into one contiguous buffer.
     pub fn encoded(&self, protocol: Protocol) -> Bytes {
         let bytes = match self {
             Reply::Integer(0) => return Bytes::from_static(b":0\r\n"),
@@ -94,9 +94,10 @@ impl Reply {
         }
     }
 
-    /// Writes the reply from a place on, until `out` has so many bytes; 0 is its beginning. Gives the place to go on from; `None`: that was all of it.
+    /// Encodes the reply from position `place`, which starts at 0, until `out` holds `bytes_max` bytes. Returns the
+    /// position to continue from, or `None` if the reply is complete.
     pub fn encode_from(&self, place: usize, bytes_max: usize, protocol: Protocol, out: &mut Body) -> Option<usize> {
-        // What stands before the items is the first place.
+        // Position 0 is the header, so the items start at 1.
         let (is_first, from) = (place == 0, place.saturating_sub(1));
         let next = match self {
             Reply::Array(items) | Reply::Set(items) => {
@@ -131,7 +132,7 @@ impl Reply {
 }
 
 impl Listed {
-    /// Writes what stands before the members.
+    /// Encodes the header that precedes the members.
     fn encode_head(&self, protocol: Protocol, out: &mut Body) {
         let length = self.listing.len();
         match (self.shape, protocol) {
@@ -142,7 +143,7 @@ impl Listed {
         }
     }
 
-    /// Writes members from a place on until there are so many bytes. Gives the place of the next one.
+    /// Encodes members from index `from` until `out` holds `bytes_max` bytes. Returns the next index, if any remain.
     fn encode_from(&self, mut from: usize, bytes_max: usize, protocol: Protocol, out: &mut Body) -> Option<usize> {
         while from < self.listing.len() {
             if out.len() >= bytes_max {
@@ -182,7 +183,7 @@ pub fn array_of_bulks(items: &[&[u8]]) -> Bytes {
     bulks((b'*', items.len()), items)
 }
 
-/// The same for a map, of names and values by turns.
+/// Encodes a map from alternating names and values.
 pub fn map_of_bulks(items: &[&[u8]], protocol: Protocol) -> Bytes {
     match protocol {
         Protocol::Resp2 => array_of_bulks(items),
@@ -198,7 +199,7 @@ fn bulks((kind, length): (u8, usize), items: &[&[u8]]) -> Bytes {
     out.into_bytes()
 }
 
-/// Writes items from a place on until there are so many bytes. Gives the place of the next one.
+/// Encodes items from index `from` until `out` holds `bytes_max` bytes. Returns the next index, if any remain.
 fn put_some<T>(
     items: &[T],
     (from, bytes_max): (usize, usize),
@@ -253,7 +254,7 @@ fn put_value(value: &Bytes, out: &mut Body) {
 }
 
 fn put_bulk(bytes: &[u8], out: &mut Body) {
-    // One reservation for header, bytes and line end instead of four.
+    // Reserve once for the header, the content and the line ending.
     out.end().reserve(bytes.len() + FRAMING_BYTES);
     put_length(b'$', bytes.len(), out);
     let out = out.end();
@@ -263,7 +264,7 @@ fn put_bulk(bytes: &[u8], out: &mut Body) {
 
 fn put_length(kind: u8, length: usize, out: &mut Body) {
     let digit = |unit: usize| b'0' + (length / unit % 10) as u8;
-    // Most are short, and a line whose length is known here is written without a call.
+    // Most lengths have few digits, and the compiler inlines a copy of a fixed size.
     match length {
         0..10 => out.end().extend_from_slice(&[kind, digit(1), b'\r', b'\n']),
         10..100 => out.end().extend_from_slice(&[kind, digit(10), digit(1), b'\r', b'\n']),
@@ -285,7 +286,7 @@ fn put_digits(kind: u8, digits: &str, out: &mut Body) {
     out.end().extend_from_slice(&line[..end + 2]);
 }
 
-/// One line. A line end inside the text becomes a blank: else a client could have the server write replies of its choice.
+/// Encodes one line. Line endings in the text become spaces, because a client could otherwise forge replies.
 fn put_line(kind: u8, text: &str, out: &mut Body) {
     let out = out.end();
     out.reserve(text.len() + 3);
@@ -300,11 +301,11 @@ fn put_line(kind: u8, text: &str, out: &mut Body) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// The largest magnitude that Redis tries to print as an integer: half the largest 64-bit one.
+/// The largest magnitude that Redis prints as an integer, which is half of `i64::MAX`.
 const INTEGER_LIMIT: f64 = 4_611_686_018_427_387_904.0;
 
-/// A double as Redis 7.2 prints it: the shortest digits that read back, integers without a point, and an exponent
-/// where writing it out would need too many places.
+/// Formats a double as Redis 7.2 does: with the fewest digits that round-trip, no decimal point for an integer, and an
+/// exponent if the plain form would be too long.
 pub fn double(number: f64) -> String {
     if number.is_nan() {
         return "nan".to_owned();
@@ -322,7 +323,7 @@ pub fn double(number: f64) -> String {
     let (mantissa, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
     let exponent: i32 = exponent.parse().unwrap_or(0);
     let digits = mantissa.bytes().filter(u8::is_ascii_digit).count() as i32;
-    // The power of ten by which the digits, read as one integer, are to be multiplied.
+    // The number equals its digits, read as one integer, times ten to this power.
     let scale = exponent - (digits - 1);
     let plain_integer = scale >= 0 && exponent < digits + 7;
     let plain_decimal = scale < 0 && (scale > -7 || exponent.abs() < 4);

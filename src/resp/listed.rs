@@ -2,7 +2,7 @@
 
 use crate::domain::object::indexed::listing::Listing;
 
-/// What is told of each member, and in which shape.
+/// The type of the reply, and the parts of each member that it contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
     /// A map of names and values.
@@ -17,12 +17,12 @@ pub enum Shape {
     Scores,
 }
 
-/// See the module.
+/// A reply that reads the members of a collection while it is encoded.
 #[derive(Clone, Debug)]
 pub struct Listed {
     /// The members.
     pub listing: Listing,
-    /// What is told of them.
+    /// How the members appear in the reply.
     pub shape: Shape,
 }
 

@@ -4,14 +4,14 @@ use super::listed::Listed;
 use crate::domain::allowance::Refused;
 use bytes::Bytes;
 
-/// One reply, in RESP3's terms; RESP2 gets the nearest shape Redis would give it.
+/// A reply with a RESP3 type. For RESP2, it is converted as in Redis.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
     /// `+OK`
     Ok,
     /// A simple string.
     Simple(&'static str),
-    /// A simple string that is made as it is asked for.
+    /// A simple string that is built at run time.
     Status(String),
     /// An error line: prefix and text, without `-` and CRLF.
     Error(String),
@@ -29,23 +29,23 @@ pub enum Reply {
     Map(Vec<(Reply, Reply)>),
     /// A set; an array in RESP2.
     Set(Vec<Reply>),
-    /// What nobody asked for (`>`): a message of a channel; an array in RESP2.
+    /// An unsolicited message (`>`), such as one from a channel; an array in RESP2.
     Push(Vec<Reply>),
-    /// Several replies to one request, one behind the other: SUBSCRIBE answers once for each channel.
+    /// Consecutive replies to one request. For example, `SUBSCRIBE` replies once for each channel.
     Several(Vec<Reply>),
     /// True or false; 1 or 0 in RESP2.
     Boolean(bool),
     /// An integer too large for [`Reply::Integer`], in digits; a bulk string in RESP2.
     BigNumber(String),
-    /// A reply with attributes before it, which RESP2 leaves out. Most clients cannot read them: only for those who ask.
+    /// A reply with attributes, which RESP2 omits. Send them only on request, because most clients cannot read them.
     Attributed(Vec<(Reply, Reply)>, Box<Reply>),
     /// A double; a bulk string in RESP2.
     Double(f64),
-    /// A text for people (`=…txt:`); a bulk string in RESP2.
+    /// Human-readable text (`=…txt:`); a bulk string in RESP2.
     Verbatim(String),
-    /// Many members, read when they are written.
+    /// The members of a collection, which are read while the reply is encoded.
     Listed(Box<Listed>),
-    /// A whole reply as bytes already, in the protocol of the one who asks.
+    /// A complete reply that is already encoded in the client's protocol.
     Encoded(Bytes),
 }
 
@@ -60,12 +60,12 @@ impl Reply {
         Reply::Bulk(Bytes::from(text.into()))
     }
 
-    /// About how much memory it takes, which is also about the most that it takes once it is encoded. [`Reply::Listed`] counts as empty.
+    /// Estimates the reply's memory, which also roughly bounds its encoded size. [`Reply::Listed`] counts as empty.
     pub fn bytes(&self) -> usize {
         self.bytes_without(usize::MAX)
     }
 
-    /// As [`Reply::bytes`], without the values of `large` bytes or more.
+    /// Like [`Reply::bytes`], but does not count values of `large` bytes or more.
     pub fn bytes_without(&self, large: usize) -> usize {
         let of_pairs = |pairs: &[(Reply, Reply)]| -> usize {
             pairs.iter().map(|(name, value)| name.bytes_without(large) + value.bytes_without(large)).sum()

@@ -6,6 +6,6 @@ use smallvec::SmallVec;
 /// A command's name and arguments. Never empty when it comes out of the parser.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Request {
-    /// Name first. Slices of the read buffer: copy what is to be kept.
+    /// The name, followed by the arguments. They are slices of the read buffer, so copy any that you keep.
     pub arguments: SmallVec<[Bytes; 4]>,
 }

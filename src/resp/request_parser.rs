@@ -30,34 +30,34 @@ use crate::util::inline;
 use bytes::{Buf, Bytes, BytesMut};
 use smallvec::SmallVec;
 
-/// Room made for the next read when nothing is known to be on its way, in bytes.
+/// The bytes reserved for the next read when no large bulk string is expected.
 pub const USUAL_ROOM: usize = 16 * 1024;
 
-/// So much room may be made at once because a bulk string was announced, in bytes.
+/// The bytes that a declared length can reserve before any of its data has arrived.
 pub const LARGEST_ROOM: usize = 1024 * 1024;
 
-/// Or so many times what has come.
+/// A declared length can also reserve this multiple of the bytes received so far.
 const ROOM_SHARE: usize = 16;
 
-/// A larger request takes its part of the read buffer with it, in bytes.
+/// After a request of more than this many bytes, the connection gets a new read buffer.
 pub const KEPT_ROOM: usize = 64 * 1024;
 
 /// The longest inline line, and the longest line announcing a length, in bytes.
 const LINE_LIMIT: usize = 64 * 1024;
 
-/// The most words of a request before the client has authenticated.
-const STRANGER_WORDS: i64 = 10;
+/// The maximum number of arguments before the client has authenticated.
+const UNAUTHENTICATED_ARGUMENTS_MAX: i64 = 10;
 
 /// The longest bulk string before the client has authenticated, in bytes.
-const STRANGER_BULK: i64 = 16 * 1024;
+const UNAUTHENTICATED_BULK_MAX: i64 = 16 * 1024;
 
-/// Word positions kept allocated between two requests.
+/// The number of argument positions that stay allocated between requests.
 const KEPT_SPANS: usize = 1024;
 
-/// What a client that has authenticated may send.
+/// The limits for an authenticated client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The most words of one request.
+    /// The maximum number of arguments in one request.
     pub request_arguments: usize,
     /// The longest bulk string, in bytes: `proto-max-bulk-len`.
     pub bulk_bytes: usize,
@@ -66,7 +66,7 @@ pub struct Limits {
 }
 
 impl Default for Limits {
-    /// Redis 7's defaults: 2,147,483,647 words, 512 MiB, 1 GiB.
+    /// Redis 7's defaults: 2,147,483,647 arguments, 512 MiB and 1 GiB.
     fn default() -> Limits {
         Limits {
             request_arguments: i32::MAX as usize,
@@ -76,23 +76,23 @@ impl Default for Limits {
     }
 }
 
-/// How a client broke the protocol. The connection answers `ERR ` and this text, after the replies to the requests
-/// before it, and closes. Nothing of the broken request was run.
+/// A client's violation of the protocol. The connection replies to the earlier requests, sends `ERR ` and this text,
+/// and closes. The invalid request does not run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProtocolError {
-    /// The number after `*` is none, or above [`Limits::request_arguments`].
+    /// The count after `*` is not a number, or exceeds [`Limits::request_arguments`].
     #[error("Protocol error: invalid multibulk length")]
     InvalidMultibulkLength,
-    /// The number after `$` is none, negative, or above [`Limits::bulk_bytes`].
+    /// The length after `$` is not a number, is negative, or exceeds [`Limits::bulk_bytes`].
     #[error("Protocol error: invalid bulk length")]
     InvalidBulkLength,
-    /// An array's element is no bulk string; this byte came instead of `$`.
+    /// An array element starts with this byte instead of `$`.
     #[error("Protocol error: expected '$', got '{}'", char::from(*.0))]
     ExpectedBulk(u8),
     /// 64 KiB after `*` without a line end.
     #[error("Protocol error: too big mbulk count string")]
     TooBigMultibulkCount,
-    /// 64 KiB without a line end where `$` and a length were due.
+    /// 64 KiB without a line ending where `$` and a length were expected.
     #[error("Protocol error: too big bulk count string")]
     TooBigBulkCount,
     /// 64 KiB of an inline request without a line end.
@@ -101,38 +101,38 @@ pub enum ProtocolError {
     /// An inline request's quotes do not match.
     #[error("Protocol error: unbalanced quotes in request")]
     UnbalancedQuotes,
-    /// More than 10 words before authentication.
+    /// More than 10 arguments before authentication.
     #[error("Protocol error: unauthenticated multibulk length")]
     UnauthenticatedMultibulkLength,
     /// A bulk string of more than 16 KiB before authentication.
     #[error("Protocol error: unauthenticated bulk length")]
     UnauthenticatedBulkLength,
-    /// The request is longer than [`Limits::request_bytes`]. (Redis closes without a word here.)
+    /// The request is longer than [`Limits::request_bytes`]. Redis closes the connection without a reply here.
     #[error("Protocol error: request exceeds client-query-buffer-limit")]
     TooBigRequest,
 }
 
-/// Where a word lies: its first byte and the byte after its last, counted from the front of the buffer.
+/// The start and the exclusive end of an argument, as offsets into the buffer.
 type Span = (usize, usize);
 
-/// One connection's parser. It must see one buffer only, which nobody else takes bytes from.
+/// One connection's parser. It must always get the same buffer, and must be the only consumer of that buffer.
 #[derive(Debug)]
 pub struct RequestParser {
     limits: Limits,
     authenticated: bool,
-    /// Everything before this byte of the buffer is understood.
+    /// The offset up to which the buffer has been parsed.
     cursor: usize,
-    /// No line end between `cursor` and this byte.
+    /// There is no line ending between `cursor` and this offset.
     searched: usize,
-    /// The words of the unfinished request that are complete.
+    /// The complete arguments of the unfinished request.
     spans: SmallVec<[Span; 4]>,
-    /// How many words it still lacks; 0 between two requests.
+    /// The number of arguments that are still missing; 0 between requests.
     arguments_left: usize,
-    /// The length of the word at `cursor`, once announced.
+    /// The declared length of the argument at `cursor`, once its header has been parsed.
     bulk: Option<usize>,
-    /// Bytes that word still lacks, with its line end.
+    /// The missing bytes of the current argument, including its line ending.
     wanted: usize,
-    /// How many of the next bytes are dropped; `None`: the unfinished request is wanted.
+    /// The number of bytes to discard next, or `None` if the request is not being skipped.
     skipping: Option<usize>,
     broken: Option<ProtocolError>,
 }
@@ -159,9 +159,8 @@ impl RequestParser {
         self.limits = limits;
     }
 
-    /// Says whether the client may send requests of any size: it has authenticated, or no password is asked for.
-    ///
-    /// Counts for what is announced from now on; so an `AUTH` must be run before the request after it is taken.
+    /// Sets whether the full limits apply, because the client has authenticated or needs no password. This affects only
+    /// headers that are parsed later, so run an `AUTH` before parsing the next request.
     pub fn set_authenticated(&mut self, authenticated: bool) {
         self.authenticated = authenticated;
     }
@@ -171,15 +170,17 @@ impl RequestParser {
         self.wanted
     }
 
-    /// How many words of the unfinished request are complete.
+    /// The number of complete arguments in the unfinished request.
     pub fn complete_words(&self) -> usize {
         self.spans.len()
     }
 
-    /// Makes room at the end of `buffer` for the next read: at least [`USUAL_ROOM`] / 4. When it has to grow, by what is
-    /// [`RequestParser::wanted`], but at most by [`LARGEST_ROOM`] or [`ROOM_SHARE`] times what came (and what a vector adds by doubling).
-    /// Where the last read has left no room, more is likely to wait, and the buffer grows to [`KEPT_ROOM`]: each read is a batch, and each batch
-    /// waits for a commit and a quorum.
+    /// Ensures that `buffer` has at least [`USUAL_ROOM`] / 4 free bytes for the next read.
+    ///
+    /// The buffer grows by [`RequestParser::wanted`], but by no more than [`LARGEST_ROOM`] or [`ROOM_SHARE`] times the
+    /// bytes received, apart from a vector's doubling. If the last read filled it, more data is probably waiting, so it
+    /// grows to [`KEPT_ROOM`]. Larger reads pay off because each read becomes a batch that waits for a commit and a
+    /// quorum.
     pub fn make_room(&self, buffer: &mut BytesMut) {
         if !buffer.is_empty() && buffer.len() == buffer.capacity() && buffer.len() + self.wanted < KEPT_ROOM / 2 {
             buffer.reserve(KEPT_ROOM - buffer.len());
@@ -189,8 +190,8 @@ impl RequestParser {
         }
     }
 
-    /// Has the unfinished request skipped: its bytes are dropped as they come, and [`RequestParser::next`] gives a request without words
-    /// when all have. Nothing happens between two requests.
+    /// Discards the unfinished request, if there is one. Its bytes are dropped as they arrive, and
+    /// [`RequestParser::next`] then returns a request without arguments.
     pub fn skip_unfinished(&mut self) {
         if self.arguments_left > 0 && self.skipping.is_none() {
             let argument = self.bulk.take().map(|length| length + 2);
@@ -201,7 +202,7 @@ impl RequestParser {
         }
     }
 
-    /// Takes the next whole request off the front of `buffer`; `None` when it has not all come yet.
+    /// Removes the next request from the front of `buffer`, or returns `None` if it is incomplete.
     pub fn next(&mut self, buffer: &mut BytesMut) -> Result<Option<Request>, ProtocolError> {
         if let Some(error) = self.broken {
             return Err(error);
@@ -217,10 +218,10 @@ impl RequestParser {
         }
     }
 
-    /// Fills `request` in place: moving so large a value from function to function costs more than reading it did.
+    /// Fills `request` in place, because moving such a large value between functions costs more than parsing it.
     fn take(&mut self, buffer: &mut BytesMut, request: &mut Request) -> Result<bool, ProtocolError> {
         if let Some(bytes) = self.skipping {
-            return self.pass(buffer, bytes);
+            return self.discard(buffer, bytes);
         }
         while self.arguments_left == 0 {
             match buffer.first() {
@@ -247,7 +248,7 @@ impl RequestParser {
         Ok(complete)
     }
 
-    /// Reads `*count`. 0 for every count that asks for no words.
+    /// Parses `*count`, and treats a negative count as 0.
     fn array_header(&mut self, buffer: &[u8]) -> Result<Option<usize>, ProtocolError> {
         let Some(end) = self.line_end(buffer, ProtocolError::TooBigMultibulkCount)? else {
             return Ok(None);
@@ -257,14 +258,14 @@ impl RequestParser {
         if arguments > self.limits.request_arguments {
             return Err(ProtocolError::InvalidMultibulkLength);
         }
-        if count > STRANGER_WORDS && !self.authenticated {
+        if count > UNAUTHENTICATED_ARGUMENTS_MAX && !self.authenticated {
             return Err(ProtocolError::UnauthenticatedMultibulkLength);
         }
         self.advance_to(end + 2);
         Ok(Some(arguments))
     }
 
-    /// Reads words until the request is complete (`true`) or the buffer ends.
+    /// Parses arguments until the request is complete (`true`) or the buffer ends.
     fn arguments(&mut self, buffer: &[u8]) -> Result<bool, ProtocolError> {
         while self.arguments_left > 0 {
             let length = match self.bulk {
@@ -289,10 +290,10 @@ impl RequestParser {
         Ok(true)
     }
 
-    /// Drops so many bytes, then the words behind them, until the request is over (`true`) or the buffer ends.
-    fn pass(&mut self, buffer: &mut BytesMut, mut bytes: usize) -> Result<bool, ProtocolError> {
+    /// Discards `bytes` bytes and the remaining arguments, until the request (`true`) or the buffer ends.
+    fn discard(&mut self, buffer: &mut BytesMut, mut bytes: usize) -> Result<bool, ProtocolError> {
         loop {
-            // What was understood is dropped, too.
+            // Discard the part that has already been parsed too.
             self.skip(buffer);
             let come = bytes.min(buffer.len());
             buffer.advance(come);
@@ -323,7 +324,7 @@ impl RequestParser {
         if length > self.limits.bulk_bytes {
             return Err(ProtocolError::InvalidBulkLength);
         }
-        if announced > STRANGER_BULK && !self.authenticated {
+        if announced > UNAUTHENTICATED_BULK_MAX && !self.authenticated {
             return Err(ProtocolError::UnauthenticatedBulkLength);
         }
         if length.saturating_add(end + 4) > self.limits.request_bytes {
@@ -333,7 +334,7 @@ impl RequestParser {
         Ok(Some(length))
     }
 
-    /// The end of the header line at the cursor, once it and the byte after it have come.
+    /// Returns the offset of the carriage return that ends the current header, once the byte after it has arrived.
     fn line_end(&mut self, buffer: &[u8], too_big: ProtocolError) -> Result<Option<usize>, ProtocolError> {
         let last = buffer.len().min(self.cursor + LINE_LIMIT + 1);
         match buffer[self.searched..last].iter().position(|byte| *byte == b'\r') {
@@ -349,7 +350,7 @@ impl RequestParser {
         }
     }
 
-    /// Takes an inline line, once it has come whole, and cuts it into words.
+    /// Removes a complete inline request from the buffer, and splits it into arguments.
     fn inline(&mut self, buffer: &mut BytesMut) -> Result<Option<SmallVec<[Bytes; 4]>>, ProtocolError> {
         let last = buffer.len().min(LINE_LIMIT + 1);
         let Some(at) = memchr::memchr(b'\n', &buffer[self.searched..last]) else {
@@ -368,13 +369,13 @@ impl RequestParser {
         self.searched = position;
     }
 
-    /// Drops a header that announced nothing.
+    /// Discards everything before the cursor.
     fn skip(&mut self, buffer: &mut BytesMut) {
         buffer.advance(self.cursor);
         self.advance_to(0);
     }
 
-    /// Cuts the complete request off the front.
+    /// Moves the complete request from the front of the buffer into `request`.
     fn cut(&mut self, buffer: &mut BytesMut, request: &mut Request) {
         let length = self.cursor;
         let mut rest = buffer.split_to(length).freeze();
@@ -397,7 +398,7 @@ impl RequestParser {
     }
 }
 
-/// A decimal number as Redis reads lengths: no plus sign, no leading zeros, nothing around it, 64 bits.
+/// Parses a 64-bit length as Redis does, rejecting a plus sign, leading zeros and surrounding text.
 fn number(text: &[u8]) -> Option<i64> {
     let (negative, digits) = match text {
         [b'-', digits @ ..] => (true, digits),
@@ -411,7 +412,7 @@ fn number(text: &[u8]) -> Option<i64> {
         if !digit.is_ascii_digit() {
             return None;
         }
-        // Counted downwards, where there is one number more.
+        // Accumulate a negative value, so that `i64::MIN` does not overflow.
         value = value.checked_mul(10)?.checked_sub(i64::from(digit - b'0'))?;
     }
     if negative { Some(value) } else { value.checked_neg() }

@@ -30,50 +30,50 @@ use std::sync::Arc;
 use std::time::Duration;
 use stream::Stream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
-use verify::OfOurs;
+use verify::CaVerifier;
 
-/// How often it is looked whether files have changed.
+/// How often the files are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// From so many days before its end on the log warns of a certificate, once a day.
+/// The node logs a daily warning when its certificate expires within this number of days.
 const WARN_DAYS: i64 = 14;
 
-/// The pause where less has come than tells TLS from other greetings.
+/// The polling interval while too few bytes have arrived to recognize a TLS handshake.
 const PEEK_EVERY: Duration = Duration::from_millis(1);
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// What was read from the files that the settings name.
+/// The TLS configuration that was built from the settings and their files.
 struct Loaded {
     clients: Arc<ServerConfig>,
-    /// What other nodes are met with, and how they are dialed; `None`: without TLS.
+    /// The configurations for accepting and dialing other nodes, or `None` if nodes do not use TLS.
     nodes: Option<(Arc<ServerConfig>, Arc<ClientConfig>)>,
-    /// Whether nodes may go without all the same.
+    /// Whether nodes may also connect without TLS.
     is_optional: bool,
-    /// When this node's certificate ends, in Unix seconds.
+    /// When this node's certificate expires, in Unix seconds.
     expires_s: Option<i64>,
 }
 
-/// What the log has said last of the certificate's end.
+/// The last warning about the certificate's expiry.
 #[derive(Default)]
 struct Warned {
-    /// In Unix milliseconds; 0: nothing yet.
+    /// When it was logged, in Unix milliseconds, or 0 if there was none.
     at_ms: u64,
     has_expired: bool,
 }
 
-/// This node's credentials, if TLS is in use. See the module.
+/// This node's credentials, if TLS is in use.
 #[derive(Default)]
 pub struct Tls {
     loaded: ArcSwapOption<Loaded>,
 }
 
-/// Whether the settings want TLS anywhere.
+/// Whether the settings enable TLS for clients or between nodes.
 pub fn is_wanted(config: &Config) -> bool {
     config.tls_port != 0 || config.tls_cluster != TlsCluster::No
 }
 
-/// Whether what one of them wants of TLS is something else than what the other wants.
+/// Whether two configurations differ in their TLS credentials or options.
 pub fn differs(one: &Config, other: &Config) -> bool {
     let wanted = |config: &Config| {
         let texts = [
@@ -95,24 +95,24 @@ pub fn differs(one: &Config, other: &Config) -> bool {
 }
 
 impl Tls {
-    /// What the settings want, read anew. Blocks.
+    /// Reloads the files that the settings name. This blocks the thread.
     pub fn load(&self, config: &Config) -> Result<(), TlsError> {
         let loaded = if is_wanted(config) { Some(Arc::new(load(config)?)) } else { None };
         self.loaded.store(loaded);
         Ok(())
     }
 
-    /// How many seconds this node's certificate has left; `None` where there is none.
+    /// The seconds until this node's certificate expires, or `None` without a certificate.
     pub fn left_s(&self, now_ms: u64) -> Option<i64> {
         Some(self.loaded.load().as_ref()?.expires_s? - (now_ms / 1000) as i64)
     }
 
-    /// Whether a node that does not understand TLS is to be dialed without.
+    /// Whether to fall back to a plain connection when another node does not support TLS.
     pub fn is_optional_between_nodes(&self) -> bool {
         self.loaded.load().as_ref().is_some_and(|loaded| loaded.is_optional)
     }
 
-    /// Greets a client that came in at a port for TLS.
+    /// Performs the handshake with a client on a TLS port.
     pub async fn accept_client(&self, stream: TcpStream) -> io::Result<Stream> {
         let loaded = self.loaded.load_full().ok_or_else(|| io::Error::other("no certificate is loaded"))?;
         accept(stream, loaded.clients.clone()).await
@@ -123,7 +123,7 @@ impl Tls {
         if begins_tls(&mut stream).await? { self.accept_client(stream).await } else { Ok(Stream::Plain(stream)) }
     }
 
-    /// Greets another node that came in; without TLS, where that is not set.
+    /// Accepts a connection from another node, with TLS if it is configured.
     pub async fn accept_node(&self, mut stream: TcpStream) -> io::Result<Stream> {
         let Some(loaded) = self.loaded.load_full() else { return Ok(Stream::Plain(stream)) };
         match &loaded.nodes {
@@ -134,19 +134,20 @@ impl Tls {
         }
     }
 
-    /// Greets a node that was dialed; without TLS, where that is not set.
+    /// Starts TLS on a connection to another node, if it is configured.
     pub async fn connect_node(&self, stream: TcpStream) -> io::Result<Stream> {
         let loaded = self.loaded.load_full();
         let Some((_, client)) = loaded.as_ref().and_then(|loaded| loaded.nodes.as_ref()) else {
             return Ok(Stream::Plain(stream));
         };
-        // Nodes are known by who signed their certificates and by their ids, not by names.
-        let nobody = ServerName::from(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
-        let stream = TlsConnector::from(client.clone()).connect(nobody, stream).await.map_err(explain::handshake)?;
+        // A node is identified by its certificate's CA and its ID, so the name is a placeholder.
+        let placeholder = ServerName::from(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+        let stream =
+            TlsConnector::from(client.clone()).connect(placeholder, stream).await.map_err(explain::handshake)?;
         Ok(Stream::Tls(Box::new(stream.into())))
     }
 
-    /// Reads files anew when they have changed, and warns of a certificate that is about to end; for ever.
+    /// Runs until the node stops, reloading changed files and warning before the certificate expires.
     pub async fn watch(self: Arc<Self>, config: impl Fn() -> Arc<Config>) {
         let mut seen = timestamps(config()).await;
         let mut warned = Warned::default();
@@ -161,7 +162,7 @@ impl Tls {
             if now == seen {
                 continue;
             }
-            // Whoever replaces files may not be done yet; then they change once more.
+            // If the files are still being replaced, they will change again and trigger another reload.
             seen = now;
             let tls = self.clone();
             match spawn_blocking(move || tls.load(&wanted)).await {
@@ -175,19 +176,19 @@ impl Tls {
                         {error}"
                     )
                 }
-                // The node stops.
+                // The node is shutting down.
                 Err(_) => return,
             }
         }
     }
 
-    /// Once a day, and at the end itself.
+    /// Warns once a day, and again at the moment of expiry.
     fn warn_of_expiry(&self, warned: &mut Warned) {
         let now_ms = wall_ms();
         let Some(left_s) = self.left_s(now_ms) else { return };
         let has_expired = left_s <= 0;
-        let is_said = now_ms < warned.at_ms + DAY.as_millis() as u64 && has_expired == warned.has_expired;
-        if left_s >= WARN_DAYS * DAY.as_secs() as i64 || is_said {
+        let has_warned = now_ms < warned.at_ms + DAY.as_millis() as u64 && has_expired == warned.has_expired;
+        if left_s >= WARN_DAYS * DAY.as_secs() as i64 || has_warned {
             return;
         }
         *warned = Warned { at_ms: now_ms, has_expired };
@@ -201,9 +202,9 @@ impl Tls {
     }
 }
 
-/// Whether the other end begins with a handshake of TLS. Nothing is taken off the stream.
+/// Whether the other end starts with a TLS handshake. This consumes no bytes.
 async fn begins_tls(stream: &mut TcpStream) -> io::Result<bool> {
-    /// A record with a handshake, of a version 3.x. Read as the length of a frame it would be far too long for a greeting.
+    /// The start of a handshake record of version 3.x. As a frame length, it is far too large for a node's handshake.
     const BEGINNING: [u8; 2] = [0x16, 3];
     loop {
         let mut seen = [0; 3];
@@ -230,8 +231,8 @@ fn load(config: &Config) -> Result<Loaded, TlsError> {
     let expires_s = own.cert.first().and_then(|certificate| x509::expires_s(certificate));
     let wants_ca = config.tls_cluster != TlsCluster::No || config.tls_auth_clients != TlsAuthClients::No;
     let ca_certificates = if wants_ca { Some(Arc::new(credentials::ca_certificates(config)?)) } else { None };
-    let verifier = |ca_certificates, is_optional| OfOurs::new(ca_certificates, &provider, is_optional);
-    let server = |verifier: Option<Arc<OfOurs>>| {
+    let verifier = |ca_certificates, is_optional| CaVerifier::new(ca_certificates, &provider, is_optional);
+    let server = |verifier: Option<Arc<CaVerifier>>| {
         let server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(versions)
             .map_err(|error| TlsError::Refused(error.to_string()))?;

@@ -74,7 +74,7 @@ fn doubles_as_redis_prints_them() {
     }
 }
 
-/// What RESP2 makes of a reply, in redis-protocol's terms.
+/// The RESP2 frame that `redis-protocol` should decode from a reply.
 fn frame2(reply: &Reply) -> Frame2 {
     let all = |items: &[Reply]| Frame2::Array(items.iter().map(frame2).collect());
     match reply {
@@ -86,18 +86,18 @@ fn frame2(reply: &Reply) -> Frame2 {
         Reply::Bulk(bytes) => Frame2::BulkString(bytes.clone()),
         Reply::Null | Reply::NullArray => Frame2::Null,
         Reply::Array(items) | Reply::Set(items) | Reply::Push(items) => all(items),
-        Reply::Several(_) => unreachable!("several replies are no one frame"),
+        Reply::Several(_) => unreachable!("several replies do not form one frame"),
         Reply::Map(pairs) => Frame2::Array(pairs.iter().flat_map(|(k, v)| [frame2(k), frame2(v)]).collect()),
         Reply::Boolean(truth) => Frame2::Integer((*truth).into()),
         Reply::BigNumber(digits) => Frame2::BulkString(digits.clone().into()),
         Reply::Attributed(_, reply) => frame2(reply),
         Reply::Double(number) => Frame2::BulkString(double(*number).into()),
         Reply::Verbatim(text) => Frame2::BulkString(text.clone().into()),
-        Reply::Encoded(_) | Reply::Listed(_) => unreachable!("no leaf is one"),
+        Reply::Encoded(_) | Reply::Listed(_) => unreachable!("the strategy does not generate this type"),
     }
 }
 
-/// What RESP3 makes of a reply, in redis-protocol's terms.
+/// The RESP3 frame that `redis-protocol` should decode from a reply.
 fn frame3(reply: &Reply) -> Frame3 {
     let attributes = None;
     match reply {
@@ -110,21 +110,21 @@ fn frame3(reply: &Reply) -> Frame3 {
         Reply::Null | Reply::NullArray => Frame3::Null,
         Reply::Array(items) => Frame3::Array { data: items.iter().map(frame3).collect(), attributes },
         Reply::Push(items) => Frame3::Push { data: items.iter().map(frame3).collect(), attributes },
-        Reply::Several(_) => unreachable!("several replies are no one frame"),
+        Reply::Several(_) => unreachable!("several replies do not form one frame"),
         Reply::Set(items) => Frame3::Set { data: items.iter().map(frame3).collect(), attributes },
         Reply::Map(pairs) => {
             Frame3::Map { data: pairs.iter().map(|(k, v)| (frame3(k), frame3(v))).collect(), attributes }
         }
         Reply::Boolean(data) => Frame3::Boolean { data: *data, attributes },
         Reply::BigNumber(digits) => Frame3::BigNumber { data: digits.clone().into(), attributes },
-        // Redis-protocol reads attributes back at the outermost level only, and so does the table above.
+        // `redis-protocol` decodes attributes only at the top level, so the table above tests them instead.
         Reply::Attributed(_, reply) => frame3(reply),
         Reply::Double(number) => Frame3::Double { data: *number, attributes },
         Reply::Verbatim(text) => {
             let format = VerbatimStringFormat::Text;
             Frame3::VerbatimString { data: text.clone().into(), format, attributes }
         }
-        Reply::Encoded(_) | Reply::Listed(_) => unreachable!("no leaf is one"),
+        Reply::Encoded(_) | Reply::Listed(_) => unreachable!("the strategy does not generate this type"),
     }
 }
 
@@ -148,7 +148,7 @@ fn name() -> impl Strategy<Value = Reply> {
 }
 
 #[test]
-fn a_large_value_is_shared_wherever_it_stands() {
+fn a_large_value_inside_an_array_is_not_copied() {
     let value = Bytes::from(vec![b'v'; blob_bytes_min()]);
     let reply = Reply::Array(vec![Reply::Null, Reply::Bulk(value.clone()), Reply::Ok]);
     let expected = [format!("*3\r\n$-1\r\n${}\r\n", value.len()).as_bytes(), &value, b"\r\n+OK\r\n"].concat();
@@ -162,7 +162,7 @@ fn reply() -> impl Strategy<Value = Reply> {
     leaf().prop_recursive(3, 24, 4, |inner| {
         prop_oneof![
             prop::collection::vec(inner.clone(), 0..4).prop_map(Reply::Array),
-            // redis-protocol's maps keep one value of a key; which one is not for this test to know.
+            // The keys are distinct, because `redis-protocol` keeps only one value for each.
             prop::collection::btree_map(0_u8..9, inner, 0..4).prop_map(|map| {
                 Reply::Map(map.into_iter().map(|(key, value)| (Reply::text(key.to_string()), value)).collect())
             }),
@@ -175,19 +175,19 @@ proptest! {
     #[test]
     fn redis_protocol_reads_resp2_back(reply in reply()) {
         let bytes = reply.encoded(Protocol::Resp2);
-        let (frame, used) = resp2::decode::decode_bytes(&bytes).expect("sound").expect("whole");
+        let (frame, used) = resp2::decode::decode_bytes(&bytes).expect("the input is valid").expect("the input is complete");
         prop_assert_eq!((frame, used), (frame2(&reply), bytes.len()));
     }
 
     #[test]
     fn redis_protocol_reads_resp3_back(reply in reply()) {
         let bytes = reply.encoded(Protocol::Resp3);
-        let (frame, used) = resp3::decode::complete::decode_bytes(&bytes).expect("sound").expect("whole");
+        let (frame, used) = resp3::decode::complete::decode_bytes(&bytes).expect("the input is valid").expect("the input is complete");
         prop_assert_eq!((frame, used), (frame3(&reply), bytes.len()));
     }
 
     #[test]
-    fn a_reply_in_pieces_is_the_same(reply in reply(), bytes_max in 1usize..40) {
+    fn incremental_encoding_produces_the_same_bytes(reply in reply(), bytes_max in 1usize..40) {
         for protocol in [Protocol::Resp2, Protocol::Resp3] {
             let (mut pieces, mut place) = (Vec::new(), Some(0));
             while let Some(from) = place {

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use redis_protocol::resp2::decode::decode_bytes;
 use redis_protocol::resp2::types::{BytesFrame, Resp2Frame};
 
-type Words = Vec<Vec<u8>>;
+type Arguments = Vec<Vec<u8>>;
 
 fn open() -> RequestParser {
     let mut parser = RequestParser::new(Limits::default());
@@ -14,15 +14,15 @@ fn open() -> RequestParser {
     parser
 }
 
-fn owned(request: &Request) -> Words {
+fn owned(request: &Request) -> Arguments {
     request.arguments.iter().map(|argument| argument.to_vec()).collect()
 }
 
-/// Feeds the pieces as a connection would; what came out, and how the stream ended.
+/// Feeds the pieces to the parser as a connection would. Returns the requests, and the error if there was one.
 fn feed<'a>(
     parser: &mut RequestParser,
     pieces: impl IntoIterator<Item = &'a [u8]>,
-) -> (Vec<Words>, Option<ProtocolError>) {
+) -> (Vec<Arguments>, Option<ProtocolError>) {
     let mut buffer = BytesMut::new();
     let mut taken = Vec::new();
     let mut received = 0;
@@ -37,7 +37,7 @@ fn feed<'a>(
                 Ok(Some(request)) => taken.push(owned(&request)),
                 Ok(None) => break,
                 Err(error) => {
-                    assert_eq!(parser.next(&mut buffer), Err(error), "an error stays");
+                    assert_eq!(parser.next(&mut buffer), Err(error), "an error must be permanent");
                     return (taken, Some(error));
                 }
             }
@@ -51,7 +51,7 @@ fn refusal(parser: &mut RequestParser, stream: &[u8]) -> String {
     feed(parser, [stream]).1.map_or_else(String::new, |error| error.to_string())
 }
 
-fn spelled(arguments: &[Vec<u8>]) -> Vec<u8> {
+fn encoded(arguments: &[Vec<u8>]) -> Vec<u8> {
     let mut out = format!("*{}\r\n", arguments.len()).into_bytes();
     for argument in arguments {
         out.extend_from_slice(format!("${}\r\n", argument.len()).as_bytes());
@@ -62,7 +62,7 @@ fn spelled(arguments: &[Vec<u8>]) -> Vec<u8> {
 }
 
 #[test]
-fn arrays_and_lines_mix_and_nothings_are_passed_over() {
+fn arrays_and_inline_requests_mix_and_empty_ones_are_skipped() {
     let stream =
         b"PING\r\n\r\n*0\r\n*-1\r\n\n  \r\n*2\r\n$3\r\nGET\r\n$0\r\n\r\n*-10\r\nset 'a b' \"\\x00\"\n*1\r\n$4\r\nQU";
     let (taken, error) = feed(&mut open(), [stream.as_slice()]);
@@ -72,7 +72,7 @@ fn arrays_and_lines_mix_and_nothings_are_passed_over() {
 }
 
 #[test]
-fn refusals_in_redis_words() {
+fn error_messages_match_redis() {
     let long = [b"x".repeat(LINE_LIMIT + 1), b"\r\n".to_vec()].concat();
     let cases: [(&[u8], &str); 15] = [
         (b"*3000000000\r\n", "invalid multibulk length"),
@@ -101,7 +101,7 @@ fn refusals_in_redis_words() {
 }
 
 #[test]
-fn strangers_are_held_short() {
+fn unauthenticated_clients_have_lower_limits() {
     let mut parser = RequestParser::new(Limits::default());
     assert_eq!(refusal(&mut parser, b"*10\r\n$16384\r\n"), "");
     assert_eq!(parser.wanted(), 16386);
@@ -116,7 +116,7 @@ fn limits_change_at_runtime_and_hold_for_the_whole_request() {
     let mut parser = open();
     parser.set_limits(Limits { request_arguments: 3, bulk_bytes: 8, request_bytes: 30 });
     assert_eq!(feed(&mut parser, [b"*1\r\n$8\r\n12345678\r\n".as_slice()]).0.len(), 1);
-    let whole = spelled(&[b"12345678".to_vec(), b"123456".to_vec()]);
+    let whole = encoded(&[b"12345678".to_vec(), b"123456".to_vec()]);
     assert_eq!(whole.len(), 30);
     assert_eq!(feed(&mut parser, [whole.as_slice()]).0.len(), 1);
     assert_eq!(
@@ -132,7 +132,7 @@ fn limits_change_at_runtime_and_hold_for_the_whole_request() {
 }
 
 #[test]
-fn an_announcement_reserves_little_and_says_what_it_wants() {
+fn a_declared_length_is_reported_but_reserves_little_memory() {
     let mut parser = open();
     let mut buffer = BytesMut::from("*2\r\n$3\r\nSET\r\n$536870912\r\nabc");
     assert_eq!(parser.next(&mut buffer), Ok(None));
@@ -148,11 +148,11 @@ fn an_announcement_reserves_little_and_says_what_it_wants() {
 
 /// Quadratic work would look at each byte thousands of times here, and take minutes.
 #[test]
-fn a_request_in_crumbs_costs_what_it_costs_whole() {
-    let many = spelled(&vec![b"word".to_vec(); 20_000]);
+fn a_fragmented_request_is_parsed_in_linear_time() {
+    let many = encoded(&vec![b"word".to_vec(); 20_000]);
     let (taken, error) = feed(&mut open(), many.chunks(1));
     assert_eq!((taken.len(), taken[0].len(), error), (1, 20_000, None));
-    let large = spelled(&[b"SET".to_vec(), vec![b'v'; 8 * 1024 * 1024]]);
+    let large = encoded(&[b"SET".to_vec(), vec![b'v'; 8 * 1024 * 1024]]);
     let (taken, error) = feed(&mut open(), large.chunks(4096));
     assert_eq!((taken.len(), taken[0][1].len(), error), (1, 8 * 1024 * 1024, None));
     let endless = [b"*".as_slice(), &[b'1'; LINE_LIMIT]].concat();
@@ -160,33 +160,33 @@ fn a_request_in_crumbs_costs_what_it_costs_whole() {
 }
 
 #[test]
-fn a_large_request_takes_its_room_with_it() {
+fn the_buffer_shrinks_after_a_large_request() {
     let mut parser = open();
-    let large = spelled(&[vec![b'v'; 4 * KEPT_ROOM]]);
+    let large = encoded(&[vec![b'v'; 4 * KEPT_ROOM]]);
     let mut buffer = BytesMut::from(large.as_slice());
     buffer.extend_from_slice(b"PI");
     assert!(parser.next(&mut buffer).is_ok_and(|request| request.is_some()));
     parser.make_room(&mut buffer);
     assert!(buffer.capacity() <= 2 * USUAL_ROOM, "{} bytes kept", buffer.capacity());
     buffer.extend_from_slice(b"NG\r\n");
-    let request = parser.next(&mut buffer).expect("sound").expect("whole");
+    let request = parser.next(&mut buffer).expect("the input is valid").expect("the input is complete");
     assert_eq!(owned(&request), [b"PING"]);
 }
 
 #[test]
-fn words_are_slices_of_the_buffer() {
+fn arguments_are_slices_of_the_buffer() {
     let mut buffer = BytesMut::from("*1\r\n$4\r\nPING\r\nECHO hi\r\n");
     let start = buffer.as_ptr() as usize;
-    let array = open().next(&mut buffer).expect("sound").expect("whole");
-    let line = open().next(&mut buffer).expect("sound").expect("whole");
+    let array = open().next(&mut buffer).expect("the input is valid").expect("the input is complete");
+    let line = open().next(&mut buffer).expect("the input is valid").expect("the input is complete");
     assert_eq!(array.arguments[0].as_ptr() as usize - start, 8);
     assert_eq!(line.arguments[1].as_ptr() as usize - start, 19);
 }
 
-/// Bits of protocol, so that random streams get further than their first byte.
+/// Fragments of RESP, so that random streams are not all rejected at their first byte.
 fn fragment() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
-        4 => prop::collection::vec(prop::collection::vec(any::<u8>(), 0..20), 1..5).prop_map(|arguments| spelled(&arguments)),
+        4 => prop::collection::vec(prop::collection::vec(any::<u8>(), 0..20), 1..5).prop_map(|arguments| encoded(&arguments)),
         2 => prop::sample::select(vec![
             "*2\r\n", "$3\r\n", "*0\r\n", "*-1\r\n", "\r\n", "*", "$", "\r", "\n", "PING\r\n", "set 'a b' \"c\"\r\n",
             "*1\r\n$2\r\nok\r\n", "*1\r\r$1\n\rx..", "\"", "$1048577\r\n", "*99\r\n", "\0",
@@ -195,7 +195,7 @@ fn fragment() -> impl Strategy<Value = Vec<u8>> {
     ]
 }
 
-/// A stream, and the places where it is cut.
+/// A stream, and the offsets at which it is split.
 fn cut_stream() -> impl Strategy<Value = (Vec<u8>, Vec<usize>)> {
     (prop::collection::vec(fragment(), 0..12), prop::collection::vec(any::<prop::sample::Index>(), 0..12)).prop_map(
         |(fragments, places)| {
@@ -223,7 +223,7 @@ fn pieces<'a>(stream: &'a [u8], places: &[usize]) -> Vec<&'a [u8]> {
 
 proptest! {
     #[test]
-    fn packets_do_not_matter((stream, places) in cut_stream(), authenticated: bool) {
+    fn packet_boundaries_do_not_change_the_result((stream, places) in cut_stream(), authenticated: bool) {
         let fresh = || { let mut parser = RequestParser::new(Limits::default()); parser.set_authenticated(authenticated); parser };
         let whole = feed(&mut fresh(), [stream.as_slice()]);
         prop_assert_eq!(&feed(&mut fresh(), pieces(&stream, &places)), &whole);
@@ -231,14 +231,14 @@ proptest! {
     }
 
     #[test]
-    fn sound_requests_are_what_redis_protocol_reads(
+    fn valid_requests_parse_as_in_redis_protocol(
         requests in prop::collection::vec(prop::collection::vec(prop::collection::vec(any::<u8>(), 0..300), 1..8), 1..5),
     ) {
-        let stream: Vec<u8> = requests.iter().flat_map(|arguments| spelled(arguments)).collect();
+        let stream: Vec<u8> = requests.iter().flat_map(|arguments| encoded(arguments)).collect();
         let mut rest = Bytes::from(stream.clone());
         let mut read = Vec::new();
-        while let Some((BytesFrame::Array(frames), used)) = decode_bytes(&rest).expect("sound") {
-            read.push(frames.iter().map(|frame| frame.as_bytes().expect("a bulk string").to_vec()).collect::<Words>());
+        while let Some((BytesFrame::Array(frames), used)) = decode_bytes(&rest).expect("the input is valid") {
+            read.push(frames.iter().map(|frame| frame.as_bytes().expect("a bulk string").to_vec()).collect::<Arguments>());
             rest = rest.slice(used..);
         }
         prop_assert_eq!(&read, &requests);
@@ -251,7 +251,7 @@ proptest! {
     }
 
     #[test]
-    fn only_printed_numbers_are_read(text in "[-+ 0-9]{0,21}") {
+    fn only_canonical_numbers_are_accepted(text in "[-+ 0-9]{0,21}") {
         let printed = text.parse::<i64>().ok().filter(|value| value.to_string() == text);
         prop_assert_eq!(number(text.as_bytes()), printed);
     }
@@ -259,15 +259,15 @@ proptest! {
 
 proptest! {
     #[test]
-    fn what_is_passed_over_leaves_the_others_as_they_are(
+    fn skipping_a_request_does_not_affect_its_neighbors(
         arguments in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..30), 1..5),
         cut in any::<prop::sample::Index>(),
         steps in proptest::collection::vec(1usize..20, 1..9),
     ) {
         let other = vec![b"GET".to_vec(), b"a".to_vec()];
-        let unwanted = spelled(&arguments);
-        let mut stream = [spelled(&other), unwanted.clone(), spelled(&other), b"PING\r\n".to_vec()].concat();
-        let rest = stream.split_off(spelled(&other).len() + cut.index(unwanted.len()));
+        let unwanted = encoded(&arguments);
+        let mut stream = [encoded(&other), unwanted.clone(), encoded(&other), b"PING\r\n".to_vec()].concat();
+        let rest = stream.split_off(encoded(&other).len() + cut.index(unwanted.len()));
         let (mut parser, mut buffer, mut taken) = (open(), BytesMut::from(&stream[..]), Vec::new());
         while let Some(request) = parser.next(&mut buffer).unwrap() {
             taken.push(owned(&request));

@@ -36,7 +36,7 @@ const TLS12_CIPHERS: [Cipher; 6] = [
 /// The aliases that select every supported cipher. OpenSSL does not know `SECURE`, but earlier releases accepted it.
 const ALL: &str = "ALL HIGH TLSv1.2 ECDH ECDHE EECDH kECDHE kEECDH SECURE";
 
-/// What the settings allow.
+/// Returns the ciphers and protocol versions that the settings allow.
 pub(super) fn provider(
     config: &Config,
 ) -> Result<(Arc<CryptoProvider>, &'static [&'static SupportedProtocolVersion]), TlsError> {
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn protocols_are_two() {
+    fn only_tls_1_2_and_1_3_are_supported() {
         assert_eq!(versions("").unwrap().len(), 2);
         assert_eq!(versions("TLSv1.2 TLSv1.3").unwrap().len(), 2);
         assert_eq!(versions("tlsv1.2").unwrap(), [&TLS12]);

@@ -1,18 +1,18 @@
 //! The TLS settings of the program's own clients, such as a backup.
 //!
-//! With a CA file, the server's certificate must be signed by that CA, and by default its names do not matter, as in `redis-cli` and
-//! between nodes. The system's CAs sign certificates for anyone, so with those the name must match too.
+//! With a CA file, the server's certificate must be signed by that CA, and by default its names do not matter, as in
+//! `redis-cli` and between nodes. The system's CAs sign certificates for anyone, so with those the name must match too.
 
 use super::ciphers::default_provider;
 use super::credentials::{CaCertificates, TlsError, certificates, key};
-use super::verify::OfOurs;
+use super::verify::CaVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use std::sync::Arc;
 
-/// What is verified of a server's certificate.
+/// The parts of a server's certificate that are verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verified {
     /// Nothing at all.
@@ -46,7 +46,7 @@ pub fn config(
             let certificates = certificates("--cacert", path)?;
             roots.add_parsable_certificates(certificates.iter().cloned());
             let trusted = Arc::new(CaCertificates { roots: Arc::new(roots), certificates });
-            builder.dangerous().with_custom_certificate_verifier(OfOurs::new(&trusted, &provider, false)?)
+            builder.dangerous().with_custom_certificate_verifier(CaVerifier::new(&trusted, &provider, false)?)
         }
         None => {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);

@@ -17,18 +17,18 @@ use std::time::SystemTime;
 /// The longest file that is read.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
-/// The most files of a directory that are read.
+/// The maximum number of files that are read from a directory.
 const FILES_MAX: usize = 10_000;
 
-/// Why TLS cannot be spoken as the settings say. Nothing changed.
+/// The reason why the TLS settings cannot be applied. The previous settings stay in use.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TlsError {
     /// A setting is missing.
     #[error("{missing} is not set, but {wanted_by} requires it")]
     Missing {
-        /// What has to be set.
+        /// The missing setting.
         missing: &'static str,
-        /// What needs it.
+        /// The setting that requires it.
         wanted_by: &'static str,
     },
     /// A file cannot be read.
@@ -38,10 +38,10 @@ pub enum TlsError {
         setting: &'static str,
         /// The file.
         path: String,
-        /// What the system said.
+        /// The operating system's error.
         why: String,
     },
-    /// A file does not hold what it should.
+    /// A file's content is invalid or unsupported.
     #[error("{setting} ({path}) cannot be used: {why}")]
     Unusable {
         /// The setting that names it.
@@ -51,7 +51,7 @@ pub enum TlsError {
         /// What is wrong with it.
         why: String,
     },
-    /// Key and certificate are of different pairs.
+    /// The key does not belong to the certificate.
     #[error(
         "the key in {prefix}-key-file ({key}) does not belong to the certificate in {prefix}-cert-file ({certificate})"
     )]
@@ -60,10 +60,10 @@ pub enum TlsError {
         prefix: &'static str,
         /// The key's file.
         key: String,
-        /// The certificate's.
+        /// The certificate's file.
         certificate: String,
     },
-    /// A list of ciphers or protocols that leaves nothing.
+    /// A list of ciphers or protocols is invalid or selects nothing.
     #[error("{setting} ({text}) cannot be used: {why}")]
     List {
         /// The setting.
@@ -73,7 +73,7 @@ pub enum TlsError {
         /// What is wrong with it.
         why: String,
     },
-    /// Anything else.
+    /// Any other error from rustls.
     #[error("TLS cannot be used with these settings: {0}")]
     Refused(String),
 }
@@ -90,10 +90,10 @@ pub(super) struct CaCertificates {
 /// A setting's name and value.
 type Setting<'a> = (&'static str, &'a str);
 
-/// How a file looked: where it was, when it was written, how long it is.
+/// A file's path, modification time and size, which are used to detect changes.
 pub(super) type Timestamp = (String, Option<(SystemTime, u64)>);
 
-/// What this node shows to whoever dials it.
+/// Loads the certificate and key that this node presents on incoming connections.
 pub(super) fn own(config: &Config, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, TlsError> {
     for (missing, path) in [("tls-cert-file", &config.tls_cert_file), ("tls-key-file", &config.tls_key_file)] {
         if path.is_empty() {
@@ -105,7 +105,7 @@ pub(super) fn own(config: &Config, provider: &CryptoProvider) -> Result<Arc<Cert
     certified_key(config, provider, certificate, key, ("tls-key-file-pass", &config.tls_key_file_pass))
 }
 
-/// What it shows to nodes that it dials; `None`: the same.
+/// Loads the certificate and key for outgoing connections, or returns `None` if no separate ones are set.
 pub(super) fn as_client(config: &Config, provider: &CryptoProvider) -> Result<Option<Arc<CertifiedKey>>, TlsError> {
     let (certificate, key_file) = (&config.tls_client_cert_file, &config.tls_client_key_file);
     match (certificate.is_empty(), key_file.is_empty()) {
@@ -146,7 +146,7 @@ fn certified_key(
     Ok(Arc::new(CertifiedKey::new(chain, signer)))
 }
 
-/// Who signs the certificates of clients and nodes.
+/// Loads the CAs that sign the certificates of clients and nodes.
 pub(super) fn ca_certificates(config: &Config) -> Result<CaCertificates, TlsError> {
     let (file, dir) = (&config.tls_ca_cert_file, &config.tls_ca_cert_dir);
     if file.is_empty() && dir.is_empty() {
@@ -161,7 +161,7 @@ pub(super) fn ca_certificates(config: &Config) -> Result<CaCertificates, TlsErro
         }
     }
     if !dir.is_empty() {
-        // Other files may lie there, too.
+        // Files in the directory that are not certificates are ignored.
         let files = files_of(dir).map_err(|why| unreadable("tls-ca-cert-dir", dir, &why))?;
         let found = files.iter().filter_map(|path| certificates("tls-ca-cert-dir", path).ok());
         trusted.extend(found.flatten().filter(|certificate| roots.add(certificate.clone()).is_ok()));
@@ -172,7 +172,7 @@ pub(super) fn ca_certificates(config: &Config) -> Result<CaCertificates, TlsErro
     }
 }
 
-/// How all files look that are read.
+/// Returns the current [`Timestamp`] of every file that the settings refer to.
 pub(super) fn timestamps(config: &Config) -> Vec<Timestamp> {
     let named = [
         &config.tls_cert_file,
@@ -239,7 +239,7 @@ pub(super) fn certificates(setting: &'static str, path: &str) -> Result<Vec<Cert
     }
 }
 
-/// A private key; an encrypted one is decrypted with the password that `pass` names and holds.
+/// Loads a private key, and decrypts it with the password setting `pass` if necessary.
 pub(super) fn key(setting: &'static str, path: &str, pass: Setting<'_>) -> Result<PrivateKeyDer<'static>, TlsError> {
     let file = read(setting, path)?;
     let unusable = |why: String| unusable(setting, path, why);

@@ -1,6 +1,7 @@
 //! Explains why rustls cannot use a key or certificate that OpenSSL accepts, and which `openssl` command fixes it.
 //!
-//! Each command comes last in its message, after `run: `, so that it can be copied. `compat-tests/node/tls_files.rs` runs them.
+//! Each command comes last in its message, after `run: `, so that it can be copied. `compat-tests/node/tls_files.rs`
+//! runs them.
 
 use pkcs8::PrivateKeyInfoRef;
 use pkcs8::der::{AnyRef, Decode, Tag, Tagged};

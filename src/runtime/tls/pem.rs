@@ -1,7 +1,8 @@
 //! Splits a PEM file into its sections, as tolerantly as OpenSSL does.
 //!
-//! A byte order mark, any line ending or line length, spaces around lines, and text between the sections are all accepted.
-//! rustls's own reader skips the labels that it does not know, which include encrypted keys and trusted certificates.
+//! A byte order mark, any line ending or line length, spaces around lines, and text between the sections are all
+//! accepted. rustls's own reader skips the labels that it does not know, which include encrypted keys and trusted
+//! certificates.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

@@ -9,11 +9,11 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsStream;
 
-/// See the module.
+/// A connection that may be encrypted.
 pub enum Stream {
-    /// As it is.
+    /// An unencrypted connection.
     Plain(TcpStream),
-    /// By TLS.
+    /// A TLS connection.
     Tls(Box<TlsStream<TcpStream>>),
 }
 
@@ -32,7 +32,7 @@ impl Stream {
     }
 }
 
-/// The same for both kinds.
+/// Forwards a call to the inner stream of either variant.
 macro_rules! either {
     ($stream:expr, $call:ident($($argument:expr),*)) => {
         match $stream.get_mut() {

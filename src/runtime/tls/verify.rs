@@ -1,4 +1,5 @@
-//! Verifies the certificate of a client or another node: it must be valid now and signed by a trusted CA. Its names do not matter.
+//! Verifies the certificate of a client or another node: it must be valid now and signed by a trusted CA. Its names do
+//! not matter.
 //!
 //! As in OpenSSL, a trusted CA certificate may also be presented itself. That is how the self-signed certificates of
 //! `openssl req -x509` are used, and it grants nothing new: the holder of that key could sign any certificate.
@@ -14,9 +15,9 @@ use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 use std::sync::Arc;
 
-/// See the module.
+/// Accepts the certificates that a trusted CA has signed, regardless of their names.
 #[derive(Debug)]
-pub(super) struct OfOurs {
+pub(super) struct CaVerifier {
     ca_certificates: Arc<CaCertificates>,
     algorithms: WebPkiSupportedAlgorithms,
     clients: Arc<dyn ClientCertVerifier>,
@@ -24,19 +25,19 @@ pub(super) struct OfOurs {
     is_optional: bool,
 }
 
-impl OfOurs {
+impl CaVerifier {
     pub(super) fn new(
         ca_certificates: &Arc<CaCertificates>,
         provider: &Arc<CryptoProvider>,
         is_optional: bool,
-    ) -> Result<Arc<OfOurs>, TlsError> {
+    ) -> Result<Arc<CaVerifier>, TlsError> {
         let clients = WebPkiClientVerifier::builder_with_provider(ca_certificates.roots.clone(), provider.clone());
         let clients = clients.build().map_err(|error| TlsError::Refused(error.to_string()))?;
         let algorithms = provider.signature_verification_algorithms;
-        Ok(Arc::new(OfOurs { ca_certificates: ca_certificates.clone(), algorithms, clients, is_optional }))
+        Ok(Arc::new(CaVerifier { ca_certificates: ca_certificates.clone(), algorithms, clients, is_optional }))
     }
 
-    /// Overrides `error` if it only objects that the certificate is a CA's, and that very certificate is trusted.
+    /// Ignores `error` if its only cause is that the certificate is a CA certificate, and this node trusts that CA.
     fn allow_trusted_ca(&self, error: Error, certificate: &CertificateDer<'_>, now: UnixTime) -> Result<(), Error> {
         let is_allowed = matches!(explain::verifier_error(&error), Some(webpki::Error::CaUsedAsEndEntity))
             && self.ca_certificates.certificates.iter().any(|trusted| **trusted == **certificate)
@@ -45,7 +46,7 @@ impl OfOurs {
     }
 }
 
-impl ClientCertVerifier for OfOurs {
+impl ClientCertVerifier for CaVerifier {
     fn client_auth_mandatory(&self) -> bool {
         !self.is_optional
     }
@@ -89,7 +90,7 @@ impl ClientCertVerifier for OfOurs {
     }
 }
 
-impl ServerCertVerifier for OfOurs {
+impl ServerCertVerifier for CaVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,

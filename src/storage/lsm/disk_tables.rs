@@ -44,7 +44,7 @@ use crate::storage::engine::Keyspace;
 use crate::storage::error::{OpenError, StorageError};
 use crate::storage::open_files::small_tables;
 
-/// Where the tables of objects lie, beside fjall's own.
+/// The directory of the object tables, next to fjall's own files.
 pub(super) const OBJECTS_FOLDER: &str = "sstables";
 
 /// The key in [`Keyspace::Meta`] that holds the last log record flushed to the tables on disk.
@@ -56,10 +56,10 @@ const ESSENTIAL_KEYS: [Bytes; 2] = [COMMIT_ID_KEY, FLUSHED_KEY];
 /// Bytes for cached blocks of hints and metadata.
 const CACHE_BYTES: u64 = 4 << 20;
 
-/// With so many runs of hints or metadata fjall's compaction has ended, which only opening it again mends.
+/// More runs of hints or metadata than this mean that fjall's compaction has stopped. Only reopening restarts it.
 const RUNS_MAX: usize = 64;
 
-/// The tables of all keyspaces. See the module.
+/// The tables of all keyspaces.
 pub(super) struct DiskTables {
     database: Database,
     hints: Views,
@@ -128,7 +128,7 @@ impl DiskTables {
         self.is_suspect.load(Ordering::Relaxed)
     }
 
-    /// Requests that check, or notes that it has begun.
+    /// Requests a check of the hint and metadata tables, or records that it has begun.
     pub(super) fn set_suspect(&self, is_suspect: bool) {
         self.is_suspect.store(is_suspect, Ordering::Relaxed);
     }
@@ -165,12 +165,12 @@ impl DiskTables {
         Ok(())
     }
 
-    /// Those of objects.
+    /// The tables of objects.
     pub(super) fn objects(&self) -> &SsTables {
         &self.objects
     }
 
-    /// Those of hints or metadata.
+    /// The tables of hints or metadata, or `None` for objects.
     fn views(&self, space: Keyspace) -> Option<&Views> {
         match space {
             Keyspace::Objects => None,
@@ -185,13 +185,13 @@ impl DiskTables {
         views.shown.get(key).inspect_err(|error| suspect(&self.is_suspect, error))
     }
 
-    /// Hints or metadata as they are now; `None`: objects have a [`snapshot`](SsTables::snapshot) of their own.
+    /// Takes a snapshot of hints or metadata. Returns `None` for objects, which use [`SsTables::snapshot`].
     pub(super) fn snapshot(&self, space: Keyspace) -> Option<Snapshot> {
         let keyspace = self.views(space)?.keyspace.clone();
         Some(Snapshot { snapshot: self.database.snapshot(), keyspace, is_suspect: self.is_suspect.clone() })
     }
 
-    /// Adds entries, in key order, each key once; none removes a key. Blocks until they are on disk.
+    /// Adds entries with sorted, distinct keys, and blocks until they are on disk. A value of `None` deletes its key.
     pub(super) fn ingest<E>(
         &self,
         space: Keyspace,
@@ -211,14 +211,14 @@ impl DiskTables {
         views.ingest(entries, &read)?;
         *essential = next;
         let runs = views.keyspace.tree.l0_run_count();
-        // fjall's compaction ends at a damaged block without telling anyone.
+        // fjall's compaction stops silently at a damaged block.
         if runs > RUNS_MAX / 2 {
             self.set_suspect(true);
         }
         if runs > RUNS_MAX { Err(write_error("fjall has stopped compacting")) } else { Ok(()) }
     }
 
-    /// What the tables take up on disk.
+    /// The size of all tables on disk.
     pub(super) fn disk_bytes(&self) -> u64 {
         // The database's own figure would include its journal, which is a sparse file of 64 MiB that stays empty.
         self.fjall_bytes() + self.objects.disk_bytes()
@@ -264,7 +264,7 @@ impl Views {
     }
 }
 
-/// Opens the tables of objects. Where there are none yet, those of an older release are taken over.
+/// Opens the tables of objects. If there are none yet, it adopts those of an older release.
 fn open_objects(database: &Database, engine: &Path, settings: Settings, meta: &Views) -> Result<SsTables, OpenError> {
     let folder = engine.join(OBJECTS_FOLDER);
     let failed = |error| fjall_files::open_error(engine, error);
@@ -278,14 +278,14 @@ fn open_objects(database: &Database, engine: &Path, settings: Settings, meta: &V
         }
         (None, None) => SsTables::create(&folder, settings, &[])?,
         (None, Some(old)) => {
-            // Held until the files have their second names: fjall may be compacting, and deletes tables that nobody holds.
+            // Keep this version until its files are hard-linked, because a compaction deletes unreferenced tables.
             let version = old.tree.current_version();
             let runs = version.iter_levels().flat_map(|level| level.iter());
             let runs: Vec<Vec<Adopted>> = runs.map(|run| run.iter().map(adopted).collect()).collect();
             SsTables::create(&folder, settings, &runs)?
         }
     };
-    // The files have a second name by now.
+    // The adopted files survive through their hard links.
     old.map(|old| database.delete_keyspace(old)).transpose().map_err(failed)?;
     Ok(objects)
 }
@@ -317,7 +317,7 @@ impl Snapshot {
 /// Finds the value of a key.
 type Lookup = dyn Fn(&[u8]) -> Result<Option<Bytes>, ::fjall::Error> + Send + Sync;
 
-/// The tables of a keyspace as readers see them: all that were ingested, and as they lay before a compaction or after it.
+/// The tables that readers use. They contain every ingested entry, but may predate a compaction.
 struct ReadView {
     lookup: ArcSwap<Box<Lookup>>,
 }
@@ -327,7 +327,7 @@ impl ReadView {
         ReadView { lookup: ArcSwap::from_pointee(lookup(keyspace)) }
     }
 
-    /// Shows the tables that there are now.
+    /// Switches readers to the keyspace's current tables.
     fn renew(&self, keyspace: &FjallKeyspace) {
         self.lookup.store(Arc::new(lookup(keyspace)));
     }
@@ -337,7 +337,7 @@ impl ReadView {
     }
 }
 
-/// Looks through the tables that a keyspace has now, whatever becomes of it.
+/// Returns a lookup in the keyspace's current tables, which later changes do not affect.
 fn lookup(keyspace: &FjallKeyspace) -> Box<Lookup> {
     let version = keyspace.tree.current_version();
     Box::new(move |key| {
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_entry_counts_and_a_snapshot_stays_as_it_is() {
+    fn reads_see_the_newest_entry_and_snapshots_do_not_change() {
         let folder = tempfile::tempdir().unwrap();
         let tables = DiskTables::open(folder.path(), SETTINGS).unwrap();
         for space in [Keyspace::Hints, Keyspace::Meta] {
@@ -420,20 +420,20 @@ mod tests {
         ingest(&tables, Keyspace::Objects, vec![entry("a", Some("o"))]);
         assert_eq!(tables.get(Keyspace::Objects, b"a").unwrap().as_deref(), Some(&b"o"[..]));
         let busy = tables.hints.keyspace.tree.get_version_history_lock();
-        let (told, hear) = std::sync::mpsc::channel();
+        let (sender, receiver) = std::sync::mpsc::channel();
         let found = std::thread::scope(|scope| {
-            scope.spawn(|| told.send(tables.get(Keyspace::Hints, b"a").unwrap()));
-            let found = hear.recv_timeout(std::time::Duration::from_secs(10));
+            scope.spawn(|| sender.send(tables.get(Keyspace::Hints, b"a").unwrap()));
+            let found = receiver.recv_timeout(std::time::Duration::from_secs(10));
             drop(busy);
             found
         });
-        assert_eq!(found.expect("it waits while fjall holds its lock").as_deref(), Some(&b"4"[..]));
+        assert_eq!(found.expect("a read must not wait for fjall's lock").as_deref(), Some(&b"4"[..]));
         assert!(tables.disk_bytes() > 0);
     }
 
-    /// A keyspace as release 179e777 left it: runs that overlap, removed keys, compacted or not.
+    /// Release 179e777 can leave overlapping runs and tombstones, which may or may not have been compacted.
     #[test]
-    fn objects_of_a_keyspace_are_taken_over_as_they_lie() {
+    fn the_objects_of_a_fjall_keyspace_are_adopted() {
         let folder = tempfile::tempdir().unwrap();
         let database = Database::builder(folder.path()).worker_threads(1).open().unwrap();
         let keyspace = |space: Keyspace| database.keyspace(space.name(), KeyspaceCreateOptions::default).unwrap();
@@ -461,6 +461,6 @@ mod tests {
             assert!(!tables.database.keyspace_exists(Keyspace::Objects.name()));
         }
         std::fs::remove_file(folder.path().join(OBJECTS_FOLDER).join("manifest")).unwrap();
-        assert!(DiskTables::open(folder.path(), SETTINGS).is_err(), "nobody takes lost tables for an empty store");
+        assert!(DiskTables::open(folder.path(), SETTINGS).is_err(), "lost tables must not look like an empty store");
     }
 }
