@@ -72,111 +72,112 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 use view::View;
 
-/// How long a node that stops waits for its driver, whatever holds that up: a disk that takes nothing, mostly.
-const STOP_PATIENCE: Duration = Duration::from_secs(2);
+/// How long a stopping node waits for its driver, which may be blocked, usually by a stalled disk.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a node brings along.
+/// The settings that [`Membership::start`] needs.
 pub struct Settings {
-    /// What this node says of itself. `cluster_id` is filled in from what was saved.
+    /// This node's identity and addresses. `cluster_id` is filled in from the saved state.
     pub me: JoinRequest,
     /// `seeds`: node addresses, host:cluster-port.
     pub seeds: Vec<String>,
-    /// Q, for a cluster founded here.
+    /// The number of partitions (Q), used if this node founds the cluster.
     pub partitions: Partitions,
-    /// The policies of the databases, for a cluster founded here.
+    /// The policies of the databases, used if this node founds the cluster.
     pub policies: [Policy; DATABASES as usize],
-    /// What all links share.
+    /// The settings that all links share.
     pub peers: Arc<PeerSettings>,
-    /// The pace of failure detection.
+    /// The timing of the failure detector.
     pub detector: detector::Settings,
-    /// Where all randomness comes from: the id of a founded cluster, whom to gossip with.
+    /// The seed for all random choices, such as the id of a new cluster and the peers to gossip with.
     pub random_seed: u64,
-    /// Whether somebody has chosen the zone in `me`: a default is nobody's wish, and moves no data.
+    /// Whether the zone in `me` was set explicitly. A default value never causes data to move.
     pub is_zone_given: bool,
-    /// The same for the weight.
+    /// Whether the weight in `me` was set explicitly.
     pub is_weight_given: bool,
-    /// What [`Hooks::save_vote`] saved last.
+    /// The bytes that [`Hooks::save_vote`] last saved.
     pub vote: Option<Vec<u8>>,
-    /// The dead member whose place a fresh node is to take.
+    /// The dead node that this new node replaces.
     pub instead_of: Option<NodeId>,
 }
 
-/// The future of a save: done, or why not.
+/// A future that resolves when a save has succeeded or failed.
 pub type Saving = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
 
-/// What membership needs done by others.
+/// The callbacks through which membership reaches the rest of the node.
 pub struct Hooks {
-    /// Saves these bytes durably in place of the last ones.
+    /// Durably replaces the saved cluster state.
     pub save: Box<dyn Fn(Vec<u8>) -> Saving + Send + Sync>,
-    /// The same for what this node has voted; it lies apart, since nobody else is told.
+    /// Durably replaces this node's saved votes. They are stored separately, because they are not gossiped.
     pub save_vote: Box<dyn Fn(Vec<u8>) -> Saving + Send + Sync>,
     /// Whether this node holds any data.
     pub holds_data: Box<dyn Fn() -> bool + Send + Sync>,
-    /// Unix milliseconds.
+    /// Returns the time in Unix milliseconds.
     pub now_ms: Box<dyn Fn() -> u64 + Send + Sync>,
-    /// Is told who the members are, and what their clocks show.
+    /// The node's clock, which receives the member list and the other nodes' clock readings.
     pub clock: Arc<NodeClock>,
-    /// How far everyone has written in some databases (bit 0 is database 0), as far as this node knows.
+    /// Returns the latest write timestamp that this node has seen from each node, in the given databases (bit 0 is
+    /// database 0).
     pub reached: Box<dyn Fn(u16) -> Reached + Send + Sync>,
-    /// These flush vectors hold from now on; they are saved.
+    /// Puts flush vectors into effect after they have been saved.
     pub apply_flush: Box<dyn Fn(&FlushVectors) + Send + Sync>,
 }
 
-/// Takes the encoded answer to a message.
+/// A callback that receives the encoded response to a message.
 pub type Responder = Box<dyn FnOnce(Vec<u8>) + Send>;
 
 /// Why membership cannot start. Nothing changed.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// What was saved cannot be read.
+    /// The saved state cannot be read.
     #[error("the saved member list cannot be used: {0}")]
     Saved(#[from] StateError),
-    /// What was saved belongs to another node, or this node may not come back.
+    /// The saved state belongs to another node, or this node is not allowed to rejoin.
     #[error("this node cannot return to its cluster: {0}")]
     Refused(#[from] Refusal),
-    /// What was saved does not know this node.
+    /// The saved member list does not include this node.
     #[error(
         "the saved member list does not include this node, {0}: the directory mixes the files of two nodes; nothing \
          changed; restore it, or start with an empty directory"
     )]
     NotAMember(NodeId),
-    /// What this node has voted cannot be read.
+    /// This node's saved votes cannot be read.
     #[error("could not read this node's saved votes on ring changes; nothing changed; use the release that wrote them")]
     Vote,
 }
 
-/// Why something is not done on every member that can be reached.
+/// Why a change was not applied on every reachable node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotDone {
     /// Nothing was changed.
     #[error("{0}")]
     NothingChanged(String),
-    /// Something was changed, or may have been. Usually it is saved here, and still spreads.
+    /// The change was applied in part, or may have been. Usually it is saved locally and will still spread.
     #[error("{0}")]
     NotEverywhere(String),
 }
 
-/// Who waits until something is done everywhere.
+/// The channel that reports whether a change was applied on every reachable node.
 type Done = oneshot::Sender<Result<(), NotDone>>;
 
-/// What was collected: the answers with their nodes, or why there are not enough.
+/// Each node's latest write timestamps, collected for a flush, or the reason why the collection failed.
 type Collected = Result<Vec<(NodeTag, Reached)>, String>;
 
-/// A node's place in its cluster. See the module.
+/// A node's handle to its cluster membership. The module documentation gives the contract.
 pub struct Membership {
     view: ArcSwap<View>,
-    /// What the view says, for those who need only that.
+    /// A copy of the view's database mapping, for callers that do not need the whole view.
     databases: Shown,
     commands: mpsc::Sender<Command>,
     formed: watch::Sender<bool>,
-    /// Whether what another member knows was taken in since the start.
+    /// Whether this node has synchronized its cluster state with another node since it started.
     compared: watch::Sender<bool>,
     /// The version of the configuration that the view shows.
     versions: watch::Sender<u64>,
     change: watch::Sender<Arc<ChangeStatus>>,
-    /// Whether this node is no member any more.
+    /// Whether this node has been removed from the cluster.
     gone: watch::Sender<bool>,
-    /// How far this node is in the change of the ring.
+    /// This node's progress in the current ring change.
     progress: Mutex<Progress>,
     detector: detector::Settings,
     counters: Counters,
@@ -189,26 +190,26 @@ struct Counters {
     packets_refused: AtomicU64,
 }
 
-/// Figures for INFO.
+/// Membership statistics for INFO.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stats {
-    /// Members that can be reached, this node included.
+    /// The number of reachable nodes, including this one.
     pub members_up: usize,
-    /// Members that cannot.
+    /// The number of unreachable nodes.
     pub members_down: usize,
-    /// The longest time until a member that falls silent is held to be away.
+    /// The longest time until a node that stops responding is marked as down.
     pub failure_detection_max: Duration,
-    /// How often the failure detector has held a member to be away, over all members.
+    /// How many times the failure detector has marked any node as down.
     pub downs: u64,
-    /// How often a member was held to be unreachable for answering late several times running.
+    /// How many times a node was marked as unreachable after several late responses in a row.
     pub lates: u64,
-    /// Control messages not handled because too many waited.
+    /// The number of control messages dropped because the queue was full.
     pub messages_dropped: u64,
-    /// Packets of the failure detector that made no sense.
+    /// The number of invalid failure detector packets.
     pub packets_refused: u64,
 }
 
-/// What the driver is asked to do.
+/// A request to the driver.
 enum Command {
     Message { from: NodeId, message: Control, answer: Responder },
     Surveyed { request: JoinRequest, holds_data: Result<bool, Refusal>, answer: Responder },
@@ -238,7 +239,7 @@ impl Membership {
         self.view.load_full()
     }
 
-    /// The same for a moment: not to be kept.
+    /// Borrows the current view. Hold the guard only briefly.
     pub fn glance(&self) -> Guard<Arc<View>> {
         self.view.load()
     }
@@ -256,14 +257,14 @@ impl Membership {
         drop(waited);
     }
 
-    /// Returns when the node has come to another cluster, and waits for its place there.
+    /// Waits until this node has moved to another cluster and does not have its place in that ring yet.
     pub async fn unformed(&self) {
         let mut formed = self.formed.subscribe();
         let waited = formed.wait_for(|formed| !*formed).await;
         drop(waited);
     }
 
-    /// Returns once this node is no member any more, for good: it was let go, or declared dead.
+    /// Waits until this node is permanently removed from the cluster, because it left or was declared dead.
     pub async fn gone(&self) {
         // The sender lives in `self`, so waiting cannot fail.
         let mut gone = self.gone.subscribe();
@@ -289,7 +290,7 @@ impl Membership {
         drop(timeout(limit, catching_up).await);
     }
 
-    /// A node has dialed us: a link to it that waits to try again should try now.
+    /// Records that a node has connected to this one. If the link to that node is backing off, it reconnects now.
     pub fn greeted(&self, id: NodeId) {
         let view = self.view();
         if let Some(link) = view.index_of(&id).and_then(|index| view.nodes[index].link.as_ref()) {
@@ -297,9 +298,9 @@ impl Membership {
         }
     }
 
-    /// Sets a database's policy on every member. Returns once it is saved here and on every member that can be reached;
-    /// the others take it when they return. An error says which of the two did not happen. Another N, R or W takes a change of
-    /// the ring where there is data, and holds when this returns.
+    /// Sets a database's policy on every node. Returns once it is saved locally and on every reachable node; an error
+    /// says which of the two failed. Unreachable nodes learn of it when they return. If the cluster holds data, a new
+    /// N, R or W requires a ring change, which is complete when this returns.
     pub async fn set_policy(&self, index: u8, policy: Policy) -> Result<(), NotDone> {
         if index >= DATABASES {
             return Err(NotDone::NothingChanged(format!(
@@ -335,7 +336,7 @@ impl Membership {
         })
     }
 
-    /// Figures for INFO.
+    /// Returns the statistics for INFO.
     pub fn stats(&self) -> Stats {
         let view = self.view();
         let members_up = view.nodes.iter().filter(|node| node.is_reachable()).count();
@@ -352,8 +353,8 @@ impl Membership {
         }
     }
 
-    /// Tells the members that can be reached that this node is about to stop, so that cluster clients are sent elsewhere.
-    /// It goes on doing its work until [`Membership::stop`]. Returns once they know, or do not answer.
+    /// Tells the reachable nodes that this node is about to stop, so that they redirect cluster clients elsewhere.
+    /// Returns once each has responded or timed out. This node keeps working until [`Membership::stop`].
     pub async fn leave_service(&self) {
         self.leaving.store(true, Ordering::Relaxed);
         self.tell_driver(Command::Leave).await;
@@ -364,21 +365,21 @@ impl Membership {
         self.leaving.load(Ordering::Relaxed)
     }
 
-    /// Says goodbye to the others, and stops links and driver.
+    /// Notifies the other nodes, then stops the links and the driver.
     pub async fn stop(&self) {
         self.tell_driver(Command::Stop).await;
     }
 
-    /// Has the driver do something on the way out, and waits for that, but not for ever.
+    /// Sends the driver a shutdown command, and waits a limited time for it to finish.
     async fn tell_driver(&self, command: impl FnOnce(oneshot::Sender<()>) -> Command) {
-        let (done, told) = oneshot::channel();
-        let telling = async {
+        let (done, finished) = oneshot::channel();
+        let sending = async {
             if self.commands.send(command(done)).await.is_ok() {
                 // An error means that the driver has ended already.
-                drop(told.await);
+                drop(finished.await);
             }
         };
-        if timeout(STOP_PATIENCE, telling).await.is_err() {
+        if timeout(STOP_TIMEOUT, sending).await.is_err() {
             tracing::warn!("could not notify the other nodes in time that this node is stopping; they will detect it");
         }
     }

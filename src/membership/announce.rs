@@ -19,8 +19,8 @@ use crate::runtime::env::spawn;
 use tokio::sync::oneshot;
 
 impl Membership {
-    /// Tells all members where this node is to be found from now on. Returns once that is saved and shown here. An error
-    /// says why nothing changed.
+    /// Announces this node's new address to all nodes. Returns once it is saved and visible locally. On error, nothing
+    /// has changed.
     pub async fn announce(&self, announced_address: AnnouncedAddress) -> Result<(), String> {
         let (done, outcome) = oneshot::channel();
         let stopped = || "the node is stopping; nothing changed".to_owned();
@@ -30,7 +30,7 @@ impl Membership {
 }
 
 impl Driver {
-    /// Says where this node is, if its connections have shown by now that it is elsewhere than it says.
+    /// Announces the address that this node's connections have revealed, if it differs from the announced one.
     pub(super) async fn locate(&mut self) {
         let host = self.own_address().found().filter(|host| *host != self.me.host);
         let Some(host) = host else { return };
@@ -46,7 +46,7 @@ impl Driver {
         }
     }
 
-    /// Says it here, then to the others.
+    /// Saves the new address locally, then sends it to the other nodes.
     pub(super) async fn announce(&mut self, mut announced_address: AnnouncedAddress) -> Result<(), Refusal> {
         let (was_wanted, is_wanted) = (self.own_address().is_wanted(), announced_address.is_found_out);
         self.own_address().want(is_wanted);
@@ -69,7 +69,7 @@ impl Driver {
         self.adopt(state).await?;
         self.me = me;
         tracing::info!(address = self.me.host, port = self.me.cluster_port, ?admitted, "announced anew");
-        // Also to those that cannot be reached by what was announced before: the way from here to there may stand.
+        // Include nodes that the previous address made unreachable, because the outgoing link may still work.
         spawn(broadcast::push(self.peers.iter().cloned().collect(), self.news()));
         Ok(())
     }

@@ -3,21 +3,21 @@
 use crate::config::Config;
 use crate::dynamo::message::control::{Announced, JoinRequest};
 
-/// Where a node is to be found.
+/// The address at which a node can be reached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AnnouncedAddress {
-    /// The host name or address under which the others reach it.
+    /// The host name or IP address that other nodes connect to.
     pub host: String,
-    /// The port for nodes.
+    /// The port for traffic between nodes.
     pub cluster_port: u16,
-    /// What cluster clients are told of it.
+    /// The port and host name that cluster clients are given.
     pub announced: Announced,
-    /// Whether the host is only to be taken until its connections show a better one.
+    /// Whether `host` is provisional, and is replaced once the node's connections reveal a better address.
     pub is_found_out: bool,
 }
 
 impl AnnouncedAddress {
-    /// What a node with these settings says of itself.
+    /// Returns the address that a node with this configuration announces.
     pub fn of(config: &Config) -> AnnouncedAddress {
         AnnouncedAddress {
             host: config.announced_host().to_owned(),
@@ -30,7 +30,7 @@ impl AnnouncedAddress {
         }
     }
 
-    /// A node's request to join, from there.
+    /// Returns `request` with its address replaced by this one.
     pub fn put_into(self, request: JoinRequest) -> JoinRequest {
         let AnnouncedAddress { host, cluster_port, announced, .. } = self;
         JoinRequest { host, cluster_port, announced, ..request }

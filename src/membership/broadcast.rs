@@ -14,24 +14,24 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long a member may take to compare, or to save what it was sent.
+/// How long a node may take to compare digests, or to save the state that it was sent.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a member may take to say whether it holds data.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a member may take to answer that it knows that this node is about to stop.
+/// How long a node may take to acknowledge that this node is about to stop.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// How long to wait for a link that is not up yet before looking again.
+/// The pause between attempts to use a link that is not up yet.
 const LINK_PAUSE: Duration = Duration::from_millis(10);
 
-/// Compares what is known here with what a member knows, and takes over its state when that differs.
+/// Compares the local cluster state with another node's, and merges that node's state if they differ.
 pub(super) async fn compare(member: Peer, ours: Summary, membership: Weak<Membership>) {
     let asked = Instant::now();
     let answer = ask(&member.link, Control::Digest(ours), TIMEOUT).await;
     if answer.is_ok() {
-        // Also of a member that no read goes to, because it was slow, is known how fast it is now.
+        // This also updates the latency of a node that gets no reads because it was slow.
         member.health.heard(asked.elapsed());
     }
     let command = match answer {
@@ -43,7 +43,7 @@ pub(super) async fn compare(member: Peer, ours: Summary, membership: Weak<Member
             }
             return;
         }
-        // No answer: the next comparison is a second away.
+        // The node did not respond. The next comparison runs in a second.
         _ => return,
     };
     if let Some(membership) = membership.upgrade() {
@@ -52,7 +52,7 @@ pub(super) async fn compare(member: Peer, ours: Summary, membership: Weak<Member
     }
 }
 
-/// Looks at a member's clock. No answer says nothing.
+/// Reads another node's clock. A missing response is ignored.
 pub(super) async fn look_at_clock(member: Peer, clock: Arc<NodeClock>) {
     let asked = Instant::now();
     if let Ok(Control::ClockShows(wall_ms)) = ask(&member.link, Control::Clock, TIMEOUT).await {
@@ -61,12 +61,12 @@ pub(super) async fn look_at_clock(member: Peer, clock: Arc<NodeClock>) {
     }
 }
 
-/// Sends a state to members. Who misses it hears of it when digests are compared.
+/// Sends a cluster state to the given nodes. A node that misses it catches up when digests are compared.
 pub(super) async fn push(members: Vec<Peer>, state: LongRequest) {
     drop(send_all(members, state).await);
 }
 
-/// Sends a state that is saved here to members, and reports whether all have saved it.
+/// Sends a locally saved cluster state to the given nodes, and reports whether all of them saved it.
 pub(super) async fn broadcast(members: Vec<Peer>, state: LongRequest, done: Done) {
     let failed = send_all(members, state).await;
     let outcome = if failed.is_empty() {
@@ -77,11 +77,11 @@ pub(super) async fn broadcast(members: Vec<Peer>, state: LongRequest, done: Done
             "the change is saved on this node and will spread, but not all nodes have confirmed it yet: {failed}"
         )))
     };
-    // Whoever asked may have gone away meanwhile.
+    // The caller may have stopped waiting.
     drop(done.send(outcome));
 }
 
-/// Tells members that this node is about to stop; who does not answer in time finds out when it has stopped.
+/// Tells the given nodes that this node is about to stop. A node that misses the message detects the stop later.
 pub(super) async fn announce_leaving(members: Vec<Peer>, message: Control, done: oneshot::Sender<()>) {
     let mut tasks = JoinSet::new();
     for Peer { link, .. } in members {
@@ -89,11 +89,11 @@ pub(super) async fn announce_leaving(members: Vec<Peer>, message: Control, done:
         tasks.spawn(boxed(async move { drop(ask(&link, message, LEAVE_TIMEOUT).await) }));
     }
     tasks.join_all().await;
-    // Whoever stops may have stopped waiting.
+    // The caller may have stopped waiting.
     let _ = done.send(());
 }
 
-/// Gives a sentence for each member that did not take the state.
+/// Sends the state to the given nodes, and returns an error message for each one that did not accept it.
 async fn send_all(members: Vec<Peer>, state: LongRequest) -> Vec<String> {
     let mut tasks = JoinSet::new();
     for Peer { id, link, .. } in members {
@@ -103,15 +103,15 @@ async fn send_all(members: Vec<Peer>, state: LongRequest) -> Vec<String> {
                 Ok(Control::Taken(_)) => None,
                 Ok(Control::Refused(refusal)) => Some(format!("{id}: {refusal}")),
                 Ok(_) => Some(format!("{id}: unexpected response")),
-                Err(sentence) => Some(format!("{id}: {sentence}")),
+                Err(reason) => Some(format!("{id}: {reason}")),
             }
         }));
     }
     tasks.join_all().await.into_iter().flatten().collect()
 }
 
-/// Asks whether a member holds data, if need be once its link is up: while a cluster forms, links are young.
-async fn ask_soon(link: &Link, question: Control) -> Option<bool> {
+/// Asks whether a node holds data. Waits for the link, which may still be connecting while a cluster forms.
+async fn ask_when_connected(link: &Link, question: Control) -> Option<bool> {
     loop {
         match link.ask(question.encode(), SURVEY_TIMEOUT).await {
             Err(CallError::NotSent) => sleep(LINK_PAUSE).await,
@@ -126,23 +126,23 @@ async fn ask_soon(link: &Link, question: Control) -> Option<bool> {
 /// Asks all other members whether they hold data, and gives the outcome to the driver.
 pub(super) async fn survey(members: Vec<Peer>, request: JoinRequest, answer: Responder, membership: Weak<Membership>) {
     let answers = hold_data(members).await;
-    // One that holds data is enough, whoever is away.
+    // If one node holds data, the unreachable nodes do not matter.
     let holds_data = match answers.contains(&Ok(true)) {
         true => Ok(true),
         false => answers.into_iter().collect::<Result<Vec<bool>, Refusal>>().map(|_| false),
     };
     if let Some(membership) = membership.upgrade() {
-        // An error means that the node is stopping; the asker's call then ends with the link.
+        // An error means that the node is stopping. The joining node's call then fails when the link closes.
         drop(membership.commands.send(Command::Surveyed { request, holds_data, answer }).await);
     }
 }
 
-/// Whether these members hold data. An error names one that cannot be asked.
+/// Asks each node whether it holds data. An error names a node that did not respond.
 pub(super) async fn hold_data(members: Vec<Peer>) -> Vec<Result<bool, Refusal>> {
     let mut tasks = JoinSet::new();
     for Peer { id, link, .. } in members {
         tasks.spawn(boxed(async move {
-            let answer = timeout(SURVEY_TIMEOUT, ask_soon(&link, Control::Survey)).await;
+            let answer = timeout(SURVEY_TIMEOUT, ask_when_connected(&link, Control::Survey)).await;
             answer.ok().flatten().ok_or(Refusal::MemberDown(id))
         }));
     }

@@ -8,7 +8,7 @@ pub(super) async fn ask(link: &Link, question: Control, limit: Duration) -> Resu
     answer_to(link, question.encode(), limit).await
 }
 
-/// The answer to an encoded question.
+/// Sends an encoded request and decodes the response.
 pub(super) async fn answer_to(link: &Link, question: Vec<u8>, limit: Duration) -> Result<Control, String> {
     let answer = link.ask(question, limit).await.map_err(|error| error.to_string())?;
     Control::decode(&answer).map_err(|error| error.to_string())

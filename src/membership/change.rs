@@ -33,10 +33,10 @@ use tokio::time::Instant;
 /// How long a voter may take to answer.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How much later each further voter proposes what is due.
-const TURN: Duration = Duration::from_millis(700);
+/// How much longer each voter waits than the previous one before it proposes a step that is due.
+const PROPOSAL_STAGGER: Duration = Duration::from_millis(700);
 
-/// How often a report is repeated while the members change.
+/// How often a progress report is repeated during a ring change.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 
 impl Membership {
@@ -45,7 +45,7 @@ impl Membership {
         self.versions.subscribe()
     }
 
-    /// How far this node is. It is told to the others at once if it is news, and now and then.
+    /// Records this node's progress. It is sent to the other nodes as soon as it changes, and also periodically.
     pub fn report(&self, mut progress: Progress) {
         let trouble = &mut progress.trouble;
         let end = (0..=trouble.len().min(TROUBLE_BYTES_MAX)).rev().find(|end| trouble.is_char_boundary(*end));
@@ -53,29 +53,31 @@ impl Membership {
         *self.progress.lock() = progress;
     }
 
-    /// Whether this node has all that it is to be a home of, by the configuration that `view` shows.
+    /// Whether this node holds all the data that the configuration of `view` assigns to it.
     pub fn is_complete(&self, view: &View) -> bool {
         let progress = self.progress.lock();
         progress.version == view.version && progress.complete
     }
 
-    /// Whether another member has said that it goes by the configuration that `view` shows. Before the first change all do.
+    /// Whether another node has reported that it uses the configuration of `view`. This is always true before the first
+    /// ring change.
     pub fn is_in_step(&self, view: &View, member: &NodeId) -> bool {
         let change = self.change.borrow();
         view.version == 0 || change.version == view.version && change.progress.contains_key(member)
     }
 
-    /// The change as this node knows it.
+    /// Returns the status of the ring change, as far as this node knows it.
     pub fn change(&self) -> Arc<ChangeStatus> {
         self.change.borrow().clone()
     }
 
-    /// Wakes when [`Membership::change`] has news.
+    /// Returns a receiver that wakes when the result of [`Membership::change`] changes.
     pub fn change_news(&self) -> watch::Receiver<Arc<ChangeStatus>> {
         self.change.subscribe()
     }
 
-    /// Whether more than half of the voters say now that this is the latest configuration. When too few answer, it may not be.
+    /// Whether a majority of the voters confirm that `version` is the latest configuration. Returns false if too few
+    /// respond.
     pub async fn is_latest(&self, version: u64) -> bool {
         let (done, outcome) = oneshot::channel();
         self.commands.send(Command::IsLatest { version, done }).await.is_ok() && outcome.await.unwrap_or(false)
@@ -88,7 +90,7 @@ impl Driver {
         self.state.as_ref().map(|state| state.configuration())
     }
 
-    /// Another member has said how far it is.
+    /// Records another node's progress report.
     pub(super) fn heard_progress(&mut self, from: NodeId, report: ChangeReport) {
         if self.state.as_ref().is_some_and(|state| state.members.contains_key(&from)) {
             let known = self.changes.reports.insert(from, report.clone());
@@ -98,11 +100,12 @@ impl Driver {
         }
     }
 
-    /// Tells the others how far this node is, if that is news or they may have missed it, and takes the next step if it is due.
+    /// Sends this node's progress to the other nodes if it has changed or they may have missed it. Then proposes the
+    /// next step if one is due.
     pub(super) fn drive_change(&mut self) {
         let (Some(membership), Some(configuration)) = (self.membership.upgrade(), self.configuration()) else { return };
         if let Some(state) = &self.state {
-            // Whose death was taken back has a vote again.
+            // A node whose forced removal was cancelled can vote again.
             self.changes.forced.retain(|id| state.desired_state.is_dead(id));
         }
         if is_broken(Mutation::TwoDeadAtOnce)
@@ -118,9 +121,10 @@ impl Driver {
             let report = ChangeReport { digest: configuration.digest(), progress };
             self.changes.reports.extend(state.members.keys().map(|id| (*id, report.clone())));
         }
-        // What was said of the version before says nothing of this one.
-        let said = Some(membership.progress.lock().clone()).filter(|said| said.version == configuration.version);
-        let progress = said.unwrap_or_else(|| Progress { version: configuration.version, ..Progress::default() });
+        // Progress under the previous version does not count for this one.
+        let reported =
+            Some(membership.progress.lock().clone()).filter(|reported| reported.version == configuration.version);
+        let progress = reported.unwrap_or_else(|| Progress { version: configuration.version, ..Progress::default() });
         let report = ChangeReport { digest: configuration.digest(), progress };
         let is_known = self.changes.reports.get(&self.me.id) == Some(&report);
         if !is_known {
@@ -129,7 +133,7 @@ impl Driver {
         }
         let told = self.changes.told.as_ref();
         let is_fresh = told.is_some_and(|(told, at)| *told == report && at.elapsed() < REPORT_EVERY);
-        // Who was started anew has to hear from everybody that the ring is known.
+        // Reports continue after a change, because a restarted node must learn that every node knows the ring.
         let is_quiet = configuration.version == 0
             && is_known
             && self.is_at_rest()
@@ -142,7 +146,7 @@ impl Driver {
         self.propose_if_due(&configuration);
     }
 
-    /// Whether nothing changes, and nothing is to change.
+    /// Whether no ring change is running or requested.
     fn is_at_rest(&self) -> bool {
         self.membership.upgrade().is_some_and(|membership| {
             let change = membership.change.borrow();
@@ -150,12 +154,12 @@ impl Driver {
         })
     }
 
-    /// What is to follow the present configuration, or what it waits for.
+    /// Returns the next configuration, or the condition that it is waiting for.
     fn due(&self) -> Option<Result<Configuration, Waiting>> {
         self.due_of(self.state.as_ref()?)
     }
 
-    /// The same for a state that is not adopted yet.
+    /// Like [`Self::due`], but for a state that may not have been adopted yet.
     pub(super) fn due_of(&self, state: &ClusterState) -> Option<Result<Configuration, Waiting>> {
         let members: BTreeSet<NodeId> = state.present().map(|member| member.id).collect();
         let due = change::next(Facts {
@@ -176,7 +180,7 @@ impl Driver {
         Some(due)
     }
 
-    /// Draws what others see of the change anew.
+    /// Recomputes and publishes the status of the ring change.
     pub(super) fn look_at_change(&mut self) {
         let (Some(membership), Some(state), Some(due)) = (self.membership.upgrade(), &self.state, self.due()) else {
             return;
@@ -202,15 +206,15 @@ impl Driver {
             let way = |id: &NodeId| self.peers.way(id).map(|peer| (peer.link.clone(), peer.health.clone()));
             View::of(state, self.me.id, &rings, way).into_iter().for_each(|view| membership.view.store(Arc::new(view)));
         }
-        let is_news = |known: &mut Arc<ChangeStatus>| {
-            let is_news = **known != status;
-            if is_news {
+        let is_changed = |known: &mut Arc<ChangeStatus>| {
+            let is_changed = **known != status;
+            if is_changed {
                 *known = Arc::new(status);
             }
-            is_news
+            is_changed
         };
-        membership.change.send_if_modified(is_news);
-        // Who is read from may serve at any time; a newcomer once everybody writes to it.
+        membership.change.send_if_modified(is_changed);
+        // A node in the read ring may always serve clients. A new node may serve once all nodes send it writes.
         let view = membership.view();
         let may_serve = view.is_read_from(view.me) || view.is_in_ring(view.me) && all_know;
         if may_serve && view.cluster_id != 0 {
@@ -218,7 +222,7 @@ impl Driver {
         }
     }
 
-    /// Has the next configuration voted about, if there is one and it is this node's turn.
+    /// Starts a vote on the next configuration, if one is due and it is this node's turn to propose.
     fn propose_if_due(&mut self, configuration: &Configuration) {
         let Some(state) = &self.state else { return };
         let is_undecided = self.changes.acceptor.is_undecided(configuration);
@@ -229,7 +233,7 @@ impl Driver {
         if !voters.contains(&self.me.id) {
             return;
         }
-        // What was accepted may be decided, and nobody know: it is brought to an end.
+        // An accepted proposal may have been decided without any node knowing it, so that vote must be finished.
         let proposed = match self.due() {
             Some(Ok(next)) => Proposal { configuration: next, desired_state: state.desired_state.clone() },
             _ if is_undecided => {
@@ -239,7 +243,7 @@ impl Driver {
             _ => return,
         };
         let before = |peer: &&Peer| voters.contains(&peer.id) && peer.id < self.me.id;
-        let turn = TURN * u32::try_from(self.peers.reachable().filter(before).count()).unwrap_or(u32::MAX);
+        let turn = PROPOSAL_STAGGER * u32::try_from(self.peers.reachable().filter(before).count()).unwrap_or(u32::MAX);
         if self.changes.due_since.is_none_or(|since| since.elapsed() < turn) {
             return;
         }
@@ -259,7 +263,7 @@ impl Driver {
         spawn(propose(proposer, request, (self.me.id, known), others, self.membership.clone()));
     }
 
-    /// Answers as a voter. What it says is on disk.
+    /// Handles a vote request. The vote is saved to disk before it is returned.
     pub(super) async fn vote(&mut self, request: &VoteRequest) -> Result<VoteResponse, Refusal> {
         let configuration = self.configuration().ok_or(Refusal::NoClusterYet)?;
         let mut acceptor = self.changes.acceptor.clone();
@@ -273,14 +277,14 @@ impl Driver {
         Ok(answer)
     }
 
-    /// A proposal of this node was voted about.
+    /// Handles the result of a vote on this node's proposal.
     pub(super) async fn voted(&mut self, outcome: Result<Proposal, Ballot>) {
         self.changes.is_proposing = false;
         let proposal = match outcome {
             Ok(proposal) => proposal,
             Err(outbid) => {
                 self.changes.outbid = self.changes.outbid.max(outbid);
-                // The others first, so that two do not outbid each other for ever.
+                // Let the other voters go first, so that two proposers do not outbid each other forever.
                 self.changes.due_since = Some(Instant::now());
                 return;
             }
@@ -292,23 +296,23 @@ impl Driver {
         }
         state.desired_state.join(&proposal.desired_state);
         state.configuration = Some(proposal.configuration);
-        // Whoever is let go hears of it, too: afterwards nobody speaks to it any more.
+        // Include the nodes that this step removes, because no node contacts them afterwards.
         let all: Vec<Peer> = self.reachable();
         match self.adopt(state).await {
             Ok(()) => drop(spawn(broadcast::push(all, self.news()))),
-            // It is decided all the same, and will be heard from others, or voted about again.
+            // The decision stands. This node will learn of it from the others, or through another vote.
             Err(refusal) => self.mention(&refusal),
         }
     }
 
-    /// Whether, as far as this voter knows, nothing follows a configuration.
+    /// Whether the given configuration is the latest, as far as this voter knows.
     pub(super) fn is_latest(&self, version: u64, digest: u64) -> bool {
         self.configuration().is_some_and(|known| {
             (known.version, known.digest()) == (version, digest) && !self.changes.acceptor.is_undecided(&known)
         })
     }
 
-    /// Asks the other voters whether that is the latest configuration.
+    /// Asks the other voters whether `version` is the latest configuration.
     pub(super) fn ask_latest(&self, version: u64, done: oneshot::Sender<bool>) {
         let Some(configuration) = self.configuration().filter(|known| known.version == version) else {
             let _ = done.send(false);
@@ -329,12 +333,12 @@ impl Driver {
             {
                 agreed += usize::from(matches!(answer, Ok(Ok(Control::Latest(true)))));
             }
-            // Whoever asked may have gone away meanwhile.
+            // The caller may have stopped waiting.
             let _ = done.send(2 * agreed > voters.len());
         });
     }
 
-    /// Says in the log what has changed about the ring.
+    /// Logs how the ring has changed.
     pub(super) fn announce_configuration(&self, before: Option<&Configuration>, now: &Configuration) {
         let Some(before) = before.filter(|before| before.version < now.version) else { return };
         let (came, went) = (now.target().nodes(), before.target().nodes());
@@ -357,7 +361,8 @@ impl Driver {
     }
 }
 
-/// Has a proposal voted about, and gives the outcome to the driver. `me`: who proposes, and the cluster state that it knows, encoded.
+/// Runs the vote on a proposal and sends the outcome to the driver. `me` holds the proposer's id and its encoded
+/// cluster state.
 async fn propose(
     mut proposer: Proposer,
     mut request: VoteRequest,
@@ -386,7 +391,8 @@ async fn propose(
     }
 }
 
-/// Asks all voters one question until it is decided what comes of it; `None` if this node cannot vote.
+/// Sends one request to all voters, and counts responses until the outcome is known. Returns `None` if this node cannot
+/// vote.
 async fn ask_all(
     proposer: &mut Proposer,
     request: &VoteRequest,
@@ -394,7 +400,8 @@ async fn ask_all(
     others: &[Peer],
     membership: &Weak<Membership>,
 ) -> Option<Counted> {
-    // First this node: its own promise keeps it from using the number twice, should it stop before the others answer.
+    // This node votes first. Its saved promise prevents it from reusing the ballot if it stops before the others
+    // respond.
     let (done, own) = oneshot::channel();
     membership.upgrade()?.commands.send(Command::Vote { request: request.clone(), done }).await.ok()?;
     let mut counted = proposer.answered(*me, own.await.ok()?.ok()?);

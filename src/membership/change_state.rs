@@ -7,40 +7,40 @@ use crate::dynamo::message::change::{Ballot, ChangeReport, Progress};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
-/// The change of the ring as this node knows it.
+/// The status of a ring change, as far as this node knows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ChangeStatus {
     /// The version of the configuration.
     pub version: u64,
-    /// Whether all members but the dead have said that no request of an earlier version runs there any more.
+    /// Whether every node that is not dead has reported that its requests under earlier versions have ended.
     pub all_know: bool,
-    /// What each member said last of this version.
+    /// Each node's latest report for this version.
     pub progress: BTreeMap<NodeId, Progress>,
-    /// What the next step waits for; `None` if that is a vote.
+    /// The condition that the next step is waiting for, or `None` if it only needs a vote.
     pub waits_for: Option<Waiting>,
 }
 
-/// The driver's part in changes.
+/// The driver's state for ring changes.
 #[derive(Default)]
 pub(super) struct Changes {
-    /// What this node must not forget of the vote under way; saved.
+    /// This node's promise and accepted proposal in the current vote. They are saved to disk.
     pub(super) acceptor: Acceptor,
-    /// The highest number that outbid a proposal of this node.
+    /// The highest ballot that outbid one of this node's proposals.
     pub(super) outbid: Ballot,
-    /// What each member said last, this one too.
+    /// The latest report of each node, including this one.
     pub(super) reports: BTreeMap<NodeId, ChangeReport>,
-    /// What was told the others last, and when.
+    /// The last report sent to the other nodes, and when it was sent.
     pub(super) told: Option<(ChangeReport, Instant)>,
-    /// Since when something is due.
+    /// When the next step became due.
     pub(super) due_since: Option<Instant>,
-    /// A proposal of this node is being voted about.
+    /// Whether a vote on this node's proposal is in progress.
     pub(super) is_proposing: bool,
     /// Dead members that count as having agreed.
     pub(super) forced: BTreeSet<NodeId>,
 }
 
 impl Changes {
-    /// Takes up what an earlier incarnation has promised and accepted.
+    /// Restores the promise and the accepted proposal that an earlier incarnation saved.
     pub(super) fn saved(bytes: Option<&[u8]>) -> Result<Changes, postcard::Error> {
         let acceptor = bytes.map(postcard::from_bytes).transpose()?.unwrap_or_default();
         Ok(Changes { acceptor, ..Changes::default() })

@@ -8,7 +8,7 @@ use crate::replica::clock::wall_ms;
 use crate::runtime::env::spawn;
 use std::sync::atomic::Ordering;
 
-/// Answers a request that cannot be carried out; messages that want no answer get none.
+/// Responds to a request with a refusal. One-way messages get no response.
 pub(super) fn answer_refused(message: &Control, answer: Responder, refusal: Refusal) {
     match message {
         Control::Join(_) | Control::TakePlace(_) => answer(Control::JoinResponse(Err(refusal)).encode()),
@@ -18,12 +18,12 @@ pub(super) fn answer_refused(message: &Control, answer: Responder, refusal: Refu
 }
 
 impl Membership {
-    /// Takes a control message of another node. Never blocks; `answer` is called at most once, later or now, and not at
-    /// all for messages that want no answer.
+    /// Handles a control message from another node without blocking. `answer` is called at most once, possibly after
+    /// this returns, and never for one-way messages.
     pub fn handle(&self, from: NodeId, message: Control, answer: Responder) {
         match message {
             Control::Ping => return answer(Control::Pong.encode()),
-            // Without waiting in the queue: that would make it show the past.
+            // Bypass the queue, because a delay would distort the clock reading.
             Control::Clock => return answer(Control::ClockShows(wall_ms()).encode()),
             _ => {}
         }
@@ -41,7 +41,7 @@ impl Driver {
     pub(super) async fn message(&mut self, from: NodeId, message: Control, answer: Responder) {
         self.notice(from);
         if let Control::Join(_) | Control::TakePlace(_) = message {
-            // Who is let in is told where this node is.
+            // An admitted node receives this node's address, so update that first.
             self.locate().await;
         }
         if let Control::Invite(from) = message {
@@ -102,27 +102,28 @@ impl Driver {
         answer(reply.encode());
     }
 
-    /// Answers a question that was told as what differs from the state here; from who means another one all of it is wanted.
+    /// Handles a request that was encoded as a patch against the cluster state. If the sender used a different state,
+    /// asks for the full request.
     async fn patched(&mut self, from: NodeId, patched: &Patched, answer: Responder) {
         let known = self.encoded();
         if known.is_empty() || Patched::digest(&known) != patched.known {
             return answer(Control::Pull.encode());
         }
         match patched.message(&known) {
-            // It is none of these once more.
+            // A patch never contains another patch, so the recursion ends.
             Ok(message) => Box::pin(self.message(from, message, answer)).await,
             Err(error) => answer(Control::Refused(Refusal::Malformed(error.to_string())).encode()),
         }
     }
 
-    /// Who speaks to us can be spoken to: a link that is waiting to try again should try now.
+    /// A node that sent a message is probably reachable, so a link that is backing off reconnects now.
     fn notice(&self, from: NodeId) {
         if let Some(peer) = self.peers.get(&from).filter(|peer| !peer.health.is_link_up()) {
             peer.link.retry_now();
         }
     }
 
-    /// A member that returns is let in at once; for a stranger the others are asked first whether they hold data.
+    /// Admits a returning node immediately. For a new node, first asks the others whether they hold data.
     async fn asked_to_join(&mut self, from: NodeId, request: JoinRequest, answer: Responder) {
         let Some(state) = &self.state else {
             return answer(Control::JoinResponse(Err(Refusal::NoClusterYet)).encode());

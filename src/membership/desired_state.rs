@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 impl Membership {
-    /// Asks for something. An error says why nothing changed.
+    /// Requests a ring change. On error, nothing has changed.
     pub async fn requested_change(&self, request: RingRequest) -> Result<(), String> {
         let (done, outcome) = oneshot::channel();
         let stopped = || "the node is stopping; nothing changed".to_owned();
@@ -32,11 +32,11 @@ impl Membership {
     }
 }
 
-/// How long a change of quorums may take before whoever asked is told that it goes on without them.
-const CHANGE_PATIENCE: Duration = Duration::from_secs(30);
+/// How long the caller waits for a quorum change before it is told that the change continues in the background.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Membership {
-    /// Has a database's N, R and W changed by a vote. Returns once they hold.
+    /// Changes a database's N, R and W by a vote. Returns once they are in effect.
     pub(super) async fn change_quorums(&self, index: u8, quorums: Quorums) -> Result<(), NotDone> {
         self.requested_change(RingRequest::Quorums(index, quorums)).await.map_err(NotDone::NothingChanged)?;
         let mut versions = self.versions();
@@ -55,7 +55,7 @@ impl Membership {
         };
         let late = "N, R and W are saved and will change, but are not in effect yet; DYN.RING shows what the change is \
              waiting for; the other options were not set, so repeat the command once the ring is stable";
-        timeout(CHANGE_PATIENCE, holds).await.map_err(|_| NotDone::NotEverywhere(late.to_owned()))
+        timeout(CHANGE_TIMEOUT, holds).await.map_err(|_| NotDone::NotEverywhere(late.to_owned()))
     }
 }
 
@@ -64,27 +64,28 @@ fn impossible<T>(why: impl Into<String>) -> Result<T, Refusal> {
 }
 
 impl Driver {
-    /// Whether N, R and W of a database whose writes need `w` acknowledgements can only change by a vote: there is data, or may be.
+    /// Determines whether changing a database's N, R and W needs a vote, which it does if the cluster may hold data.
+    /// `w` is the database's current write quorum.
     pub(super) fn needs_vote(&self, w: usize, done: oneshot::Sender<bool>) {
         let is_fixed = self.state.as_ref().is_some_and(|state| state.configuration.is_some());
         if is_fixed || (self.hooks.holds_data)() {
-            // Whoever asked may have gone away meanwhile.
+            // The caller may have stopped waiting.
             let _ = done.send(true);
             return;
         }
         let others = self.peers.iter().cloned().collect();
         spawn(async move {
             let answers = broadcast::hold_data(others).await;
-            // What was acknowledged lies on W members: on one that can be asked, if fewer are away.
+            // An acknowledged write is on W nodes. If fewer than W are down, at least one of them has responded.
             let away = answers.iter().filter(|answer| answer.is_err()).count();
             let _ = done.send(answers.contains(&Ok(true)) || away >= w);
         });
     }
 
-    /// Takes note of a wish, and tells the others.
+    /// Saves a requested change and sends it to the other nodes.
     pub(super) async fn requested_change(&mut self, request: RingRequest) -> Result<(), Refusal> {
         let mut state = self.state.clone().ok_or(Refusal::NoClusterYet)?;
-        if self.weighs_so_already(&state, &request) {
+        if self.is_redundant_weigh_request(&state, &request) {
             self.is_weighed = true;
             return Ok(());
         }
@@ -132,8 +133,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Asks for the zone and weight that were chosen for this start, if the node had others before. Until that can be asked for it is
-    /// tried again.
+    /// Requests the zone and weight that this node was started with, if they differ from its previous ones. The driver
+    /// retries until the request is accepted.
     pub(super) async fn weigh(&mut self) {
         let Some(state) = self.state.as_ref().filter(|_| !self.is_weighed) else { return };
         let known = place_wanted(&state.desired_state, &state.configuration(), self.me.id);
@@ -154,13 +155,13 @@ impl Driver {
                     "requesting a ring change, because this node was started with a different zone or weight"
                 )
             }
-            // It is tried again each second, and said once.
+            // The request is retried every second, but the refusal is logged only once.
             Err(refusal) => self.mention(&refusal),
         }
     }
 
-    /// Whether a request is for the zone and weight that this node has, or that were asked for already.
-    fn weighs_so_already(&self, state: &ClusterState, request: &RingRequest) -> bool {
+    /// Whether the request asks for a zone and weight that this node already has, or has already requested.
+    fn is_redundant_weigh_request(&self, state: &ClusterState, request: &RingRequest) -> bool {
         if !matches!(request, RingRequest::Weigh { .. }) {
             return false;
         }
@@ -175,14 +176,14 @@ impl Driver {
         desired_state.members.get(&me).map(|requested_change| &requested_change.wanted) == known.as_ref()
     }
 
-    /// Whether enough voters can be reached for anything to be decided.
+    /// Whether a majority of the voters is reachable.
     fn can_vote(&self, configuration: &Configuration) -> bool {
         let voters: BTreeSet<NodeId> = configuration.voters().difference(&self.changes.forced).copied().collect();
-        let is_there = |id: &&NodeId| **id == self.me.id || self.peers.reachable().any(|peer| peer.id == **id);
-        2 * voters.iter().filter(is_there).count() > voters.len()
+        let is_up = |id: &&NodeId| **id == self.me.id || self.peers.reachable().any(|peer| peer.id == **id);
+        2 * voters.iter().filter(is_up).count() > voters.len()
     }
 
-    /// Refuses what cannot be meant.
+    /// Refuses a request that cannot be carried out.
     fn validate(&self, state: &ClusterState, request: &RingRequest) -> Result<(), Refusal> {
         let configuration = state.configuration();
         let is_down = |id: &NodeId| self.peers.get(id).is_some_and(|peer| !peer.health.is_reachable());
@@ -243,7 +244,7 @@ impl Driver {
         state.founded().ok_or_else(|| Refusal::Malformed("partitions".to_owned()))
     }
 
-    /// Lets a node in that has to wait for its place.
+    /// Admits a node that has to wait for a ring change to get its place.
     pub(super) async fn asked_for_place(&mut self, from: NodeId, request: PlaceRequest, answer: Responder) {
         let outcome = match from == request.joiner.id {
             true => self.admit_for_place(&request).await,
@@ -268,7 +269,7 @@ impl Driver {
     }
 }
 
-/// The zone and weight that a member is to have by all that was asked for; `None` if it is to have no place.
+/// Returns a node's zone and weight after all requested changes, or `None` if it will not be in the ring.
 fn place_wanted(desired_state: &DesiredState, configuration: &Configuration, id: NodeId) -> Option<(String, u32)> {
     match desired_state.members.get(&id).map(|requested_change| &requested_change.wanted) {
         Some(RequestedPosition::Own { zone, weight } | RequestedPosition::InsteadOf { zone, weight, .. }) => {
@@ -279,7 +280,7 @@ fn place_wanted(desired_state: &DesiredState, configuration: &Configuration, id:
     }
 }
 
-/// Writes a request down.
+/// Records a request in the desired state.
 pub(super) fn apply(desired_state: &mut DesiredState, configuration: &Configuration, me: NodeId, request: RingRequest) {
     match request {
         RingRequest::Leave(id) => desired_state.place(id, RequestedPosition::None),

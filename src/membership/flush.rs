@@ -28,12 +28,12 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-/// How long a member may take to say how far it has written. Asked as often as makes a silent member count as away.
+/// How long a node may take to report its latest writes. The request is repeated until a silent node counts as down.
 const REACH_TIMEOUT: Duration = Duration::from_millis(700);
 
 impl Membership {
-    /// Strikes out everything that was written in some databases (bit 0 is database 0) until now. Returns once that is
-    /// saved on every member that can be reached.
+    /// Deletes everything written so far to the given databases (bit 0 is database 0). Returns once every reachable
+    /// node has saved the flush.
     pub async fn flush(&self, databases: u16) -> Result<(), NotDone> {
         let (done, outcome) = oneshot::channel();
         let sent = self.commands.send(Command::Flush { databases, done }).await;
@@ -53,7 +53,7 @@ impl Membership {
 }
 
 impl Driver {
-    /// Asks everyone how far they have written.
+    /// Asks every reachable node for its latest write timestamps.
     pub(super) fn begin_flush(&self, databases: u16, done: Done) {
         if self.state.is_none() {
             return drop(done.send(Err(NotDone::NothingChanged(Refusal::NoClusterYet.to_string()))));
@@ -62,9 +62,9 @@ impl Driver {
         spawn(collect(self.reachable(), databases, own, self.membership.clone(), done));
     }
 
-    /// Draws the line below what was collected, and has everyone save it.
+    /// Builds the flush line from the collected timestamps, and asks every node to save it.
     pub(super) async fn apply_flush_vector(&mut self, databases: u16, collected: Collected, done: Done) {
-        let drawn = match (collected, self.state.clone()) {
+        let applied = match (collected, self.state.clone()) {
             (Ok(answers), Some(mut state)) => {
                 let wanted = |database: u8| u32::from(databases) >> database.min(16) & 1 == 1;
                 for (node, reached) in answers {
@@ -77,15 +77,15 @@ impl Driver {
             (Err(why), _) => Err(why),
             (Ok(_), None) => Err(Refusal::NoClusterYet.to_string()),
         };
-        match drawn {
+        match applied {
             Ok(()) => self.broadcast(done),
-            // Whoever asked may have gone away meanwhile.
+            // The caller may have stopped waiting.
             Err(why) => drop(done.send(Err(NotDone::NothingChanged(why)))),
         }
     }
 }
 
-/// Gathers the answers of all members that can be reached, and gives them to the driver.
+/// Collects the responses of all reachable nodes and sends them to the driver.
 async fn collect(
     members: Vec<Peer>,
     databases: u16,
@@ -106,12 +106,12 @@ async fn collect(
         }
     }
     if let Some(membership) = membership.upgrade() {
-        // An error means that the node is stopping: then whoever asked hears that.
+        // An error means that the node is stopping. The caller learns of that when `done` is dropped.
         drop(membership.commands.send(Command::Collected { databases, collected, done }).await);
     }
 }
 
-/// How far a member says that everyone has written; `None` if it cannot be reached any more.
+/// Asks a node for the latest write timestamps that it has seen. Returns `None` if it has become unreachable.
 async fn ask_reach(member: Peer, databases: u16) -> Result<Option<Reached>, String> {
     let mut why = String::new();
     for _ in 0..LATE_MAX {
@@ -122,9 +122,9 @@ async fn ask_reach(member: Peer, databases: u16) -> Result<Option<Reached>, Stri
             }
             Ok(Control::Refused(refusal)) => why = refusal.to_string(),
             Ok(_) => why = "unexpected response".to_owned(),
-            Err(sentence) => {
+            Err(reason) => {
                 member.health.late();
-                why = sentence;
+                why = reason;
             }
         }
         if !member.health.is_reachable() {

@@ -18,7 +18,7 @@ fn whole_bytes_max() -> usize {
     if cfg!(test) || is_simulated() { 0 } else { 4096 }
 }
 
-/// See the module.
+/// A request encoded in full and, where that saves space, as a patch.
 #[derive(Clone)]
 pub(super) struct LongRequest {
     whole: Bytes,
@@ -26,7 +26,7 @@ pub(super) struct LongRequest {
 }
 
 impl LongRequest {
-    /// `known`: the encoded state that most members have.
+    /// Encodes `request`. `known` is the encoded cluster state that most nodes have.
     pub(super) fn new(request: &Control, known: &[u8]) -> LongRequest {
         let whole = request.encode();
         let patched = (whole.len() > whole_bytes_max() && !known.is_empty()).then(|| {
@@ -37,11 +37,11 @@ impl LongRequest {
         LongRequest { whole: whole.into(), patched: patched.map(Bytes::from) }
     }
 
-    /// Asks a member.
+    /// Sends the request to a node, trying the patch first.
     pub(super) async fn ask(&self, link: &Link, limit: Duration) -> Result<Control, String> {
         if let Some(patched) = &self.patched {
             match answer_to(link, patched.to_vec(), limit).await {
-                // It has another state.
+                // The node has a different state, so it needs the full request.
                 Ok(Control::Pull) => {}
                 answer => return answer,
             }
@@ -49,7 +49,7 @@ impl LongRequest {
         answer_to(link, self.whole.to_vec(), limit).await
     }
 
-    /// How many bytes it takes where the state is known, and where not.
+    /// Returns the size of the request as a patch, and its full size.
     #[cfg(test)]
     pub(super) fn bytes(&self) -> (usize, usize) {
         (self.patched.as_ref().map_or(self.whole.len(), Bytes::len), self.whole.len())

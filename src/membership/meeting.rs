@@ -16,12 +16,11 @@ use crate::runtime::env::spawn;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// How long the other node may take, which asks this one in turn.
+/// How long the invited node may take to respond, including its own join request to this node.
 const MEETING_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl Membership {
-    /// Becomes a member of one cluster with the node at this address (host:cluster-port). Returns once that is so; an error says
-    /// why it is not.
+    /// Forms one cluster with the node at `other` (host:cluster-port). Returns once both are members.
     pub async fn meet(&self, other: String) -> Result<(), NotDone> {
         let (done, outcome) = oneshot::channel();
         let known = self.view();
@@ -43,14 +42,14 @@ impl Driver {
         SeedClient {
             peers: self.settings.peers.clone(),
             seeds: Vec::new(),
-            // It leaves its own cluster behind.
+            // This node abandons its own cluster.
             me: JoinRequest { cluster_id: None, ..self.me.clone() },
             membership: self.membership.clone(),
             instead_of: None,
         }
     }
 
-    /// Whether this node can come to another cluster.
+    /// Whether this node is alone and empty, so that it can join another cluster.
     fn is_fresh(&self) -> bool {
         let is_alone = |state: &crate::dynamo::gossip::state::ClusterState| {
             state.members.len() == 1 && state.configuration.as_ref().is_none_or(|known| known.removed.is_empty())
@@ -58,7 +57,7 @@ impl Driver {
         self.state.as_ref().is_none_or(is_alone) && !(self.hooks.holds_data)()
     }
 
-    /// Invites the other node, or comes to it where it cannot come here.
+    /// Invites the other node into this cluster. If that fails and this node is fresh, it joins the other cluster.
     pub(super) fn meet(&self, other: String, done: Done) {
         let client = self.seed_client();
         let (is_fresh, own) = (self.is_fresh(), address(&self.me.host, self.me.cluster_port));
@@ -75,18 +74,18 @@ impl Driver {
                 },
                 Err(error) => error.to_string(),
             };
-            let outcome = if is_fresh { client.come_to(&other).await } else { Err(NotDone::NothingChanged(refusal)) };
+            let outcome = if is_fresh { client.join_via(&other).await } else { Err(NotDone::NothingChanged(refusal)) };
             let outcome = outcome.map_err(|not_done| match not_done {
                 NotDone::NothingChanged(why) if is_unanswered => NotDone::NotEverywhere(why),
                 NotDone::NotEverywhere(why) if !is_reached => NotDone::NothingChanged(why),
                 not_done => not_done,
             });
-            // Whoever asked may have gone away meanwhile.
+            // The caller may have stopped waiting.
             drop(done.send(outcome));
         });
     }
 
-    /// Comes to the cluster of the node at this address, if this one is free to.
+    /// Handles an invitation by joining the cluster of the node at `from`, if this node is fresh.
     pub(super) fn invited(&self, from: String, answer: Responder) {
         if !self.is_fresh() {
             let why = "the invited node holds data or has its own cluster; only a fresh node can join another cluster";
@@ -94,15 +93,15 @@ impl Driver {
         }
         let client = self.seed_client();
         spawn(async move {
-            let outcome = client.come_to(&from).await.map_err(|why| Refusal::Impossible(why.to_string()));
+            let outcome = client.join_via(&from).await.map_err(|why| Refusal::Impossible(why.to_string()));
             answer(Control::Invited(outcome).encode());
         });
     }
 }
 
 impl SeedClient {
-    /// Asks the node at this address to be let in, and takes over its cluster.
-    async fn come_to(&self, seed: &str) -> Result<(), NotDone> {
+    /// Asks the node at `seed` to admit this node, and adopts its cluster state.
+    async fn join_via(&self, seed: &str) -> Result<(), NotDone> {
         match self.ask(seed).await {
             (SeedResponse::Admitted(state), _) => {
                 let joined = self.tell(|done| Command::Join(state, done)).await;
@@ -114,8 +113,8 @@ impl SeedClient {
                 Err(NotDone::NothingChanged("that address is this node's own; nothing changed".to_owned()))
             }
             // The request may have arrived although its response did not.
-            (SeedResponse::Stranger, sentence) => Err(NotDone::NotEverywhere(sentence)),
-            (_, sentence) => Err(NotDone::NothingChanged(sentence)),
+            (SeedResponse::Stranger, reason) => Err(NotDone::NotEverywhere(reason)),
+            (_, reason) => Err(NotDone::NothingChanged(reason)),
         }
     }
 }

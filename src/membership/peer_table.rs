@@ -15,10 +15,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// How long a ping may take. Shorter than the pause after which a stalled member is noticed by other means.
+/// How long a ping may take. This is shorter than the time in which other checks detect a stalled node.
 const PING_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// One other member.
+/// The link to another node, and its health.
 #[derive(Clone)]
 pub(super) struct Peer {
     pub(super) id: NodeId,
@@ -26,12 +26,12 @@ pub(super) struct Peer {
     pub(super) health: Arc<Health>,
 }
 
-/// All other members.
+/// The links to all other nodes.
 pub(super) struct PeerTable {
     me: NodeId,
     settings: Arc<PeerSettings>,
     all: BTreeMap<NodeId, Peer>,
-    /// Who was declared dead and still has a place in the ring. Their links are stopped.
+    /// Nodes that were declared dead but are still in the ring. Their links are stopped.
     dead: BTreeMap<NodeId, Peer>,
 }
 
@@ -40,7 +40,7 @@ impl PeerTable {
         PeerTable { me, settings, all: BTreeMap::new(), dead: BTreeMap::new() }
     }
 
-    /// Starts and stops links until they are those of `state`'s members.
+    /// Starts and stops links to match the members of `state`.
     pub(super) fn follow(&mut self, state: &ClusterState, membership: &Weak<Membership>) {
         let wanted: BTreeMap<NodeId, &Member> =
             state.present().filter(|member| member.id != self.me).map(|member| (member.id, member)).collect();
@@ -63,7 +63,7 @@ impl PeerTable {
         }
     }
 
-    /// The way to a member, or to a dead one that still has a place in the ring.
+    /// Looks up a peer, including a dead one that is still in the ring.
     pub(super) fn way(&self, id: &NodeId) -> Option<&Peer> {
         self.all.get(id).or_else(|| self.dead.get(id))
     }
@@ -85,7 +85,7 @@ impl PeerTable {
         self.reachable().cloned().sample(random, count)
     }
 
-    /// Pings those that are unreachable only because their answers came late, or that others hold to be away.
+    /// Pings the nodes that count as unreachable only because they responded late or other nodes marked them as down.
     pub(super) fn ping_suspects(&self) {
         for peer in self.all.values().filter(|peer| peer.health.wants_ping()) {
             let health = peer.health.clone();

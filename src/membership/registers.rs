@@ -29,31 +29,31 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 /// How often this node compares with another one.
 const COMPARE_EVERY: Duration = Duration::from_secs(1);
 
-/// How often a node that needs to know what the others know looks for one that can be asked.
+/// How often a node that is catching up looks for a reachable peer.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long a member may take to compare, or to save what it was sent.
+/// How long a node may take to compare digests, or to save the state that it was sent.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Saves these bytes durably in place of the last ones.
+/// A callback that durably replaces the saved registers.
 pub type Save = Box<dyn Fn(Vec<u8>) -> Saving + Send + Sync>;
 
-/// Is called with the registers whenever they have changed.
+/// A callback that receives the registers whenever they change.
 pub type Follower = Box<dyn Fn(&Registers) + Send + Sync>;
 
-/// The registers as this node knows them. See the module.
+/// This node's copy of the shared registers. The module documentation gives the contract.
 pub struct SharedRegisters {
     membership: Arc<Membership>,
-    /// The cluster that they belong to, and they.
+    /// The id of the cluster that the registers belong to, and the registers.
     current: ArcSwap<(u64, Arc<Registers>)>,
-    /// Held by whoever changes them.
+    /// Serializes changes to the registers.
     turn: Mutex<()>,
     save: Save,
     followers: parking_lot::Mutex<Vec<Follower>>,
 }
 
 impl SharedRegisters {
-    /// Begins with what an earlier incarnation saved.
+    /// Restores the registers that an earlier incarnation saved, if any.
     pub fn new(
         membership: Arc<Membership>,
         saved: Option<&[u8]>,
@@ -68,20 +68,20 @@ impl SharedRegisters {
         Ok(SharedRegisters { membership, current, turn, save, followers: parking_lot::Mutex::default() })
     }
 
-    /// All of them, as they are now.
+    /// Returns a snapshot of all registers.
     pub fn get(&self) -> Arc<Registers> {
         let current = self.current.load();
         if current.0 == self.membership.glance().cluster_id { current.1.clone() } else { Arc::default() }
     }
 
-    /// Calls `follower` now, and after each change before anybody is told that it is done.
+    /// Calls `follower` now, and after each change before that change is acknowledged.
     pub fn follow(&self, follower: Follower) {
         let mut followers = self.followers.lock();
         follower(&self.get());
         followers.push(follower);
     }
 
-    /// Changes registers, and has every member that can be reached save that.
+    /// Changes the registers, and waits until every reachable node has saved them.
     pub async fn change(&self, change: impl FnOnce(&mut Registers)) -> Result<(), NotDone> {
         let encoded = {
             let _turn = self.turn.lock().await;
@@ -102,7 +102,7 @@ impl SharedRegisters {
                     Ok(Control::Same) => None,
                     Ok(Control::Refused(refusal)) => Some(format!("{id}: {refusal}")),
                     Ok(_) => Some(format!("{id}: unexpected response")),
-                    Err(sentence) => Some(format!("{id}: {sentence}")),
+                    Err(reason) => Some(format!("{id}: {reason}")),
                 }
             }));
         }
@@ -117,7 +117,7 @@ impl SharedRegisters {
         )))
     }
 
-    /// Saves registers, then shows them. Gives them encoded. Whoever calls holds the turn.
+    /// Saves and then publishes the registers, and returns their encoding. The caller must hold `turn`.
     async fn adopt(&self, registers: Registers) -> Result<Vec<u8>, Refusal> {
         let (cluster_id, encoded) = (self.membership.glance().cluster_id, registers.encode());
         let saved = [&cluster_id.to_le_bytes()[..], &encoded].concat();
@@ -128,8 +128,8 @@ impl SharedRegisters {
         Ok(encoded)
     }
 
-    /// Forgets what belongs to another cluster.
-    async fn settle_in(&self) {
+    /// Discards the registers if they belong to another cluster.
+    async fn discard_if_foreign(&self) {
         let _turn = self.turn.lock().await;
         if self.current.load().0 != self.membership.glance().cluster_id
             && let Err(refusal) = self.adopt(Registers::default()).await
@@ -141,10 +141,10 @@ impl SharedRegisters {
         }
     }
 
-    /// Takes over what another member knows better.
+    /// Merges another node's registers into the local ones.
     async fn merge(&self, bytes: &[u8]) -> Result<(), Refusal> {
         let theirs = Registers::decode(bytes).map_err(|error| Refusal::Malformed(error.to_string()))?;
-        // Who has sent them waits no longer, and sends them again.
+        // After this timeout the sender has given up, and will send them again.
         let _turn = timeout(TIMEOUT, self.turn.lock()).await.map_err(|_| Refusal::Busy)?;
         let mut registers = Registers::clone(&self.get());
         if registers.merge(&theirs) {
@@ -154,10 +154,10 @@ impl SharedRegisters {
         Ok(())
     }
 
-    /// Takes a message of another member about registers.
+    /// Handles another node's message about registers.
     pub fn handle(self: &Arc<Self>, from: NodeId, message: Control, answer: Responder) {
         let reply = match message {
-            // Members that left, and whoever else knows the secret, have no say.
+            // Only current members have access. Knowing the cluster secret is not enough.
             _ if self.membership.glance().index_of(&from).is_none() => Control::Refused(Refusal::NoClusterYet),
             Control::Registers(theirs) => {
                 let ours = self.get();
@@ -183,13 +183,13 @@ impl SharedRegisters {
         known.filter_map(|node| Some((node.id, node.link.clone()?))).collect()
     }
 
-    /// Compares with one member, and takes over what it knows better. Returns whether that went well.
+    /// Compares registers with one node and exchanges any newer values. Returns whether that succeeded.
     async fn compare(&self, link: &Link) -> bool {
         match ask(link, Control::Registers(self.get().digest()), TIMEOUT).await {
             Ok(Control::Same) => true,
             Ok(Control::RegistersAre(bytes)) => match self.merge(&bytes).await {
                 Ok(()) if self.get().encode() == bytes => true,
-                // It lacks something that is known here.
+                // The other node lacks some of this node's values.
                 Ok(()) => {
                     matches!(ask(link, Control::SetRegisters(self.get().encode()), TIMEOUT).await, Ok(Control::Same))
                 }
@@ -204,9 +204,10 @@ impl SharedRegisters {
         }
     }
 
-    /// Returns once this node knows what another member knew after its start. Returns at once if there is no other node.
+    /// Waits until this node has synchronized its registers with another node. Returns at once if there is no other
+    /// node.
     pub async fn caught_up(&self) {
-        self.settle_in().await;
+        self.discard_if_foreign().await;
         loop {
             for (_, link) in self.others() {
                 if self.compare(&link).await {
@@ -220,16 +221,16 @@ impl SharedRegisters {
         }
     }
 
-    /// Compares with one member after the other, for ever.
+    /// Compares registers with each node in turn. Never returns.
     pub async fn run(self: Arc<Self>) {
         let mut ticks = interval(COMPARE_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut compared: Vec<NodeId> = Vec::new();
         for turn in 0usize.. {
             ticks.tick().await;
-            self.settle_in().await;
+            self.discard_if_foreign().await;
             let others = self.others();
-            // Who has come back is asked first.
+            // A node that has just become reachable goes first.
             let next =
                 others.iter().find(|(id, _)| !compared.contains(id)).or_else(|| others.get(turn % others.len().max(1)));
             let asked = match next {

@@ -3,32 +3,32 @@
 use crate::domain::causality::NodeId;
 use crate::domain::ring_config::Quorums;
 
-/// Something that is to become of the ring.
+/// A requested change to the ring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RingRequest {
-    /// A member hands over what it keeps, and goes.
+    /// The node hands over its data and leaves the cluster.
     Leave(NodeId),
-    /// A member that is away is dead for good. With `force` it counts as having agreed to whatever is voted about, and it does not
-    /// matter what is lost with it: where half of the members are gone, no vote could pass any more.
+    /// Declares an unreachable node permanently dead. With `force`, it counts as agreeing in every vote, and any loss
+    /// of data is accepted. Without that, no vote could pass once half of the nodes are gone.
     Forget {
-        /// The member.
+        /// The dead node.
         id: NodeId,
-        /// Whether to go on without it at any price.
+        /// Whether to proceed even without a majority, or if data is lost.
         force: bool,
     },
     /// This node takes the place of a dead member.
     Replace(NodeId),
-    /// This node is to have this zone, or this weight, or both; what is `None` stays as it is.
+    /// Sets this node's zone, weight or both. A field that is `None` stays unchanged.
     Weigh {
-        /// What it shares with others that fail together; empty: nothing.
+        /// The node's failure domain. An empty string means that it shares none with other nodes.
         zone: Option<String>,
-        /// Its share of the partitions, relative to the others'.
+        /// The node's share of the partitions, relative to the other nodes' weights.
         weight: Option<u32>,
     },
-    /// A stored database is to have these N, R and W.
+    /// Sets N, R and W of a stored database.
     Quorums(u8, Quorums),
-    /// There are to be twice as many partitions.
+    /// Doubles the number of partitions.
     Split,
-    /// Whatever is asked for and not yet so is not to be.
+    /// Cancels all requested changes that have not taken effect.
     Cancel,
 }

@@ -14,16 +14,16 @@ use crate::dynamo::gossip::swaps::{Full, SWAPS_MAX};
 use crate::dynamo::message::control::Refusal;
 use tokio::sync::oneshot;
 
-/// So many members that are waited for are named.
+/// The maximum number of unreachable nodes that the error message lists.
 const NAMED_MAX: usize = 3;
 
 impl Membership {
-    /// Which stored database each index means, as far as this node knows. Costs no more than looking.
+    /// Returns this node's mapping from database indexes to stored databases. The call is cheap.
     pub fn databases(&self) -> Databases {
         self.databases.get()
     }
 
-    /// Swaps what two indexes below 16 mean. Returns once that is saved on every member that can be reached.
+    /// Swaps two databases, whose indexes must be below 16. Returns once every reachable node has saved the swap.
     pub async fn swap_databases(&self, first: u8, second: u8) -> Result<(), NotDone> {
         let (done, outcome) = oneshot::channel();
         let sent = self.commands.send(Command::Swap { pair: (first, second), done }).await;
@@ -35,11 +35,11 @@ impl Membership {
 }
 
 impl Driver {
-    /// Swaps two databases here, and has everyone save that.
+    /// Swaps two databases locally, and asks every node to save the swap.
     pub(super) async fn swap(&mut self, pair: (u8, u8), done: Done) {
         match self.swap_here(pair).await {
             Ok(()) => self.broadcast(done),
-            // Whoever asked may have gone away meanwhile.
+            // The caller may have stopped waiting.
             Err(why) => drop(done.send(Err(NotDone::NothingChanged(why)))),
         }
     }

@@ -20,10 +20,10 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-/// Far more than anything here needs; on a busy machine too.
+/// A timeout that is generous even on a busy machine.
 const SOON: Duration = Duration::from_secs(10);
 
-/// What survives a restart, and what a test turns on and off.
+/// The state that survives a restart, and the switches that a test controls.
 #[derive(Default)]
 struct Disk {
     saved: Mutex<Option<Vec<u8>>>,
@@ -64,7 +64,7 @@ impl Service for TestService {
     }
 }
 
-/// A socket on a free port, not answered yet.
+/// Binds a free port without accepting connections yet.
 async fn listen() -> (TcpListener, u16) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -174,7 +174,7 @@ async fn open(n: u8, socket: (TcpListener, u16), seeds: &[u16]) -> TestNode {
 }
 
 impl TestNode {
-    /// Stops without a goodbye: the listener is gone, and so are the links.
+    /// Stops the listener and the links without first leaving service.
     async fn close(&self) {
         self.serving.abort();
         self.membership.stop().await;
@@ -194,13 +194,13 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
     assert!(waited.await.is_ok(), "{what}");
 }
 
-/// Three nodes that have found each other.
+/// Starts three nodes and waits until they form a cluster.
 async fn three_nodes() -> [TestNode; 3] {
     let sockets = [listen().await, listen().await, listen().await];
     let seeds: Vec<u16> = sockets.iter().map(|socket| socket.1).collect();
     let [one, two, three] = sockets;
     let test_nodes = [open(1, one, &seeds).await, open(2, two, &seeds).await, open(3, three, &seeds).await];
-    until("three find each other", || test_nodes.iter().all(|test_node| test_node.reachable() == 3)).await;
+    until("the three nodes find each other", || test_nodes.iter().all(|test_node| test_node.reachable() == 3)).await;
     test_nodes
 }
 
@@ -225,7 +225,7 @@ async fn without_seeds_a_node_is_a_cluster_of_one() {
 #[tokio::test]
 async fn three_nodes_form_one_cluster_and_agree_on_everything() {
     let test_nodes = three_nodes().await;
-    until("one view", || same_view(&test_nodes)).await;
+    until("all nodes have the same view", || same_view(&test_nodes)).await;
     let view = test_nodes[1].membership.view();
     assert_eq!(view.me, 1);
     assert_eq!(view.policies[0].n, 3);
@@ -247,11 +247,11 @@ async fn a_policy_is_saved_on_every_member_when_it_is_set() {
     }
     test_nodes[2].disk.broken.store(true, Ordering::Relaxed);
     let outcome = test_nodes[1].membership.set_policy(7, Policy::default()).await;
-    let Err(NotDone::NotEverywhere(sentence)) = outcome else { panic!("{outcome:?}") };
-    assert!(sentence.contains("not all nodes") && sentence.contains("disk full"), "{sentence}");
-    assert_eq!(test_nodes[2].membership.view().policies[7], policy, "what cannot be saved is not shown");
+    let Err(NotDone::NotEverywhere(reason)) = outcome else { panic!("{outcome:?}") };
+    assert!(reason.contains("not all nodes") && reason.contains("disk full"), "{reason}");
+    assert_eq!(test_nodes[2].membership.view().policies[7], policy, "an unsaved policy is not published");
     test_nodes[2].disk.broken.store(false, Ordering::Relaxed);
-    until("it spreads by itself", || same_view(&test_nodes)).await;
+    until("the change spreads by gossip", || same_view(&test_nodes)).await;
     assert!(test_nodes[0].membership.set_policy(16, policy).await.is_err());
     let impossible = Policy { w: 9, ..policy };
     assert!(
@@ -260,7 +260,7 @@ async fn a_policy_is_saved_on_every_member_when_it_is_set() {
 }
 
 #[tokio::test]
-async fn what_a_member_announces_anew_all_show_and_no_one_elses_address_is_taken() {
+async fn a_new_address_reaches_all_nodes_and_an_address_in_use_is_refused() {
     let test_nodes = three_nodes().await;
     let shown = |at: usize| {
         let view = test_nodes[at].membership.view();
@@ -270,25 +270,25 @@ async fn what_a_member_announces_anew_all_show_and_no_one_elses_address_is_taken
     };
     let first = shown(1);
     let announced = Announced { port: 8002, hostname: "two.example".to_owned() };
-    let told = AnnouncedAddress { announced, ..first.clone() };
-    test_nodes[1].membership.announce(told.clone()).await.unwrap();
-    assert_eq!(shown(1), told, "it is shown here at once");
-    until("all show it", || (0..3).all(|at| shown(at) == told) && same_view(&test_nodes)).await;
-    assert!((0..3).all(|at| test_nodes[at].reachable() == 3), "nobody had to dial anew");
-    let squatter = AnnouncedAddress { cluster_port: test_nodes[0].port, ..told.clone() };
+    let changed = AnnouncedAddress { announced, ..first.clone() };
+    test_nodes[1].membership.announce(changed.clone()).await.unwrap();
+    assert_eq!(shown(1), changed, "the address is visible locally at once");
+    until("all nodes show the new address", || (0..3).all(|at| shown(at) == changed) && same_view(&test_nodes)).await;
+    assert!((0..3).all(|at| test_nodes[at].reachable() == 3), "no node had to reconnect");
+    let squatter = AnnouncedAddress { cluster_port: test_nodes[0].port, ..changed.clone() };
     let refused = test_nodes[1].membership.announce(squatter).await.unwrap_err();
     assert!(refused.contains("nothing changed"), "{refused}");
     test_nodes[1].disk.broken.store(true, Ordering::Relaxed);
     let refused = test_nodes[1].membership.announce(first.clone()).await.unwrap_err();
     assert!(refused.contains("disk full"), "{refused}");
     test_nodes[1].disk.broken.store(false, Ordering::Relaxed);
-    assert!((0..3).all(|at| shown(at) == told));
+    assert!((0..3).all(|at| shown(at) == changed));
     test_nodes[1].membership.announce(first.clone()).await.unwrap();
-    until("all show what was said last", || (0..3).all(|at| shown(at) == first) && same_view(&test_nodes)).await;
+    until("all nodes show the latest address", || (0..3).all(|at| shown(at) == first) && same_view(&test_nodes)).await;
 }
 
 #[tokio::test]
-async fn a_member_that_announced_where_nobody_is_can_say_something_better() {
+async fn a_node_that_announced_a_wrong_address_can_correct_it() {
     let test_nodes = three_nodes().await;
     let right = AnnouncedAddress {
         host: "127.0.0.1".to_owned(),
@@ -299,15 +299,15 @@ async fn a_member_that_announced_where_nobody_is_can_say_something_better() {
     let (nobody, port) = listen().await;
     drop(nobody);
     test_nodes[1].membership.announce(AnnouncedAddress { cluster_port: port, ..right.clone() }).await.unwrap();
-    until("the others miss it", || [0, 2].iter().all(|at| test_nodes[*at].reachable() == 2)).await;
+    until("the others mark the node as down", || [0, 2].iter().all(|at| test_nodes[*at].reachable() == 2)).await;
     test_nodes[1].membership.announce(right).await.unwrap();
-    until("all are there again", || {
+    until("all nodes are reachable again", || {
         test_nodes.iter().all(|test_node| test_node.reachable() == 3) && same_view(&test_nodes)
     })
     .await;
 }
 
-/// What a node has of what another one minted, beside its own clock.
+/// Sets a node's own latest timestamp, and the latest ones that it has seen from other nodes.
 fn reach(test_node: &TestNode, own: u64, seen: &[(u8, &TestNode, u64)]) {
     let seen = seen.iter().map(|(database, by, hlc)| (*database, by.id.tag(), Hlc(*hlc))).collect();
     *test_node.disk.reached.lock() = Reached { own: Hlc(own), seen };
@@ -330,10 +330,11 @@ async fn a_restarted_node_catches_up_only_after_it_has_tried_every_link() {
 }
 
 #[tokio::test]
-async fn a_flush_strikes_out_what_anyone_reachable_wrote_or_has_of_others() {
+async fn a_flush_covers_every_write_that_a_reachable_node_made_or_received() {
     let mut test_nodes = three_nodes().await;
     test_nodes[2].close().await;
-    until("two miss the third", || test_nodes[..2].iter().all(|test_node| test_node.reachable() == 2)).await;
+    until("the third node is marked as down", || test_nodes[..2].iter().all(|test_node| test_node.reachable() == 2))
+        .await;
     reach(&test_nodes[0], 50, &[(1, &test_nodes[2], 7), (2, &test_nodes[2], 90)]);
     reach(&test_nodes[1], 40, &[(1, &test_nodes[2], 9), (1, &test_nodes[0], 8)]);
     test_nodes[0].membership.flush(0b10).await.unwrap();
@@ -355,11 +356,11 @@ async fn a_flush_strikes_out_what_anyone_reachable_wrote_or_has_of_others() {
     let disk = test_nodes[2].disk.clone();
     test_nodes[2] = try_open((3, 2), listen().await, &[], disk).await.unwrap();
     test_nodes[2].membership.caught_up(SOON).await;
-    assert_eq!(*test_nodes[2].disk.lines.lock(), lines, "whoever was away learns it before anything else");
+    assert_eq!(*test_nodes[2].disk.lines.lock(), lines, "a returning node catches up first");
 }
 
 #[tokio::test]
-async fn a_flush_that_not_all_could_save_says_so_and_spreads() {
+async fn a_partly_saved_flush_returns_an_error_and_still_spreads() {
     let test_nodes = three_nodes().await;
     test_nodes.iter().for_each(|test_node| reach(test_node, 5, &[]));
     test_nodes[0].disk.broken.store(true, Ordering::Relaxed);
@@ -368,31 +369,32 @@ async fn a_flush_that_not_all_could_save_says_so_and_spreads() {
     assert!(test_nodes.iter().all(|test_node| test_node.disk.lines.lock().is_empty()));
     let there = test_nodes[1].membership.flush(1).await.unwrap_err();
     assert!(matches!(&there, NotDone::NotEverywhere(why) if why.contains("disk full")), "{there}");
-    assert!(test_nodes[0].disk.lines.lock().is_empty(), "what cannot be saved does not hold");
+    assert!(test_nodes[0].disk.lines.lock().is_empty(), "an unsaved change has no effect");
     assert_eq!(test_nodes[2].disk.lines.lock()[&0].len(), 3);
     test_nodes[0].disk.broken.store(false, Ordering::Relaxed);
-    until("it spreads by itself", || test_nodes[0].disk.lines.lock().contains_key(&0)).await;
+    until("the change spreads by gossip", || test_nodes[0].disk.lines.lock().contains_key(&0)).await;
 }
 
 #[tokio::test]
-async fn swaps_are_in_effect_everywhere_once_they_are_answered_and_come_to_who_was_away() {
+async fn an_acknowledged_swap_applies_everywhere_and_reaches_a_returning_node() {
     let mut test_nodes = three_nodes().await;
     let stored = |test_node: &TestNode| [0, 1, 2].map(|index| test_node.membership.databases().stored(index));
     test_nodes[0].membership.swap_databases(0, 1).await.unwrap();
     test_nodes.iter().for_each(|test_node| assert_eq!(stored(test_node), [1, 0, 2]));
     test_nodes[2].close().await;
-    until("two miss the third", || test_nodes[..2].iter().all(|test_node| test_node.reachable() == 2)).await;
+    until("the third node is marked as down", || test_nodes[..2].iter().all(|test_node| test_node.reachable() == 2))
+        .await;
     test_nodes[1].membership.swap_databases(1, 2).await.unwrap();
     test_nodes[..2].iter().for_each(|test_node| assert_eq!(stored(test_node), [1, 2, 0]));
     let disk = test_nodes[2].disk.clone();
     test_nodes[2] = try_open((3, 2), listen().await, &[], disk).await.unwrap();
     test_nodes[2].membership.caught_up(SOON).await;
-    assert_eq!(stored(&test_nodes[2]), [1, 2, 0], "whoever was away learns it before anything else");
+    assert_eq!(stored(&test_nodes[2]), [1, 2, 0], "a returning node catches up first");
     assert_eq!(test_nodes[2].membership.view().places.databases(), test_nodes[2].membership.databases());
 }
 
 #[tokio::test]
-async fn a_swap_that_not_all_could_save_says_so_and_spreads() {
+async fn a_partly_saved_swap_returns_an_error_and_still_spreads() {
     let test_nodes = three_nodes().await;
     let stored = |test_node: &TestNode| test_node.membership.databases().stored(0);
     test_nodes[0].disk.broken.store(true, Ordering::Relaxed);
@@ -401,14 +403,15 @@ async fn a_swap_that_not_all_could_save_says_so_and_spreads() {
     test_nodes.iter().for_each(|test_node| assert_eq!(stored(test_node), 0));
     let there = test_nodes[1].membership.swap_databases(0, 1).await.unwrap_err();
     assert!(matches!(&there, NotDone::NotEverywhere(why) if why.contains("disk full")), "{there}");
-    assert_eq!([0, 1, 2].map(|at| stored(&test_nodes[at])), [0, 1, 1], "what cannot be saved does not hold");
+    assert_eq!([0, 1, 2].map(|at| stored(&test_nodes[at])), [0, 1, 1], "an unsaved change has no effect");
     test_nodes[0].disk.broken.store(false, Ordering::Relaxed);
-    until("it spreads by itself", || stored(&test_nodes[0]) == 1).await;
+    until("the change spreads by gossip", || stored(&test_nodes[0]) == 1).await;
 }
 
-/// Many swaps at all members in turn are soon folded; then one member is silent, and in the end named.
+/// Swaps made on each node in turn are soon compacted. With one node down, the log fills up and the error names that
+/// node.
 #[tokio::test]
-async fn swaps_are_forgotten_by_those_who_all_know_them_and_kept_for_who_is_away() {
+async fn the_swap_log_is_compacted_unless_a_node_is_down() {
     let mut test_nodes = three_nodes().await;
     let kept = |test_node: &TestNode| test_node.disk.saved.lock().as_ref().map_or(0, Vec::len);
     let mut after = Vec::new();
@@ -416,18 +419,20 @@ async fn swaps_are_forgotten_by_those_who_all_know_them_and_kept_for_who_is_away
         test_nodes[turn % 3].membership.swap_databases(3, 4).await.unwrap();
         after.push(kept(&test_nodes[0]));
     }
-    let half_a_row = after[0] + (after[1] - after[0]) * 2 * PROMISE_EVERY;
-    until("the row is short", || test_nodes.iter().all(|test_node| kept(test_node) < half_a_row)).await;
+    let compacted_bytes_max = after[0] + (after[1] - after[0]) * 2 * PROMISE_EVERY;
+    until("the swap log is compacted", || test_nodes.iter().all(|test_node| kept(test_node) < compacted_bytes_max))
+        .await;
     test_nodes.iter().for_each(|test_node| assert_eq!(test_node.membership.databases().stored(3), 3));
     test_nodes[2].close().await;
-    until("two miss the third", || test_nodes[..2].iter().all(|test_node| test_node.reachable() == 2)).await;
+    until("the third node is marked as down", || test_nodes[..2].iter().all(|test_node| test_node.reachable() == 2))
+        .await;
     let refused = async |test_node: &TestNode| {
         for _ in 0..=SWAPS_MAX {
             if let Err(why) = test_node.membership.swap_databases(3, 4).await {
                 return why;
             }
         }
-        panic!("the row has no end");
+        panic!("the swap log is unbounded");
     };
     let why = refused(&test_nodes[1]).await;
     let before = test_nodes[0].membership.databases();
@@ -437,10 +442,13 @@ async fn swaps_are_forgotten_by_those_who_all_know_them_and_kept_for_who_is_away
     test_nodes[2].membership.caught_up(SOON).await;
     assert_eq!(test_nodes[2].membership.databases(), before);
     wait_until_swapped(&test_nodes[0]).await;
-    until("all have it", || test_nodes.iter().all(|test_node| test_node.membership.databases() != before)).await;
+    until("all nodes have the change", || {
+        test_nodes.iter().all(|test_node| test_node.membership.databases() != before)
+    })
+    .await;
 }
 
-/// Swaps once that is possible again: the member that returned may not have been heard yet.
+/// Retries a swap until it succeeds, because the returning node may not have reported yet.
 async fn wait_until_swapped(test_node: &TestNode) {
     let swapped = async {
         while test_node.membership.swap_databases(3, 4).await.is_err() {
@@ -451,22 +459,25 @@ async fn wait_until_swapped(test_node: &TestNode) {
 }
 
 #[tokio::test]
-async fn a_member_that_stops_is_away_and_returns_with_what_it_saved() {
+async fn a_stopped_node_stays_a_member_and_rejoins_from_its_saved_state() {
     let mut test_nodes = three_nodes().await;
     test_nodes[2].close().await;
-    until("two miss the third", || test_nodes[..2].iter().all(|test_node| test_node.reachable() == 2)).await;
-    assert_eq!(test_nodes[0].membership.view().nodes.len(), 3, "away is not gone");
+    until("the third node is marked as down", || test_nodes[..2].iter().all(|test_node| test_node.reachable() == 2))
+        .await;
+    assert_eq!(test_nodes[0].membership.view().nodes.len(), 3, "a node that is down stays a member");
     let policy = Policy { n: 5, ..Policy::default() };
     test_nodes[0].membership.set_policy(1, policy).await.unwrap();
-    // It moves to another address, has no seeds, and data: nobody is asked for permission.
+    // The node restarts at another address, with data and without seeds. It needs no permission to rejoin.
     for test_node in &test_nodes {
         test_node.disk.holds_data.store(true, Ordering::Relaxed);
     }
     let disk = test_nodes[2].disk.clone();
     test_nodes[2] = try_open((3, 2), listen().await, &[], disk).await.unwrap();
-    assert!(test_nodes[2].membership.is_formed(), "it needs nobody");
-    until("all see all", || test_nodes.iter().all(|test_node| test_node.reachable() == 3) && same_view(&test_nodes))
-        .await;
+    assert!(test_nodes[2].membership.is_formed(), "the node resumes without seeds");
+    until("all nodes are reachable", || {
+        test_nodes.iter().all(|test_node| test_node.reachable() == 3) && same_view(&test_nodes)
+    })
+    .await;
     assert_eq!(test_nodes[0].membership.view().nodes[2].cluster_port, test_nodes[2].port);
     assert_eq!(test_nodes[2].membership.view().configured[1], policy);
 }
@@ -481,7 +492,7 @@ async fn a_member_that_was_late_three_times_is_avoided_until_it_answers_a_ping()
 }
 
 #[tokio::test]
-async fn nobody_but_the_first_seed_founds_a_cluster() {
+async fn only_the_first_seed_founds_a_cluster() {
     let (first, second) = (listen().await, listen().await);
     let seeds = [first.1, second.1];
     let two = open(2, second, &seeds).await;
@@ -514,7 +525,7 @@ async fn two_clusters_do_not_merge() {
 }
 
 #[tokio::test]
-async fn a_directory_that_does_not_fit_is_refused_at_the_start() {
+async fn startup_refuses_a_mismatched_or_unreadable_saved_state() {
     let test_node = open(1, listen().await, &[]).await;
     test_node.membership.formed().await;
     test_node.close().await;

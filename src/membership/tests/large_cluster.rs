@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const MEMBERS: usize = 300;
 
-/// Members that joined one after the other while there was data.
+/// Builds a cluster whose nodes joined one at a time while it held data.
 fn large() -> ClusterState {
     let random = &mut StdRng::seed_from_u64(1);
     let partitions = Partitions::new(1024).unwrap();
@@ -33,7 +33,7 @@ fn large() -> ClusterState {
     state
 }
 
-/// What follows when all members have said all that is waited for.
+/// Returns the next configuration, assuming that all nodes have reported that they are ready.
 fn step(state: &ClusterState) -> Configuration {
     let configuration = state.configuration();
     let members: BTreeSet<NodeId> = state.present().map(|member| member.id).collect();
@@ -46,9 +46,9 @@ fn step(state: &ClusterState) -> Configuration {
 }
 
 #[test]
-fn each_step_of_a_change_takes_a_small_part_of_the_state() {
+fn each_step_of_a_ring_change_is_sent_as_a_small_patch() {
     let mut state = large();
-    let told = |before: &ClusterState, state: &ClusterState, what: &str| {
+    let assert_small_patch = |before: &ClusterState, state: &ClusterState, what: &str| {
         let (patched, whole) = LongRequest::new(&Control::SetState(state.encode()), &before.encode()).bytes();
         println!("{what}: {patched} bytes instead of {whole}");
         assert!(patched < 1000 && whole > 30_000, "{what}: {patched} of {whole}");
@@ -57,7 +57,7 @@ fn each_step_of_a_change_takes_a_small_part_of_the_state() {
     let (id, _) = state.members.first_key_value().unwrap();
     let id = *id;
     state.desired_state.place(id, RequestedPosition::Own { zone: String::new(), weight: 2 });
-    told(&before, &state, "the wish");
+    assert_small_patch(&before, &state, "the requested change");
     for phase in [Phase::Transfer, Phase::Switched, Phase::Stable] {
         let before = state.clone();
         let configuration = step(&state);
@@ -71,13 +71,14 @@ fn each_step_of_a_change_takes_a_small_part_of_the_state() {
         println!("the vote on {phase:?}: {patched} bytes instead of {whole}");
         assert!(patched < 1000, "{patched} of {whole}");
         state.configuration = Some(configuration);
-        told(&before, &state, &format!("{phase:?}"));
+        assert_small_patch(&before, &state, &format!("{phase:?}"));
     }
 }
 
-/// Whoever decides tells all at once. Should every one of these messages be lost, each member still compares with three others a second.
+/// The node that decides a step pushes it to all others. Even if all those messages are lost, each node still compares
+/// digests with three others every second.
 #[test]
-fn all_members_hear_of_a_step_within_seconds_though_nobody_was_told_at_once() {
+fn gossip_spreads_a_step_within_seconds_even_if_every_push_is_lost() {
     let random = &mut StdRng::seed_from_u64(2);
     let mut seconds = Vec::new();
     for _ in 0..50 {

@@ -6,7 +6,7 @@ use crate::dynamo::message::change::Progress;
 use crate::dynamo::message::control::PlaceRequest;
 use crate::membership::ring_request::RingRequest;
 
-/// Reports for a node as long as it lives: copying and handing over take no time.
+/// Keeps reporting progress for a node as if copying and handing over took no time.
 fn move_at_once(test_node: &TestNode) {
     let membership = Arc::downgrade(&test_node.membership);
     test_node.disk.holds_data.store(true, Ordering::Relaxed);
@@ -29,7 +29,7 @@ fn move_at_once(test_node: &TestNode) {
 
 async fn three_with_data() -> Vec<TestNode> {
     let test_nodes: Vec<TestNode> = three_nodes().await.into();
-    until("one view", || same_view(&test_nodes)).await;
+    until("all nodes have the same view", || same_view(&test_nodes)).await;
     test_nodes.iter().for_each(move_at_once);
     test_nodes
 }
@@ -42,7 +42,7 @@ async fn newcomer(n: u8, seed: &TestNode) -> TestNode {
     test_node
 }
 
-/// Waits until all agree on a stable ring of so many.
+/// Waits until all nodes agree on a stable ring of `members` nodes.
 async fn settled(test_nodes: &[&TestNode], members: usize) {
     let is_settled = |test_node: &&TestNode| {
         let view = test_node.membership.view();
@@ -88,25 +88,25 @@ async fn a_fresh_node_joins_a_cluster_with_data_and_serves_once_all_know() {
     four.membership.formed().await;
     settled(&[&test_nodes[0], &test_nodes[1], &test_nodes[2], &four], 4).await;
     assert_eq!(four.membership.view().ring, test_nodes[2].membership.view().ring);
-    // What a partition's number means is sure only between members that go by the same version.
+    // Nodes are only sure to agree on partition numbers if they use the same ring version.
     let membership = &test_nodes[0].membership;
     let is_in_step = |view: &View, id| membership.is_in_step(view, &id);
-    until("the newcomer has said by what it goes", || is_in_step(&membership.view(), four.id)).await;
+    until("the new node reports its ring version", || is_in_step(&membership.view(), four.id)).await;
     assert!(!is_in_step(&membership.view(), NodeId([9; 20])));
     assert!(!is_in_step(&transfer.unwrap(), four.id));
     assert!(test_nodes[0].membership.is_latest(3).await && !test_nodes[0].membership.is_latest(2).await);
-    // It is a member like any other: after a restart it needs nobody.
+    // The new node is a full member, so it can restart without seeds.
     four.close().await;
     let four = try_open((4, 2), listen().await, &[], four.disk.clone()).await.unwrap();
     assert!(four.membership.is_formed());
 }
 
 #[tokio::test]
-async fn two_joins_asked_of_two_nodes_and_a_leave_become_whatever_changes_it_takes() {
+async fn two_concurrent_joins_and_a_leave_all_complete() {
     let test_nodes = three_with_data().await;
     let (four, five) = tokio::join!(newcomer(4, &test_nodes[0]), newcomer(5, &test_nodes[2]));
     test_nodes[1].membership.requested_change(RingRequest::Leave(test_nodes[0].id)).await.unwrap();
-    timeout(SOON * 2, test_nodes[0].membership.gone()).await.expect("who leaves hears that it can go");
+    timeout(SOON * 2, test_nodes[0].membership.gone()).await.expect("the leaving node learns of its removal");
     settled(&[&test_nodes[1], &test_nodes[2], &four, &five], 4).await;
     let refused = timeout(SOON, async {
         let request = JoinRequest { start_number: 2, ..request(1, 1, test_nodes[0].port) };
@@ -133,7 +133,10 @@ async fn a_dead_member_is_replaced_and_nothing_else_moves() {
     assert!(alive.contains("is not down") && alive.contains("nothing changed"), "{alive}");
     let dead = test_nodes.pop().unwrap();
     dead.close().await;
-    until("it is missed", || test_nodes.iter().chain([&four]).all(|test_node| test_node.reachable() == 3)).await;
+    until("the node is marked as down", || {
+        test_nodes.iter().chain([&four]).all(|test_node| test_node.reachable() == 3)
+    })
+    .await;
     let socket = listen().await;
     let settings = Settings { instead_of: Some(dead.id), ..settings(request(9, 1, socket.1), &[test_nodes[0].port]) };
     let nine = open_with(settings, socket, Arc::default()).await.unwrap();
@@ -147,22 +150,24 @@ async fn a_dead_member_is_replaced_and_nothing_else_moves() {
         };
         assert_eq!(named(&before), named(&after));
     }
-    // The dead one is back: nobody speaks to it, and it finds out.
+    // The dead node restarts. No node contacts it, but it discovers that it was removed.
     let dead = try_open((3, 2), super::listen().await, &[], dead.disk.clone()).await.unwrap();
-    timeout(SOON, dead.membership.gone()).await.expect("it is told that it is no member");
+    timeout(SOON, dead.membership.gone()).await.expect("the dead node learns of its removal");
 }
 
 #[tokio::test]
-async fn what_waits_for_a_member_that_is_away_can_be_taken_back() {
+async fn a_change_blocked_by_an_unreachable_node_can_be_cancelled() {
     let test_nodes = three_with_data().await;
     test_nodes[2].close().await;
-    until("two miss the third", || test_nodes[..2].iter().all(|test_node| test_node.reachable() == 2)).await;
+    until("the third node is marked as down", || test_nodes[..2].iter().all(|test_node| test_node.reachable() == 2))
+        .await;
     let four = newcomer(4, &test_nodes[0]).await;
     let waits = |test_node: &TestNode| format!("{:?}", test_node.membership.change().waits_for);
-    until("the third is waited for", || waits(&test_nodes[0]).contains(&test_nodes[2].id.to_string())).await;
+    until("the change waits for the third node", || waits(&test_nodes[0]).contains(&test_nodes[2].id.to_string()))
+        .await;
     assert!(!four.membership.is_formed());
     test_nodes[1].membership.requested_change(RingRequest::Cancel).await.unwrap();
-    until("nothing is wished for", || {
+    until("the change is cancelled", || {
         let view = test_nodes[0].membership.view();
         view.phase == Phase::Stable && view.ring.width() == 3
     })
@@ -174,20 +179,23 @@ async fn quorums_and_weights_change_by_a_vote() {
     let mut test_nodes = three_with_data().await;
     let policy = Policy { r: 1, w: 3, dw: 1, ..Policy::default() };
     test_nodes[1].membership.set_policy(7, policy).await.unwrap();
-    until("all have it", || test_nodes.iter().all(|test_node| test_node.membership.view().policies[7] == policy)).await;
+    until("all nodes have the change", || {
+        test_nodes.iter().all(|test_node| test_node.membership.view().policies[7] == policy)
+    })
+    .await;
     let view = test_nodes[0].membership.view();
     assert_eq!((view.configuration.ring.quorums[7], view.phase), (Quorums { n: 3, r: 1, w: 3 }, Phase::Stable));
-    // What is not named stays as it was asked for.
+    // An omitted field keeps its previously requested value.
     let weigh = |zone: Option<&str>, weight| RingRequest::Weigh { zone: zone.map(str::to_owned), weight };
     test_nodes[0].membership.requested_change(weigh(Some("attic"), None)).await.unwrap();
     test_nodes[0].membership.requested_change(weigh(None, Some(3))).await.unwrap();
-    until("it weighs more", || {
+    until("the new weight is in effect", || {
         let view = test_nodes[2].membership.view();
         let position = view.configuration.ring.position_of(&test_nodes[0].id).cloned();
         view.phase == Phase::Stable && position.is_some_and(|position| position.weight == 3 && position.zone == "attic")
     })
     .await;
-    // A default of the next start is nobody's wish; what was chosen for it is.
+    // After a restart, an explicit weight changes the ring, but a default one does not.
     for (is_weight_given, weight) in [(false, 3), (true, 1)] {
         let one = test_nodes.remove(0);
         one.close().await;
@@ -198,7 +206,7 @@ async fn quorums_and_weights_change_by_a_vote() {
         move_at_once(&one);
         test_nodes.insert(0, one);
         sleep(Duration::from_millis(1500)).await;
-        until("it weighs what was chosen", || {
+        until("the node has the expected weight", || {
             let view = test_nodes[2].membership.view();
             let position = view.configuration.ring.position_of(&test_nodes[0].id).cloned();
             view.phase == Phase::Stable
@@ -209,7 +217,7 @@ async fn quorums_and_weights_change_by_a_vote() {
 }
 
 #[tokio::test]
-async fn two_nodes_that_run_alone_meet() {
+async fn meet_joins_two_standalone_nodes_only_if_one_is_empty() {
     let (one, two) = (open(1, listen().await, &[]).await, open(2, listen().await, &[]).await);
     one.membership.formed().await;
     two.membership.formed().await;
@@ -221,7 +229,7 @@ async fn two_nodes_that_run_alone_meet() {
         matches!(&both, crate::membership::NotDone::NothingChanged(why) if why.contains("nothing changed")),
         "{both}"
     );
-    // Whichever is asked, the one without data comes.
+    // The node without data joins the other, whichever of them receives the command.
     one.disk.holds_data.store(false, Ordering::Relaxed);
     one.membership.meet(address(&two)).await.unwrap();
     settled(&[&one, &two], 2).await;
@@ -230,15 +238,15 @@ async fn two_nodes_that_run_alone_meet() {
 }
 
 #[tokio::test]
-async fn of_two_nodes_the_last_one_goes_on_alone_only_by_force() {
+async fn forgetting_one_of_two_nodes_requires_force() {
     let sockets = [listen().await, listen().await];
     let seeds = [sockets[0].1, sockets[1].1];
     let [first, second] = sockets;
     let (one, two) = (open(1, first, &seeds).await, open(2, second, &seeds).await);
-    until("both are there", || one.reachable() == 2 && two.reachable() == 2).await;
+    until("both nodes are reachable", || one.reachable() == 2 && two.reachable() == 2).await;
     move_at_once(&one);
     two.close().await;
-    until("one misses the other", || one.reachable() == 1).await;
+    until("the second node is marked as down", || one.reachable() == 1).await;
     let forget = |force| one.membership.requested_change(RingRequest::Forget { id: two.id, force });
     let refused = forget(false).await.unwrap_err();
     assert!(refused.contains("FORCE") && refused.contains("nothing changed"), "{refused}");
@@ -246,15 +254,15 @@ async fn of_two_nodes_the_last_one_goes_on_alone_only_by_force() {
     settled(&[&one], 1).await;
 }
 
-/// Else one node of three would decide alone, and the other two could decide otherwise.
+/// Otherwise one node of three could decide alone, while the other two decided differently.
 #[tokio::test]
-async fn whose_death_by_force_was_taken_back_has_a_vote_again() {
+async fn cancelling_a_forced_removal_restores_the_nodes_vote() {
     let test_nodes = three_with_data().await;
     let one = &test_nodes[0];
     for away in &test_nodes[1..] {
         away.close().await;
     }
-    until("one misses both", || one.reachable() == 1).await;
+    until("both other nodes are marked as down", || one.reachable() == 1).await;
     let forget =
         |of: usize| one.membership.requested_change(RingRequest::Forget { id: test_nodes[of].id, force: true });
     forget(1).await.unwrap();
@@ -262,7 +270,7 @@ async fn whose_death_by_force_was_taken_back_has_a_vote_again() {
     sleep(Duration::from_millis(300)).await;
     forget(2).await.unwrap();
     sleep(Duration::from_secs(2)).await;
-    assert_eq!(one.membership.view().version, 0, "two have a vote, and one of them is away");
+    assert_eq!(one.membership.view().version, 0, "one of the two voters is down");
     forget(1).await.unwrap();
     settled(&[one], 1).await;
 }
