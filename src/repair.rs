@@ -32,14 +32,17 @@ pub mod transfer;
 use crate::replica::write::edit::COLLECTION_BYTES_MAX;
 use std::time::Duration;
 
-/// How much longer an answer may take that brings so many bytes of copies, or says that they are stored. Members are the slowest: 4 MB a second.
+/// The extra time allowed for a request that fetches or stores `bytes` of copies. It assumes 4 MB/s, the rate for
+/// collection members, which are the slowest to merge.
 const fn time_to_merge(bytes: usize) -> Duration {
     Duration::from_millis((bytes >> 12) as u64)
 }
 
-/// How long a page of another home's copies may take. One of them may be the longest collection.
+/// The timeout for fetching a page of copies from another home node. The page may hold a collection of the maximum
+/// size.
 const COPIES_TIMEOUT: Duration = Duration::from_secs(30).saturating_add(time_to_merge(COLLECTION_BYTES_MAX));
 
-/// How often copies are asked for within one [epoch](crate::replica::gc::in_flight), when the GC watermark has risen while they were on their way.
-/// An epoch that is held soon stops the watermark. With a new one for each try, a long collection could be too old every time it came.
+/// How many times copies are requested within one [epoch](crate::replica::gc::in_flight) if the GC watermark rises
+/// while they are in transit. Holding an epoch soon stops the watermark. If each attempt used a new epoch, a large
+/// collection could be too old every time it arrived.
 const ASKED_MAX: usize = 4;

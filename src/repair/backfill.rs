@@ -15,7 +15,7 @@ use std::time::Duration;
 /// How long to wait after a failure.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Counts whenever there is something to count, for ever.
+/// Runs a backfill whenever one is needed. Never returns.
 pub async fn run(replica: Arc<Replica>) {
     loop {
         replica.to_backfill().await;

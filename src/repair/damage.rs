@@ -15,7 +15,7 @@ const POLL: Duration = Duration::from_millis(200);
 /// The longest pause after a repair has failed.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// Repairs forever. The first round handles what the start has found.
+/// Repairs damage forever. The first round handles any damage found at startup.
 pub async fn run(replica: Arc<Replica>) {
     let mut pause = POLL;
     loop {

@@ -44,23 +44,23 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The pause after a comparison that causal stability waits for came to nothing.
-const AGAIN: Duration = Duration::from_millis(400);
+/// The pause before retrying a failed comparison that causal stability is waiting for.
+const RETRY_PAUSE: Duration = Duration::from_millis(400);
 
-/// A member that failed is left out for so many intervals at most; the number doubles from one on.
-const REST_INTERVALS_MAX: u32 = 32;
+/// The maximum number of intervals for which a failing node is skipped. The backoff starts at one and doubles.
+const BACKOFF_INTERVALS_MAX: u32 = 32;
 
-/// How often this node compares; `exchange-interval-ms`.
+/// The interval between comparisons (`exchange-interval-ms`).
 #[derive(Debug)]
 pub struct Interval(AtomicU64);
 
 impl Interval {
-    /// Every `interval_ms`.
+    /// Creates an interval of `interval_ms` milliseconds.
     pub fn new(interval_ms: u64) -> Interval {
         Interval(AtomicU64::new(interval_ms))
     }
 
-    /// From the next interval on, every `interval_ms`.
+    /// Changes the interval. The new value applies from the next interval.
     pub fn set(&self, interval_ms: u64) {
         self.0.store(interval_ms, Ordering::Relaxed);
     }
@@ -69,15 +69,15 @@ impl Interval {
         Duration::from_millis(self.0.load(Ordering::Relaxed))
     }
 
-    /// From half of it to all of it: nodes that begin at the same moment, each with the next in a circle, would else find each
-    /// other busy for ever.
-    fn out_of_step(&self) -> Duration {
+    /// Returns a random pause between half and all of the interval. Without this jitter, nodes that all start comparing
+    /// with their neighbours at the same moment would find each other busy forever.
+    fn jittered(&self) -> Duration {
         let share = 512 + random_u64() % 512;
         self.pause() * share as u32 / 1024
     }
 }
 
-/// Compares for ever.
+/// Runs anti-entropy. Never returns.
 pub async fn run(
     membership: Arc<Membership>,
     stability: Arc<StabilityDriver>,
@@ -120,14 +120,15 @@ pub async fn run(
                         tracing::info!(%id, keys = repaired, "repaired keys that differed between this node and another");
                     }
                 }
-                Err(Broken::Moot) => next = tokio::time::Instant::now() + interval.out_of_step(),
+                Err(Broken::Moot) => next = tokio::time::Instant::now() + interval.jittered(),
                 Err(error) => tracing::info!(%id, %error, "anti-entropy exchange interrupted; will retry"),
             }
         }
     }
 }
 
-/// Compares with those whose answer to a write never came, or after a change of members: causal stability waits for it.
+/// Runs the comparisons that causal stability is waiting for. They are needed after a node has failed to acknowledge a
+/// write, and after a membership change.
 async fn compare_wanted(membership: &Membership, stability: &StabilityDriver, replica: &Arc<Replica>) {
     let Some((generation, nodes)) =
         stability.to_compare().filter(|_| !replica.is_rebuilding() && !replica.is_backfilling())
@@ -145,37 +146,38 @@ async fn compare_wanted(membership: &Membership, stability: &StabilityDriver, re
             }
             Err(error) => {
                 tracing::debug!(id = %view.nodes[peer].id, %error, "anti-entropy exchange did not complete; will retry");
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
         }
     }
 }
 
-/// Whose turn it is.
+/// The round-robin schedule of comparisons.
 #[derive(Default)]
 struct Round {
-    /// The members that could be reached at the last look.
+    /// The nodes that were reachable at the last check.
     reachable: BTreeSet<NodeId>,
-    /// The one compared with last.
+    /// The node that had the last turn.
     last: Option<NodeId>,
-    /// Members that failed: for how many intervals they are left out still, and the next time.
-    resting: BTreeMap<NodeId, (u32, u32)>,
+    /// For each node that failed: the number of intervals left to skip, and the length of its next backoff.
+    backoff: BTreeMap<NodeId, (u32, u32)>,
 }
 
 impl Round {
-    /// With whom to compare now: those that have become reachable since the last call, and the next in turn.
+    /// Returns the nodes to compare with now: those that have become reachable since the last call, and the next in
+    /// turn.
     fn due(&mut self, view: &View) -> Vec<NodeId> {
         let own = view.own().tag;
         let others = view.nodes.iter().filter(|node| node.link.is_some() && begins(own, node.tag));
         let reachable: BTreeSet<NodeId> = others.filter(|node| node.is_reachable()).map(|node| node.id).collect();
         let mut due: Vec<NodeId> = reachable.difference(&self.reachable).copied().collect();
-        self.resting.retain(|node, _| reachable.contains(node) && !due.contains(node));
-        self.resting.values_mut().for_each(|(left, _)| *left = left.saturating_sub(1));
+        self.backoff.retain(|node, _| reachable.contains(node) && !due.contains(node));
+        self.backoff.values_mut().for_each(|(left, _)| *left = left.saturating_sub(1));
         let after = |last: &NodeId| reachable.iter().find(|node| *node > last);
         let next = self.last.as_ref().and_then(after).or(reachable.first()).copied();
         self.last = next;
-        let rests = |node: &NodeId| self.resting.get(node).is_some_and(|(left, _)| *left > 0);
-        due.extend(next.filter(|next| !due.contains(next) && !rests(next)));
+        let is_backing_off = |node: &NodeId| self.backoff.get(node).is_some_and(|(left, _)| *left > 0);
+        due.extend(next.filter(|next| !due.contains(next) && !is_backing_off(next)));
         self.reachable = reachable;
         due
     }
@@ -183,30 +185,30 @@ impl Round {
     fn ended(&mut self, node: NodeId, how: &Result<u64, Broken>) {
         match how {
             Ok(_) => {
-                self.resting.remove(&node);
+                self.backoff.remove(&node);
             }
-            // As if it had not been there: it is asked again at the next interval.
+            // Treat the node as having been unreachable, so that it is retried at the next interval.
             Err(Broken::Moot) => {
                 self.reachable.remove(&node);
             }
             Err(_) => {
-                let (left, next) = self.resting.entry(node).or_insert((0, 1));
-                (*left, *next) = (*next, (*next * 2).min(REST_INTERVALS_MAX));
+                let (left, next) = self.backoff.entry(node).or_insert((0, 1));
+                (*left, *next) = (*next, (*next * 2).min(BACKOFF_INTERVALS_MAX));
             }
         }
     }
 }
 
-/// Counts the leaves anew that may be wrong about their keys.
+/// Recomputes the Merkle leaves whose sums may be wrong.
 async fn recount_dirty(replica: &Arc<Replica>) -> Result<(), Broken> {
-    let doubts = replica.trees.take_dirty();
-    if doubts.is_empty() {
+    let dirty = replica.trees.take_dirty();
+    if dirty.is_empty() {
         return Ok(());
     }
     tokio::time::sleep(ARRIVAL).await;
     let begun = Instant::now();
     let counter = replica.clone();
-    spawn_blocking(move || counter.recount(doubts)).await??;
+    spawn_blocking(move || counter.recount(dirty)).await??;
     replica.throttle.take_time(Task::Exchange, 0, begun.elapsed()).await;
     Ok(())
 }
@@ -216,22 +218,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_found_others_busy_comes_sooner_and_out_of_step() {
+    fn a_busy_peer_is_retried_early_with_jitter() {
         let interval = Interval::new(10_000);
-        let pauses: BTreeSet<Duration> = (0..64).map(|_| interval.out_of_step()).collect();
+        let pauses: BTreeSet<Duration> = (0..64).map(|_| interval.jittered()).collect();
         assert!(pauses.iter().all(|pause| (5_000..10_000).contains(&pause.as_millis())), "{pauses:?}");
         assert!(pauses.len() > 16);
     }
 
     #[test]
-    fn who_fails_is_left_out_ever_longer_and_one_success_ends_that() {
+    fn backoff_doubles_after_each_failure_and_resets_on_success() {
         let mut round = Round::default();
         let node = NodeId([7; 20]);
         for left in [1, 2, 4, 8, 16, 32, 32] {
             round.ended(node, &Err(Broken::Refused));
-            assert_eq!(round.resting[&node].0, left);
+            assert_eq!(round.backoff[&node].0, left);
         }
         round.ended(node, &Ok(0));
-        assert!(round.resting.is_empty());
+        assert!(round.backoff.is_empty());
     }
 }

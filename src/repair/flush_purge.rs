@@ -22,16 +22,16 @@ use tokio::sync::oneshot;
 /// How long to wait after a failure.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The name under which is kept what was purged.
+/// The file that records which flushes have been purged.
 pub const PURGED_FILE: &str = "swept";
 
-/// Sweeps whenever there is something to sweep, for ever.
+/// Purges after each flush. Never returns.
 pub async fn run(replica: Arc<Replica>, data_dir: Arc<DataDir>) {
     loop {
         replica.to_purge().await;
         let purged = async {
             purge(&replica).await?;
-            note_end(&replica, &data_dir).await
+            record_purge(&replica, &data_dir).await
         };
         if let Err(error) = purged.await {
             tracing::warn!(%error, "could not remove flushed data from the disk; will retry; check this node's disk");
@@ -55,7 +55,7 @@ async fn purge(replica: &Arc<Replica>) -> Result<(), StorageError> {
     Ok(())
 }
 
-async fn note_end(replica: &Arc<Replica>, data_dir: &Arc<DataDir>) -> Result<(), StorageError> {
+async fn record_purge(replica: &Arc<Replica>, data_dir: &Arc<DataDir>) -> Result<(), StorageError> {
     let (purger, data_dir) = (replica.clone(), data_dir.clone());
     let noted = spawn_blocking(move || {
         if let Err(error) = data_dir.write_checksummed(PURGED_FILE, &purger.purged_saved()?) {
@@ -66,7 +66,7 @@ async fn note_end(replica: &Arc<Replica>, data_dir: &Arc<DataDir>) -> Result<(),
     noted.await.map_err(|_| StorageError::Stopped)?
 }
 
-/// One page, committed, and its bytes; `None` if it was the last.
+/// Purges and commits one page. Returns its size in bytes, or `None` if it was the last page.
 async fn page(replica: &Arc<Replica>, mut purge: Purge) -> Result<(Purge, Option<usize>), StorageError> {
     let purger = replica.clone();
     let (purge, batch, bytes) = spawn_blocking(move || {
@@ -77,9 +77,9 @@ async fn page(replica: &Arc<Replica>, mut purge: Purge) -> Result<(Purge, Option
     .await
     .map_err(|_| StorageError::Stopped)??;
     if !batch.is_empty() {
-        let (told, hear) = oneshot::channel();
-        replica.submit(batch, false, move |result| drop(told.send(result)));
-        hear.await.map_err(|_| StorageError::Stopped)??;
+        let (sender, receiver) = oneshot::channel();
+        replica.submit(batch, false, move |result| drop(sender.send(result)));
+        receiver.await.map_err(|_| StorageError::Stopped)??;
     }
     Ok((purge, bytes))
 }

@@ -34,25 +34,25 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-/// How pages are carried.
+/// The concurrency and backoff limits for delivering pages.
 const SETTINGS: Settings = Settings { pages_max: 4, pause_min_ms: 250, pause_max_ms: 10_000 };
 
-/// Keys in a page.
+/// The maximum number of keys in a page.
 const PAGE_KEYS: usize = 128;
 
-/// Bytes of keys and records after which a page ends.
+/// A page ends once its keys and records reach this size.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// How long a home may take to store and fsync a page.
+/// How long a home node may take to store and fsync a page.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often it is looked who can be reached.
+/// How often the task checks which nodes are reachable.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// So many looks apart, new hints are searched for.
-const LOOKS_PER_SEARCH: u32 = 5;
+/// The number of polls between two searches for new hints.
+const POLLS_PER_SEARCH: u32 = 5;
 
-/// Hands back what is kept for others, for ever.
+/// Delivers hinted copies to their home nodes. Never returns.
 pub async fn run(membership: Arc<Membership>, replica: Arc<Replica>) {
     find(&replica).await;
     tokio::join!(deliver_hints(membership.clone(), replica.clone()), hint_limits::run(membership, replica));
@@ -64,17 +64,17 @@ async fn deliver_hints(membership: Arc<Membership>, replica: Arc<Replica>) {
     let mut machine = Handoff::new(SETTINGS);
     let mut pages = JoinSet::new();
     let mut homes: HashMap<tokio::task::Id, NodeTag> = HashMap::new();
-    let mut looks = interval(POLL_INTERVAL);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut look = 0u32;
+    let mut polls = interval(POLL_INTERVAL);
+    polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut poll_count = 0u32;
     loop {
         tokio::select! {
             biased;
-            _ = looks.tick() => {
-                if look.is_multiple_of(LOOKS_PER_SEARCH) && replica.store().stats().hints != Some(0) {
+            _ = polls.tick() => {
+                if poll_count.is_multiple_of(POLLS_PER_SEARCH) && replica.store().stats().hints != Some(0) {
                     machine.found(replica.hinted_homes());
                 }
-                look = look.wrapping_add(1);
+                poll_count = poll_count.wrapping_add(1);
             }
             Some(ended) = pages.join_next_with_id() => {
                 let (id, end) = match ended {
@@ -102,7 +102,7 @@ async fn deliver_hints(membership: Arc<Membership>, replica: Arc<Replica>) {
     }
 }
 
-/// Looks for hints of earlier lives until the store can tell.
+/// Loads the hints of earlier incarnations, and retries until the store can be read.
 async fn find(replica: &Arc<Replica>) {
     loop {
         let finder = replica.clone();
@@ -118,7 +118,7 @@ async fn find(replica: &Arc<Replica>) {
     }
 }
 
-/// Carries one page: reads, sends, deletes.
+/// Reads one page of hinted copies, sends it, and deletes the copies that were delivered.
 async fn deliver_page(membership: Arc<Membership>, replica: Arc<Replica>, page: Page) -> End {
     replica.writable().await;
     let _epoch = replica.in_flight.enter();
@@ -141,7 +141,7 @@ async fn deliver_page(membership: Arc<Membership>, replica: Arc<Replica>, page: 
         false => sent,
     };
     replica.stats.handoff_bytes.fetch_add(sent.bytes, Ordering::Relaxed);
-    // A home may have been replaced, and this node not have heard of it: then these are perhaps the last copies.
+    // A home node may have been replaced without this node's knowledge. These could then be the last copies.
     let is_given = sent.taken.contains(&true);
     let is_given = is_given && !is_broken(Mutation::DeletesUnasked);
     let is_latest = !is_given || membership.is_latest(view.version).await;
@@ -167,18 +167,18 @@ async fn deliver_page(membership: Arc<Membership>, replica: Arc<Replica>, page: 
     }
 }
 
-/// What has come of sending a page.
+/// The result of sending a page.
 struct Sent {
-    /// For each copy, whether everyone it was meant for has it durably.
+    /// For each copy, whether all of its recipients have stored it durably.
     taken: Vec<bool>,
-    /// Whether some copy was not taken.
+    /// Whether any copy was not accepted.
     failed: bool,
-    /// Whether a member did not answer, or cannot store anything now: no use in sending more.
+    /// Whether the node did not respond or cannot store anything, so that sending more pages is pointless.
     broke_off: bool,
     bytes: u64,
 }
 
-/// What goes to one member: the requests, and which copy each is.
+/// The requests for one node, and the index of the copy that each request carries.
 #[derive(Default)]
 struct Frame {
     requests: Requests,
@@ -192,7 +192,7 @@ async fn send(view: &View, kept: &[HintedCopy]) -> Sent {
         let Some(object) = copy.object() else { continue };
         for node in targets(view, copy) {
             let frame = frames.entry(node).or_default();
-            // A copy kept for others may be older than anything at its homes.
+            // A hinted copy may be older than anything on its home nodes, so it carries no watermark.
             frame.requests.write(&copy.key, &object, true, None, Hlc(0));
             frame.copies.push(at);
             sent.bytes += object.len() as u64;
@@ -200,8 +200,8 @@ async fn send(view: &View, kept: &[HintedCopy]) -> Sent {
     }
     let mut answers = Vec::new();
     for (node, frame) in frames {
-        let (told, hear) = oneshot::channel::<Result<Bytes, CallError>>();
-        let done = move |result| drop(told.send(result));
+        let (sender, receiver) = oneshot::channel::<Result<Bytes, CallError>>();
+        let done = move |result| drop(sender.send(result));
         match view.nodes[node].link.as_ref().filter(|_| view.nodes[node].is_reachable()) {
             Some(link) => {
                 let body = frame.requests.into_body();
@@ -210,13 +210,13 @@ async fn send(view: &View, kept: &[HintedCopy]) -> Sent {
             }
             None => done(Err(CallError::NotSent)),
         }
-        answers.push((node, frame.copies, hear));
+        answers.push((node, frame.copies, receiver));
     }
-    // All for the home they are kept for: when that one does not answer, the next page will fare no better.
+    // If all copies go to their hinted home node and it does not respond, the next page would fail too.
     let home = kept.first().and_then(|copy| view.index_of_tag(copy.home));
     let single = answers.len() == 1 && answers.first().map(|(node, ..)| *node) == home;
-    for (node, copies, hear) in answers {
-        let answered = hear.await.unwrap_or(Err(CallError::Lost));
+    for (node, copies, receiver) in answers {
+        let answered = receiver.await.unwrap_or(Err(CallError::Lost));
         if answered.is_ok() {
             view.nodes[node].health.answered();
         }
@@ -235,7 +235,7 @@ async fn send(view: &View, kept: &[HintedCopy]) -> Sent {
     sent
 }
 
-/// To whom a copy goes: to the home it is kept for, or, when that is none of the key's homes, to all of them.
+/// Returns the recipients of a copy: the node in its hint or, if that is not a home node of the key, all home nodes.
 fn targets(view: &View, copy: &HintedCopy) -> Vec<usize> {
     let homes = homes(view, &copy.key);
     let home = view.index_of_tag(copy.home).filter(|home| homes.contains(home));
@@ -243,16 +243,16 @@ fn targets(view: &View, copy: &HintedCopy) -> Vec<usize> {
     targets.into_iter().filter(|node| *node != view.me).collect()
 }
 
-/// All hints for a home were tried: counts what is left, and says so.
+/// Counts and logs the hints that remain after a full pass over one home node's hints.
 async fn pass_ended(replica: &Arc<Replica>, home: NodeTag, left: bool) {
     let counter = replica.clone();
-    // What could not be counted now is counted when there are new hints.
+    // If the count fails, it is repeated when new hints arrive.
     let _ = spawn_blocking(move || counter.recount_hints(home, wall_ms())).await;
     let bytes = replica.hinted_bytes(home);
     tracing::info!(home = format!("{:016x}", home.0), left, bytes, "hinted handoff finished");
 }
 
-/// Deletes what homes have taken; gives how many hints went.
+/// Deletes the delivered copies, and returns the number of hints removed.
 async fn delete_delivered(
     replica: &Arc<Replica>,
     view: Arc<View>,
@@ -268,7 +268,7 @@ async fn delete_delivered(
             };
             gone += usize::from(replica.ack_hint(&kept, stays, Box::new(drop))?);
         }
-        // Submissions are committed in their order: when this one is, all are.
+        // Submissions are committed in order, so this barrier waits for all the deletions.
         replica.store().commit_barrier()?;
         Ok(gone)
     });
@@ -282,7 +282,7 @@ mod tests {
     use crate::dynamo::handoff::ALL_HOMES;
 
     #[test]
-    fn a_copy_goes_to_its_home_or_to_all_homes_when_that_is_none_any_more() {
+    fn a_copy_goes_to_its_hinted_node_or_to_all_home_nodes_if_the_hint_is_outdated() {
         let view = View::five();
         let mut own = 0;
         for at in 0..50u8 {
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_cannot_be_sent_is_left_and_only_a_home_of_its_own_ends_the_page() {
+    async fn unsent_copies_are_kept_and_only_a_failure_of_the_hinted_node_stops_delivery() {
         let view = View::five();
         let key = (0..50u8).map(|at| StorageKey::new(0, &[at]).unwrap()).find(|key| !is_home(&view, key)).unwrap();
         let record = crate::domain::object::record::Record::default().encode();

@@ -24,22 +24,23 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
-/// How often hints are looked at.
+/// How often the hints are checked against their limits.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How often a search looks whether the home has taken what was found so far.
+/// How often a search checks whether the home node has accepted the copies found so far.
 const ROOM_PAUSE: Duration = Duration::from_millis(100);
 
-/// Keeps hints within their limits, for ever. Begins after the hints and marks of earlier incarnations were found.
+/// Keeps hints within their limits, and never returns. The hints and orphan markers of earlier incarnations must have
+/// been loaded first.
 pub async fn run(membership: Arc<Membership>, replica: Arc<Replica>) {
     let begun = Instant::now();
     let mut machine = HintScheduler::default();
-    let mut looks = interval(POLL_INTERVAL);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut polls = interval(POLL_INTERVAL);
+    polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        looks.tick().await;
+        polls.tick().await;
         let view = membership.view();
-        // Hints are kept within their limits whatever is paused; only the search for copies belongs to handoff.
+        // The limits apply even while handoff is paused. Only the search for orphans stops.
         let is_paused = replica.throttle.is_paused(Task::Handoff);
         let all_hints: Vec<HomeHints> = replica.home_hints(|home| !is_paused && is_reachable(&view, home));
         let now_ms = begun.elapsed().as_millis() as u64;
@@ -61,7 +62,7 @@ async fn trim(replica: &Arc<Replica>, home: NodeTag) -> Result<(), StorageError>
     trimmed.unwrap_or(Err(StorageError::Stopped)).map(drop)
 }
 
-/// Looks through all copies here; those that the home wants are hinted, and handoff delivers them.
+/// Scans all local copies and creates hints for those that `home` needs, so that handoff delivers them.
 async fn rescan(
     membership: &Arc<Membership>,
     replica: &Arc<Replica>,
@@ -103,8 +104,8 @@ fn has_room(bounds: HintLimits, replica: &Replica, home: NodeTag) -> bool {
     bounds.has_room(replica.hinted_bytes(home))
 }
 
-/// Who wants a copy found here when those kept for `home` are sought. A copy whose home is none any more, or is not known,
-/// goes to all homes of its key.
+/// Decides which hint a copy gets during a search for the orphans of `home`. If `home` is unknown or no longer a home
+/// node of the key, the copy goes to all of the key's home nodes.
 fn wanted(view: &View, key: &StorageKey, home: NodeTag) -> HintFor {
     if is_home(view, key) {
         return HintFor::No;
@@ -116,7 +117,7 @@ fn wanted(view: &View, key: &StorageKey, home: NodeTag) -> HintFor {
     }
 }
 
-/// Whether a marked home may still want a copy of this key.
+/// Whether a node with an orphan marker may still need a copy of this key.
 pub(super) fn may_want(view: &View, key: &StorageKey, marked: NodeTag) -> bool {
     view.index_of_tag(marked).is_none_or(|index| homes(view, key).contains(&index))
 }

@@ -6,7 +6,8 @@ use crate::domain::key::{Partition, StorageKey};
 use crate::domain::ring::Ring;
 use crate::membership::view::{Policies, View};
 
-/// Whether a home seems to answer. Where the tag is no member's, each key has homes of its own: let them be tried.
+/// Whether a home node appears to be reachable. Returns true for a tag that belongs to no member, because each copy
+/// then goes to the home nodes of its own key.
 pub(super) fn is_reachable(view: &View, home: NodeTag) -> bool {
     if is_broken(Mutation::HintGoesUnacknowledged) {
         return true;
@@ -14,12 +15,12 @@ pub(super) fn is_reachable(view: &View, home: NodeTag) -> bool {
     view.index_of_tag(home).is_none_or(|index| view.nodes[index].is_reachable())
 }
 
-/// The homes of a key, those of both rings while the ring changes.
+/// Returns the home nodes of a key. During a ring change, both rings count.
 pub(super) fn homes(view: &View, key: &StorageKey) -> Vec<usize> {
     homes_of(view, view.ring.partitions().of(key.token()), key.database())
 }
 
-/// The homes of a partition of a database, those of both rings while the ring changes.
+/// Returns the home nodes of a partition in one database. During a ring change, both rings count.
 pub(super) fn homes_of(view: &View, partition: Partition, database: u8) -> Vec<usize> {
     let of = |ring: &Ring, policies: &Policies| -> Vec<usize> {
         let homes = ring.homes(partition, usize::from(policies[usize::from(database)].n));

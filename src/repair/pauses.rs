@@ -10,10 +10,9 @@ use crate::replica::Replica;
 use crate::runtime::throttle::task::{Pausing, Task};
 use std::time::Duration;
 
-/// How often is looked.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Looks for ever.
+/// Calls [`apply`] periodically. Never returns.
 pub async fn run(replica: &Replica) {
     loop {
         apply(replica);
@@ -21,7 +20,7 @@ pub async fn run(replica: &Replica) {
     }
 }
 
-/// Carries out what is paused and limited now.
+/// Applies the current pauses and rate limits.
 pub fn apply(replica: &Replica) {
     let throttle = &replica.throttle;
     let frees_space = |task: &Task| matches!(task.pausing(), Pausing::WhileRoom(_));

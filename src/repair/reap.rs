@@ -32,14 +32,14 @@ use tokio::time::{Instant, sleep};
 
 /// The shortest pause between two passes.
 const PAUSE: Duration = Duration::from_secs(1);
-/// The longest, as long as anything is settled meanwhile.
+/// The longest pause between two passes, provided that the GC watermark has risen.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
-/// So many leaves are looked at in one go.
+/// The number of leaves processed in one step.
 const LEAVES: usize = 256;
-/// How long a request id is remembered after its write is settled, so that a late retry is no second write.
+/// How long a request id is kept after its write is causally stable, so that a late retry does not write twice.
 pub const ID_MEMORY_MS: u64 = 60 * 60 * 1000;
 
-/// Reaps for ever.
+/// Runs the reaper. Never returns.
 pub async fn run(membership: Arc<Membership>, replica: Arc<Replica>) {
     let (mut pass_ended, mut gc_watermark) = (Instant::now(), Hlc(0));
     loop {
@@ -64,7 +64,7 @@ pub async fn run(membership: Arc<Membership>, replica: Arc<Replica>) {
     }
 }
 
-/// Looks at every marked leaf once.
+/// Visits every marked leaf once.
 async fn pass(membership: &Membership, replica: &Arc<Replica>, gc_watermark: Hlc) -> Result<(), StorageError> {
     for database in 0..DATABASES {
         for leaves in replica.gc_candidates.leaves(database).chunks(LEAVES) {

@@ -58,10 +58,10 @@ enum NotRebuilt {
     Report(String),
 }
 
-/// What the rebuild works with.
+/// The task that rebuilds incomplete slots.
 #[derive(Clone)]
 pub struct Rebuilder {
-    /// The cluster.
+    /// The cluster membership.
     pub membership: Arc<Membership>,
     /// This node's copies.
     pub replica: Arc<Replica>,
@@ -71,7 +71,7 @@ pub struct Rebuilder {
     pub is_volatile: bool,
 }
 
-/// What one rebuild remembers from pass to pass.
+/// The state that a rebuild keeps between passes.
 #[derive(Default)]
 struct Progress {
     /// For each partition that cannot be finished yet, by its first slot: the home nodes that were already copied from.
@@ -97,7 +97,7 @@ impl Repeated {
 /// What the other home nodes of one partition can contribute.
 struct Survey {
     partition: Partition,
-    /// By index in the view.
+    /// Each home node's index in the view, and the state of its copy.
     sources: Vec<(u16, Source)>,
 }
 
@@ -348,7 +348,7 @@ pub async fn serve(
     let partition = Partition(request.partition);
     let (from, to) = partitions.range(partition);
     let from = match &request.after {
-        // The first key after it: the same bytes and a zero.
+        // Appending a zero byte gives the smallest key after this one.
         Some(key) => Bytes::from([key.as_bytes(), &[0]].concat()),
         None => Bytes::copy_from_slice(&from),
     };
@@ -359,7 +359,7 @@ pub async fn serve(
     match page {
         Ok(Ok(page)) => {
             let body = Page { rebuilding: was_incomplete || is_incomplete(), ..page }.into_body();
-            // Here, too, clients are being served.
+            // The sending node also serves clients, so it is throttled too.
             replica.throttle.take(Task::Transfer, body.len() as u64).await;
             Some(body)
         }

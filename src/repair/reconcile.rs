@@ -21,55 +21,56 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// How long an answer may take: the other one may have to read the collection from its disk first.
+/// The response timeout. The other node may have to read the collection from its disk first.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a pull has found.
+/// The result of a pull.
 #[derive(Clone, Copy, Debug)]
 pub struct Pulled {
-    /// This node's copy is another one than before.
+    /// Whether the local copy changed.
     pub is_changed: bool,
-    /// It is the same as the other one's.
+    /// Whether the local copy now equals the other node's.
     pub is_same: bool,
-    /// The other one had seen all that is settled of it: so it holds every settled member that is left here.
+    /// Whether the other node had seen all causally stable writes of the local copy. If so, it holds every stable
+    /// member that remains here.
     pub knows_settled: bool,
 }
 
-/// Takes in what another home holds. `None`: the whole has to travel.
+/// Merges another home node's copy into the local one. Returns `None` if the collection must be sent in full.
 pub async fn pull(replica: &Arc<Replica>, link: &Link, key: &StorageKey) -> Result<Option<Pulled>, CallError> {
     let _epoch = replica.in_flight.enter();
-    // From before the home is asked: what it says is as good as read at it.
+    // Read the watermark before sending the request, so that the response is at least that recent.
     let gc_watermark = replica.gc_watermark().max(Hlc(1));
     replica.load_index(key).await;
-    let outline = aside(replica, key, |replica, key| replica.outline(key)).await;
+    let outline = run_blocking(replica, key, |replica, key| replica.outline(key)).await;
     let Some(outline) = outline else { return Ok(None) };
     let request = request_body(key, Some(&outline));
     let asked_bytes = request.len();
     let answer = link.ask(request, RESPONSE_TIMEOUT).await?;
     replica.stats.exchange_bytes.fetch_add((asked_bytes + answer.len()) as u64, Ordering::Relaxed);
     replica.writable().await;
-    let (told, hear) = oneshot::channel();
-    let pulled = aside(replica, key, move |replica, key| {
+    let (sender, receiver) = oneshot::channel();
+    let pulled = run_blocking(replica, key, move |replica, key| {
         let difference = read_difference(&answer).ok()?;
         let (theirs, seen, mut batch) = (difference.summary.digest, difference.part.context.clone(), Batch::new());
         let merged = replica.merge_difference(&mut batch, key, (&outline, difference), gc_watermark, None);
-        replica.submit(batch, false, move |result| drop(told.send(result)));
+        replica.submit(batch, false, move |result| drop(sender.send(result)));
         let own = merged?;
         let is_seen = |(actor, hlc): &(Actor, Hlc)| seen.get(actor).is_some_and(|at| at >= gc_watermark.min(*hlc));
         let knows_settled = own.seen.entries().iter().all(is_seen);
         Some(Pulled { is_changed: own.digest != outline.summary.digest, is_same: own.digest == theirs, knows_settled })
     });
     let pulled = pulled.await;
-    let is_committed = matches!(hear.await, Ok(Ok(_)));
+    let is_committed = matches!(receiver.await, Ok(Ok(_)));
     Ok(pulled.filter(|_| is_committed))
 }
 
-/// Has another home take in what this one holds. False: the whole has to travel.
+/// Asks another home node to pull this node's copy. Returns false if the collection must be sent in full.
 pub async fn push(link: &Link, key: &StorageKey) -> Result<bool, CallError> {
     Ok(link.ask(request_body(key, None), 2 * RESPONSE_TIMEOUT).await? == TAKEN)
 }
 
-/// The answer to another home; `None`: the whole has to travel.
+/// Returns the response to another home node's request, or `None` if the collection must be sent in full.
 pub async fn serve(replica: &Arc<Replica>, view: &View, from: NodeId, request: ReconcileRequest) -> Option<Vec<u8>> {
     let ReconcileRequest { key, outline } = request;
     let n = usize::from(view.policies[usize::from(key.database())].n);
@@ -81,13 +82,13 @@ pub async fn serve(replica: &Arc<Replica>, view: &View, from: NodeId, request: R
         return pull(replica, link, &key).await.ok()?.map(|_| TAKEN.to_vec());
     };
     replica.load_index(&key).await;
-    aside(replica, &key, move |replica, key| {
+    run_blocking(replica, &key, move |replica, key| {
         Some(difference_body(&replica.snapshot_indexed(key)?.difference(key, &outline)?))
     })
     .await
 }
 
-async fn aside<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     replica: &Arc<Replica>,
     key: &StorageKey,
     work: impl FnOnce(&Arc<Replica>, &StorageKey) -> Option<T> + Send + 'static,

@@ -28,7 +28,7 @@ const SCRUB_FILE: &str = "scrub";
 /// How often an idle scrub reads its setting and the clock, and how often a running one saves its position.
 const TICK: Duration = Duration::from_secs(1);
 
-/// How often a step is tried before it is skipped.
+/// How many times a step is tried before it is skipped.
 const TRIES: u32 = 3;
 
 /// How far the scrub has come. The order of the fields and variants is a stored format.
@@ -140,7 +140,7 @@ impl Scrub {
     fn advance(&mut self) -> Option<u64> {
         let bytes = match self.step() {
             Ok(bytes) => bytes,
-            // These pass: the engine is being reopened, or a damaged table is being replaced.
+            // These errors are temporary: the engine is being reopened, or a damaged table is being replaced.
             Err(StorageError::Closed) => return None,
             Err(StorageError::Corrupt { .. }) if self.replica.has_damage() => return None,
             Err(_) if self.failures + 1 < TRIES => {

@@ -34,66 +34,67 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The name under which the highest cluster watermark is written down (u64, little-endian).
+/// The file that stores the highest cluster watermark, as a little-endian u64.
 pub const GC_WATERMARK_FILE: &str = "floor";
 
-/// How often the machine is let take a step.
+/// How often the state machine takes a step.
 const STEP_EVERY: Duration = Duration::from_millis(50);
-/// How often a watermark is raised in quiet times, a report repeated, and a cluster watermark written down.
+/// How often an idle node raises its watermark, repeats its report and saves the cluster watermark.
 const CYCLE: Duration = Duration::from_secs(1);
-/// How long a member may take to fsync. Once a second it does so anyway.
+/// How long another node may take to fsync, which it does once a second anyway.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(4);
-/// How often it is looked whether the requests have ended that ran when another member asked.
+/// How often a confirmation checks whether the requests that it is waiting for have ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// After so long without an fsync of its own accord, one is asked for.
-const SYNC_PATIENCE: Duration = Duration::from_millis(1500);
+/// How long to wait for the periodic fsync before requesting one.
+const PERIODIC_SYNC_WAIT: Duration = Duration::from_millis(1500);
 
-/// This node's part in causal stability. Shared by those who hear reports, compare, and ask how it stands.
+/// This node's causal stability state, shared by the tasks that receive reports, run comparisons and read the status.
 pub struct StabilityDriver {
     machine: Mutex<StabilityTracker>,
     peers: Arc<PeerSettings>,
     replica: Arc<Replica>,
-    /// Rung when homes are to be compared with.
+    /// Notified when a comparison with other home nodes is needed.
     compare: Notify,
-    /// What ran here when a member asked first whether all it had sent is on disk, until it has been told so.
+    /// For each node that awaits a durability confirmation, the requests that were running when it first asked.
     asked: Mutex<BTreeMap<NodeId, Asked>>,
 }
 
-/// A question that is not answered yet. Under one tag a member asks the same again until it has been told.
+/// A pending durability confirmation. While the membership tag stays the same, a node repeats its request until it gets
+/// the confirmation.
 struct Asked {
     tag: u64,
     earlier: EarlierEpochs,
 }
 
-/// How it stands, for INFO.
+/// The status of causal stability, for INFO.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StabilityStatus {
-    /// Everything up to here is on the disks of all homes; zero: not known yet.
+    /// All writes up to this timestamp are on disk on all of their home nodes. Zero means that it is not known yet.
     pub cluster_watermark: Hlc,
-    /// The member whose watermark is the least.
+    /// The node with the lowest watermark.
     pub holder: NodeTag,
-    /// Whether watermarks stand still until every two homes have compared.
+    /// Whether the watermarks are frozen until every pair of home nodes has compared.
     pub in_round: bool,
 }
 
 impl StabilityDriver {
-    /// A node that has said nothing in this incarnation yet.
+    /// Creates the state of a node that has not yet sent a report in this incarnation.
     pub fn new(me: NodeTag, peers: Arc<PeerSettings>, replica: Arc<Replica>) -> Arc<StabilityDriver> {
         let machine = Mutex::new(StabilityTracker::new(me));
         Arc::new(StabilityDriver { machine, peers, replica, compare: Notify::new(), asked: Mutex::default() })
     }
 
-    /// Another member has reported.
+    /// Records another node's report.
     pub fn heard(&self, from: NodeId, report: Report) {
         self.machine.lock().heard(from.tag(), report);
     }
 
-    /// Returns when some homes are to be compared with.
+    /// Waits until a comparison with other home nodes is needed.
     pub async fn compare_wanted(&self) {
         self.compare.notified().await;
     }
 
-    /// Which homes are to be compared with now, and under which generation.
+    /// Returns the current generation and the home nodes to compare with, if any.
     pub fn to_compare(&self) -> Option<(u64, BTreeSet<NodeTag>)> {
         match self.machine.lock().wanted() {
             Action::Compare(generation, nodes) => Some((generation, nodes)),
@@ -101,7 +102,7 @@ impl StabilityDriver {
         }
     }
 
-    /// A comparison that began after [`StabilityDriver::to_compare`] has come to its end.
+    /// Records the completion of a comparison that began after [`StabilityDriver::to_compare`].
     pub fn compared(&self, generation: u64, node: NodeTag) {
         self.machine.lock().compared(generation, node);
     }
@@ -111,20 +112,21 @@ impl StabilityDriver {
         self.machine.lock().watermark_of(node)
     }
 
-    /// How it stands.
+    /// Returns the current status.
     pub fn status(&self) -> StabilityStatus {
         let machine = self.machine.lock();
         let (cluster_watermark, holder) = machine.cluster_watermark();
         StabilityStatus { cluster_watermark, holder, in_round: machine.in_round() }
     }
 
-    /// Whether everything `from` had sent by now has been taken in and fsynced here, and nothing runs here any more that may
-    /// not have seen it. Not while an older connection of it is left: what was sent on that may still be read.
+    /// Confirms that everything `from` has sent so far is applied and fsynced here, and that all requests that may not
+    /// have seen it have ended. Returns false while an older connection from that node is open, because it may still
+    /// deliver writes.
     pub async fn make_durable(&self, from: NodeId) -> bool {
         self.peers.inbound.count(from) == 1 && self.confirms(from).await
     }
 
-    /// Fsyncs everything that this node has taken in. Returns false if that fails, or if the node has lost writes.
+    /// Fsyncs everything that this node has applied. Returns false if that fails, or if the node has lost writes.
     pub async fn fsync_now(&self) -> bool {
         commit_nothing(&self.replica, true).await.is_some_and(|committed| committed.durable)
             && !self.replica.is_rebuilding()
@@ -137,7 +139,7 @@ impl StabilityDriver {
                 sleep(POLL_INTERVAL).await;
             }
         };
-        // After that it asks again, and what has ended meanwhile counts.
+        // After a timeout the other node asks again, and only the remaining requests need to end.
         let confirms = fsynced(&self.replica).await && timeout(SYNC_TIMEOUT, ended).await.is_ok();
         if confirms {
             self.asked.lock().remove(&from);
@@ -145,8 +147,8 @@ impl StabilityDriver {
         confirms
     }
 
-    /// What ran here when this member asked first. Were it what runs now, one slow request after the other would keep the
-    /// answer back for ever.
+    /// Returns the requests that were running when `from` first asked. If each retry waited for the current requests
+    /// instead, a series of slow ones could delay the confirmation forever.
     fn earlier_than(&self, from: NodeId) -> EarlierEpochs {
         if is_broken(Mutation::ConfirmedTooEarly) {
             return EarlierEpochs::default();
@@ -157,13 +159,14 @@ impl StabilityDriver {
         asked.entry(from).or_insert_with(|| Asked { tag, earlier: self.replica.in_flight.advance() }).earlier.clone()
     }
 
-    /// Whether all members count this one in, and its own GC watermark is as high as any of theirs.
+    /// Whether all nodes count this node as a member, and its GC watermark is at least as high as theirs.
     pub fn has_adopted(&self) -> bool {
         let greatest = self.machine.lock().gc_watermark_of_all();
         greatest.is_some_and(|greatest| greatest <= self.replica.gc_watermark())
     }
 
-    /// Waits until all members count this one in; then nothing is stamped at or below what they have settled.
+    /// Waits until all nodes count this node as a member. Then raises its clock, so that new timestamps are above
+    /// everything that they consider stable.
     pub async fn counted_in(&self) {
         if is_broken(Mutation::NewcomerTimestampsLow) {
             return;
@@ -177,14 +180,15 @@ impl StabilityDriver {
     }
 }
 
-/// Returns once everything taken in so far is fsynced; false: it could not be, or some of it was lost and is not made good.
+/// Waits until all writes applied so far are fsynced. Returns false if that fails, or if lost data has not been rebuilt
+/// yet.
 async fn fsynced(replica: &Arc<Replica>) -> bool {
     fsync(replica).await && !replica.is_rebuilding()
 }
 
 async fn fsync(replica: &Arc<Replica>) -> bool {
     let Some(committed) = commit_nothing(replica, false).await else { return false };
-    if committed.durable || timeout(SYNC_PATIENCE, replica.store().durable(committed.number)).await.is_ok() {
+    if committed.durable || timeout(PERIODIC_SYNC_WAIT, replica.store().durable(committed.number)).await.is_ok() {
         return true;
     }
     commit_nothing(replica, true).await.is_some_and(|committed| committed.durable)
@@ -196,9 +200,9 @@ async fn commit_nothing(replica: &Arc<Replica>, sync: bool) -> Option<crate::sto
     hear.await.ok()?.ok()
 }
 
-/// Settles for ever. `lost`: copies were lost before this incarnation.
+/// Drives causal stability, and never returns. `lost` means that copies were lost before this incarnation started.
 pub async fn run(stability: Arc<StabilityDriver>, membership: Arc<Membership>, data_dir: Arc<DataDir>, lost: bool) {
-    // Not only once it serves: a newcomer has to know what is settled before it takes in copies.
+    // Start before the node serves clients, because a new node must know the watermark before it accepts copies.
     while membership.view().epoch == 0 {
         sleep(STEP_EVERY).await;
     }
@@ -208,18 +212,18 @@ pub async fn run(stability: Arc<StabilityDriver>, membership: Arc<Membership>, d
         membership,
         data_dir,
         gc_watermark_unknown: lost,
-        // Whatever an earlier run of this has begun to wait for is among it.
+        // This includes any requests that an earlier run of this task was waiting for.
         earlier: replica.in_flight.advance(),
         syncs: JoinSet::new(),
         syncing: BTreeSet::new(),
         told: None,
-        earned: Instant::now(),
+        raised: Instant::now(),
         written: Instant::now(),
     };
     loop {
         sleep(STEP_EVERY).await;
         driver.step();
-        driver.write_down().await;
+        driver.save_watermark().await;
     }
 }
 
@@ -228,15 +232,15 @@ struct Driver {
     membership: Arc<Membership>,
     data_dir: Arc<DataDir>,
     gc_watermark_unknown: bool,
-    /// What was under way when the clock was read.
+    /// The requests that were running when the clock was read.
     earlier: EarlierEpochs,
     syncs: JoinSet<(u64, NodeTag, bool)>,
     syncing: BTreeSet<(u64, NodeTag)>,
     /// The last report, and when it was sent.
     told: Option<(Report, Instant)>,
-    /// When the watermark was raised last.
-    earned: Instant,
-    /// When a cluster watermark was written down last.
+    /// When the watermark was last raised.
+    raised: Instant,
+    /// When a cluster watermark was last saved.
     written: Instant,
 }
 
@@ -302,13 +306,13 @@ impl Driver {
             Action::ReadClock | Action::Nothing => {}
         }
         let report = machine.report(replica.gc_watermark());
-        // Before anybody hears of it, and forgets something by it.
+        // Raise this bound before another node can receive the report and garbage-collect because of it.
         replica.raise_gc_watermark_max(machine.cluster_watermark_max());
-        // Whatever others have settled, what is stamped here from now on lies above it.
+        // From now on, this node's timestamps are above everything that other nodes consider stable.
         replica.raise_cluster_watermark(machine.cluster_watermark().0);
         drop(machine);
         if report.watermark > watermark {
-            self.earned = Instant::now();
+            self.raised = Instant::now();
         }
         self.tell(&view, report);
     }
@@ -321,21 +325,21 @@ impl Driver {
             !self.stability.peers.inbound.has_older(node.id, node.incarnation)
                 && link.hello().is_none_or(|hello| hello.start_number >= node.incarnation)
         });
-        // In this order: who missed something is noted before the request has ended.
+        // Check this before `take_missed`, because a request records the nodes that missed it before it ends.
         let drained = self.earlier.has_ended();
         Inputs {
             tag: view.membership_fingerprint,
             others: others().map(|(node, _)| node.tag).collect(),
-            // While the ring changes watermarks stand still: a round counts when there is one ring again.
+            // Watermarks are frozen during a ring change. A round counts only once there is a single ring again.
             closed: closed && view.phase == Phase::Stable,
             drained,
             missed: replica.in_flight.take_missed(),
             keeps_copies: replica.keeps_copies() || replica.may_keep_strays(view.version),
-            due: self.earned.elapsed() >= CYCLE,
+            due: self.raised.elapsed() >= CYCLE,
         }
     }
 
-    /// Has members fsync that are not doing so already.
+    /// Asks the given nodes to fsync, unless such a request is already pending.
     fn sync(&mut self, view: &View, generation: u64, nodes: BTreeSet<NodeTag>) {
         for tag in nodes {
             let Some(node) = view.index_of_tag(tag).map(|at| &view.nodes[at]) else { continue };
@@ -353,7 +357,7 @@ impl Driver {
         }
     }
 
-    /// Reports when there is news, and each second.
+    /// Sends the report to all nodes when it changes, and otherwise once a second.
     fn tell(&mut self, view: &View, report: Report) {
         let fresh = self.told.is_some_and(|(told, at)| told == report && at.elapsed() < CYCLE);
         if fresh {
@@ -364,8 +368,9 @@ impl Driver {
         view.nodes.iter().filter_map(|node| node.link.as_ref()).for_each(|link| link.tell(body.clone()));
     }
 
-    /// Writes a higher cluster watermark down when somebody needs it: something may be forgotten here, or others go by it already.
-    async fn write_down(&mut self) {
+    /// Saves a higher cluster watermark if this node has something to garbage-collect, or if another node already uses
+    /// a higher GC watermark.
+    async fn save_watermark(&mut self) {
         let replica = &self.stability.replica;
         let (cluster_watermark, of_all) = {
             let machine = self.stability.machine.lock();
@@ -408,7 +413,8 @@ impl Driver {
     }
 }
 
-/// How far a cluster watermark lies behind the last stamp, in milliseconds; none while there is no cluster watermark.
+/// Returns how many milliseconds the cluster watermark lags behind the latest timestamp, or `None` if there is no
+/// cluster watermark yet.
 pub fn lag_ms(cluster_watermark: Hlc, last: Hlc) -> Option<u64> {
     (cluster_watermark > Hlc(0)).then(|| last.ms().saturating_sub(cluster_watermark.ms()))
 }
@@ -442,13 +448,13 @@ mod tests {
         )
     }
 
-    async fn is_told_soon(stability: &StabilityDriver) -> bool {
+    async fn confirms_soon(stability: &StabilityDriver) -> bool {
         timeout(Duration::from_millis(50), stability.confirms(A)).await.unwrap_or(false)
     }
 
     #[tokio::test]
-    async fn who_still_reads_what_was_there_before_does_not_confirm() {
-        // B has begun to read, holds x, and waits for another home. A deletes x; B gets the tombstone and has it on disk.
+    async fn a_confirmation_waits_for_reads_that_started_before_it() {
+        // A read on B has found x and is waiting for another home node. A deletes x, and B fsyncs the tombstone.
         let (a, b) = (replica(), replica());
         let stability = stability(&b);
         put(&b, &value("x", Basis::Local)).unwrap();
@@ -462,25 +468,25 @@ mod tests {
         put(&a, &Put { value: None, ..value("", Basis::Local) }).unwrap();
         take(&b, &a);
         b.store().sync().unwrap();
-        // Were A told so, it would forget the tombstone, and answer B's question with nothing.
-        assert_eq!(read.clone().merge(Object::default(), Conflict::Siblings).live(0).count(), 1, "deleted, and shown");
-        assert!(!is_told_soon(&stability).await);
-        // What has begun since has seen the tombstone. However much of that there is, A is told in the end.
+        // If B confirmed now, A would collect the tombstone and return nothing to B's read.
+        assert_eq!(read.clone().merge(Object::default(), Conflict::Siblings).live(0).count(), 1, "x would reappear");
+        assert!(!confirms_soon(&stability).await);
+        // Requests that start later see the tombstone, so they do not delay the confirmation.
         let _later = b.in_flight.enter();
-        assert!(!is_told_soon(&stability).await);
+        assert!(!confirms_soon(&stability).await);
         drop(reading);
-        assert!(is_told_soon(&stability).await);
+        assert!(confirms_soon(&stability).await);
         assert_eq!(read.merge(a.read(&key()).unwrap(), Conflict::Siblings).live(0).count(), 0);
     }
 
     #[tokio::test]
-    async fn the_next_question_is_about_what_runs_then() {
+    async fn each_new_confirmation_waits_for_the_requests_running_at_that_time() {
         let b = replica();
         let stability = stability(&b);
-        assert!(is_told_soon(&stability).await);
+        assert!(confirms_soon(&stability).await);
         let running = b.in_flight.enter();
-        assert!(!is_told_soon(&stability).await);
+        assert!(!confirms_soon(&stability).await);
         drop(running);
-        assert!(is_told_soon(&stability).await);
+        assert!(confirms_soon(&stability).await);
     }
 }

@@ -32,10 +32,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// How often it is looked whether requests of earlier versions have ended.
+/// How often the task checks whether the requests of earlier versions have ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Takes part in every change, for ever.
+/// Takes this node through each ring change. Never returns.
 pub async fn run(membership: Arc<Membership>, stability: Arc<StabilityDriver>, replica: Arc<Replica>) {
     let mut versions = membership.versions();
     let was_complete = Arc::default();
@@ -51,7 +51,7 @@ pub async fn run(membership: Arc<Membership>, stability: Arc<StabilityDriver>, r
         };
         tokio::select! {
             biased;
-            // Its sender lives as long as this task holds the membership.
+            // The sender lives as long as this task holds the membership.
             _ = versions.changed() => {}
             () = more_lost(&replica) => {}
             () = take_part(ctx) => {}
@@ -59,7 +59,7 @@ pub async fn run(membership: Arc<Membership>, stability: Arc<StabilityDriver>, r
     }
 }
 
-/// Returns when this node has lost copies since: what it said of itself is no longer so.
+/// Waits until this node loses more copies, which invalidates the progress that it has reported.
 async fn more_lost(replica: &Replica) {
     let losses = replica.losses_found();
     while replica.losses_found() == losses {
@@ -73,15 +73,15 @@ async fn take_part(ctx: Ctx) {
         return;
     }
     let mut progress = Progress { version: ctx.version, ..Progress::default() };
-    // What was said of an earlier version counts no more.
+    // Replace the report for the earlier version, which no longer counts.
     ctx.membership.report(progress.clone());
-    // The view is there already: whoever enters an epoch from now on goes by it.
+    // The view is already published, so every request that enters an epoch from now on uses it.
     let earlier = ctx.replica.in_flight.advance();
     while !earlier.has_ended() && !is_broken(Mutation::KnowsTooEarly) {
         sleep(POLL_INTERVAL).await;
     }
     progress.knows = true;
-    // What is left to a rebuild is complete only after it.
+    // The node cannot report its data as complete until the rebuild has finished.
     while ctx.replica.is_rebuilding() {
         ctx.membership.report(progress.clone());
         sleep(AGAIN).await;

@@ -18,7 +18,8 @@ use crate::runtime::throttle::task::Task;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Compares with one other member what both are homes of, and repairs; how many keys were repaired. `is_wanted`: causal stability waits for it.
+/// Compares and repairs the partitions that this node shares with `peer`. Returns the number of repaired keys.
+/// `is_wanted` means that causal stability is waiting for this comparison.
 pub(super) async fn compare_with(
     membership: &Membership,
     replica: &Arc<Replica>,
@@ -30,7 +31,7 @@ pub(super) async fn compare_with(
     compare(membership, replica, view, (peer, is_wanted), Direction::Both, &shared).await
 }
 
-/// Compares the given partitions of each database with one other member, and repairs; how many keys were repaired.
+/// Compares the given partitions of each database with `peer` and repairs them. Returns the number of repaired keys.
 pub(in crate::repair) async fn compare_partitions(
     membership: &Membership,
     replica: &Arc<Replica>,
@@ -77,7 +78,7 @@ async fn compare(
         replica.stats.keys_repaired.fetch_add(walk.repaired, Ordering::Relaxed);
         if walk.repairing {
             replica.repair_lock.release(own);
-            // Gives the turn back there; where that fails it ends by silence.
+            // This releases the peer's repair lock. If the request fails, the lock times out.
             broken = ask_sums(link, replica, 0, Asker::Looks, &[]).await.err();
         }
         broken = walked.err().or(broken);
@@ -88,14 +89,15 @@ async fn compare(
     broken.map_or(Ok(repaired), Err)
 }
 
-/// The other's sums, unless it cannot be compared with now. Of no runs: which databases it holds.
+/// Fetches the peer's Merkle sums, and fails if the peer is not ready to compare. With no `runs`, the response only
+/// lists the databases that the peer holds.
 async fn ask_sums(link: &Link, replica: &Replica, database: u8, asker: Asker, runs: &[Run]) -> Result<Sums, Broken> {
     let request = ExchangeRequest { database, asker, asked: Asked::Sums(runs.to_vec()) };
     let answer = Sums::read(&ask(link, replica, request.into_body().into(), 0).await?)?;
     if answer.standing == Standing::Open { Ok(answer) } else { Err(Broken::Moot) }
 }
 
-/// Gives another home its copy of one key. When this ends well, all that the other had taken in before is on its disk, too.
+/// Sends the copy of one key to a home node. On success, everything that node received earlier is also on its disk.
 pub(in crate::repair) async fn give_one(
     link: &Link,
     replica: &Arc<Replica>,
@@ -106,7 +108,7 @@ pub(in crate::repair) async fn give_one(
     repair_keys::give_keys(&peer, vec![key]).await.map(drop)
 }
 
-/// How many keys of a run this node and another one hold, in some databases (bit 0 is database 0).
+/// Returns how many keys of a run this node and the peer each hold in the given databases (bit 0 is database 0).
 pub(in crate::repair) async fn counts(
     link: &Link,
     replica: &Replica,
@@ -123,7 +125,7 @@ pub(in crate::repair) async fn counts(
     Ok((mine, theirs))
 }
 
-/// The partitions of which both this node and `peer` are homes by N = `n`.
+/// Returns the partitions of which both this node and `peer` are home nodes when N is `n`.
 fn shared(view: &View, peer: usize, n: usize) -> Vec<u32> {
     let both = |partition: &u32| {
         let homes = view.ring.homes(Partition(*partition as u16), n);
@@ -137,7 +139,7 @@ struct Comparison<'a> {
     membership: &'a Membership,
     own: NodeId,
     epoch: u64,
-    /// Whether it has found something to repair, and so holds this node's turn.
+    /// Whether this comparison has found a difference, and therefore holds this node's repair lock.
     repairing: bool,
     repaired: u64,
 }
@@ -182,12 +184,12 @@ impl Comparison<'_> {
         }
     }
 
-    /// Bytes that exchanges moved so far.
+    /// The total number of bytes that exchanges have transferred.
     fn moved(&self) -> u64 {
         self.peer.replica.stats.exchange_bytes.load(Ordering::Relaxed)
     }
 
-    /// Something differs for good: from here on only one repairs, on either node; or goes on to be that one.
+    /// Acquires the repair lock on both nodes once a difference is confirmed, or renews the local one.
     async fn take_time(&mut self) -> Result<(), Broken> {
         if self.peer.direction != Direction::Both {
             return Ok(());

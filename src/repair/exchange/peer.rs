@@ -12,13 +12,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long writes on their way are given to arrive, before a difference is believed.
+/// How long to wait for writes in flight before a difference is treated as real.
 pub(super) const ARRIVAL: Duration = Duration::from_millis(150);
 
-/// How long an answer may take.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why an exchange ended before its end. What was repaired until then stays repaired.
+/// Why an exchange ended early. The repairs made until then are kept.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::repair) enum Broken {
     #[error("the other node did not answer: {0}")]
@@ -38,30 +37,30 @@ pub(in crate::repair) enum Broken {
     Stopping(#[from] tokio::task::JoinError),
 }
 
-/// Who is given what is missing.
+/// Which node receives the data that it lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
-    /// Each what it lacks.
+    /// Both nodes.
     Both,
     /// This node only.
     Take,
-    /// The other one only, durably.
+    /// The other node only, which stores the data durably.
     Give,
 }
 
-/// The other member, and what both share.
+/// The link to the other node, and the parameters of the exchange.
 pub(super) struct Peer<'a> {
     pub link: &'a Link,
     pub replica: &'a Arc<Replica>,
     pub database: u8,
     pub conflict: Conflict,
     pub direction: Direction,
-    /// Causal stability waits for this comparison.
+    /// Whether causal stability is waiting for this comparison.
     pub is_wanted: bool,
 }
 
 impl Peer<'_> {
-    /// How this node asks; `repairing`: it has found something to repair.
+    /// Returns the role that this node states in its requests. `repairing` means that it has found a difference.
     pub(super) fn asker(&self, repairing: bool) -> Asker {
         match self.direction {
             Direction::Take | Direction::Give => Asker::Copies,
@@ -70,18 +69,18 @@ impl Peer<'_> {
         }
     }
 
-    /// Asks, and counts the bytes.
+    /// Sends a request and counts the bytes transferred.
     pub async fn ask(&self, body: impl Into<Body>) -> Result<Bytes, Broken> {
         ask(self.link, self.replica, body.into(), 0).await
     }
 
-    /// The same for copies, of which one may be the longest collection.
+    /// Sends a request for copies, with a timeout that allows for a collection of the maximum size.
     pub async fn ask_for_copies(&self, body: impl Into<Body>) -> Result<Bytes, Broken> {
         ask(self.link, self.replica, body.into(), COLLECTION_BYTES_MAX).await
     }
 }
 
-/// Asks for an answer that may have so many bytes of copies, and counts the bytes.
+/// Sends a request and counts the bytes transferred. The timeout allows for `copies_bytes` of copies in the response.
 pub(super) async fn ask(link: &Link, replica: &Replica, body: Body, copies_bytes: usize) -> Result<Bytes, Broken> {
     let bytes = body.len();
     let answer = link.ask(body, RESPONSE_TIMEOUT + time_to_merge(bytes + copies_bytes)).await?;

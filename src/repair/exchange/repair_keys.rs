@@ -18,34 +18,34 @@ use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// A key that still differed when it was looked at again.
+/// A key that still differed when it was reread.
 struct Differing {
     key: StorageKey,
-    /// What the other holds; `None`: a damaged record, which what we hold replaces.
+    /// The peer's copy, or `None` if its record is damaged and the local copy should replace it.
     theirs: Option<Object>,
-    /// This node's GC watermark before the other was asked: what a complete home answers after that is no older.
+    /// This node's GC watermark before it sent the request. A complete home node's response is at least that recent.
     gc_watermark: Hlc,
 }
 
-/// What is to be given to the other, and how many keys changed here.
+/// The result of a merge: the copies to send to the peer, and how many keys changed locally.
 struct Merged {
     batch: Batch,
     changed: u64,
-    /// Key, object's bytes, and whether the key changed here, too.
+    /// For each copy to send: its key, the encoded object, and whether the key also changed locally.
     give: Vec<(StorageKey, Bytes, bool)>,
-    /// What those bear.
+    /// The GC watermark to send with those copies.
     gc_watermark: Hlc,
 }
 
-/// Makes the keys equal; how many changed, here or there. Both have stored them when this ends well.
+/// Makes the keys equal on both nodes, and returns how many changed on either. On success, both have stored them.
 pub(super) async fn repair_keys(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<u64, Broken> {
     let _epoch = peer.replica.in_flight.enter();
     let replica = peer.replica.clone();
     let is_short = move |key: &StorageKey| replica.index_state(key) == IndexState::None;
     let (mut whole, long): (Vec<_>, Vec<_>) = spawn_blocking(move || keys.into_iter().partition(is_short)).await?;
     let mut repaired = 0;
-    for key in if peer.is_wanted { long } else { at_rest(peer, long).await } {
-        match repair_long(peer, &key).await? {
+    for key in if peer.is_wanted { long } else { without_busy_collections(peer, long).await } {
+        match repair_large(peer, &key).await? {
             Some(is_changed) => repaired += u64::from(is_changed),
             None => whole.push(key),
         }
@@ -59,8 +59,8 @@ pub(super) async fn repair_keys(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Resul
     Ok(repaired + repair_whole(peer, whole).await?)
 }
 
-/// Whether a long collection has changed, here or there; `None` if it has to travel whole.
-async fn repair_long(peer: &Peer<'_>, key: &StorageKey) -> Result<Option<bool>, Broken> {
+/// Reconciles a large collection. Returns whether it changed on either node, or `None` if it must be sent in full.
+async fn repair_large(peer: &Peer<'_>, key: &StorageKey) -> Result<Option<bool>, Broken> {
     Ok(match reconcile::pull(peer.replica, peer.link, key).await? {
         Some(pulled) if pulled.is_same || peer.direction == Direction::Take => Some(pulled.is_changed),
         Some(_) => reconcile::push(peer.link, key).await?.then_some(true),
@@ -72,24 +72,25 @@ async fn repair_whole(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<u64, Bro
     if keys.is_empty() {
         return Ok(0);
     }
-    let differing = look_again(peer, keys).await?;
+    let differing = reread(peer, keys).await?;
     if differing.is_empty() {
         return Ok(0);
     }
     peer.replica.writable().await;
     let (replica, conflict) = (peer.replica.clone(), peer.conflict);
     let merged = spawn_blocking(move || merge(&replica, differing, conflict)).await??;
-    let (told, hear) = oneshot::channel();
-    peer.replica.submit(merged.batch, false, move |result| drop(told.send(result)));
-    hear.await.map_err(|_| crate::storage::error::StorageError::Stopped)??;
+    let (sender, receiver) = oneshot::channel();
+    peer.replica.submit(merged.batch, false, move |result| drop(sender.send(result)));
+    receiver.await.map_err(|_| crate::storage::error::StorageError::Stopped)??;
     if peer.direction == Direction::Take {
         return Ok(merged.changed);
     }
     Ok(merged.changed + give(peer, merged.give, merged.gc_watermark, false).await?)
 }
 
-/// Gives the other what is held of these keys here, which is durable there when this ends well; how many keys that were. This node
-/// is no home of them: its copies may be older than something forgotten there, and bear no watermark.
+/// Sends the local copies of these keys to the peer, which stores them durably. Returns how many were sent. This node
+/// is not a home node of the keys, so its copies may predate a tombstone that the peer has garbage-collected. They
+/// therefore carry no watermark.
 pub(super) async fn give_keys(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<u64, Broken> {
     let _epoch = peer.replica.in_flight.enter();
     let replica = peer.replica.clone();
@@ -103,9 +104,9 @@ pub(super) async fn give_keys(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<
     give(peer, held, Hlc(0), true).await
 }
 
-/// Leaves out long collections that are being changed. Whoever takes in a change of one has all that its writer had, or asks for it; to compare them
-/// here would look at every member each time.
-async fn at_rest(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Vec<StorageKey> {
+/// Filters out large collections that are being modified, because each comparison would visit every member. This is
+/// safe: a node that applies a change either has everything that the writer had, or requests it.
+async fn without_busy_collections(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Vec<StorageKey> {
     for key in &keys {
         peer.replica.load_index(key).await;
     }
@@ -114,18 +115,18 @@ async fn at_rest(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Vec<StorageKey> {
     if before.iter().any(Option::is_some) {
         tokio::time::sleep(ARRIVAL).await;
     }
-    let rests =
+    let if_unchanged =
         |(key, before): (StorageKey, Option<Summary>)| (before.is_none() || summary(&key) == before).then_some(key);
-    keys.into_iter().zip(before).filter_map(rests).collect()
+    keys.into_iter().zip(before).filter_map(if_unchanged).collect()
 }
 
-/// Those of the keys that differ now.
-async fn look_again(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<Vec<Differing>, Broken> {
+/// Rereads the keys on both nodes, and returns those that still differ.
+async fn reread(peer: &Peer<'_>, keys: Vec<StorageKey>) -> Result<Vec<Differing>, Broken> {
     let replica = peer.replica.clone();
     let gc_watermark = replica.gc_watermark().max(Hlc(1));
     let known = spawn_blocking(move || {
         let known = |key: StorageKey| {
-            // A damaged record is as good as none: whatever the other holds replaces it.
+            // Treat a damaged record as missing, so that the peer's copy replaces it.
             let digest = own_digest(&replica, &key).map_or(Digest(0), |(digest, _)| digest);
             (key, digest)
         };
@@ -156,7 +157,7 @@ fn own_digest(replica: &Replica, key: &StorageKey) -> Option<(Digest, bool)> {
     indexed.or_else(|| replica.peek(key).ok().map(|copy| (copy.digest(key), copy.is_empty())))
 }
 
-/// Takes in what the other holds.
+/// Merges the peer's copies into the local ones.
 fn merge(replica: &Arc<Replica>, differing: Vec<Differing>, conflict: Conflict) -> Result<Merged, Broken> {
     let mut merged =
         Merged { batch: Batch::new(), changed: 0, give: Vec::new(), gc_watermark: replica.gc_watermark_sent() };
@@ -166,13 +167,13 @@ fn merge(replica: &Arc<Replica>, differing: Vec<Differing>, conflict: Conflict) 
         if let Some(theirs) = theirs.filter(|theirs| !theirs.is_empty()) {
             replica.merge(&mut merged.batch, &key, theirs, gc_watermark, conflict, None).map_err(|refusal| {
                 match refusal {
-                    // The GC watermark has risen meanwhile: look again.
+                    // The GC watermark has risen since the request, so the keys must be reread.
                     Refusal::Old => Broken::Moot,
                     _ => Broken::Refused,
                 }
             })?;
         }
-        // Damaged here and absent there: nothing to be done between these two.
+        // The key is damaged here and missing on the peer, so this exchange cannot repair it.
         let Some((after, is_empty)) = own_digest(replica, &key) else { continue };
         let changed = before.is_none_or(|(before, _)| before != after);
         merged.changed += u64::from(changed);
@@ -186,8 +187,8 @@ fn merge(replica: &Arc<Replica>, differing: Vec<Differing>, conflict: Conflict) 
     Ok(merged)
 }
 
-/// Gives the other what it lacks; how many keys that were, not counting those that changed here, too.
-/// `sync`: they are to be on its disk.
+/// Sends the peer the copies that it lacks, and has it fsync them if `sync` is set. Returns how many keys were sent,
+/// excluding those that also changed locally.
 async fn give(
     peer: &Peer<'_>,
     give: Vec<(StorageKey, Bytes, bool)>,

@@ -6,7 +6,7 @@ use crate::replica::Replica;
 use crate::runtime::env::{Instant, spawn_blocking};
 use std::sync::Arc;
 
-/// The answer's body; `None` if it could not be read from the disk, and the asker's deadline speaks.
+/// Returns the body of the response, or `None` if the disk could not be read. In that case the request times out.
 pub async fn serve(replica: Arc<Replica>, from: NodeId, request: ExchangeRequest) -> Option<Vec<u8>> {
     let database = request.database;
     let standing = standing(&replica, from, request.asker);
@@ -30,11 +30,11 @@ pub async fn serve(replica: Arc<Replica>, from: NodeId, request: ExchangeRequest
     }
 }
 
-/// Whether this node can be compared with now; takes or ends the asker's turn.
+/// Returns whether this node is ready for a comparison. Also acquires or releases the repair lock for the requester.
 fn standing(replica: &Replica, from: NodeId, asker: Asker) -> Standing {
     let now = Instant::now();
     let free = match asker {
-        // It needs nothing but to be read, also where no disk has room.
+        // Copying only reads from this node, so it works even when the disk is full.
         Asker::Copies => true,
         Asker::Repairs => replica.repair_lock.acquire(from, now),
         Asker::Looks => {

@@ -46,7 +46,7 @@ pub enum Failed {
 pub struct Wanted {
     /// The ring that numbers the partition.
     pub view: Arc<View>,
-    /// The partition.
+    /// The partition to copy.
     pub partition: Partition,
     /// Keys outside of these slots are left alone.
     pub slots: Arc<SlotSet>,
@@ -54,16 +54,16 @@ pub struct Wanted {
     pub orphaned: DatabaseMask,
 }
 
-/// What the complete home nodes hold.
+/// A summary of the data that the complete home nodes hold.
 #[derive(Default)]
 pub struct Given {
-    /// Which home nodes those are.
+    /// The indexes of the complete home nodes.
     by: Vec<u16>,
     /// Hashes of the siblings, each with its key.
     siblings: HashSet<u128>,
-    /// Keys of damaged records: nobody knows what they held.
+    /// The keys of damaged records, whose siblings are unknown.
     damaged: HashSet<StorageKey>,
-    /// The highest GC watermark of all that were asked, and this node's, each from before that one looked.
+    /// The highest GC watermark of this node and the nodes that it asked, each taken before that node read its copies.
     gc_watermark: Hlc,
 }
 
@@ -108,7 +108,7 @@ pub async fn copy(
     let (mut after, mut source) = (None, Source::Complete);
     loop {
         let _epoch = replica.in_flight.enter();
-        // Nothing can be forgotten that this node is still to be given: its GC watermark stands still.
+        // This node's GC watermark does not advance during a rebuild, so nothing that it still needs is collected.
         let gc_watermark = replica.gc_watermark().max(Hlc(1));
         let Some((page, bytes)) = request_page(link, wanted.partition, after.clone()).await else {
             return Ok(Source::Down);
@@ -121,13 +121,14 @@ pub async fn copy(
         }
         let next = page.objects.last().filter(|_| page.more).map(|(key, _)| key.clone());
         let (merger, wanted, mut noted) = (replica.clone(), wanted.clone(), std::mem::take(given));
-        // One copy may have a million members.
+        // Merge on a blocking thread, because one copy may have a million members.
         let merging = spawn_blocking(move || (merge(&merger, &wanted, page, gc_watermark, &mut noted), noted));
         let (batch, noted) = merging.await.map_err(|error| Failed::Storage(error.to_string()))?;
         *given = noted;
         commit(replica, batch?).await?;
         if replica.gc_watermark() > gc_watermark {
-            // It rises once, when this node takes over the cluster's. Copies may have been refused as too old, so repeat the page.
+            // The watermark rises once, when this node adopts the cluster's. Copies may have been refused as too old,
+            // so repeat the page.
             continue;
         }
         if next.is_none() {
@@ -156,7 +157,7 @@ fn merge(
         let conflict = wanted.view.policies[usize::from(key.database())].conflict;
         let gc_watermark = if is_trusted { gc_watermark } else { Hlc(0) };
         match replica.merge_encoded(&mut batch, &key, &object, (gc_watermark, false), conflict, None) {
-            // It stays on the incomplete node that sent it: the complete ones decide.
+            // A refused copy stays on the incomplete node that sent it. The complete nodes are authoritative.
             Ok(()) | Err(Refusal::Old | Refusal::Rebuilding | Refusal::Malformed) => {}
             Err(refusal) => return Err(Failed::Storage(format!("{refusal:?}"))),
         }
@@ -165,10 +166,10 @@ fn merge(
 }
 
 async fn commit(replica: &Arc<Replica>, batch: Batch) -> Result<(), Failed> {
-    let (told, hear) = oneshot::channel();
-    // Fsynced: once the last partition is rebuilt, the loss is forgotten.
-    replica.submit(batch, true, move |result| drop(told.send(result)));
-    match hear.await {
+    let (sender, receiver) = oneshot::channel();
+    // Fsync, because the record of the loss is deleted once the last partition is rebuilt.
+    replica.submit(batch, true, move |result| drop(sender.send(result)));
+    match receiver.await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(Failed::Storage(error.to_string())),
         Err(_) => Err(Failed::Storage("the store has been stopped".to_owned())),
@@ -191,7 +192,7 @@ pub async fn drop_forgotten(
         let Wanted { view, partition, slots, .. } = wanted;
         let (from, to) = view.ring.partitions().range(partition);
         let is_rebuilt = |key: &StorageKey| slots.contains(key) && databases & (1 << key.database()) != 0;
-        // Absence says something only at a complete home of the key itself; of some databases there are fewer homes.
+        // A missing sibling is only evidence on a complete home node of that key, and some databases have a smaller N.
         let is_shared = |key: &StorageKey| {
             let homes = view.ring.homes(partition, usize::from(view.policies[usize::from(key.database())].n));
             homes.iter().any(|home| usize::from(*home) == view.me) && homes.iter().any(|home| given.by.contains(home))

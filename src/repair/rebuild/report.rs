@@ -70,7 +70,7 @@ pub(super) struct Report<'a> {
 struct Published {
     id: u64,
     slots: SlotSet,
-    /// [`Replica::losses_found`] at that time.
+    /// The value of [`Replica::losses_found`] when the report was published.
     losses: u64,
 }
 

@@ -27,22 +27,22 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-/// How a node copies.
+/// The concurrency limit and retry pause for copying.
 const SETTINGS: Settings = Settings { streams_max: 4, pause_ms: 250 };
 
-/// How often the others are told how far it is.
-const TELL_EVERY: Duration = Duration::from_millis(500);
+/// How often progress is reported to the other nodes.
+const REPORT_EVERY: Duration = Duration::from_millis(500);
 
-/// How often the log says at most that copying is held up.
-const COMPLAIN_EVERY: Duration = Duration::from_secs(10);
+/// The minimum interval between log messages about blocked copying.
+const WARN_EVERY: Duration = Duration::from_secs(10);
 
-/// What is said while this node's disk takes nothing.
+/// The reason reported while this node's disk refuses writes.
 const NO_SPACE: &str = "this node's disk is full or failing; free some space, and copying will resume automatically";
 
-/// What is said while an operator has it wait.
+/// The reason reported while an operator has paused the transfer.
 pub(super) const PAUSED: &str = "paused on this node; run DYN.BACKGROUND RESUME transfer to continue";
 
-/// What became of a stream or a comparison.
+/// The result of a stream or a comparison.
 enum Ended {
     Streamed(usize),
     BrokeOff(usize, Option<StorageKey>, String),
@@ -50,7 +50,7 @@ enum Ended {
     NotCompared(String),
 }
 
-/// Copies what this node is to be a home of, and says when it is complete. Ends with that.
+/// Copies the partitions that this node gains, and returns once it has reported them as complete.
 pub(super) async fn run(ctx: &Ctx, view: &View, mut progress: Progress) {
     let planned = planned(view);
     let planned = if is_broken(Mutation::CompleteForEver) && ctx.was_complete.load(Ordering::Relaxed) {
@@ -66,20 +66,20 @@ pub(super) async fn run(ctx: &Ctx, view: &View, mut progress: Progress) {
         return;
     }
     ctx.all_know().await;
-    // What is dropped because nobody else has it is judged by the greatest watermark that any of them goes by.
+    // Deciding which local copies are stale requires the highest GC watermark of any node.
     while !has_adopted(ctx) {
         tokio::time::sleep(AGAIN).await;
     }
     tracing::info!(version = ctx.version, partitions = progress.partitions, "copying partitions to this node");
     let (begun, bytes) = (Instant::now(), Arc::new(AtomicU64::new(0)));
-    let (mut work, mut complained) = (JoinSet::new(), None);
+    let (mut work, mut warned) = (JoinSet::new(), None);
     while !transfer.is_complete() {
         let (now_ms, view) = (begun.elapsed().as_millis() as u64, ctx.view());
         let reachable = |node: NodeTag| view.index_of_tag(node).is_some_and(|at| view.nodes[at].is_reachable());
         for effect in transfer.next(now_ms, reachable) {
             work.spawn(boxed(carry_out(ctx.clone(), effect, transfer.shares().clone(), bytes.clone())));
         }
-        let ended = timeout(TELL_EVERY, work.join_next()).await.ok().flatten();
+        let ended = timeout(REPORT_EVERY, work.join_next()).await.ok().flatten();
         let now_ms = begun.elapsed().as_millis() as u64;
         match ended {
             Some(Ok(Ended::Streamed(share))) => {
@@ -88,7 +88,7 @@ pub(super) async fn run(ctx: &Ctx, view: &View, mut progress: Progress) {
             }
             Some(Ok(Ended::BrokeOff(share, after, why))) => {
                 transfer.broke_off(share, after, now_ms);
-                complain(&mut progress, why, &mut complained);
+                report_blocked(&mut progress, why, &mut warned);
             }
             Some(Ok(Ended::Compared(shares))) => {
                 transfer.compared(&shares);
@@ -96,9 +96,9 @@ pub(super) async fn run(ctx: &Ctx, view: &View, mut progress: Progress) {
             }
             Some(Ok(Ended::NotCompared(why))) => {
                 transfer.not_compared(now_ms);
-                complain(&mut progress, why, &mut complained);
+                report_blocked(&mut progress, why, &mut warned);
             }
-            // A panic: which of them it was is not known, so all begin anew.
+            // A task panicked. It is not known which one, so restart the whole transfer.
             Some(Err(_)) => return Box::pin(run(ctx, &view, Progress { complete: false, ..progress })).await,
             None => tokio::time::sleep(Duration::from_millis(20)).await,
         }
@@ -111,7 +111,7 @@ pub(super) async fn run(ctx: &Ctx, view: &View, mut progress: Progress) {
         ctx.membership.report(progress.clone());
     }
     while !(is_durable(ctx).await && has_adopted(ctx)) {
-        complain(&mut progress, NO_SPACE.to_owned(), &mut complained);
+        report_blocked(&mut progress, NO_SPACE.to_owned(), &mut warned);
         ctx.membership.report(progress.clone());
         tokio::time::sleep(AGAIN).await;
     }
@@ -127,16 +127,16 @@ pub(super) async fn run(ctx: &Ctx, view: &View, mut progress: Progress) {
     ctx.membership.report(progress);
 }
 
-/// Has the others and the log hear why it does not go on; the log not all the time.
-fn complain(progress: &mut Progress, why: String, complained: &mut Option<Instant>) {
-    if complained.is_none_or(|at| at.elapsed() >= COMPLAIN_EVERY) {
+/// Records in the progress report why copying is blocked, and logs the reason at a limited rate.
+fn report_blocked(progress: &mut Progress, why: String, warned: &mut Option<Instant>) {
+    if warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
         tracing::warn!(version = progress.version, reason = why, "copying partitions to this node is blocked");
-        *complained = Some(Instant::now());
+        *warned = Some(Instant::now());
     }
     progress.trouble = why;
 }
 
-/// What this node has to copy under this view.
+/// Returns the shares that this node has to copy under this view.
 fn planned(view: &View) -> Vec<Share> {
     let Some(next) = &view.other else { return Vec::new() };
     let old = Placement { ring: &view.ring, policies: &view.policies };
@@ -153,14 +153,14 @@ fn planned(view: &View) -> Vec<Share> {
     planned
 }
 
-/// How many partitions some shares are of; they lie in order.
+/// Counts the distinct partitions in `shares`, which must be sorted by partition.
 fn partitions(shares: &[Share]) -> u32 {
     shares.chunk_by(|one, next| one.partition == next.partition).count() as u32
 }
 
 fn estimate(progress: &mut Progress, transfer: &Transfer, bytes: u64, took: Duration) {
     let (streamed, all) = (transfer.streams_done() as u64, transfer.shares().len() as u64);
-    // The last one counts when all of them were compared.
+    // The last partition counts as done only when all of them have been compared.
     let copied = (u64::from(progress.partitions) * streamed / all.max(1)) as u32;
     progress.partitions_done = copied.min(progress.partitions.saturating_sub(u32::from(!transfer.is_complete())));
     progress.bytes_done = bytes;
@@ -168,7 +168,8 @@ fn estimate(progress: &mut Progress, transfer: &Transfer, bytes: u64, took: Dura
     progress.bytes_per_s = (u128::from(bytes) * 1000 / took.as_millis().max(1)) as u64;
 }
 
-/// Whether this node forgets no less than any other member. Until all of them have heard of this version that is not known.
+/// Whether this node's GC watermark is at least as high as every other node's. This is false until all nodes have
+/// learned of this version.
 fn has_adopted(ctx: &Ctx) -> bool {
     if is_broken(Mutation::CopyBeforeAllKnow) {
         return true;
@@ -176,14 +177,14 @@ fn has_adopted(ctx: &Ctx) -> bool {
     ctx.stability.has_adopted()
 }
 
-/// Whether all that was taken in so far is on this node's disk.
+/// Fsyncs everything received so far, and returns whether that succeeded.
 async fn is_durable(ctx: &Ctx) -> bool {
     if is_broken(Mutation::CompleteBeforeSync) {
         return true;
     }
-    let (told, hear) = oneshot::channel();
-    ctx.replica.submit(Batch::new(), true, move |result| drop(told.send(result)));
-    matches!(hear.await, Ok(Ok(committed)) if committed.durable)
+    let (sender, receiver) = oneshot::channel();
+    ctx.replica.submit(Batch::new(), true, move |result| drop(sender.send(result)));
+    matches!(receiver.await, Ok(Ok(committed)) if committed.durable)
 }
 
 async fn carry_out(ctx: Ctx, effect: Effect, all: Arc<[Share]>, bytes: Arc<AtomicU64>) -> Ended {
@@ -218,7 +219,7 @@ async fn carry_out(ctx: Ctx, effect: Effect, all: Arc<[Share]>, bytes: Arc<Atomi
     }
 }
 
-/// Takes all that a source holds of a share, behind the key `after`, which moves on.
+/// Copies a share from `source`, starting after the key `after`, which is advanced with each page.
 async fn stream(
     ctx: &Ctx,
     share: &Share,
@@ -231,7 +232,7 @@ async fn stream(
     let link = node.link.as_ref().ok_or("there is no link to the other node")?;
     if after.is_none() {
         stale::drop_forgotten(ctx, share).await?;
-        if !is_worth_it(ctx, &view, share, link).await? {
+        if !is_mostly_missing(ctx, &view, share, link).await? {
             return Ok(());
         }
     }
@@ -243,7 +244,7 @@ async fn stream(
         let _epoch = ctx.replica.in_flight.enter();
         for _ in 0..ASKED_MAX {
             let page = RebuildRequest { partition: share.partition.0, after: after.clone() };
-            // From before the source looks: what it sends is no older.
+            // Read the watermark before sending the request, so that the page is at least that recent.
             let gc_watermark = ctx.replica.gc_watermark().max(Hlc(1));
             let answer = link.ask(page.into_body(), COPIES_TIMEOUT).await;
             let answer = answer.map_err(|error| format!("{}: {error}", node.address()))?;
@@ -254,7 +255,7 @@ async fn stream(
             }
             let (last, more) = (page.objects.last().map(|(key, _)| key.clone()), page.more);
             let answer_bytes = answer.len() as u64;
-            // The page is then the last to refer to it, so it is freed before the commit.
+            // The page then holds the last reference to the buffer, which is therefore freed before the commit.
             drop(answer);
             if store(ctx, &view, share.databases, page, gc_watermark).await? {
                 bytes.fetch_add(answer_bytes, Ordering::Relaxed);
@@ -268,8 +269,8 @@ async fn stream(
     }
 }
 
-/// Whether most of a share is missing here. What is not, comparing finds.
-async fn is_worth_it(ctx: &Ctx, view: &View, share: &Share, link: &Link) -> Result<bool, String> {
+/// Whether most of a share is missing locally. Smaller differences are left to the comparison.
+async fn is_mostly_missing(ctx: &Ctx, view: &View, share: &Share, link: &Link) -> Result<bool, String> {
     let bits = view.ring.partitions().count().trailing_zeros() as u8;
     let Some(run) = Run::new(bits, u32::from(share.partition.0)) else { return Ok(true) };
     let counts = compare::counts(link, &ctx.replica, share.databases, run).await;
@@ -277,15 +278,16 @@ async fn is_worth_it(ctx: &Ctx, view: &View, share: &Share, link: &Link) -> Resu
     Ok(mine < theirs / 2 || (mine == 0 && theirs > 0))
 }
 
-/// Takes in a page; false: what is settled has risen meanwhile, and some of the page may be older. It is to be asked for again.
+/// Stores a page. Returns false if the page must be requested again, because the GC watermark has risen and some copies
+/// may be too old.
 async fn store(ctx: &Ctx, view: &View, databases: u16, page: Page, gc_watermark: Hlc) -> Result<bool, String> {
     ctx.replica.writable().await;
     let (replica, policies) = (ctx.replica.clone(), view.policies);
     let merging = spawn_blocking(move || merge(&replica, (databases, &policies), page, gc_watermark));
     let Some(batch) = merging.await.map_err(|error| error.to_string())?? else { return Ok(false) };
-    let (told, hear) = oneshot::channel();
-    ctx.replica.submit(batch, false, move |result| drop(told.send(result)));
-    match hear.await {
+    let (sender, receiver) = oneshot::channel();
+    ctx.replica.submit(batch, false, move |result| drop(sender.send(result)));
+    match receiver.await {
         Ok(Ok(_)) => Ok(true),
         Ok(Err(_)) if !ctx.replica.is_writable() => Err(NO_SPACE.to_owned()),
         Ok(Err(error)) => Err(format!("storing copies failed on this node: {error}")),
@@ -293,7 +295,8 @@ async fn store(ctx: &Ctx, view: &View, databases: u16, page: Page, gc_watermark:
     }
 }
 
-/// Merges the copies of some databases; `None`: the page is to be asked for again. One of them may have a million members.
+/// Merges the copies that belong to the given databases. Returns `None` if the page must be requested again. This can
+/// be slow, because one copy may have a million members.
 fn merge(
     replica: &Replica,
     (databases, policies): (u16, &Policies),
@@ -307,7 +310,7 @@ fn merge(
         }
         let conflict = policies[usize::from(key.database())].conflict;
         match replica.merge_encoded(&mut batch, &key, &object, (gc_watermark, false), conflict, None) {
-            // A damaged record: another home has it, and comparing finds that.
+            // Skip a damaged record. The comparison will fetch it from another home node.
             Ok(()) | Err(Refusal::Malformed) => {}
             Err(Refusal::Old) => return Ok(None),
             Err(Refusal::Storage | Refusal::Unwritable) => return Err(NO_SPACE.to_owned()),

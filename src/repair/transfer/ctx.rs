@@ -9,18 +9,17 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How often something is tried again that others hold up.
+/// The pause before a blocked step is retried.
 pub(super) const AGAIN: Duration = Duration::from_millis(200);
 
-/// What a change works with.
 #[derive(Clone)]
 pub(super) struct Ctx {
     pub(super) membership: Arc<Membership>,
     pub(super) stability: Arc<StabilityDriver>,
     pub(super) replica: Arc<Replica>,
-    /// The version it is about.
+    /// The version of the ring configuration that this change belongs to.
     pub(super) version: u64,
-    /// Whether it was complete by some version, in this incarnation.
+    /// Whether this node has finished copying for any version in this incarnation.
     pub(super) was_complete: Arc<std::sync::atomic::AtomicBool>,
 }
 

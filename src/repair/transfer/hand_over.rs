@@ -27,10 +27,10 @@ use std::time::Duration;
 /// The longest pause between two tries.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// Copies that are not this node's own: of each database the partitions, ascending.
+/// For each database, the partitions that this node holds without being their home node, in ascending order.
 type Strays = BTreeMap<u8, Vec<u32>>;
 
-/// Hands over until nothing is left, then goes on saying whether copies are kept here for others.
+/// Hands over all stray copies, and then keeps reporting whether this node holds copies for other nodes.
 pub(super) async fn run(ctx: &Ctx, mut progress: Progress) {
     ctx.membership.report(progress.clone());
     if ctx.version > 0 {
@@ -41,7 +41,7 @@ pub(super) async fn run(ctx: &Ctx, mut progress: Progress) {
         tracing::debug!(reason = why, "still handing over");
         progress.trouble = why;
         ctx.membership.report(progress.clone());
-        // Out of step: all members begin at the same moment.
+        // Add jitter, because all nodes start at the same moment.
         tokio::time::sleep(pause * (512 + (random_u64() % 512) as u32) / 1024).await;
         pause = (pause * 2).min(PAUSE_MAX);
     }
@@ -56,15 +56,15 @@ pub(super) async fn run(ctx: &Ctx, mut progress: Progress) {
     }
 }
 
-/// Whether nothing would go with this node. One that has no place must have closed to clients: what they write through it lies here,
-/// too.
+/// Whether removing this node would lose no data. A node outside the ring must also have stopped serving clients,
+/// because it stores the writes that they send through it.
 fn is_empty(ctx: &Ctx) -> bool {
     let view = ctx.view();
     let serves = ctx.membership.is_formed() && !ctx.replica.is_retired();
     !ctx.replica.keeps_copies() && (view.is_in_ring(view.me) || !serves)
 }
 
-/// One try. An error says what is in the way; what was handed over until then stays so.
+/// Makes one attempt at the handover. An error says what blocks it; the progress made until then is kept.
 async fn hand_over(ctx: &Ctx, progress: &mut Progress) -> Result<(), String> {
     if ctx.version == 0 {
         return Ok(());
@@ -116,7 +116,7 @@ async fn hand_over(ctx: &Ctx, progress: &mut Progress) -> Result<(), String> {
     Ok(())
 }
 
-/// Gives one home what it lacks of the partitions it is a home of, and returns when it has all of them on its disk.
+/// Sends one home node the data that it lacks in its partitions, and waits until all of it is on that node's disk.
 async fn give(ctx: &Ctx, view: &View, strays: &Strays, peer: usize) -> Result<(), String> {
     let is_home = |database: u8, partition: u32| homes_of(view, Partition(partition as u16), database).contains(&peer);
     let shared = |database: u8| -> Vec<u32> {
@@ -135,16 +135,16 @@ async fn give(ctx: &Ctx, view: &View, strays: &Strays, peer: usize) -> Result<()
         }
     }
     let node = &view.nodes[peer];
-    let says = |why: &dyn std::fmt::Display| format!("{}: {why}", node.address());
+    let with_address = |why: &dyn std::fmt::Display| format!("{}: {why}", node.address());
     let given = compare::compare_partitions(&ctx.membership, &ctx.replica, view, peer, Direction::Give, &shared);
-    given.await.map_err(|error| says(&error))?;
+    given.await.map_err(|error| with_address(&error))?;
     let link = node.link.as_ref().ok_or("there is no link to the other node")?;
     let Some(key) = some_key(ctx, view, &shared).await? else { return Ok(()) };
     let conflict = view.policies[usize::from(key.database())].conflict;
-    compare::give_one(link, &ctx.replica, key, conflict).await.map_err(|error| says(&error))
+    compare::give_one(link, &ctx.replica, key, conflict).await.map_err(|error| with_address(&error))
 }
 
-/// A key that lies here of some partitions.
+/// Returns any local key in the given partitions.
 async fn some_key(
     ctx: &Ctx,
     view: &View,
@@ -163,7 +163,7 @@ async fn some_key(
     Ok(None)
 }
 
-/// What lies here of partitions that this node is no home of.
+/// Finds the partitions in which this node holds keys although it is not their home node.
 fn strays(ctx: &Ctx, view: &View) -> Strays {
     let (trees, partitions) = (&ctx.replica.trees, view.ring.partitions().count());
     let bits = partitions.trailing_zeros() as u8;

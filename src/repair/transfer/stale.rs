@@ -24,13 +24,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// So many keys are asked about at once.
+/// The maximum number of keys in one request.
 const KEYS: usize = 256;
 
-/// How long an old home may take to answer.
+/// How long an old home node may take to respond.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Does it for one share. An error says who does not answer; then nothing of what is left was dropped.
+/// Drops the stale copies of one share. An error names the node that did not respond; the copies that were not checked
+/// yet are kept.
 pub(super) async fn drop_forgotten(ctx: &Ctx, share: &Share) -> Result<(), String> {
     if is_broken(Mutation::StaleCopiesStay) {
         return Ok(());
@@ -42,13 +43,13 @@ pub(super) async fn drop_forgotten(ctx: &Ctx, share: &Share) -> Result<(), Strin
         replica.settled(&from, to.as_ref().map(|to| to.as_slice()), gc_watermark, &is_of_share)
     });
     let settled = settled.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-    let mut doubted = Vec::with_capacity(settled.len());
+    let mut unconfirmed = Vec::with_capacity(settled.len());
     for key in settled {
         if !is_held_elsewhere(ctx, share, &key).await {
-            doubted.push(key);
+            unconfirmed.push(key);
         }
     }
-    for keys in doubted.chunks(KEYS) {
+    for keys in unconfirmed.chunks(KEYS) {
         let known = Arc::new(known_elsewhere(ctx, share, keys).await?);
         let (replica, keys) = (ctx.replica.clone(), keys.to_vec());
         let forgetting = spawn_blocking(move || {
@@ -68,8 +69,9 @@ pub(super) async fn drop_forgotten(ctx: &Ctx, share: &Share) -> Result<(), Strin
     Ok(())
 }
 
-/// Whether an old home holds all that is settled here of a long collection, once that is reconciled with it. One that is being changed comes to a new
-/// home with its next change, and is never the same in two places: all members would have to come from every old home.
+/// Reconciles a large collection, and returns whether an old home node holds all of its causally stable members. A busy
+/// collection reaches a new home node with its next change, and its digests never match. Without this check, every old
+/// home node would have to send all members.
 async fn is_held_elsewhere(ctx: &Ctx, share: &Share, key: &StorageKey) -> bool {
     if ctx.replica.paged_bytes(key) <= inline_collection_bytes_max() {
         return false;
@@ -83,10 +85,10 @@ async fn is_held_elsewhere(ctx: &Ctx, share: &Share, key: &StorageKey) -> bool {
     false
 }
 
-/// What old homes have.
+/// The data that the old home nodes hold.
 #[derive(Default)]
 struct Known {
-    /// Keys of which one holds just what is here, or cannot say what it holds.
+    /// Keys for which an old home node has an identical copy, or a damaged one.
     whole: BTreeSet<StorageKey>,
     siblings: BTreeSet<(StorageKey, Dot)>,
 }
@@ -104,11 +106,11 @@ async fn known_elsewhere(ctx: &Ctx, share: &Share, keys: &[StorageKey]) -> Resul
         let link = node.link.as_ref().ok_or("there is no link to the other node")?;
         let mut requests = Requests::default();
         keys.iter().zip(&digests).for_each(|(key, digest)| requests.read(key, *digest));
-        let away = |why: &dyn std::fmt::Display| {
+        let failure = |why: &dyn std::fmt::Display| {
             format!("could not ask {} which values it has garbage-collected: {why}", node.address())
         };
-        let answer = link.ask(requests.into_body(), TIMEOUT).await.map_err(|error| away(&error))?;
-        let answers = read_responses(&answer, keys.len()).map_err(|error| away(&error))?;
+        let answer = link.ask(requests.into_body(), TIMEOUT).await.map_err(|error| failure(&error))?;
+        let answers = read_responses(&answer, keys.len()).map_err(|error| failure(&error))?;
         ctx.replica.throttle.take(Task::Transfer, answer.len() as u64).await;
         for (key, answer) in keys.iter().zip(answers) {
             match answer {
@@ -116,7 +118,7 @@ async fn known_elsewhere(ctx: &Ctx, share: &Share, keys: &[StorageKey]) -> Resul
                 Response::Object(object) => {
                     known.siblings.extend(object.siblings.iter().map(|sibling| (key.clone(), sibling.dot)));
                 }
-                _ => return Err(away(&"it is rebuilding its own copies")),
+                _ => return Err(failure(&"it is rebuilding its own copies")),
             }
         }
     }
