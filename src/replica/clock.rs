@@ -14,12 +14,12 @@ use tokio::time::timeout;
 
 pub use crate::runtime::env::wall_ms;
 
-/// How far ahead of use the clock's lease is persisted, in milliseconds. After an unclean stop stamps start there; after a
-/// clean one they go on where they were.
+/// How far ahead the clock's lease is persisted, in milliseconds. After an unclean shutdown, timestamps resume at the
+/// end of the lease. After a clean one, they resume where they stopped.
 pub const LEASE_AHEAD_MS: u64 = 4_000;
 
-/// No stamp is further ahead of the wall clock than this, in milliseconds: neither a client's context nor another node's
-/// clock pulls this one beyond.
+/// How far a timestamp may be ahead of the wall clock, in milliseconds. Neither a client's context nor another node's
+/// clock can push this clock further.
 pub const FUTURE_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 
 /// How often the lease is renewed, in milliseconds.
@@ -29,30 +29,32 @@ pub const LEASE_RENEW_MS: u64 = 1_000;
 #[derive(Debug)]
 pub struct NodeClock {
     timestamps: Mutex<HybridClock>,
-    /// The time it goes by.
+    /// The physical time that drives this clock.
     pub time: ClusterTime,
-    /// Whether stamps are, or will be, refused until the lease has been renewed.
-    lacking: AtomicBool,
-    /// Wakes whoever renews the lease.
+    /// Whether timestamps are being refused, or soon will be, until the lease is renewed.
+    needs_lease: AtomicBool,
+    /// Wakes the task that renews the lease.
     wanted: Notify,
-    /// Wakes whoever waits for that.
+    /// Wakes the writers that are waiting for a renewal.
     renewed: Notify,
 }
 
 impl NodeClock {
-    /// A clock that stamps above `start` and below `lease`, and follows others at most `drift_ms_max` ahead.
+    /// Creates a clock that issues timestamps above `start` and below `lease`. It follows other clocks that are at most
+    /// `drift_ms_max` ahead.
     pub fn new(start: Hlc, lease: Hlc, drift_ms_max: u64) -> NodeClock {
         let timestamps = Mutex::new(HybridClock::new(start, lease, drift_ms_max));
         NodeClock {
             timestamps,
             time: ClusterTime::new(drift_ms_max),
-            lacking: AtomicBool::new(false),
+            needs_lease: AtomicBool::new(false),
             wanted: Notify::new(),
             renewed: Notify::new(),
         }
     }
 
-    /// A stamp above everything stamped before and above `above`. Refused for want of a lease: one is asked for.
+    /// Issues a timestamp that is greater than `above` and all earlier ones. If the lease does not cover it, this fails
+    /// and requests a renewal.
     pub fn timestamp(&self, now_ms: u64, above: Hlc) -> Result<Hlc, LeaseSpent> {
         let stamped = self.timestamps.lock().timestamp(now_ms, above);
         if stamped.is_err() && above.ms() <= now_ms + FUTURE_MS_MAX {
@@ -61,31 +63,31 @@ impl NodeClock {
         stamped
     }
 
-    /// A member, asked `took_ms` ago, has answered what its wall clock shows.
+    /// Records a reading of another node's wall clock, whose round trip took `took_ms`.
     pub fn told(&self, member: NodeId, their_wall_ms: u64, took_ms: u64) {
         self.time.told(member, their_wall_ms, took_ms);
         if Hlc::from_ms(self.now_ms()) >= self.timestamps.lock().lease() {
-            // The lease was taken by a clock that turns out to be slow.
+            // The lease was based on the local clock, which has turned out to be slow.
             self.want_lease();
         }
     }
 
     fn want_lease(&self) {
-        self.lacking.store(true, Ordering::Release);
+        self.needs_lease.store(true, Ordering::Release);
         self.wanted.notify_one();
     }
 
-    /// Returns when the lease should be renewed at once.
+    /// Waits until the lease needs to be renewed immediately.
     pub async fn lease_wanted(&self) {
         self.wanted.notified().await;
     }
 
-    /// Waits while stamps would be refused for want of a lease, as long as renewing one may take. Otherwise costs nothing.
+    /// If the lease is exhausted, waits up to one renewal interval for a new one. Otherwise returns at once.
     pub async fn leased(&self) {
-        if self.lacking.load(Ordering::Acquire) {
+        if self.needs_lease.load(Ordering::Acquire) {
             let renewed = self.renewed.notified();
-            if self.lacking.load(Ordering::Acquire) {
-                // In vain: then the write is refused with the reason.
+            if self.needs_lease.load(Ordering::Acquire) {
+                // After a timeout, the write itself fails and reports the reason.
                 drop(timeout(Duration::from_millis(LEASE_RENEW_MS), renewed).await);
             }
         }
@@ -96,35 +98,36 @@ impl NodeClock {
         self.time.now_ms()
     }
 
-    /// Takes notice of an HLC that came from elsewhere. Whether to say in the log that it was too far ahead: yes at first,
-    /// and then at every thousandth.
+    /// Observes a timestamp from elsewhere. Returns whether to log that it was too far ahead, which is true the first
+    /// time and then once in a thousand times.
     pub fn hear(&self, now_ms: u64, heard: Hlc) -> bool {
         let mut clock = self.timestamps.lock();
         heard > clock.last() && clock.hear(now_ms, heard) && clock.drifts() % 1000 == 1
     }
 
-    /// Goes on to the present, unless the cluster's time is not known yet where it could be (this node's own may be wrong).
-    /// Every stamp given from now on is above what this returns.
+    /// Advances the clock to the present. It stays where it is if the cluster is large enough to have a cluster time
+    /// but that is still unknown, because the local clock may be wrong. All later timestamps are greater than the
+    /// result.
     pub fn advance(&self, members: usize) -> Hlc {
         let now_ms = if self.time.is_known() || members < MEMBERS_LEAST { self.now_ms() } else { 0 };
         self.timestamps.lock().advance(now_ms)
     }
 
-    /// Goes on to what another member has settled, no further ahead than the drift allows. Every stamp given from now on is above what this
-    /// returns.
+    /// Advances the clock to another node's watermark, as far as the drift limit allows. All later timestamps are
+    /// greater than the result.
     pub fn follow(&self, settled: Hlc) -> Hlc {
         let (mut timestamps, now_ms) = (self.timestamps.lock(), self.now_ms());
         let bound = Hlc::from_ms(now_ms + timestamps.drift_ms_max());
         timestamps.follow(settled.min(bound))
     }
 
-    /// Stamps nothing at or below this from now on.
+    /// Ensures that all later timestamps are greater than `above`.
     pub fn raise(&self, above: Hlc) {
         self.timestamps.lock().raise(above);
     }
 
-    /// Everything up to here is settled somewhere: nothing is stamped there any more, if that is no more than a day ahead. Where
-    /// the lease does not reach beyond, one is asked for.
+    /// Moves the clock past `settled`, which some node considers causally stable, unless that is more than a day ahead.
+    /// Requests a renewal if the lease does not reach that far.
     pub fn pass(&self, settled: Hlc) {
         let lease = {
             let mut timestamps = self.timestamps.lock();
@@ -139,14 +142,15 @@ impl NodeClock {
         }
     }
 
-    /// The last stamp.
+    /// The latest timestamp.
     pub fn last(&self) -> Hlc {
         self.timestamps.lock().last()
     }
 
-    /// The lease to persist next: ahead of the wall clock, of the last stamp, and of a stamp that was refused because an
-    /// object or a context was ahead of the lease in force. Not below that one, for stamps up to it may be given; but a
-    /// lease taken by a wrong clock, before the others' were known, is given up at once once they are known.
+    /// Returns the next lease to persist. It is ahead of the wall clock, the latest timestamp, and any timestamp that
+    /// was refused because an object or context was beyond the current lease. It is not below the current lease, which
+    /// may still be used. However, once the cluster time is known, a lease that was based on a wrong clock is shortened
+    /// immediately.
     pub fn next_lease(&self) -> Hlc {
         let (mut clock, now_ms) = (self.timestamps.lock(), self.now_ms());
         let wanted_ms = clock.wanted().ms().min(now_ms + FUTURE_MS_MAX);
@@ -157,19 +161,19 @@ impl NodeClock {
         enough.max(clock.lease())
     }
 
-    /// The lease has been persisted.
+    /// Puts a lease into effect after it has been persisted.
     pub fn extend(&self, lease: Hlc) {
         self.timestamps.lock().extend(lease);
-        self.lacking.store(false, Ordering::Release);
+        self.needs_lease.store(false, Ordering::Release);
         self.renewed.notify_waiters();
     }
 
-    /// Stops for good: see [`HybridClock::end`]. Gives the lease to persist.
+    /// Stops the clock permanently (see [`HybridClock::end`]), and returns the lease to persist.
     pub fn end(&self) -> Hlc {
         self.timestamps.lock().end()
     }
 
-    /// `max-clock-drift-ms`.
+    /// Returns `max-clock-drift-ms`.
     pub fn drift_ms_max(&self) -> u64 {
         self.timestamps.lock().drift_ms_max()
     }
@@ -180,7 +184,8 @@ impl NodeClock {
         self.time.set_drift_ms_max(drift_ms_max);
     }
 
-    /// The furthest any heard HLC was ahead of this node's time, or any member's clock off the cluster's, in milliseconds.
+    /// The largest drift observed, in milliseconds: either of a received timestamp ahead of this node's time, or of any
+    /// node's clock from the cluster time.
     pub fn drift_ms_seen(&self) -> u64 {
         self.timestamps.lock().drift_ms_seen().max(self.time.drift_ms_seen())
     }
@@ -208,7 +213,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_clock_passes_what_is_settled_and_waits_for_a_lease_that_reaches_beyond() {
+    async fn the_clock_moves_past_a_watermark_and_renews_its_lease_if_necessary() {
         let now_ms = wall_ms();
         let clock = NodeClock::new(Hlc(0), Hlc::from_ms(now_ms + LEASE_AHEAD_MS), 500);
         clock.pass(Hlc::from_ms(now_ms + 1_000));
@@ -219,11 +224,11 @@ mod tests {
         clock.extend(clock.next_lease());
         assert!(clock.timestamp(now_ms, Hlc(0)).is_ok_and(|timestamp| timestamp > ahead));
         clock.pass(Hlc(u64::MAX));
-        assert!(clock.timestamp(now_ms, Hlc(0)).is_ok(), "nobody puts it out of order");
+        assert!(clock.timestamp(now_ms, Hlc(0)).is_ok(), "an absurd watermark is ignored");
     }
 
     #[test]
-    fn a_stamp_refused_for_an_object_from_a_fast_clock_is_given_after_the_next_renewal() {
+    fn a_timestamp_beyond_the_lease_is_issued_after_the_next_renewal() {
         let now_ms = wall_ms();
         let clock = NodeClock::new(Hlc(0), Hlc::from_ms(now_ms + LEASE_AHEAD_MS), 500);
         let ahead = Hlc::from_ms(now_ms + 60_000);
@@ -233,19 +238,19 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_taken_by_a_clock_that_was_an_hour_fast_is_given_up() {
+    fn a_lease_based_on_a_fast_clock_is_shortened() {
         let (now_ms, hour_ms) = (wall_ms(), 3_600_000);
         let clock = NodeClock::new(Hlc(0), Hlc::from_ms(now_ms + hour_ms), 500);
         let members = [1, 2].map(|n| NodeId([n; 20]));
         clock.time.follow(members);
         members.iter().for_each(|member| clock.time.told(*member, now_ms, 0));
         let lease = clock.next_lease();
-        assert!(lease < Hlc::from_ms(now_ms + hour_ms), "the next life starts here");
-        assert_eq!(clock.timestamp(now_ms, lease), Err(LeaseSpent), "and nothing is stamped beyond it any more");
+        assert!(lease < Hlc::from_ms(now_ms + hour_ms), "the next incarnation starts at the shorter lease");
+        assert_eq!(clock.timestamp(now_ms, lease), Err(LeaseSpent), "the shorter lease applies at once");
     }
 
     #[test]
-    fn nobody_pulls_the_lease_further_than_a_day() {
+    fn the_lease_cannot_be_pushed_more_than_a_day_ahead() {
         let now_ms = wall_ms();
         let clock = NodeClock::new(Hlc(0), Hlc::from_ms(now_ms), 500);
         assert_eq!(clock.timestamp(now_ms, Hlc(u64::MAX - 1)), Err(LeaseSpent));

@@ -148,7 +148,7 @@ impl Replica {
         self.note_damage(key, &Damaged::Malformed("record, blob or page"));
     }
 
-    /// The record of a key if it, one of its blobs or one of its pages is damaged.
+    /// Returns a key's record if the record or any of its blobs or pages is damaged.
     fn damaged_record(&self, key: &StorageKey) -> Result<Option<Bytes>, StorageError> {
         let Some(bytes) = self.store.get(key.as_bytes())? else { return Ok(None) };
         let mut is_intact = false;

@@ -16,7 +16,7 @@ use crate::storage::error::StorageError;
 use bytes::Bytes;
 use std::ops::ControlFlow;
 
-/// What an entry of a table costs beside its key and its record.
+/// The overhead of a table entry, in addition to its key and record.
 const ENTRY_BYTES: usize = 16;
 
 /// A live key.
@@ -46,7 +46,7 @@ impl Replica {
         (0..DATABASES).map(|database| self.keyspace(database).0).sum()
     }
 
-    /// A slot that holds keys. Each one is as likely as its share of them.
+    /// Picks a random slot, weighted by the number of keys in it.
     pub fn random_slot(&self) -> Option<Token> {
         let mut left = random_u64().checked_rem(self.live_keys())?;
         let database = (0..DATABASES)
@@ -98,7 +98,7 @@ impl Replica {
         Some(Candidate { key, usage: Some(usage), context: None })
     }
 
-    /// The usage of a large collection, which reads only its root.
+    /// Returns the usage of a large collection, reading only its root.
     pub async fn usage_of_large(&self, key: &StorageKey) -> Option<Usage> {
         self.load_index(key).await;
         let summary = self.summary_indexed(key, self.clock.now_ms())?;

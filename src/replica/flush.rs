@@ -37,15 +37,15 @@ use highest_seen::HighestSeen;
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 
-/// Records looked at before a purge's page ends.
+/// The maximum number of records in one page of a purge.
 const PAGE_KEYS: usize = 1024;
 
-/// Bytes of records looked at before a purge's page ends.
+/// A page of a purge ends after this many bytes of records.
 const PAGE_BYTES: usize = 1 << 20;
 
 const VERSION: u8 = 1;
 
-/// A purge under way.
+/// The state of a running purge.
 #[derive(Debug)]
 pub struct Purge {
     version: u64,
@@ -55,7 +55,7 @@ pub struct Purge {
 }
 
 impl Replica {
-    /// Puts up the flush vectors of the cluster, which only rise. They must be saved already.
+    /// Installs the cluster's flush vectors, which never decrease. They must already have been saved.
     pub fn apply_flush(&self, lines: &FlushVectors) {
         if **self.flushes.lines.load() == *lines {
             return;
@@ -65,14 +65,15 @@ impl Replica {
         self.flushes.draw(lines);
     }
 
-    /// What saves how far everyone has written, as a [checkpoint](crate::storage::checkpoint) that covers the log up to some record.
+    /// Returns a function that encodes the highest timestamp seen from each node, as a
+    /// [checkpoint](crate::storage::checkpoint) that covers the log up to a given record.
     pub fn seen_saver(&self) -> impl Fn(u64) -> Vec<u8> + Send + Sync + use<> {
         let seen = self.flushes.seen.clone();
         move |upto| seen.saved(upto)
     }
 
-    /// Finds out how far everyone has written, after an unclean stop: from the checkpoint, if it covers the log up to record
-    /// `flushed`, and from what only the log has; else from all records. Reads the disk.
+    /// Recovers the highest timestamp seen from each node after an unclean shutdown. If the checkpoint covers the log
+    /// up to record `flushed`, only the rest of the log is scanned. Otherwise all records are. Reads the disk.
     pub fn find_seen(&self, saved: Option<&[u8]>, flushed: u64) -> Result<(), StorageError> {
         let covered = flushed == 0 || saved.is_some_and(|saved| self.flushes.seen.restore(saved, flushed).is_ok());
         let see = &mut |key: &[u8], value: &[u8]| {
@@ -98,40 +99,41 @@ impl Replica {
         self.store.scan(Keyspace::Objects, &[], None, see)
     }
 
-    /// How far everyone has written in some databases (bit 0 is database 0), as far as this node knows.
+    /// Returns the latest write timestamp that this node has seen from each node, in the given databases (bit 0 is
+    /// database 0).
     pub fn reached(&self, databases: u16) -> Reached {
         Reached { own: self.clock.last(), seen: self.flushes.seen.list(databases) }
     }
 
-    /// Drops what was flushed from an object that came from elsewhere.
+    /// Removes the flushed siblings from an object that came from elsewhere.
     pub fn drop_flushed_siblings<V>(&self, database: u8, object: &mut Object<V>) {
         self.flushes.drop_flushed(database, object);
     }
 
-    /// The digest of a database's flush vector as it holds here.
+    /// Returns the digest of the flush vector that this node applies to a database.
     pub fn flush_digest(&self, database: u8) -> u64 {
         self.flushes.lines.load().get(&database).map_or(0, FlushVector::digest)
     }
 
-    /// Whether records here may still hold what was flushed.
+    /// Whether local records may still hold flushed siblings.
     pub fn is_purging(&self) -> bool {
         *self.flushes.pending.borrow() != 0
     }
 
-    /// How many slots are still to be looked through for what was flushed.
+    /// The number of slots that the purge has yet to scan.
     pub fn slots_to_purge(&self) -> u16 {
         if self.is_purging() { self.flushes.slots_left.load(Ordering::Relaxed) } else { 0 }
     }
 
-    /// Waits until no record of some databases holds anything that was flushed before this call.
+    /// Waits until the given databases are purged of everything that was flushed before this call.
     pub async fn purged(&self, databases: u16) {
         // The sender lives in `self`, so waiting cannot fail.
         let mut pending = self.flushes.pending.subscribe();
         drop(pending.wait_for(|pending| pending & databases == 0).await);
     }
 
-    /// Waits until the disk has nothing any more of what was purged, or replaced, until now. Where that cannot be done it goes in the
-    /// background, as far as the disk allows.
+    /// Waits until the disk space of purged and replaced data is reclaimed. If that fails, the space is reclaimed in
+    /// the background when the disk allows it.
     pub async fn reclaim(&self) {
         let store = self.store.clone();
         let given_back = spawn_blocking(move || store.give_back()).await;
@@ -140,7 +142,7 @@ impl Replica {
         }
     }
 
-    /// Waits until there is something to sweep.
+    /// Waits until a purge is needed.
     pub async fn to_purge(&self) {
         let mut pending = self.flushes.pending.subscribe();
         drop(pending.wait_for(|pending| *pending != 0).await);
@@ -153,8 +155,8 @@ impl Replica {
         Purge { version, databases, uncommitted: self.store.uncommitted_keys(), from: Some(Bytes::new()) }
     }
 
-    /// Buries the dead of the next records, in `batch`, which the caller submits. Gives how many bytes of records it has
-    /// looked at; `None` if there are no more. Reads the disk.
+    /// Removes the flushed siblings from the next page of records. The changes go into `batch`, which the caller
+    /// submits. Returns the number of bytes scanned, or `None` if no records are left. Reads the disk.
     pub fn purge_page(&self, purge: &mut Purge, batch: &mut Batch) -> Result<Option<usize>, StorageError> {
         let uncommitted = std::mem::take(&mut purge.uncommitted);
         uncommitted
@@ -168,7 +170,7 @@ impl Replica {
                 return ControlFlow::Break(());
             }
             (looked, bytes) = (looked + 1, bytes + key.len() + value.len());
-            // The first key after this one: the same bytes and a zero.
+            // Appending a zero byte gives the smallest key after this one.
             last = Some(Bytes::from([key, &[0]].concat()));
             let key = StorageKey::from_bytes(Bytes::copy_from_slice(key));
             let key = key.filter(|key| purge.databases >> key.database() & 1 == 1);
@@ -192,7 +194,7 @@ impl Replica {
         Ok(purge.from.is_some().then_some(bytes))
     }
 
-    /// Ends a purge whose pages are all committed. What was flushed since it began stays pending.
+    /// Ends a purge whose pages are all committed. Any flush since it began stays pending.
     pub fn end_purge(&self, purge: &Purge) {
         let mut purged = self.flushes.purged.lock();
         if self.flushes.version() != purge.version {
@@ -204,15 +206,15 @@ impl Replica {
         self.flushes.pending.send_modify(|pending| *pending &= !purge.databases);
     }
 
-    /// A record was changed by somebody who had found this version of the lines: if there are newer ones, they may have
-    /// been put up too late for the change and too early for the purge. If that cannot be done now, another sweep will.
+    /// Purges a record that a writer changed under `version` of the flush vectors, if newer vectors exist. Both the
+    /// writer and the purge may have missed those. On failure, schedules another purge.
     pub(super) fn drop_flushed_since(&self, version: u64, batch: &mut Batch, key: &StorageKey) {
         if self.flushes.version() != version && self.drop_flushed_in(batch, key).is_err() {
             self.flushes.purge_again(1 << key.database());
         }
     }
 
-    /// Drops the dead siblings of one record.
+    /// Removes the flushed siblings from one record.
     fn drop_flushed_in(&self, batch: &mut Batch, key: &StorageKey) -> Result<(), StorageError> {
         self.store.update(batch, key.as_bytes(), |old| {
             let Some(Ok(record)) = old.as_ref().map(Record::decode) else { return ((), None) };
@@ -225,8 +227,8 @@ impl Replica {
         })
     }
 
-    /// Which lines were carried out, as bytes that outlast a crash once they are saved: version, for each database the digest of its
-    /// line u64. Only lines whose sweep is on disk by now. Blocks until it is.
+    /// Encodes which flush vectors have been purged: a version byte, then each database's vector digest (u64). Blocks
+    /// until those purges are on disk, so that the result stays true after a crash.
     pub fn purged_saved(&self) -> Result<Vec<u8>, StorageError> {
         let purged = *self.flushes.purged.lock();
         self.store.sync()?;
@@ -235,7 +237,8 @@ impl Replica {
         Ok(out)
     }
 
-    /// The reverse, before the first lines are drawn. Not for a store that has lost anything since.
+    /// Restores the output of [`Replica::purged_saved`]. Call it before the first flush vectors are applied, and only
+    /// if the store has lost nothing since.
     pub fn purged_restored(&self, saved: &[u8]) -> Result<(), Damaged> {
         let mut reader = Reader::new(saved);
         if reader.u8()? != VERSION {
@@ -250,8 +253,8 @@ impl Replica {
         Ok(())
     }
 
-    /// What must be known after a clean stop of incarnation `incarnation`: version, life u64, for each database the digest of the line
-    /// that was carried out (u64), then a list of database u8, writer u64, highest HLC seen u64.
+    /// Encodes the flush state for a clean shutdown: a version byte, the incarnation (u64), the digest of each
+    /// database's purged vector (u64), and a list of database (u8), writer (u64) and highest timestamp seen (u64).
     pub fn flushes_saved(&self, incarnation: u64) -> Vec<u8> {
         let mut out = Vec::new();
         put_u8(&mut out, VERSION);
@@ -264,8 +267,8 @@ impl Replica {
         out
     }
 
-    /// Takes what the clean stop of incarnation `incarnation` saved, before the first lines are drawn. On an error nothing was taken:
-    /// count, and sweep.
+    /// Restores the state that `incarnation` saved at its clean shutdown. Call it before the first flush vectors are
+    /// applied. On error nothing is restored, and the caller must recount and purge.
     pub fn flushes_restored(&self, saved: &[u8], incarnation: u64) -> Result<(), Damaged> {
         let mut reader = Reader::new(saved);
         if reader.u8()? != VERSION || reader.u64()? != incarnation {

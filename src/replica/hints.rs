@@ -43,28 +43,28 @@ use usage::HintMeta;
 
 const TAG_BYTES: usize = 8;
 
-/// A copy kept for a home.
+/// A copy that this node holds for a home node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HintedCopy {
-    /// The home; [`ALL_HOMES`]: every home of the key.
+    /// The home node to deliver to. [`ALL_HOMES`] means every home node of the key.
     pub home: NodeTag,
     /// The key.
     pub key: StorageKey,
-    /// The record as it is now; `None` if there is nothing any more.
+    /// The current record, or `None` if it no longer exists.
     record: Option<Bytes>,
-    /// The object's bytes, if the record does not have them all.
+    /// The encoded object, if the record does not contain all of it.
     object: Option<Bytes>,
-    /// The digest and the context of a long collection: by these its index tells whether it is still the same.
+    /// The digest and context of a large collection. They are compared with its index to detect changes.
     version: Option<(Digest, Context)>,
 }
 
 impl HintedCopy {
-    /// A copy of a key, as its record is now.
+    /// Creates a hinted copy from a key's current record.
     pub fn new(home: NodeTag, key: StorageKey, record: Option<Bytes>) -> HintedCopy {
         HintedCopy { home, key, record, object: None, version: None }
     }
 
-    /// How many bytes it is to carry.
+    /// The number of bytes to transfer.
     pub fn bytes(&self) -> u64 {
         (self.key.as_bytes().len() + self.copy_bytes()) as u64
     }
@@ -73,25 +73,25 @@ impl HintedCopy {
         self.record.as_ref().map_or(0, whole_bytes)
     }
 
-    /// The object's bytes; `None` if there is nothing any more.
+    /// The encoded object, or `None` if it no longer exists.
     pub fn object(&self) -> Option<Bytes> {
         self.object.clone().or_else(|| self.record.as_ref().map(object_bytes))
     }
 }
 
-/// Some copies kept for one home, in key order.
+/// A page of the copies held for one home node, in key order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HintedPage {
-    /// The copies whose records are sound.
+    /// The copies whose records are intact.
     pub kept: Vec<HintedCopy>,
     /// Whether hints were left out because they or their records are damaged.
     pub damaged: bool,
-    /// The name of the last hint looked at, when there are more.
+    /// The name of the last hint examined, if more may follow.
     pub last: Option<Bytes>,
 }
 
 impl Replica {
-    /// Remembers beside the object, of so many bytes, for whom it is held.
+    /// Adds a hint that this object, of size `bytes`, is held for `home`.
     pub(super) fn note_hint(
         &self,
         batch: &mut Batch,
@@ -113,7 +113,7 @@ impl Replica {
         self.store.put_meta(batch, Keyspace::Hints, name(home, key), Some(meta.encode()));
     }
 
-    /// Finds the homes for which earlier incarnations kept copies, and counts these. Reads the disk.
+    /// Finds and counts the hints that earlier incarnations stored. Reads the disk.
     pub fn find_hints(&self, now_ms: u64) -> Result<(), StorageError> {
         self.find_orphan_notes()?;
         let mut from = Some(0u64);
@@ -131,18 +131,18 @@ impl Replica {
         Ok(())
     }
 
-    /// Whether copies may be kept here for others, with a hint or without.
+    /// Whether this node may hold copies for other nodes, with or without hints.
     pub fn keeps_copies(&self) -> bool {
         let all_known = self.hints.found.load(Ordering::Acquire);
         !all_known || self.store.stats().hints != Some(0) || !self.hints.usage.with_orphans().is_empty()
     }
 
-    /// The homes for which there may be hints.
+    /// The home nodes for which there may be hints.
     pub fn hinted_homes(&self) -> Vec<NodeTag> {
         self.hints.usage.homes()
     }
 
-    /// What lies here for each home. `reachable` tells whether one seems to answer.
+    /// Returns the hint usage of each home node. `reachable` reports whether a node appears to be up.
     pub fn home_hints(&self, reachable: impl Fn(NodeTag) -> bool) -> Vec<HomeHints> {
         let usage = &self.hints.usage;
         let usage_of = |home| HomeHints {
@@ -155,17 +155,17 @@ impl Replica {
         usage.homes().into_iter().map(usage_of).collect()
     }
 
-    /// Bytes of the copies kept for a home, about.
+    /// The approximate size of the copies held for a home node, in bytes.
     pub fn hinted_bytes(&self, home: NodeTag) -> u64 {
         self.hints.usage.bytes(home)
     }
 
-    /// Bytes of all copies kept for others, about; one kept for two counts twice.
+    /// The approximate size of all hinted copies, in bytes. A copy held for two nodes counts twice.
     pub fn hints_bytes(&self) -> u64 {
         self.hinted_homes().into_iter().map(|home| self.hinted_bytes(home)).sum()
     }
 
-    /// How much may be kept.
+    /// The limits on the age and size of hints.
     pub fn hint_limits(&self) -> HintLimits {
         self.hints.usage.bounds()
     }
@@ -175,8 +175,8 @@ impl Replica {
         self.hints.usage.set_bounds(bounds);
     }
 
-    /// The copies kept for a home, after the hint named `after`: at most so many, and no more once they have so many bytes.
-    /// Reads the disk.
+    /// Returns a page of the copies held for `home`, starting after the hint named `after`. The page ends at `keys_max`
+    /// keys, or once it reaches `bytes_max` bytes. Reads the disk.
     pub fn hinted_copies(
         &self,
         home: NodeTag,
@@ -222,7 +222,7 @@ impl Replica {
         Ok(page)
     }
 
-    /// The names of hints for a home after the one named `after`, and what stands on them.
+    /// Returns the names and values of a home node's hints, starting after the hint named `after`.
     pub(super) fn hint_page(
         &self,
         home: NodeTag,
@@ -231,7 +231,7 @@ impl Replica {
         now_ms: u64,
     ) -> Result<Vec<(Bytes, HintMeta)>, StorageError> {
         let from = match after {
-            // The first name after it: the same bytes and a zero.
+            // Appending a zero byte gives the smallest key after this one.
             Some(after) => [&after[..], &[0]].concat(),
             None => home.0.to_be_bytes().to_vec(),
         };
@@ -246,9 +246,10 @@ impl Replica {
         Ok(names)
     }
 
-    /// Lets go of a hint whose home has the copy on its disk, if the object is still that copy. The object stays when
-    /// `stays` says so, asked with the homes that are marked: this node is a home of the key itself, or one of those may want
-    /// it. Gives whether the hint went; then `done` is told when that is committed. May read the disk.
+    /// Deletes a hint whose copy is on the home node's disk, provided that the object has not changed since. `stays`
+    /// receives the home nodes that have orphans, and returns true to keep the object, because this node is itself a
+    /// home node or one of those may need it. Returns whether the hint was deleted; `done` is called after the commit.
+    /// May read the disk.
     pub fn ack_hint(
         self: &Arc<Self>,
         kept: &HintedCopy,
@@ -266,8 +267,8 @@ impl Replica {
             true => true,
             false => match self.is_hinted(&kept.key, |home| home != kept.home)? {
                 Some(keeps) => keeps,
-                // Were both of two last hints to go at one moment, each for the other's sake without the record, nobody would
-                // ever let go of that.
+                // If the last two hints were deleted concurrently, each would keep the record for the other, and the
+                // record would never be deleted.
                 None => return Ok(false),
             },
         };
@@ -286,7 +287,7 @@ impl Replica {
         Ok(same)
     }
 
-    /// Whether the record is still that copy; then it is removed, unless this node `keeps` it.
+    /// Returns whether the record still equals the delivered copy. If so, removes it unless `keeps` is set.
     fn release(&self, batch: &mut Batch, kept: &HintedCopy, keeps: bool) -> Result<bool, StorageError> {
         self.store.edit(batch, kept.key.as_bytes(), |now| {
             let same = match (&now, &kept.record) {
@@ -302,7 +303,7 @@ impl Replica {
         })
     }
 
-    /// The same by the index of a long collection. `None` if that cannot tell.
+    /// Like [`Self::release`], using the index of a large collection. Returns `None` if the index cannot decide.
     fn release_indexed(&self, batch: &mut Batch, kept: &HintedCopy, keeps: bool) -> Result<Option<bool>, StorageError> {
         let Some((digest, context)) = &kept.version else { return Ok(None) };
         let is_same = |indexed: &Indexed| indexed.summary(&kept.key).digest == *digest && indexed.context() == context;
@@ -315,14 +316,13 @@ impl Replica {
         Ok(same.filter(|same| keeps || !same))
     }
 
-    /// Lets go of nothing from now on: whatever counts the keys after this counts them right. Waits for deletions that
-    /// have begun.
+    /// Stops deleting hinted copies and waits for running deletions, so that key counts taken afterwards stay correct.
     pub fn stop_acking_hints(&self) {
         self.hints.closed.store(true, Ordering::Release);
         self.hints.stripes.iter().for_each(|stripe| drop(stripe.lock()));
     }
 
-    /// Whether there is a hint for one of these homes; `None` if one is just being noted or let go of.
+    /// Whether the key has a hint for a home node that `of` selects. Returns `None` if one is being added or deleted.
     pub(super) fn is_hinted(
         &self,
         key: &StorageKey,

@@ -15,12 +15,13 @@ use crate::storage::commit::paged::deltas::IndexState;
 use locks::LANES;
 
 impl Replica {
-    /// Whether a key holds a long collection, and whether that should be [loaded](Replica::load_index). May read its record.
+    /// Whether a key holds a large collection, and whether its index should be [loaded](Replica::load_index). May read
+    /// the record.
     pub fn index_state(&self, key: &StorageKey) -> IndexState {
         self.store.index_state(key.as_bytes())
     }
 
-    /// About how many bytes a long collection has that was used lately; zero for all other keys.
+    /// The approximate size of a recently used large collection, or zero for any other key.
     pub fn paged_bytes(&self, key: &StorageKey) -> usize {
         self.store.paged_bytes(key.as_bytes())
     }
@@ -32,7 +33,7 @@ impl Replica {
         is_loaded.then(by_index).flatten().unwrap_or_else(|| self.paged_bytes(key))
     }
 
-    /// Returns when a key's index is at hand, if it is to have one.
+    /// Waits until a key's index is loaded, if the key needs one.
     pub async fn load_index(&self, key: &StorageKey) {
         if self.index_state(key) != IndexState::Cold {
             return;
@@ -40,7 +41,7 @@ impl Replica {
         let _turn = self.index_loader.0[key.token().0 as usize % LANES].lock().await;
         if self.index_state(key) == IndexState::Cold {
             let (store, key) = (self.store.clone(), key.clone());
-            // Whoever reads the key next meets the same error, and tells it.
+            // The next read of the key gets the same error and reports it.
             drop(spawn_blocking(move || store.load_index(key.as_bytes())).await);
         }
     }

@@ -11,7 +11,7 @@ use crate::dynamo::merkle::tree::Run;
 use crate::dynamo::message::operation::Put;
 use crate::runtime::env::simulation::{Minted, minted};
 
-/// Notes a write event: `object` is what it found here, `given` the context that came with it.
+/// Records a write. `object` is the local copy that it found, and `given` is the context that came with it.
 pub(super) fn note_minted(key: &StorageKey, sibling: &Sibling<Held>, object: &Object<Held>, given: Option<&Context>) {
     let replaced = |dot: &Dot| given.is_none_or(|given| given.covers(dot));
     minted(Minted {
@@ -24,7 +24,7 @@ pub(super) fn note_minted(key: &StorageKey, sibling: &Sibling<Held>, object: &Ob
     });
 }
 
-/// Notes a write event that replaces all it found here.
+/// Records a write that replaces all local siblings.
 pub(super) fn note_overwritten(key: &StorageKey, dot: Dot, put: &Put, held: Option<&Packed<'_>>) {
     minted(Minted {
         key: key.as_bytes().to_vec(),
@@ -36,7 +36,7 @@ pub(super) fn note_overwritten(key: &StorageKey, dot: Dot, put: &Put, held: Opti
     });
 }
 
-/// Notes a write event that takes the place of itself.
+/// Records a write that was reissued with a new timestamp.
 pub(super) fn note_restamped(key: &StorageKey, object: &Object<Held>, dots: Option<(Dot, Dot)>) {
     let Some((before, after)) = dots.filter(|(before, after)| before != after) else { return };
     let mut given = Context::new();
@@ -53,7 +53,8 @@ pub(super) fn note_restamped(key: &StorageKey, object: &Object<Held>, dots: Opti
 }
 
 impl Replica {
-    /// Where what is kept beside the records is not what they add up to; `None`: nowhere, or they are still being counted.
+    /// Describes the first mismatch between the summaries and the records. Returns `None` if they match, or if a
+    /// backfill is running.
     pub fn wrong_sums(&self) -> Option<String> {
         if self.is_backfilling() {
             return None;

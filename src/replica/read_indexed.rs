@@ -18,16 +18,16 @@ use crate::domain::object::value::{Metadata, Value};
 use crate::dynamo::message::data::{Refusal, Response};
 use std::collections::BTreeSet;
 
-/// Many times as long as a change takes to reach all homes: a copy that has had none for so long is seldom behind.
+/// A copy that has not changed for this long is rarely stale, because replication takes a small fraction of this time.
 const QUIET_MS: u64 = 100;
 
 impl Replica {
-    /// Whether a key holds a long collection that may have an index.
+    /// Whether a key holds a large collection that may have an index.
     pub fn has_index(&self, key: &StorageKey) -> bool {
         self.store.has_index(key.as_bytes())
     }
 
-    /// What a command that changes nothing is told of what this node holds. `None` if it has to be judged by the whole.
+    /// Evaluates a read-only command on the local index. Returns `None` if it needs the whole collection.
     pub fn answer_indexed(&self, key: &StorageKey, request: &Request, now_ms: u64) -> Option<EncodedReply> {
         let evaluator = *self.evaluator.get()?;
         if matches!(request.needs, AccessPattern::All | AccessPattern::Each) {
@@ -41,38 +41,40 @@ impl Replica {
         self.read_indexed(key, now_ms, |indexed| indexed.highest().ms() + QUIET_MS <= now_ms) == Some(true)
     }
 
-    /// What a command that changes nothing is told one after the other. `None` if that is short, or has to be judged by the whole.
+    /// Returns a listing that streams the reply to a read-only command. Returns `None` if the reply is short, or if it
+    /// needs the whole collection.
     pub fn list_indexed(&self, key: &StorageKey, request: &Request, now_ms: u64) -> Option<Listing> {
         self.read_indexed(key, now_ms, |indexed| indexed.listing(request))?
     }
 
-    /// Whether [`Replica::list_indexed`] has something to tell.
+    /// Whether [`Replica::list_indexed`] would return a listing.
     pub fn is_listed(&self, key: &StorageKey, request: &Request, now_ms: u64) -> bool {
         matches!(request.needs, AccessPattern::Ranks { .. } | AccessPattern::Span { .. })
             && self.read_indexed(key, now_ms, |indexed| indexed.is_listed(request)).unwrap_or_default()
     }
 
-    /// What this node holds of a long collection, summed up. `None` if it has no index.
+    /// Returns the summary of a large collection, or `None` if it has no index.
     pub fn summary_indexed(&self, key: &StorageKey, now_ms: u64) -> Option<Summary> {
         self.read_indexed(key, now_ms, |indexed| indexed.summary(key))
     }
 
-    /// A head in which one member stands for all of a long collection. `None` if it has no index.
+    /// Returns metadata in which one member represents the whole of a large collection, or `None` if it has no index.
     pub fn probe_indexed(&self, key: &StorageKey) -> Option<Metadata> {
         self.read_indexed(key, self.clock.now_ms(), |indexed| indexed.part(&[]))?.map(Object::into_metadata)
     }
 
-    /// The same with its value.
+    /// Like [`Replica::probe_indexed`], but includes the member's value.
     pub fn sample_indexed(&self, key: &StorageKey) -> Option<Object> {
         self.read_indexed(key, self.clock.now_ms(), one_for_all)?
     }
 
-    /// A long collection as it is now, whatever becomes of it. `None` if it has no index.
+    /// Returns a snapshot of a large collection that later writes do not affect, or `None` if it has no index.
     pub fn snapshot_indexed(&self, key: &StorageKey) -> Option<Indexed> {
         self.read_indexed(key, self.clock.now_ms(), Indexed::snapshot)
     }
 
-    /// What to do for one who has read a copy, or is about to write on it: nothing, or to read this node's as well.
+    /// Tells a node that is reading or about to write whether its copy, `known`, includes this node's. If not, it must
+    /// read this node's copy too.
     pub fn compare(&self, key: &StorageKey, known: &Summary) -> Response {
         match self.summary_as_home(key) {
             Ok(own) if known.includes(&own) => Response::Same,
@@ -97,7 +99,7 @@ impl Replica {
         self.store.read_indexed(key.as_bytes(), read).ok().flatten().flatten()
     }
 
-    /// Whether nothing in it has expired or was flushed.
+    /// Whether the collection holds nothing that has expired or was flushed.
     pub(super) fn is_current(&self, key: &StorageKey, indexed: &Indexed, now_ms: u64) -> bool {
         !indexed.is_over(now_ms) && self.flushes.spares(key.database(), indexed.lowest())
     }

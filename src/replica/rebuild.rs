@@ -36,7 +36,8 @@ impl Replica {
         if self.is_incomplete(key) { Err(Refusal::Rebuilding) } else { self.peek(key) }
     }
 
-    /// The same for a look in passing; `None` if it must not be read, or cannot. Who goes on then reads it again, and hears why.
+    /// Like [`Replica::read_as_home`], but returns `None` without reporting any error. A caller that needs the reason
+    /// reads the key again.
     pub fn glance_as_home(&self, key: &StorageKey) -> Option<Object> {
         if self.is_incomplete(key) { None } else { self.copy_of(key).ok() }
     }
@@ -71,8 +72,8 @@ impl Replica {
         self.rebuild.again.notify_one();
     }
 
-    /// Takes over the losses that the storage found or that an earlier incarnation recorded. Call it before any other node
-    /// can send a request.
+    /// Loads the losses that the storage layer found or that an earlier incarnation recorded. Call it before any other
+    /// node can send a request.
     pub fn resume_rebuild(&self, opened: &Opened) -> Result<(), FileError> {
         let everything = || SlotSet::of(&[Slots::ALL]);
         let lost = match opened.data_dir.read_checksummed(LOST_SLOTS_FILE) {
@@ -107,15 +108,16 @@ impl Replica {
         Ok(discarded)
     }
 
-    /// Records may have changed without this replica's knowledge: voids the actors, and counts the Merkle sums again.
+    /// Invalidates the actors and recomputes the summaries, because records may have changed without this replica's
+    /// knowledge.
     fn distrust_records(&self) {
         self.actor_epochs_valid_from.fetch_max(self.clock.last().0 + 1, Ordering::AcqRel);
         self.begin_backfill();
-        // What was purged last may be back.
+        // Recently purged data may have reappeared.
         self.flushes.purge_again(u16::MAX);
     }
 
-    /// Makes the data directory say which slots are incomplete now.
+    /// Saves the current set of incomplete slots in the data directory.
     fn record_losses(&self) -> Result<(), FileError> {
         let data_dir = self.rebuild.data_dir.lock();
         let Some(data_dir) = &*data_dir else { return Ok(()) };
@@ -153,12 +155,12 @@ impl Replica {
         self.rebuild.data_dir.lock().as_deref().map_or(Ok(()), Opened::refilled)
     }
 
-    /// So many partitions are still to be taken from the other homes.
+    /// Sets the number of partitions that remain to be copied from the other home nodes.
     pub fn rebuild_left(&self, partitions: usize) {
         self.rebuild.left.store(partitions as u64, Ordering::Relaxed);
     }
 
-    /// How many partitions are still to be taken from the other homes.
+    /// The number of partitions that remain to be copied from the other home nodes.
     pub fn partitions_to_rebuild(&self) -> u64 {
         self.rebuild.left.load(Ordering::Relaxed)
     }
@@ -195,14 +197,15 @@ impl Replica {
         self.rebuild.fenced.read(describe).flatten()
     }
 
-    /// From now on it is taken into account when the store's engine is opened again after a disk error: names given before
-    /// are void, since a write that failed may be there all the same; sums are counted anew; and what was lost is rebuilt.
+    /// Registers a handler that runs when the storage engine is reopened after a disk error. It invalidates the actors,
+    /// because a failed write may have been stored anyway. It also recomputes the summaries and has any lost data
+    /// rebuilt.
     pub fn watch_reopening(self: &Arc<Self>) {
         let replica = Arc::downgrade(self);
         self.store.on_reopened(Box::new(move |Reopened { lost }| {
             let Some(replica) = replica.upgrade() else { return };
             if !lost {
-                // Writes that failed were counted, and may be there or not.
+                // Failed writes were counted, but may or may not have been stored.
                 return replica.distrust_records();
             }
             // The store has written its own note, but a rebuild pass that ends right now may remove that one.

@@ -6,15 +6,15 @@ use crate::runtime::env::Instant;
 use parking_lot::Mutex;
 use std::time::Duration;
 
-/// Who is silent for so long has no turn any more.
+/// The lock expires if its holder does not renew it for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
-/// The lock.
+/// The holder of the repair lock, and the time of its last renewal.
 #[derive(Debug, Default)]
 pub struct RepairLock(Mutex<Option<(NodeId, Instant)>>);
 
 impl RepairLock {
-    /// Asks for the turn, or goes on holding it. False: another has it.
+    /// Acquires or renews the lock for `node`. Returns false if another node holds it.
     pub fn acquire(&self, node: NodeId, now: Instant) -> bool {
         let mut holder = self.0.lock();
         let free = is_free(&holder, node, now);
@@ -24,12 +24,12 @@ impl RepairLock {
         free
     }
 
-    /// Whether it would get the turn.
+    /// Whether `node` could acquire the lock.
     pub fn is_free(&self, node: NodeId, now: Instant) -> bool {
         is_free(&self.0.lock(), node, now)
     }
 
-    /// Ends the turn, if it is this node's.
+    /// Releases the lock if `node` holds it.
     pub fn release(&self, node: NodeId) {
         let mut holder = self.0.lock();
         if holder.is_some_and(|(holder, _)| holder == node) {
@@ -47,16 +47,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_has_the_turn_until_it_ends_or_falls_silent() {
+    fn the_lock_is_exclusive_until_it_is_released_or_expires() {
         let (lock, a, b, now) = (RepairLock::default(), NodeId([1; 20]), NodeId([2; 20]), Instant::now());
         assert!(lock.is_free(b, now));
         assert!(lock.acquire(a, now));
         assert!(lock.is_free(a, now) && !lock.is_free(b, now));
         assert!(!lock.acquire(b, now));
         lock.release(b);
-        assert!(!lock.acquire(b, now), "nobody ends another's turn");
+        assert!(!lock.acquire(b, now), "only the holder can release the lock");
         assert!(lock.acquire(a, now + SILENCE_MAX));
-        assert!(!lock.acquire(b, now + SILENCE_MAX * 2), "it was heard since");
+        assert!(!lock.acquire(b, now + SILENCE_MAX * 2), "the holder has renewed the lock");
         assert!(lock.acquire(b, now + SILENCE_MAX * 3));
         assert!(!lock.acquire(a, now + SILENCE_MAX * 3));
         lock.release(b);

@@ -19,15 +19,15 @@ use crate::storage::error::StorageError;
 use crate::util::codec::Damaged;
 use bytes::Bytes;
 
-/// How often a record is looked up whose value went with the one before.
+/// How many times a read is tried when its blob disappears because the record was replaced.
 const TRIES: usize = 5;
 
 const NOT_THERE: Damaged = Damaged::Malformed("value in a blob file");
 
-/// What a node holds of a key, with its large values or without.
+/// This node's copy of a key, with or without its large values.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Copied {
-    /// All of it.
+    /// All values are loaded.
     Whole(Object),
     /// Some values have not been read.
     Held(Box<Object<Held>>),
@@ -42,7 +42,7 @@ impl Copied {
         }
     }
 
-    /// Whether nothing was ever seen of the key.
+    /// Whether the copy records no write at all.
     pub fn is_empty(&self) -> bool {
         match self {
             Copied::Whole(object) => object.is_empty(),
@@ -50,7 +50,7 @@ impl Copied {
         }
     }
 
-    /// About how many bytes the whole object has.
+    /// The approximate size of the whole object, in bytes.
     pub fn bytes(&self) -> usize {
         match self {
             Copied::Whole(object) => object.encoded_bytes(),
@@ -58,7 +58,7 @@ impl Copied {
         }
     }
 
-    /// All but the values.
+    /// Returns the object without its values.
     pub fn into_metadata(self) -> Metadata {
         match self {
             Copied::Whole(object) => object.into_metadata(),
@@ -68,7 +68,7 @@ impl Copied {
 }
 
 impl Replica {
-    /// What this node holds of a key, without what was flushed; large values are not read.
+    /// Returns the local copy of a key without its flushed siblings. Large values are not read.
     pub fn peek(&self, key: &StorageKey) -> Result<Copied, Refusal> {
         self.glance(key).map_err(|trouble| self.refused(key, trouble))
     }
@@ -96,7 +96,7 @@ impl Replica {
         Ok(Copied::Held(Box::new(object)))
     }
 
-    /// Reads the large values of what was looked at.
+    /// Loads the large values of a copy that [`Replica::peek`] returned.
     pub fn complete(&self, key: &StorageKey, copy: Copied) -> Result<Object, Refusal> {
         self.completed(key, copy).map_err(|trouble| self.refused(key, trouble))
     }
@@ -110,7 +110,7 @@ impl Replica {
             if let Some(object) = self.read_blob((*held).clone()).map_err(Trouble::Store)? {
                 return Ok(object);
             }
-            // Values go soon after the record that names them has been replaced.
+            // A blob is deleted soon after its record is replaced, so reread the record.
             copy = self.glance(key)?;
             if copy == Copied::Held(held) {
                 break;
@@ -120,7 +120,7 @@ impl Replica {
         Err(Trouble::Record(NOT_THERE))
     }
 
-    /// `None`: a value is not there.
+    /// Loads an object's values from the blob files. Returns `None` if one is missing.
     fn read_blob(&self, held: Object<Held>) -> Result<Option<Object>, StorageError> {
         let whole = held.with(|value| match value {
             Held::Here(value) => Ok(value),
@@ -129,7 +129,7 @@ impl Replica {
         whole.map(Some).or_else(|missing| missing.map_or(Ok(None), Err))
     }
 
-    /// The object's bytes as other nodes take them, as it is here now. `None` if it cannot be read.
+    /// Encodes the current local object for other nodes. Returns `None` if it cannot be read.
     pub fn object_now(&self, key: &StorageKey) -> Option<Bytes> {
         let object = self.read(key).ok()?;
         let mut bytes = Vec::with_capacity(object.encoded_bytes());

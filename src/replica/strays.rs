@@ -17,16 +17,16 @@ use bytes::Bytes;
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
 
-/// Keys looked at in one go.
+/// The number of keys examined in one step.
 const PAGE: usize = 1024;
 
 impl Replica {
-    /// Nothing lies here that is not this node's own by this version of the ring, but for copies with hints.
+    /// Records that this node holds no strays under this ring version, apart from hinted copies.
     pub fn strays_gone(&self, version: u64) {
         self.strays_gone.store(version, Ordering::Release);
     }
 
-    /// No client is served here any more: this node coordinates nothing.
+    /// Records that this node has stopped serving clients, and so coordinates no more requests.
     pub fn retire(&self) {
         self.is_retired.store(true, Ordering::Release);
     }
@@ -36,7 +36,7 @@ impl Replica {
         self.is_retired.load(Ordering::Acquire)
     }
 
-    /// Whether there may be strays by this version of the ring.
+    /// Whether there may be strays under this ring version.
     pub fn may_keep_strays(&self, version: u64) -> bool {
         self.strays_gone.load(Ordering::Acquire) != version
     }
@@ -53,7 +53,8 @@ impl Replica {
         Ok(first)
     }
 
-    /// Deletes the records of a database in a range that no hint is noted for; how many those were. Reads the disk.
+    /// Deletes a database's records in a range, except those with a hint. Returns how many were deleted. Reads the
+    /// disk.
     pub fn delete_strays(
         self: &std::sync::Arc<Self>,
         database: u8,
@@ -61,7 +62,7 @@ impl Replica {
         to: Option<&[u8]>,
     ) -> Result<u64, StorageError> {
         if !self.homes_with_orphans().is_empty() {
-            // Some copies have lost their hints, and are searched for.
+            // Some copies have lost their hints, and must stay until the rescan finds them.
             return Err(StorageError::Stopped);
         }
         self.store.commit_barrier()?;
@@ -82,7 +83,7 @@ impl Replica {
             for key in keys {
                 deleted += u64::from(self.delete_stray(database, key)?);
             }
-            // The first key after it: the same bytes and a zero.
+            // Appending a zero byte gives the smallest key after this one.
             next = Bytes::from([&last[..], &[0]].concat());
         }
     }
@@ -93,7 +94,7 @@ impl Replica {
             self.store.load_index(key.as_bytes())?;
         }
         let held = self.hints.lock(&key);
-        // Also where one is just being noted, or let go of.
+        // Keep the record if it has a hint, including one that is being added or deleted.
         if self.is_hinted(&key, |_| true)? != Some(false) {
             return Ok(false);
         }

@@ -50,7 +50,7 @@ pub(crate) fn replica() -> Arc<Replica> {
     replica_over(Arc::new(MemoryEngine::new()), Hlc(0))
 }
 
-/// One whose clock begins at nothing.
+/// Creates a replica whose clock starts at zero.
 pub(super) fn replica_behind() -> Arc<Replica> {
     replica_from(Arc::new(MemoryEngine::new()), Hlc(0), Hlc(0))
 }
@@ -70,7 +70,7 @@ pub(crate) fn put(replica: &Arc<Replica>, put: &Put) -> Result<Context, NotStore
     stored.map(|stored| stored.context)
 }
 
-/// Stores a value of a key that is kept for a home.
+/// Stores a value with a hint for `home`.
 pub(super) fn put_for(replica: &Arc<Replica>, key: &StorageKey, home: NodeTag) {
     let mut batch = Batch::new();
     let blind = value("a value of some length", Basis::Local);
@@ -83,7 +83,7 @@ fn values(object: &Object) -> Vec<Bytes> {
 }
 
 #[test]
-fn set_overwrites_what_is_here_and_a_blind_put_stands_beside_it() {
+fn set_overwrites_the_local_value_and_a_blind_put_adds_a_sibling() {
     let replica = replica();
     put(&replica, &value("a", Basis::Local)).unwrap();
     put(&replica, &value("b", Basis::Local)).unwrap();
@@ -96,7 +96,7 @@ fn set_overwrites_what_is_here_and_a_blind_put_stands_beside_it() {
 }
 
 #[test]
-fn one_life_writes_a_key_under_one_name_and_an_unclean_stop_ends_it() {
+fn a_key_keeps_its_actor_until_an_unclean_shutdown() {
     let engine = Arc::new(MemoryEngine::new());
     let first = replica_over(engine.clone(), Hlc(0));
     put(&first, &value("a", Basis::Local)).unwrap();
@@ -104,7 +104,7 @@ fn one_life_writes_a_key_under_one_name_and_an_unclean_stop_ends_it() {
     assert_eq!(context.entries().len(), 1);
     let clean = replica_over(engine.clone(), Hlc(0));
     assert_eq!(put(&clean, &value("c", Basis::Local)).unwrap().entries().len(), 1);
-    // facts: the actor is void after an unclean stop, or its next version would cover what the crash forgot.
+    // An unclean shutdown invalidates the actor. Otherwise its next version would supersede writes that the crash lost.
     let unclean = replica_over(engine, Hlc(u64::MAX));
     assert_eq!(put(&unclean, &value("d", Basis::Local)).unwrap().entries().len(), 2);
 }
@@ -121,7 +121,7 @@ fn about_to_lose() -> (Arc<MemoryEngine>, Arc<Replica>, Batch) {
 }
 
 #[test]
-fn a_store_that_lost_a_batch_ends_all_names() {
+fn a_failed_commit_invalidates_all_actors() {
     let (engine, replica, batch) = about_to_lose();
     replica.submit(batch, false, |result| assert!(result.is_err()));
     engine.refuse_writes(false);
@@ -130,18 +130,18 @@ fn a_store_that_lost_a_batch_ends_all_names() {
 }
 
 #[test]
-fn names_end_before_anyone_can_write_on_what_a_lost_batch_left() {
+fn actors_are_invalidated_before_any_write_can_follow_a_failed_commit() {
     let (engine, replica, batch) = about_to_lose();
-    // The commit thread has taken the write back, and has not told the replica yet: the lost write may be on other nodes,
-    // acknowledged, and the old name would cover it there.
+    // The commit thread has rolled the write back, but has not told the replica yet. Other nodes may have acknowledged
+    // that write, and reusing the actor would supersede it there.
     replica.store().submit(batch, false, Box::new(|result| assert!(result.is_err())));
     engine.refuse_writes(false);
     assert_eq!(put(&replica, &value("b", Basis::Local)).unwrap().entries().len(), 2);
-    assert_eq!(put(&replica, &value("c", Basis::Local)).unwrap().entries().len(), 2, "one new name is enough");
+    assert_eq!(put(&replica, &value("c", Basis::Local)).unwrap().entries().len(), 2, "one new actor is enough");
 }
 
 #[test]
-fn a_decision_made_on_an_old_reading_writes_nothing() {
+fn a_conditional_put_fails_after_a_stale_read() {
     let replica = replica();
     put(&replica, &value("a", Basis::Local)).unwrap();
     let seen = replica.read(&key()).unwrap();
@@ -154,7 +154,7 @@ fn a_decision_made_on_an_old_reading_writes_nothing() {
 }
 
 #[test]
-fn made_up_contexts_do_not_make_a_key_grow_for_ever() {
+fn forged_contexts_cannot_grow_a_key_without_limit() {
     let replica = replica();
     let made_up = |from: u64| -> Context {
         let actor = |n| crate::domain::causality::Actor { node: NodeTag(n), actor_epoch: Hlc(1) };
@@ -207,7 +207,7 @@ fn a_damaged_record_is_an_error_until_a_copy_replaces_it() {
     let damaged = Write::put(Keyspace::Objects, key().as_bytes(), b"not a record");
     engine.commit(&[damaged], false).unwrap();
     let noted = || replica.stats.damaged.load(std::sync::atomic::Ordering::Relaxed);
-    assert_eq!((replica.glance_as_home(&key()), noted()), (None, 0), "whoever goes on reads it again");
+    assert_eq!((replica.glance_as_home(&key()), noted()), (None, 0), "a glance does not report damage");
     assert_eq!((replica.read(&key()), noted()), (Err(Refusal::Damaged), 1));
     assert_eq!(put(&replica, &value("b", Basis::Local)), Err(NotStored::Failed(Failure::Damaged)));
     let mut batch = Batch::new();
@@ -282,7 +282,7 @@ fn a_frame_is_served_in_order_and_reads_see_the_writes_before_them() {
 }
 
 #[test]
-fn a_long_object_is_not_sent_to_who_asks_several() {
+fn a_large_object_is_withheld_when_several_replicas_are_asked() {
     let replica = replica();
     let read = || vec![Request::Read { key: key(), known: ONE_OF_SEVERAL }];
     assert_eq!(serve(&replica, read()), [Response::Object(Object::default())]);
@@ -295,7 +295,7 @@ fn a_long_object_is_not_sent_to_who_asks_several() {
 }
 
 #[test]
-fn who_needs_no_values_gets_none_and_sends_none() {
+fn metadata_reads_and_writes_carry_no_values() {
     let (source, target) = (replica(), replica());
     put(&source, &value("a", Basis::Local)).unwrap();
     let object = source.read(&key()).unwrap();
@@ -322,7 +322,7 @@ fn who_needs_no_values_gets_none_and_sends_none() {
 }
 
 #[test]
-fn a_replica_that_fills_up_answers_no_reads() {
+fn a_rebuilding_replica_refuses_reads() {
     let replica = replica();
     replica.start_rebuild();
     let read = Request::Read { key: key(), known: Digest(0) };
@@ -336,7 +336,7 @@ fn a_replica_that_fills_up_answers_no_reads() {
 }
 
 #[test]
-fn a_record_keeps_the_name_under_which_its_node_writes() {
+fn a_record_stores_the_actor_epoch_of_its_node() {
     let replica = replica();
     put(&replica, &value("a", Basis::Local)).unwrap();
     let bytes = replica.store().get(key().as_bytes()).unwrap().unwrap();

@@ -21,23 +21,23 @@ use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
-/// A reading that took longer is not counted, in milliseconds.
+/// A clock reading is discarded if its round trip took more than this many milliseconds.
 const READING_MS_MAX: u64 = 250;
 
-/// A clock that is further off than allowed.
+/// A clock that exceeds the drift limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WrongClock {
-    /// Whose.
+    /// The node that owns the clock.
     pub member: NodeId,
-    /// How far it is ahead of the cluster's time in milliseconds; negative: behind.
+    /// How far the clock is ahead of the cluster time, in milliseconds. A negative value means that it is behind.
     pub ahead_ms: i64,
 }
 
-/// See the module. Shared by all that ask for the time.
+/// The node's shared source of time. The module documentation gives the contract.
 #[derive(Debug)]
 pub struct ClusterTime {
     origin: Instant,
-    /// The ends of the median, read without a lock; no bounds while it is not known.
+    /// The bounds of the median, which are read without a lock. The range is unbounded while the median is unknown.
     low: AtomicI64,
     high: AtomicI64,
     drift_ms_max: AtomicU64,
@@ -48,14 +48,14 @@ pub struct ClusterTime {
 #[derive(Debug, Default)]
 struct State {
     clocks: Clocks,
-    /// Whose clocks the log has called wrong.
-    named: BTreeSet<NodeId>,
-    /// Whether the log has called this node's own clock wrong.
-    named_own: bool,
+    /// The nodes whose clocks have been logged as wrong.
+    logged_wrong: BTreeSet<NodeId>,
+    /// Whether this node's own clock has been logged as wrong.
+    logged_own_wrong: bool,
 }
 
 impl ClusterTime {
-    /// The wall clock, until other clocks are known.
+    /// Creates a cluster time that follows the wall clock until the other clocks are known.
     pub fn new(drift_ms_max: u64) -> ClusterTime {
         ClusterTime {
             origin: Instant::now(),
@@ -69,8 +69,8 @@ impl ClusterTime {
 
     /// The time, in Unix milliseconds.
     pub fn now_ms(&self) -> u64 {
-        // Unknown, it holds nothing: one reading is enough.
-        if self.is_known() { self.held(wall_ms(), self.steady_ms()) } else { wall_ms() }
+        // Without a median there is nothing to clamp to, so skip reading the monotonic clock.
+        if self.is_known() { self.clamped(wall_ms(), self.steady_ms()) } else { wall_ms() }
     }
 
     fn steady_ms(&self) -> i64 {
@@ -81,12 +81,12 @@ impl ClusterTime {
         i64::try_from(self.drift_ms_max.load(Ordering::Relaxed)).unwrap_or(i64::MAX)
     }
 
-    fn held(&self, wall_ms: u64, steady_ms: i64) -> u64 {
+    fn clamped(&self, wall_ms: u64, steady_ms: i64) -> u64 {
         let (low, high) = (self.low.load(Ordering::Relaxed), self.high.load(Ordering::Relaxed));
         let each_way = self.drift_ms_max() / 2;
         let least = low.saturating_add(steady_ms).saturating_sub(each_way);
         let most = high.saturating_add(steady_ms).saturating_add(each_way);
-        // Not clamp: the two may be of two readings.
+        // `clamp` could panic here, because the two bounds may come from different updates.
         let wall_ms = i64::try_from(wall_ms).unwrap_or(i64::MAX);
         u64::try_from(wall_ms.min(most).max(least)).unwrap_or(0)
     }
@@ -101,25 +101,25 @@ impl ClusterTime {
         self.drift_ms_max.store(drift_ms_max, Ordering::Relaxed);
     }
 
-    /// The furthest any member's clock was seen from the cluster's time, in milliseconds.
+    /// The largest difference observed between any node's clock and the cluster time, in milliseconds.
     pub fn drift_ms_seen(&self) -> u64 {
         self.drift_ms_seen.load(Ordering::Relaxed)
     }
 
-    /// What the time differs from the wall clock, in milliseconds.
+    /// The cluster time minus the wall clock, in milliseconds.
     pub fn correction_ms(&self) -> i64 {
         let wall_ms = wall_ms();
-        self.held(wall_ms, self.steady_ms()) as i64 - wall_ms as i64
+        self.clamped(wall_ms, self.steady_ms()) as i64 - wall_ms as i64
     }
 
-    /// The other members are these.
+    /// Sets the other nodes whose clocks are tracked.
     pub fn follow(&self, others: impl IntoIterator<Item = NodeId>) {
         let mut state = self.state.lock();
         state.clocks.follow(others);
-        self.settle(&mut state, wall_ms(), self.steady_ms());
+        self.update_median(&mut state, wall_ms(), self.steady_ms());
     }
 
-    /// A member, asked `took_ms` ago, has answered what its wall clock shows.
+    /// Records a reading of another node's wall clock, whose round trip took `took_ms`.
     pub fn told(&self, member: NodeId, their_wall_ms: u64, took_ms: u64) {
         self.note(member, their_wall_ms, took_ms, wall_ms(), self.steady_ms());
     }
@@ -131,38 +131,38 @@ impl ClusterTime {
         let their_now_ms = i64::try_from(their_wall_ms.saturating_add(took_ms / 2)).unwrap_or(i64::MAX);
         let mut state = self.state.lock();
         state.clocks.told(member, their_now_ms.saturating_sub(steady_ms));
-        self.settle(&mut state, wall_ms, steady_ms);
+        self.update_median(&mut state, wall_ms, steady_ms);
     }
 
-    /// Computes the median anew, and says in the log whose clock has become wrong, or right.
-    fn settle(&self, state: &mut State, wall_ms: u64, steady_ms: i64) {
+    /// Recomputes the median, and logs each clock that has become wrong or correct.
+    fn update_median(&self, state: &mut State, wall_ms: u64, steady_ms: i64) {
         let own = i64::try_from(wall_ms).unwrap_or(i64::MAX).saturating_sub(steady_ms);
         let median = state.clocks.median(own);
         let MedianRange { low, high } = median.unwrap_or(MedianRange { low: i64::MIN, high: i64::MAX });
         self.low.store(low, Ordering::Relaxed);
         self.high.store(high, Ordering::Relaxed);
-        // Of two that differ each calls the other wrong: one of them is.
+        // Without a median, compare with the local clock. Two nodes that disagree then report each other.
         let median = median.unwrap_or(MedianRange { low: own, high: own });
         let most = self.drift_ms_max();
         for (member, offset) in state.clocks.known() {
             let ahead_ms = median.distance(offset);
             self.drift_ms_seen.fetch_max(ahead_ms.unsigned_abs(), Ordering::Relaxed);
-            if ahead_ms.abs() > most && state.named.insert(member) {
+            if ahead_ms.abs() > most && state.logged_wrong.insert(member) {
                 tracing::warn!(
                     %member,
                     ahead_ms,
                     "this member's clock is wrong by more than max-clock-drift-ms (negative means behind) and is \
                      being ignored; check NTP on that node"
                 );
-            } else if ahead_ms.abs() <= most && state.named.remove(&member) {
+            } else if ahead_ms.abs() <= most && state.logged_wrong.remove(&member) {
                 tracing::info!(%member, ahead_ms, "this member's clock is correct again");
             }
         }
         let own_ahead_ms = median.distance(own);
         self.drift_ms_seen.fetch_max(own_ahead_ms.unsigned_abs(), Ordering::Relaxed);
-        if (own_ahead_ms.abs() > most) != state.named_own {
-            state.named_own = !state.named_own;
-            match state.named_own {
+        if (own_ahead_ms.abs() > most) != state.logged_own_wrong {
+            state.logged_own_wrong = !state.logged_own_wrong;
+            match state.logged_own_wrong {
                 true => tracing::warn!(
                     ahead_ms = own_ahead_ms,
                     "this node's own clock is wrong by more than max-clock-drift-ms (negative means behind); using \
@@ -179,7 +179,7 @@ impl ClusterTime {
         self.state.lock().clocks.median(own).map_or(0, |median| median.distance(own))
     }
 
-    /// The other members whose clocks are further off than allowed.
+    /// Returns the other nodes whose clocks exceed the drift limit.
     pub fn wrong_clocks(&self) -> Vec<WrongClock> {
         let own = i64::try_from(wall_ms()).unwrap_or(i64::MAX).saturating_sub(self.steady_ms());
         let (most, state) = (self.drift_ms_max(), self.state.lock());
@@ -210,48 +210,48 @@ mod tests {
     }
 
     #[test]
-    fn a_node_alone_or_one_of_two_goes_by_its_own_clock() {
+    fn with_fewer_than_three_nodes_each_uses_its_own_clock() {
         let time = ClusterTime::new(500);
-        assert_eq!(time.held(NOW, 7), NOW);
+        assert_eq!(time.clamped(NOW, 7), NOW);
         time.follow([member(1)]);
         time.note(member(1), NOW + HOUR, 0, NOW, 0);
-        assert_eq!(time.held(NOW, 0), NOW);
+        assert_eq!(time.clamped(NOW, 0), NOW);
         assert!(!time.is_known());
-        assert_eq!(time.drift_ms_seen(), HOUR, "but it says that they differ");
+        assert_eq!(time.drift_ms_seen(), HOUR, "the drift is still reported");
     }
 
     #[test]
-    fn a_wrong_clock_is_held_within_the_bound_and_a_right_one_left_alone() {
-        assert_eq!(three(NOW + HOUR).held(NOW + HOUR, 0), NOW + 250);
-        assert_eq!(three(NOW - HOUR).held(NOW - HOUR, 0), NOW - 250);
-        assert_eq!(three(NOW + 200).held(NOW + 200, 0), NOW + 200);
-        assert_eq!(three(NOW + HOUR).held(NOW + HOUR + 10_000, 10_000), NOW + 10_250, "and time goes on");
+    fn a_wrong_clock_is_clamped_and_a_correct_one_is_not() {
+        assert_eq!(three(NOW + HOUR).clamped(NOW + HOUR, 0), NOW + 250);
+        assert_eq!(three(NOW - HOUR).clamped(NOW - HOUR, 0), NOW - 250);
+        assert_eq!(three(NOW + 200).clamped(NOW + 200, 0), NOW + 200);
+        assert_eq!(three(NOW + HOUR).clamped(NOW + HOUR + 10_000, 10_000), NOW + 10_250, "the time still advances");
     }
 
     #[test]
-    fn a_clock_set_while_the_node_runs_moves_time_by_the_bound_at_once() {
+    fn a_wall_clock_jump_is_clamped_immediately() {
         let time = three(NOW);
-        assert_eq!(time.held(NOW + 100, 100), NOW + 100);
-        assert_eq!(time.held(NOW + HOUR, 200), NOW + 450);
-        assert_eq!(time.held(NOW - HOUR, 300), NOW + 50);
-        assert_eq!(time.held(NOW + 400, 400), NOW + 400, "and put right it is followed again");
+        assert_eq!(time.clamped(NOW + 100, 100), NOW + 100);
+        assert_eq!(time.clamped(NOW + HOUR, 200), NOW + 450);
+        assert_eq!(time.clamped(NOW - HOUR, 300), NOW + 50);
+        assert_eq!(time.clamped(NOW + 400, 400), NOW + 400, "a corrected clock is followed again");
     }
 
     #[test]
-    fn a_reading_that_took_long_says_nothing() {
+    fn a_slow_clock_reading_is_ignored() {
         let time = three(NOW);
         time.note(member(1), NOW - HOUR, READING_MS_MAX + 1, NOW, 0);
         assert_eq!(time.drift_ms_seen(), 0);
     }
 
     #[test]
-    fn a_wrong_member_is_named_while_it_is_wrong() {
+    fn a_wrong_clock_is_reported_until_it_is_corrected() {
         let time = three(NOW);
         time.note(member(2), NOW + HOUR, 0, NOW, 0);
-        assert_eq!(time.state.lock().named, BTreeSet::from([member(2)]));
-        assert_eq!(time.held(NOW, 0), NOW, "nobody follows it");
+        assert_eq!(time.state.lock().logged_wrong, BTreeSet::from([member(2)]));
+        assert_eq!(time.clamped(NOW, 0), NOW, "the wrong clock is ignored");
         time.note(member(2), NOW + 20, 0, NOW, 0);
-        assert!(time.state.lock().named.is_empty());
+        assert!(time.state.lock().logged_wrong.is_empty());
         assert_eq!(time.drift_ms_seen(), HOUR);
     }
 }

@@ -18,36 +18,36 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// So many writers in a database at most; a cluster has at most a thousand members.
+/// The maximum number of writers tracked per database. A cluster has at most a thousand nodes.
 const WRITERS_MAX: usize = 4096;
 
 const VERSION: u8 = 1;
 
-/// An entry as bytes.
+/// The size of an encoded entry.
 const ENTRY_BYTES: usize = 17;
 
 type Writers = BTreeMap<NodeTag, Arc<AtomicU64>>;
 
-/// The highest stamps that one node has seen.
+/// The highest timestamp that this node has seen from each writer, by database.
 #[derive(Default)]
 pub(in crate::replica) struct HighestSeen([ArcSwap<Writers>; DATABASES as usize]);
 
 impl HighestSeen {
-    /// A copy with these siblings lies here. `own`: this node, whose clock says more than any copy.
+    /// Records the siblings of a stored copy. Skips those written by `own`, this node, because its clock covers them.
     pub(in crate::replica) fn note<V>(&self, database: u8, object: &Object<V>, own: NodeTag) {
         for sibling in object.siblings.iter().filter(|sibling| sibling.writer != own) {
             self.raise(database, sibling.writer, sibling.dot.hlc);
         }
     }
 
-    /// A node has minted this in a database.
+    /// Records that `writer` issued this timestamp in a database.
     pub(in crate::replica) fn raise(&self, database: u8, writer: NodeTag, hlc: Hlc) {
         let Some(writers) = self.0.get(usize::from(database)) else { return };
         if let Some(highest) = writers.load().get(&writer) {
             highest.fetch_max(hlc.0, Ordering::Relaxed);
             return;
         }
-        // A writer seen for the first time: rare, so the whole list is made anew. Numbers are shared by old and new lists.
+        // New writers are rare, so copy the whole map. The old and new maps share their counters.
         writers.rcu(|old| {
             let mut new = Writers::clone(old);
             if new.len() < WRITERS_MAX {
@@ -57,7 +57,7 @@ impl HighestSeen {
         });
     }
 
-    /// The list of the databases of a mask (bit 0 is database 0): database, writer, highest HLC.
+    /// Lists the database, writer and highest timestamp of each entry in the given databases (bit 0 is database 0).
     pub(super) fn list(&self, databases: u16) -> Vec<(u8, NodeTag, Hlc)> {
         let wanted = self.0.iter().enumerate().filter(|(database, _)| databases >> database & 1 == 1);
         let listed = |(database, writers): (usize, &ArcSwap<Writers>)| {
@@ -71,7 +71,7 @@ impl HighestSeen {
         wanted.flat_map(listed).collect()
     }
 
-    /// The whole list as bytes: how many u32, then for each database u8, writer u64, highest HLC u64.
+    /// Encodes the number of entries (u32), then each entry's database (u8), writer (u64) and highest timestamp (u64).
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         let all = self.list(u16::MAX);
         put_count(out, all.len());
@@ -82,13 +82,13 @@ impl HighestSeen {
         }
     }
 
-    /// The reverse.
+    /// Decodes the output of [`HighestSeen::encode`].
     pub(super) fn read(reader: &mut Reader<'_>) -> Result<Vec<(u8, NodeTag, Hlc)>, Damaged> {
         let count = reader.count(ENTRY_BYTES)?;
         (0..count).map(|_| Ok((reader.u8()?, NodeTag(reader.u64()?), Hlc(reader.u64()?)))).collect()
     }
 
-    /// A checkpoint: version, the number of the last record of the log that it covers u64, the list.
+    /// Encodes a checkpoint: a version byte, the number of the last log record that it covers (u64), and the entries.
     pub(super) fn saved(&self, upto: u64) -> Vec<u8> {
         let mut out = Vec::new();
         put_u8(&mut out, VERSION);
@@ -97,7 +97,7 @@ impl HighestSeen {
         out
     }
 
-    /// Takes a checkpoint that covers the log up to record `flushed`, at least. On an error nothing was taken.
+    /// Restores a checkpoint, which must cover the log at least up to record `flushed`. On error, nothing is restored.
     pub(super) fn restore(&self, saved: &[u8], flushed: u64) -> Result<(), Damaged> {
         let mut reader = Reader::new(saved);
         if reader.u8()? != VERSION || reader.u64()? < flushed {

@@ -12,20 +12,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use tokio::sync::watch;
 
-/// The lines in force, and how far they have been carried out.
+/// The flush vectors in effect, and the progress of purging them.
 pub(in crate::replica) struct Flushes {
-    /// The highest HLC of each database's line; zero: none.
+    /// The highest timestamp in each database's flush vector, or zero if it has none.
     pub(super) highest: [AtomicU64; DATABASES as usize],
-    /// The highest HLC of this node in any line.
+    /// This node's highest timestamp in any flush vector.
     pub(super) own: AtomicU64,
     pub(super) lines: ArcSwap<FlushVectors>,
-    /// Rises whenever lines were put up.
+    /// Increases whenever flush vectors are installed.
     pub(super) version: AtomicU64,
-    /// For each database the digest of the line no record falls under any more; whoever changes what is pending holds it.
+    /// For each database, the digest of the last fully purged vector. This lock is held while `pending` changes.
     pub(super) purged: Mutex<[u64; DATABASES as usize]>,
-    /// Databases whose records may hold dead siblings; bit 0 is database 0.
+    /// The databases whose records may hold flushed siblings (bit 0 is database 0).
     pub(super) pending: watch::Sender<u16>,
-    /// Slots that the purge under way has still to look through.
+    /// The number of slots that the running purge has yet to scan.
     pub(super) slots_left: AtomicU16,
     pub(in crate::replica) seen: Arc<HighestSeen>,
 }
@@ -46,12 +46,12 @@ impl Default for Flushes {
 }
 
 impl Flushes {
-    /// Drops the dead siblings of an object. Whether there were any.
+    /// Removes the flushed siblings of an object, and returns whether there were any.
     pub(in crate::replica) fn drop_flushed<V>(&self, database: u8, object: &mut Object<V>) -> bool {
         !self.spare(database, object) && self.lines.load().get(&database).is_some_and(|line| object.flush(line))
     }
 
-    /// As [`Flushes::drop_flushed`]; gives the object as it was, if that was different.
+    /// Like [`Flushes::drop_flushed`], but returns the original object if it changed.
     pub(in crate::replica) fn drop_flushed_keeping<V: Value>(
         &self,
         database: u8,
@@ -64,34 +64,36 @@ impl Flushes {
         self.drop_flushed(database, object).then_some(before)
     }
 
-    /// Whether no line can strike out anything that is stamped so or higher.
+    /// Whether all timestamps from `lowest` up are above the database's flush vector.
     pub(in crate::replica) fn spares(&self, database: u8, lowest: Hlc) -> bool {
         let highest = self.highest[usize::from(database)].load(Ordering::Relaxed);
         highest == 0 || lowest.0 > highest
     }
 
-    /// Whether no line can strike out anything of it: nearly always nothing was flushed, or long ago.
+    /// Whether all siblings are above the flush vector. This is the usual case, because flushes are rare.
     fn spare<V>(&self, database: u8, object: &Object<V>) -> bool {
         let highest = self.highest[usize::from(database)].load(Ordering::Relaxed);
         highest == 0 || object.siblings.iter().all(|sibling| sibling.dot.hlc.0 > highest)
     }
 
-    /// What this node writes must be stamped above this. Its own clock is, unless it was wound back from outside.
+    /// The lower bound for this node's new timestamps. Its clock is already above it, unless it was set back
+    /// externally.
     pub(in crate::replica) fn own(&self) -> Hlc {
         Hlc(self.own.load(Ordering::Relaxed))
     }
 
-    /// The version of the lines: whoever finds the same one before and after a change made it under these lines.
+    /// The version of the flush vectors. If a writer sees the same version before and after a change, the vectors did
+    /// not change in between.
     pub(in crate::replica) fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 
-    /// Whether records of a database may still hold dead siblings.
+    /// Whether the records of a database may still hold flushed siblings.
     pub(in crate::replica) fn is_pending(&self, database: u8) -> bool {
         *self.pending.borrow() >> database & 1 == 1
     }
 
-    /// Records of these databases may hold dead siblings after all; databases of which nothing was flushed do not.
+    /// Schedules another purge of the given databases, except those that were never flushed.
     pub(in crate::replica) fn purge_again(&self, databases: u16) {
         let mut purged = self.purged.lock();
         let lines = self.lines.load_full();
@@ -111,7 +113,7 @@ impl Flushes {
             old.get(*database) != Some(*line) && purged[usize::from(**database)] != line.digest()
         };
         let changed = lines.iter().filter(changed).fold(0, |mask, (database, _)| mask | 1u16 << *database);
-        // Pending first: a count that finds the old lines looks at every key already.
+        // Set `pending` first, so that a count already examines every key when the new vectors appear.
         if changed != 0 {
             self.pending.send_modify(|pending| *pending |= changed);
         }

@@ -41,7 +41,8 @@ pub struct Reaped {
 }
 
 impl Replica {
-    /// Marks every leaf that holds anything: after a clean stop nobody knows which. After another the backfill marks them.
+    /// Marks every non-empty leaf, because a clean shutdown does not save the marks. After an unclean one, the backfill
+    /// sets them.
     pub fn mark_all_gc_candidates(&self) {
         for (database, leaf) in self.trees.leaves_held() {
             self.gc_candidates.mark(database, leaf);
@@ -58,7 +59,7 @@ impl Replica {
         may: &dyn Fn(&StorageKey) -> bool,
     ) -> Result<(Batch, Reaped), StorageError> {
         leaves.iter().for_each(|leaf| self.gc_candidates.unmark(database, *leaf));
-        // Only now: who marks a leaf after this is found next time, and what was marked before is on the disk.
+        // Unmark before the barrier. Earlier writes are then visible to the scan, and later ones mark their leaf again.
         let settled = self.store.commit_barrier();
         let (mut batch, mut reaped) = (Batch::new(), Reaped::default());
         let records = self.live_keys() + self.gc_candidates.tombstones().max(0).unsigned_abs();
@@ -137,12 +138,13 @@ impl Replica {
         Ok(&leaves[reached..])
     }
 
-    /// [`Indexed::collectable_from`] of a long collection; any watermark where its index cannot say.
+    /// Returns [`Indexed::collectable_from`] for a large collection, or zero if its index is unavailable.
     fn indexed_collectable_from(&self, key: &StorageKey) -> Option<Hlc> {
         self.store.read_indexed(key.as_bytes(), Indexed::collectable_from).ok().flatten().unwrap_or(Some(Hlc(0)))
     }
 
-    /// The keys in a range with siblings that are settled below `gc_watermark` and `may` go. Reads the disk.
+    /// Returns the keys in a range that have siblings which are stable under `gc_watermark` and which `may` allows to
+    /// be dropped. Reads the disk.
     pub fn settled(
         &self,
         from: &[u8],
@@ -176,8 +178,9 @@ impl Replica {
         Ok(keys)
     }
 
-    /// Takes those siblings out of these records, forgotten by every other home; a record of which nothing unsettled is left
-    /// goes whole. How many siblings there were; they are gone from the disk when this returns.
+    /// Removes the stable siblings that `may` selects, which every other home node has garbage-collected. A record is
+    /// deleted if it has no siblings left and is entirely stable. Returns the number of removed siblings, once their
+    /// removal is on disk.
     pub fn forget_stable(
         &self,
         keys: Vec<StorageKey>,
@@ -196,22 +199,23 @@ impl Replica {
                 if dropped == 0 {
                     return (0, Edit::Keep);
                 }
-                let goes = record.object.siblings.is_empty() && record.object.is_stable(gc_watermark);
-                if goes {
+                let is_removed = record.object.siblings.is_empty() && record.object.is_stable(gc_watermark);
+                if is_removed {
                     record.object = Object::default();
                 }
                 self.note_change(&key, &before, &record.object);
-                (dropped as u64, if goes { Edit::Remove } else { Edit::Put(keyed(&key, &record)) })
+                (dropped as u64, if is_removed { Edit::Remove } else { Edit::Put(keyed(&key, &record)) })
             })?;
         }
         self.stats.resurrections_refused.fetch_add(forgotten, Ordering::Relaxed);
-        // Submits it. Once this node is filled up, nobody looks for them again: they must not come back with a crash.
+        // Dropping the batch submits it. Fsync, because nothing would remove these siblings if a crash restored them
+        // after the rebuild.
         drop(batch);
         self.store.sync()?;
         Ok(forgotten)
     }
 
-    /// Whether the record changed, and whether there is still something to be forgotten later.
+    /// Collects one key's garbage. Returns whether the record changed, and whether garbage remains for a later pass.
     fn collect_garbage(
         &self,
         batch: &mut Batch,

@@ -19,46 +19,46 @@ use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
-/// Held while something is under way; cheap to copy.
+/// A guard that a request holds while it is in flight. It is cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct EpochGuard {
     _epoch: Arc<Epoch>,
 }
 
-/// Counted by whoever holds it, so each lies apart.
+/// Aligned to a cache line, so that the reference counts of different epochs do not share one.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 struct Epoch;
 
-/// The epochs. See the module.
+/// The epochs of the requests in flight. The module documentation gives the contract.
 #[derive(Debug, Default)]
 pub struct InFlightEpochs {
-    /// One for each stripe of threads.
+    /// The current epoch of each stripe of threads.
     epochs: Striped<ArcSwap<Epoch>>,
     /// Earlier epochs in which something may be in flight.
     earlier: Mutex<Vec<Weak<Epoch>>>,
     missed: Mutex<BTreeSet<NodeTag>>,
 }
 
-/// What was under way at one moment.
+/// The requests that were in flight when the epoch was advanced.
 #[derive(Clone, Debug, Default)]
 pub struct EarlierEpochs(Vec<Weak<Epoch>>);
 
 impl EarlierEpochs {
-    /// Whether all of it has ended.
+    /// Whether all of those requests have ended.
     pub fn has_ended(&self) -> bool {
         self.0.iter().all(|epoch| epoch.strong_count() == 0)
     }
 }
 
 impl InFlightEpochs {
-    /// Enters the present epoch.
+    /// Enters the current epoch.
     pub fn enter(&self) -> EpochGuard {
         EpochGuard { _epoch: self.epochs.local().load_full() }
     }
 
-    /// Begins the next epoch; returns what is in flight now. Read the clock before: whoever stamps after this
-    /// belongs to the new epoch.
+    /// Starts a new epoch and returns the requests now in flight. Read the clock first, so that every request in the
+    /// new epoch gets a later timestamp.
     pub fn advance(&self) -> EarlierEpochs {
         let mut earlier = self.earlier.lock();
         earlier.extend(self.epochs.iter().map(|epoch| Arc::downgrade(&epoch.swap(Arc::default()))));
@@ -66,12 +66,12 @@ impl InFlightEpochs {
         EarlierEpochs(earlier.clone())
     }
 
-    /// A member missed a write coordinated here.
+    /// Records that a node missed a write that this node coordinated.
     pub fn miss(&self, node: NodeTag) {
         self.missed.lock().insert(node);
     }
 
-    /// Who missed any since the last call.
+    /// Returns the nodes that have missed a write since the last call.
     pub fn take_missed(&self) -> BTreeSet<NodeTag> {
         std::mem::take(&mut *self.missed.lock())
     }
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_under_way_has_ended_when_every_earlier_ticket_is_back_whatever_came_later() {
+    fn earlier_epochs_end_with_their_last_guard_regardless_of_later_ones() {
         let in_flight = InFlightEpochs::default();
         assert!(in_flight.advance().has_ended());
         let first = in_flight.enter();
@@ -93,7 +93,7 @@ mod tests {
         let before_third = in_flight.advance();
         assert!(!before_second.has_ended());
         drop(copy);
-        assert!(before_second.has_ended(), "whoever else has changed the colour meanwhile");
+        assert!(before_second.has_ended(), "later advances do not matter");
         assert!(!before_third.has_ended());
         drop(second);
         let _third = in_flight.enter();
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn who_missed_something_is_told_once() {
+    fn a_node_that_missed_writes_is_returned_once() {
         let in_flight = InFlightEpochs::default();
         in_flight.miss(NodeTag(3));
         in_flight.miss(NodeTag(3));

@@ -25,32 +25,32 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc;
 
-/// Hints or keys looked at in one go.
+/// The number of hints or keys examined in one step.
 const PAGE: usize = 1024;
 
-/// For whom a copy found here is kept.
+/// The hint that a rescan creates for a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HintFor {
-    /// For nobody whose copies are sought.
+    /// No hint is needed.
     No,
-    /// For this home.
+    /// A hint for this home node.
     By(NodeTag),
-    /// For this one, unless there is a hint for it already, whoever's.
+    /// A hint for this home node, unless the copy already has a hint for any node.
     Unhinted(NodeTag),
 }
 
-/// A page of this node's copies, looked through for orphans.
+/// The result of scanning one page of copies for orphans.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rescanned {
-    /// The last key looked at; `None` if there are no more.
+    /// The last key examined, or `None` if there are no more.
     pub last: Option<Bytes>,
-    /// Bytes looked at.
+    /// The number of bytes scanned.
     pub bytes: u64,
 }
 
 impl Replica {
-    /// Counts what is hinted for a home; if that is too much, or some of it too old, marks the home and drops hints. Gives
-    /// how many were dropped.
+    /// Counts a home node's hints. If they exceed the size or age limit, marks the node as having orphans and drops
+    /// hints. Returns how many were dropped.
     pub fn trim(self: &Arc<Self>, home: NodeTag, now_ms: u64) -> Result<u64, StorageError> {
         let bounds = self.hints.usage.bounds();
         let is_old = |meta: &HintMeta| now_ms.saturating_sub(meta.noted_ms) > bounds.ttl_ms;
@@ -86,24 +86,24 @@ impl Replica {
         Ok(dropped)
     }
 
-    /// Counts what is hinted for a home.
+    /// Recomputes the total size of a home node's hinted copies.
     pub fn recount_hints(&self, home: NodeTag, now_ms: u64) -> Result<(), StorageError> {
         self.count_hints(home, now_ms, |_| false).map(drop)
     }
 
-    /// Bytes, and how many are old.
+    /// Returns the total size of a home node's hinted copies, and the number of hints for which `old` is true.
     fn count_hints(
         &self,
         home: NodeTag,
         now_ms: u64,
         old: impl Fn(&HintMeta) -> bool,
     ) -> Result<(u64, u64), StorageError> {
-        let (mut bytes, mut olds, mut after) = (0, 0, None);
+        let (mut bytes, mut old_count, mut after) = (0, 0, None);
         loop {
             let page = self.hint_page(home, after.as_ref(), PAGE, now_ms)?;
             for (_, meta) in &page {
                 bytes += u64::from(meta.bytes);
-                olds += u64::from(old(meta));
+                old_count += u64::from(old(meta));
             }
             match page.last() {
                 Some((last, _)) if page.len() == PAGE => after = Some(last.clone()),
@@ -111,7 +111,7 @@ impl Replica {
             }
         }
         self.hints.usage.counted(home, bytes);
-        Ok((bytes, olds))
+        Ok((bytes, old_count))
     }
 
     /// Records durably that copies for `home` may have no hint, which schedules a search for them.
@@ -137,7 +137,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Every copy that wanted it has a hint for this home again.
+    /// Clears a home node's orphan mark, once every copy that it needs has a hint again.
     pub fn clear_orphans(self: &Arc<Self>, home: NodeTag) -> Result<(), StorageError> {
         let mut batch = Batch::freeing_space();
         self.store.put_meta(&mut batch, Keyspace::Meta, orphans_name(home), None);
@@ -146,15 +146,15 @@ impl Replica {
         Ok(())
     }
 
-    /// Hints are noted for this home again; call it before looking for orphans.
+    /// Resumes storing hints for this home node. Call it before searching for orphans.
     pub fn accept_hints(&self, home: NodeTag) -> Result<(), StorageError> {
         self.hints.usage.set_full(home, false);
-        // What was stored without a hint is committed from now on, so that a look at the disk finds it.
+        // Wait until the copies stored without a hint are committed, so that the scan finds them.
         self.store.commit_barrier()
     }
 
-    /// Looks at the copies after the key `after`, and notes hints for those that `wanted` names somebody for; at most so many
-    /// as the home has room for.
+    /// Scans a page of copies after the key `after`, and adds the hints that `wanted` asks for. Stops early when a home
+    /// node's hints reach their limit.
     pub fn rescan(
         self: &Arc<Self>,
         after: Option<&Bytes>,
@@ -179,7 +179,7 @@ impl Replica {
             };
             self.hint_again(&key, home, always, now_ms)?;
             if self.hinted_bytes(home) > bytes_max {
-                // More would only be dropped again.
+                // Further hints would only be dropped again.
                 last = Some(name);
                 break;
             }
@@ -195,7 +195,7 @@ impl Replica {
         always: bool,
         now_ms: u64,
     ) -> Result<(), StorageError> {
-        // Held until it is submitted: a delivery sees the hint, or has let go of the copy.
+        // Hold the lock until the hint is submitted, so that a delivery either sees it or has already deleted the copy.
         let _held = self.hints.lock(key);
         let Some(record) = self.store.get(key.as_bytes())? else { return Ok(()) };
         if always || self.is_hinted(key, |_| true)? != Some(true) {
@@ -206,7 +206,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Finds the marks of earlier incarnations.
+    /// Loads the orphan marks that earlier incarnations stored.
     pub(super) fn find_orphan_notes(&self) -> Result<(), StorageError> {
         let usage = &self.hints.usage;
         self.store.scan(Keyspace::Meta, ORPHANS_PREFIX, None, &mut |name, _| {
@@ -221,15 +221,15 @@ impl Replica {
         Ok(())
     }
 
-    /// Homes that may want copies which have no hint.
+    /// The home nodes that may need copies that have no hint.
     pub fn homes_with_orphans(&self) -> Vec<NodeTag> {
         self.hints.usage.with_orphans()
     }
 
     pub(in crate::replica) fn commit_now(self: &Arc<Self>, batch: Batch, sync: bool) -> Result<(), StorageError> {
-        let (told, hear) = mpsc::sync_channel(1);
-        self.submit(batch, sync, move |result| drop(told.send(result.map(drop))));
-        hear.recv().unwrap_or(Err(StorageError::Stopped))
+        let (sender, receiver) = mpsc::sync_channel(1);
+        self.submit(batch, sync, move |result| drop(sender.send(result.map(drop))));
+        receiver.recv().unwrap_or(Err(StorageError::Stopped))
     }
 }
 

@@ -6,17 +6,17 @@ use crate::domain::key::StorageKey;
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::atomic::AtomicBool;
 
-/// Enough that a handful of threads rarely meet.
+/// The number of locks, chosen so that a handful of threads rarely contend.
 const STRIPES: usize = 128;
 
-/// Who is noting or taking away hints, and for which homes there may be any.
+/// The locks for adding and deleting hints, and the hint usage of each home node.
 pub(in crate::replica) struct Hints {
     pub(super) stripes: Box<[Mutex<()>]>,
-    /// For whom hints were found or noted in this incarnation.
+    /// The usage of each home node for which this incarnation has found or added hints.
     pub(in crate::replica) usage: HintUsage,
-    /// Nothing is let go of any more.
+    /// Whether the deletion of delivered hints has been stopped.
     pub(super) closed: AtomicBool,
-    /// What earlier incarnations kept is known.
+    /// Whether the hints of earlier incarnations have been loaded.
     pub(super) found: AtomicBool,
 }
 
@@ -36,7 +36,7 @@ impl Hints {
         self.stripes[key.token().0 as usize % STRIPES].lock()
     }
 
-    /// Held from before a change until its hint is in the batch; nothing to hold when the change notes none.
+    /// Locks the key if the write adds a hint. Hold the guard from before the write until the hint is in the batch.
     pub(in crate::replica) fn hold(&self, key: &StorageKey, home: Option<NodeTag>) -> Option<MutexGuard<'_, ()>> {
         home.map(|_| self.lock(key))
     }

@@ -34,7 +34,7 @@ fn keep(replica: &Arc<Replica>, key: &StorageKey, text: &'static str, home: Node
     let mut batch = Batch::new();
     let blind = value(text, Basis::Nothing);
     replica.put(&mut batch, key, &blind, Conflict::Siblings, Some(home), wall_ms()).unwrap();
-    // A chance for others to come in between.
+    // Give other threads a chance to interleave.
     std::thread::yield_now();
     replica.submit(batch, false, |result| assert!(result.is_ok()));
 }
@@ -56,7 +56,7 @@ fn holds(replica: &Replica) -> bool {
 }
 
 #[test]
-fn hint_record_and_actor_go_together() {
+fn delivery_deletes_the_hint_the_record_and_the_actor() {
     let (_, replica) = replica();
     keep(&replica, &key(), "one", A);
     keep(&replica, &key(), "two", A);
@@ -66,7 +66,7 @@ fn hint_record_and_actor_go_together() {
     assert_eq!(page.len(), 1);
     assert!(ack_hint(&replica, &page[0], false));
     assert_eq!((hints(&replica), replica.keyspace(0), holds(&replica)), (0, (0, 0), false));
-    // facts: an actor that outlives the record would make the next version cover what was handed off.
+    // If the actor outlived the record, the next version would supersede the values that were handed off.
     keep(&replica, &key(), "three", A);
     let after = replica.read(&key()).unwrap();
     assert!(after.siblings.iter().all(|new| before.siblings.iter().all(|old| new.dot.actor != old.dot.actor)));
@@ -75,7 +75,7 @@ fn hint_record_and_actor_go_together() {
 }
 
 #[test]
-fn a_home_keeps_the_object_and_lets_go_of_the_hint() {
+fn a_home_node_deletes_the_hint_but_keeps_the_object() {
     let (_, replica) = replica();
     keep(&replica, &key(), "one", A);
     assert!(ack_hint(&replica, &kept(&replica, A)[0], true));
@@ -83,7 +83,7 @@ fn a_home_keeps_the_object_and_lets_go_of_the_hint() {
 }
 
 #[test]
-fn what_was_written_after_the_reading_stays_with_its_hint() {
+fn a_copy_that_changed_during_delivery_keeps_its_hint() {
     let (_, replica) = replica();
     keep(&replica, &key(), "one", A);
     let page = kept(&replica, A);
@@ -95,7 +95,7 @@ fn what_was_written_after_the_reading_stays_with_its_hint() {
 }
 
 #[test]
-fn the_record_goes_with_the_last_hint_only() {
+fn the_record_is_deleted_only_with_its_last_hint() {
     let (_, replica) = replica();
     keep(&replica, &key(), "one", A);
     keep(&replica, &key(), "two", B);
@@ -107,11 +107,11 @@ fn the_record_goes_with_the_last_hint_only() {
 }
 
 #[test]
-fn a_hint_on_its_way_keeps_the_record() {
+fn an_uncommitted_hint_keeps_the_record() {
     let (_, replica) = replica();
     keep(&replica, &key(), "one", A);
     let object = replica.read(&key()).unwrap();
-    // A second coordinator sends the same object for another home; its batch is not submitted yet.
+    // A second coordinator sends the same object for another home node. Its batch is not submitted yet.
     let mut batch = Batch::new();
     replica.merge(&mut batch, &key(), object, Hlc(0), Conflict::Siblings, Some(B)).unwrap();
     assert!(ack_hint(&replica, &kept(&replica, A)[0], false));
@@ -121,24 +121,24 @@ fn a_hint_on_its_way_keeps_the_record() {
 }
 
 #[test]
-fn of_two_last_hints_that_go_at_one_moment_one_takes_the_record_along() {
+fn deleting_the_last_two_hints_concurrently_still_deletes_the_record() {
     let (_, replica) = replica();
     keep(&replica, &key(), "one", A);
     keep(&replica, &key(), "two", B);
     let (a, b) = (kept(&replica, A).remove(0), kept(&replica, B).remove(0));
-    // A delivery to A has let go of its hint, for B's sake without the record, and is not committed yet.
+    // A delivery to A has deleted its hint and kept the record for B, but is not committed yet.
     let mut batch = Batch::new();
     let name = [&A.0.to_be_bytes()[..], key().as_bytes()].concat();
     replica.store().put_meta(&mut batch, Keyspace::Hints, name.into(), None);
     assert!(!ack_hint(&replica, &b, false), "whether it is the last is not known yet");
     replica.submit(batch, false, |_| {});
     assert!(ack_hint(&replica, &b, false));
-    assert_eq!((hints(&replica), holds(&replica)), (0, false), "a copy without a hint is let go of by nobody");
-    assert!(!ack_hint(&replica, &a, false), "what A had read is no more");
+    assert_eq!((hints(&replica), holds(&replica)), (0, false), "a copy without a hint would leak");
+    assert!(!ack_hint(&replica, &a, false), "the copy that was read for A is gone");
 }
 
 #[test]
-fn nothing_goes_after_the_stop() {
+fn no_hint_is_deleted_after_shutdown_begins() {
     let (_, replica) = replica();
     keep(&replica, &key(), "one", A);
     let page = kept(&replica, A);
@@ -148,7 +148,7 @@ fn nothing_goes_after_the_stop() {
 }
 
 #[test]
-fn a_hint_without_an_object_just_goes() {
+fn a_hint_without_an_object_is_deleted() {
     let (engine, replica) = replica();
     keep(&replica, &key(), "one", A);
     let gone = Write::remove(Keyspace::Objects, key().as_bytes());
@@ -160,7 +160,7 @@ fn a_hint_without_an_object_just_goes() {
 }
 
 #[test]
-fn a_damaged_record_is_neither_given_nor_let_go_of() {
+fn a_damaged_record_is_neither_delivered_nor_deleted() {
     let (engine, replica) = replica();
     keep(&replica, &key(), "one", A);
     let torn = Write::put(Keyspace::Objects, key().as_bytes(), b"not a record");
@@ -171,7 +171,7 @@ fn a_damaged_record_is_neither_given_nor_let_go_of() {
 }
 
 #[test]
-fn pages_are_bounded_and_another_life_finds_them_again() {
+fn hints_survive_a_restart_and_are_read_in_bounded_pages() {
     let (engine, first) = replica();
     for at in 0..10 {
         keep(&first, &StorageKey::new(0, format!("key {at}").as_bytes()).unwrap(), "value", A);
@@ -211,19 +211,19 @@ fn a_write_with_a_hint_and_a_delivery_wait_for_each_other() {
         let delivery = scope.spawn(|| ack_hint(&replica, &page[0], false));
         std::thread::sleep(Duration::from_millis(50));
         assert!(!writer.is_finished() && !delivery.is_finished());
-        // Whoever notes nothing waits for nobody.
+        // A write without a hint does not take the lock.
         put(&replica, &value("three", Basis::Local)).unwrap();
         drop(held);
         writer.join().unwrap();
-        assert!(!delivery.join().unwrap(), "the object is another now");
+        assert!(!delivery.join().unwrap(), "the object has changed");
     });
     assert_eq!(hints(&replica), 1);
 }
 
-/// Writers note hints while somebody delivers them: what was written is, in the end, with the home or still kept for it;
-/// no object stays without its hint.
+/// Writers add hints while another thread delivers them. Every write must end up on the home node or remain hinted, and
+/// no object may be left without a hint.
 #[test]
-fn deliveries_and_writes_that_cross_lose_nothing() {
+fn concurrent_deliveries_and_writes_lose_nothing() {
     const KEYS: usize = 3;
     const WRITES: usize = 300;
     let store = Store::new(Arc::new(MemoryEngine::new()), StoreSettings::default(), None, CommitId::default()).unwrap();

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// Before the tag in a mark's name.
+/// The prefix of an orphan mark's key. The home node's tag follows it.
 pub(super) const ORPHANS_PREFIX: &[u8] = b"strays:";
 
 /// The value of a hint.
@@ -43,14 +43,14 @@ impl HintMeta {
     }
 }
 
-/// What lies here for one home.
+/// The hint usage of one home node.
 #[derive(Debug, Default)]
 pub(super) struct Usage {
     bytes: AtomicU64,
     full: AtomicBool,
 }
 
-/// The usage by home. Homes: at most as many as there ever were members.
+/// The hint usage of all home nodes. It has at most one entry for each node that has ever been a member.
 #[derive(Debug)]
 pub(in crate::replica) struct HintUsage {
     by_home: RwLock<BTreeMap<NodeTag, Arc<Usage>>>,
@@ -60,7 +60,7 @@ pub(in crate::replica) struct HintUsage {
 }
 
 impl Default for HintUsage {
-    /// Unbounded.
+    /// Starts without limits.
     fn default() -> HintUsage {
         HintUsage {
             by_home: RwLock::default(),
@@ -72,9 +72,10 @@ impl Default for HintUsage {
 }
 
 impl HintUsage {
-    /// A hint is to be noted. False: its home has as many as it may, and orphans are noted.
+    /// Accounts for a new hint. Returns false if the home node is at its limit, in which case it is already marked as
+    /// having orphans.
     pub fn reserve(&self, home: NodeTag, bytes: usize) -> bool {
-        // Let go of the lock before the other one is asked for.
+        // Release the read lock before `home` takes the write lock.
         let known = self.by_home.read().get(&home).cloned();
         let home = known.unwrap_or_else(|| self.home(home));
         if home.full.load(Ordering::Acquire) {
@@ -84,21 +85,21 @@ impl HintUsage {
         true
     }
 
-    /// A hint was taken away.
+    /// Accounts for a deleted hint.
     pub fn release(&self, home: NodeTag, bytes: usize) {
         if let Some(home) = self.by_home.read().get(&home) {
             let less = |now: u64| Some(now.saturating_sub(bytes as u64));
-            // It always changes something.
+            // The closure always returns `Some`, so this cannot fail.
             let _ = home.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
         }
     }
 
-    /// The hints of a home were counted.
+    /// Sets a home node's usage to the result of a recount.
     pub fn counted(&self, home: NodeTag, bytes: u64) {
         self.home(home).bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// Nothing is noted for a home any more, or something is again. Mark it before.
+    /// Stops or resumes storing hints for a home node. Mark it as having orphans before stopping.
     pub fn set_full(&self, home: NodeTag, full: bool) {
         self.home(home).full.store(full, Ordering::Release);
     }
@@ -115,7 +116,7 @@ impl HintUsage {
         self.by_home.read().keys().copied().collect()
     }
 
-    /// There may be hints for a home, or copies that want one.
+    /// Registers a home node that may have hints or orphans.
     pub fn add(&self, home: NodeTag) {
         drop(self.home(home));
     }
@@ -156,14 +157,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hints_come_back_and_older_ones_count_as_new() {
+    fn a_hint_value_round_trips_and_an_empty_one_counts_as_new() {
         let meta = HintMeta { noted_ms: 1 << 40, bytes: 77 };
         assert_eq!(HintMeta::decode(&meta.encode(), 5), meta);
         assert_eq!(HintMeta::decode(&[], 5), HintMeta { noted_ms: 5, bytes: 0 });
     }
 
     #[test]
-    fn at_its_limit_nothing_is_taken_in() {
+    fn reserve_fails_for_a_home_node_at_its_limit() {
         let (usage, home) = (HintUsage::default(), NodeTag(3));
         assert!(usage.reserve(home, 10) && usage.reserve(home, 5));
         usage.release(home, 3);

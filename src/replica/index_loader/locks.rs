@@ -2,9 +2,9 @@
 
 use tokio::sync::Mutex;
 
-/// So many queues there are; a key has its own by its token.
+/// The number of load queues. A key's token selects its queue.
 pub(super) const LANES: usize = 8;
 
-/// Who waits for an index.
+/// The queues of requests that are waiting for an index.
 #[derive(Default)]
 pub(in crate::replica) struct IndexLoader(pub(super) [Mutex<()>; LANES]);

@@ -5,13 +5,13 @@ use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// So many keys with a damaged value are remembered; others are found again when they are read.
+/// The maximum number of damaged keys to remember. The others are found again when they are read.
 const DAMAGED_MAX: usize = 4096;
 
-/// Keys of which a large value is lost or damaged.
+/// The keys that have a lost or damaged large value.
 #[derive(Debug, Default)]
 pub(in crate::replica) struct DamagedValues {
-    /// Looked at first: there are hardly ever any.
+    /// The number of keys. It is almost always zero, so checking it first avoids the lock.
     count: AtomicUsize,
     keys: Mutex<BTreeSet<StorageKey>>,
 }
@@ -29,7 +29,7 @@ impl DamagedValues {
         self.count.store(keys.len(), Ordering::Release);
     }
 
-    /// Another copy has taken its place.
+    /// Forgets a key after its damaged copy has been replaced.
     pub(in crate::replica) fn remove(&self, key: &StorageKey) {
         if self.count.load(Ordering::Acquire) > 0 {
             let mut keys = self.keys.lock();

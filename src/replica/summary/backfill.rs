@@ -30,7 +30,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// Bytes of records after which a page ends.
+/// A page ends after this many bytes of records.
 const PAGE_BYTES: usize = 1 << 20;
 
 /// The number of keys in a page. A simulation uses few, so that a node can crash between pages.
@@ -38,10 +38,10 @@ fn page_keys() -> usize {
     if is_simulated() { 8 } else { 4096 }
 }
 
-/// Who waits for the end gives up when no page was read for so long.
+/// A caller stops waiting for the backfill if no page is read for this long.
 const PAGE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Who waits for the end hurries the scan until dropped.
+/// A guard that a waiting caller holds to make the scan run without pauses.
 struct Hurry<'a>(&'a watch::Sender<usize>);
 
 impl Drop for Hurry<'_> {
@@ -51,7 +51,7 @@ impl Drop for Hurry<'_> {
 }
 
 impl Replica {
-    /// Nobody knows what the records add up to: from now on they are counted anew. Returns at once, and calls no store.
+    /// Invalidates the summaries and starts a new backfill. Returns at once, without calling the store.
     pub fn begin_backfill(&self) {
         let mut frontier = self.backfill.frontier.lock();
         frontier.begin();
@@ -61,7 +61,7 @@ impl Replica {
         self.backfill.running.send_replace(true);
     }
 
-    /// Whether records are being counted: of some slots nothing is known.
+    /// Whether a backfill is running, so that the summaries of some slots are unknown.
     pub fn is_backfilling(&self) -> bool {
         self.backfill.is_running()
     }
@@ -71,7 +71,7 @@ impl Replica {
         slots.last < self.backfill.slots()
     }
 
-    /// How far the backfill has come: hundredths of the way, and keys.
+    /// Returns the backfill's progress as a percentage, and the number of keys counted.
     pub fn backfilled(&self) -> (u8, u64) {
         let percent = u32::from(self.backfill.slots()) * 100 / u32::from(SLOTS);
         (percent as u8, self.backfill.keys.load(Ordering::Relaxed))
@@ -82,8 +82,8 @@ impl Replica {
         SLOTS - self.backfill.slots().min(SLOTS)
     }
 
-    /// Waits until everything is counted, and has that done without pauses. False: nobody counts any more, since the disk does not
-    /// answer or cannot be read.
+    /// Waits for the backfill, which runs without pauses meanwhile. Returns false if it stops making progress, because
+    /// the disk has stalled or cannot be read.
     pub async fn counted(&self) -> bool {
         if !self.is_backfilling() {
             return true;
@@ -101,12 +101,12 @@ impl Replica {
         }
     }
 
-    /// Waits until there is something to count.
+    /// Waits until a backfill is needed.
     pub async fn to_backfill(&self) {
         drop(self.backfill.running.subscribe().wait_for(|running| *running).await);
     }
 
-    /// Waits until somebody waits for the end of the backfill.
+    /// Returns once some caller is waiting for the backfill to finish.
     pub async fn backfill_hurried(&self) {
         drop(self.backfill.hurried.subscribe().wait_for(|waiting| *waiting > 0).await);
     }
@@ -118,12 +118,12 @@ impl Replica {
         Ok(())
     }
 
-    /// Counts the next records. Returns how many bytes it has read; `None`: everything is counted. On an error the page is read
-    /// again later. Reads the disk.
+    /// Counts the next page of records. Returns the number of bytes read, or `None` if the backfill is complete. After
+    /// an error, the next call rereads the page. Reads the disk.
     pub fn backfill_page(&self) -> Result<Option<u64>, StorageError> {
         let mut span = self.backfill.reading.lock();
         if self.backfill.stale.swap(false, Ordering::AcqRel) {
-            // Whoever began a change before this pass, and adds it to the old sums, is waited for.
+            // Wait for writers that started before this pass and are still updating the old summaries.
             self.store.changed_keys(&[], Some(&[]));
             self.counts.clear();
             self.trees.clear();
@@ -171,9 +171,9 @@ struct Page<'a> {
 }
 
 impl Page<'_> {
-    /// Reads it. Returns the first key that did not find room; `None`: all did.
+    /// Reads the page. Returns the first key that did not fit, or `None` if all of them did.
     fn read(&mut self, from: &[u8], to: Option<&[u8]>) -> Result<Option<Bytes>, StorageError> {
-        // Changed before the page was opened, and perhaps not to be seen by a scan.
+        // These keys changed before the page was opened, but a scan may not see them yet.
         let uncommitted: HashSet<Bytes> = self.replica.store.changed_keys(from, to).into_iter().collect();
         for key in &uncommitted {
             if let Some(record) = self.replica.store.get(key)? {

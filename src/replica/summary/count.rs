@@ -20,8 +20,8 @@ use std::collections::HashSet;
 use std::ops::ControlFlow;
 
 impl Replica {
-    /// The counters as bytes, for a file written at a clean stop: pairs of keys and expires as i64, by slot, then
-    /// database; the tombstones, i64.
+    /// Encodes the counters for a clean shutdown: the numbers of keys and of expiring keys, ordered by slot and then by
+    /// database, followed by the number of tombstones. Each is an i64.
     pub fn counts_saved(&self) -> Vec<u8> {
         let mut out = Vec::new();
         for slot in 0..SLOTS {
@@ -35,7 +35,8 @@ impl Replica {
         out
     }
 
-    /// Takes the counters of a clean stop. A damaged or foreign file is an error: count instead.
+    /// Restores the counters saved at a clean shutdown. If the file is damaged or has another format, this fails and
+    /// the caller must recount.
     pub fn counts_restored(&self, saved: &[u8]) -> Result<(), Damaged> {
         let mut reader = Reader::new(saved);
         if saved.len() != usize::from(SLOTS) * usize::from(DATABASES) * 16 + 8 {
@@ -53,13 +54,13 @@ impl Replica {
         reader.finish()
     }
 
-    /// How many live keys of a database lie in some slots here. Looks at those of slots where some have expired lately or that are
-    /// not counted yet, and at all as long as what was flushed is not purged yet: reads the disk.
+    /// Counts a database's live local keys in the given slots. Scans the disk for slots in which keys have recently
+    /// expired or that the backfill has not reached, and for all slots while a purge is pending.
     pub fn count(&self, slots: Slots, database: u8) -> Result<u64, StorageError> {
         self.count_at(slots, database, self.clock.now_ms())
     }
 
-    /// [`Replica::count`] at some moment.
+    /// Like [`Replica::count`], at the time `now_ms`.
     pub(in crate::replica) fn count_at(&self, slots: Slots, database: u8, now_ms: u64) -> Result<u64, StorageError> {
         if self.flushes.is_pending(database) {
             return self.look(slots, database, now_ms);
@@ -83,14 +84,14 @@ impl Replica {
         Ok(total)
     }
 
-    /// Counts the live keys of some slots one by one, and writes down what that says about the next time, and what has
-    /// [expired](super::expired).
+    /// Counts the live keys in the given slots by scanning them. Caches the result in the slot counters, and records
+    /// the keys that have [expired](super::expired).
     pub(super) fn look(&self, slots: Slots, database: u8, now_ms: u64) -> Result<u64, StorageError> {
         let begun: Vec<_> = (slots.first..=slots.last)
             .map(|slot| self.counts.slot_counter(slot, database).map(SlotCounter::begin))
             .collect();
         let (is_flushing, counted) = (self.flushes.is_pending(database), self.backfill.slots());
-        // Changed, and not to be seen yet.
+        // These slots have changes that the scan cannot see yet.
         let uncommitted: HashSet<u16> = self.store.uncommitted_keys().into_iter().filter_map(slot_of).collect();
         let mut found = vec![Found::default(); begun.len()];
         let (from, to) = slots.range();
@@ -114,7 +115,8 @@ impl Replica {
         Ok(found.iter().map(|found| found.live).sum())
     }
 
-    /// What a scan has found, if that is of this database. Of a long collection that it has skipped, one member stands for all.
+    /// Decodes a scanned record if it belongs to `database`. A large collection that the scan skipped is represented by
+    /// one member.
     pub(super) fn scanned(&self, database: u8, key: &[u8], value: Option<&[u8]>) -> Option<(StorageKey, Metadata)> {
         let key = StorageKey::from_bytes(Bytes::copy_from_slice(key)).filter(|key| key.database() == database)?;
         let part = |indexed: &Indexed| indexed.part(&[]).filter(|_| self.flushes.spares(database, indexed.lowest()));
@@ -129,7 +131,8 @@ impl Replica {
         Some((key, head))
     }
 
-    /// The slot, among those covered, of a key kept here; `dice` says which. `None`: no key is kept here, or they are not counted yet.
+    /// Uses the random number `dice` to pick a local key within `cover`, and returns its slot. Returns `None` if there
+    /// are no such keys, or during a backfill.
     pub fn slot_of_key(&self, database: u8, cover: &SlotRanges, dice: u64) -> Option<u16> {
         if self.is_backfilling() {
             return None;
@@ -145,8 +148,8 @@ impl Replica {
         })
     }
 
-    /// The slot with which those from `from` on hold so many keys here; the last there is when they hold fewer. The first one, as
-    /// long as nobody knows.
+    /// Returns the slot at which the number of local keys, counted from slot `from`, reaches `keys`. Returns the last
+    /// slot if there are fewer keys, and `from` during a backfill.
     pub fn slot_after(&self, database: u8, from: u16, keys: u64) -> u16 {
         if self.is_backfilling() {
             return from;
@@ -160,13 +163,13 @@ impl Replica {
         found.map_or(SLOTS - 1, |(slot, _)| slot)
     }
 
-    /// How many live keys of a database lie in a slot here, as [`Replica::count`].
+    /// Counts a database's live local keys in one slot, like [`Replica::count`].
     pub fn count_slot(&self, slot: u16, database: u8) -> Result<u64, StorageError> {
         self.store.commit_barrier()?;
         self.count(Slots { first: slot, last: slot }, database)
     }
 
-    /// Up to `most` live keys of a database that lie in a slot here. Reads the disk.
+    /// Returns up to `most` of a database's live local keys in one slot. Reads the disk.
     pub fn keys_of_slot(&self, slot: u16, database: u8, most: usize) -> Result<Vec<Bytes>, StorageError> {
         self.store.commit_barrier()?;
         let (from, to) = Slots { first: slot, last: slot }.range();
@@ -185,12 +188,12 @@ impl Replica {
         Ok(keys)
     }
 
-    /// Whether this node holds any key, expired ones included. Reads the disk as long as that is not known.
+    /// Whether this node holds any key, including expired ones. Reads the disk during a backfill.
     pub fn holds_data(&self) -> bool {
         let is_counted =
             || (0..DATABASES).any(|database| self.counts.slot_counters(database).iter().any(|cell| cell.keys() > 0));
         match self.is_backfilling() {
-            // What is not committed, or cannot be read, may be a key.
+            // Uncommitted or unreadable records may hold keys.
             true => !self.store.uncommitted_keys().is_empty() || self.find_key().unwrap_or(true),
             false => is_counted(),
         }
@@ -206,8 +209,8 @@ impl Replica {
         Ok(found)
     }
 
-    /// Keys and expiring keys of a database on this node, all its partitions together; expired ones included, and flushed
-    /// ones until they are purged. Too few while [`Replica::is_backfilling`].
+    /// Returns a database's numbers of keys and of expiring keys on this node. They include expired keys, and flushed
+    /// keys that are not purged yet. They are too low while [`Replica::is_backfilling`].
     pub fn keyspace(&self, database: u8) -> (u64, u64) {
         let cells = self.counts.slot_counters(database);
         (cells.iter().map(SlotCounter::keys).sum(), cells.iter().map(SlotCounter::expires).sum())

@@ -18,11 +18,11 @@ use crate::dynamo::expiry_events::Expiry;
 use crate::replica::Replica;
 use crate::storage::error::StorageError;
 
-/// So many slots are looked through one after the other at most.
+/// The maximum number of consecutive slots in one scan.
 const SLOTS_AT_ONCE: u16 = 16;
 
 impl Replica {
-    /// Where keys have expired here since somebody looked last.
+    /// Returns the databases and slots in which keys have expired since the last scan.
     pub fn slots_with_expired(&self, now_ms: u64) -> Vec<(u8, Slots)> {
         let mut runs: Vec<(u8, Slots)> = Vec::new();
         for database in 0..DATABASES {
@@ -39,12 +39,12 @@ impl Replica {
         runs
     }
 
-    /// Notes what has expired in some slots. Reads the disk.
+    /// Scans the given slots and records their expired keys. Reads the disk.
     pub fn look_for_expired(&self, runs: &[(u8, Slots)], now_ms: u64) -> Result<(), StorageError> {
         runs.iter().try_for_each(|(database, slots)| self.look(*slots, *database, now_ms).map(drop))
     }
 
-    /// What was noted since the last call.
+    /// Returns the expiries recorded since the last call.
     pub fn take_expired(&self) -> Vec<Expiry> {
         std::mem::take(&mut *self.expired.noted.lock())
     }
@@ -67,19 +67,19 @@ mod tests {
     }
 
     #[test]
-    fn what_had_expired_when_it_was_replaced_is_noted_and_what_got_more_time_is_not() {
+    fn replacing_an_expired_value_records_an_expiry_but_extending_it_does_not() {
         let (expired, key) = (ExpiredKeys::default(), StorageKey::new(0, b"k").unwrap());
         let noted = |before: &Object, after: &Object| {
             expired.note(&key, before, after, 100);
             expired.noted.lock().drain(..).map(|expiry| expiry.at_ms).collect::<Vec<_>>()
         };
-        assert!(noted(&object(5, Some(60)), &object(6, None)).is_empty(), "nobody watches");
+        assert!(noted(&object(5, Some(60)), &object(6, None)).is_empty(), "recording is off");
         expired.watch(Some(50));
         assert_eq!(noted(&object(5, Some(60)), &object(6, None)), [60]);
-        assert_eq!(noted(&object(5, Some(60)), &Object::default()), [60], "forgotten");
-        assert!(noted(&object(5, Some(60)), &object(5, Some(500))).is_empty(), "it has more time");
-        assert!(noted(&object(5, Some(101)), &object(6, None)).is_empty(), "it was alive");
-        assert!(noted(&object(5, Some(49)), &object(6, None)).is_empty(), "long ago");
-        assert!(noted(&Object::default(), &object(6, Some(1))).is_empty(), "there was nothing");
+        assert_eq!(noted(&object(5, Some(60)), &Object::default()), [60], "garbage-collected");
+        assert!(noted(&object(5, Some(60)), &object(5, Some(500))).is_empty(), "the expiry was extended");
+        assert!(noted(&object(5, Some(101)), &object(6, None)).is_empty(), "the value had not expired");
+        assert!(noted(&object(5, Some(49)), &object(6, None)).is_empty(), "it expired before recording began");
+        assert!(noted(&Object::default(), &object(6, Some(1))).is_empty(), "the key did not exist");
     }
 }

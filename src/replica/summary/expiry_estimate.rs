@@ -11,25 +11,25 @@ use crate::storage::commit::paged::deltas::Skip;
 use crate::storage::error::StorageError;
 use std::ops::ControlFlow;
 
-/// How many keys are looked at.
+/// The number of keys to sample.
 const SAMPLED: usize = 64;
 
-/// How many records are looked at for them in one place; others may lie between.
-const LOOKED_MAX: usize = 1_000;
+/// The maximum number of records scanned at one position, because keys without an expiry may be in the way.
+const SCANNED_MAX: usize = 1_000;
 
-/// Where to look for keys that expire.
+/// A position at which to sample expiring keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Place {
     slot: u16,
-    /// From which token of the slot on.
+    /// The token in the slot at which the scan starts.
     from: u64,
-    /// For how many.
+    /// The number of keys to sample there.
     keys: usize,
 }
 
 impl Replica {
-    /// The mean of the moments at which the keys of a database here expire, in Unix milliseconds; `None`: no key does. Reads the
-    /// disk.
+    /// Estimates the mean expiry time of a database's local keys, in Unix milliseconds. Returns `None` if no key
+    /// expires. Reads the disk.
     pub fn mean_expiry_ms(&self, database: u8, random: impl FnMut() -> u64) -> Result<Option<u64>, StorageError> {
         let expires: Vec<u64> = self.counts.slot_counters(database).iter().map(SlotCounter::expires).collect();
         let now_ms = self.clock.now_ms();
@@ -38,11 +38,11 @@ impl Replica {
             self.look_for_expiries(database, place, now_ms, &mut expiries)?;
         }
         let (sum, count) = (expiries.iter().map(|at_ms| u128::from(*at_ms)).sum::<u128>(), expiries.len() as u128);
-        // A mean is no greater than the greatest of them.
+        // The mean of u64 values fits in a u64.
         Ok(sum.checked_div(count).map(|mean| mean as u64))
     }
 
-    /// Adds when the first keys there expire that will.
+    /// Appends the expiry times of the first keys at `place` that expire in the future.
     fn look_for_expiries(
         &self,
         database: u8,
@@ -51,12 +51,12 @@ impl Replica {
         expiries: &mut Vec<u64>,
     ) -> Result<(), StorageError> {
         let (from, to) = (place.from.to_be_bytes(), Slots { first: place.slot, last: place.slot }.range().1);
-        let (most, mut looked) = (expiries.len() + place.keys, 0);
+        let (most, mut examined) = (expiries.len() + place.keys, 0);
         self.store.scan_objects(&from, to.as_ref().map(|to| to.as_slice()), Skip::Indexed, &mut |key, value| {
-            looked += 1;
+            examined += 1;
             let until_ms = self.scanned(database, key, value).map(|(_, head)| State::until_ms_of(&head));
             expiries.extend(until_ms.filter(|at_ms| (now_ms + 1..u64::MAX).contains(at_ms)));
-            match expiries.len() >= most || looked >= LOOKED_MAX {
+            match expiries.len() >= most || examined >= SCANNED_MAX {
                 true => ControlFlow::Break(()),
                 false => ControlFlow::Continue(()),
             }
@@ -64,7 +64,7 @@ impl Replica {
     }
 }
 
-/// Where to look when so many keys expire in each slot.
+/// Chooses the positions to sample, given the number of expiring keys in each slot.
 fn places(expires: &[u64], mut random: impl FnMut() -> u64) -> Vec<Place> {
     let first_of = |slot| Token::first_of(slot).0;
     let all: u64 = expires.iter().sum();
@@ -79,7 +79,7 @@ fn places(expires: &[u64], mut random: impl FnMut() -> u64) -> Vec<Place> {
     for (slot, keys) in slots {
         before += keys;
         while dice.next_if(|die| *die < before).is_some() {
-            // In its first half, so that there nearly always is one behind it.
+            // Start in the first half of the slot, so that a key almost always follows.
             let skipped = random() >> (65 - Token::SLOT_SHIFT);
             places.push(Place { slot, from: first_of(slot) + skipped, keys: 1 });
         }
@@ -92,12 +92,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_keys_are_all_looked_at_and_of_many_any_may_be() {
+    fn a_few_keys_are_all_examined_and_many_are_sampled_at_random() {
         let mut expires = vec![0; usize::from(SLOTS)];
         assert_eq!(places(&expires, || 0), []);
         (expires[3], expires[16383]) = (2, 1);
         let place = |slot, keys| Place { slot, from: Token::first_of(slot).0, keys };
-        assert_eq!(places(&expires, || panic!("no chance")), [place(3, 2), place(16383, 1)]);
+        assert_eq!(places(&expires, || panic!("no random number is needed")), [place(3, 2), place(16383, 1)]);
         expires[16383] = 1_000_000;
         let mut random = 0u64;
         let many = places(&expires, || {

@@ -16,48 +16,48 @@
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-/// So many keys may change in a page while it is read.
+/// The maximum number of changed keys that are tracked while a page is read.
 const CHANGED_MAX: usize = 16 << 10;
 
-/// How far a scan has come. See the module.
+/// The position of the scan. The module documentation gives the contract.
 #[derive(Debug)]
 pub(super) struct Frontier<T> {
-    /// Rises when everything is begun anew.
+    /// Increases each time the scan restarts.
     pass: u64,
-    /// The least key that is not behind the scan; `None`: all are.
+    /// The smallest key that has not been scanned, or `None` if the pass is complete.
     next: Option<Bytes>,
     page: Option<Page<T>>,
 }
 
-/// A page that is being read: from [`Frontier::next`] on.
+/// The page that is being read, which starts at [`Frontier::next`].
 #[derive(Debug)]
 struct Page<T> {
-    /// Where it ends; `None`: with the last key.
+    /// The exclusive end of the page, or `None` if it extends to the last key.
     to: Option<Bytes>,
-    /// What the keys add that were changed since it was opened.
+    /// The contributions of the keys that have changed since the page was opened.
     changed: BTreeMap<Bytes, T>,
 }
 
 /// A page that was read.
 #[derive(Debug)]
 pub(super) struct Read<T> {
-    /// Which pass it belongs to.
+    /// The pass that the page belongs to.
     pub pass: u64,
-    /// Everything below is behind the scan; `None`: the pass is over.
+    /// The smallest key that has not been scanned, or `None` if the pass is complete.
     pub next: Option<Bytes>,
-    /// What its keys add.
+    /// The contribution of each key in the page.
     pub found: Vec<(Bytes, T)>,
 }
 
 impl<T> Default for Frontier<T> {
-    /// Everything is behind the scan.
+    /// Starts as if a scan had completed.
     fn default() -> Frontier<T> {
         Frontier { pass: 0, next: None, page: None }
     }
 }
 
 impl<T> Frontier<T> {
-    /// Begins anew: nothing has been read.
+    /// Restarts the scan from the first key.
     pub fn begin(&mut self) {
         self.pass += 1;
         self.next = Some(Bytes::new());
@@ -69,13 +69,13 @@ impl<T> Frontier<T> {
         self.pass
     }
 
-    /// Where the next page begins; `None`: everything has been read.
+    /// The start of the next page, or `None` if the pass is complete.
     pub fn next(&self) -> Option<&Bytes> {
         self.next.as_ref()
     }
 
-    /// A key's record changes. Returns whether the difference is to be added to the sums; if not, what it adds from now on is
-    /// remembered, or found later.
+    /// Returns whether a change to a key should be applied to the sums now. If not, its new contribution is either
+    /// saved for the open page or found by the scan later.
     pub fn changes(&mut self, key: &[u8], adds: impl FnOnce() -> T) -> bool {
         let Some(next) = &self.next else { return true };
         if key < &next[..] {
@@ -93,12 +93,13 @@ impl<T> Frontier<T> {
         false
     }
 
-    /// The next page is about to be read, up to `to` (`None`: to the end) at most.
+    /// Opens the next page, which ends at `to` at the latest. `None` means no limit.
     pub fn open(&mut self, to: Option<Bytes>) {
         self.page = Some(Page { to, changed: BTreeMap::new() });
     }
 
-    /// A page of pass `pass` was read up to `to`, and `found` there, in any order. `None`: everything was begun anew meanwhile.
+    /// Closes a page that was read up to `to`. `found` holds its keys in any order. Returns `None` if the scan has
+    /// restarted since `pass`.
     pub fn close(&mut self, pass: u64, to: Option<Bytes>, mut found: Vec<(Bytes, T)>) -> Option<Read<T>> {
         let page = self.page.take().filter(|_| self.pass == pass)?;
         let next = match (page.to, to) {
@@ -121,12 +122,12 @@ mod tests {
 
     const KEYS: u8 = 12;
 
-    /// A store that commits late, and whoever changes it, one step at a time.
+    /// A model of a store with delayed commits and of its writers, which advances one step at a time.
     #[derive(Default)]
     struct World {
         committed: BTreeMap<Bytes, i64>,
         uncommitted: BTreeMap<Bytes, i64>,
-        /// Told to the frontier, and not to be seen by anybody yet.
+        /// A change that the frontier knows of, but that readers cannot see yet.
         halfway: Option<(Bytes, i64)>,
         sums: BTreeMap<Bytes, i64>,
         frontier: Frontier<i64>,
@@ -157,16 +158,16 @@ mod tests {
         }
     }
 
-    /// Where whoever reads a page stands.
+    /// The state of the task that reads a page.
     enum Reader {
         Idle,
-        /// Looks at what was not committed when the page was opened.
+        /// Reading the keys that were uncommitted when the page was opened.
         Uncommitted {
             pass: u64,
             left: Vec<Bytes>,
             found: BTreeMap<Bytes, i64>,
         },
-        /// Looks at what is committed, from a key on.
+        /// Scanning the committed keys, starting at `from`.
         Scan {
             pass: u64,
             from: Bytes,
@@ -175,13 +176,13 @@ mod tests {
         },
     }
 
-    /// One small step of the reader, who leaves a page when it has seen so many keys.
+    /// Advances the reader by one step. It closes a page after `page_keys` keys.
     fn read(world: &mut World, reader: Reader, page_keys: usize, to: Option<Bytes>) -> Reader {
         match reader {
             Reader::Idle => {
                 let Some(next) = world.frontier.next().cloned() else { return Reader::Idle };
                 world.frontier.open(to.filter(|to| *to > next));
-                // The key's lock is waited for.
+                // The reader waits for the key's lock.
                 world.finish_change();
                 let left = world.uncommitted.keys().filter(|key| **key >= next).cloned().collect();
                 Reader::Uncommitted { pass: world.frontier.pass(), left, found: BTreeMap::new() }
@@ -236,7 +237,7 @@ mod tests {
     }
 
     proptest! {
-        /// However writers, committer and reader take turns: what is behind the scan is counted once, the rest not at all.
+        /// In every interleaving of writes, commits and reads, scanned keys are counted once and the others not at all.
         #[test]
         fn every_key_is_counted_once(
             before in proptest::collection::vec(0i64..5, usize::from(KEYS)),
@@ -268,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_in_which_too_much_changes_ends_sooner() {
+    fn a_page_with_too_many_changed_keys_ends_early() {
         let mut frontier = Frontier::default();
         frontier.begin();
         frontier.open(None);

@@ -29,7 +29,7 @@ use bytes::Bytes;
 use state::DirtyLeaf;
 use std::ops::ControlFlow;
 
-/// Bytes of keys after which a listing ends.
+/// A listing ends after this many bytes of keys.
 const LISTING_BYTES: usize = 256 << 10;
 
 const VERSION: u8 = 1;
@@ -40,8 +40,8 @@ impl Replica {
         !self.is_backfilling() && self.trees.databases[usize::from(database)].get().is_none()
     }
 
-    /// The trees as bytes, for a file written at a clean stop of incarnation `incarnation`: version, life u64, then for each database
-    /// its number and its tree, until the end.
+    /// Encodes the trees for a clean shutdown: a version byte, the incarnation (u64), and then the number and tree of
+    /// each database.
     pub fn trees_saved(&self, incarnation: u64) -> Vec<u8> {
         let mut out = Vec::new();
         put_u8(&mut out, VERSION);
@@ -55,7 +55,7 @@ impl Replica {
         out
     }
 
-    /// Takes the trees of the clean stop that ended incarnation `incarnation`. On an error nothing was taken: count instead.
+    /// Restores the trees that `incarnation` saved at its clean shutdown. On error, the caller must recount instead.
     pub fn trees_restored(&self, saved: &[u8], incarnation: u64) -> Result<(), Damaged> {
         let mut reader = Reader::new(saved);
         if reader.u8()? != VERSION || reader.u64()? != incarnation {
@@ -66,13 +66,13 @@ impl Replica {
             let place = self.trees.databases.get(usize::from(reader.u8()?)).ok_or(Damaged::Malformed("database"))?;
             trees.push((place, Tree::read(&mut reader)?));
         }
-        // A place that is taken already holds what was written since: that cannot be, at start.
+        // No write can have created a tree this early in startup, so an existing one is a duplicate.
         let all_new = trees.into_iter().all(|(place, tree)| place.set(tree).is_ok());
         if all_new { Ok(()) } else { Err(Damaged::Malformed("duplicate database")) }
     }
 
-    /// Counts leaves anew and corrects the trees, except where somebody has written since the doubts were taken: those
-    /// stay, and on an error all do. Reads the disk.
+    /// Recomputes dirty leaves and corrects the trees. A leaf that was written since it was taken stays dirty, and an
+    /// error marks all leaves dirty. Reads the disk.
     pub fn recount(&self, leaves: Vec<DirtyLeaf>) -> Result<(), StorageError> {
         let recounted =
             self.store.commit_barrier().and_then(|()| leaves.into_iter().try_for_each(|leaf| self.count_leaf(leaf)));
@@ -94,7 +94,7 @@ impl Replica {
         Ok(())
     }
 
-    /// The sound keys of some leaves (ascending) after one key, until the listing is full. Reads the disk.
+    /// Lists the intact keys after `after` in the given ascending leaves, until the listing is full. Reads the disk.
     pub fn list(&self, database: u8, leaves: &[u32], after: Option<&StorageKey>) -> Result<Listing, StorageError> {
         self.store.commit_barrier()?;
         let (mut listing, mut bytes) = (Listing::default(), 0);
@@ -113,7 +113,8 @@ impl Replica {
         Ok(listing)
     }
 
-    /// The digest and the length of a record; without its bytes, that of a long collection by its index. `None` if it is damaged or gone.
+    /// Returns the digest and size of a record, or `None` if it is damaged or gone. Without `value`, uses the index of
+    /// the large collection.
     fn digest_of(&self, key: &StorageKey, value: Option<&[u8]>) -> Option<(Digest, usize)> {
         let indexed = |indexed: &Indexed| (indexed.summary(key).digest, indexed.bytes());
         let bytes = match value {
@@ -127,7 +128,7 @@ impl Replica {
         Some((record.object.digest(key), bytes.len() + record.blob_bytes()))
     }
 
-    /// Shows the committed, sound keys of some leaves (ascending) in order: key, digest, length of the record.
+    /// Calls `see` with the key, digest and size of each committed, intact record in the given ascending leaves.
     fn visit(
         &self,
         database: u8,
@@ -137,7 +138,7 @@ impl Replica {
     ) -> Result<(), StorageError> {
         for neighbours in leaves.chunk_by(|a, b| *b == a + 1) {
             let (from, to) = Run::range_of_leaves(neighbours[0], neighbours.len() as u32);
-            // The first key after it: the same bytes and a zero.
+            // Appending a zero byte gives the smallest key after this one.
             let next = after.map(|key| [key.as_bytes(), &[0]].concat());
             let from = next.filter(|next| next[..] > from[..]).map_or(Bytes::copy_from_slice(&from), Bytes::from);
             if to.is_some_and(|to| from >= to[..]) {

@@ -19,49 +19,49 @@ use crate::dynamo::message::keys::State;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI32, AtomicU32, AtomicU64, Ordering};
 
-/// What an object adds to its counter.
+/// An object's contribution to its slot counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::replica) struct KeyState {
     /// Whether it has a value, expired or not.
     key: bool,
     /// Whether any of its values expires.
     expires: bool,
-    /// Until when it shows a value, in Unix milliseconds; 0: it has none; `u64::MAX`: for ever.
+    /// When the key expires, in Unix milliseconds. It is 0 if the key has no value, and `u64::MAX` if it never expires.
     until_ms: u64,
 }
 
 impl KeyState {
-    /// That of an object.
+    /// Returns the state of an object.
     pub fn of<V: Value>(object: &Object<V>) -> KeyState {
         KeyState { key: object.has_value(), expires: object.has_expiry(), until_ms: State::until_ms_of(object) }
     }
 
-    /// That of a collection all of whose members have this expiry.
+    /// Returns the state of a collection whose members all have this expiry.
     pub fn until(expiry: Option<u64>) -> KeyState {
         KeyState { key: true, expires: expiry.is_some(), until_ms: expiry.unwrap_or(u64::MAX) }
     }
 
-    /// Until when it shows a value, in Unix milliseconds; 0: it has none; `u64::MAX`: for ever.
+    /// When the key expires, in Unix milliseconds. It is 0 if the key has no value, and `u64::MAX` if it never expires.
     pub fn until_ms(&self) -> u64 {
         self.until_ms
     }
 
-    /// Whether it will lapse, or has.
+    /// Whether the key has expired or will expire.
     pub fn lapses(&self) -> bool {
         self.key && self.until_ms != u64::MAX
     }
 }
 
-/// Keys of one slot in one database.
+/// The key counts of one slot in one database.
 #[derive(Debug)]
 pub(super) struct SlotCounter {
     keys: AtomicI32,
     expires: AtomicI32,
-    /// No key lapses before this that had not lapsed when somebody looked; Unix milliseconds.
+    /// A lower bound for the first expiry after the last scan, in Unix milliseconds, or `u64::MAX` if there is none.
     soonest_ms: AtomicU64,
-    /// Counts every change of a key that lapses.
+    /// Counts the changes to keys that have an expiry.
     changes: AtomicU32,
-    /// How many keys had lapsed when somebody looked, and [`SlotCounter::changes`] then.
+    /// The number of expired keys at the last scan. `lapsed_at` holds [`SlotCounter::changes`] as of that scan.
     lapsed: AtomicU32,
     lapsed_at: AtomicU32,
 }
@@ -79,21 +79,21 @@ impl Default for SlotCounter {
     }
 }
 
-/// The counter as it was when a look began.
+/// The state of a counter when a scan began.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Begun {
     changes: u32,
     soonest_ms: u64,
 }
 
-/// What a look found in one counter.
+/// The result of scanning one slot.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Found {
-    /// Keys that show a value.
+    /// The number of live keys.
     pub live: u64,
-    /// Keys whose values have expired.
+    /// The number of keys whose values have expired.
     pub lapsed: u32,
-    /// When the next one does; `u64::MAX`: never.
+    /// When the next key expires, or `u64::MAX` if none does.
     pub soonest_ms: u64,
 }
 
@@ -104,7 +104,7 @@ impl Default for Found {
 }
 
 impl Found {
-    /// Adds a record that was looked at. Says when it has lapsed, if it has.
+    /// Adds a scanned record. Returns its expiry time if it has expired.
     pub fn add<V: Value>(&mut self, object: &Object<V>, now_ms: u64) -> Option<u64> {
         match State::until_ms_of(object) {
             0 => None,
@@ -122,14 +122,14 @@ impl Found {
 }
 
 impl SlotCounter {
-    /// A record changes.
+    /// Updates the counts when a record changes.
     fn change(&self, before: KeyState, after: KeyState) {
         if (before.key, before.expires) != (after.key, after.expires) {
             self.keys.fetch_add(i32::from(after.key) - i32::from(before.key), Ordering::Relaxed);
             self.expires.fetch_add(i32::from(after.expires) - i32::from(before.expires), Ordering::Relaxed);
         }
         if before.lapses() || after.lapses() {
-            // In this order: a look that misses the first finds its own mark lowered by the second.
+            // The order matters: if a scan misses the increment, the `fetch_min` still lowers the time that it stored.
             self.changes.fetch_add(1, Ordering::AcqRel);
             if after.lapses() {
                 self.soonest_ms.fetch_min(after.until_ms, Ordering::AcqRel);
@@ -137,7 +137,7 @@ impl SlotCounter {
         }
     }
 
-    /// How many keys there are, lapsed ones included.
+    /// The number of keys, including expired ones.
     pub fn keys(&self) -> u64 {
         self.keys.load(Ordering::Relaxed).max(0) as u64
     }
@@ -147,9 +147,9 @@ impl SlotCounter {
         self.expires.load(Ordering::Relaxed).max(0) as u64
     }
 
-    /// How many keys are live; `None` if somebody must look.
+    /// The number of live keys, or `None` if the slot must be scanned.
     pub fn live(&self, now_ms: u64) -> Option<u64> {
-        // In this order, the reverse of a look's.
+        // Load these in the reverse of the order in which a scan stores them.
         let is_unchanged = self.lapsed_at.load(Ordering::Acquire) == self.changes.load(Ordering::Acquire);
         let lapsed = self.lapsed.load(Ordering::Acquire);
         let is_known = lapsed == 0 || is_unchanged;
@@ -157,17 +157,17 @@ impl SlotCounter {
         (is_known && none_since).then(|| self.keys().saturating_sub(lapsed.into()))
     }
 
-    /// No key lapses before this that had not lapsed when somebody looked, in Unix milliseconds; `u64::MAX`: none does.
+    /// A lower bound for the first expiry after the last scan, in Unix milliseconds, or `u64::MAX` if there is none.
     pub fn soonest_ms(&self) -> u64 {
         self.soonest_ms.load(Ordering::Acquire)
     }
 
-    /// Somebody begins to look at every record of the counter.
+    /// Captures the counter's state before a scan of the whole slot.
     pub fn begin(&self) -> Begun {
         Begun { changes: self.changes.load(Ordering::Acquire), soonest_ms: self.soonest_ms.load(Ordering::Acquire) }
     }
 
-    /// What they found; it must have been all there was when they began.
+    /// Saves the result of a scan, which must have seen every record that existed when it began.
     pub fn looked(&self, begun: Begun, found: Found) {
         if self.changes.load(Ordering::Acquire) != begun.changes {
             return;
@@ -181,7 +181,7 @@ impl SlotCounter {
         }
     }
 
-    /// Takes over numbers; when the first of these keys lapses is to be found out.
+    /// Restores saved counts. The soonest expiry is unknown until the next scan.
     pub fn restore(&self, keys: i64, expires: i64) {
         self.clear();
         self.keys.store(i32::try_from(keys).unwrap_or(i32::MAX), Ordering::Relaxed);
@@ -191,7 +191,7 @@ impl SlotCounter {
         }
     }
 
-    /// There is nothing.
+    /// Resets the counter to an empty slot.
     fn clear(&self) {
         self.keys.store(0, Ordering::Relaxed);
         self.expires.store(0, Ordering::Relaxed);
@@ -200,31 +200,31 @@ impl SlotCounter {
     }
 }
 
-/// All counters.
+/// The counters of all slots and databases.
 #[derive(Debug, Default)]
 pub struct SlotCounters {
     databases: [OnceLock<Vec<SlotCounter>>; DATABASES as usize],
 }
 
 impl SlotCounters {
-    /// A record changes.
+    /// Updates the counts when a record changes.
     pub(in crate::replica) fn change(&self, key: &StorageKey, before: KeyState, after: KeyState) {
         if before != after {
             self.made(key.database())[usize::from(key.token().slot())].change(before, after);
         }
     }
 
-    /// A counter; `None` if nothing was ever written in its database.
+    /// Returns a slot's counter, or `None` if its database has never been written to.
     pub(super) fn slot_counter(&self, slot: u16, database: u8) -> Option<&SlotCounter> {
         self.slot_counters(database).get(usize::from(slot))
     }
 
-    /// The counters of a database, by slot; empty: nothing was ever written there.
+    /// Returns a database's counters by slot. The slice is empty if the database has never been written to.
     pub(super) fn slot_counters(&self, database: u8) -> &[SlotCounter] {
         self.databases.get(usize::from(database)).and_then(OnceLock::get).map_or(&[], Vec::as_slice)
     }
 
-    /// The counters of a database, made if need be.
+    /// Returns a database's counters, allocating them if necessary.
     pub(super) fn made(&self, database: u8) -> &[SlotCounter] {
         self.databases[usize::from(database)].get_or_init(|| (0..SLOTS).map(|_| SlotCounter::default()).collect())
     }

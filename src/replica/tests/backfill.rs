@@ -29,7 +29,7 @@ fn key(number: u32) -> StorageKey {
     StorageKey::new((number % 2) as u8, format!("key {number}").as_bytes()).unwrap()
 }
 
-/// Over a store with threads of its own, so that much is on its way at any moment.
+/// Creates a replica whose store commits on its own threads, so that many writes are in flight at any moment.
 fn busy_replica(engine: Arc<dyn Engine>) -> Arc<Replica> {
     let store = Store::new(engine, StoreSettings::default(), None, CommitId::default()).unwrap();
     let clock = NodeClock::new(Hlc::from_ms(wall_ms()), Hlc(u64::MAX), 500);
@@ -47,7 +47,7 @@ fn change(replica: &Arc<Replica>, key: &StorageKey, kind: u32) {
     replica.submit(batch, false, |result| assert!(result.is_ok()));
 }
 
-/// Everything that is derived from the records, but for marks that may lie where nothing is left.
+/// Returns all summaries except the GC candidate marks, which may remain on leaves without garbage.
 fn sums(replica: &Replica) -> impl PartialEq + std::fmt::Debug + use<> {
     let leaves: Vec<Run> = (0..1 << 14).filter_map(|index| Run::new(14, index)).collect();
     let databases = (0..DATABASES).map(|database| (replica.keyspace(database), replica.trees.sums(database, &leaves)));
@@ -70,7 +70,7 @@ fn records_that_change_while_they_are_counted_are_counted_once() {
                 }
             });
         }
-        // Begun anew in the middle, as after a disk error.
+        // Restart the backfill partway through, as after a disk error.
         replica.begin_backfill();
         (0..3).for_each(|_| assert!(replica.backfill_page().unwrap().is_some()));
         assert!(replica.is_backfilling());
@@ -83,11 +83,11 @@ fn records_that_change_while_they_are_counted_are_counted_once() {
     replica.store().commit_barrier().unwrap();
     let fresh = replica_over(engine, Hlc(0));
     fresh.count_all().unwrap();
-    assert!(sums(&replica) == sums(&fresh), "they differ from what the records add up to");
+    assert!(sums(&replica) == sums(&fresh), "the summaries do not match the records");
 }
 
 #[test]
-fn what_is_not_counted_yet_is_looked_at() {
+fn counting_scans_the_slots_that_the_backfill_has_not_reached() {
     let engine = Arc::new(MemoryEngine::new());
     let first = replica_over(engine.clone(), Hlc(0));
     (0..10_000).for_each(|number| change(&first, &key(2 * number), 2));
@@ -112,7 +112,7 @@ fn what_is_not_counted_yet_is_looked_at() {
 }
 
 #[test]
-fn nothing_written_and_not_committed_is_forgotten() {
+fn the_backfill_counts_uncommitted_writes() {
     let replica = replica_over(Arc::new(MemoryEngine::new()), Hlc(0));
     let mut batch = Batch::new();
     let put = value("on its way", Basis::Local);
@@ -131,9 +131,10 @@ fn open(folder: &Path) -> (Arc<Replica>, Checkpoint) {
     (busy_replica(Arc::new(DiskEngine::open(folder, &settings).unwrap())), checkpoint)
 }
 
-/// Whatever a flush has to strike out of an away node's writes is known at once, though the log is gone and nothing was counted.
+/// A flush needs these timestamps to cover an unreachable node's writes. They are available at once, although the log
+/// is gone and no backfill has run.
 #[test]
-fn how_far_everyone_has_written_outlasts_a_crash() {
+fn the_highest_timestamp_of_each_writer_survives_a_crash() {
     let folder = tempfile::tempdir().unwrap();
     let (replica, checkpoint) = open(folder.path());
     let saved = Arc::new(Mutex::new(Vec::new()));

@@ -14,7 +14,7 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Some tags, so that several keys share a slot.
+/// Uses only a few hash tags, so that several keys share a slot.
 fn key(number: u8) -> StorageKey {
     StorageKey::new(0, format!("{{{}}}:{number}", number % 3).as_bytes()).unwrap()
 }
@@ -32,27 +32,27 @@ fn count(replica: &Replica, now_ms: u64) -> u64 {
 }
 
 #[test]
-fn the_slot_with_which_so_many_keys_are_reached_is_told() {
+fn slot_after_returns_the_slot_that_reaches_the_key_count() {
     let replica = replica_over(Arc::new(MemoryEngine::new()), Hlc(0));
-    assert_eq!(replica.slot_after(0, 0, 16), 16383, "where nothing is, everything must be asked about");
+    assert_eq!(replica.slot_after(0, 0, 16), 16383, "an empty database yields the last slot");
     (0..6).for_each(|number| put(&replica, &key(number), None, false));
     let mut slots = [0, 1, 2].map(|tag| key(tag).token().slot());
     slots.sort_unstable();
     assert_eq!([1, 2, 3, 4, 5, 6].map(|keys| replica.slot_after(0, 0, keys)), slots.map(|slot| [slot; 2]).concat()[..]);
     assert_eq!(replica.slot_after(0, 0, 7), 16383);
-    assert_eq!(replica.slot_after(0, slots[0] + 1, 1), slots[1], "what lies before does not count");
-    assert_eq!(replica.slot_after(1, 0, 1), 16383, "nor do other databases");
+    assert_eq!(replica.slot_after(0, slots[0] + 1, 1), slots[1], "earlier slots do not count");
+    assert_eq!(replica.slot_after(1, 0, 1), 16383, "other databases do not count");
 }
 
-/// Takes a record away behind the counters' back: whoever looks counts one less.
-fn steal(engine: &MemoryEngine, replica: &Replica, key: &StorageKey) {
+/// Removes a record without updating the counters, so that only a scan notices.
+fn remove_silently(engine: &MemoryEngine, replica: &Replica, key: &StorageKey) {
     replica.store().commit_barrier().unwrap();
     let gone = Write::remove(Keyspace::Objects, key.as_bytes());
     engine.commit(&[gone], false).unwrap();
 }
 
 #[test]
-fn nobody_looks_before_something_lapses_nor_twice_for_what_has() {
+fn a_slot_is_scanned_only_after_an_expiry_and_only_once() {
     let engine = Arc::new(MemoryEngine::new());
     let replica = replica_over(engine.clone(), Hlc(0));
     let soon = wall_ms() + 1_000_000;
@@ -60,17 +60,17 @@ fn nobody_looks_before_something_lapses_nor_twice_for_what_has() {
     put(&replica, &key(3), Some(soon + 50), false);
     put(&replica, &key(6), None, false);
     put(&replica, &key(1), Some(soon + 90), false);
-    steal(&engine, &replica, &key(1));
-    assert_eq!(count(&replica, soon - 1), 4, "nothing has lapsed: nobody finds out what is missing");
-    assert_eq!(count(&replica, soon), 3, "one has lapsed in another slot");
-    steal(&engine, &replica, &key(6));
-    assert_eq!(count(&replica, soon + 49), 3, "that it has is known");
-    assert_eq!(count(&replica, soon + 50), 1, "now all of that slot are looked at");
-    assert_eq!(count(&replica, soon + 90), 1, "the other slot is; this one's number is kept again, theft or no theft");
+    remove_silently(&engine, &replica, &key(1));
+    assert_eq!(count(&replica, soon - 1), 4, "nothing has expired, so no slot is scanned");
+    assert_eq!(count(&replica, soon), 3, "a key has expired in another slot");
+    remove_silently(&engine, &replica, &key(6));
+    assert_eq!(count(&replica, soon + 49), 3, "the result of the scan is cached");
+    assert_eq!(count(&replica, soon + 50), 1, "the next expiry causes another scan");
+    assert_eq!(count(&replica, soon + 90), 1, "only the other slot is scanned; this one uses its counter again");
 }
 
 #[test]
-fn what_a_clean_stop_saved_is_looked_at_once() {
+fn a_restored_slot_with_expiring_keys_is_scanned_once() {
     let engine = Arc::new(MemoryEngine::new());
     let replica = replica_over(engine.clone(), Hlc(0));
     let soon = wall_ms() + 1_000_000;
@@ -81,28 +81,28 @@ fn what_a_clean_stop_saved_is_looked_at_once() {
     again.counts_restored(&replica.counts_saved()).unwrap();
     assert_eq!((again.keyspace(0), again.keyspace(1)), ((2, 1), (0, 0)));
     assert_eq!(count(&again, soon - 1), 2);
-    steal(&engine, &again, &key(0));
-    assert_eq!(count(&again, soon - 1), 2, "it is known by now when the first one lapses");
+    remove_silently(&engine, &again, &key(0));
+    assert_eq!(count(&again, soon - 1), 2, "the soonest expiry is now known");
     assert_eq!(count(&again, soon), 1);
 }
 
 proptest! {
-    /// Whatever is written, deleted, and given a life, and however time passes in between.
+    /// Checks the count after any sequence of writes, deletes, expiries and clock advances.
     #[test]
-    fn the_count_is_that_of_the_keys_that_live(
+    fn the_count_equals_the_number_of_live_keys(
         steps in proptest::collection::vec((0u8..8, 0u8..4, 1u64..40, 0u64..20, any::<bool>()), 1..60),
     ) {
         let replica = replica_over(Arc::new(MemoryEngine::new()), Hlc(0));
         let mut now_ms = wall_ms() + 1_000_000;
         let mut naive: BTreeMap<u8, u64> = BTreeMap::new();
-        for (number, kind, incarnation, passes, counted) in steps {
-            let expiry = (kind > 1).then_some(now_ms + incarnation);
+        for (number, kind, ttl_ms, elapsed_ms, counted) in steps {
+            let expiry = (kind > 1).then_some(now_ms + ttl_ms);
             put(&replica, &key(number), expiry, kind == 0);
             naive.remove(&number);
             if kind > 0 {
                 naive.insert(number, expiry.unwrap_or(u64::MAX));
             }
-            now_ms += passes;
+            now_ms += elapsed_ms;
             if counted {
                 let live = naive.values().filter(|until| **until > now_ms).count() as u64;
                 prop_assert_eq!(count(&replica, now_ms), live);

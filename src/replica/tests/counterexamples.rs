@@ -37,7 +37,7 @@ fn report(tag: u64, stage: Stage, watermark: u64) -> Report {
     Report { tag, stage, watermark: Hlc(watermark), gc_watermark: Hlc(0) }
 }
 
-/// A, in a cluster of A, B and C whose clocks all stood at 10 at the last round. Nothing has gone wrong.
+/// Returns A's tracker in a healthy cluster of A, B and C, whose clocks all read 10 at the last round.
 fn settled() -> StabilityTracker {
     let mut a = StabilityTracker::new(A);
     let all = inputs(7);
@@ -51,7 +51,7 @@ fn settled() -> StabilityTracker {
     a
 }
 
-/// Does what is wanted, until nothing more happens, but for what these members refuse.
+/// Performs the tracker's actions until it is idle. The nodes in `refuse` complete none of them.
 fn finish(a: &mut StabilityTracker, all: &Inputs, refuse: &[NodeTag]) {
     let all = Inputs { due: false, ..all.clone() };
     for _ in 0..8 {
@@ -73,8 +73,8 @@ fn watermark(a: &StabilityTracker) -> Hlc {
 }
 
 #[test]
-fn the_actor_goes_with_the_record() {
-    // F writes v1, hands it off and lets go of it; then F writes v2 without having seen v1.
+fn the_actor_is_discarded_with_the_record() {
+    // F writes v1, hands it off and deletes its copy. Then F writes v2 without having seen v1.
     let (f, home) = (replica(), replica());
     put(&f, &value("v1", Basis::Nothing)).unwrap();
     merge(&home, &held(&f), Hlc(1), None).unwrap();
@@ -87,8 +87,8 @@ fn the_actor_goes_with_the_record() {
 }
 
 #[test]
-fn the_actor_of_increments_goes_with_the_record() {
-    // F counted 3, handed that off and forgot it; then F counts 1 under a new epoch.
+fn the_actor_of_increments_is_discarded_with_the_record() {
+    // F adds 3, hands that off and deletes its copy. Then F adds 1 under a new epoch.
     let counted = |actor_epoch: u64, hlc: u64, sum: i64| {
         let mut counter = sibling(2, 5, Some("0"));
         counter.increments.push((Actor { node: NodeTag(9), actor_epoch: Hlc(actor_epoch) }, Hlc(hlc), sum));
@@ -99,13 +99,13 @@ fn the_actor_of_increments_goes_with_the_record() {
     assert_eq!(
         sums(&counted(1, 6, 3).merge(counted(1, 9, 1), Conflict::Siblings)),
         1,
-        "what an outlived name would do"
+        "reusing the actor would lose increments"
     );
 }
 
 #[test]
-fn the_actor_is_void_after_an_unclean_stop() {
-    // The crash forgets x's write, which another home has; x writes again.
+fn an_unclean_shutdown_invalidates_the_actor() {
+    // A crash loses a write on x that another home node has. Then x writes again.
     let (x, home) = (replica(), replica());
     put(&x, &value("before", Basis::Nothing)).unwrap();
     let first = held(&x);
@@ -120,8 +120,8 @@ fn the_actor_is_void_after_an_unclean_stop() {
 }
 
 #[test]
-fn a_whole_object_goes_below_the_floor_before_its_context_shrinks() {
-    // A's delete y:9 covers x:5 and reached A and B; the mark is 7; C still holds x:5.
+fn a_context_is_pruned_only_when_the_whole_object_is_below_the_watermark() {
+    // A's delete y:9 covers x:5 and has reached A and B. The watermark is 7, and C still holds x:5.
     let mut a = written([sibling(2, 5, Some("x")), sibling(3, 9, None)]);
     let c = written([sibling(2, 5, Some("x"))]);
     let below = GcBounds { gc_watermark: Hlc(7), drift_ms_max: 500, is_member: &|_| true, ids_from: Hlc(0) };
@@ -130,7 +130,7 @@ fn a_whole_object_goes_below_the_floor_before_its_context_shrinks() {
 }
 
 #[test]
-fn an_old_copy_of_what_was_reaped_is_recognised() {
+fn an_old_copy_of_a_reaped_key_is_refused() {
     let home = replica();
     let copy = written([sibling(2, 50, Some("x"))]);
     merge(&home, &copy, Hlc(1), None).unwrap();
@@ -145,7 +145,7 @@ fn an_old_copy_of_what_was_reaped_is_recognised() {
 }
 
 #[test]
-fn only_what_is_fsynced_everywhere_is_promised() {
+fn the_watermark_rises_only_after_every_node_has_fsynced() {
     // A's clock is read at 40; B has everything in memory and does not fsync.
     let mut a = settled();
     let all = inputs(7);
@@ -158,7 +158,7 @@ fn only_what_is_fsynced_everywhere_is_promised() {
 }
 
 #[test]
-fn after_an_unclean_stop_words_wait_for_a_round() {
+fn after_an_unclean_shutdown_watermarks_wait_for_a_comparison_round() {
     // B came back in a new incarnation: until everyone has closed the old links, a frame with an old dot may still arrive.
     let mut a = settled();
     let all = Inputs { closed: false, ..inputs(8) };
@@ -179,8 +179,9 @@ fn after_an_unclean_stop_words_wait_for_a_round() {
 }
 
 #[test]
-fn a_stamp_is_above_everything_in_the_object_it_answers() {
-    // Where only the newest is kept, a stamp below the greatest entry of the context would let two homes empty each other.
+fn a_new_timestamp_exceeds_every_timestamp_in_the_object() {
+    // Under last-write-wins, a timestamp below the context's highest entry would let two home nodes erase each other's
+    // values.
     let home = replica();
     let ahead = Hlc::from_ms(wall_ms() + 200);
     let mut object = written([sibling(2, 5, Some("x"))]);
@@ -198,18 +199,18 @@ fn a_stamp_is_above_everything_in_the_object_it_answers() {
 }
 
 #[test]
-fn a_stamp_moves_the_nodes_clock() {
+fn issuing_a_timestamp_advances_the_nodes_clock() {
     let home = replica();
     let ahead = Hlc::from_ms(wall_ms() + 200);
     merge(&home, &written([sibling(2, ahead.0, Some("x"))]), Hlc(1), None).unwrap();
     put(&home, &value("y", Basis::Local)).unwrap();
     let stamped = held(&home).siblings[0].dot.hlc;
-    assert!(stamped > ahead && home.clock.last() >= stamped, "the next key's dot is another");
+    assert!(stamped > ahead && home.clock.last() >= stamped, "the next key gets a different dot");
 }
 
 #[test]
-fn a_put_is_no_merge() {
-    // The home holds A:5; a client writes with a context that knows nothing of it.
+fn a_put_keeps_the_siblings_that_its_context_does_not_cover() {
+    // The home node holds A:5, and a client writes with a context that does not include it.
     let home = replica();
     merge(&home, &written([sibling(1, 5, Some("unseen"))]), Hlc(1), None).unwrap();
     let seen = Basis::given([(Actor { node: C, actor_epoch: Hlc(1) }, Hlc(3))].into_iter().collect());
@@ -218,8 +219,8 @@ fn a_put_is_no_merge() {
 }
 
 #[test]
-fn a_flush_speaks_for_past_and_away_members() {
-    // The key was last written by a node that is gone; this home has its copy.
+fn a_flush_covers_the_writes_of_removed_and_unreachable_nodes() {
+    // The key was last written by a node that is gone, and this home node has a copy.
     let home = replica();
     merge(&home, &written([sibling(77, 50, Some("x"))]), Hlc(1), None).unwrap();
     let reached = home.reached(1);
@@ -227,22 +228,22 @@ fn a_flush_speaks_for_past_and_away_members() {
 }
 
 #[test]
-fn who_is_not_counted_by_all_holds_the_mark_and_knows_no_floor() {
-    // A newcomer that some do not count yet: the mark must not rise past its first dots.
+fn a_new_node_holds_back_the_watermark_and_adopts_none_until_all_know_it() {
+    // Some nodes do not know the new node yet. The watermark must not rise past its first dots.
     let mut newcomer = StabilityTracker::new(A);
     newcomer.step(inputs(9));
     newcomer.heard(B, Report { gc_watermark: Hlc(30), ..report(9, Stage::Draining, 30) });
     newcomer.heard(C, Report { gc_watermark: Hlc(40), ..report(8, Stage::Compared, 40) });
-    assert_eq!(newcomer.gc_watermark_of_all(), None, "C does not count it");
+    assert_eq!(newcomer.gc_watermark_of_all(), None, "C does not know the new node");
     newcomer.heard(C, Report { gc_watermark: Hlc(40), ..report(9, Stage::Draining, 40) });
-    assert_eq!(newcomer.gc_watermark_of_all(), Some(Hlc(40)), "its stamps begin above this");
+    assert_eq!(newcomer.gc_watermark_of_all(), Some(Hlc(40)), "its timestamps start above this");
     let mut c = settled();
     c.step(Inputs { others: BTreeSet::from([B, C, NodeTag(9)]), ..inputs(10) });
     assert_eq!(c.cluster_watermark(), (Hlc(0), NodeTag(9)));
 }
 
 #[test]
-fn an_old_copy_is_recognised_by_its_senders_floor_and_not_by_its_clock() {
+fn an_old_copy_is_recognised_by_its_senders_watermark_and_not_by_its_clock() {
     // Read at 1000, before the sender applied the tombstone 500; the receiver's GC watermark is 600.
     let home = replica();
     home.raise_gc_watermark(Hlc(600));
@@ -251,19 +252,19 @@ fn an_old_copy_is_recognised_by_its_senders_floor_and_not_by_its_clock() {
 }
 
 #[test]
-fn absence_covers_nothing() {
-    // A complete home has silently lost a record: "a key I lack is settled" would delete it everywhere.
+fn a_missing_record_supersedes_nothing() {
+    // A complete home node has silently lost a record. Treating a missing key as collected would delete it everywhere.
     let home = with_gc_watermark();
     let good = written([sibling(2, 50, Some("x"))]);
-    assert_eq!(merge(&home, &good, home.gc_watermark(), None), Ok(()), "a peer that has settled as much still has it");
+    assert_eq!(merge(&home, &good, home.gc_watermark(), None), Ok(()), "a peer with the same watermark has it");
     assert_eq!(values(&held(&home)), ["x"]);
     assert_eq!(values(&Object::default().merge(good, Conflict::Siblings)), ["x"]);
 }
 
 #[test]
-fn what_a_loss_has_uncovered_goes_although_the_others_hold_the_key() {
-    // Five wrote x to y, each over the last; all of it is settled, and B has forgotten who wrote before y. A's disk silently
-    // loses everything after x.
+fn a_value_resurrected_by_data_loss_is_dropped_even_if_others_hold_the_key() {
+    // Five nodes overwrote the key in turn, from x to y. All writes are stable, and B has pruned the writers before y
+    // from its context. A's disk silently loses everything after x.
     let (a, b) = (with_gc_watermark(), with_gc_watermark());
     merge(&a, &written([sibling(2, 50, Some("x"))]), a.gc_watermark(), None).unwrap();
     let overwritten = (3..6).map(|node| sibling(node, 50 + node, Some("between")));
@@ -283,21 +284,21 @@ fn what_a_loss_has_uncovered_goes_although_the_others_hold_the_key() {
 }
 
 #[test]
-fn nothing_of_a_doubtful_copy_is_taken_before_all_homes_were_asked() {
+fn a_possibly_stale_copy_is_not_merged_until_all_home_nodes_are_asked() {
     // Taking the context and not the sibling would drop good copies at the next comparison.
     let home = with_gc_watermark();
     let doubtful = written([sibling(2, 50, Some("x")), sibling(2, 200, Some("y"))]);
     let mut doubtful = doubtful.merge(written([sibling(4, 60, Some("z"))]), Conflict::Siblings);
     assert_eq!(merge(&home, &doubtful, Hlc(0), None), Err(Refusal::Old));
     assert!(held(&home).is_empty(), "neither siblings nor context");
-    // When all were asked and none had it, the sibling goes and what is new stays.
+    // Once all home nodes have responded without that sibling, it is dropped and the new one is kept.
     assert_eq!(doubtful.drop_forgotten(home.gc_watermark(), &held(&home)), 1);
     assert_eq!(merge(&home, &doubtful, home.gc_watermark(), None), Ok(()));
     assert_eq!(values(&held(&home)), ["y"]);
 }
 
 #[test]
-fn a_hold_ends_by_a_comparison_that_began_after_the_miss_and_reached_its_end() {
+fn a_missed_write_holds_the_watermark_until_a_later_comparison_completes() {
     let mut a = settled();
     let all = inputs(7);
     a.step(all.clone());
@@ -313,9 +314,9 @@ fn a_hold_ends_by_a_comparison_that_began_after_the_miss_and_reached_its_end() {
 }
 
 #[test]
-fn what_is_stamped_in_a_settled_past_is_refused_and_stamped_anew() {
-    // X, a newcomer whose clock is behind, writes. Were its stamp taken, whoever lacks the value would take it for old, ignore and
-    // acknowledge it.
+fn a_write_below_the_watermark_is_refused_and_gets_a_new_timestamp() {
+    // X is a new node whose clock is behind. If its timestamp were accepted, a node that lacks the value would treat it
+    // as old, ignore it and still acknowledge it.
     let x = replica_behind();
     let (home, fallback) = (with_gc_watermark(), with_gc_watermark());
     let mut batch = Batch::new();
@@ -327,21 +328,21 @@ fn what_is_stamped_in_a_settled_past_is_refused_and_stamped_anew() {
     assert_eq!(send(&home, &first, None), Err(Refusal::Behind));
     assert_eq!(send(&fallback, &first, Some(C)), Err(Refusal::Behind), "its home would ignore it later");
     assert!(held(&home).is_empty() && held(&fallback).is_empty());
-    // Told so, X passes what is settled, and writes the same under another name.
+    // After the refusal, X moves its clock past the watermark and writes the same value with a new dot.
     x.pass(home.gc_watermark());
     let second = x.restamp(&mut batch, &key(), first, None, 0).unwrap();
     assert_eq!((send(&home, &second, None), send(&fallback, &second, Some(C))), (Ok(()), Ok(())));
     assert_eq!([&x, &home, &fallback].map(|node| values(&held(node))), [["v"]; 3], "once");
-    assert_eq!(send(&home, &second, None), Ok(()), "as often as it comes");
+    assert_eq!(send(&home, &second, None), Ok(()), "a repeated write is accepted");
 }
 
 #[test]
-fn an_acknowledgement_needs_the_dot_in_the_record_or_covered() {
+fn a_write_is_acknowledged_only_if_it_is_stored_or_superseded() {
     let home = with_gc_watermark();
     let late = written([sibling(2, 50, Some("x"))]);
-    assert_eq!(merge(&home, &late, Hlc(0), None), Err(Refusal::Old), "ignored is not acknowledged");
+    assert_eq!(merge(&home, &late, Hlc(0), None), Err(Refusal::Old), "an ignored write is not acknowledged");
     let covered = written([sibling(2, 150, Some("y"))]);
     merge(&home, &covered, Hlc(0), None).unwrap();
-    assert_eq!(merge(&home, &late, Hlc(0), None), Ok(()), "covered is");
+    assert_eq!(merge(&home, &late, Hlc(0), None), Ok(()), "a superseded write is acknowledged");
     assert!(held(&home).context.covers(&Dot { actor: Actor { node: NodeTag(2), actor_epoch: Hlc(1) }, hlc: Hlc(50) }));
 }

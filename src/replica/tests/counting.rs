@@ -31,13 +31,13 @@ fn read(replica: &Arc<Replica>) -> Object {
     replica.read(&key()).unwrap()
 }
 
-/// A reading of complete homes.
+/// Returns a read result that came from complete home nodes.
 fn shown_by_homes(object: &Object) -> Reading {
     Reading { object: object.clone(), record: None, gc_watermark: Hlc(1), of_home: true }
 }
 
 #[test]
-fn one_life_adds_to_one_entry() {
+fn increments_of_one_incarnation_share_one_entry() {
     let replica = replica();
     assert_eq!([add(&replica, 3), add(&replica, 4)], [3, 7]);
     let object = read(&replica);
@@ -45,9 +45,9 @@ fn one_life_adds_to_one_entry() {
     assert_eq!(shown(&object), "7");
 }
 
-/// facts: an actor is void after an unclean stop, the same for increments.
+/// An unclean shutdown invalidates the actor for increments too.
 #[test]
-fn what_an_unclean_stop_forgot_keeps_counting_on_other_replicas() {
+fn increments_lost_in_a_crash_still_count_on_other_replicas() {
     let engine = Arc::new(MemoryEngine::new());
     let first = replica_over(engine.clone(), Hlc(0));
     add(&first, 1);
@@ -60,7 +60,7 @@ fn what_an_unclean_stop_forgot_keeps_counting_on_other_replicas() {
     assert_eq!(shown(&whole), "7");
 }
 
-/// A new engine that holds what this one does now.
+/// Returns a new engine with a copy of the test key's current record.
 fn engine_state(engine: &Arc<MemoryEngine>) -> Arc<MemoryEngine> {
     let copy = MemoryEngine::new();
     let record = engine.get(Keyspace::Objects, key().as_bytes()).unwrap();
@@ -69,9 +69,10 @@ fn engine_state(engine: &Arc<MemoryEngine>) -> Arc<MemoryEngine> {
     Arc::new(copy)
 }
 
-/// facts: F's entry (F → 6, sum 3) handed off and forgotten; then (F → 9, sum 1).
+/// F hands off its entry (timestamp 6, sum 3) and deletes it. Its next entry (timestamp 9, sum 1) must not replace
+/// that.
 #[test]
-fn what_was_handed_off_and_forgotten_keeps_counting() {
+fn increments_that_were_handed_off_still_count() {
     let fallback = replica();
     let home = NodeTag(42);
     try_add(&fallback, &[3], Reading::default(), Some(home)).unwrap();
@@ -86,17 +87,17 @@ fn what_was_handed_off_and_forgotten_keeps_counting() {
 }
 
 #[test]
-fn what_others_hold_is_taken_in_and_added_to() {
+fn an_increment_builds_on_the_value_read_from_other_replicas() {
     let (here, there) = (replica(), replica_over(Arc::new(MemoryEngine::new()), Hlc(0)));
     put(&there, &value("40", Basis::Local)).unwrap();
     let counted = try_add(&here, &[2], shown_by_homes(&read(&there)), None).unwrap();
     assert_eq!(counted.numbers.as_slice(), [Some(42)]);
-    assert_eq!(read(&here).siblings.len(), 1, "no sibling of what was read, but an entry in it");
+    assert_eq!(read(&here).siblings.len(), 1, "the increment adds an entry to the existing sibling");
     assert!(read(&here).has_entry(&counted.entry) && !read(&there).has_entry(&counted.entry));
 }
 
 #[test]
-fn what_is_no_number_stays_as_it_is() {
+fn increment_rejects_a_non_numeric_value() {
     let replica = replica();
     put(&replica, &value("v", Basis::Local)).unwrap();
     let before = read(&replica);
@@ -106,7 +107,7 @@ fn what_is_no_number_stays_as_it_is() {
 }
 
 #[test]
-fn a_name_whose_sum_is_full_is_followed_by_a_new_one() {
+fn an_actor_whose_sum_would_overflow_is_replaced() {
     let replica = replica();
     add(&replica, i64::MAX);
     let other = Actor { node: NodeTag(9), actor_epoch: Hlc(1) };
@@ -128,9 +129,9 @@ fn settled_counter(hlc: u64) -> Object {
     object
 }
 
-/// What is added to a forgotten sibling would be acknowledged and dropped with it.
+/// An increment of a garbage-collected sibling would be acknowledged, and then dropped along with that sibling.
 #[test]
-fn a_fallback_does_not_add_to_what_may_be_forgotten_at_the_homes() {
+fn a_fallback_node_does_not_increment_a_sibling_that_may_have_been_collected() {
     let fallback = replica();
     fallback.raise_gc_watermark(Hlc(100));
     let old = settled_counter(5);
@@ -142,11 +143,11 @@ fn a_fallback_does_not_add_to_what_may_be_forgotten_at_the_homes() {
     let fresh = replica_over(Arc::new(MemoryEngine::new()), Hlc(0));
     fresh.raise_gc_watermark(Hlc(100));
     let counted = try_add(&fresh, &[1], shown_by_homes(&old), Some(NodeTag(42))).unwrap();
-    assert_eq!(counted.entry.sibling.hlc, Hlc(5), "a home has just shown it");
+    assert_eq!(counted.entry.sibling.hlc, Hlc(5), "a home node has just returned this sibling");
 }
 
 #[test]
-fn a_home_whose_floor_rose_meanwhile_reads_again() {
+fn an_increment_must_reread_if_the_gc_watermark_has_risen() {
     let home = replica();
     home.raise_gc_watermark(Hlc(100));
     let refused = try_add(&home, &[1], shown_by_homes(&settled_counter(5)), None);
@@ -156,23 +157,23 @@ fn a_home_whose_floor_rose_meanwhile_reads_again() {
     assert_eq!(try_add(&home, &[1], now, None).unwrap().numbers[0], Some(4));
 }
 
-/// A node that has lost copies does not know what was forgotten: of what R replicas hold together, it adds to nothing when a
-/// fallback copy may be in it.
+/// A node that has lost copies does not know what was garbage-collected. It therefore increments no existing sibling if
+/// the quorum read may include a fallback node's copy.
 #[test]
-fn who_lost_copies_adds_to_no_sibling_that_may_be_from_a_fallback() {
+fn a_node_that_lost_copies_does_not_increment_a_fallback_nodes_sibling() {
     let fallback = replica();
     fallback.gc_watermark_unknown();
     let from_a_fallback = Reading { gc_watermark: Hlc(0), ..shown_by_homes(&settled_counter(5)) };
     let counted = try_add(&fallback, &[1], from_a_fallback, Some(NodeTag(42))).unwrap();
-    assert!(counted.entry.sibling.hlc > Hlc(5), "it begins anew");
+    assert!(counted.entry.sibling.hlc > Hlc(5), "the increment creates a new sibling");
     let fresh = replica_over(Arc::new(MemoryEngine::new()), Hlc(0));
     fresh.gc_watermark_unknown();
     let counted = try_add(&fresh, &[1], shown_by_homes(&settled_counter(5)), Some(NodeTag(42))).unwrap();
-    assert_eq!(counted.entry.sibling.hlc, Hlc(5), "homes alone have shown it");
+    assert_eq!(counted.entry.sibling.hlc, Hlc(5), "the read came from home nodes only");
 }
 
 #[test]
-fn a_tombstone_that_only_this_home_has_forgotten_holds_up_no_adding() {
+fn a_locally_collected_tombstone_does_not_block_an_increment() {
     let home = replica();
     home.raise_gc_watermark(Hlc(100));
     let mut deleted = settled_counter(4);
@@ -182,7 +183,7 @@ fn a_tombstone_that_only_this_home_has_forgotten_holds_up_no_adding() {
 }
 
 #[test]
-fn what_was_flushed_is_not_added_to() {
+fn an_increment_ignores_a_flushed_value() {
     let replica = replica();
     add(&replica, 3);
     let line = [(ME, replica.clock.last())].into_iter().collect();
@@ -196,6 +197,6 @@ fn what_was_flushed_is_not_added_to() {
     assert_eq!(
         try_add(&fresh, &[1], shown_by_homes(&before), None).unwrap().numbers[0],
         Some(1),
-        "nor where it never was"
+        "a node that never held the value ignores it too"
     );
 }

@@ -36,7 +36,7 @@ fn lines(database: u8, entries: &[(u64, u64)]) -> FlushVectors {
     FlushVectors::from([(database, entries.iter().map(|(node, hlc)| (NodeTag(*node), Hlc(*hlc))).collect())])
 }
 
-/// The line that a flush of database 0 draws on a node alone.
+/// Returns the flush vectors that flushing database 0 produces on a single node.
 fn flush_now(replica: &Replica) -> FlushVectors {
     let reached = replica.reached(1);
     let own = [(ME, reached.own)];
@@ -61,7 +61,7 @@ fn purge(replica: &Arc<Replica>) {
 }
 
 #[test]
-fn a_flush_is_felt_before_any_record_was_touched() {
+fn a_flush_takes_effect_before_the_purge() {
     let replica = replica();
     let context = put(&replica, &value("mine", Basis::Local)).unwrap();
     take_in(&replica, &key(), minted(9, 77), Conflict::Siblings);
@@ -70,7 +70,7 @@ fn a_flush_is_felt_before_any_record_was_touched() {
     assert_eq!((count(&replica, 0), count(&replica, 1)), (1, 1));
 
     let flushed = flush_now(&replica);
-    assert_eq!(flushed[&0].of(NodeTag(9)), Hlc(77), "what was seen of another node, in this database");
+    assert_eq!(flushed[&0].of(NodeTag(9)), Hlc(77), "the other node's latest write in this database");
     replica.apply_flush(&flushed);
     assert!(replica.is_purging());
     let object = replica.read(&key()).unwrap();
@@ -88,12 +88,12 @@ fn a_flush_is_felt_before_any_record_was_touched() {
 }
 
 #[test]
-fn an_old_copy_that_comes_later_brings_nothing_back_and_a_newer_one_lives() {
+fn a_late_copy_survives_only_if_it_is_newer_than_the_flush() {
     let replica = replica();
     replica.apply_flush(&lines(0, &[(9, 50)]));
     take_in(&replica, &key(), minted(9, 50), Conflict::Siblings);
     let object = replica.read(&key()).unwrap();
-    assert!(object.siblings.is_empty() && !object.context.is_empty(), "what it had replaced stays replaced");
+    assert!(object.siblings.is_empty() && !object.context.is_empty(), "the context is kept");
     assert_eq!((count(&replica, 0), replica.keyspace(0)), (0, (0, 0)));
     take_in(&replica, &key(), minted(9, 51), Conflict::Siblings);
     take_in(&replica, &key(), minted(8, 2), Conflict::Siblings);
@@ -101,8 +101,8 @@ fn an_old_copy_that_comes_later_brings_nothing_back_and_a_newer_one_lives() {
 }
 
 #[test]
-fn where_only_the_newest_is_kept_a_dead_value_does_not_outlast_a_living_one() {
-    // The living one was written after the flush, by a node whose clock is behind.
+fn under_last_write_wins_a_flushed_value_never_beats_a_live_one() {
+    // The live value was written after the flush, by a node whose clock is behind.
     let after_merge = replica();
     take_in(&after_merge, &key(), minted(9, 100), Conflict::Newest);
     after_merge.apply_flush(&lines(0, &[(9, 100)]));
@@ -113,7 +113,7 @@ fn where_only_the_newest_is_kept_a_dead_value_does_not_outlast_a_living_one() {
 }
 
 #[test]
-fn a_decision_made_on_what_was_flushed_meanwhile_writes_nothing() {
+fn a_conditional_put_fails_if_the_value_was_flushed_after_the_read() {
     let replica = replica();
     put(&replica, &value("old", Basis::Local)).unwrap();
     let seen = replica.read(&key()).unwrap();
@@ -125,7 +125,7 @@ fn a_decision_made_on_what_was_flushed_meanwhile_writes_nothing() {
 }
 
 #[test]
-fn a_node_stamps_above_its_own_line() {
+fn new_timestamps_are_above_the_nodes_own_flush_line() {
     let replica = replica();
     let ahead = Hlc::from_ms(wall_ms() + 60_000);
     replica.apply_flush(&lines(0, &[(ME.0, ahead.0)]));
@@ -134,7 +134,7 @@ fn a_node_stamps_above_its_own_line() {
 }
 
 #[test]
-fn an_uncommitted_record_is_swept_too() {
+fn an_uncommitted_record_is_purged_too() {
     let replica = replica();
     let mut batch = Batch::new();
     replica.merge(&mut batch, &key(), minted(9, 7), Hlc(0), Conflict::Siblings, None).unwrap();
@@ -145,7 +145,7 @@ fn an_uncommitted_record_is_swept_too() {
 }
 
 #[test]
-fn a_flush_during_a_sweep_is_swept_as_well() {
+fn a_flush_during_a_purge_causes_another_purge() {
     let replica = replica();
     take_in(&replica, &key(), minted(9, 7), Conflict::Siblings);
     replica.apply_flush(&lines(0, &[(8, 1)]));
@@ -160,7 +160,7 @@ fn a_flush_during_a_sweep_is_swept_as_well() {
 }
 
 #[test]
-fn what_a_lost_commit_brings_back_is_swept_again() {
+fn a_record_restored_by_a_lost_commit_is_purged_again() {
     let engine = Arc::new(MemoryEngine::new());
     let replica = replica_over(engine, Hlc(0));
     replica.flushes.purge_again(u16::MAX);
@@ -177,7 +177,7 @@ fn what_a_lost_commit_brings_back_is_swept_again() {
     replica.submit(batch, false, |result| assert!(result.is_ok()));
     replica.count_all().unwrap();
     assert_eq!((replica.keyspace(0), replica.is_purging()), ((1, 0), false));
-    assert!(replica.read(&key()).unwrap().siblings.is_empty(), "nobody sees it all the same");
+    assert!(replica.read(&key()).unwrap().siblings.is_empty(), "the flushed value stays invisible");
     replica.flushes.purge_again(u16::MAX);
     assert!(replica.is_purging());
     purge(&replica);
@@ -185,7 +185,7 @@ fn what_a_lost_commit_brings_back_is_swept_again() {
 }
 
 #[test]
-fn what_was_seen_and_swept_outlasts_a_clean_stop_and_is_counted_anew_after_another() {
+fn flush_state_is_restored_after_a_clean_shutdown_and_recomputed_after_a_crash() {
     let engine = Arc::new(MemoryEngine::new());
     let first = replica_over(engine.clone(), Hlc(0));
     take_in(&first, &key(), minted(9, 7), Conflict::Siblings);
@@ -197,14 +197,14 @@ fn what_was_seen_and_swept_outlasts_a_clean_stop_and_is_counted_anew_after_anoth
     let saved = first.flushes_saved(4);
 
     let clean = replica_over(engine.clone(), Hlc(0));
-    assert!(clean.flushes_restored(&saved, 5).is_err(), "another life's");
+    assert!(clean.flushes_restored(&saved, 5).is_err(), "another incarnation saved this state");
     assert!(clean.flushes_restored(&saved[..saved.len() - 1], 4).is_err());
     clean.flushes_restored(&saved, 4).unwrap();
     clean.apply_flush(&flushed);
-    assert!(!clean.is_purging(), "that was done");
+    assert!(!clean.is_purging(), "this flush was already purged");
     assert_eq!(clean.reached(u16::MAX).seen, [(0, NodeTag(9), Hlc(7)), (3, NodeTag(8), Hlc(5))]);
     clean.apply_flush(&lines(0, &[(9, 7)]));
-    assert!(clean.is_purging(), "a new line is a new sweep");
+    assert!(clean.is_purging(), "a new flush vector needs a new purge");
 
     let interrupted = replica_over(engine.clone(), Hlc(0));
     interrupted.flushes_restored(&unswept, 4).unwrap();
@@ -223,10 +223,10 @@ fn what_was_seen_and_swept_outlasts_a_clean_stop_and_is_counted_anew_after_anoth
     assert_eq!(unclean.reached(1).seen, [(0, NodeTag(9), Hlc(7))]);
 }
 
-/// A writer that had not seen the line when it began, and a purge that passed its record by before it was written: the
-/// record keeps nothing dead all the same. Values are large so that the writer takes its time.
+/// A writer starts before the flush vector is installed, and the purge passes its record before it is written. The
+/// record must still end up without flushed siblings. Large values slow the writer down.
 #[test]
-fn a_record_that_is_written_during_a_flush_keeps_nothing_dead() {
+fn a_record_written_during_a_flush_keeps_no_flushed_siblings() {
     let replica = replica();
     for turn in 1..=60u64 {
         let key = StorageKey::new(0, &turn.to_be_bytes()).unwrap();
@@ -239,7 +239,7 @@ fn a_record_that_is_written_during_a_flush_keeps_nothing_dead() {
                 take_in(&replica, &key, copy, Conflict::Siblings);
             });
             started.wait();
-            // Now a little sooner, now a little later.
+            // Vary the timing from round to round.
             (0..turn * 20).for_each(|_| std::hint::spin_loop());
             replica.apply_flush(&lines(0, &[(9, turn)]));
             purge(&replica);
@@ -248,7 +248,7 @@ fn a_record_that_is_written_during_a_flush_keeps_nothing_dead() {
     }
 }
 
-/// What happens to a few keys of one node.
+/// An operation on one node's small set of keys.
 #[derive(Clone, Debug)]
 enum Step {
     Put(u8),
@@ -276,10 +276,10 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Beside the node runs a naive one that never stores what is dead: it applies every flush to every key at once. Both
-    /// show the same at any time, and hold, count and add up to the same once swept.
+    /// Compares the replica with a model that applies each flush to every key at once. Reads always agree. After a
+    /// purge, the records, counts and Merkle sums agree too.
     #[test]
-    fn a_lazy_flush_is_one_that_touches_every_record_at_once(steps in steps()) {
+    fn a_lazy_flush_is_equivalent_to_an_eager_one(steps in steps()) {
         let replica = replica();
         let mut naive: Vec<Object> = vec![Object::default(); 4];
         let mut drawn = FlushVector::default();
@@ -294,7 +294,7 @@ proptest! {
                     let mut batch = Batch::new();
                     replica.put(&mut batch, &name(at), &write, Conflict::Siblings, None, wall_ms()).unwrap();
                     replica.submit(batch, false, |_| {});
-                    // Its dot cannot be foretold; what it does can: all that was shown is replaced by one sibling.
+                    // The dot is unpredictable, so only check that one sibling has replaced all earlier ones.
                     let new = replica.read(&name(at)).unwrap();
                     prop_assert!(new.siblings.len() == 1 && new.context.descends(&naive[usize::from(at)].context));
                     naive[usize::from(at)] = new;

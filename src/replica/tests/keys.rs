@@ -24,16 +24,16 @@ fn put_in(replica: &Arc<Replica>, database: u8, name: &str, put: &Put) -> Storag
 
 fn page(replica: &Replica, database: u8, from: &Position, slots: &[Slots], keys_max: u32) -> KeysPage {
     let request = KeysRequest { database, from: from.as_bytes().clone(), keys_max, slots: slots.to_vec() };
-    replica.keys(&request).unwrap().expect("it has lost nothing")
+    replica.keys(&request).unwrap().expect("the replica is not rebuilding")
 }
 
 #[test]
-fn every_record_of_the_database_is_told_as_it_stands() {
+fn every_record_of_the_database_is_listed_with_its_state() {
     let engine = Arc::new(MemoryEngine::new());
     let replica = replica_over(engine.clone(), Hlc(0));
     let soon = wall_ms() + 60_000;
     let lasting = put_in(&replica, 1, "lasting", &value("v", Basis::Local));
-    let passing = put_in(&replica, 1, "passing", &Put { expiry: Some(soon), ..value("v", Basis::Local) });
+    let expiring = put_in(&replica, 1, "passing", &Put { expiry: Some(soon), ..value("v", Basis::Local) });
     let deleted = put_in(&replica, 1, "deleted", &Put { value: None, ..value("", Basis::Local) });
     let damaged = put_in(&replica, 1, "damaged", &value("v", Basis::Local));
     let broken = Write::put(Keyspace::Objects, damaged.as_bytes(), b"broken");
@@ -43,17 +43,18 @@ fn every_record_of_the_database_is_told_as_it_stands() {
 
     let page = page(&replica, 1, &Position::token(0), &[Slots::ALL], 100);
     assert_eq!(page.until, None);
-    let told = |key: &StorageKey| page.keys.iter().find(|listed| listed.key == *key).expect("it is told").state;
+    let reported =
+        |key: &StorageKey| page.keys.iter().find(|listed| listed.key == *key).expect("the key is listed").state;
     let state = |key: &StorageKey| Some(State::of(key, &replica.read(key).unwrap()));
     assert_eq!(page.keys.len(), 4);
-    for (key, until_ms) in [(&lasting, u64::MAX), (&passing, soon), (&deleted, 0)] {
-        assert_eq!((told(key), told(key).map(|state| state.until_ms)), (state(key), Some(until_ms)));
+    for (key, until_ms) in [(&lasting, u64::MAX), (&expiring, soon), (&deleted, 0)] {
+        assert_eq!((reported(key), reported(key).map(|state| state.until_ms)), (state(key), Some(until_ms)));
     }
-    assert_eq!(told(&damaged), None);
+    assert_eq!(reported(&damaged), None);
 }
 
 #[test]
-fn pages_go_on_where_the_last_one_ended_and_keep_to_the_slots() {
+fn each_page_resumes_after_the_last_and_stays_within_the_slots() {
     let replica = replica_over(Arc::new(MemoryEngine::new()), Hlc(0));
     let mut all: Vec<StorageKey> =
         (0..60).map(|number| put_in(&replica, 0, &format!("key:{number}"), &value("v", Basis::Local))).collect();
@@ -63,18 +64,18 @@ fn pages_go_on_where_the_last_one_ended_and_keep_to_the_slots() {
     let is_asked = |key: &&StorageKey| slots.iter().any(|run| (run.first..=run.last).contains(&key.token().slot()));
     let expected: Vec<&StorageKey> = all.iter().filter(is_asked).collect();
     assert!(expected.len() > 10 && expected.len() < 60);
-    let (mut from, mut told) = (Position::token(0), Vec::new());
+    let (mut from, mut reported) = (Position::token(0), Vec::new());
     loop {
         let page = page(&replica, 0, &from, &slots, 7);
-        told.extend(page.keys.into_iter().map(|listed| listed.key));
+        reported.extend(page.keys.into_iter().map(|listed| listed.key));
         let Some(until) = page.until else { break };
         from = Position::before(until);
     }
-    assert!(told.iter().eq(expected));
+    assert!(reported.iter().eq(expected));
 }
 
 #[test]
-fn who_has_lost_copies_tells_nothing() {
+fn a_rebuilding_node_refuses_to_list_keys() {
     let replica = replica_over(Arc::new(MemoryEngine::new()), Hlc(0));
     replica.start_rebuild();
     let from = Position::token(0).as_bytes().clone();
@@ -85,7 +86,7 @@ fn who_has_lost_copies_tells_nothing() {
 }
 
 #[test]
-fn a_slot_is_found_by_the_weight_of_its_keys() {
+fn a_random_slot_is_weighted_by_its_key_count() {
     let replica = replica_over(Arc::new(MemoryEngine::new()), Hlc(0));
     let all = crate::dynamo::scan::slot_ranges::SlotRanges::all();
     assert_eq!(replica.slot_of_key(0, &all, 3), None);

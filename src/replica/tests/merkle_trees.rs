@@ -37,7 +37,7 @@ fn put_at(replica: &Arc<Replica>, key: &StorageKey, put: &Put) -> Result<(), Not
 }
 
 #[test]
-fn homes_that_hold_the_same_add_up_to_the_same_however_they_came_to_it() {
+fn equal_data_gives_equal_sums_regardless_of_history() {
     let engine = Arc::new(MemoryEngine::new());
     let (source, target) = (replica_over(engine.clone(), Hlc(0)), replica());
     for number in 0..100 {
@@ -63,7 +63,7 @@ fn homes_that_hold_the_same_add_up_to_the_same_however_they_came_to_it() {
 }
 
 #[test]
-fn trees_of_another_life_or_damaged_ones_are_not_taken() {
+fn saved_trees_are_rejected_if_damaged_or_from_another_incarnation() {
     let source = replica();
     put(&source, &value("a", Basis::Local)).unwrap();
     let saved = source.trees_saved(7);
@@ -76,7 +76,7 @@ fn trees_of_another_life_or_damaged_ones_are_not_taken() {
 }
 
 #[test]
-fn a_record_that_became_damaged_is_absent_once_its_leaf_is_counted_anew() {
+fn a_damaged_record_is_absent_once_its_leaf_is_recomputed() {
     let engine = Arc::new(MemoryEngine::new());
     let replica = replica_over(engine.clone(), Hlc(0));
     put(&replica, &value("a", Basis::Local)).unwrap();
@@ -86,21 +86,21 @@ fn a_record_that_became_damaged_is_absent_once_its_leaf_is_counted_anew() {
     assert!(replica.read(&key()).is_err());
     replica.recount(replica.trees.take_dirty()).unwrap();
     assert_eq!(sum(&replica, 0), Sum::default());
-    assert_eq!(replica.trees.take_dirty(), [], "it is settled");
+    assert_eq!(replica.trees.take_dirty(), [], "no leaf is dirty");
     merge(&replica, &key(), whole);
     assert!(replica.is_incomplete(&key()), "one other node's copy may be older than the damaged one");
     while replica.backfill_page().unwrap().is_some() {}
     assert_eq!(sum(&replica, 0), sound);
-    let doubts = replica.trees.take_dirty();
+    let dirty = replica.trees.take_dirty();
     put(&replica, &value("b", Basis::Local)).unwrap();
     let newer = sum(&replica, 0);
-    replica.recount(doubts).unwrap();
-    assert_eq!(sum(&replica, 0), newer, "who counts while another writes corrects nothing");
-    assert_eq!(replica.trees.take_dirty().len(), 1, "the doubt stays");
+    replica.recount(dirty).unwrap();
+    assert_eq!(sum(&replica, 0), newer, "a recount skips a leaf that was written meanwhile");
+    assert_eq!(replica.trees.take_dirty().len(), 1, "the leaf stays dirty");
 }
 
 #[test]
-fn writes_that_a_failed_commit_lost_are_no_longer_added_up() {
+fn writes_lost_in_a_failed_commit_are_removed_from_the_sums() {
     let engine = Arc::new(MemoryEngine::new());
     let replica = replica_over(engine.clone(), Hlc(0));
     put(&replica, &value("a", Basis::Local)).unwrap();
@@ -122,7 +122,7 @@ fn writes_that_a_failed_commit_lost_are_no_longer_added_up() {
 }
 
 #[test]
-fn listings_are_bounded_and_go_on_where_they_ended() {
+fn listings_are_bounded_and_resumable() {
     let replica = replica();
     let count = LISTED_KEYS_MAX + 100;
     let mut leaves = Vec::new();

@@ -20,9 +20,9 @@ fn write(home: Option<NodeTag>) -> Request {
     Request::Write { key: key(), object, sync: false, home, gc_watermark: Hlc(1) }
 }
 
-/// x is read while it copies: it would answer with nothing what a and b have.
+/// A node that served reads while copying would report keys as missing that the old home nodes have.
 #[test]
-fn rule_7_who_copies_takes_writes_and_answers_no_read() {
+fn rule_7_a_copying_node_accepts_writes_and_refuses_reads() {
     let copying = replica();
     let all = |_: &StorageKey| true;
     let terms = Terms { is_copying: Some(&all), ..Terms::of(&POLICIES) };
@@ -32,18 +32,18 @@ fn rule_7_who_copies_takes_writes_and_answers_no_read() {
     assert_eq!(values(&copying.read(&key()).unwrap()), ["a"]);
 }
 
-/// c has said that it holds nothing any more, and is let go: what it took for others since would go with it.
+/// A node that has reported itself empty is about to be removed, so any hinted copy that it accepted would be lost.
 #[test]
-fn rule_17_who_is_in_no_ring_takes_nothing_for_others() {
+fn rule_17_a_node_outside_the_ring_refuses_hinted_writes() {
     let leaver = replica();
     let terms = Terms { takes_hints: false, ..Terms::of(&POLICIES) };
     let answers = serve_by(&leaver, vec![write(Some(NodeTag(9))), write(None)], terms);
     assert_eq!(answers, [Response::Refused(Refusal::Unwritable), Response::Applied { durable: false }]);
 }
 
-/// All homes have what lies here; what is kept for one that is away may lie nowhere else.
+/// All home nodes have the handed-over copies, but a hinted copy may exist nowhere else.
 #[test]
-fn rule_15_copies_that_were_handed_over_go_and_those_with_a_hint_stay() {
+fn rule_15_handed_over_copies_are_deleted_and_hinted_ones_are_kept() {
     let former = replica();
     let own = |name: &str| StorageKey::new(0, name.as_bytes()).unwrap();
     put(&former, &value("a", Basis::Local)).unwrap();
@@ -55,5 +55,5 @@ fn rule_15_copies_that_were_handed_over_go_and_those_with_a_hint_stay() {
     assert_eq!((former.keyspace(0).0, former.read(&own("kept")).unwrap().is_empty()), (1, false));
     assert!(former.may_keep_strays(4));
     former.strays_gone(4);
-    assert!(!former.may_keep_strays(4) && former.may_keep_strays(5), "of each version it is said anew");
+    assert!(!former.may_keep_strays(4) && former.may_keep_strays(5), "each ring version is tracked separately");
 }

@@ -21,7 +21,7 @@ use crate::storage::memory::MemoryEngine;
 use bytes::Bytes;
 use std::sync::{Arc, Mutex};
 
-const FLOOR: Hlc = Hlc(100);
+const WATERMARK: Hlc = Hlc(100);
 const HOME: NodeTag = NodeTag(5);
 
 pub(super) fn sibling(node: u64, hlc: u64, text: Option<&'static str>) -> Sibling {
@@ -49,11 +49,11 @@ pub(super) fn merge(
 
 pub(super) fn with_gc_watermark() -> Arc<Replica> {
     let replica = replica();
-    replica.raise_gc_watermark(FLOOR);
+    replica.raise_gc_watermark(WATERMARK);
     replica
 }
 
-fn lies_here(replica: &Replica) -> bool {
+fn is_stored(replica: &Replica) -> bool {
     replica.store().get(key().as_bytes()).unwrap().is_some()
 }
 
@@ -61,7 +61,7 @@ fn delete(replica: &Arc<Replica>) {
     put(replica, &Put { value: None, ..value("", Basis::Local) }).unwrap();
 }
 
-/// A pass over the key's leaf with all stamps up to `gc_watermark` settled.
+/// Reaps the key's leaf, treating all timestamps up to `gc_watermark` as stable.
 pub(super) fn reap(replica: &Arc<Replica>, gc_watermark: Hlc, may: bool) -> Reaped {
     let below = GcBounds { gc_watermark, drift_ms_max: 500, is_member: &|_| true, ids_from: Hlc(0) };
     let (batch, reaped) = replica.reap(0, &[Run::leaf_of(key().token())], &below, &|_| may).unwrap();
@@ -79,7 +79,7 @@ fn sums(replica: &Replica) -> (u64, (u64, u64), i64) {
 }
 
 #[test]
-fn a_pass_over_many_leaves_keeps_exactly_those_marked_that_still_hold_garbage() {
+fn after_a_pass_only_leaves_with_garbage_stay_marked() {
     let replica = replica();
     let keys: Vec<_> =
         (0..3000).map(|number| StorageKey::new(0, format!("key:{number}").as_bytes()).unwrap()).collect();
@@ -106,48 +106,48 @@ fn a_pass_over_many_leaves_keeps_exactly_those_marked_that_still_hold_garbage() 
 }
 
 #[test]
-fn a_home_refuses_what_may_be_forgotten_and_changes_nothing() {
+fn a_home_node_refuses_a_copy_that_may_have_been_collected() {
     let replica = with_gc_watermark();
     let old = written([sibling(2, 100, Some("old"))]);
     assert_eq!(merge(&replica, &old, Hlc(99), None), Err(Refusal::Old));
-    assert!(!lies_here(&replica) && sums(&replica) == (0, (0, 0), 0));
-    // One sibling is enough: none of the copy is taken.
+    assert!(!is_stored(&replica) && sums(&replica) == (0, (0, 0), 0));
+    // One old sibling is enough to refuse the whole copy.
     let mut both = old.clone();
     both.put(&Default::default(), sibling(3, 101, Some("new")), Conflict::Siblings);
     assert_eq!(merge(&replica, &both, Hlc(0), None), Err(Refusal::Old));
-    assert!(!lies_here(&replica));
+    assert!(!is_stored(&replica));
     assert_eq!(merge(&replica, &written([sibling(3, 101, Some("new"))]), Hlc(0), None), Ok(()));
     assert_eq!(values(&replica.read(&key()).unwrap()), ["new"]);
 }
 
 #[test]
-fn facts_old_copies_are_recognised_by_the_senders_floor_not_its_clock() {
-    // Read at a clock of 1000 before a delete was applied; the sender had settled less than this home.
+fn an_old_value_is_accepted_only_if_the_senders_watermark_is_high_enough() {
+    // The copy was read at time 1000, before a delete was applied. The sender's watermark is below this node's.
     let fast = written([sibling(2, 50, Some("x"))]);
     assert_eq!(merge(&with_gc_watermark(), &fast, Hlc(99), None), Err(Refusal::Old));
-    for gc_watermark in [FLOOR, Hlc(101)] {
+    for gc_watermark in [WATERMARK, Hlc(101)] {
         let replica = with_gc_watermark();
         assert_eq!(merge(&replica, &fast, gc_watermark, None), Ok(()));
         assert_eq!(
             values(&replica.read(&key()).unwrap()),
             ["x"],
-            "a complete home that has settled as much still has it"
+            "a complete home node with at least this watermark still has it"
         );
     }
 }
 
 #[test]
-fn a_fallback_keeps_what_a_home_would_ask_about() {
+fn a_fallback_node_accepts_a_copy_below_its_watermark() {
     let replica = with_gc_watermark();
     assert_eq!(merge(&replica, &written([sibling(2, 50, Some("kept"))]), Hlc(0), Some(HOME)), Ok(()));
     assert_eq!(values(&replica.read(&key()).unwrap()), ["kept"]);
 }
 
 #[test]
-fn an_old_copy_of_what_is_known_is_merged_as_ever() {
+fn an_old_copy_of_a_known_value_is_merged_normally() {
     let replica = with_gc_watermark();
     let (old, now) = (sibling(2, 50, Some("old")), sibling(3, 60, Some("now")));
-    merge(&replica, &written([old.clone(), now.clone()]), FLOOR, None).unwrap();
+    merge(&replica, &written([old.clone(), now.clone()]), WATERMARK, None).unwrap();
     assert_eq!(merge(&replica, &written([old]), Hlc(0), None), Ok(()), "covered");
     assert_eq!(merge(&replica, &written([now]), Hlc(0), None), Ok(()), "held");
     assert_eq!(values(&replica.read(&key()).unwrap()), ["now"]);
@@ -157,23 +157,23 @@ fn an_old_copy_of_what_is_known_is_merged_as_ever() {
 fn an_old_copy_does_not_replace_a_damaged_record() {
     let engine = Arc::new(MemoryEngine::new());
     let replica = replica_over(engine.clone(), Hlc(0));
-    replica.raise_gc_watermark(FLOOR);
+    replica.raise_gc_watermark(WATERMARK);
     let damaged = Write::put(Keyspace::Objects, key().as_bytes(), b"not a record");
     engine.commit(&[damaged], false).unwrap();
     let copy = written([sibling(2, 50, Some("x"))]);
     assert_eq!(merge(&replica, &copy, Hlc(0), None), Err(Refusal::Old));
     assert_eq!(replica.read(&key()), Err(Refusal::Damaged));
-    assert_eq!(merge(&replica, &copy, FLOOR, None), Ok(()));
+    assert_eq!(merge(&replica, &copy, WATERMARK, None), Ok(()));
     assert_eq!(replica.read(&key()).unwrap(), copy);
 }
 
 #[test]
-fn who_lost_copies_takes_in_those_of_complete_homes_only() {
+fn a_node_that_lost_data_accepts_copies_only_from_complete_home_nodes() {
     let replica = replica();
     replica.gc_watermark_unknown();
     let copy = written([sibling(2, 50, Some("x"))]);
     assert_eq!(merge(&replica, &copy, Hlc(0), None), Err(Refusal::Rebuilding));
-    assert!(!lies_here(&replica));
+    assert!(!is_stored(&replica));
     assert_eq!(merge(&replica, &copy, Hlc(1), None), Ok(()));
     let later = written([sibling(3, 60, Some("y"))]);
     assert_eq!(merge(&replica, &later, Hlc(0), None), Err(Refusal::Rebuilding));
@@ -183,12 +183,12 @@ fn who_lost_copies_takes_in_those_of_complete_homes_only() {
 }
 
 #[test]
-fn a_decision_made_on_what_was_forgotten_since_writes_nothing() {
+fn a_conditional_put_fails_if_the_value_was_collected_after_the_read() {
     let seen = written([sibling(2, 100, Some("gone"))]);
     let on_seen = value("after", Basis::seen(seen));
     let replica = with_gc_watermark();
     assert_eq!(put(&replica, &on_seen), Err(NotStored::Raced));
-    assert!(!lies_here(&replica));
+    assert!(!is_stored(&replica));
     let lower = super::replica();
     lower.raise_gc_watermark(Hlc(99));
     put(&lower, &on_seen).unwrap();
@@ -196,13 +196,13 @@ fn a_decision_made_on_what_was_forgotten_since_writes_nothing() {
 }
 
 #[test]
-fn a_tombstone_that_another_home_has_not_forgotten_yet_is_no_race() {
+fn a_tombstone_collected_only_locally_does_not_fail_a_conditional_put() {
     let seen = written([sibling(2, 100, None)]);
     let replica = with_gc_watermark();
     put(&replica, &value("after", Basis::seen(seen.clone()))).unwrap();
     assert_eq!(values(&replica.read(&key()).unwrap()), ["after"]);
     assert_eq!(values(&replica.read(&key()).unwrap().merge(seen, Conflict::Siblings)), ["after"]);
-    // Nor is a value that has expired meanwhile.
+    // A value that has expired since the read is not a race either.
     let mut expired = sibling(2, 100, Some("expired"));
     expired.expiry = (Hlc(100), Some(5));
     let replica = with_gc_watermark();
@@ -210,13 +210,13 @@ fn a_tombstone_that_another_home_has_not_forgotten_yet_is_no_race() {
     assert_eq!(values(&replica.read(&key()).unwrap()), ["after"]);
 }
 
-/// Who decides for others remembers more of a settled past than those whose homes a reader has asked.
+/// The node that decides a write may still hold a stable tombstone that the replicas in the read have collected.
 #[test]
-fn a_tombstone_that_other_homes_have_forgotten_already_is_no_race() {
+fn a_tombstone_collected_only_elsewhere_does_not_fail_a_conditional_put() {
     let replica = replica();
     delete(&replica);
     let unseen = value("after", Basis::seen(Object::default()));
-    assert_eq!(put(&replica, &unseen), Err(NotStored::Raced), "it may be news to all but this home");
+    assert_eq!(put(&replica, &unseen), Err(NotStored::Raced), "other nodes may not have the tombstone yet");
     replica.raise_cluster_watermark(replica.read(&key()).unwrap().highest());
     put(&replica, &unseen).unwrap();
     assert_eq!(values(&replica.read(&key()).unwrap()), ["after"]);
@@ -224,60 +224,60 @@ fn a_tombstone_that_other_homes_have_forgotten_already_is_no_race() {
 }
 
 #[test]
-fn facts_the_actor_goes_with_the_record_that_is_reaped() {
+fn reaping_a_record_discards_its_actor() {
     let replica = replica();
     let before = put(&replica, &value("a", Basis::Local)).unwrap();
     delete(&replica);
     assert_eq!((sums(&replica), marked(&replica)), ((0, (0, 0), 1), true));
     let gc_watermark = replica.read(&key()).unwrap().highest();
     assert_eq!(reap(&replica, gc_watermark, true).records, 1);
-    assert!(!lies_here(&replica) && !marked(&replica));
+    assert!(!is_stored(&replica) && !marked(&replica));
     assert_eq!(sums(&replica), (0, (0, 0), 0));
     assert_eq!(replica.stats.tombstones_reaped.load(std::sync::atomic::Ordering::Relaxed), 1);
     let after = put(&replica, &value("b", Basis::Local)).unwrap();
     assert_eq!(after.entries().len(), 1);
-    assert_ne!(after.entries()[0].0, before.entries()[0].0, "the name is a new one");
+    assert_ne!(after.entries()[0].0, before.entries()[0].0, "the write uses a new actor");
     assert_eq!(sums(&replica), (1, (1, 0), 0));
 }
 
 #[test]
-fn what_is_not_settled_or_not_at_home_stays_and_is_looked_at_again() {
+fn a_tombstone_stays_marked_until_it_is_stable_and_on_a_home_node() {
     let replica = replica();
     delete(&replica);
     let highest = replica.read(&key()).unwrap().highest();
     assert_eq!(reap(&replica, Hlc(highest.0 - 1), true).records, 0);
-    assert!(lies_here(&replica) && marked(&replica));
+    assert!(is_stored(&replica) && marked(&replica));
     assert_eq!(reap(&replica, highest, false).records, 0);
-    assert!(lies_here(&replica) && marked(&replica));
+    assert!(is_stored(&replica) && marked(&replica));
     assert_eq!(sums(&replica).2, 1);
     assert_eq!(reap(&replica, highest, true).records, 1);
-    assert!(!lies_here(&replica));
+    assert!(!is_stored(&replica));
 }
 
 #[test]
-fn an_expired_value_goes_only_when_the_floor_is_past_its_expiry_and_the_drift() {
+fn an_expired_value_is_reaped_once_the_watermark_passes_its_expiry_plus_the_drift() {
     let replica = replica();
     let at = wall_ms() + 60_000;
     put(&replica, &Put { expiry: Some(at), ..value("a", Basis::Local) }).unwrap();
     assert_eq!(reap(&replica, Hlc::from_ms(at + 500), true).records, 0);
-    assert!(lies_here(&replica) && marked(&replica));
+    assert!(is_stored(&replica) && marked(&replica));
     assert_eq!(reap(&replica, Hlc::from_ms(at + 501), true).records, 1);
-    assert!(!lies_here(&replica) && !marked(&replica));
+    assert!(!is_stored(&replica) && !marked(&replica));
 }
 
 #[test]
-fn a_settled_tombstone_of_a_peer_is_not_stored_where_it_was_forgotten() {
+fn a_collected_tombstone_is_not_restored_from_a_peer() {
     let replica = with_gc_watermark();
     let tombstone = written([sibling(2, 100, None)]);
-    assert_eq!(merge(&replica, &tombstone, FLOOR, None), Ok(()));
-    assert!(!lies_here(&replica) && sums(&replica).2 == 0);
-    assert_eq!(merge(&replica, &written([sibling(2, 101, None)]), FLOOR, None), Ok(()));
-    assert!(lies_here(&replica), "it is not settled yet");
+    assert_eq!(merge(&replica, &tombstone, WATERMARK, None), Ok(()));
+    assert!(!is_stored(&replica) && sums(&replica).2 == 0);
+    assert_eq!(merge(&replica, &written([sibling(2, 101, None)]), WATERMARK, None), Ok(()));
+    assert!(is_stored(&replica), "the tombstone is not stable yet");
     assert_eq!(sums(&replica).2, 1);
 }
 
 #[test]
-fn an_expired_value_that_was_reaped_here_is_not_taken_from_a_peer_that_has_yet_to() {
+fn a_reaped_expired_value_is_not_restored_from_a_peer() {
     let gc_watermark = Hlc::from_ms(1000 + 501);
     let expiring = |expiry_ms| Sibling { expiry: (Hlc(90), Some(expiry_ms)), ..sibling(2, 90, Some("gone")) };
     let at_gc_watermark = || {
@@ -287,28 +287,28 @@ fn an_expired_value_that_was_reaped_here_is_not_taken_from_a_peer_that_has_yet_t
     };
     let replica = at_gc_watermark();
     assert_eq!(merge(&replica, &written([expiring(1000)]), gc_watermark, None), Ok(()));
-    assert!(!lies_here(&replica));
-    // What it has, it keeps, until it reaps.
+    assert!(!is_stored(&replica));
+    // A node that already holds the value keeps it until it reaps.
     let holder = super::replica();
     merge(&holder, &written([expiring(1000)]), Hlc(0), None).unwrap();
     holder.raise_gc_watermark(gc_watermark);
     merge(&holder, &written([expiring(1000)]), gc_watermark, None).unwrap();
-    assert!(lies_here(&holder));
-    // Beside another value it goes alone, and does not count as unseen.
+    assert!(is_stored(&holder));
+    // If it has a sibling, only the expired value is dropped, and it does not count as unseen.
     let mut beside = written([expiring(1000)]);
     beside.put(&Default::default(), sibling(3, 95, Some("stays")), Conflict::Siblings);
     assert_eq!(merge(&replica, &beside, gc_watermark, None), Ok(()));
     assert_eq!(replica.read(&key()).unwrap().siblings.len(), 1);
-    // A millisecond later, or with a life made longer above the GC watermark: the peer may be right.
+    // The value is accepted if it expires a millisecond later, or if its expiry was set above the GC watermark.
     for taken in [expiring(1001), Sibling { expiry: (Hlc(gc_watermark.0 + 1), Some(1000)), ..expiring(0) }] {
         let replica = at_gc_watermark();
         merge(&replica, &written([taken]), gc_watermark, None).unwrap();
-        assert!(lies_here(&replica));
+        assert!(is_stored(&replica));
     }
 }
 
 #[test]
-fn a_frame_hands_out_the_copies_that_are_still_to_be_judged() {
+fn serving_a_frame_returns_the_old_copies_that_need_checking() {
     let replica = with_gc_watermark();
     let (new, old) = (written([sibling(3, 101, Some("new"))]), written([sibling(2, 50, Some("old"))]));
     let other = StorageKey::new(0, b"other").unwrap();
@@ -326,36 +326,36 @@ fn a_frame_hands_out_the_copies_that_are_still_to_be_judged() {
     let (answers, copies) = heard.lock().unwrap().take().unwrap();
     assert!(matches!(answers[..], [Response::Applied { .. }, Response::Refused(Refusal::Old)]));
     assert_eq!(copies, [OldCopy { at: 1, key: key(), object: old, sync: true, is_put: false }]);
-    assert!(!lies_here(&replica));
+    assert!(!is_stored(&replica));
 }
 
 #[test]
-fn what_is_settled_and_held_by_nobody_else_goes_and_nothing_above_the_floor_does() {
+fn only_stable_siblings_that_no_other_node_holds_are_dropped() {
     let replica = with_gc_watermark();
     merge(&replica, &written([sibling(1, 90, Some("settled"))]), Hlc(0), None).unwrap_err();
-    let young = written([sibling(1, FLOOR.0 + 5, Some("young"))]);
-    merge(&replica, &young, FLOOR, None).unwrap();
+    let young = written([sibling(1, WATERMARK.0 + 5, Some("young"))]);
+    merge(&replica, &young, WATERMARK, None).unwrap();
     let all = |gc_watermark| replica.settled(&[], None, gc_watermark, &|_, _| true).unwrap();
-    assert_eq!(all(FLOOR), []);
-    // Another home's GC watermark may be higher than the one here.
-    let higher = Hlc(FLOOR.0 + 10);
+    assert_eq!(all(WATERMARK), []);
+    // Another home node's GC watermark may be higher than this node's.
+    let higher = Hlc(WATERMARK.0 + 10);
     assert_eq!(all(higher), [key()]);
     assert_eq!(replica.settled(&[], None, higher, &|_, _| false).unwrap(), [], "another home has it");
     let forget = |gc_watermark| replica.forget_stable(vec![key()], gc_watermark, &|_, _| true).unwrap();
-    assert_eq!(forget(FLOOR), 0, "it has changed since");
-    assert!(lies_here(&replica));
+    assert_eq!(forget(WATERMARK), 0, "it has changed since");
+    assert!(is_stored(&replica));
     assert_eq!(forget(higher), 1);
-    assert!(!lies_here(&replica));
+    assert!(!is_stored(&replica));
     assert_eq!(sums(&replica), (0, (0, 0), 0));
 }
 
 #[test]
-fn what_was_forgotten_for_others_does_not_come_back_with_a_crash() {
+fn a_dropped_stable_sibling_does_not_return_after_a_crash() {
     let engine = Arc::new(MemoryEngine::with_crashes());
     let replica = replica_over(engine.clone(), Hlc(0));
-    merge(&replica, &written([sibling(1, 90, Some("settled"))]), FLOOR, None).unwrap();
+    merge(&replica, &written([sibling(1, 90, Some("settled"))]), WATERMARK, None).unwrap();
     replica.store().sync().unwrap();
-    assert_eq!(replica.forget_stable(vec![key()], FLOOR, &|_, _| true).unwrap(), 1);
+    assert_eq!(replica.forget_stable(vec![key()], WATERMARK, &|_, _| true).unwrap(), 1);
     engine.crash(0);
-    assert!(!lies_here(&replica_over(engine, Hlc(0))), "the loss is forgotten: nobody would look for it again");
+    assert!(!is_stored(&replica_over(engine, Hlc(0))), "the removal must be durable");
 }

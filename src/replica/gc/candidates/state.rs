@@ -11,36 +11,36 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
 const WORDS: usize = (1 << LEAF_BITS) / 64;
 
-/// The candidates.
+/// Tracks which Merkle leaves may hold garbage, and when it can be collected.
 #[derive(Debug, Default)]
 pub struct GcCandidates {
     databases: [OnceLock<Box<[AtomicU64]>>; DATABASES as usize],
-    /// See [`GcCandidates::collectable_from`]. Zero after a start: nobody knows.
+    /// See [`GcCandidates::collectable_from`]. It is zero at startup, when the value is unknown.
     pub(super) collectable_from: AtomicU64,
     tombstones: AtomicI64,
     resting: AtomicBool,
 }
 
 impl GcCandidates {
-    /// An object that has a past was stored.
+    /// Records that an object that may hold garbage was stored.
     pub(in crate::replica) fn note<V: Value>(&self, key: &StorageKey, object: &Object<V>, drift_ms_max: u64) {
         self.note_from(key, object.collectable_from(drift_ms_max));
     }
 
-    /// Something of a key may be forgotten at this GC watermark.
+    /// Records that a key may have collectable garbage once the GC watermark reaches `collectable_from`.
     pub(in crate::replica) fn note_from(&self, key: &StorageKey, collectable_from: Hlc) {
         self.mark(key.database(), Run::leaf_of(key.token()));
         self.expect(collectable_from);
     }
 
-    /// Something may be forgotten at this GC watermark.
+    /// Records that some garbage may be collectable once the GC watermark reaches `collectable_from`.
     pub(super) fn expect(&self, collectable_from: Hlc) {
         if collectable_from.0 < self.collectable_from.load(Ordering::Relaxed) {
             self.collectable_from.fetch_min(collectable_from.0, Ordering::AcqRel);
         }
     }
 
-    /// As [`GcCandidates::expect`], for an object of which what could be forgotten has been.
+    /// Like [`GcCandidates::expect`], for the garbage that remains in an object after a collection.
     pub(super) fn expect_after<V: Value>(&self, below: &GcBounds<'_>, object: &Object<V>) {
         object
             .collectable_after(below.gc_watermark, below.drift_ms_max)
@@ -48,65 +48,66 @@ impl GcCandidates {
             .for_each(|collectable_from| self.expect(collectable_from));
     }
 
-    /// The lowest GC watermark at which the reaper may find something that it could not forget when it last passed.
+    /// The lowest GC watermark at which the reaper may find garbage that its last pass could not collect.
     pub fn collectable_from(&self) -> Hlc {
         Hlc(self.collectable_from.load(Ordering::Acquire))
     }
 
-    /// The reaper begins to look at all marked leaves: from now on only what it leaves, and what is stored, counts.
+    /// Starts a pass over all marked leaves. From now on, `collectable_from` reflects only new writes and the garbage
+    /// that the pass leaves behind.
     pub fn begin_pass(&self) {
         self.collectable_from.store(u64::MAX, Ordering::Release);
     }
 
-    /// A leaf may hold something to be forgotten.
+    /// Marks a leaf that may hold garbage.
     pub fn mark(&self, database: u8, leaf: u32) {
-        let arguments =
+        let words =
             self.databases[usize::from(database)].get_or_init(|| (0..WORDS).map(|_| AtomicU64::new(0)).collect());
-        let (word, bit) = (&arguments[leaf as usize / 64], 1 << (leaf % 64));
-        // Nearly always it is marked already: do not take the line away from other cores.
+        let (word, bit) = (&words[leaf as usize / 64], 1 << (leaf % 64));
+        // The leaf is almost always marked already. Reading first avoids invalidating the cache line on other cores.
         if word.load(Ordering::Relaxed) & bit == 0 {
             word.fetch_or(bit, Ordering::AcqRel);
         }
     }
 
     pub(super) fn unmark(&self, database: u8, leaf: u32) {
-        if let Some(arguments) = self.databases[usize::from(database)].get() {
-            arguments[leaf as usize / 64].fetch_and(!(1 << (leaf % 64)), Ordering::AcqRel);
+        if let Some(words) = self.databases[usize::from(database)].get() {
+            words[leaf as usize / 64].fetch_and(!(1 << (leaf % 64)), Ordering::AcqRel);
         }
     }
 
     /// The marked leaves of a database, ascending.
     pub fn leaves(&self, database: u8) -> Vec<u32> {
-        let arguments = self.databases.get(usize::from(database)).and_then(OnceLock::get);
+        let words = self.databases.get(usize::from(database)).and_then(OnceLock::get);
         let bits = |(at, word): (usize, &AtomicU64)| {
             let bits = word.load(Ordering::Acquire);
             (0..64).filter(move |bit| bits >> bit & 1 == 1).map(move |bit| (at * 64 + bit) as u32)
         };
-        arguments.into_iter().flat_map(|arguments| arguments.iter().enumerate().flat_map(bits)).collect()
+        words.into_iter().flat_map(|words| words.iter().enumerate().flat_map(bits)).collect()
     }
 
     /// Whether any leaf is marked.
     pub fn is_any(&self) -> bool {
-        let marked = |arguments: &[AtomicU64]| arguments.iter().any(|word| word.load(Ordering::Acquire) != 0);
-        self.databases.iter().filter_map(OnceLock::get).any(|arguments| marked(arguments))
+        let marked = |words: &[AtomicU64]| words.iter().any(|word| word.load(Ordering::Acquire) != 0);
+        self.databases.iter().filter_map(OnceLock::get).any(|words| marked(words))
     }
 
-    /// A record changes from one object to another.
+    /// Updates the tombstone count when a record changes.
     pub(in crate::replica) fn change<V: Value>(&self, before: &Object<V>, after: &Object<V>) {
         self.add_tombstones(i64::from(is_tombstone(after)) - i64::from(is_tombstone(before)));
     }
 
-    /// Lets the reaper rest, or wakes it.
+    /// Pauses or resumes the reaper.
     pub fn set_resting(&self, resting: bool) {
         self.resting.store(resting, Ordering::Relaxed);
     }
 
-    /// Whether the reaper is to rest.
+    /// Whether the reaper is paused.
     pub fn is_resting(&self) -> bool {
         self.resting.load(Ordering::Relaxed)
     }
 
-    /// Keys that are deleted, and remembered as such.
+    /// The number of deleted keys that still have a tombstone.
     pub fn tombstones(&self) -> i64 {
         self.tombstones.load(Ordering::Relaxed)
     }

@@ -45,7 +45,7 @@ fn copies(replica: &Replica) -> usize {
 }
 
 #[test]
-fn over_the_bound_hints_go_and_copies_stay_and_are_hinted_anew() {
+fn excess_hints_are_dropped_and_a_rescan_restores_them() {
     let (_, replica) = replica();
     keys().for_each(|key| put_for(&replica, &key, A));
     let bytes = replica.hinted_bytes(A);
@@ -55,12 +55,12 @@ fn over_the_bound_hints_go_and_copies_stay_and_are_hinted_anew() {
     let left = hinted(&replica, A);
     assert!((10..20).contains(&left), "{left}");
     assert_eq!((replica.homes_with_orphans(), copies(&replica)), (vec![A], KEYS as usize));
-    // Nothing more is noted, and nobody is refused.
+    // Further writes succeed, but get no hint.
     put_for(&replica, &key(), A);
     assert_eq!(hinted(&replica, A), left);
     assert!(replica.store().get(key().as_bytes()).unwrap().is_some());
     replica.accept_hints(A).unwrap();
-    // No more than there is room for; what was given makes room.
+    // Each rescan stops at the limit, and each delivery frees capacity for the next one.
     let (mut after, mut pages) = (None, 0);
     loop {
         let sought = replica.rescan(after.as_ref(), wall_ms(), |_| HintFor::By(A)).unwrap();
@@ -78,7 +78,7 @@ fn over_the_bound_hints_go_and_copies_stay_and_are_hinted_anew() {
 }
 
 #[test]
-fn old_hints_go_and_new_ones_stay() {
+fn expired_hints_are_dropped_and_new_ones_are_kept() {
     let (_, replica) = replica();
     bounds(&replica, 60_000, u64::MAX);
     keys().for_each(|key| put_for(&replica, &key, A));
@@ -88,11 +88,11 @@ fn old_hints_go_and_new_ones_stay() {
     assert_eq!(replica.trim(A, now_ms + 120_000), Ok(u64::from(KEYS)));
     assert_eq!((hinted(&replica, A), replica.hinted_bytes(A), copies(&replica)), (0, 0, KEYS as usize));
     put_for(&replica, &key(), A);
-    assert_eq!(hinted(&replica, A), 1, "it is too old, not too much");
+    assert_eq!(hinted(&replica, A), 1, "the age limit does not block new hints");
 }
 
 #[test]
-fn what_a_marked_home_may_want_is_not_let_go_of_for_another() {
+fn a_delivered_copy_is_kept_while_a_node_with_orphans_may_need_it() {
     let (_, replica) = replica();
     keys().for_each(|key| {
         put_for(&replica, &key, A);
@@ -101,7 +101,7 @@ fn what_a_marked_home_may_want_is_not_let_go_of_for_another() {
     bounds(&replica, 0, u64::MAX);
     assert_eq!(replica.trim(B, wall_ms() + 1000), Ok(u64::from(KEYS)));
     give_all_back(&replica, A, |home| home == B);
-    assert_eq!((hinted(&replica, A), copies(&replica)), (0, KEYS as usize), "B has not got them");
+    assert_eq!((hinted(&replica, A), copies(&replica)), (0, KEYS as usize), "B still needs the copies");
     replica.accept_hints(B).unwrap();
     replica.rescan(None, wall_ms(), |_| HintFor::By(B)).unwrap();
     replica.clear_orphans(B).unwrap();
@@ -110,7 +110,7 @@ fn what_a_marked_home_may_want_is_not_let_go_of_for_another() {
 }
 
 #[test]
-fn a_mark_outlives_its_maker_and_copies_hinted_for_somebody_are_left_alone() {
+fn an_orphan_mark_survives_a_restart_and_the_rescan_skips_hinted_copies() {
     let (engine, first) = replica();
     keys().for_each(|key| put_for(&first, &key, A));
     bounds(&first, 0, u64::MAX);

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use tokio::sync::watch;
 
-/// What one record adds to the sums.
+/// One record's contribution to the summaries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::replica) struct Share {
     pub(super) weight: KeyState,
@@ -24,31 +24,32 @@ impl Share {
         Share::with(object, object.digest(key))
     }
 
-    /// That of a long collection with this expiry and digest.
+    /// The contribution of a large collection with this expiry and digest.
     pub fn living(until_ms: Option<u64>, digest: Digest) -> Share {
         Share { weight: KeyState::until(until_ms), digest, is_tombstone: false }
     }
 
-    /// That of an object with this digest of which `part` is enough to tell whether it lives, and for how long.
+    /// The contribution of an object with this digest. `part` must be enough to tell whether it is live, and until
+    /// when.
     pub fn with<V: Value>(part: &Object<V>, digest: Digest) -> Share {
         Share { weight: KeyState::of(part), digest, is_tombstone: is_tombstone(part) }
     }
 }
 
-/// How far the backfill has come.
+/// The progress of the backfill.
 pub(in crate::replica) struct Backfill {
     pub(super) frontier: Mutex<Frontier<Share>>,
-    /// Held by who reads a page: so many tokens are tried next.
+    /// The width of the token range to try for the next page. The lock is held while a page is read.
     pub(super) reading: Mutex<u64>,
-    /// The sums of an older pass are still there.
+    /// Whether the summaries of an earlier pass still have to be cleared.
     pub(super) stale: AtomicBool,
-    /// Slots below this are counted; [`SLOTS`]: all are, and nobody asks the frontier.
+    /// Slots below this number are counted. At [`SLOTS`] the backfill is complete, and writers skip the frontier.
     pub(super) counted: AtomicU32,
     pub(super) keys: AtomicU64,
     /// Pages read in this incarnation.
     pub(super) pages: AtomicU64,
     pub(super) running: watch::Sender<bool>,
-    /// Who waits for the end.
+    /// The number of callers that are waiting for the backfill to finish.
     pub(super) hurried: watch::Sender<usize>,
 }
 
@@ -68,23 +69,23 @@ impl Default for Backfill {
 }
 
 impl Backfill {
-    /// A key's record changes, under its lock; `after` gives what the record then adds to the sums. Returns whether the difference is to be added to the
-    /// sums now.
+    /// Returns whether a change to a record should be applied to the summaries now. `after` computes the record's new
+    /// contribution. Call it under the key's lock.
     pub fn counts_share(&self, key: &StorageKey, after: impl FnOnce() -> Share) -> bool {
         !self.is_running() || self.frontier.lock().changes(key.as_bytes(), after)
     }
 
-    /// Whether not everything is counted.
+    /// Whether some slots are not counted yet.
     pub fn is_running(&self) -> bool {
         self.slots() < SLOTS
     }
 
-    /// Slots below this are counted.
+    /// The number of slots counted so far, starting from slot 0.
     pub fn slots(&self) -> u16 {
         self.counted.load(Ordering::Acquire) as u16
     }
 
-    /// The sums of a page have been added.
+    /// Publishes the progress after a page has been added to the summaries.
     pub(super) fn publish(&self, read: &Read<Share>) {
         let slots = read.next.as_deref().map_or(SLOTS, |next| token_of(next).slot());
         let frontier = self.frontier.lock();
@@ -95,7 +96,7 @@ impl Backfill {
     }
 }
 
-/// The token that a key begins with; of a shorter one, the least.
+/// Returns the token at the start of a key. A key that is too short is padded with zeros.
 pub(super) fn token_of(key: &[u8]) -> Token {
     let mut head = [0; 8];
     let bytes = key.len().min(head.len());

@@ -8,13 +8,13 @@ use crate::replica::summary::slot_counter::KeyState;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// So many keys are noted at most.
+/// The maximum number of buffered keys.
 const NOTED_MAX: usize = 1 << 18;
 
-/// Keys that have expired, and that nobody has been told of.
+/// The expired keys whose events have not been published yet.
 #[derive(Debug)]
 pub struct ExpiredKeys {
-    /// Only those count that have expired since, in Unix milliseconds; `u64::MAX`: none.
+    /// The earliest expiry time to record, in Unix milliseconds, or `u64::MAX` if recording is off.
     from_ms: AtomicU64,
     pub(super) noted: Mutex<Vec<Expiry>>,
 }
@@ -26,29 +26,29 @@ impl Default for ExpiredKeys {
 }
 
 impl ExpiredKeys {
-    /// Whether anybody wants to know.
+    /// Whether expiries are being recorded.
     pub fn is_watched(&self) -> bool {
         self.from_ms() != u64::MAX
     }
 
-    /// What has expired since when counts, in Unix milliseconds; `u64::MAX`: nothing.
+    /// The earliest expiry time to record, in Unix milliseconds, or `u64::MAX` if recording is off.
     pub fn from_ms(&self) -> u64 {
         self.from_ms.load(Ordering::Relaxed)
     }
 
-    /// Older expiries do not count any more, if any do.
+    /// Ignores expiries before `from_ms` from now on. Has no effect if recording is off.
     pub fn forget_before(&self, from_ms: u64) {
         let later = |old: u64| (old != u64::MAX).then(|| old.max(from_ms));
-        // An error: nobody watches.
+        // An error only means that recording is off.
         let _ = self.from_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
     }
 
-    /// Somebody wants to know what has expired since this moment; `None`: nobody does.
+    /// Starts recording the expiries from `from_ms` on, or stops if it is `None`.
     pub fn watch(&self, from_ms: Option<u64>) {
         self.from_ms.store(from_ms.unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// A key has expired.
+    /// Records an expired key.
     pub(in crate::replica::summary) fn found(&self, key: StorageKey, at_ms: u64, is_replaced: bool) {
         if at_ms >= self.from_ms() {
             let mut noted = self.noted.lock();
@@ -58,7 +58,7 @@ impl ExpiredKeys {
         }
     }
 
-    /// A record changes.
+    /// Records the key if this change replaces values that had expired.
     pub(in crate::replica) fn note<V: Value>(
         &self,
         key: &StorageKey,
@@ -70,7 +70,7 @@ impl ExpiredKeys {
         if at_ms == 0 || at_ms > now_ms {
             return;
         }
-        // Where a value is still there, it has been given more time, or something else has changed.
+        // If one of the values remains, the change extended its expiry or affected something else.
         let stays = |dot| after.sibling(&dot).is_some_and(|sibling| sibling.value.is_some());
         let mut values = before.siblings.iter().filter(|sibling| sibling.value.is_some());
         if values.all(|sibling| !stays(sibling.dot)) {

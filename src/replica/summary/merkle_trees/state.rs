@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// So many single leaves wait at most to be counted anew; where there are more, all are.
+/// The maximum number of dirty leaves that are tracked individually. Beyond that, all leaves are recomputed.
 const DIRTY_MAX: usize = 4096;
 
 /// One tree for each database that has held anything.
@@ -20,7 +20,7 @@ pub struct Trees {
     all_dirty: AtomicBool,
 }
 
-/// A leaf that is to be counted anew: database, leaf, and how often its neighbourhood had changed when that was decided.
+/// A leaf that must be recomputed, with the change counter of its group of leaves at the time when it was taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DirtyLeaf {
     pub(super) database: u8,
@@ -29,28 +29,28 @@ pub struct DirtyLeaf {
 }
 
 impl Trees {
-    /// A key's object changes, from one digest to another. Call it under the key's lock.
+    /// Replaces a key's digest. Call it under the key's lock.
     pub(in crate::replica) fn replace(&self, key: &StorageKey, before: Digest, after: Digest) {
         if before != after {
             self.tree(key.database()).change(key.token(), before, after);
         }
     }
 
-    /// A key's object is about to change.
+    /// Prefetches the leaf of a key that is about to change.
     pub(in crate::replica) fn prefetch(&self, key: &StorageKey) {
         if let Some(tree) = self.databases[usize::from(key.database())].get() {
             tree.prefetch(key.token());
         }
     }
 
-    /// A key is counted that was not.
+    /// Adds a key that was not in the tree.
     pub(in crate::replica::summary) fn add(&self, key: &StorageKey, digest: Digest) {
         if digest != Digest(0) {
             self.tree(key.database()).change(key.token(), Digest(0), digest);
         }
     }
 
-    /// A leaf may be wrong about its keys.
+    /// Marks a leaf whose sum may be wrong.
     pub fn mark_dirty(&self, database: u8, leaf: u32) {
         let mut dirty = self.dirty.lock();
         if dirty.len() < DIRTY_MAX {
@@ -60,13 +60,13 @@ impl Trees {
         }
     }
 
-    /// Any leaf may be wrong about its keys.
+    /// Marks all leaves as possibly wrong.
     pub fn mark_all_dirty(&self) {
         self.all_dirty.store(true, Ordering::Release);
     }
 
-    /// The dirty leaves, which are from now on none. Let writes that are on their way arrive, then
-    /// [`Replica::recount`] them.
+    /// Returns the dirty leaves and clears their marks. Wait for writes in flight, and then pass the leaves to
+    /// [`Replica::recount`].
     pub fn take_dirty(&self) -> Vec<DirtyLeaf> {
         let mut dirty = std::mem::take(&mut *self.dirty.lock());
         if self.all_dirty.swap(false, Ordering::AcqRel) {
@@ -76,7 +76,7 @@ impl Trees {
         dirty.into_iter().map(leaf).collect()
     }
 
-    /// The sums of runs, in their order.
+    /// Returns the sum of each run, in the given order.
     pub fn sums(&self, database: u8, runs: &[Run]) -> Vec<Sum> {
         let tree = self.databases.get(usize::from(database)).and_then(OnceLock::get);
         runs.iter().map(|run| tree.map_or(Sum::default(), |tree| tree.sum(*run))).collect()
