@@ -12,24 +12,24 @@ fn sorted(reply: &Value) -> Vec<String> {
     texts
 }
 
-fn lone(cluster: &Cluster, at: usize) -> Connection {
+fn connect_with_quorum_one(cluster: &Cluster, at: usize) -> Connection {
     let mut connection = cluster.connect(at);
     connection.done("DYN.QUORUM R 1 W 1");
     connection
 }
 
-/// Waits until every node's own copy answers so.
+/// Waits until `line` returns `wanted` from every node's own copy.
 fn until_all(cluster: &Cluster, line: &str, wanted: &[&str]) {
     for at in 0..cluster.nodes.len() {
         wait::until(&format!("node {at} answers {line} with {wanted:?}"), 30, || {
-            let reply = lone(cluster, at).run(line);
+            let reply = connect_with_quorum_one(cluster, at).run(line);
             !reply.is_error() && sorted(&reply) == wanted
         });
     }
 }
 
 #[test]
-fn every_node_answers_for_every_type() {
+fn every_node_serves_every_collection_type() {
     let cluster = Cluster::start(3, &[]);
     let [mut a, mut b, mut c] = [0, 1, 2].map(|at| cluster.connect(at));
     assert_eq!(a.run("HSET user name Ada age 36").integer(), 2);
@@ -60,14 +60,15 @@ fn every_node_answers_for_every_type() {
     assert_eq!(b.run("EXISTS user tags board queue").integer(), 0);
 }
 
-/// What nodes write on both sides of a cut to different members stays, whatever it is; of one field both values do.
+/// Writes to different members on both sides of a network partition all survive. Writes to the same field become
+/// siblings.
 #[test]
-fn members_written_on_both_sides_of_a_cut_come_together() {
+fn members_written_on_both_sides_of_a_partition_are_merged() {
     let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
-    let network = cluster.network.as_ref().expect("it was started with one");
+    let network = cluster.network.as_ref().expect("the cluster has a simulated network");
     cluster.connect(0).done("HSET h both 0 gone 0 count 5");
     network.cut(&[0], &[1, 2]);
-    let (mut left, mut right) = (lone(&cluster, 0), lone(&cluster, 1));
+    let (mut left, mut right) = (connect_with_quorum_one(&cluster, 0), connect_with_quorum_one(&cluster, 1));
     left.done("HSET h left 1 both l");
     right.done("HSET h right 1 both r");
     assert_eq!(left.run("HDEL h gone").integer(), 1);
@@ -97,15 +98,15 @@ fn members_written_on_both_sides_of_a_cut_come_together() {
         let siblings = cluster.connect(at).run("DYN.GET h FIELD both");
         assert_eq!(sorted(&siblings.items()[1]), ["settled"], "node {at}");
     }
-    assert_eq!(connection.run("HLEN h").integer(), 4, "and the others stay");
+    assert_eq!(connection.run("HLEN h").integer(), 4, "the other fields are unchanged");
 }
 
-/// Two values for one member of a long collection, written on both sides of a cut, are both seen, at every node, and who has seen them settles
-/// them; the other members stay.
+/// One member of a large collection is written on both sides of a network partition. Every node returns both values,
+/// and a write with their context resolves them without affecting other members.
 #[test]
-fn siblings_within_long_collections_are_seen_and_settled() {
+fn siblings_in_large_collections_can_be_read_and_resolved() {
     let Some(cluster) = Cluster::start_apart(3, &[]) else { return };
-    let network = cluster.network.as_ref().expect("it was started with one");
+    let network = cluster.network.as_ref().expect("the cluster has a simulated network");
     let filler = "x".repeat(40);
     let names = (0..400).map(|number| format!("{number}-{filler}"));
     let (mut hash, mut board, mut set): (Vec<String>, Vec<String>, Vec<String>) = Default::default();
@@ -120,12 +121,12 @@ fn siblings_within_long_collections_are_seen_and_settled() {
     }
     for (line, at) in ["HLEN h", "ZCARD z", "SCARD s"].into_iter().flat_map(|line| (0..3).map(move |at| (line, at))) {
         wait::until(&format!("node {at} has all of {line}"), 30, || {
-            lone(&cluster, at).run(line) == Value::Integer(400)
+            connect_with_quorum_one(&cluster, at).run(line) == Value::Integer(400)
         });
     }
     network.cut(&[0], &[1, 2]);
     for (at, value, score) in [(0, "left", 5), (1, "right", 7)] {
-        let mut side = lone(&cluster, at);
+        let mut side = connect_with_quorum_one(&cluster, at);
         side.done(&format!("HSET h both {value}"));
         side.done(&format!("ZADD z {score} both"));
         side.done("SADD s both");
@@ -136,7 +137,7 @@ fn siblings_within_long_collections_are_seen_and_settled() {
         let values = |reply: &Value| sorted(&reply.items()[1]);
         for at in 0..3 {
             wait::until(&format!("node {at} sees both values of {key}"), 30, || {
-                let reply = lone(&cluster, at).run(&line);
+                let reply = connect_with_quorum_one(&cluster, at).run(&line);
                 !reply.is_error() && values(&reply) == two
             });
         }
@@ -146,7 +147,7 @@ fn siblings_within_long_collections_are_seen_and_settled() {
         let context = connection.run(&line).items()[0].text();
         connection.done(&format!("DYN.SET {key} FIELD both {settled} CONTEXT {context} W 3"));
         for at in 0..3 {
-            assert_eq!(values(&lone(&cluster, at).run(&line)), [settled], "node {at}");
+            assert_eq!(values(&connect_with_quorum_one(&cluster, at).run(&line)), [settled], "node {at}");
         }
     }
     let lengths = ["HLEN h", "ZCARD z", "SCARD s"].map(|line| cluster.connect(1).run(line).integer());
@@ -164,21 +165,25 @@ fn a_node_that_was_killed_gets_what_it_missed() {
     connection.done("SADD s gone kept");
     cluster.nodes[2].kill9();
     for number in 1..50 {
-        wait::until("the others take a field", 30, || !connection.run(&format!("HSET h f{number} v")).is_error());
+        wait::until("the other nodes accept a write", 30, || {
+            !connection.run(&format!("HSET h f{number} v")).is_error()
+        });
     }
     assert_eq!(connection.run("SREM s gone").integer(), 1);
     cluster.nodes[2].restart();
     cluster.wait_until_reachable(0, &[0, 1, 2]);
-    wait::until("the third node has all fields", 30, || lone(&cluster, 2).run("HLEN h") == Value::Integer(50));
-    wait::until("and not what was removed", 30, || {
-        let reply = lone(&cluster, 2).run("SMEMBERS s");
+    wait::until("the third node has all fields", 30, || {
+        connect_with_quorum_one(&cluster, 2).run("HLEN h") == Value::Integer(50)
+    });
+    wait::until("the third node drops the removed member", 30, || {
+        let reply = connect_with_quorum_one(&cluster, 2).run("SMEMBERS s");
         !reply.is_error() && sorted(&reply) == ["kept"]
     });
 }
 
-/// Everything generic does to a collection what it does to a string.
+/// Generic key commands treat a collection just as they treat a string.
 #[test]
-fn generic_commands_carry_collections() {
+fn generic_commands_work_on_collections() {
     let cluster = Cluster::start(3, &[]);
     let mut connection = cluster.connect(0);
     connection.done("HSET h f v g w");
@@ -186,9 +191,9 @@ fn generic_commands_carry_collections() {
     assert!(connection.run("RENAME h moved").text() == "OK" && connection.run("EXISTS h").integer() == 0);
     assert!((95..=100).contains(&connection.run("TTL moved").integer()));
     connection.done("HSET moved late v");
-    assert!((95..=100).contains(&connection.run("TTL moved").integer()), "a new field takes the expiry over");
+    assert!((95..=100).contains(&connection.run("TTL moved").integer()), "a new field inherits the expiry");
     assert_eq!(connection.run("COPY moved copied").integer(), 1);
-    assert_eq!(connection.run("COPY moved copied").integer(), 0, "it is in the way");
+    assert_eq!(connection.run("COPY moved copied").integer(), 0, "the destination exists");
     assert_eq!(connection.run("PERSIST copied").integer(), 1);
     assert_eq!((connection.run("TTL copied").integer(), connection.run("HLEN copied").integer()), (-1, 3));
     assert_eq!(connection.run("MOVE copied 3").integer(), 1);
@@ -196,8 +201,8 @@ fn generic_commands_carry_collections() {
     assert_eq!(sorted(&connection.run("HVALS copied")), ["v", "v", "w"]);
     connection.done("SELECT 0");
     let dumped = connection.run("DUMP moved");
-    let Value::Bulk(parcel) = &dumped else { panic!("{dumped}") };
-    assert_eq!(connection.ask(&[&b"RESTORE"[..], b"back", b"0", &parcel[..]]).text(), "OK");
+    let Value::Bulk(payload) = &dumped else { panic!("{dumped}") };
+    assert_eq!(connection.ask(&[&b"RESTORE"[..], b"back", b"0", &payload[..]]).text(), "OK");
     assert_eq!(sorted(&connection.run("HKEYS back")), ["f", "g", "late"]);
     assert_eq!(connection.run("SET back string").text(), "OK");
     assert_eq!(connection.run("TYPE back").text(), "string");
@@ -207,7 +212,7 @@ fn generic_commands_carry_collections() {
     assert_eq!((connection.run("TTL moved").integer(), connection.run("HLEN moved").integer()), (-1, 1));
 }
 
-/// A watched hash that somebody changed stops the transaction; another field, too.
+/// Any change to a watched hash aborts the transaction, even a change to another field.
 #[test]
 fn transactions_watch_collections() {
     let cluster = Cluster::start(3, &[]);
@@ -225,7 +230,7 @@ fn transactions_watch_collections() {
     assert_eq!(watcher.run("EXEC").to_string(), "[:2, \"2\"]");
 }
 
-/// A collection that would be too long stays as it is, and can be made shorter.
+/// A write that would exceed the size limit changes nothing, and the collection can still shrink.
 #[test]
 fn a_collection_has_at_most_256_mebibytes() {
     let cluster = Cluster::single(&[("request-timeout-ms", "10000")]);
@@ -243,7 +248,7 @@ fn a_collection_has_at_most_256_mebibytes() {
 
 /// Many clients change one key at once, and every change counts.
 #[test]
-fn nobody_is_sent_away_from_a_busy_key() {
+fn concurrent_writes_to_one_key_all_succeed() {
     let cluster = Cluster::start(3, &[]);
     std::thread::scope(|scope| {
         for client in 0..12 {
@@ -261,8 +266,8 @@ fn nobody_is_sent_away_from_a_busy_key() {
     assert_eq!(connection.run("LLEN l").integer(), 600);
 }
 
-/// What six clients come to, two of each node, all at once; sorted.
-fn by_all<T: Ord + Send>(cluster: &Cluster, work: impl Fn(Connection, usize) -> Vec<T> + Sync) -> Vec<T> {
+/// Runs `work` on six concurrent clients, two per node, and returns their sorted results.
+fn run_on_six_clients<T: Ord + Send>(cluster: &Cluster, work: impl Fn(Connection, usize) -> Vec<T> + Sync) -> Vec<T> {
     let mut all: Vec<T> = std::thread::scope(|scope| {
         let start = |client| {
             let (connection, work) = (cluster.connect(client % 3), &work);
@@ -275,14 +280,15 @@ fn by_all<T: Ord + Send>(cluster: &Cluster, work: impl Fn(Connection, usize) -> 
     all
 }
 
-/// Whether this is a key beside what was taken from it.
-fn take_tells_key(parts: &[Value]) -> bool {
+/// Whether the reply consists of a key and the elements popped from it.
+fn is_key_and_elements(parts: &[Value]) -> bool {
     matches!(parts, [_, Value::Array(_)])
 }
 
-/// While all nodes see each other, each element is handed out once, whoever takes it and however; and only one client is the first.
+/// In a healthy cluster, each element goes to exactly one client, whichever command pops it. Likewise, only one client
+/// wins each `SETNX`.
 #[test]
-fn what_is_taken_is_taken_by_one_client() {
+fn each_popped_element_goes_to_exactly_one_client() {
     let cluster = Cluster::start(3, &[]);
     let mut connection = cluster.connect(0);
     let elements: Vec<String> = (100..160).map(|number| number.to_string()).collect();
@@ -290,7 +296,7 @@ fn what_is_taken_is_taken_by_one_client() {
     let scored = elements.iter().map(|element| format!("1 {element}")).collect::<Vec<String>>().join(" ");
     let taken = |reply: Value| match reply {
         Value::Nil => None,
-        Value::Array(parts) if take_tells_key(&parts) => Some(parts[1].items()[0].text()),
+        Value::Array(parts) if is_key_and_elements(&parts) => Some(parts[1].items()[0].text()),
         Value::Array(parts) => parts.first().map(Value::text),
         element => Some(element.text()),
     };
@@ -303,10 +309,11 @@ fn what_is_taken_is_taken_by_one_client() {
         (format!("ZADD k {scored}"), "ZPOPMIN k"),
     ] {
         connection.done(&fill);
-        let all = by_all(&cluster, |mut client, _| std::iter::from_fn(|| taken(client.run(take))).collect());
+        let all =
+            run_on_six_clients(&cluster, |mut client, _| std::iter::from_fn(|| taken(client.run(take))).collect());
         assert_eq!(all, elements, "{take}");
     }
-    assert_eq!(connection.run("LLEN working").integer(), 120, "what moved is there once for each time");
+    assert_eq!(connection.run("LLEN working").integer(), 120, "each move added exactly one element");
     connection.done(&format!("SADD pending {line}"));
     let claim = |mut client: Connection, _| {
         elements
@@ -315,22 +322,23 @@ fn what_is_taken_is_taken_by_one_client() {
             .cloned()
             .collect()
     };
-    assert_eq!(by_all(&cluster, claim), elements, "SMOVE");
+    assert_eq!(run_on_six_clients(&cluster, claim), elements, "SMOVE");
     assert_eq!(sorted(&connection.run("SMEMBERS claimed")), elements);
     connection.done("RPUSH ring a b c");
-    by_all(&cluster, |mut client, _| (0..20).map(|_| client.done("RPOPLPUSH ring ring").text()).collect());
+    run_on_six_clients(&cluster, |mut client, _| (0..20).map(|_| client.done("RPOPLPUSH ring ring").text()).collect());
     assert_eq!(sorted(&connection.run("LRANGE ring 0 -1")), ["a", "b", "c"]);
-    let locks = by_all(&cluster, |mut client, number| {
+    let locks = run_on_six_clients(&cluster, |mut client, number| {
         (0..20).filter(|lock| client.run(&format!("SETNX lock:{lock} {number}")).integer() == 1).collect()
     });
     assert_eq!(locks, (0..20).collect::<Vec<i32>>());
 }
 
-/// Of many who add one and count in one transaction, each is told another number: so a job knows that it is the last one.
+/// Each client that adds a member and counts in one transaction gets a distinct count, so a job can tell that it is the
+/// last.
 #[test]
-fn who_adds_and_counts_in_one_transaction_is_told_a_number_of_its_own() {
+fn transactions_that_add_and_count_get_distinct_counts() {
     let cluster = Cluster::start(3, &[]);
-    let told = by_all(&cluster, |mut client, number| {
+    let counts = run_on_six_clients(&cluster, |mut client, number| {
         let turn = |turn| {
             client.done("MULTI");
             client.done(&format!("ZADD jobs 1 {number}-{turn}"));
@@ -339,5 +347,5 @@ fn who_adds_and_counts_in_one_transaction_is_told_a_number_of_its_own() {
         };
         (0..20).map(turn).collect()
     });
-    assert_eq!(told, (1..=120).collect::<Vec<i64>>());
+    assert_eq!(counts, (1..=120).collect::<Vec<i64>>());
 }

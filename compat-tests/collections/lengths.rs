@@ -6,10 +6,11 @@ use crate::harness::resp::{Connection, Value};
 
 const WRONG_TYPE: &str = "-WRONGTYPE Operation against a key holding the wrong kind of value";
 
-/// How many members there are: in a short record, in one with an index, and beyond the length at which values lie apart.
+/// The member counts to test: one for a small record, one for an indexed record, and one above the size at which values
+/// move to blob files.
 const LENGTHS: [usize; 3] = [3, 400, 2_500];
 
-/// A type: how it is filled, how it is counted, a command that adds one member, and one of another type.
+/// A collection type, with commands that fill it, count it and add a member, and one command for another type.
 struct Type {
     name: &'static str,
     fill: &'static str,
@@ -63,7 +64,7 @@ const TYPES: [Type; 4] = [
     },
 ];
 
-/// Holds what is to be said of a key's length for one connection, and leaves the key as it was.
+/// Checks generic and wrong-type commands on a collection of `length` members. The final check adds one member.
 fn check(connection: &mut Connection, other: &mut Connection, kind: &Type, key: &str, length: usize, encoding: &str) {
     let mut expect = |line: &str, expected: &str| {
         let line = line.replace("$key", key);
@@ -118,7 +119,7 @@ fn check(connection: &mut Connection, other: &mut Connection, kind: &Type, key: 
     assert_eq!(connection.ask(&[b"RESTORE", restored.as_bytes(), b"0", &dumped]).to_string(), "+OK");
     assert_eq!(connection.run(&count(&restored)).to_string(), length);
     assert_eq!(connection.run(&format!("UNLINK {restored}")).to_string(), ":1");
-    // Untouched, then touched by somebody else.
+    // Watch the key twice: first it is unchanged, and then another client changes it.
     for is_touched in [false, true] {
         connection.done(&format!("WATCH {key}"));
         connection.done("MULTI");
@@ -133,7 +134,7 @@ fn check(connection: &mut Connection, other: &mut Connection, kind: &Type, key: 
 }
 
 #[test]
-fn every_command_sees_long_collections_as_it_sees_short_ones() {
+fn commands_behave_the_same_on_small_and_large_collections() {
     let cluster = Cluster::start(4, &[("storage-engine", "memory")]);
     for kind in &TYPES {
         for (length, encoding) in LENGTHS.into_iter().zip(kind.encodings) {

@@ -7,7 +7,7 @@ use crate::harness::{info, wait};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// So many are far beyond the length from which on a collection has an index.
+/// The initial number of members, far above the size at which a collection gets an index.
 const FIRST: usize = 20_000;
 
 fn fill(connection: &mut Connection, command: &str, word: impl Fn(usize) -> Vec<String>) {
@@ -37,7 +37,7 @@ fn check_list(connection: &mut Connection, model: &VecDeque<String>) {
 }
 
 #[test]
-fn a_long_list_is_what_its_changes_make_of_it_also_after_a_crash() {
+fn a_large_list_matches_its_model_before_and_after_a_crash() {
     let mut cluster = Cluster::single(&[]);
     let mut connection = cluster.connect(0);
     fill(&mut connection, "RPUSH l", |number| vec![number.to_string()]);
@@ -140,7 +140,7 @@ fn members_of_long_collections_are_found_by_name() {
 }
 
 #[test]
-fn a_long_list_that_one_of_several_nodes_keeps_is_changed_through_any() {
+fn a_large_list_with_one_replica_can_be_changed_through_any_node() {
     let cluster = Cluster::start(2, &[]);
     cluster.set_policy(0, 1, "N 1 R 1 W 1");
     let [mut one, mut other] = [0, 1].map(|at| cluster.connect(at));
@@ -163,7 +163,7 @@ fn a_long_list_that_one_of_several_nodes_keeps_is_changed_through_any() {
 fn a_long_sorted_set_is_read_by_rank_and_score() {
     let cluster = Cluster::start(3, &[]);
     let mut connection = cluster.connect(1);
-    // Two of each score.
+    // Each score has two members.
     fill(&mut connection, "ZADD z", |number| vec![(number / 2).to_string(), format!("m{number:05}")]);
     for (line, answer) in [
         ("ZRANGE z 15000 15002", "[\"m15000\", \"m15001\", \"m15002\"]"),
@@ -202,7 +202,7 @@ fn a_long_set_is_scanned_page_by_page_through_any_node() {
     fill(&mut connections[0], "SADD s", |number| vec![format!("m{number}")]);
     let (mut cursor, mut found, mut pages) = ("0".to_owned(), Vec::new(), 0);
     loop {
-        // What comes and goes meanwhile does not matter to the rest.
+        // Members that are added and removed during the scan must not affect the others.
         assert!(!connections[1].run(&format!("SREM s new{pages}")).is_error());
         assert!(!connections[2].run(&format!("SADD s new{}", pages + 1)).is_error());
         let page = connections[pages % 3].run(&format!("SSCAN s {cursor} COUNT 500"));
@@ -220,13 +220,13 @@ fn a_long_set_is_scanned_page_by_page_through_any_node() {
 }
 
 #[test]
-fn three_nodes_keep_a_long_list_alike_while_one_of_them_dies_and_comes_back() {
+fn a_large_list_stays_consistent_while_a_node_crashes_and_restarts() {
     let mut cluster = Cluster::start(3, &[]);
     let mut connection = cluster.connect(0);
     fill(&mut connection, "RPUSH l", |number| vec![number.to_string()]);
     let mut model: VecDeque<String> = (0..FIRST).map(|number| number.to_string()).collect();
     for round in 0..3 {
-        // All through one, or by turns.
+        // The first round uses one node, and the later rounds alternate between nodes.
         let through: &[usize] = [&[0][..], &[0, 1], &[0, 1, 2]][round];
         let mut connections: Vec<Connection> = through.iter().map(|node| cluster.connect(*node)).collect();
         for number in 0..600 {
@@ -247,7 +247,7 @@ fn three_nodes_keep_a_long_list_alike_while_one_of_them_dies_and_comes_back() {
         }
         connections.iter_mut().for_each(|connection| check_list(connection, &model));
         match round {
-            // The next ones are done without it.
+            // The next round runs without this node.
             0 => cluster.nodes[2].kill9(),
             1 => cluster.nodes[2].restart(),
             _ => {}
@@ -256,7 +256,7 @@ fn three_nodes_keep_a_long_list_alike_while_one_of_them_dies_and_comes_back() {
 }
 
 #[test]
-fn a_home_that_was_away_is_sent_what_it_has_missed_and_not_the_whole() {
+fn a_returning_home_node_receives_only_the_changes_that_it_missed() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.set_policy(0, 0, "R 1 W 3");
     let mut connection = cluster.connect(0);
@@ -272,13 +272,13 @@ fn a_home_that_was_away_is_sent_what_it_has_missed_and_not_the_whole() {
     cluster.nodes[2].restart();
     let (line, mut returned) = ("HMGET h f1 f2 f3 f4 new count", cluster.connect(2));
     let wanted = connection.done(line);
-    wait::until("its own copy is right", 60, || returned.run(line) == wanted);
+    wait::until("the restarted node has caught up", 60, || returned.run(line) == wanted);
     let bytes = moved(&cluster, 3) - before;
     assert!((1..FIRST as i64 * 50).contains(&bytes), "{bytes} bytes");
 }
 
 #[test]
-fn reads_of_a_quiet_long_collection_are_answered_by_any_home() {
+fn any_home_node_serves_reads_of_an_idle_large_collection() {
     let cluster = Cluster::start(3, &[]);
     cluster.set_policy(0, 0, "R 2 W 3");
     fill(&mut cluster.connect(0), "SADD s", |number| vec![number.to_string()]);
@@ -299,8 +299,8 @@ fn reads_of_a_quiet_long_collection_are_answered_by_any_home() {
 }
 
 #[test]
-fn every_node_finds_a_long_collection_of_which_nobody_has_an_index_yet() {
-    // Generous: nodes that are no homes do not know how long loading takes.
+fn every_node_finds_a_large_collection_before_its_index_is_loaded() {
+    // The timeout is generous, because a node that does not store the key cannot know how long loading takes.
     let mut cluster = Cluster::start(4, &[("request-timeout-ms", "5000")]);
     fill(&mut cluster.connect(0), "SADD s", |number| vec![number.to_string()]);
     cluster.connect(0).done("PEXPIREAT s 99999999999999");
@@ -319,7 +319,7 @@ fn every_node_finds_a_long_collection_of_which_nobody_has_an_index_yet() {
 }
 
 #[test]
-fn clients_see_their_own_changes_of_long_collections_also_where_quorums_do_not_overlap() {
+fn clients_read_their_own_writes_to_large_collections_without_overlapping_quorums() {
     let cluster = Cluster::start(3, &[]);
     cluster.set_policy(0, 0, "R 1 W 1");
     fill(&mut cluster.connect(0), "HSET h", |number| vec![format!("f{number}"), number.to_string()]);
@@ -330,7 +330,7 @@ fn clients_see_their_own_changes_of_long_collections_also_where_quorums_do_not_o
             assert_eq!(connection.run(&format!("HGET h own{at}")).to_string(), format!("\"{number}\""), "node {at}");
         }
     };
-    // Beside each other: nodes lag behind where much is written.
+    // Run the clients concurrently, because replicas lag under heavy writes.
     std::thread::scope(|scope| {
         for at in 0..3 {
             scope.spawn(move || change(at));
@@ -338,9 +338,9 @@ fn clients_see_their_own_changes_of_long_collections_also_where_quorums_do_not_o
     });
 }
 
-/// Commands for keys of every type do the same to a long collection as to any other, through each of three nodes.
+/// Generic key commands treat a large collection like any other key, through each of three nodes.
 #[test]
-fn long_collections_are_keys_like_all_others() {
+fn generic_commands_work_on_large_collections() {
     let cluster = Cluster::start(3, &[]);
     for at in 0..3 {
         let mut connection = cluster.connect(at);
@@ -374,7 +374,8 @@ fn long_collections_are_keys_like_all_others() {
     }
 }
 
-/// `MEMBERS=1000000 cargo test --test compat -- a_long_sorted_set_is_filled` is what it is for; so many as are filled by default take seconds.
+/// For the full-size test, run `MEMBERS=1000000 cargo test --test compat -- a_long_sorted_set_is_filled`. The default
+/// size takes only seconds.
 #[test]
 fn a_long_sorted_set_is_filled_in_pipelines_and_all_nodes_keep_the_same() {
     const AT_ONCE: usize = 200;
@@ -407,7 +408,7 @@ fn a_long_sorted_set_is_filled_in_pipelines_and_all_nodes_keep_the_same() {
         ] {
             assert_eq!(connection.run(&line).to_string(), wanted, "{line}, node {at}");
         }
-        // From here on only its own copy counts.
+        // From here on, read only this node's own copy.
         connection.done("DYN.QUORUM R 1");
         wait::until("a node has all members", 30, || connection.run("ZCARD z").integer() == members as i64);
         let all = texts(&connection.run("ZRANGE z 0 -1"));
@@ -418,9 +419,9 @@ fn a_long_sorted_set_is_filled_in_pipelines_and_all_nodes_keep_the_same() {
     }
 }
 
-/// A long reply is made while it is read, from what the collection was when it was asked for.
+/// A long reply is generated as the client reads it, from a snapshot taken when the command ran.
 #[test]
-fn who_reads_a_long_collection_slowly_sees_one_moment() {
+fn a_slow_reader_gets_a_snapshot_of_a_large_collection() {
     let cluster = Cluster::start(3, &[]);
     let mut other = cluster.connect(1);
     let value = |number: usize, round: usize| format!("{round}{number:0999}");
@@ -436,7 +437,7 @@ fn who_reads_a_long_collection_slowly_sees_one_moment() {
         let mut connection = cluster.connect(0);
         connection.done(&format!("HELLO {protocol}"));
         connection.send(&["HGETALL", "h"]).unwrap();
-        // It has begun; most of it fits into no buffer.
+        // Wait until the reply has started. Most of it does not fit in the socket buffers.
         connection.socket().peek(&mut [0]).unwrap();
         connection
     });
@@ -501,11 +502,12 @@ fn members_move_between_long_collections_through_any_node() {
     }
 }
 
-/// A history that several clients add to, each putting its expiry off. One home sleeps through more than a whole time to live.
+/// Several clients push to a list and keep extending its expiry. One home node is down for longer than the time to
+/// live.
 #[test]
-fn a_long_list_lives_as_long_as_its_expiry_is_put_off() {
+fn a_large_list_survives_while_its_expiry_is_extended() {
     const TO_LIVE: Duration = Duration::from_secs(6);
-    // Generous: a home whose copy has expired needs the whole.
+    // The timeout is generous, because a home node whose copy has expired needs the whole list.
     let mut cluster = Cluster::start(3, &[("request-timeout-ms", "5000")]);
     fill(&mut cluster.connect(0), "RPUSH l", |number| vec![number.to_string()]);
     let expire = &format!("EXPIRE l {}", TO_LIVE.as_secs());
@@ -539,9 +541,9 @@ fn a_long_list_lives_as_long_as_its_expiry_is_put_off() {
     assert_eq!(connection.done("LPUSH l anew").integer(), 1);
 }
 
-/// Commands that need a few members of a long collection, through homes and through a node that is none.
+/// Runs commands that need only a few members of a large collection, through its home nodes and through another node.
 #[test]
-fn names_places_and_joins_are_found_in_long_collections_through_any_node() {
+fn range_geo_and_set_queries_work_on_large_collections_through_any_node() {
     let cluster = Cluster::start(4, &[]);
     let mut connection = cluster.connect(0);
     fill(&mut connection, "ZADD words", |number| vec!["0".to_owned(), format!("w{number:05}")]);
@@ -599,9 +601,9 @@ fn names_places_and_joins_are_found_in_long_collections_through_any_node() {
     }
 }
 
-/// PERSIST leaves the members as they are, each with the time at which it was to expire.
+/// PERSIST does not rewrite the members, so each still carries its old expiry time.
 #[test]
-fn a_long_set_that_was_made_to_persist_outlives_its_expiry_at_every_home() {
+fn persist_keeps_a_large_set_on_every_home_node() {
     let mut cluster = Cluster::start(3, &[("request-timeout-ms", "5000")]);
     fill(&mut cluster.connect(0), "SADD s", |number| vec![number.to_string()]);
     assert_eq!(cluster.nodes[2].sigterm().code(), Some(0));
@@ -614,7 +616,9 @@ fn a_long_set_that_was_made_to_persist_outlives_its_expiry_at_every_home() {
     for at in 0..3 {
         let mut connection = cluster.connect(at);
         connection.done("DYN.QUORUM R 1");
-        wait::until("its own copy has all", 30, || connection.run("SCARD s") == Value::Integer(FIRST as i64 + 1));
+        wait::until("the local copy has all members", 30, || {
+            connection.run("SCARD s") == Value::Integer(FIRST as i64 + 1)
+        });
         assert_eq!(connection.run("TTL s").integer(), -1);
     }
 }
@@ -644,7 +648,7 @@ fn transactions_watch_long_collections_through_any_node() {
     }
 }
 
-/// Whoever deletes a list that others push to all the time is not sent away.
+/// `DEL` succeeds even while other clients keep pushing to the list.
 #[test]
 fn a_busy_long_list_is_deleted_and_every_home_drops_it() {
     let cluster = Cluster::start(3, &[]);
@@ -670,12 +674,12 @@ fn a_busy_long_list_is_deleted_and_every_home_drops_it() {
     for at in 0..3 {
         let mut connection = cluster.connect(at);
         connection.done("DYN.QUORUM R 1");
-        wait::until("its own copy has the new elements alone", 30, || connection.run("LRANGE l 0 -1") == left);
+        wait::until("the local copy has only the new elements", 30, || connection.run("LRANGE l 0 -1") == left);
     }
 }
 
 #[test]
-fn more_long_collections_are_used_than_have_room_for_an_index() {
+fn indexes_are_evicted_when_they_exceed_their_memory_limit() {
     let cluster = Cluster::start(3, &[("index-bytes", "1mb")]);
     let mut connection = cluster.connect(0);
     let elements: String = (0..200).map(|number| format!(" {number:050}")).collect();

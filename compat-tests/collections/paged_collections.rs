@@ -6,10 +6,10 @@ use crate::harness::resp::{Connection, Value};
 use crate::harness::{info, wait};
 use std::time::{Duration, Instant};
 
-/// Each collection has some hundred pages.
+/// Enough members to give each collection a few hundred pages.
 const MEMBERS: usize = 30_000;
 
-/// So many members are stored in chunks.
+/// Enough members that a command stores them in several chunks.
 const MANY: usize = 70_000;
 
 fn fill(connection: &mut Connection, command: &str, member: impl Fn(usize) -> String) {
@@ -19,7 +19,7 @@ fn fill(connection: &mut Connection, command: &str, member: impl Fn(usize) -> St
     }
 }
 
-/// A command that read the whole would tell the same: the pages show it.
+/// Counts the pages read, because a command that read the whole collection would return the same reply.
 fn commands_after_a_start_read_few_pages(mut cluster: Cluster) {
     let mut connection = cluster.connect(0);
     fill(&mut connection, "HSET h", |number| format!("f{number} {number}"));
@@ -84,26 +84,27 @@ fn commands_after_a_start_read_few_pages(mut cluster: Cluster) {
         assert!(reply == told && read <= 12 * nodes, "{command}: {reply}, {read} pages");
     }
     if nodes > 1 {
-        wait::until("the tombstones are forgotten", 60, || info::total(&cluster, "tombstones_reaped") >= nodes);
+        wait::until("the tombstones are collected", 60, || info::total(&cluster, "tombstones_reaped") >= nodes);
     }
     let read = info::total(&cluster, "pages_read");
     assert!((10..100 * nodes).contains(&read), "nothing reads the rest in the background: {read} pages");
 }
 
 #[test]
-fn after_a_start_commands_read_the_pages_that_they_need() {
+fn commands_read_few_pages_after_a_node_restarts() {
     commands_after_a_start_read_few_pages(Cluster::single(&[]));
 }
 
 #[test]
-fn after_a_start_of_all_homes_commands_read_the_pages_that_they_need() {
+fn commands_read_few_pages_after_all_home_nodes_restart() {
     commands_after_a_start_read_few_pages(Cluster::start(3, &[]));
 }
 
 #[test]
-fn collections_of_many_times_the_memory_are_changed_while_a_node_is_killed() {
+fn collections_larger_than_the_cache_keep_all_changes_when_a_node_is_killed() {
     const BUDGET: i64 = 1 << 20;
-    // A first home that comes back reads every page to catch up: beside other tests that takes longer than a request may.
+    // A returning first home node reads every page to catch up. With other tests running, that exceeds the default
+    // timeout.
     let mut cluster = Cluster::start(3, &[("index-bytes", "1mb"), ("request-timeout-ms", "15000")]);
     let mut connection = cluster.connect(0);
     fill(&mut connection, "HSET h", |number| format!("f{number} {number:0100}"));
@@ -135,18 +136,18 @@ fn collections_of_many_times_the_memory_are_changed_while_a_node_is_killed() {
             (values.items().len(), members.items().len(), changed) == (MEMBERS, MEMBERS, 900)
                 && members.items().iter().zip(&first).all(|(member, wanted)| member.text() == *wanted)
         });
-        wait::until("it keeps to its memory", 30, || info::number(&cluster, at, "indexes_bytes") <= BUDGET);
+        wait::until("the cache is within its limit", 30, || info::number(&cluster, at, "indexes_bytes") <= BUDGET);
         assert!(info::number(&cluster, at, "pages_read") > 500);
     }
 }
 
 #[test]
-fn who_reads_slowly_sees_one_moment_of_a_collection_that_is_deleted() {
+fn a_slow_reader_keeps_its_snapshot_when_the_collection_is_deleted() {
     let cluster = Cluster::single(&[("index-bytes", "1mb")]);
     let (mut slow, mut other) = (cluster.connect(0), cluster.connect(0));
     fill(&mut other, "RPUSH l", |number| format!("{number:0500}"));
     slow.send(&["LRANGE", "l", "0", "-1"]).unwrap();
-    // It has begun; most of it fits into no buffer.
+    // Wait until the reply has started. Most of it does not fit in the socket buffers.
     slow.socket().peek(&mut [0]).unwrap();
     assert_eq!(other.run("DEL l").integer(), 1);
     let told = slow.receive().unwrap();
@@ -186,7 +187,7 @@ fn very_long_collections_are_renamed_copied_and_stored() {
         info::total(&cluster, "coordinated_puts") - before
     };
     assert!(writes_of("SUNIONSTORE z s") > 16, "in chunks");
-    assert!(writes_of("SUNIONSTORE z z s") <= 2, "half of it would lose the rest of its source");
+    assert!(writes_of("SUNIONSTORE z z s") <= 2, "a partial write would destroy its own source");
     let moved = connection.done("LRANGE moved 0 -1");
     assert!(moved.items().iter().map(Value::text).eq((0..MANY).map(|number| number.to_string())));
 }
@@ -195,7 +196,7 @@ fn very_long_collections_are_renamed_copied_and_stored() {
 fn a_rename_whose_chunks_fail_says_so_and_keeps_its_source() {
     let cluster = Cluster::start(3, &[("request-timeout-ms", "15000")]);
     let (mut renaming, mut other) = (cluster.connect(0), cluster.connect(0));
-    // Somebody puts a string in the place of the first chunks, unless all are there by then.
+    // Another client overwrites the first chunks with a string. Retry if the rename finishes first.
     let interrupted = (0..10).find_map(|_| {
         other.done("DEL new");
         for start in (0..MANY).step_by(1000) {
@@ -205,12 +206,12 @@ fn a_rename_whose_chunks_fail_says_so_and_keeps_its_source() {
         renaming.send(&["RENAME", "old", "new"]).unwrap();
         let over = Instant::now() + Duration::from_secs(60);
         while other.done("EXISTS new").integer() == 0 {
-            assert!(Instant::now() < over, "no chunk comes");
+            assert!(Instant::now() < over, "no chunk was written");
         }
         other.done("SET new text");
         Some(renaming.receive().unwrap()).filter(Value::is_error)
     });
-    let told = interrupted.expect("it is never interrupted");
+    let told = interrupted.expect("one of the renames is interrupted");
     let line = told.error();
     assert!(line.starts_with("NOQUORUM ") && line.contains("another kind of value"), "{line}");
     assert!(line.contains("may hold only some of the members; delete the destination and repeat"), "{line}");

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 const FIELDS: usize = 6000;
 
-/// All of them are more than a fallback is sent unasked, and than one answer has in one piece.
+/// Makes the collection too large to be sent to a fallback node unless needed, or to fit in one piece of a response.
 const VALUE_BYTES: usize = 1000;
 
-/// Beside other tests a whole copy takes longer than a request may.
+/// With other tests running, a full copy takes longer than the default request timeout.
 const SETTINGS: &[(&str, &str)] = &[("request-timeout-ms", "15000")];
 
 fn filled(nodes: usize) -> Cluster {
@@ -26,17 +26,17 @@ fn filled(nodes: usize) -> Cluster {
     cluster
 }
 
-/// Takes a field out and puts a new one in.
+/// Deletes one field and adds a new one.
 fn change(connection: &mut Connection, step: usize) {
     assert_eq!(connection.done(&format!("HDEL h {step}")).integer(), 1);
     assert_eq!(connection.done(&format!("HSET h {} new", FIELDS + step)).integer(), 1);
 }
 
-/// Changes it until `meanwhile` is over; how often.
+/// Keeps changing the hash until `meanwhile` returns, and returns the number of steps.
 fn while_changing(mut connection: Connection, meanwhile: impl FnOnce()) -> usize {
-    /// Also where a wait gives up.
-    struct Over<'a>(&'a AtomicBool);
-    impl Drop for Over<'_> {
+    /// Stops the writer when dropped, even if a wait times out and panics.
+    struct StopOnDrop<'a>(&'a AtomicBool);
+    impl Drop for StopOnDrop<'_> {
         fn drop(&mut self) {
             self.0.store(true, Ordering::Relaxed);
         }
@@ -51,7 +51,7 @@ fn while_changing(mut connection: Connection, meanwhile: impl FnOnce()) -> usize
             };
             steps.inspect(changed).count()
         });
-        let over = Over(&is_over);
+        let over = StopOnDrop(&is_over);
         meanwhile();
         drop(over);
         changing.join().unwrap()
@@ -71,18 +71,18 @@ fn wait_until_each_home_has(cluster: &Cluster, steps: usize) {
     }
 }
 
-/// `is_late`: it has come with a change before its partition is copied.
-fn a_new_home_takes_it_over_and_the_old_one_lets_go(is_late: bool) {
+/// With `is_late`, the collection reaches the new node through a write, before its partition is copied.
+fn check_transfer_to_new_node(is_late: bool) {
     let mut cluster = filled(3);
     let steps = while_changing(cluster.connect(0), || {
         let seeds = cluster.nodes[0].bus.to_string();
-        // Of so much weight that it is a home of every key.
+        // This weight makes the new node a home node of every key.
         cluster.add(&seeds, &[SETTINGS[0], ("weight", "8")]).start();
         cluster.nodes[3].wait_until_serving();
         if is_late {
             let mut operator = cluster.connect(3);
             operator.done("DYN.BACKGROUND PAUSE transfer");
-            wait::until("it has come", 60, || info::number(&cluster, 3, "indexes_bytes") > 1 << 20);
+            wait::until("the new node has the collection", 60, || info::number(&cluster, 3, "indexes_bytes") > 1 << 20);
             operator.done("DYN.BACKGROUND RESUME transfer");
         }
         wait::until("three of four hold it, the new one among them", 120, || {
@@ -95,17 +95,17 @@ fn a_new_home_takes_it_over_and_the_old_one_lets_go(is_late: bool) {
 }
 
 #[test]
-fn a_node_joins() {
-    a_new_home_takes_it_over_and_the_old_one_lets_go(false);
+fn a_joining_node_receives_a_busy_collection() {
+    check_transfer_to_new_node(false);
 }
 
 #[test]
-fn a_node_joins_that_is_slow_to_copy() {
-    a_new_home_takes_it_over_and_the_old_one_lets_go(true);
+fn a_joining_node_receives_a_busy_collection_while_its_transfer_is_paused() {
+    check_transfer_to_new_node(true);
 }
 
 #[test]
-fn a_home_that_has_lost_its_store_gets_it_back() {
+fn a_home_node_that_lost_its_store_rebuilds_the_collection() {
     let mut cluster = filled(3);
     let [first, _, lost] = cluster.homes(0, 0, "h")[..] else { panic!("three homes") };
     let steps = while_changing(cluster.connect(first), || {
@@ -119,7 +119,7 @@ fn a_home_that_has_lost_its_store_gets_it_back() {
 }
 
 #[test]
-fn a_fallback_is_sent_it_only_for_a_write_that_needs_one() {
+fn a_fallback_node_receives_the_collection_only_if_the_write_quorum_needs_it() {
     let mut cluster = filled(4);
     let [first, second, third] = cluster.homes(0, 0, "h")[..] else { panic!("three homes") };
     let fallback = (0..4).find(|at| ![first, second, third].contains(at)).unwrap();
@@ -131,7 +131,7 @@ fn a_fallback_is_sent_it_only_for_a_write_that_needs_one() {
         let kept = info::number(&cluster, fallback, "hints_bytes");
         assert!(if round == 0 { kept == 0 } else { kept > 0 }, "{kept} bytes with {left:?}");
     }
-    // What was written last is now with the fallback alone.
+    // After this kill, only the fallback node has the latest writes.
     cluster.nodes[first].kill9();
     [second, third].into_iter().for_each(|home| cluster.nodes[home].restart());
     wait::until("a home has what the fallback kept", 60, || {
@@ -140,7 +140,7 @@ fn a_fallback_is_sent_it_only_for_a_write_that_needs_one() {
     });
     cluster.start_all();
     wait_until_each_home_has(&cluster, 40);
-    wait::until("the fallback has let go", 60, || {
+    wait::until("the fallback node has deleted its copy", 60, || {
         !cluster.connect(fallback).done("INFO keyspace").text().contains("keys=1,")
     });
 }

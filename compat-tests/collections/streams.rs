@@ -8,7 +8,7 @@ use std::thread::scope;
 
 const PATIENT: &[(&str, &str)] = &[("request-timeout-ms", "15000"), ("suspicion-timeout-ms", "15000")];
 
-/// What Redis 7.0.15 dumps of a stream with a deleted entry, a group and a pending entry.
+/// The `DUMP` payload from Redis 7.0.15 for a stream with a deleted entry, a group and a pending entry.
 const REDIS_PAYLOAD: &[u8] = b"\
     \x13\x02\x10\x00\x00\x00\x00\x00\x00\x00\x01\x00\x00\x00\x00\x00\x00\x00\x05\x27\x27\x00\x00\x00\x0f\x00\x01\x01\
     \x01\x01\x01\x01\x81\x61\x02\x00\x01\x02\x01\x00\x01\x00\x01\x01\x01\x04\x01\x03\x01\x01\x01\xdf\xfb\x02\x02\x01\
@@ -118,7 +118,7 @@ fn a_paged_stream_survives_a_restart_a_copy_and_a_dump() {
 }
 
 #[test]
-fn a_payload_of_redis_is_restored() {
+fn a_stream_dumped_by_redis_is_restored() {
     let cluster = Cluster::single(&[]);
     let mut connection = cluster.connect(0);
     assert_eq!(connection.ask(&[&b"RESTORE"[..], b"s", b"0", REDIS_PAYLOAD]).to_string(), "+OK");

@@ -26,10 +26,10 @@ use dynamis::resp::request::Request;
 use dynamis::resp::request_parser::{Limits, RequestParser};
 use dynamis::util::codec;
 
-/// The longest frame that is taken here.
+/// The maximum frame size that these tests accept.
 const FRAME_BYTES_MAX: usize = 1 << 20;
 
-/// A client's requests: the same, and the same error, however the bytes are cut.
+/// Client input must parse to the same requests and the same error, however the bytes are split.
 pub fn requests(bytes: &[u8]) {
     let whole = parsed(bytes, bytes.len().max(1));
     for step in [1, 7] {
@@ -54,7 +54,7 @@ fn parsed(bytes: &[u8], step: usize) -> (Vec<Vec<Bytes>>, Option<String>) {
     (requests, None)
 }
 
-/// What comes from another node: frames, and the messages in them.
+/// Checks the frames that another node sends, and the messages in them.
 pub fn frames(bytes: &[u8]) {
     let (mut reader, mut buffer) = (FrameReader::new(FRAME_BYTES_MAX), BytesMut::from(bytes));
     while let Ok(Some(frame)) = reader.next(&mut buffer) {
@@ -62,7 +62,7 @@ pub fn frames(bytes: &[u8]) {
         message(&frame.payload);
     }
     message(&Bytes::copy_from_slice(bytes));
-    // Nobody knows this key.
+    // No input was encrypted with this key, so nothing may decrypt.
     let mut opened = BytesMut::new();
     let _ = Opener::new(&[7; 32], BytesMut::from(bytes)).open(&mut opened);
     assert!(opened.is_empty());
@@ -80,7 +80,7 @@ fn message(bytes: &Bytes) {
     let _ = forward::read_answer(bytes, 3);
 }
 
-/// What lies on the disk, travels as a copy, or is restored.
+/// Checks stored records, replicated objects, `RESTORE` payloads and context tokens.
 pub fn records(bytes: &[u8]) {
     let bytes = Bytes::copy_from_slice(bytes);
     if let Ok(object) = Object::<Bytes>::decode(&bytes) {
@@ -88,7 +88,7 @@ pub fn records(bytes: &[u8]) {
         object.encode(&mut again);
         assert_eq!(Object::decode(&Bytes::from(again)).as_ref(), Ok(&object));
     }
-    // With the checksum that fits: else it would hide all that is behind it.
+    // Also try a valid checksum, because a wrong one would keep the decoder from running.
     let body = bytes.slice(..bytes.len().saturating_sub(4)).to_vec();
     for bytes in [bytes.clone(), codec::seal(body).into()] {
         if let Ok(record) = Record::decode(&bytes) {
@@ -102,12 +102,12 @@ pub fn records(bytes: &[u8]) {
     }
 }
 
-/// What all members keep together, as it is saved and sent.
+/// Checks the encodings of the cluster state, the shared registers and ACL rules.
 pub fn cluster_state(bytes: &[u8]) {
     if let Ok(state) = ClusterState::decode(bytes) {
         assert_eq!(ClusterState::decode(&state.encode()).as_ref(), Ok(&state));
         let mut merged = state.clone();
-        assert_eq!(merged.merge(&state), Ok(false), "it knows itself already");
+        assert_eq!(merged.merge(&state), Ok(false), "merging a state with itself changes nothing");
     }
     if let Ok(registers) = Registers::decode(bytes) {
         assert_eq!(Registers::decode(&registers.encode()).as_ref(), Ok(&registers));
@@ -120,7 +120,7 @@ pub fn cluster_state(bytes: &[u8]) {
     }
 }
 
-/// An RDB file, an append-only file, its manifest, or the index of a backup. Whatever is read can be written, and then read again.
+/// Checks RDB files, append-only files, their manifests and backup indexes. Whatever parses must survive a round trip.
 pub fn files(bytes: &[u8]) {
     let (mut rest, mut entries) = (bytes, Vec::new());
     while let Ok(Some((key, digest))) = index::read(&mut rest) {
@@ -145,7 +145,7 @@ pub fn files(bytes: &[u8]) {
         record.encode(&mut writer.out);
         let again = FileReader::open(&writer.finish()[..]).unwrap().next_item().unwrap();
         let Some(Item::Key { record: again, .. }) = again else { panic!("{again:?}") };
-        // The format that is written has no active times of a stream's consumers.
+        // The output format does not store the active times of a stream's consumers.
         let is_exact = !matches!(&record.held, Held::Collection(all) if all.kind.name() == "stream")
             && record.held != Held::Nothing;
         assert!(again.key == record.key && (!is_exact || again == record));

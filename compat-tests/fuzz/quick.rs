@@ -23,11 +23,11 @@ use rand::{Rng, RngExt, SeedableRng};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 
-/// How often each target is tried unless `FUZZ_ROUNDS` says otherwise: some seconds without optimisation.
+/// The default number of mutations per target, which takes a few seconds in a debug build. `FUZZ_ROUNDS` overrides it.
 const ROUNDS: u64 = 100_000;
 
-/// Numbers that are often wrong where a length is expected.
-const ODD: [u64; 8] = [0, 1, 0x7f, 0x80, 0xffff, 0x7fff_ffff, 0xffff_ffff, u64::MAX];
+/// Boundary values that often expose bugs in length fields.
+const BOUNDARY_VALUES: [u64; 8] = [0, 1, 0x7f, 0x80, 0xffff, 0x7fff_ffff, 0xffff_ffff, u64::MAX];
 
 fn corpus(target: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("compat-tests/fuzz/corpus").join(target)
@@ -37,7 +37,7 @@ fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-fn hold(target: &str, property: fn(&[u8])) {
+fn check_property(target: &str, property: fn(&[u8])) {
     let mut files: Vec<PathBuf> =
         std::fs::read_dir(corpus(target)).expect("there is a corpus").map(|entry| entry.unwrap().path()).collect();
     files.sort();
@@ -45,7 +45,7 @@ fn hold(target: &str, property: fn(&[u8])) {
     assert!(!seeds.is_empty());
     let seed = setting("FUZZ_SEED", 1);
     let mut random = StdRng::seed_from_u64(seed);
-    let changed = (0..setting("FUZZ_ROUNDS", ROUNDS)).map(|_| change(&seeds, &mut random));
+    let changed = (0..setting("FUZZ_ROUNDS", ROUNDS)).map(|_| mutate(&seeds, &mut random));
     for bytes in seeds.iter().cloned().chain(changed) {
         if catch_unwind(AssertUnwindSafe(|| property(&bytes))).is_err() {
             let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -54,8 +54,8 @@ fn hold(target: &str, property: fn(&[u8])) {
     }
 }
 
-/// One of the seeds with some changes.
-fn change(seeds: &[Vec<u8>], random: &mut StdRng) -> Vec<u8> {
+/// Returns a random seed with a few mutations.
+fn mutate(seeds: &[Vec<u8>], random: &mut StdRng) -> Vec<u8> {
     let mut bytes = seeds[random.random_range(0..seeds.len())].clone();
     for _ in 0..random.random_range(1..4) {
         let at = random.random_range(0..=bytes.len());
@@ -69,10 +69,10 @@ fn change(seeds: &[Vec<u8>], random: &mut StdRng) -> Vec<u8> {
                 bytes.splice(at..at, other[from.min(to)..from.max(to)].iter().copied());
             }
             4 => {
-                let odd = ODD[random.random_range(0..ODD.len())].to_le_bytes();
+                let boundary = BOUNDARY_VALUES[random.random_range(0..BOUNDARY_VALUES.len())].to_le_bytes();
                 let width = [1, 2, 4, 8][random.random_range(0..4)];
                 let end = (at + width).min(bytes.len());
-                bytes.splice(at..end, odd[..width].iter().copied());
+                bytes.splice(at..end, boundary[..width].iter().copied());
             }
             _ => {
                 let mut few = [0; 4];
@@ -86,27 +86,27 @@ fn change(seeds: &[Vec<u8>], random: &mut StdRng) -> Vec<u8> {
 
 #[test]
 fn requests() {
-    hold("requests", properties::requests);
+    check_property("requests", properties::requests);
 }
 
 #[test]
 fn frames() {
-    hold("frames", properties::frames);
+    check_property("frames", properties::frames);
 }
 
 #[test]
 fn records() {
-    hold("records", properties::records);
+    check_property("records", properties::records);
 }
 
 #[test]
 fn cluster_state() {
-    hold("cluster_state", properties::cluster_state);
+    check_property("cluster_state", properties::cluster_state);
 }
 
 #[test]
 fn files() {
-    hold("files", properties::files);
+    check_property("files", properties::files);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use dynamis::command::observe::info::metrics;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 
-/// What is no figure, or a setting, in INFO's section of what only Dynamis has.
+/// The fields of `INFO dynamo` that have no metric, because they are settings or are not numeric.
 const NO_METRICS: [&str; 7] = [
     "node_id",
     "cluster_name",
@@ -20,11 +20,11 @@ const NO_METRICS: [&str; 7] = [
     "background_paused",
 ];
 
-/// Older names of fields that have one.
+/// Older aliases of INFO fields.
 const OLDER_NAMES: [&str; 4] = ["mark_lag_ms", "mark_held_by", "settling_round", "filling"];
 
-/// A node with an admin port, and its address.
-fn watched() -> (Cluster, SocketAddr) {
+/// Starts a node with an admin port, and returns that port's address too.
+fn with_admin_port() -> (Cluster, SocketAddr) {
     let port = free_port();
     (Cluster::single(&[("admin-port", &port.to_string())]), (Ipv4Addr::LOCALHOST, port).into())
 }
@@ -35,14 +35,14 @@ fn info(client: &mut Connection) -> BTreeMap<String, String> {
 }
 
 #[test]
-fn metrics_say_what_info_says() {
-    let (cluster, admin) = watched();
+fn metrics_agree_with_info() {
+    let (cluster, admin) = with_admin_port();
     let mut client = cluster.connect(0);
     for line in ["SET k v", "SET l v", "GET k", "GET none", "EXPIRE k 1000", "DEL l", "LPUSH list a b"] {
         client.done(line);
     }
     assert!(client.run("LPUSH k a").is_error());
-    // What stays the same from before until after was the same in between.
+    // Compare only the fields that are equal before and after the metrics request.
     let before = info(&mut client);
     let (status, page) = get(admin, "/metrics", "");
     let after = info(&mut client);
@@ -50,7 +50,7 @@ fn metrics_say_what_info_says() {
     let found = prometheus::read(&page);
     let mut compared = 0;
     for metric in metrics() {
-        let value = before.get(metric.field).unwrap_or_else(|| panic!("INFO says no {}", metric.field));
+        let value = before.get(metric.field).unwrap_or_else(|| panic!("INFO has no field {}", metric.field));
         if after.get(metric.field) == Some(value) {
             let number: f64 = value.parse().expect("a number");
             let known = Some(number / metric.divisor).filter(|number| metric.is_signed || *number >= 0.0);
@@ -75,13 +75,13 @@ fn metrics_say_what_info_says() {
 }
 
 #[test]
-fn a_pause_is_seen_by_everybody_and_what_others_rely_on_has_none() {
-    let (cluster, admin) = watched();
+fn a_pause_shows_in_info_metrics_and_the_log_and_a_rebuild_cannot_be_paused() {
+    let (cluster, admin) = with_admin_port();
     let mut client = cluster.connect(0);
     let paused = |client: &mut Connection| {
         let found = prometheus::read(&get(admin, "/metrics", "").1);
         let metric = found["dynamis_background_paused{task=\"handoff\"}"];
-        (info(client).remove("background_paused").expect("INFO says so"), metric)
+        (info(client).remove("background_paused").expect("INFO has this field"), metric)
     };
     assert_eq!(paused(&mut client), (String::new(), 0.0));
     let row = client.done("DYN.BACKGROUND PAUSE handoff 100");
@@ -96,26 +96,29 @@ fn a_pause_is_seen_by_everybody_and_what_others_rely_on_has_none() {
     assert_eq!(paused(&mut client), (String::new(), 0.0));
 }
 
-/// A write that all three homes must have waits for another node, and the slow log says for which.
+/// A write with W = 3 waits for another node, and the slow log names that node.
 #[test]
 fn the_slow_log_names_the_replica_that_was_waited_for() {
     let cluster = Cluster::start(3, &[("slowlog-log-slower-than", "0"), ("latency-monitor-threshold", "1")]);
     let mut client = cluster.connect(0);
     client.done("DYN.QUORUM W 3");
     client.done("SET k v");
-    let (entries, redis_s) = (client.done("DYN.SLOWLOG"), client.done("SLOWLOG GET"));
+    let (entries, redis_entries) = (client.done("DYN.SLOWLOG"), client.done("SLOWLOG GET"));
     let set = |entry: &&Value| entry.field("command").items()[0].text() == "SET";
-    let entry = entries.items().iter().find(set).expect("everything is slow").clone();
+    let entry = entries.items().iter().find(set).expect("the slow log records every command").clone();
     let others = [1, 2].map(|at| cluster.nodes[at].address.to_string());
     assert!(others.contains(&entry.field("slowest-replica").text()), "{entry}");
     let us = |name| entry.field(name).integer();
     assert!(us("peers-us") > 0);
     assert_eq!(us("turn-us") + us("storage-us") + us("fsync-us") + us("peers-us"), us("took-us"), "{entry}");
-    assert!(redis_s.items().iter().all(|entry| entry.items().len() == 6), "clients read six parts: {redis_s}");
+    assert!(
+        redis_entries.items().iter().all(|entry| entry.items().len() == 6),
+        "clients read six parts: {redis_entries}"
+    );
 }
 
 #[test]
-fn a_log_for_programs_has_an_object_on_each_line() {
+fn the_json_log_has_one_object_per_line() {
     let mut cluster = Cluster::single(&[("log-format", "json"), ("loglevel", "debug")]);
     cluster.connect(0).done("SET k v");
     assert!(cluster.nodes[0].sigterm().success());
@@ -126,7 +129,7 @@ fn a_log_for_programs_has_an_object_on_each_line() {
 }
 
 #[test]
-fn every_figure_of_dynamis_is_a_metric() {
+fn every_statistic_in_info_dynamo_has_a_metric() {
     let cluster = Cluster::single(&[]);
     let section = cluster.connect(0).done("INFO dynamo").text();
     let names: Vec<&str> = section.lines().filter_map(|line| Some(line.split_once(':')?.0)).collect();
@@ -144,7 +147,7 @@ fn a_node_is_ready_when_it_is_in_its_cluster() {
     let port = free_port();
     cluster.nodes[1].set("admin-port", &port.to_string());
     let admin: SocketAddr = (Ipv4Addr::LOCALHOST, port).into();
-    // The first of the seeds founds the cluster; it is not there.
+    // Only the first seed founds the cluster, and it is not running yet.
     cluster.nodes[1].start();
     wait::until("it listens", 20, || TcpStream::connect(admin).is_ok());
     assert_eq!(get(admin, "/readyz", ""), (503, "the node is looking for its cluster\n".to_owned()));
@@ -157,8 +160,8 @@ fn a_node_is_ready_when_it_is_in_its_cluster() {
 }
 
 #[test]
-fn what_is_no_request_for_it_is_refused() {
-    let (_cluster, admin) = watched();
+fn the_admin_port_refuses_invalid_requests() {
+    let (_cluster, admin) = with_admin_port();
     for (request, wanted) in [
         ("GET /other HTTP/1.1\r\nHost: a\r\n\r\n".to_owned(), 404),
         ("POST /metrics HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\nbody".to_owned(), 405),
@@ -171,15 +174,15 @@ fn what_is_no_request_for_it_is_refused() {
     }
     let (status, head) = send(admin, b"HEAD /metrics HTTP/1.0\r\n\r\n");
     assert!(status == 200 && head.ends_with("\r\n\r\n"), "{head}");
-    // More than are answered at a time, and none of them asks.
+    // Open more idle connections than the admin port serves at once.
     let silent: Vec<TcpStream> = (0..100).map(|_| TcpStream::connect(admin).expect("it listens")).collect();
     drop(silent);
     assert_eq!(get(admin, "/healthz", "").0, 200);
 }
 
-/// It is open to other machines as far as the node is.
+/// The admin port accepts other machines under the same conditions as the client port.
 #[test]
-fn other_machines_are_answered_when_clients_are() {
+fn the_admin_port_follows_protected_mode_and_requirepass() {
     let settings = [("protected-mode", "yes"), ("admin-port", "9121"), ("admin-bind", "0.0.0.0")];
     let Some(mut cluster) = Cluster::prepared_apart(1, &settings) else { return };
     let node = &mut cluster.nodes[0];
@@ -197,7 +200,7 @@ fn other_machines_are_answered_when_clients_are() {
     // default:sesame
     let (status, page) = get(admin, "/metrics", "Authorization: Basic ZGVmYXVsdDpzZXNhbWU=\r\n");
     assert_eq!((status, prometheus::read(&page).get("dynamis_members")), (200, Some(&1.0)));
-    assert!(matches!(node.connect().run("PING"), Value::Error(_)), "clients need it, too");
+    assert!(matches!(node.connect().run("PING"), Value::Error(_)), "clients need the password too");
 }
 
 #[test]

@@ -65,7 +65,7 @@ fn requests_from_other_sites_run_nothing() {
 }
 
 #[test]
-fn what_exceeds_a_limit_is_refused_and_leaves_no_client_behind() {
+fn a_request_over_a_limit_is_refused_and_leaks_no_client() {
     let (cluster, admin) = with_console(&[]);
     let mut client = cluster.connect(0);
     let (status, why) = commands(admin, &"SET k v\r\n".repeat(500_000));

@@ -15,10 +15,10 @@ use std::process::{Child, Stdio};
 use std::sync::{Mutex, PoisonError};
 use tempfile::TempDir;
 
-/// The ports are fixed, so one at a time.
+/// The ports are fixed, so these tests run one at a time.
 static PORTS: Mutex<()> = Mutex::new(());
 
-/// A line about one node.
+/// The parsed line of output that describes one node.
 struct Line {
     address: SocketAddr,
     pid: i32,
@@ -68,7 +68,7 @@ impl DevCluster {
 
     fn signal(&self, signal: Signal) {
         let pid = i32::try_from(self.parent.id()).ok().and_then(Pid::from_raw).expect("a process id");
-        kill_process(pid, signal).expect("our own child takes signals");
+        kill_process(pid, signal).expect("the child process can be signalled");
     }
 
     fn all_gone(&self) -> bool {
@@ -79,7 +79,7 @@ impl DevCluster {
 
 impl Drop for DevCluster {
     fn drop(&mut self) {
-        // Both may be over already; then there is nothing to do.
+        // Errors only mean that the processes have already exited.
         let _ = self.parent.kill();
         let _ = self.parent.wait();
         for pid in self.nodes.iter().filter(|node| is_ours(node.pid)).filter_map(|node| Pid::from_raw(node.pid)) {
@@ -97,7 +97,7 @@ fn is_ours(pid: i32) -> bool {
     std::fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|exe| exe == binary())
 }
 
-/// `127.0.0.1:7001  pid 123  directory`
+/// Parses a line such as `127.0.0.1:7001  pid 123  directory`.
 fn node_of(line: &str, base: &Path) -> Option<Line> {
     let mut words = line.split_whitespace();
     let address = words.next()?.parse().ok()?;
@@ -105,10 +105,10 @@ fn node_of(line: &str, base: &Path) -> Option<Line> {
     Some(Line { address, pid, dir: base.join(dir) })
 }
 
-/// Three processes on 7001 to 7003, each with its own directory; the three printed commands work; Ctrl-C stops them all,
-/// and the next start has the data.
+/// Three processes listen on ports 7001 to 7003, each with its own directory. The three printed commands work, and
+/// Ctrl-C stops all nodes.
 #[test]
-fn three_nodes_to_try_and_ctrl_c_stops_them_all() {
+fn three_nodes_start_and_ctrl_c_stops_them_all() {
     let _permit = Permit::take(3);
     let _ports = PORTS.lock().unwrap_or_else(PoisonError::into_inner);
     let usual_console = TcpListener::bind("127.0.0.1:9001");
@@ -135,13 +135,14 @@ fn three_nodes_to_try_and_ctrl_c_stops_them_all() {
     let mut connection = Connection::open(cluster.nodes[2].address).unwrap();
     connection.done("SET kept yes");
     cluster.signal(Signal::INT);
-    assert!(cluster.parent.wait().unwrap().success(), "Ctrl-C is a clean end");
+    assert!(cluster.parent.wait().unwrap().success(), "Ctrl-C causes a clean exit");
     assert!(cluster.all_gone(), "no node outlives it");
 }
 
-/// `--port` and `--dir` say where the nodes are, also where a password is asked for; what each must have of its own is refused, not ignored.
+/// `--port` and `--dir` place the nodes, even when a password is set. Flags that must differ between nodes are refused
+/// rather than ignored.
 #[test]
-fn the_nodes_are_where_the_flags_say() {
+fn the_nodes_use_the_port_and_dir_flags() {
     let _permit = Permit::take(3);
     let _ports = PORTS.lock().unwrap_or_else(PoisonError::into_inner);
     let cluster = DevCluster::start_with(&["--port", "7640", "--dir", "elsewhere", "--requirepass", "open sesame"]);
@@ -156,12 +157,12 @@ fn the_nodes_are_where_the_flags_say() {
     for (flag, value) in [("--cluster-view-port", "0"), ("--seeds", "a:1"), ("--port", "55534")] {
         let refused = command(None).args(["--dev-cluster", "3", flag, value]).output().expect("the program starts");
         let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-        assert_eq!(refused.status.code(), Some(1), "as every other mistake on the command line");
+        assert_eq!(refused.status.code(), Some(1), "usage errors exit with code 1");
         assert!(said.starts_with(&format!("dynamis-server: {flag} ")) && said.contains("--dev-cluster"), "{said}");
     }
 }
 
-/// One node killed by hand: the other two go on, as the README invites to try.
+/// The README suggests killing one node, so the other two must keep serving.
 #[test]
 fn a_node_killed_by_hand_does_not_stop_the_others() {
     let _permit = Permit::take(3);
@@ -174,7 +175,7 @@ fn a_node_killed_by_hand_does_not_stop_the_others() {
         assert_eq!(connection.run("GET k").text(), "v");
         connection.done("SET k v");
     }
-    assert!(cluster.parent.try_wait().unwrap().is_none(), "the parent goes on");
+    assert!(cluster.parent.try_wait().unwrap().is_none(), "the parent keeps running");
 }
 
 #[test]
@@ -218,13 +219,13 @@ fn sighup_does_not_stop_the_cluster() {
     assert!(cluster.parent.wait().unwrap().success(), "it was still running, and stopped cleanly");
 }
 
-/// Killed outright, the parent leaves no node behind.
+/// No node outlives a parent that receives SIGKILL.
 #[test]
-fn the_nodes_follow_a_killed_parent() {
+fn the_nodes_exit_when_the_parent_is_killed() {
     let _permit = Permit::take(3);
     let _ports = PORTS.lock().unwrap_or_else(PoisonError::into_inner);
     let mut cluster = DevCluster::start();
     cluster.signal(Signal::KILL);
     cluster.parent.wait().unwrap();
-    wait::until("all nodes have followed", 20, || cluster.all_gone());
+    wait::until("all nodes have exited", 20, || cluster.all_gone());
 }

@@ -4,7 +4,7 @@
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::Connection;
 
-/// A node that may have so many files open: from its start, and at most.
+/// Starts a node with these soft and hard limits on open files.
 fn limited(open_files: (u32, u32), maxclients: &str) -> Cluster {
     let mut cluster = Cluster::prepared(1, &[("maxclients", maxclients)], None);
     cluster.nodes[0].open_files = Some(open_files);
@@ -12,7 +12,7 @@ fn limited(open_files: (u32, u32), maxclients: &str) -> Cluster {
     cluster
 }
 
-/// So many clients, who are all answered while they are all there.
+/// Opens `count` simultaneous connections, and checks that each gets a reply.
 fn clients(cluster: &Cluster, count: usize) -> Vec<Connection> {
     let mut clients: Vec<Connection> = (0..count).map(|_| cluster.connect(0)).collect();
     clients.iter_mut().for_each(|client| assert_eq!(client.run("PING").to_string(), "+PONG"));
@@ -23,7 +23,7 @@ fn maxclients(connection: &mut Connection) -> String {
     connection.run("CONFIG GET maxclients").field("maxclients").text()
 }
 
-/// The limit that a login shell gives is raised as far as it takes.
+/// The node raises a login shell's soft limit as far as `maxclients` requires.
 #[test]
 fn a_low_limit_of_open_files_is_raised_for_maxclients() {
     let cluster = limited((256, 5_000), "1000");
@@ -32,7 +32,8 @@ fn a_low_limit_of_open_files_is_raised_for_maxclients() {
     assert_eq!(clients[0].run("CONFIG SET maxclients 3000").to_string(), "+OK");
 }
 
-/// Where it cannot be raised far enough there are fewer clients: the log and CONFIG GET say how many, and those are served.
+/// If the hard limit is too low, `maxclients` is reduced. The log and CONFIG GET report the new value, and that many
+/// clients are served.
 #[test]
 fn maxclients_is_what_the_limit_of_open_files_allows() {
     let cluster = limited((400, 400), "10000");
@@ -40,7 +41,7 @@ fn maxclients_is_what_the_limit_of_open_files_allows() {
     let mut clients = clients(&cluster, 200);
     assert_eq!(maxclients(&mut clients[0]), "200");
     assert_eq!(clients[1].run("SET key value").to_string(), "+OK");
-    let refused = cluster.connect(0).try_ask(&["PING"]).expect("it is told why");
+    let refused = cluster.connect(0).try_ask(&["PING"]).expect("the client receives an error");
     assert_eq!(refused.to_string(), "-ERR max number of clients reached");
     let refused = "-ERR CONFIG SET failed (possibly related to argument 'maxclients') - The operating system is not able to \
                    handle the specified number of clients, try with 200";
@@ -50,9 +51,9 @@ fn maxclients_is_what_the_limit_of_open_files_allows() {
     assert_eq!(clients[0].run("CONFIG SET maxclients 200").to_string(), "+OK");
 }
 
-/// Every value of tcp-keepalive, and of other settings that end up with the system, lets clients in.
+/// Clients can connect with extreme values of `tcp-keepalive` and other settings that reach the operating system.
 #[test]
-fn clients_come_in_whatever_the_settings_say() {
+fn clients_can_connect_with_extreme_socket_settings() {
     let cluster = Cluster::single(&[]);
     let mut first = cluster.connect(0);
     let greatest = ["tcp-keepalive 2147483647", "tcp-keepalive 32768", "timeout 2147483647"];

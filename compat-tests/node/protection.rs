@@ -11,32 +11,34 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
 
-/// What Redis 7.0 says first.
+/// The start of Redis 7.0's protected mode error.
 const REFUSED: &str = "-DENIED Redis is running in protected mode because protected mode is enabled and no password is set for the \
     default user. In this mode connections are only accepted from the loopback interface. ";
 
-/// Machines whose nodes are as a user starts them who only sets `bind`; none where the system forbids them.
+/// Prepares nodes on separate machines, as if the user had set only `bind`. Returns `None` if the system does not allow
+/// network namespaces.
 fn machines(count: usize) -> Option<Cluster> {
     let mut cluster = Cluster::prepared_apart(count, &[])?;
     cluster.nodes.iter_mut().for_each(|node| node.settings.retain(|(name, _)| name != "protected-mode"));
     Some(cluster)
 }
 
-/// What a client of another machine is told, though it says nothing.
-fn told(address: SocketAddr) -> String {
+/// Returns the error that a remote client receives before it has sent anything.
+fn refusal(address: SocketAddr) -> String {
     Connection::open(address).and_then(|mut client| client.receive()).expect("a refusal comes").to_string()
 }
 
 /// A client on the node's own machine, at 127.0.0.1.
 fn local(node: &Node) -> Connection {
-    let (namespace, port) = (node.namespace.clone().expect("it has a machine"), node.address.port());
-    // Only that thread moves there; its socket stays there.
+    let (namespace, port) = (node.namespace.clone().expect("the node has a network namespace"), node.address.port());
+    // Only this thread enters the network namespace, and its socket stays in it afterwards.
     let connect = move || {
-        let machine = File::open(format!("/run/netns/{namespace}")).expect("iproute2 keeps it there");
-        move_into_link_name_space(machine.as_fd(), Some(LinkNameSpaceType::Network)).expect("root may");
+        let machine = File::open(format!("/run/netns/{namespace}")).expect("iproute2 created the namespace file");
+        move_into_link_name_space(machine.as_fd(), Some(LinkNameSpaceType::Network))
+            .expect("root can enter the namespace");
         wait::found("the node listens", 20, || Connection::open((Ipv4Addr::LOCALHOST, port).into()).ok())
     };
-    std::thread::spawn(connect).join().expect("the thread ends well")
+    std::thread::spawn(connect).join().expect("the thread does not panic")
 }
 
 fn set(client: &mut Connection, setting: &str) {
@@ -44,13 +46,13 @@ fn set(client: &mut Connection, setting: &str) {
 }
 
 #[test]
-fn clients_of_other_machines_need_a_password_or_leave() {
+fn remote_clients_need_a_password_unless_protected_mode_is_off() {
     let Some(mut cluster) = machines(1) else { return };
     let node = &mut cluster.nodes[0];
     node.restart();
     for address in [node.address, node.view] {
-        let told = told(address);
-        assert!(told.starts_with(REFUSED) && told.contains("'CONFIG SET protected-mode no'"), "{told}");
+        let refusal = refusal(address);
+        assert!(refusal.starts_with(REFUSED) && refusal.contains("'CONFIG SET protected-mode no'"), "{refusal}");
     }
     assert!(
         node.log().contains("clients on other machines are refused, because requirepass is not set"),
@@ -69,7 +71,7 @@ fn clients_of_other_machines_need_a_password_or_leave() {
     set(&mut admin, "protected-mode no");
     assert_eq!(node.connect().run("GET k").to_string(), "\"v\"");
     set(&mut admin, "protected-mode yes");
-    assert!(told(node.address).starts_with(REFUSED));
+    assert!(refusal(node.address).starts_with(REFUSED));
     set(&mut admin, "requirepass sesame");
     let mut client = node.connect();
     assert!(client.run("GET k").to_string().starts_with("-NOAUTH "));
@@ -77,9 +79,9 @@ fn clients_of_other_machines_need_a_password_or_leave() {
     assert_eq!(client.run("GET k").to_string(), "\"v\"");
 }
 
-/// Each side says in its log why, and what to do; done, they find each other.
+/// Both nodes log the reason and the remedy. Once the secret is set, they form a cluster.
 #[test]
-fn nodes_of_other_machines_need_a_secret() {
+fn remote_nodes_need_a_cluster_secret() {
     let Some(mut cluster) = machines(2) else { return };
     cluster.nodes[1].set("protected-mode", "no");
     cluster.nodes.iter_mut().for_each(Node::start);
@@ -95,21 +97,21 @@ fn nodes_of_other_machines_need_a_secret() {
     }
     cluster.nodes.iter_mut().for_each(Node::start);
     for node in &cluster.nodes {
-        wait::until("the other one is there", 30, || {
+        wait::until("the other node is reachable", 30, || {
             local(node).run("INFO dynamo").to_string().contains("members_up:2\\r")
         });
     }
 }
 
-/// A directory of an earlier release has no note of it.
+/// A directory from an earlier release has no `protected` marker.
 #[test]
 fn an_old_directory_stays_open_with_a_warning_until_it_is_protected() {
     let Some(mut cluster) = machines(1) else { return };
     let node = &mut cluster.nodes[0];
     node.restart();
-    assert!(told(node.address).starts_with(REFUSED));
+    assert!(refusal(node.address).starts_with(REFUSED));
     assert!(node.sigterm().success());
-    std::fs::remove_file(node.dir.join("protected")).expect("a new directory has one");
+    std::fs::remove_file(node.dir.join("protected")).expect("a new directory has the marker");
     node.restart();
     let mut client = node.connect();
     assert_eq!(client.run("CONFIG GET protected-mode").field("protected-mode").text(), "no");
@@ -119,8 +121,8 @@ fn an_old_directory_stays_open_with_a_warning_until_it_is_protected() {
     assert!(warning.contains("WARN") && warning.contains("set requirepass and cluster-secret"), "{warning}");
 
     set(&mut client, "protected-mode yes");
-    wait::until("it is noted", 10, || node.dir.join("protected").exists());
+    wait::until("the marker is written", 10, || node.dir.join("protected").exists());
     assert!(node.sigterm().success());
     node.restart();
-    assert!(told(node.address).starts_with(REFUSED));
+    assert!(refusal(node.address).starts_with(REFUSED));
 }

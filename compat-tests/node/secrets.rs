@@ -6,7 +6,7 @@ use crate::harness::http::get;
 use crate::harness::wait;
 use std::net::Ipv4Addr;
 
-/// How all secrets of this test begin: none of them may be found anywhere.
+/// The prefix of every secret in this test. It must not appear in any output.
 const MARK: &str = "sesame";
 
 #[test]
@@ -41,7 +41,7 @@ fn secrets_are_nowhere_to_be_seen() {
     monitor.done("AUTH alice sesame-alice");
     monitor.done("MONITOR");
 
-    let mut told = String::new();
+    let mut replies = String::new();
     for line in [
         "AUTH sesame-wrong",
         "AUTH bob sesame-wrong",
@@ -70,35 +70,35 @@ fn secrets_are_nowhere_to_be_seen() {
         "DYN.STATUS",
         "CLUSTER NODES",
     ] {
-        told += &format!("{}\n", client.run(line));
+        replies += &format!("{}\n", client.run(line));
     }
-    assert!(told.contains("(redacted)"));
+    assert!(replies.contains("(redacted)"));
     let shown = client.run("CONFIG GET requirepass cluster-secret user");
     assert_eq!(shown.field("requirepass").text(), "(redacted)");
-    // Whoever puts back what it has read changes nothing.
+    // Writing the redacted value back leaves the password unchanged.
     client.done("CONFIG SET requirepass (redacted)");
     assert_eq!(node.connect().run("AUTH sesame-last").to_string(), "+OK");
 
     client.done("SET end v");
     let mut watched = String::new();
     while !watched.contains("\"end\"") {
-        watched += &monitor.receive().expect("MONITOR goes on").text();
+        watched += &monitor.receive().expect("MONITOR sends more lines").text();
     }
     let places = [
-        ("replies", told),
+        ("replies", replies),
         ("MONITOR", watched),
         ("the log", node.log()),
         ("metrics", metrics(admin_port)),
         ("the process list", process_list(node.pid())),
     ];
     for (place, text) in places {
-        assert!(!text.is_empty(), "{place} says nothing");
+        assert!(!text.is_empty(), "no output from {place}");
         let found = text.find(MARK).map(|at| &text[at.saturating_sub(100)..text.len().min(at + 100)]);
         assert_eq!(found, None, "{place} shows a secret");
     }
 }
 
-/// What `ps` shows of a process.
+/// Returns a process's command line, as `ps` shows it.
 fn process_list(pid: u32) -> String {
     let line = std::fs::read(format!("/proc/{pid}/cmdline")).expect("it runs");
     let line = String::from_utf8_lossy(&line).replace('\0', " ");
@@ -114,9 +114,8 @@ fn metrics(port: u16) -> String {
     page
 }
 
-/// A node that does not start, or refuses a flag, does not show it either.
 #[test]
-fn errors_at_the_start_show_no_secret() {
+fn startup_errors_reveal_no_secret() {
     for (name, value) in [
         ("requirepass", "sesame".repeat(100)),
         ("user", "alice on >sesame +nosuch".to_owned()),

@@ -10,8 +10,8 @@ use crate::harness::node::Node;
 use crate::harness::wait;
 use std::net::{Ipv4Addr, SocketAddr};
 
-/// What a node is told of its certificate.
-fn shown(authority: &Authority, identity: &Identity) -> Vec<(&'static str, String)> {
+/// Returns the settings for a node's certificate, key and CA.
+fn tls_settings(authority: &Authority, identity: &Identity) -> Vec<(&'static str, String)> {
     vec![
         ("tls-cert-file", identity.certificate.clone()),
         ("tls-key-file", identity.key.clone()),
@@ -19,17 +19,17 @@ fn shown(authority: &Authority, identity: &Identity) -> Vec<(&'static str, Strin
     ]
 }
 
-/// A node with a port for TLS, and that port.
+/// Starts a node with a TLS port, and returns that port too.
 fn secured(authority: &Authority, more: &[(&str, &str)]) -> (Cluster, u16) {
     let port = free_port();
-    let mut settings = shown(authority, &authority.sign("node"));
+    let mut settings = tls_settings(authority, &authority.sign("node"));
     settings.extend([("tls-port", port.to_string()), ("cluster-view-tls-port", free_port().to_string())]);
     let mut settings: Vec<(&str, &str)> = settings.iter().map(|(name, value)| (*name, value.as_str())).collect();
     settings.extend(more);
     (Cluster::single(&settings), port)
 }
 
-/// redis-cli by TLS.
+/// Runs redis-cli over TLS.
 fn cli(port: u16, authority: &Authority, identity: Option<&Identity>, arguments: &[&str]) -> Said {
     let (port, authority) = (port.to_string(), authority.file());
     let mut all = vec!["-p", &port, "--tls", "--cacert", &authority];
@@ -40,7 +40,7 @@ fn cli(port: u16, authority: &Authority, identity: Option<&Identity>, arguments:
     run("redis-cli", &all)
 }
 
-/// What openssl hears after a PING.
+/// Sends PING through `openssl s_client` and returns its output.
 fn openssl(port: u16, arguments: &str) -> String {
     // The node closes the connection after QUIT, and openssl waits for that.
     let client = format!("timeout 20 openssl s_client -ign_eof -connect 127.0.0.1:{port} -servername localhost");
@@ -48,7 +48,7 @@ fn openssl(port: u16, arguments: &str) -> String {
     run("sh", &["-c", &talk]).output
 }
 
-/// What openssl shows of itself.
+/// Returns the arguments that make openssl present this certificate.
 fn with(identity: &Identity) -> String {
     format!("-cert {} -key {}", identity.certificate, identity.key)
 }
@@ -58,7 +58,7 @@ fn log_says(node: &Node, words: &str) {
 }
 
 #[test]
-fn clients_show_a_certificate_of_a_known_authority() {
+fn clients_must_present_a_certificate_from_a_trusted_ca() {
     let (authority, foreign) = (Authority::new(), Authority::new());
     let (cluster, port) = secured(&authority, &[]);
     let (known, expired, stranger) =
@@ -77,10 +77,10 @@ fn clients_show_a_certificate_of_a_known_authority() {
     ] {
         assert!(!openssl(port, &arguments).contains("+PONG"), "{arguments}");
         log_says(&cluster.nodes[0], reason);
-        // The log tells of one a second.
+        // The node logs at most one failed handshake per second.
         std::thread::sleep(std::time::Duration::from_millis(1100));
     }
-    // Whoever speaks plainly there is not understood, and not let in.
+    // The TLS port refuses a plaintext client.
     let plain = run("redis-cli", &["-p", &port.to_string(), "PING"]);
     assert!(!plain.output.contains("PONG"), "{plain:?}");
 
@@ -88,7 +88,7 @@ fn clients_show_a_certificate_of_a_known_authority() {
     admin.done("CONFIG SET tls-auth-clients optional");
     assert!(openssl(port, "").contains("+PONG") && !openssl(port, &with(&expired)).contains("+PONG"));
     admin.done("CONFIG SET tls-auth-clients no");
-    assert!(openssl(port, &with(&expired)).contains("+PONG"), "nobody looks at it");
+    assert!(openssl(port, &with(&expired)).contains("+PONG"), "the certificate is not checked");
     admin.done("CONFIG SET tls-protocols TLSv1.2 tls-ciphers ECDHE-ECDSA-AES128-GCM-SHA256");
     assert!(openssl(port, "").contains("ECDHE-ECDSA-AES128-GCM-SHA256"));
     assert!(!openssl(port, "-tls1_3").contains("+PONG"));
@@ -102,7 +102,7 @@ fn certificates_are_read_again_without_a_restart() {
     let (cluster, port) = secured(&authority, &[("tls-auth-clients", "no")]);
     let node = &cluster.nodes[0];
     assert!(openssl(port, "").contains("CN = node"));
-    // In place, as certbot and its like do it.
+    // Replace the files in place, as certbot and similar tools do.
     let (next, path) = (authority.sign("next"), |name: &str| {
         node.settings.iter().find(|(known, _)| known == name).expect("it is set").1.clone()
     });
@@ -124,7 +124,7 @@ fn certificates_are_read_again_without_a_restart() {
 }
 
 #[test]
-fn a_node_says_at_its_start_what_is_wrong_with_its_files() {
+fn startup_errors_explain_invalid_tls_settings() {
     let (authority, other) = (Authority::new(), Authority::new());
     let (own, foreign) = (authority.sign("own"), other.sign("foreign"));
     let (certificate, key) = (own.certificate.as_str(), own.key.as_str());
@@ -157,18 +157,18 @@ fn a_node_says_at_its_start_what_is_wrong_with_its_files() {
         node.start();
         assert!(!node.wait_until_ended().success());
         assert!(node.log().contains(sentence) && !node.log().contains("simsim"), "{sentence}: {}", node.log());
-        assert!(!node.dir.exists(), "nothing was begun");
+        assert!(!node.dir.exists(), "no data directory was created");
     }
 }
 
-/// The cluster view tells clients that come by TLS the ports for that, and only redis-py's own way leads on from there.
+/// The cluster view announces the TLS ports to TLS clients, and redis-py must find all nodes through those alone.
 #[test]
-fn redis_py_speaks_tls_alone_and_as_a_cluster() {
+fn redis_py_uses_tls_in_standalone_and_cluster_mode() {
     let authority = Authority::new();
     let client = authority.sign("client");
     let settings: Vec<Vec<(&str, String)>> = (0..3)
         .map(|node| {
-            let mut own = shown(&authority, &authority.sign(&format!("node{node}")));
+            let mut own = tls_settings(&authority, &authority.sign(&format!("node{node}")));
             own.extend([("tls-port", free_port().to_string()), ("cluster-view-tls-port", free_port().to_string())]);
             own
         })
@@ -186,13 +186,15 @@ fn redis_py_speaks_tls_alone_and_as_a_cluster() {
     assert_eq!(cluster.connect(1).run("GET by-tls").to_string(), "\"1\"");
 }
 
-/// Between nodes both sides show a certificate; a node with a foreign one stays outside.
+/// Nodes authenticate each other with certificates, and a node with an untrusted one cannot join.
 #[test]
-fn nodes_let_in_only_those_with_a_certificate_of_theirs() {
+fn nodes_admit_only_peers_with_a_trusted_certificate() {
     let (authority, foreign) = (Authority::new(), Authority::new());
     let mut cluster = Cluster::prepared(2, &[("tls-cluster", "yes")], None);
     for (at, node) in cluster.nodes.iter_mut().enumerate() {
-        shown(&authority, &authority.sign(&format!("node{at}"))).iter().for_each(|(name, value)| node.set(name, value));
+        tls_settings(&authority, &authority.sign(&format!("node{at}")))
+            .iter()
+            .for_each(|(name, value)| node.set(name, value));
     }
     cluster.start_all();
     cluster.connect(0).done("SET k v");
@@ -204,7 +206,7 @@ fn nodes_let_in_only_those_with_a_certificate_of_theirs() {
     let (stranger, late) = (foreign.sign("stranger"), authority.sign_expired("late"));
     let mut others = Vec::new();
     for identity in [&stranger, &late] {
-        let own = shown(&authority, identity);
+        let own = tls_settings(&authority, identity);
         let own: Vec<(&str, &str)> = own.iter().map(|(name, value)| (*name, value.as_str())).collect();
         let node = cluster.add(&seeds, &[&own[..], &[("tls-cluster", "yes")]].concat());
         node.start();
@@ -212,7 +214,7 @@ fn nodes_let_in_only_those_with_a_certificate_of_theirs() {
     }
     let plain = cluster.add(&seeds, &[]);
     plain.start();
-    // Meanwhile those have time to try.
+    // These checks also give the new nodes time to try to join.
     let friend = authority.sign("friend");
     for (arguments, is_refused) in
         [(with(&friend), false), (String::new(), true), (with(&late), true), (with(&stranger), true)]
@@ -235,7 +237,7 @@ fn a_port_for_tls_can_be_the_only_one() {
     let port = free_port();
     let mut cluster = Cluster::prepared(1, &[], None);
     let node = &mut cluster.nodes[0];
-    shown(&authority, &authority.sign("node")).iter().for_each(|(name, value)| node.set(name, value));
+    tls_settings(&authority, &authority.sign("node")).iter().for_each(|(name, value)| node.set(name, value));
     for (name, value) in [("port", "0"), ("tls-port", &port.to_string()), ("cluster-view-port", "0")] {
         node.set(name, value);
     }
@@ -245,7 +247,7 @@ fn a_port_for_tls_can_be_the_only_one() {
     assert!(std::net::TcpStream::connect((Ipv4Addr::LOCALHOST, node.address.port())).is_err());
 }
 
-/// Whoever has come and says nothing holds up nobody.
+/// A client that connects and stays silent does not delay the shutdown.
 #[test]
 fn a_node_stops_without_waiting_for_handshakes() {
     let authority = Authority::new();
@@ -253,13 +255,13 @@ fn a_node_stops_without_waiting_for_handshakes() {
     let silent = std::net::TcpStream::connect((Ipv4Addr::LOCALHOST, port)).expect("the port listens");
     let clients = || cluster.connect(0).run("INFO clients").text();
     wait::until("the silent client counts", 5, || clients().contains("connected_clients:2\r\n"));
-    let told = std::time::Instant::now();
+    let signalled = std::time::Instant::now();
     assert!(cluster.nodes[0].sigterm().success());
-    assert!(told.elapsed() < std::time::Duration::from_secs(4), "{:?}", told.elapsed());
+    assert!(signalled.elapsed() < std::time::Duration::from_secs(4), "{:?}", signalled.elapsed());
     drop(silent);
 }
 
-/// While a cluster serves, its nodes change over one by one.
+/// A rolling restart enables TLS between nodes while the cluster keeps serving.
 #[test]
 fn nodes_change_over_to_tls_one_by_one() {
     let authority = Authority::new();
@@ -268,7 +270,7 @@ fn nodes_change_over_to_tls_one_by_one() {
     for choice in ["optional", "yes"] {
         for at in all {
             assert!(cluster.nodes[at].sigterm().success());
-            shown(&authority, &authority.sign(&format!("{choice}{at}")))
+            tls_settings(&authority, &authority.sign(&format!("{choice}{at}")))
                 .iter()
                 .for_each(|(name, value)| cluster.nodes[at].set(name, value));
             cluster.nodes[at].set("tls-cluster", choice);

@@ -15,7 +15,7 @@ fn exchange(path: &Path, requests: &str) -> String {
 }
 
 #[test]
-fn the_socket_serves_clients_also_after_a_kill_and_is_removed_by_a_stop() {
+fn the_socket_works_after_a_crash_and_is_removed_at_shutdown() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("socket");
     let mut cluster = Cluster::single(&[("unixsocket", path.to_str().unwrap()), ("unixsocketperm", "640")]);

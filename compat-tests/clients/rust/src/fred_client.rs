@@ -10,7 +10,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
-/// How long a message may be on its way.
+/// How long the delivery of a message may take.
 const ON_ITS_WAY: Duration = Duration::from_secs(20);
 
 fn server(address: &str) -> Result<Server, Failure> {
@@ -34,7 +34,7 @@ fn clustered(newest: bool, addresses: &[String]) -> Result<Builder, Failure> {
     Ok(builder(newest, ServerConfig::Clustered { hosts, policy: Default::default() }))
 }
 
-/// One node; pub/sub over all of them.
+/// Checks the single-node client against one node, and pub/sub across all nodes.
 pub async fn single(checks: &mut Checks, newest: bool, addresses: &[String]) -> Result<(), Failure> {
     let client = centralized(newest, &addresses[0])?.build()?;
     client.init().await?;
@@ -65,7 +65,7 @@ pub async fn single(checks: &mut Checks, newest: bool, addresses: &[String]) -> 
     listening(checks, &listeners, &publishers).await
 }
 
-/// The cluster client.
+/// Checks the cluster client.
 pub async fn cluster(checks: &mut Checks, newest: bool, addresses: &[String]) -> Result<(), Failure> {
     let client = clustered(newest, addresses)?.build()?;
     client.init().await?;
@@ -133,7 +133,7 @@ async fn commands(checks: &mut Checks, client: &Client) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Commands of several keys, pipelines and transactions, all in one slot.
+/// Checks multi-key commands, pipelines and transactions, all in one slot.
 async fn multi_keys(checks: &mut Checks, client: &Client) -> Result<(), Failure> {
     let (a, b, new) = ("{fred}a", "{fred}b", "{fred}new");
     client.del::<(), _>(vec![a, b, new]).await?;
@@ -175,7 +175,7 @@ async fn multi_keys(checks: &mut Checks, client: &Client) -> Result<(), Failure>
     Ok(())
 }
 
-/// Everyone who listens hears what everyone says, by name, by pattern, and by the name of a shard channel.
+/// Checks that every subscriber receives every publisher's messages, by channel, by pattern and by shard channel.
 async fn listening(checks: &mut Checks, listeners: &[SubscriberClient], publishers: &[Client]) -> Result<(), Failure> {
     let mut ears = Vec::new();
     for listener in listeners {
@@ -206,7 +206,7 @@ async fn listening(checks: &mut Checks, listeners: &[SubscriberClient], publishe
     for listener in listeners {
         listener.unsubscribe_all().await?;
     }
-    // fred is done with UNSUBSCRIBE when it is written, not when it is answered.
+    // fred completes UNSUBSCRIBE once it is sent, without waiting for the reply.
     let deadline = Instant::now() + ON_ITS_WAY;
     let mut heard_by = publishers[0].publish::<i64, _, _>("fred:news", "silence").await?;
     while heard_by > 0 && Instant::now() < deadline {
@@ -249,7 +249,7 @@ impl Store for Fred {
     }
 }
 
-/// The cluster client under load.
+/// Runs the cluster client under load.
 pub async fn load(newest: bool, addresses: &[String]) -> Result<(), Failure> {
     let client = clustered(newest, addresses)?.build()?;
     client.init().await?;

@@ -7,20 +7,20 @@ use std::fmt::Display;
 use std::time::{Duration, Instant};
 use tokio::io::AsyncReadExt;
 
-/// How long one operation may take before it counts as failed, as an application would have it.
+/// The timeout for one operation, like one that an application would set.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// What is worked on.
+/// A client that the load runs through.
 pub trait Store {
-    /// Its library's error.
+    /// The client library's error type.
     type Error: Display;
-    /// SET
+    /// Sends `SET`.
     async fn set(&self, key: &str, value: &str) -> Result<(), Self::Error>;
-    /// GET
+    /// Sends `GET`.
     async fn get(&self, key: &str) -> Result<Option<String>, Self::Error>;
 }
 
-/// Works until a line comes.
+/// Runs the load until a line arrives on standard input.
 pub async fn run(store: &impl Store) -> Result<(), Failure> {
     let keys: Vec<String> = (0..60).map(|at| format!("load:{at}")).collect();
     for key in &keys {

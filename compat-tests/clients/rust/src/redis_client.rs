@@ -12,7 +12,7 @@ fn clustered(newest: bool, addresses: &[String]) -> RedisResult<ClusterClient> {
     ClusterClient::builder(nodes).use_protocol(protocol).build()
 }
 
-/// One node.
+/// Checks the single-node client.
 pub fn single(checks: &mut Checks, newest: bool, addresses: &[String]) -> Result<(), Failure> {
     let open = |database: u8| {
         let protocol = if newest { "?protocol=resp3" } else { "" };
@@ -65,7 +65,7 @@ pub fn single(checks: &mut Checks, newest: bool, addresses: &[String]) -> Result
     Ok(())
 }
 
-/// The cluster clients, the one that blocks and the one that does not.
+/// Checks the blocking and the asynchronous cluster client.
 pub async fn cluster(checks: &mut Checks, newest: bool, addresses: &[String]) -> Result<(), Failure> {
     let mut connection = clustered(newest, addresses)?.get_connection()?;
     commands(checks, &mut connection)?;
@@ -147,7 +147,7 @@ impl Store for Rust {
     }
 }
 
-/// The cluster client that does not block, under load.
+/// Runs the asynchronous cluster client under load.
 pub async fn load(newest: bool, addresses: &[String]) -> Result<(), Failure> {
     load::run(&Rust(clustered(newest, addresses)?.get_async_connection().await?)).await
 }
