@@ -36,10 +36,10 @@ const NO_FILE: &str = "ERR This Redis instance is not configured to use an ACL f
                        command and then issue a CONFIG REWRITE (assuming you have a Redis configuration file set) in order to store \
                        users in the Redis configuration.";
 
-/// The most random bits that GENPASS gives.
+/// The maximum number of random bits that `ACL GENPASS` generates.
 const GENPASS_BITS_MAX: i64 = 4096;
 
-/// What Redis says to who gives a subcommand too many words.
+/// Redis's error for a subcommand with too many arguments.
 fn wrong_arguments(arguments: &[Bytes]) -> Step {
     done(Reply::error(format!(
         "ERR unknown subcommand or wrong number of arguments for '{}'. Try ACL HELP.",
@@ -47,7 +47,7 @@ fn wrong_arguments(arguments: &[Bytes]) -> Step {
     )))
 }
 
-/// Has a server's users follow the shared registers, from now on.
+/// Keeps the server's users and cluster-wide settings in sync with the shared registers.
 pub fn follow(server: &Arc<Server>) {
     let follower = Arc::downgrade(server);
     server.coordinator.registers.follow(Box::new(move |registers| {
@@ -58,8 +58,8 @@ pub fn follow(server: &Arc<Server>) {
     }));
 }
 
-/// Changes registers everywhere; the reply is `reply` when that went well. `change` may refuse, and then changes nothing.
-async fn spread(
+/// Changes the registers on all nodes, and returns `reply` on success. If `change` fails, its edits are rolled back.
+async fn change_on_all_nodes(
     server: Arc<Server>,
     reply: impl FnOnce() -> Reply,
     change: impl FnOnce(&mut Registers) -> Result<(), String>,
@@ -111,7 +111,7 @@ pub async fn set(server: Arc<Server>, name: &str, arguments: &[Bytes]) -> Reply 
         }
         Ok(())
     };
-    spread(server.clone(), || Reply::Ok, change).await
+    change_on_all_nodes(server.clone(), || Reply::Ok, change).await
 }
 
 /// `ACL DELUSER name …`
@@ -134,7 +134,7 @@ pub fn deluser(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             }
             Ok(())
         };
-        spread(server.clone(), || Reply::Integer(deleted.load(Ordering::Relaxed)), delete).await
+        change_on_all_nodes(server.clone(), || Reply::Integer(deleted.load(Ordering::Relaxed)), delete).await
     }))
 }
 
@@ -220,7 +220,7 @@ pub fn genpass(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 /// `ACL LOG [count|RESET]`
 pub fn log(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let mut log = context.server.users.log.lock();
-    let most = match &arguments[2..] {
+    let limit = match &arguments[2..] {
         [] => 10,
         [reset] if is(reset, "RESET") => {
             log.clear();
@@ -249,7 +249,7 @@ pub fn log(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             (Reply::text("timestamp-last-updated"), Reply::Integer(entry.at_ms as i64)),
         ])
     };
-    done(Reply::Array(log.newest().take(most).map(shown).collect()))
+    done(Reply::Array(log.newest().take(limit).map(shown).collect()))
 }
 
 /// `ACL DRYRUN name command [argument …]`
@@ -310,8 +310,8 @@ pub fn save(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     }))
 }
 
-/// `ACL LOAD`: what the file says holds on all nodes. As in Redis, whoever is logged in here as anybody but `default` is
-/// disconnected.
+/// `ACL LOAD`: applies the ACL file on all nodes. As in Redis, this node then disconnects every client that is not
+/// authenticated as `default`.
 pub fn load(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let path = match acl_file(context) {
         Ok(path) => path,
@@ -341,7 +341,7 @@ pub fn load(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
             }
             Ok(())
         };
-        let reply = spread(server.clone(), || Reply::Ok, replace).await;
+        let reply = change_on_all_nodes(server.clone(), || Reply::Ok, replace).await;
         if reply == Reply::Ok {
             configured::record(&server.config.load_full(), &wanted).await;
             let others = server.users.all().into_iter().filter(|user| user.name != DEFAULT_USER);

@@ -30,7 +30,7 @@ pub fn wrong_number_of_arguments(command: &str) -> Reply {
     Reply::error(format!("ERR wrong number of arguments for '{command}' command"))
 }
 
-/// Whether a word is this option; case does not matter.
+/// Whether an argument equals `option`, ignoring case.
 pub fn is(argument: &[u8], option: &str) -> bool {
     argument.eq_ignore_ascii_case(option.as_bytes())
 }
@@ -40,17 +40,17 @@ pub fn has_option(arguments: &[Bytes], from: usize, option: &str) -> bool {
     arguments.iter().skip(from).any(|argument| is(argument, option))
 }
 
-/// [`parse_integer`], or Redis's error.
+/// Parses an integer with [`parse_integer`], or returns Redis's error.
 pub fn integer(argument: &[u8]) -> Result<i64, Reply> {
     parse_integer(argument).ok_or_else(|| Reply::error("ERR value is not an integer or out of range"))
 }
 
-/// A whole number that is not below `least`, or this error, whatever is wrong with it.
-pub fn integer_from(least: i64, argument: &[u8], error: &str) -> Result<i64, Reply> {
-    parse_integer(argument).filter(|number| *number >= least).ok_or_else(|| Reply::error(error))
+/// Parses an integer of at least `min`. Returns `error` for any invalid input.
+pub fn integer_from(min: i64, argument: &[u8], error: &str) -> Result<i64, Reply> {
+    parse_integer(argument).filter(|number| *number >= min).ok_or_else(|| Reply::error(error))
 }
 
-/// How many there shall be: not below 0, or Redis's error.
+/// Parses a non-negative count, or returns Redis's error.
 pub fn count(argument: &[u8]) -> Result<usize, Reply> {
     integer_from(0, argument, "ERR value is out of range, must be positive").map(|count| count as usize)
 }
@@ -70,7 +70,7 @@ pub fn quorum(argument: &[u8], name: &str, copies: u8) -> Result<u8, Reply> {
     })
 }
 
-/// How an option names a moment.
+/// How an option specifies an expiry time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
     /// `EX`: seconds from now.
@@ -97,37 +97,39 @@ impl Form {
         matches!(self, Form::Ex | Form::Px)
     }
 
-    /// The moment in Unix milliseconds. Zero, negative and overflowing ones are refused in the name of `command`.
+    /// Parses an expiry time into Unix milliseconds. A zero, negative or overflowing amount causes an error that names
+    /// `command`.
     pub fn moment(self, amount: &[u8], now_ms: u64, command: &str) -> Result<u64, Reply> {
         let amount = integer(amount)?;
         let absolute_ms = self.absolute_ms(amount, now_ms).filter(|_| amount > 0);
         absolute_ms.and_then(|at| u64::try_from(at).ok()).ok_or_else(|| invalid_expire_time(command))
     }
 
-    /// The moment in Unix milliseconds, which may lie before 1970; none when it overflows 64 signed bits.
+    /// Converts `amount` to Unix milliseconds, which may be negative. Returns `None` if that overflows an `i64`.
     pub fn absolute_ms(self, amount: i64, now_ms: u64) -> Option<i64> {
         let amount_ms = if self.in_seconds() { amount.checked_mul(1000)? } else { amount };
         if self.is_relative() { amount_ms.checked_add_unsigned(now_ms) } else { Some(amount_ms) }
     }
 }
 
-/// What a command says about how long its key shall live.
+/// The expiry option of a command.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub enum Lifetime {
-    /// Nothing.
+    /// No expiry option was given.
     #[default]
     Unstated,
     /// `KEEPTTL`
     Keep,
     /// `PERSIST`
     Persist,
-    /// Until a moment. The amount is read later: some commands look the key up first.
+    /// An expiry time. The amount is parsed later, because some commands look up the key first.
     Until(Form, Bytes),
 }
 
 impl Lifetime {
-    /// Takes the option at `words[at]` and says how many words it was. `None` if it is no option of this kind, has no
-    /// amount, or contradicts an earlier one; all of these are syntax errors. The same option may stand twice.
+    /// Consumes the option at `arguments[at]`, and returns the number of arguments used. Returns `None`, a syntax
+    /// error, if it is not an expiry option, lacks its amount, or conflicts with an earlier one. An option may be
+    /// repeated.
     pub fn take(&mut self, arguments: &[Bytes], at: usize) -> Option<usize> {
         let argument = arguments.get(at)?;
         if is(argument, "KEEPTTL") && matches!(self, Lifetime::Unstated | Lifetime::Keep) {
@@ -147,7 +149,7 @@ impl Lifetime {
         Some(2)
     }
 
-    /// The moment it names, if it names one; see [`Form::moment`].
+    /// The expiry time, if one was given; see [`Form::moment`].
     pub fn moment(&self, now_ms: u64, command: &str) -> Result<Option<u64>, Reply> {
         match self {
             Lifetime::Until(form, amount) => form.moment(amount, now_ms, command).map(Some),
@@ -167,19 +169,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_integer_is_written_one_way_only(text in "[-+ ]?[0-9]{0,21}") {
+        fn only_canonical_integers_are_accepted(text in "[-+ ]?[0-9]{0,21}") {
             let naive = text.parse::<i64>().ok().filter(|number| number.to_string() == text);
             prop_assert_eq!(parse_integer(text.as_bytes()), naive);
         }
 
         #[test]
-        fn every_integer_is_read(number: i64) {
+        fn integers_round_trip(number: i64) {
             prop_assert_eq!(parse_integer(number.to_string().as_bytes()), Some(number));
         }
     }
 
     #[test]
-    fn the_edges_of_integers() {
+    fn integer_limits_are_accepted_and_malformed_text_is_rejected() {
         for accepted in [i64::MIN, i64::MAX, 0, -1] {
             assert_eq!(parse_integer(accepted.to_string().as_bytes()), Some(accepted));
         }
@@ -189,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quorum_lies_between_one_and_n() {
+    fn quorum_must_be_between_one_and_n() {
         assert_eq!(quorum(b"3", "R", 3), Ok(3));
         assert_eq!(quorum(b"1", "R", 3), Ok(1));
         let refused = Reply::error("ERR W must be between 1 and 3, the number of replicas (N) of this database");
@@ -200,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn moments_and_where_they_overflow() {
+    fn expiry_times_are_converted_and_checked_for_overflow() {
         let now_ms = 1_800_000_000_000;
         assert_eq!(Form::Ex.moment(b"10", now_ms, "set"), Ok(now_ms + 10_000));
         assert_eq!(Form::Px.moment(b"10", now_ms, "set"), Ok(now_ms + 10));
@@ -223,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn lifetimes_exclude_each_other_but_may_repeat() {
+    fn expiry_options_are_mutually_exclusive_but_may_repeat() {
         let take_all = |text: &str| {
             let arguments = arguments(text);
             let (mut lifetime, mut at) = (Lifetime::default(), 0);

@@ -49,7 +49,7 @@ pub fn myid(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::text(view.own().id.to_string()))
 }
 
-/// `CLUSTER MYSHARDID`: each member is a shard of its own.
+/// `CLUSTER MYSHARDID`: each node is its own shard.
 pub fn myshardid(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     myid(context, arguments)
 }
@@ -84,7 +84,8 @@ pub fn shards(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     )))
 }
 
-/// The address of this node that the client is told, where no setting names one: as in Redis, the one at which it came.
+/// The address to report for this node if no setting names one. As in Redis, it is the one that the client connected
+/// to.
 fn own_host(context: &CommandContext) -> Option<String> {
     if !context.server.config.load().is_everywhere() {
         return None;
@@ -93,7 +94,7 @@ fn own_host(context: &CommandContext) -> Option<String> {
     Some(local.ip().to_string())
 }
 
-/// `CLUSTER LINKS`: this node's links to the others and theirs to it, those that are up.
+/// `CLUSTER LINKS`: lists this node's established outgoing and incoming links.
 pub fn links(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let view = context.server.coordinator.view();
     let entry = |name: &str, value| (Reply::text(name), value);
@@ -120,7 +121,7 @@ pub fn links(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Array(links))
 }
 
-/// `CLUSTER REPLICAS node-id`: nobody is a replica and nothing else.
+/// `CLUSTER REPLICAS node-id`: returns an empty list, because every node is a master.
 pub fn replicas(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     done(match named(&context.server.cluster_map(), &arguments[2]) {
         Ok(_) => Reply::Array(Vec::new()),
@@ -146,20 +147,20 @@ pub fn countkeysinslot(context: &mut CommandContext, arguments: &[Bytes]) -> Ste
     match integer(&arguments[2]).map(slot) {
         Err(reply) => done(reply),
         Ok(None) => done(Reply::error("ERR Invalid slot")),
-        Ok(Some(slot)) => look(context, slot, move |replica| {
+        Ok(Some(slot)) => read_local(context, slot, move |replica| {
             Ok(Reply::Integer(replica.count_slot(slot, 0)?.try_into().unwrap_or(i64::MAX)))
         }),
     }
 }
 
-/// `CLUSTER GETKEYSINSLOT slot count`: some of them.
+/// `CLUSTER GETKEYSINSLOT slot count`: returns up to `count` of the keys that this node holds in the slot.
 pub fn getkeysinslot(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let read =
         integer(&arguments[2]).map(slot).and_then(|slot| Ok((slot, usize::try_from(integer(&arguments[3])?).ok())));
     match read {
         Err(reply) => done(reply),
-        Ok((Some(slot), Some(most))) => look(context, slot, move |replica| {
-            Ok(Reply::Array(replica.keys_of_slot(slot, 0, most)?.into_iter().map(Reply::Bulk).collect()))
+        Ok((Some(slot), Some(limit))) => read_local(context, slot, move |replica| {
+            Ok(Reply::Array(replica.keys_of_slot(slot, 0, limit)?.into_iter().map(Reply::Bulk).collect()))
         }),
         Ok(_) => done(Reply::error("ERR Invalid slot or number of keys")),
     }
@@ -169,11 +170,11 @@ fn slot(number: i64) -> Option<u16> {
     u16::try_from(number).ok().filter(|slot| *slot < key::SLOTS)
 }
 
-/// Looks into this node's own copies of a slot, off the connection's thread. Fails if some of them may have been lost.
-fn look(
+/// Reads this node's copies of a slot on a blocking thread. Fails if some of them may have been lost.
+fn read_local(
     context: &CommandContext,
     slot: u16,
-    look: impl FnOnce(&Replica) -> Result<Reply, crate::storage::error::StorageError> + Send + 'static,
+    read_local: impl FnOnce(&Replica) -> Result<Reply, crate::storage::error::StorageError> + Send + 'static,
 ) -> Step {
     let (replica, run) = (context.server.coordinator.replica().clone(), key::Slots { first: slot, last: slot });
     if let Some(slots) = replica.fenced_in(0, std::iter::once(run)) {
@@ -184,7 +185,7 @@ fn look(
             "NOREPLICAS this node is rebuilding that slot; nothing was changed; ask another home node",
         ));
     }
-    let look = move || look(&replica);
+    let read_local = move || read_local(&replica);
     let unreadable = |why: &dyn std::fmt::Display| {
         let why = why.to_string().replace(char::is_control, " ");
         Reply::Error(format!(
@@ -192,7 +193,7 @@ fn look(
         ))
     };
     Step::Wait(Box::pin(async move {
-        match spawn_blocking(look).await {
+        match spawn_blocking(read_local).await {
             Ok(Ok(reply)) => reply,
             Ok(Err(why)) => unreadable(&why),
             Err(why) => unreadable(&why),
@@ -200,12 +201,12 @@ fn look(
     }))
 }
 
-/// `CLUSTER SAVECONFIG`: the member list is on disk before anything is done by it.
+/// `CLUSTER SAVECONFIG`: does nothing, because the membership list is always saved before it is used.
 pub fn saveconfig(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Ok)
 }
 
-/// The subcommands that would give slots to nodes by hand, or make a node a master, a replica or a stranger.
+/// Rejects the subcommands that assign slots manually, change a node's role, or reset a node.
 pub fn refused(_context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     done(Reply::Error(format!(
         "ERR CLUSTER {} is not supported: slots are assigned automatically, and nodes join through their seeds; \

@@ -1,8 +1,8 @@
 //! RDB, Redis's serialization format.
 //!
 //! A [`payload`] is one value, as `DUMP` returns it. A [`record`] is a value with its key, expiry time and siblings. An
-//! RDB file is a sequence of records: [`file_writer`] writes those of backups and exports, and [`file_reader`] reads those
-//! of any Redis version.
+//! RDB file is a sequence of records: [`file_writer`] writes those of backups and exports, and [`file_reader`] reads
+//! those of any Redis version.
 
 mod containers;
 pub mod file_reader;

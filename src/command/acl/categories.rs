@@ -36,7 +36,7 @@ static COMMANDS: LazyLock<[Vec<u16>; CATEGORIES.len()]> = LazyLock::new(|| {
     })
 });
 
-/// The commands of a category, by their numbers in the table; `None`: there is no such category.
+/// Returns the table numbers of the commands in a category, or `None` if the category is unknown.
 pub fn commands(category: &str) -> Option<&'static [u16]> {
     let place = CATEGORIES.iter().position(|name| name.eq_ignore_ascii_case(category))?;
     Some(&COMMANDS[place])

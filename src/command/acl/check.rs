@@ -9,7 +9,7 @@ use crate::resp::reply::Reply;
 use crate::session::user::{KeyAccess, Rules, Selector};
 use bytes::Bytes;
 
-/// What a command is refused for; the place among its words.
+/// The part of a request that was denied. Keys and channels are identified by their argument index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Denied {
     /// The command itself.
@@ -20,7 +20,7 @@ pub enum Denied {
     Channel(usize),
 }
 
-/// Judges a command. The number of its words has been held against the table.
+/// Checks a request against a user's rules. The caller must have validated the number of arguments.
 pub fn check(rules: &Rules, entry: &Entry, arguments: &[Bytes]) -> Result<(), Denied> {
     let mut worst = Denied::Command;
     for selector in &rules.selectors {
@@ -56,13 +56,13 @@ fn check_selector(selector: &Selector, entry: &Entry, arguments: &[Bytes]) -> Re
     Ok(())
 }
 
-/// Redis's words for what is done with a key, as permissions see it.
+/// Converts the flags of a Redis key specification to the permissions that they require.
 fn key_access(access: &[&str]) -> KeyAccess {
     let does = |what: &[&str]| access.iter().any(|word| what.contains(word));
     KeyAccess { reads: does(&["access"]), writes: does(&["insert", "delete", "update"]) }
 }
 
-/// The places of the channels that a command publishes or subscribes to, and whether they are patterns.
+/// The argument indexes of the channels that a command publishes or subscribes to, and whether they are patterns.
 fn channels(name: &str, arguments: &[Bytes]) -> (std::ops::Range<usize>, bool) {
     match name {
         "publish" | "spublish" => (1..2, false),
@@ -72,7 +72,8 @@ fn channels(name: &str, arguments: &[Bytes]) -> (std::ops::Range<usize>, bool) {
     }
 }
 
-/// SORT reads keys that no word names, so whoever uses BY or GET must be allowed to read them all. The refusal, if there is one.
+/// Returns an error if `SORT` uses `BY` or `GET` without permission to read all keys. These options read keys that the
+/// arguments do not name.
 pub fn refused_patterns(rules: &Rules, entry: &Entry, arguments: &[Bytes]) -> Option<Reply> {
     entry.command.further_keys?;
     let reading = KeyAccess { reads: true, writes: false };
@@ -103,12 +104,12 @@ mod tests {
         let manner = Manner { all_channels: false, unknown: Unknown::Refused };
         let rules = change(&manner.user(), &rules.split(' ').collect::<Vec<_>>(), manner).unwrap();
         let arguments: Vec<Bytes> = command.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-        let Found::Command(entry) = find(&arguments) else { panic!("{command} is one") };
+        let Found::Command(entry) = find(&arguments) else { panic!("unknown command: {command}") };
         (rules, entry, arguments)
     }
 
     #[test]
-    fn what_redis_s_tests_say() {
+    fn permissions_match_the_redis_test_suite() {
         let odd = "+@all %R~read* %W~write* %RW~rw*";
         for (command, evaluation) in [
             ("GET read", Ok(())),
@@ -141,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn selectors_do_not_add_up_and_the_last_word_is_named() {
+    fn selectors_are_not_combined_and_the_last_denied_key_is_reported() {
         let two = "+mget ~key (+mget ~key ~otherkey)";
         assert_eq!(evaluated(two, "get key"), Err(Denied::Command));
         assert_eq!(evaluated(two, "mget key otherkey someotherkey"), Err(Denied::Key(3)));
@@ -149,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_to_subscribe_to_are_taken_to_the_letter() {
+    fn subscription_patterns_must_match_a_rule_literally() {
         let some = "+@all &foo:1 &bar:*";
         assert_eq!(evaluated(some, "subscribe foo:1 bar:2"), Ok(()));
         assert_eq!(evaluated(some, "subscribe foo:1 zap"), Err(Denied::Channel(2)));
@@ -160,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_of_sort_want_all_keys() {
+    fn sort_patterns_require_read_access_to_all_keys() {
         let refused = |rules: &str, command: &str| {
             let (rules, entry, arguments) = read(rules, command);
             refused_patterns(&rules, entry, &arguments).is_some()

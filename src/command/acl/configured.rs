@@ -1,8 +1,8 @@
-//! The users that the configuration names, in `user` or `aclfile`, and how a start applies them to the cluster.
+//! The users defined by the `user` or `aclfile` setting, and how a node applies them to the cluster at startup.
 //!
-//! Users belong to the cluster, but each node has its own configuration, which may be out of date. A start therefore applies
-//! only what the operator has edited: the node records the users that it last read, and compares the configuration with that
-//! record. A user that was not edited keeps the rules that `ACL SETUSER` has given it since.
+//! Users belong to the cluster, but each node has its own configuration, which may be out of date. At startup, a node
+//! therefore applies only what the operator has edited: it records the users that it last read, and compares the
+//! configuration with that record. A user that was not edited keeps any rules set by `ACL SETUSER` since then.
 
 use super::file;
 use super::rules::{self, Manner, Unknown};

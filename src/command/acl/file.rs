@@ -10,10 +10,10 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// The longest file that is read.
+/// The maximum size of an ACL file.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
-/// A user's line, without its end.
+/// Formats a user as one line, without a trailing newline.
 pub fn line(name: &str, rules: &Rules) -> String {
     format!("user {name} {}", rules::describe(rules))
 }
@@ -23,7 +23,7 @@ pub fn lines(users: &[(String, Rules)]) -> String {
     users.iter().map(|(name, rules)| line(name, rules) + "\n").collect()
 }
 
-/// Reads a file.
+/// Reads and parses an ACL file.
 pub fn read(path: &Path, manner: Manner) -> Result<Vec<(String, Rules)>, String> {
     let unreadable = |why: io::Error| format!("Error loading ACLs, opening file '{}': {why}", path.display());
     let mut text = String::new();
@@ -34,7 +34,7 @@ pub fn read(path: &Path, manner: Manner) -> Result<Vec<(String, Rules)>, String>
     parse(&text, &path.display().to_string(), manner)
 }
 
-/// Reads lines; `source` says where they are from.
+/// Parses the text of an ACL file. `source` names its origin in error messages.
 pub fn parse(text: &str, source: &str, manner: Manner) -> Result<Vec<(String, Rules)>, String> {
     let (mut users, mut errors): (Vec<(String, Rules)>, Vec<String>) = Default::default();
     for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
@@ -59,7 +59,7 @@ pub fn parse(text: &str, source: &str, manner: Manner) -> Result<Vec<(String, Ru
     Err(format!("{} {end}", errors.join(" ")))
 }
 
-/// Replaces a file, durably. Only its owner can read a new one: it holds what passwords can be guessed from.
+/// Replaces the file durably. Only the owner can read the new file, because it contains password hashes.
 pub fn write(path: &Path, lines: &str) -> io::Result<()> {
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(format!(".{}.tmp", std::process::id()));
@@ -72,7 +72,7 @@ pub fn write(path: &Path, lines: &str) -> io::Result<()> {
         fs::File::open(parent.unwrap_or(Path::new(".")))?.sync_all()
     })();
     if written.is_err() {
-        // The error is told already; what is left over is only litter.
+        // The write error is the one to report; a leftover temporary file is harmless.
         let _ = fs::remove_file(&temporary);
     }
     written
@@ -86,7 +86,7 @@ mod tests {
     const MANNER: Manner = Manner { all_channels: false, unknown: Unknown::Refused };
 
     #[test]
-    fn what_is_written_is_read_again() {
+    fn file_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("users.acl");
         let text = "user alice on >alice ~* &* +@all\n\nuser bob on -@all +@set (+get ~rw*)\n";
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn every_line_that_is_wrong_is_named_without_its_passwords() {
+    fn error_names_every_invalid_line_but_no_password() {
         let text = "user a on >sesame\nuser a off\nuse b\nuser c <sesame\nuser d +nosuch";
         let why = parse(text, "users.acl", MANNER).unwrap_err();
         for part in

@@ -5,27 +5,27 @@
 
 use std::collections::VecDeque;
 
-/// How long refusals are taken together, in milliseconds.
-const TOGETHER_MS: u64 = 60_000;
+/// Identical denials within this many milliseconds share one entry.
+const GROUPING_WINDOW_MS: u64 = 60_000;
 
-/// So many of the newest entries are looked through for the same refusal.
-const LOOKED_THROUGH: usize = 10;
+/// The number of recent entries that are searched for an identical denial.
+const SEARCH_DEPTH: usize = 10;
 
-/// Why something was refused.
+/// Why a request was denied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
     /// The command may not be run.
     Command,
-    /// A key may not be used so.
+    /// The user lacks the required access to a key.
     Key,
     /// A channel may not be used.
     Channel,
-    /// Name and password do not fit.
+    /// The username or password is wrong.
     Auth,
 }
 
 impl Reason {
-    /// Redis's word.
+    /// The name that `ACL LOG` reports.
     pub fn name(self) -> &'static str {
         match self {
             Reason::Command => "command",
@@ -36,12 +36,12 @@ impl Reason {
     }
 }
 
-/// What was refused.
+/// A denied request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refused {
-    /// Why.
+    /// The reason for the denial.
     pub reason: Reason,
-    /// Where it was asked for: `toplevel`, `multi` or `lua`.
+    /// Where the request ran: `toplevel`, `multi` or `lua`.
     pub context: &'static str,
     /// The command, key or channel.
     pub object: Vec<u8>,
@@ -49,24 +49,24 @@ pub struct Refused {
     pub user: String,
 }
 
-/// An entry.
+/// A log entry, which covers one or more identical denials.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// What was refused.
+    /// The denied request.
     pub refused: Refused,
-    /// How often.
+    /// How many times the request was denied.
     pub count: u64,
-    /// Its number among all entries since the node started.
+    /// The entry's sequence number since the node started.
     pub id: u64,
     /// When it was created, in Unix milliseconds.
     pub created_ms: u64,
-    /// When last, in Unix milliseconds.
+    /// The time of the latest denial, in Unix milliseconds.
     pub at_ms: u64,
-    /// Who asked last, as CLIENT LIST tells it.
+    /// The client that was denied last, in the format of `CLIENT LIST`.
     pub client: String,
 }
 
-/// The log.
+/// The recent denials on this node.
 #[derive(Debug, Default)]
 pub struct AclLog {
     entries: VecDeque<Entry>,
@@ -74,16 +74,16 @@ pub struct AclLog {
 }
 
 impl AclLog {
-    /// Notes a refusal; the oldest entries above `most` go.
-    pub fn note(&mut self, refused: Refused, at_ms: u64, client: String, most: u64) {
-        let is_same = |entry: &Entry| entry.refused == refused && at_ms.abs_diff(entry.at_ms) <= TOGETHER_MS;
+    /// Records a denial, and drops the oldest entries beyond `entries_max`.
+    pub fn note(&mut self, refused: Refused, at_ms: u64, client: String, entries_max: u64) {
+        let is_same = |entry: &Entry| entry.refused == refused && at_ms.abs_diff(entry.at_ms) <= GROUPING_WINDOW_MS;
         let known =
-            self.entries.iter().take(LOOKED_THROUGH).position(is_same).and_then(|place| self.entries.remove(place));
+            self.entries.iter().take(SEARCH_DEPTH).position(is_same).and_then(|place| self.entries.remove(place));
         let (count, id, created_ms) =
             known.map_or((1, self.next_id, at_ms), |known| (known.count + 1, known.id, known.created_ms));
         self.next_id = self.next_id.max(id + 1);
         self.entries.push_front(Entry { refused, count, id, created_ms, at_ms, client });
-        self.entries.truncate(usize::try_from(most).unwrap_or(usize::MAX));
+        self.entries.truncate(usize::try_from(entries_max).unwrap_or(usize::MAX));
     }
 
     /// The entries, newest first.
@@ -91,7 +91,7 @@ impl AclLog {
         self.entries.iter()
     }
 
-    /// Forgets all.
+    /// Removes all entries.
     pub fn clear(&mut self) {
         self.entries.clear();
     }
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_refused_again_is_counted_and_the_oldest_go() {
+    fn repeated_denials_are_counted_and_old_entries_are_dropped() {
         let mut log = AclLog::default();
         let refused = |object: &str| Refused {
             reason: Reason::Key,

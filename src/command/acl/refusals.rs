@@ -5,7 +5,7 @@ use crate::command::Server;
 use crate::command::connection::client::line;
 use crate::session::Session;
 
-/// Notes a refusal.
+/// Counts a denial and adds it to the ACL log.
 pub fn note(server: &Server, session: &Session, refused: Refused) {
     server.stats.denials[refused.reason as usize].add(1);
     let client = line::describe(&session.client).trim_end().to_owned();

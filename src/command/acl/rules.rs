@@ -12,34 +12,34 @@ use crate::config::REDACTED;
 use crate::session::user::{Commands, KeyPattern, PasswordHash, Rules, Selector, hash};
 use std::fmt::Write;
 
-/// Why a rule is refused. Redis's words.
+/// Why a rule is invalid. The messages match Redis's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RuleError {
-    /// No rule, or one with characters that may not be there.
+    /// The text is not a rule, or contains forbidden characters.
     #[error("Syntax error")]
     Syntax,
     /// There is no such command or category.
     #[error("Unknown command or category name in ACL")]
     Unknown,
-    /// A pattern of keys where all are allowed already.
+    /// A key pattern was added although all keys are already allowed.
     #[error(
         "Adding a pattern after the * pattern (or the 'allkeys' flag) is not valid and does not have any effect. Try 'resetkeys' \
          to start with an empty list of patterns"
     )]
     AllKeys,
-    /// The same for channels.
+    /// A channel pattern was added although all channels are already allowed.
     #[error(
         "Adding a pattern after the * pattern (or the 'allchannels' flag) is not valid and does not have any effect. Try \
          'resetchannels' to start with an empty list of channels"
     )]
     AllChannels,
-    /// A password to be taken away that is not there.
+    /// The user does not have the password that the rule removes.
     #[error("The password you are trying to remove from the user does not exist")]
     NoSuchPassword,
-    /// No SHA-256.
+    /// The password hash is not a SHA-256 hash in lower-case hexadecimal.
     #[error("The password hash must be exactly 64 characters and contain only lowercase hexadecimal characters")]
     BadHash,
-    /// `+config|get|x`
+    /// The rule restricts the first argument of a subcommand, as in `+config|get|x`.
     #[error("Allowing first-arg of a subcommand is not supported")]
     FirstArgument,
 }
@@ -53,12 +53,12 @@ pub enum Unknown {
     Kept,
 }
 
-/// How rules are read.
+/// Options for parsing rules.
 #[derive(Clone, Copy, Debug)]
 pub struct Manner {
     /// Whether new users and selectors may use all channels (`acl-pubsub-default`).
     pub all_channels: bool,
-    /// What becomes of commands that are not there.
+    /// How to treat unknown commands.
     pub unknown: Unknown,
 }
 
@@ -75,16 +75,16 @@ impl Manner {
     }
 }
 
-/// Changes a user by rules, all or none. The error is Redis's sentence.
+/// Applies all of the given rules to a user, or none. Errors use Redis's wording.
 pub fn change<W: AsRef<[u8]>>(before: &Rules, words: &[W], manner: Manner) -> Result<Rules, String> {
-    apply_all(before, words, manner, |_, word| format!("'{}'", shown(word)))
+    apply_all(before, words, manner, |_, word| format!("'{}'", redacted(word)))
 }
 
-/// Reads a user's rules from a configuration, whose errors are logged. An invalid rule may be part of a password that contains
-/// a space or lacks its `>`, so the error gives its position, and quotes it only if it names a command.
+/// Reads a user's rules from a configuration, whose errors are logged. An invalid rule may be part of a password that
+/// contains a space or lacks its `>`, so the error gives its position, and quotes it only if it names a command.
 pub fn read_configured(words: &[&str], manner: Manner) -> Result<Rules, String> {
     apply_all(&manner.user(), words, manner, |position, word| match word.first() {
-        Some(b'+' | b'-') => format!("'{}'", shown(word)),
+        Some(b'+' | b'-') => format!("'{}'", redacted(word)),
         _ => format!("number {position}"),
     })
 }
@@ -104,15 +104,15 @@ fn apply_all<W: AsRef<[u8]>>(
     Ok(rules)
 }
 
-/// Reads what [`describe`] has written.
+/// Parses the output of [`describe`].
 pub fn read(text: &str, manner: Manner) -> Result<Rules, String> {
-    // What is not said there is not so, whatever new users get.
+    // Start without any permissions, so that the defaults for new users grant nothing that the text omits.
     let words: Vec<&str> = text.split_ascii_whitespace().collect();
     change(&Rules::new(), &words, manner)
 }
 
-/// A rule or selector as an error may show it, which is without passwords.
-fn shown(word: &[u8]) -> String {
+/// Formats a rule or selector for an error message, with passwords redacted.
+fn redacted(word: &[u8]) -> String {
     let word = String::from_utf8_lossy(word);
     let starts_rule = |at: usize| word[..at].chars().next_back().is_none_or(|before| matches!(before, '(' | ' '));
     match word.match_indices(['>', '<', '#', '!']).find(|(at, _)| starts_rule(*at)) {
@@ -121,7 +121,7 @@ fn shown(word: &[u8]) -> String {
     }
 }
 
-/// The words, with those of each pair of brackets as one.
+/// Joins the words of each parenthesized selector into one, and leaves the other words unchanged.
 fn joined<W: AsRef<[u8]>>(words: &[W]) -> Result<Vec<Vec<u8>>, String> {
     let mut joined: Vec<Vec<u8>> = Vec::with_capacity(words.len());
     let mut open: Option<Vec<u8>> = None;
@@ -141,7 +141,7 @@ fn joined<W: AsRef<[u8]>>(words: &[W]) -> Result<Vec<Vec<u8>>, String> {
     match open {
         Some(selector) => {
             let begin = selector.split(|byte| *byte == b' ').next().unwrap_or_default();
-            Err(format!("Unmatched parenthesis in acl selector starting at '{}'.", shown(begin)))
+            Err(format!("Unmatched parenthesis in acl selector starting at '{}'.", redacted(begin)))
         }
         None => Ok(joined),
     }
@@ -245,7 +245,7 @@ fn apply_to_selector(selector: &mut Selector, word: &str, manner: Manner) -> Res
     Ok(())
 }
 
-/// `R~pattern`, `W~pattern` or `RW~pattern`, behind the `%`.
+/// Parses the text after `%`: `R~pattern`, `W~pattern` or `RW~pattern`.
 fn parse_key_pattern(text: &str) -> Result<KeyPattern, RuleError> {
     let (permissions, pattern) = text.split_once('~').ok_or(RuleError::Syntax)?;
     let mut key = KeyPattern { pattern: pattern.to_owned(), reads: false, writes: false };
@@ -262,7 +262,7 @@ fn parse_key_pattern(text: &str) -> Result<KeyPattern, RuleError> {
     if key.reads || key.writes { Ok(key) } else { Err(RuleError::Syntax) }
 }
 
-/// Whether a name or pattern would come apart where rules are written one behind the other.
+/// Whether a name or pattern contains whitespace or NUL, which a space-separated list of rules cannot represent.
 pub fn has_spaces(text: &str) -> bool {
     text.chars().any(|letter| letter.is_ascii_whitespace() || letter == '\x0b' || letter == '\0')
 }
@@ -328,14 +328,14 @@ fn change_commands(selector: &mut Selector, allows: bool, name: &str) -> Result<
     }
 }
 
-/// Allows a command, or no longer, and its subcommands with it.
+/// Allows or denies a command and all of its subcommands.
 fn set(selector: &mut Selector, entry: &'static Entry, allows: bool) {
     selector.first_arguments.remove(&entry.number);
     selector.commands.set(entry.number, allows);
     table().subcommands(entry).iter().for_each(|subcommand| selector.commands.set(subcommand.number, allows));
 }
 
-/// All that is set of a user, as rules that make the same one.
+/// Formats a user as a list of rules that recreates it.
 pub fn describe(rules: &Rules) -> String {
     let mut text = flags(rules).join(" ");
     for password in &rules.passwords {
@@ -355,12 +355,12 @@ pub fn describe(rules: &Rules) -> String {
     text
 }
 
-/// A hash as its 64 digits.
+/// Formats a hash as 64 hexadecimal digits.
 pub fn hex(hash: &PasswordHash) -> String {
     hash.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The words for what a user is.
+/// A user's flags, such as `on` and `nopass`.
 pub fn flags(rules: &Rules) -> Vec<&'static str> {
     let mut flags = vec![if rules.enabled { "on" } else { "off" }];
     flags.extend(rules.any_password.then_some("nopass"));
@@ -368,7 +368,7 @@ pub fn flags(rules: &Rules) -> Vec<&'static str> {
     flags
 }
 
-/// The patterns of keys.
+/// Formats a selector's key patterns.
 pub fn describe_keys(selector: &Selector) -> String {
     let Some(patterns) = &selector.keys else { return "~*".to_owned() };
     let one = |key: &KeyPattern| match (key.reads, key.writes) {
@@ -381,7 +381,7 @@ pub fn describe_keys(selector: &Selector) -> String {
     patterns.iter().map(one).collect::<Vec<_>>().join(" ")
 }
 
-/// The patterns of channels.
+/// Formats a selector's channel patterns.
 pub fn describe_channels(selector: &Selector) -> String {
     let Some(patterns) = &selector.channels else { return "&*".to_owned() };
     patterns.iter().map(|pattern| format!("&{pattern}")).collect::<Vec<_>>().join(" ")
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_are_told_as_redis_tells_them() {
+    fn rules_are_formatted_as_in_redis() {
         assert_eq!(describe(&Rules::everything()), "on nopass ~* &* +@all");
         assert_eq!(describe(&changed("on nopass &foo +@all").unwrap()), "on nopass resetchannels &foo +@all");
         assert_eq!(describe(&MANNER.user()), "off resetchannels -@all");
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn each_category_is_told_by_its_name() {
+    fn categories_are_formatted_by_name() {
         for category in categories::CATEGORIES {
             assert_eq!(commands(&format!("+@all -@{category}")), format!("+@all -@{category}"));
             assert_eq!(commands(&format!("+@{category}")), format!("-@all +@{category}"));
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_are_redis_s_and_show_no_password() {
+    fn errors_match_redis_and_hide_passwords() {
         let refused = |text: &str| changed(text).unwrap_err();
         let hash = "a".repeat(63);
         assert!(
@@ -482,7 +482,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_told_means_the_same(words in proptest::collection::vec(prop_oneof![
+        fn formatted_rules_round_trip(words in proptest::collection::vec(prop_oneof![
             Just("on"), Just("off"), Just("nopass"), Just(">a"), Just(">b"), Just("reset"), Just("+@all"), Just("-@all"),
             Just("+@read"), Just("-@read"), Just("+@string"), Just("-@dangerous"), Just("+get"), Just("-get"), Just("+config"),
             Just("-config|set"), Just("+config|get"), Just("+select|1"), Just("~a"), Just("%R~b"), Just("%W~b"), Just("&c"),

@@ -1,7 +1,8 @@
 //! The commands and categories of Redis 8 that Dynamis does not have.
 //!
-//! ACL rules may name them, so that a user definition written for Redis loads unchanged. Such a rule has no effect until a
-//! release adds the command. Any other unknown name is refused, because a misspelled `-flushall` must not pass unnoticed.
+//! ACL rules may name them, so that a user definition written for Redis loads unchanged. Such a rule has no effect
+//! until a release adds the command. Any other unknown name is refused, because a misspelled `-flushall` must not pass
+//! unnoticed.
 
 /// Commands and subcommands, separated by spaces.
 const COMMANDS: &str = "arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop \
@@ -19,7 +20,8 @@ const MODULE_PREFIXES: [&str; 8] = ["bf.", "cf.", "cms.", "ft.", "json.", "tdige
 
 const CATEGORIES: [&str; 9] = ["array", "bloom", "cms", "cuckoo", "json", "search", "tdigest", "timeseries", "topk"];
 
-/// Whether Redis has the `command`, `command|subcommand` or `@category` with this lower-case name, and Dynamis does not.
+/// Whether Redis has the `command`, `command|subcommand` or `@category` with this lower-case name, and Dynamis does
+/// not.
 pub fn contains(name: &str) -> bool {
     match name.strip_prefix('@') {
         Some(category) => CATEGORIES.contains(&category),

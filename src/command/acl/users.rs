@@ -19,25 +19,25 @@ use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// How the names of registers begin that hold users.
+/// The name prefix of the registers that hold users.
 pub const PREFIX: &str = "user:";
 
-/// Everyone who can log in, and what was refused lately.
+/// All users, and the log of recent denials.
 pub struct Users {
     default: Arc<User>,
-    /// All, the default user among them.
+    /// All users, including the default user.
     all: RwLock<BTreeMap<String, Arc<User>>>,
-    /// What was refused.
+    /// The recent denials.
     pub log: Mutex<AclLog>,
 }
 
-/// How rules are read that a client gives.
+/// The options for parsing rules that a client sends.
 pub fn manner(config: &Config) -> Manner {
     let all_channels = config.acl_pubsub_default == AclPubsubDefault::Allchannels;
     Manner { all_channels, unknown: Unknown::Refused }
 }
 
-/// The rules of the default user as `requirepass` alone has them.
+/// The default user's rules, derived from `requirepass` alone.
 pub fn default_rules(config: &Config) -> Rules {
     match config.requirepass.as_bytes() {
         [] => Rules::everything(),
@@ -45,14 +45,14 @@ pub fn default_rules(config: &Config) -> Rules {
     }
 }
 
-/// What holds of a user; `None`: there is none of that name.
+/// Returns a user's current rules, or `None` if the user does not exist.
 pub fn rules_of(registers: &Registers, config: &Config, name: &str) -> Option<Rules> {
     let text = registers.get(&format!("{PREFIX}{name}"));
     let known = text.map(|text| read(name, text));
     known.or_else(|| (name == DEFAULT_USER).then(|| default_rules(config)))
 }
 
-/// Reads what some node has written. What cannot be read at all allows nothing.
+/// Parses the rules in a register. If they are invalid, the user gets no permissions.
 fn read(name: &str, text: &str) -> Rules {
     let manner = Manner { all_channels: false, unknown: Unknown::Kept };
     rules::read(text, manner).unwrap_or_else(|error| {
@@ -64,19 +64,19 @@ fn read(name: &str, text: &str) -> Rules {
 }
 
 impl Users {
-    /// The users of a node that knows no others yet.
+    /// Creates the initial state, which contains only the default user.
     pub fn new(config: &Config) -> Users {
         let default = Arc::new(User::new(DEFAULT_USER, default_rules(config)));
         let all = RwLock::new(BTreeMap::from([(DEFAULT_USER.to_owned(), default.clone())]));
         Users { default, all, log: Mutex::default() }
     }
 
-    /// The user that connections begin with.
+    /// The user that new connections start as.
     pub fn default(&self) -> Arc<User> {
         self.default.clone()
     }
 
-    /// The user of that name.
+    /// Looks up a user by name.
     pub fn get(&self, name: &str) -> Option<Arc<User>> {
         self.all.read().get(name).cloned()
     }
@@ -86,7 +86,7 @@ impl Users {
         self.all.read().values().cloned().collect()
     }
 
-    /// The user with this name and password. A name that nobody has takes as long.
+    /// Authenticates a user. The check takes as long for an unknown name as for a known one.
     pub fn log_in(&self, name: &[u8], password: &[u8]) -> Option<Arc<User>> {
         let user = std::str::from_utf8(name).ok().and_then(|name| self.get(name));
         let lets_in =
@@ -94,12 +94,12 @@ impl Users {
         user.filter(|_| lets_in)
     }
 
-    /// Whether this user is still there.
+    /// Whether this user still exists.
     pub fn has(&self, user: &Arc<User>) -> bool {
         self.get(&user.name).is_some_and(|known| Arc::ptr_eq(&known, user))
     }
 
-    /// Takes over what holds now.
+    /// Updates the users to match the registers.
     pub fn follow(&self, registers: &Registers, config: &Config, clients: &Clients) {
         let mut wanted: BTreeMap<String, Rules> =
             registers.with_prefix(PREFIX).map(|(name, text)| (name.to_owned(), read(name, text))).collect();
@@ -118,39 +118,42 @@ impl Users {
         }
     }
 
-    /// Notes that something was refused to a client, as its line describes it; `most` entries are kept.
-    pub fn refused(&self, refused: Refused, client: String, at_ms: u64, most: u64) {
-        self.log.lock().note(refused, at_ms, client, most);
+    /// Logs a denial, keeping at most `entries_max` entries. `client` is the client's `CLIENT LIST` line.
+    pub fn refused(&self, refused: Refused, client: String, at_ms: u64, entries_max: u64) {
+        self.log.lock().note(refused, at_ms, client, entries_max);
     }
 }
 
-/// Disconnects everybody who is logged in as a user.
+/// Disconnects all clients that are authenticated as `user`.
 pub fn disconnect(clients: &Clients, user: &Arc<User>) {
-    clients.all().iter().filter(|client| is(client, user)).for_each(|client| client.kill());
+    clients.all().iter().filter(|client| is_authenticated_as(client, user)).for_each(|client| client.kill());
 }
 
-fn is(client: &Client, user: &Arc<User>) -> bool {
+fn is_authenticated_as(client: &Client, user: &Arc<User>) -> bool {
     Arc::ptr_eq(&client.user.load(), user)
 }
 
-/// Gives a user other rules, and disconnects those who listen to what they no longer may.
+/// Replaces a user's rules, and disconnects its clients that subscribe to channels that are now forbidden.
 fn change(user: &Arc<User>, rules: Rules, clients: &Clients) {
     if **user.rules() == rules {
         return;
     }
-    // First, so that nobody begins to listen behind the look at those who do.
+    // Set the rules first, so that no client can subscribe under the old rules after the check below.
     user.set_rules(rules.clone());
     let allows = |channel: &[u8], is_pattern| {
         rules.selectors.iter().any(|selector: &Selector| selector.allows_channel(channel, is_pattern))
     };
     if rules.selectors.iter().all(|selector| selector.channels.is_some()) {
-        let listeners: Vec<Arc<Client>> =
-            clients.all().into_iter().filter(|client| client.is_subscribed() && is(client, user)).collect();
+        let listeners: Vec<Arc<Client>> = clients
+            .all()
+            .into_iter()
+            .filter(|client| client.is_subscribed() && is_authenticated_as(client, user))
+            .collect();
         for client in listeners {
             let register = clients.subscriptions.read();
-            let may_not =
+            let has_forbidden =
                 |kind: Kind| register.names(client.id, kind).iter().any(|name| !allows(name, kind == Kind::Pattern));
-            if KINDS.into_iter().any(may_not) {
+            if KINDS.into_iter().any(has_forbidden) {
                 client.kill();
             }
         }
@@ -171,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn requirepass_is_the_default_user_s_until_registers_say_more() {
+    fn requirepass_applies_until_a_register_defines_the_default_user() {
         let (mut config, clients) = (Config::default(), Clients::new());
         let users = Users::new(&config);
         assert!(users.default().rules().needs_no_password() && users.default().is_unlimited());
@@ -184,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_logged_in_as_a_user_that_goes_is_disconnected() {
+    fn deleting_a_user_disconnects_its_clients() {
         let (config, clients) = (Config::default(), Clients::new());
         let users = Users::new(&config);
         users.follow(&registers(&[("a", Some("on nopass")), ("b", Some("on nopass"))]), &config, &clients);
@@ -200,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn listeners_are_pardoned_as_long_as_they_may_listen() {
+    fn subscriber_is_disconnected_only_when_it_loses_access() {
         let (config, clients) = (Config::default(), Clients::new());
         let users = Users::new(&config);
         let follow = |rules: &str| users.follow(&registers(&[("a", Some(rules))]), &config, &clients);

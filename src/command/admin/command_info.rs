@@ -90,10 +90,10 @@ pub fn getkeysandflags(_context: &mut CommandContext, arguments: &[Bytes]) -> St
     })
 }
 
-/// A key among the words of a whole command, and what the command does with it.
+/// A key argument and its access flags.
 type KeyAccess = (Bytes, &'static [&'static str]);
 
-/// The keys among the words of a whole command, and what the command does with each.
+/// Finds the keys among a command's arguments, with their access flags.
 fn keys(arguments: &[Bytes]) -> Result<Vec<KeyAccess>, Reply> {
     let found = match crate::command::table::find(arguments) {
         crate::command::table::Found::Command(entry) => entry.command,
@@ -112,8 +112,8 @@ fn keys(arguments: &[Bytes]) -> Result<Vec<KeyAccess>, Reply> {
     Ok(found.keys.iter().flatten().flat_map(of).collect())
 }
 
-/// What is done with the keys. Where that depends on the options, SET and BITFIELD are the only ones: the option GET of SET
-/// reads too, and BITFIELD without SET and INCRBY only reads.
+/// The access flags of a key specification. They depend on the options for only two commands: `SET` with `GET` also
+/// reads, and `BITFIELD` without `SET` or `INCRBY` only reads.
 pub fn access(keys: &Keys, arguments: &[Bytes]) -> &'static [&'static str] {
     if !keys.access.contains(&"variable_flags") {
         return keys.access;
@@ -158,7 +158,7 @@ fn pair(name: &str, value: Reply) -> (Reply, Reply) {
     (Reply::text(name), value)
 }
 
-/// A command's ten elements.
+/// The ten-element description of a command in `COMMAND INFO`.
 fn entry(entry: &'static Entry) -> Reply {
     let command = entry.command;
     let (first, last, step) = Keys::range(&command.keys);
@@ -176,7 +176,7 @@ fn entry(entry: &'static Entry) -> Reply {
         Reply::Set(command.tips.iter().map(|tip| Reply::text(*tip)).collect()),
         Reply::Set(command.key_specifications().map(key_specification).collect()),
         match table().subcommands(entry) {
-            // As Redis: no array, but an empty set.
+            // Redis returns an empty set here instead of an array.
             [] => Reply::Set(Vec::new()),
             subcommands => Reply::Array(subcommands.iter().map(self::entry).collect()),
         },
@@ -197,7 +197,7 @@ fn key_specification(keys: &Keys) -> Reply {
         }
         Find::Hidden(_) => of_type("unknown", Vec::new()),
     };
-    // Relative to the first key, as key specifications count.
+    // In a key specification, `lastkey` is relative to the first key.
     let range =
         |last, step| of_type("range", vec![number("lastkey", last), number("keystep", step), number("limit", 0)]);
     let find = match keys.find {
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_found_by_place() {
+    fn keys_are_found_by_position() {
         assert_eq!(keys_of("GET a").unwrap(), ["a"]);
         assert_eq!(keys_of("mset a 1 b 2").unwrap(), ["a", "b"]);
         assert_eq!(keys_of("del a b c").unwrap(), ["a", "b", "c"]);
@@ -298,9 +298,9 @@ mod tests {
     #[test]
     fn every_command_has_ten_elements_and_documentation() {
         for command in table().commands() {
-            let Reply::Array(elements) = entry(command) else { panic!("{} is no array", command.name) };
+            let Reply::Array(elements) = entry(command) else { panic!("{} is not an array", command.name) };
             assert_eq!(elements.len(), 10, "{}", command.name);
-            let Reply::Map(map) = documentation(command) else { panic!("{} is no map", command.name) };
+            let Reply::Map(map) = documentation(command) else { panic!("{} is not a map", command.name) };
             assert!(map.len() >= 4 && map.iter().all(|(_, value)| *value != Reply::text("")), "{}", command.name);
         }
     }

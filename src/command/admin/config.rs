@@ -35,11 +35,11 @@ use std::sync::Arc;
 pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let config = context.server.config.load();
     let value = |name: &str| match (name, context.session.port_kind) {
-        // As INFO on this port.
+        // This matches what `INFO` reports on this port.
         ("cluster-enabled", PortKind::Plain) => Some("no".to_owned()),
         _ => config.get(name),
     };
-    // Nobody gets a secret back; who puts back what stands in its place changes nothing.
+    // Secrets are replaced by a placeholder. Setting a secret to that placeholder changes nothing.
     let value = |name: &str| {
         let value = value(name)?;
         Some(if !value.is_empty() && Config::is_secret(name) { REDACTED.to_owned() } else { value })
@@ -55,24 +55,27 @@ pub fn set(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let before = context.server.config.load_full();
     match changed(&before, &arguments[2..]) {
         Err(refusal) => done(refusal),
-        Ok(after) if moves(&before, &after) && AnnouncedAddress::of(&after) != AnnouncedAddress::of(&before) => {
+        Ok(after)
+            if changes_placement(&before, &after) && AnnouncedAddress::of(&after) != AnnouncedAddress::of(&before) =>
+        {
             done(failed("weight", "change the zone or weight and the announced address in separate commands"))
         }
         Ok(after) if AnnouncedAddress::of(&after) != AnnouncedAddress::of(&before) => {
             let (server, pairs) = (context.server.clone(), arguments[2..].to_vec());
             Step::Wait(Box::pin(async move {
-                // Also when the client goes away meanwhile: what all are told must be what is set here.
-                let told = spawn(async move {
+                // A separate task finishes even if the client disconnects, so the announced address always matches the
+                // settings.
+                let task = spawn(async move {
                     match announce(&server, &pairs).await {
                         Ok(()) => Reply::Ok,
                         Err(refusal) => refusal,
                     }
                 });
-                told.await
+                task.await
                     .unwrap_or_else(|_| Reply::error("NOQUORUM the node is stopping; the change may have been saved"))
             }))
         }
-        // Also what stands there already: the ring may say otherwise, since a change was taken back.
+        // Apply even an unchanged value, because the ring may differ from the settings after a cancelled change.
         Ok(after) if names(&arguments[2..], "zone") || names(&arguments[2..], "weight") => {
             let (server, pairs) = (context.server.clone(), arguments[2..].to_vec());
             let zone = Some(after.zone).filter(|_| names(&pairs, "zone"));
@@ -102,8 +105,8 @@ fn names(pairs: &[Bytes], name: &str) -> bool {
     pairs.chunks(2).any(|pair| is(&pair[0], name))
 }
 
-/// Whether another share of the data goes with the new settings.
-fn moves(before: &Config, after: &Config) -> bool {
+/// Whether the new settings change this node's share of the data.
+fn changes_placement(before: &Config, after: &Config) -> bool {
     (&after.zone, after.weight) != (&before.zone, before.weight)
 }
 
@@ -115,7 +118,7 @@ fn take(server: &Server, after: Config) {
     server.users.follow(&server.coordinator.registers.get(), &server.config.load(), &server.clients);
 }
 
-/// Whether more than memory is to be changed: files of TLS are to be read, or other nodes know the default user.
+/// Whether the change needs I/O: reading TLS files, or updating the shared registers.
 fn is_slow(server: &Server, before: &Config, after: &Config, pairs: &[Bytes]) -> bool {
     tls::differs(before, after)
         || before.announced_tls_port() != after.announced_tls_port()
@@ -131,7 +134,7 @@ fn knows_default_user(server: &Server) -> bool {
     server.coordinator.registers.get().get(&format!("{PREFIX}{DEFAULT_USER}")).is_some()
 }
 
-/// Runs the slow steps of a change. `applied` names what has been changed already, because an error must not deny that.
+/// Runs the slow steps of a change. `applied` lists the parts that have taken effect, so that an error can report them.
 async fn prepare(server: &Arc<Server>, pairs: &[Bytes], mut applied: Vec<&'static str>) -> Result<(), Reply> {
     apply_steps(server, pairs, &mut applied).await.map_err(|reply| match reply {
         Reply::Error(line) if !applied.is_empty() => {
@@ -141,7 +144,7 @@ async fn prepare(server: &Arc<Server>, pairs: &[Bytes], mut applied: Vec<&'stati
     })
 }
 
-/// Reads the files that the changed settings name, changes the default user on all nodes, and then takes the settings over.
+/// Reloads the TLS files and updates the shared registers as needed, and then installs the new settings.
 async fn apply_steps(server: &Arc<Server>, pairs: &[Bytes], applied: &mut Vec<&'static str>) -> Result<(), Reply> {
     let (before, after) = (server.config.load_full(), changed(&server.config.load(), pairs)?);
     if tls::differs(&before, &after) {
@@ -165,7 +168,7 @@ async fn apply_steps(server: &Arc<Server>, pairs: &[Bytes], applied: &mut Vec<&'
         }
     }
     if before.announced_tls_port() != after.announced_tls_port() {
-        // Once it is saved here it holds, and the nodes that missed it learn of it later.
+        // The change takes effect once this node has saved it. Nodes that missed it receive it later.
         if let Err(NotDone::NothingChanged(why)) = tls_ports::publish(&server.coordinator, &after).await {
             return Err(failed("cluster-announce-tls-port", &why));
         }
@@ -181,10 +184,10 @@ async fn apply_steps(server: &Arc<Server>, pairs: &[Bytes], applied: &mut Vec<&'
     Ok(())
 }
 
-/// Changes settings of which some say where this node is to be found: they hold once the member list says the same.
+/// Applies a change that includes this node's announced address. The membership list is updated first.
 async fn announce(server: &Arc<Server>, pairs: &[Bytes]) -> Result<(), Reply> {
-    // Two at once would each know only half of what is to be announced.
-    let _turn = server.announcing.lock().await;
+    // Two concurrent changes would each announce an address without the other's update.
+    let _guard = server.announcing.lock().await;
     let announced_address = AnnouncedAddress::of(&changed(&server.config.load(), pairs)?);
     if let Err(why) = server.coordinator.membership().announce(announced_address).await {
         let name = pairs.iter().step_by(2).map(|name| text(name)).find(|name| is_announced(name)).unwrap_or_default();
@@ -202,13 +205,13 @@ fn failed(name: &str, why: &str) -> Reply {
     Reply::error(format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {why}"))
 }
 
-/// The settings with all pairs changed.
+/// Returns a copy of the settings with all name-value pairs applied.
 fn changed(before: &Config, pairs: &[Bytes]) -> Result<Config, Reply> {
     if !pairs.len().is_multiple_of(2) {
         return Err(crate::command::arguments::syntax_error());
     }
     let mut names: Vec<String> = Vec::new();
-    // The first pair that cannot be taken speaks, as in Redis; only then are the values looked at.
+    // As in Redis, check all names before any value, and report the first invalid one.
     for pair in pairs.chunks(2) {
         let (given, name) = (text(&pair[0]), text(&pair[0]).to_lowercase());
         match Config::mutable(&name) {
@@ -216,7 +219,7 @@ fn changed(before: &Config, pairs: &[Bytes]) -> Result<Config, Reply> {
                 let refusal = format!("ERR Unknown option or number of arguments for CONFIG SET - '{given}'");
                 return Err(Reply::error(refusal));
             }
-            // A fact may be stated: whether it is the true one, its value tells.
+            // A fixed setting may be set to its one valid value, which is checked below.
             Some(false) if !Config::is_fixed(&name) => return Err(failed(&given, "can't set immutable config")),
             Some(_) if names.contains(&name) => return Err(failed(&given, "duplicate parameter")),
             Some(_) => names.push(name),
@@ -293,13 +296,13 @@ mod tests {
     }
 
     #[test]
-    fn all_pairs_are_taken_together() {
+    fn all_pairs_are_applied_together() {
         let config = change("timeout 5 MAXCLIENTS 7").unwrap();
         assert_eq!((config.timeout, config.maxclients), (5, 7));
     }
 
     #[test]
-    fn refusals_are_redis_s() {
+    fn errors_match_redis() {
         assert_eq!(refusal("foo 1"), "ERR Unknown option or number of arguments for CONFIG SET - 'foo'");
         assert_eq!(refusal("timeout 1 foo"), "ERR syntax error");
         assert_eq!(

@@ -30,7 +30,7 @@ const NOT_ALLOWED: &str = "ERR DEBUG command not allowed. If the enable-debug-co
                            run it from a local connection, otherwise you need to set this option in the configuration \
                            file, and then restart the server.";
 
-/// The longest SLEEP; longer ones end then.
+/// `DEBUG SLEEP` is capped at this duration.
 const SLEEP_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// `DEBUG subcommand …`
@@ -44,7 +44,7 @@ pub fn debug(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         [name, seconds] if is(name, "SLEEP") => sleep(seconds),
         [name, key] if is(name, "OBJECT") => object(context, key),
         [name, switch] if is(name, "SET-ACTIVE-EXPIRE") => {
-            // As C's atoi: what is no number is 0.
+            // As with C's `atoi`, an invalid number counts as 0.
             let on = parse_integer(switch).is_some_and(|number| number != 0);
             context.server.coordinator.replica().gc_candidates.set_resting(!on);
             done(Reply::Ok)
@@ -82,7 +82,7 @@ fn is_allowed(setting: DebugCommand, address: &str) -> bool {
     }
 }
 
-/// As C's strtod: what is no number is 0.
+/// `DEBUG SLEEP seconds`. As with C's `strtod`, an invalid number counts as 0.
 fn sleep(seconds: &[u8]) -> Step {
     let seconds = text(seconds).parse::<f64>().unwrap_or(0.0).max(0.0);
     let pause = Duration::try_from_secs_f64(seconds).unwrap_or(SLEEP_MAX).min(SLEEP_MAX);
@@ -92,7 +92,8 @@ fn sleep(seconds: &[u8]) -> Step {
     }))
 }
 
-/// `DEBUG OBJECT key`: what GET shows, read at R. The place is the write's stamp; the last use is the last write.
+/// `DEBUG OBJECT key`: describes the visible value after a quorum read. It reports the write's timestamp as the
+/// address, and the last write as the last access.
 fn object(context: &mut CommandContext, key: &Bytes) -> Step {
     let target = match Target::named(context, key) {
         Ok(target) => target,
@@ -123,7 +124,7 @@ fn describe(shown: &Sibling, encoding: &str, bytes: usize, now_ms: u64) -> Strin
     )
 }
 
-/// How long the value is in Redis's format for files, without compression.
+/// The size of a string in the RDB format, without compression.
 fn serialized_bytes(value: &[u8]) -> usize {
     match parse_integer(value) {
         Some(number) if i8::try_from(number).is_ok() => 2,
@@ -137,7 +138,7 @@ fn serialized_bytes(value: &[u8]) -> usize {
     }
 }
 
-/// `DEBUG PROTOCOL type`: one reply of each kind, for those who write clients.
+/// `DEBUG PROTOCOL type`: returns a sample reply of the given type, for testing client libraries.
 fn example(kind: &[u8], protocol: Protocol) -> Reply {
     let numbers = || (0..3).map(Reply::Integer);
     match kind.to_ascii_lowercase().as_slice() {
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_measured_as_redis_does() {
+    fn encodings_and_sizes_match_redis() {
         let long = "x".repeat(100);
         for (value, kind, bytes) in [
             ("bar", "embstr", 4),

@@ -23,7 +23,7 @@ pub fn flushdb(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     flush(context, arguments, 1 << context.session.stored())
 }
 
-/// `FLUSHALL [ASYNC|SYNC]`: all databases; on the cluster view the one there is.
+/// `FLUSHALL [ASYNC|SYNC]`: flushes all databases, or the only database of the cluster view.
 pub fn flushall(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     match context.session.port_kind {
         PortKind::Plain => flush(context, arguments, u16::MAX),
@@ -32,7 +32,7 @@ pub fn flushall(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 }
 
 fn flush(context: &mut CommandContext, arguments: &[Bytes], databases: u16) -> Step {
-    let bytes = match waits_for_bytes(&arguments[1..]) {
+    let bytes = match waits_for_reclaim(&arguments[1..]) {
         Ok(bytes) => bytes,
         Err(reply) => return done(reply),
     };
@@ -40,8 +40,8 @@ fn flush(context: &mut CommandContext, arguments: &[Bytes], databases: u16) -> S
     Step::Wait(Box::pin(async move { failure::of_all_nodes(flushed.await, "flush", "flushed") }))
 }
 
-/// Whether the reply is to wait until the bytes are gone.
-fn waits_for_bytes(arguments: &[Bytes]) -> Result<bool, Reply> {
+/// Whether the reply must wait until the disk space is reclaimed.
+fn waits_for_reclaim(arguments: &[Bytes]) -> Result<bool, Reply> {
     match arguments {
         [] => Ok(false),
         [argument] if is(argument, "ASYNC") => Ok(false),
@@ -59,11 +59,11 @@ mod tests {
     fn only_sync_waits_and_anything_else_is_a_syntax_error() {
         assert_eq!(
             [Ok(false), Ok(true), Ok(false)],
-            ["async", "Sync", "ASYNC"].map(|argument| waits_for_bytes(&arguments(argument)))
+            ["async", "Sync", "ASYNC"].map(|argument| waits_for_reclaim(&arguments(argument)))
         );
-        assert_eq!(waits_for_bytes(&[]), Ok(false));
+        assert_eq!(waits_for_reclaim(&[]), Ok(false));
         for text in ["now", "sync async", "async async"] {
-            assert_eq!(waits_for_bytes(&arguments(text)), Err(syntax_error()), "{text}");
+            assert_eq!(waits_for_reclaim(&arguments(text)), Err(syntax_error()), "{text}");
         }
     }
 }

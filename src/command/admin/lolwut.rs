@@ -24,7 +24,7 @@ pub fn lolwut(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     done(Reply::Verbatim(format!("{picture}\nDynamis ver. {DYNAMIS_VERSION}, Redis ver. {REDIS_VERSION}\n")))
 }
 
-/// The ring from above, its partitions clockwise from the top, each as a letter of the member that is its first home.
+/// Draws the partitions clockwise from the top. Each is shown as a letter that identifies its first home node.
 fn draw(view: &View) -> String {
     let partitions = view.ring.partitions();
     let firsts: Vec<usize> = (0..partitions.count())

@@ -8,13 +8,13 @@ use crate::config::Config;
 use crate::runtime::env::open_files::{limit, raise_to};
 use crate::storage::open_files::own;
 
-/// Room for the links of many members, where it costs nothing.
-const ROOM_FOR_LINKS: u64 = 2_000;
+/// Extra file descriptors requested for peer links in a large cluster, if the system allows them.
+const FILES_FOR_LINKS: u64 = 2_000;
 
-/// The settings as far as the system allows them. For a start.
+/// Adjusts the settings at startup, lowering `maxclients` if the open file limit cannot be raised far enough.
 pub fn fitted(mut config: Config) -> Config {
     let (asked, before) = (config.maxclients, limit());
-    config.maxclients = room(asked);
+    config.maxclients = capacity(asked);
     let now = limit();
     if now != before {
         tracing::info!("changed the open file limit from {before} to {now}");
@@ -29,19 +29,19 @@ pub fn fitted(mut config: Config) -> Config {
     config
 }
 
-/// Makes room for so many clients while the node runs; an error says in Redis's words for how many there is.
+/// Raises the open file limit for `clients` connections at run time. The error gives the maximum, in Redis's wording.
 pub fn admit(clients: u32) -> Result<(), String> {
-    match room(clients) {
-        room if room < clients => {
-            Err(format!("The operating system is not able to handle the specified number of clients, try with {room}"))
-        }
+    match capacity(clients) {
+        capacity if capacity < clients => Err(format!(
+            "The operating system is not able to handle the specified number of clients, try with {capacity}"
+        )),
         _ => Ok(()),
     }
 }
 
-/// Makes room for so many clients; for how many of them there is.
-fn room(clients: u32) -> u32 {
-    let limit = raise_to(u64::from(clients) + own(u64::MAX) + ROOM_FOR_LINKS);
+/// Raises the open file limit for `clients` connections, and returns how many of them fit.
+fn capacity(clients: u32) -> u32 {
+    let limit = raise_to(u64::from(clients) + own(u64::MAX) + FILES_FOR_LINKS);
     fitting(clients, limit)
 }
 
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn as_many_clients_fit_as_files_are_left() {
+    fn clients_are_limited_by_the_remaining_file_descriptors() {
         for (clients, limit, fit) in [
             (10_000, 20_000, 10_000),
             (10_000, 11_200, 10_000),
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn more_than_the_system_can_have_is_refused_in_redis_s_words() {
+    fn exceeding_the_system_limit_returns_the_redis_error() {
         assert_eq!(admit(1), Ok(()));
         let Err(refusal) = admit(u32::MAX) else { return assert!(limit() > u64::from(u32::MAX)) };
         assert!(

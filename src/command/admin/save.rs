@@ -32,7 +32,7 @@ pub fn save(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
         if !server.saves.begin() {
             return Reply::error(IN_PROGRESS);
         }
-        // A task of its own: a client that goes away does not leave the save begun for ever.
+        // Use a separate task, so that the save is marked as finished even if the client disconnects.
         match spawn(run(server)).await {
             Ok(Ok(())) => Reply::Ok,
             Ok(Err(why)) => Reply::error(format!("ERR {why}")),
@@ -48,7 +48,7 @@ pub fn bgsave(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         [option] if is(option, "SCHEDULE") => {}
         _ => return done(syntax_error()),
     }
-    done(if begin_behind(context.server) {
+    done(if start_in_background(context.server) {
         Reply::Simple("Background saving started")
     } else {
         Reply::error(IN_PROGRESS)
@@ -57,13 +57,13 @@ pub fn bgsave(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 
 /// `BGREWRITEAOF`
 pub fn bgrewriteaof(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    done(match begin_behind(context.server) {
+    done(match start_in_background(context.server) {
         true => Reply::Simple("Background append only file rewriting started"),
         false => Reply::error("ERR Background append only file rewriting already in progress"),
     })
 }
 
-fn begin_behind(server: &Arc<Server>) -> bool {
+fn start_in_background(server: &Arc<Server>) -> bool {
     let begun = server.saves.begin();
     if begun {
         let server = server.clone();
@@ -76,7 +76,7 @@ fn begin_behind(server: &Arc<Server>) -> bool {
     begun
 }
 
-/// The save itself, once begun.
+/// Performs a save that the caller has already marked as running.
 async fn run(server: Arc<Server>) -> Result<(), String> {
     let began = Instant::now();
     let puts = server.coordinator.stats.puts.sum();

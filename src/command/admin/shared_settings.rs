@@ -1,6 +1,7 @@
 //! The settings that apply to the whole cluster, and are kept in the shared registers under their own names.
 //!
-//! A subscriber on one node should receive the keyspace events of all nodes, and an eviction deletes a key on all of them.
+//! A subscriber on one node should receive the keyspace events of all nodes, and an eviction deletes a key on all of
+//! them.
 //!
 //! # Contract
 //! - `CONFIG SET` changes such a setting on every node, and the change survives restarts.
@@ -13,7 +14,7 @@ use crate::membership::NotDone;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Their names.
+/// The names of the cluster-wide settings.
 pub const NAMES: [&str; 2] = ["notify-keyspace-events", "maxmemory-policy"];
 
 /// Gives a setting the value that it has in `config`, on all nodes.
@@ -34,7 +35,7 @@ pub fn follow(server: &Server, registers: &Registers) {
         if server.config.load().get(name).as_deref() != Some(value) {
             server.config.rcu(|config| {
                 let mut config = Config::clone(config);
-                // A value of a later release is left to the nodes that know it.
+                // Ignore a value that only a later release understands.
                 let _ = config.set(name, value);
                 Arc::new(config)
             });
@@ -52,7 +53,7 @@ pub fn take(server: &Server, config: &Config) {
 
 /// Publishes the values with which this node was started. `given` names the settings that were set explicitly.
 pub async fn found(server: &Server, config: &Config, given: &BTreeSet<String>) {
-    // Stock files have an empty list of events, which must not silence the whole cluster.
+    // Stock configuration files have an empty event list, which must not disable events for the whole cluster.
     for name in NAMES
         .into_iter()
         .filter(|name| given.contains(*name) && config.get(name).is_some_and(|value| !value.is_empty()))

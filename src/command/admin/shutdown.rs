@@ -43,7 +43,7 @@ struct Options {
 }
 
 impl Options {
-    /// Whether a shutdown is to be aborted.
+    /// Validates the options, and returns whether `ABORT` was given.
     fn read(arguments: &[Bytes]) -> Result<bool, Reply> {
         let mut options = Options::default();
         for argument in arguments {
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_are_redis_s() {
+    fn options_match_redis() {
         let read = |text: &str| {
             let arguments: Vec<Bytes> =
                 text.split_whitespace().map(|argument| Bytes::from(argument.to_owned())).collect();

@@ -31,7 +31,7 @@ pub fn swapdb(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     Step::Wait(Box::pin(async move { failure::of_all_nodes(swapped.await, "swap", "swapped") }))
 }
 
-/// Both are numbers before either is in range, as in Redis.
+/// Parses both indexes before checking the range of either, as Redis does.
 fn read(first: &[u8], second: &[u8]) -> Result<(u8, u8), Reply> {
     let number = |argument: &[u8], which| {
         let number = parse_integer(argument).and_then(|number| i32::try_from(number).ok());
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_indexes_are_read_before_either_is_judged() {
+    fn both_indexes_are_parsed_before_the_range_check() {
         assert_eq!(read(b"0", b"15"), Ok((0, 15)));
         for (first, second, why) in [
             ("x", "y", "ERR invalid first DB index"),

@@ -5,23 +5,23 @@ use crate::resp::reply::Reply;
 use rustc_apfloat::Float;
 use rustc_apfloat::ieee::Double;
 
-/// A number, or Redis's error: no spaces, not NaN, neither too great nor too small.
+/// Parses a double. Whitespace, NaN, overflow and underflow cause Redis's error.
 pub fn double(argument: &[u8]) -> Result<f64, Reply> {
     double_or(argument, "ERR value is not a valid float")
 }
 
-/// The same with another error.
+/// Like [`double`], with a custom error message.
 pub fn double_or(argument: &[u8], error: &str) -> Result<f64, Reply> {
     read(argument).filter(|(_, fits)| *fits).map(|(number, _)| number).ok_or_else(|| Reply::error(error))
 }
 
-/// An end of a range of scores. It is read less strictly: spaces may stand before it, nothing is 0, a NUL ends it, and what is too great
-/// is infinite.
+/// Parses a bound of a score range leniently: leading whitespace is allowed, an empty string is 0, a NUL ends the
+/// number, and overflow yields infinity.
 pub fn range_end(argument: &[u8]) -> Option<f64> {
     read_less_strictly(argument).map(|(number, _)| number)
 }
 
-/// What SORT makes of a text: the same, but what is too great or too small is no number.
+/// Parses a `SORT` weight like [`range_end`], but rejects overflow and underflow.
 pub fn sort_weight(argument: &[u8]) -> Option<f64> {
     read_less_strictly(argument).filter(|(_, fits)| *fits).map(|(number, _)| number)
 }
@@ -35,7 +35,7 @@ fn read_less_strictly(argument: &[u8]) -> Option<(f64, bool)> {
     read(&text[text.iter().position(|byte| !is_space(byte))?..])
 }
 
-/// The number that a whole text stands for, and whether it fits a double.
+/// Parses all of `text`. Returns the number, and whether it is within the range of a double.
 fn read(text: &[u8]) -> Option<(f64, bool)> {
     let text = std::str::from_utf8(text).ok()?;
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
@@ -54,9 +54,9 @@ fn read(text: &[u8]) -> Option<(f64, bool)> {
 mod tests {
     use super::*;
 
-    /// Every line was asked of Redis 7.0.15.
+    /// Every case was checked against Redis 7.0.15.
     #[test]
-    fn numbers_are_read_as_redis_reads_them() {
+    fn doubles_are_parsed_as_in_redis() {
         for (text, number) in [
             ("1", 1.0),
             ("-1.5e3", -1500.0),
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn ends_of_ranges_are_read_less_strictly() {
+    fn range_bounds_are_parsed_leniently() {
         for (text, number) in [("", 0.0), (" 5", 5.0), ("5\0x", 5.0), ("1e999", f64::INFINITY), ("1e-999", 0.0)] {
             assert_eq!(range_end(text.as_bytes()), Some(number), "{text:?}");
         }

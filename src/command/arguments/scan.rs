@@ -5,30 +5,30 @@ use crate::resp::reply::Reply;
 use crate::util::glob;
 use bytes::Bytes;
 
-/// How many keys SCAN tells when it is not told how many.
+/// The number of keys that `SCAN` returns without a `COUNT` option.
 const COUNT_DEFAULT: usize = 10;
 
-/// The most keys one SCAN tells, about.
+/// The approximate maximum number of keys that one `SCAN` returns.
 const COUNT_MAX: usize = 100_000;
 
-/// What SCAN is asked for, or HSCAN and its like.
+/// The options of `SCAN`, `HSCAN`, `SSCAN` or `ZSCAN`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Options {
-    /// `None`: any name.
+    /// The `MATCH` pattern; `None` matches every name.
     pub pattern: Option<Bytes>,
-    /// How many are wanted at a time.
+    /// The requested number of results per call.
     pub count: usize,
-    /// The type that is wanted; `None`: any.
+    /// The `TYPE` filter; `None` matches every type.
     pub kind: Option<Bytes>,
 }
 
 impl Options {
-    /// Reads what follows the cursor; of an option that is repeated the last one counts.
+    /// Parses the options after the cursor. If an option is repeated, the last one wins.
     pub fn read(arguments: &[Bytes]) -> Result<Options, Reply> {
         Options::read_for(true, arguments)
     }
 
-    /// The same for keys, which have types, or for a collection's members, which have none.
+    /// Like [`Options::read`], but accepts `TYPE` only if `keys` is true, because members have no type.
     pub fn read_for(keys: bool, arguments: &[Bytes]) -> Result<Options, Reply> {
         let mut options = Options { pattern: None, count: COUNT_DEFAULT, kind: None };
         for pair in arguments.chunks(2) {
@@ -40,7 +40,7 @@ impl Options {
                     }
                     options.count = usize::try_from(count).unwrap_or(usize::MAX).min(COUNT_MAX);
                 }
-                // A lone star also matches what is empty.
+                // A lone `*` also matches the empty name.
                 [name, pattern] if is(name, "MATCH") => options.pattern = Some(pattern.clone()).filter(|it| it != "*"),
                 [name, kind] if keys && is(name, "TYPE") => options.kind = Some(kind.clone()),
                 _ => return Err(syntax_error()),
@@ -55,7 +55,7 @@ impl Options {
     }
 }
 
-/// Reads a cursor as C's `strtoul` does, which is how Redis reads it: a sign may stand before it, and nothing is 0.
+/// Parses a cursor as Redis does with `strtoul`: it may have a sign, and an empty string is 0.
 pub fn read_cursor(argument: &[u8]) -> Option<u64> {
     let text = argument.split(|byte| *byte == 0).next().unwrap_or_default();
     let (negative, digits) = match text {
@@ -64,7 +64,7 @@ pub fn read_cursor(argument: &[u8]) -> Option<u64> {
         [b'+', digits @ ..] => (false, digits),
         digits => (false, digits),
     };
-    // The library's parser takes a sign, too.
+    // Rust's parser would accept a second sign.
     let number: u64 = std::str::from_utf8(digits).ok().filter(|text| !text.starts_with('+'))?.parse().ok()?;
     Some(if negative { number.wrapping_neg() } else { number })
 }
@@ -75,7 +75,7 @@ mod tests {
     use crate::command::arguments::target::trial::arguments;
 
     #[test]
-    fn cursors_are_read_as_redis_reads_them() {
+    fn cursors_are_parsed_as_in_redis() {
         for (argument, cursor) in [
             (&b"0"[..], Some(0)),
             (b"", Some(0)),
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn options_stand_in_any_order_and_the_last_of_a_kind_counts() {
+    fn options_may_come_in_any_order_and_the_last_duplicate_wins() {
         let read = |text: &str| Options::read(&arguments(text)).unwrap();
         assert_eq!(Options::read(&[]).unwrap(), Options { pattern: None, count: COUNT_DEFAULT, kind: None });
         let options = read("match a* Count 5 TYPE list count 7 type String");

@@ -24,13 +24,14 @@ use smallvec::smallvec;
 #[derive(Clone, Debug)]
 pub struct Target {
     key: StorageKey,
-    /// R for the reads of this command; `None`: the database's.
+    /// The read quorum; `None` uses the database's R.
     pub r: Option<u8>,
-    /// W for the writes of this command; `None`: the database's.
+    /// The write quorum; `None` uses the database's W.
     pub w: Option<u8>,
-    /// Where a step that follows a read of the key claims memory.
+    /// The memory allowance for the steps that follow a read of the key.
     pub allowance: Allowance,
-    /// Whether the command has lost a race for the key. It should then use an [`Edit`], which costs another read but cannot race.
+    /// Whether the command has lost a race for the key. It should then use an [`Edit`], which costs another read but
+    /// cannot race.
     pub is_contended: bool,
 }
 
@@ -46,7 +47,7 @@ impl Target {
         }
     }
 
-    /// The key a client named. One that is too long to be stored can be read, and holds nothing; writing it fails.
+    /// The target for a key argument. A key that is too long to store reads as missing, and writing it fails.
     pub fn named(context: &mut CommandContext, key: &Bytes) -> Result<Target, Reply> {
         let Operation { key, r, w, .. } = context.operation(key, OperationKind::Get)?;
         Ok(Target {
@@ -58,7 +59,7 @@ impl Target {
         })
     }
 
-    /// The key a client named, in another database than its own.
+    /// The target for a key argument in `database` instead of the session's database.
     pub fn in_database(context: &mut CommandContext, database: u8, key: &Bytes) -> Result<Target, Reply> {
         let here = std::mem::replace(&mut context.session.database, database);
         let target = Target::named(context, key);
@@ -71,17 +72,18 @@ impl Target {
         &self.key
     }
 
-    /// The operation that does this to the key.
+    /// Builds an operation on this key.
     pub fn operation(self, kind: OperationKind) -> Operation {
         Operation { key: self.key, kind, r: self.r, w: self.w, is_for_write: false }
     }
 
-    /// Reads the key, then goes on with what R replicas hold, at the coordinator's wall clock in Unix milliseconds.
+    /// Reads the key from R replicas, and calls `then` with the object and the coordinator's time in Unix milliseconds.
     pub fn get(self, then: impl FnOnce(Object, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
         self.read(OperationKind::Get, then)
     }
 
-    /// The same by an [`OperationKind::GetString`]. Who overwrites what may be a collection does so on [`Basis::seen_string`].
+    /// Like [`Target::get`], using [`OperationKind::GetString`]. A subsequent write that may replace a collection must
+    /// use [`Basis::seen_string`].
     pub fn get_string(self, then: impl FnOnce(Object, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
         self.read(OperationKind::GetString, then)
     }
@@ -92,29 +94,30 @@ impl Target {
         Step::Ask(smallvec![self.operation(kind)], Then::With(Box::new(then)))
     }
 
-    /// As [`Target::get`], without the values: those are not read anywhere.
+    /// Like [`Target::get`], but the replicas read only the metadata.
     pub fn look(self, then: impl FnOnce(Metadata, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
-        self.read_head(OperationKind::GetMetadata, then)
+        self.read_metadata(OperationKind::GetMetadata, then)
     }
 
-    /// The same by an [`OperationKind::Probe`]: what that shows of a collection [may be a part](Object::may_stand_for_more), which is no basis for a write.
+    /// Reads metadata using [`OperationKind::Probe`]. The result [may be partial](Object::may_stand_for_more) for a
+    /// collection, so it must not be the basis of a write.
     pub fn probe(self, then: impl FnOnce(Metadata, u64) -> Result<Step, Reply> + Send + 'static) -> Step {
-        self.read_head(OperationKind::Probe, then)
+        self.read_metadata(OperationKind::Probe, then)
     }
 
-    fn read_head(
+    fn read_metadata(
         self,
         kind: OperationKind,
         then: impl FnOnce(Metadata, u64) -> Result<Step, Reply> + Send + 'static,
     ) -> Step {
         let then = move |mut outcomes: Outcomes, now_ms| {
-            let head = outcomes.pop().map_or_else(|| Err(failure::out_of_step()), looked);
-            or_reply(head.and_then(|head| then(head, now_ms)))
+            let metadata = outcomes.pop().map_or_else(|| Err(failure::out_of_step()), looked);
+            or_reply(metadata.and_then(|metadata| then(metadata, now_ms)))
         };
         Step::Ask(smallvec![self.operation(kind)], Then::With(Box::new(then)))
     }
 
-    /// Changes the key, then answers `reply`.
+    /// Writes the key, and returns `reply` on success.
     pub fn change(self, kind: OperationKind, reply: Reply) -> Step {
         let then = move |outcomes: Outcomes, _| told(written_one(outcomes).map(|_| reply));
         Step::Ask(smallvec![self.operation(kind)], Then::Answer(Box::new(then)))
@@ -126,15 +129,15 @@ pub fn put(value: Option<Bytes>, expiry: Option<u64>, basis: Basis) -> Operation
     OperationKind::Put(Put { value, expiry, basis, id: None })
 }
 
-/// A write that puts this in a key's place, whatever it holds, or only where it holds nothing; with this expiry, in absolute Unix
-/// milliseconds.
+/// A write that replaces the key's contents with `held`. With `if_absent`, it applies only to a missing key. `expiry`
+/// is in Unix milliseconds.
 pub fn put_held(held: Held, expiry: Option<u64>, if_absent: bool) -> OperationKind {
     Edit::kind(Work::Write { writes: vec![Write::Replace(held)], expiry, if_absent })
 }
 
-/// The basis of a write of one key among several. Were one of them to race, the whole command would start again and find
-/// what it has itself done already (a DEL would no longer count it, an MSETNX take it for someone else's); so the key is
-/// changed as it was read, and a value written meanwhile stays beside it: GET shows whichever is later.
+/// The basis for writing one key of a multi-key command. The write replaces only the versions that were read, so a
+/// concurrent write becomes a sibling and `GET` returns the later one. Retrying after a race would make the command see
+/// its own earlier writes: `DEL` would not count them, and `MSETNX` would mistake them for another client's.
 pub fn as_read<V>(object: Object<V>) -> Basis {
     Basis::given(object.context)
 }
@@ -144,21 +147,21 @@ pub fn or_reply(step: Result<Step, Reply>) -> Step {
     step.unwrap_or_else(Step::Reply)
 }
 
-/// A reply, or the error that stands in its place.
+/// Returns the reply in either the `Ok` or the `Err` variant.
 pub fn told(reply: Result<Reply, Reply>) -> Reply {
     reply.unwrap_or_else(|error| error)
 }
 
-/// What a look at a key showed.
+/// Extracts the metadata from the outcome of a metadata read.
 pub fn looked(outcome: Outcome) -> Result<Metadata, Reply> {
     match outcome {
-        Outcome::GotMetadata(head) => Ok(*head),
+        Outcome::GotMetadata(metadata) => Ok(*metadata),
         Outcome::Failed(failure) => Err(failure::reply_to_read(failure)),
         _ => Err(failure::out_of_step()),
     }
 }
 
-/// The string that a key holds, if it holds anything; an error where that is of another type.
+/// Returns the key's string value, `None` if the key is missing, or an error if it has another type.
 pub fn string(object: &Object, now_ms: u64) -> Result<Option<Bytes>, Reply> {
     match object.shown_value(now_ms) {
         None if object.shown(now_ms).is_some() => Err(Reply::error(failure::WRONG_TYPE)),
@@ -166,7 +169,7 @@ pub fn string(object: &Object, now_ms: u64) -> Result<Option<Bytes>, Reply> {
     }
 }
 
-/// What a read got.
+/// Extracts the object from the outcome of a read.
 pub fn got(outcome: Outcome) -> Result<Object, Reply> {
     match outcome {
         Outcome::Got(object) => Ok(object),
@@ -175,12 +178,12 @@ pub fn got(outcome: Outcome) -> Result<Object, Reply> {
     }
 }
 
-/// What the only read of a step got.
+/// Extracts the object from a step that performed a single read.
 pub fn got_one(mut outcomes: Outcomes) -> Result<Object, Reply> {
     outcomes.pop().map_or_else(|| Err(failure::out_of_step()), got)
 }
 
-/// What a write had seen once it was done.
+/// Extracts the resulting causal context from the outcome of a write.
 pub fn written(outcome: Outcome) -> Result<Context, Reply> {
     match outcome {
         Outcome::Written(context) => Ok(context),
@@ -190,18 +193,18 @@ pub fn written(outcome: Outcome) -> Result<Context, Reply> {
     }
 }
 
-/// What the only write of a step had seen once it was done.
+/// Extracts the resulting causal context from a step that performed a single write.
 pub fn written_one(mut outcomes: Outcomes) -> Result<Context, Reply> {
     outcomes.pop().map_or_else(|| Err(failure::out_of_step()), written)
 }
 
-/// 1 if the only edit of a step changed anything, else 0: where the key lies it may have been gone.
+/// Replies 1 if the step's single edit changed the key, and 0 otherwise, for example if the key no longer existed.
 pub fn count_changed(outcomes: Outcomes, _now_ms: u64) -> Reply {
     let is_changed = matches!(&outcomes[..], [Outcome::Edited(edited)] if edited.result == EditResult::Changed);
     told(written_one(outcomes).map(|_| Reply::Integer(is_changed.into())))
 }
 
-/// How many keys a command of many wrote, when it wrote all; otherwise the error that says how many.
+/// Returns the number of keys written if all writes succeeded, and otherwise an error that says how many did.
 pub fn acknowledged(outcomes: Outcomes) -> Result<usize, Reply> {
     let (keys, mut written, mut failures) = (outcomes.len(), 0, Vec::new());
     for outcome in outcomes {
@@ -214,7 +217,7 @@ pub fn acknowledged(outcomes: Outcomes) -> Result<usize, Reply> {
     failure::reply_to_many(&failures, written, keys).map_or(Ok(written), Err)
 }
 
-/// Tools for the tests of commands: feed outcomes, expect next steps.
+/// Test helpers that supply outcomes to a command and check its next step.
 #[cfg(test)]
 pub mod trial {
     use super::{
@@ -224,10 +227,10 @@ pub mod trial {
     use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
     use crate::domain::object::Sibling;
 
-    /// The clock of every test.
+    /// The current time in every test.
     pub const NOW_MS: u64 = 1_800_000_000_000;
 
-    /// The key every test aims at unless it names its own.
+    /// The default key for tests.
     pub fn target() -> Target {
         target_named("k")
     }
@@ -243,12 +246,12 @@ pub mod trial {
         }
     }
 
-    /// A request's words.
+    /// Splits a request into arguments at spaces.
     pub fn arguments(text: &str) -> Vec<Bytes> {
         text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect()
     }
 
-    /// A dot of a node of that number.
+    /// A dot from the node with the given tag.
     pub fn dot(node: u64, hlc: u64) -> Dot {
         Dot { hlc: Hlc(hlc), actor: Actor { node: NodeTag(node), actor_epoch: Hlc(1) } }
     }
@@ -277,23 +280,23 @@ pub mod trial {
         object(&[(1, Some(value), None)])
     }
 
-    /// Expects a question with one operation.
+    /// Expects a step that requests exactly one operation.
     pub fn asks(step: Step) -> (Operation, Then) {
         let (mut operations, then) = asks_many(step);
         assert_eq!(operations.len(), 1, "{operations:?}");
         (operations.remove(0), then)
     }
 
-    /// Expects a question.
+    /// Expects a step that requests operations.
     pub fn asks_many(step: Step) -> (Vec<Operation>, Then) {
         match step {
             Step::Ask(operations, then) => (operations.into_vec(), then),
-            Step::Reply(reply) => panic!("answered {reply:?}"),
-            Step::Wait(_) | Step::Start(_) => panic!("waits"),
+            Step::Reply(reply) => panic!("unexpected reply: {reply:?}"),
+            Step::Wait(_) | Step::Start(_) => panic!("unexpected asynchronous step"),
         }
     }
 
-    /// What a read, with values or without, comes to.
+    /// The outcome of a value or metadata read that finds `object`.
     pub fn shown(operation: &Operation, object: Object) -> Outcome {
         match operation.kind {
             OperationKind::Get | OperationKind::GetString => Outcome::Got(object),
@@ -302,13 +305,13 @@ pub mod trial {
         }
     }
 
-    /// Expects a read, and goes on with this object.
+    /// Expects a read, and completes it with `object`.
     pub fn after_get(step: Step, object: Object) -> Step {
         let (operation, then) = asks(step);
         then.run(smallvec![shown(&operation, object)], NOW_MS)
     }
 
-    /// Expects a write; the reply is what its acknowledgement brings.
+    /// Expects a write and acknowledges it. Returns the write and the resulting reply.
     pub fn writes(step: Step) -> (Put, Reply) {
         let (operation, then) = asks(step);
         match operation.kind {
@@ -317,16 +320,16 @@ pub mod trial {
         }
     }
 
-    /// Expects an answer.
+    /// Expects a step that replies.
     pub fn replies(step: Step) -> Reply {
         match step {
             Step::Reply(reply) => reply,
-            Step::Ask(operations, _) => panic!("asks {operations:?}"),
-            Step::Wait(_) | Step::Start(_) => panic!("waits"),
+            Step::Ask(operations, _) => panic!("unexpected operations: {operations:?}"),
+            Step::Wait(_) | Step::Start(_) => panic!("unexpected asynchronous step"),
         }
     }
 
-    /// Expects a question, and answers it with these outcomes.
+    /// Expects a step that requests operations, and completes them with `outcomes`.
     pub fn feed(step: Step, outcomes: impl IntoIterator<Item = Outcome>) -> Step {
         let (_, then) = asks_many(step);
         then.run(outcomes.into_iter().collect::<Outcomes>(), NOW_MS)

@@ -8,7 +8,7 @@
 //!   `myself` flag. There is one exception: a node that listens on all interfaces and has no announced address reports
 //!   its own address as the one that the client connected to ([`ClusterMap::texts`]).
 
-use super::returned_slots::{Mine, ReturnedSlots};
+use super::returned_slots::{LocalSlotMap, ReturnedSlots};
 use super::tls_ports;
 use crate::domain::key::Slots;
 use crate::domain::slot_map::SlotOwners;
@@ -27,43 +27,43 @@ use std::fmt::Write;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-/// How a member looks from here.
+/// A node's status, as seen from this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
+enum NodeStatus {
     InService,
     Suspected,
-    Away,
+    Down,
     Leaving,
 }
 
-type Standings = SmallVec<[Standing; 8]>;
+type NodeStatuses = SmallVec<[NodeStatus; 8]>;
 
-/// What cluster clients are told, and the texts that tell it.
+/// The topology that cluster clients see, with its cached replies.
 pub struct ClusterMap {
     view: Arc<View>,
-    standings: Standings,
+    statuses: NodeStatuses,
     slot_owners: SlotOwners,
-    /// What keyspace-wide commands cover here.
+    /// The slots that keyspace-wide commands cover on this node.
     own: SlotRanges,
     returned_slots: ReturnedSlots,
-    /// Where the members' ports for TLS stand.
+    /// The shared registers, which hold the nodes' TLS ports.
     registers: Arc<Registers>,
-    /// By this node's own address, as some are told it; the latest last.
+    /// The cached replies for each address that this node reports for itself, newest last.
     texts: Mutex<VecDeque<Arc<Texts>>>,
 }
 
-/// The texts, each written when it is first asked for.
+/// The cached replies, each rendered on first use.
 pub struct Texts {
-    /// This node's own address in them.
+    /// The address that the replies report for this node.
     own_host: Box<str>,
-    /// Whether they tell ports for TLS.
+    /// Whether the replies list TLS ports.
     is_tls: bool,
     slots: [OnceLock<Bytes>; 2],
     shards: [OnceLock<Bytes>; 2],
     nodes: OnceLock<String>,
 }
 
-/// For how many addresses of this node texts are kept.
+/// The maximum number of cached [`Texts`].
 const TEXTS_KEPT: usize = 4;
 
 /// The newest cluster map, and how many clients are connected to the cluster view.
@@ -71,11 +71,11 @@ const TEXTS_KEPT: usize = 4;
 pub struct ClusterMapCache {
     cluster_map: ArcSwapOption<ClusterMap>,
     cluster_clients: Arc<AtomicUsize>,
-    /// Whether it ever had one: before that nobody can be misled by what this node leads.
+    /// Whether a cluster client has ever connected. Until then, no client can hold an outdated slot map from this node.
     had_cluster_clients: AtomicBool,
 }
 
-/// One connection of the cluster view, until it is dropped.
+/// A guard that counts one connection to the cluster view until it is dropped.
 pub struct ClusterClient(Arc<AtomicUsize>);
 
 impl Drop for ClusterClient {
@@ -85,7 +85,7 @@ impl Drop for ClusterClient {
 }
 
 impl ClusterMapCache {
-    /// The notice as it reads now; `now_ms` is asked when it has to be drawn.
+    /// Returns the current map. `now_ms` is called only if the map must be rebuilt.
     pub fn current(
         &self,
         membership: &Membership,
@@ -94,19 +94,19 @@ impl ClusterMapCache {
     ) -> Arc<ClusterMap> {
         let view = membership.view();
         let leaving = membership.is_leaving();
-        let standing = |(at, node): (usize, &Node)| match at == view.me {
-            true if leaving => Standing::Leaving,
-            true => Standing::InService,
-            false => standing(node),
+        let status = |(at, node): (usize, &Node)| match at == view.me {
+            true if leaving => NodeStatus::Leaving,
+            true => NodeStatus::InService,
+            false => status(node),
         };
-        let standings: Standings = view.nodes.iter().enumerate().map(standing).collect();
+        let statuses: NodeStatuses = view.nodes.iter().enumerate().map(status).collect();
         let before = self.cluster_map.load_full();
         if let Some(cluster_map) =
-            before.as_ref().filter(|cluster_map| cluster_map.shows(&view, &standings, &registers))
+            before.as_ref().filter(|cluster_map| cluster_map.is_current(&view, &statuses, &registers))
         {
             return cluster_map.clone();
         }
-        let cluster_map = ClusterMap::new(view, standings, registers);
+        let cluster_map = ClusterMap::new(view, statuses, registers);
         let cluster_map = Arc::new(match before {
             Some(before) if self.had_cluster_clients.load(Ordering::Relaxed) => {
                 cluster_map.following(&before, now_ms())
@@ -130,37 +130,37 @@ impl ClusterMapCache {
     }
 }
 
-fn standing(node: &Node) -> Standing {
+fn status(node: &Node) -> NodeStatus {
     match () {
-        () if !node.is_reachable() => Standing::Away,
-        () if node.health.has_left(node.incarnation) => Standing::Leaving,
-        () if node.health.is_suspected() => Standing::Suspected,
-        () => Standing::InService,
+        () if !node.is_reachable() => NodeStatus::Down,
+        () if node.health.has_left(node.incarnation) => NodeStatus::Leaving,
+        () if node.health.is_suspected() => NodeStatus::Suspected,
+        () => NodeStatus::InService,
     }
 }
 
 impl ClusterMap {
-    fn new(view: Arc<View>, standings: Standings, registers: Arc<Registers>) -> ClusterMap {
-        // A cluster view has one database, and its homes are the ones that count.
+    fn new(view: Arc<View>, statuses: NodeStatuses, registers: Arc<Registers>) -> ClusterMap {
+        // The cluster view has only database 0, so that database's replica count applies.
         let homes = usize::from(view.policies[0].n);
-        let mut in_service: Vec<bool> = standings.iter().map(|standing| *standing == Standing::InService).collect();
+        let mut in_service: Vec<bool> = statuses.iter().map(|status| *status == NodeStatus::InService).collect();
         let slot_owners = SlotOwners::new(&view.ring, homes, &in_service);
         let led = match in_service[view.me] {
             true => slot_owners.primary_ranges(view.me),
             false => {
-                // Who walks over the keys while this node stops is still shown those it led until then.
+                // While this node shuts down, scans still cover the slots for which it was the master.
                 in_service[view.me] = true;
                 SlotOwners::new(&view.ring, homes, &in_service).primary_ranges(view.me)
             }
         };
         let own = SlotRanges::of(led.into_iter().map(|(first, last)| Slots { first, last }));
         let (returned_slots, texts) = Default::default();
-        ClusterMap { view, standings, slot_owners, own, returned_slots, registers, texts }
+        ClusterMap { view, statuses, slot_owners, own, returned_slots, registers, texts }
     }
 
-    /// Knows what is handed back since the notice before it.
+    /// Records the slots that this node has returned since the previous map.
     fn following(mut self, before: &ClusterMap, now_ms: u64) -> ClusterMap {
-        let mine = |cluster_map: &ClusterMap| Mine {
+        let mine = |cluster_map: &ClusterMap| LocalSlotMap {
             slot_owners: cluster_map.slot_owners.clone(),
             me: cluster_map.view.me as u16,
         };
@@ -168,46 +168,46 @@ impl ClusterMap {
         self
     }
 
-    fn shows(&self, view: &Arc<View>, standings: &Standings, registers: &Arc<Registers>) -> bool {
+    fn is_current(&self, view: &Arc<View>, statuses: &NodeStatuses, registers: &Arc<Registers>) -> bool {
         if !Arc::ptr_eq(&self.registers, registers) {
             return false;
         }
         let same_members = Arc::ptr_eq(&self.view.ring, &view.ring) && self.view.epoch == view.epoch;
-        same_members && self.view.policies[0].n == view.policies[0].n && self.standings == *standings
+        same_members && self.view.policies[0].n == view.policies[0].n && self.statuses == *statuses
     }
 
-    /// The cluster it speaks of.
+    /// The membership view from which the map was built.
     pub fn view(&self) -> &View {
         &self.view
     }
 
-    /// Who answers for which slots.
+    /// The nodes that serve each slot.
     pub fn slot_owners(&self) -> &SlotOwners {
         &self.slot_owners
     }
 
-    /// What keyspace-wide commands cover on this node's cluster view: the slots it is master of.
+    /// The slots for which this node is the master. Keyspace-wide commands in the cluster view cover only these.
     pub fn own(&self) -> &SlotRanges {
         &self.own
     }
 
-    /// What this node has handed back.
+    /// The slots that this node has returned to their usual masters.
     pub fn returned_slots(&self) -> &ReturnedSlots {
         &self.returned_slots
     }
 
-    /// Whether this node answers for a slot, as its master or as a replica.
+    /// Whether this node serves a slot, as its master or as a replica.
     pub fn is_own(&self, slot: u16) -> bool {
         self.slot_owners.owners(slot).iter().any(|owner| usize::from(*owner) == self.view.me)
     }
 
-    /// Where to ask for a slot instead.
+    /// The `MOVED` error that redirects a client to the slot's master.
     pub fn moved(&self, slot: u16, is_tls: bool) -> Reply {
         let master = &self.view.nodes[usize::from(self.slot_owners.owners(slot)[0])];
         Reply::Error(format!("MOVED {slot} {}:{}", master.host, self.port(master, is_tls)))
     }
 
-    /// The port that clients are told for a member; 0: it has none for them.
+    /// The client port to report for a node, or 0 if it has none.
     fn port(&self, node: &Node, is_tls: bool) -> u16 {
         if is_tls { tls_ports::port(&self.registers, &node.id) } else { node.announced_port() }
     }
@@ -217,7 +217,8 @@ impl ClusterMap {
         (0..self.view.nodes.len()).filter(|node| !self.slot_owners.primary_ranges(*node).is_empty()).count()
     }
 
-    /// The texts for those who are told that this node is at `own_host`; `None`: where the members know it to be.
+    /// The cached replies that report `own_host` as this node's address. `None` uses the address in the membership
+    /// list.
     fn texts(&self, own_host: Option<&str>, is_tls: bool) -> Arc<Texts> {
         let own_host = own_host.unwrap_or(&self.view.own().host);
         let mut kept = self.texts.lock();
@@ -233,7 +234,7 @@ impl ClusterMap {
         texts
     }
 
-    /// Where a member is, in these texts.
+    /// The address that `texts` reports for a node.
     fn host<'a>(&'a self, at: usize, texts: &'a Texts) -> &'a str {
         if at == self.view.me { &texts.own_host } else { &self.view.nodes[at].host }
     }
@@ -271,7 +272,7 @@ impl ClusterMap {
         text.get_or_init(|| self.write_shards(&texts).encoded(protocol)).clone()
     }
 
-    /// A shard is all slots with the same owners; a member that is master of nothing is a shard without slots.
+    /// A shard consists of all slots with the same owners. A node that is the master of no slot forms an empty shard.
     fn write_shards(&self, texts: &Texts) -> Reply {
         let mut shards: BTreeMap<&[u16], Vec<Reply>> = BTreeMap::new();
         for range in self.slot_owners.ranges() {
@@ -302,7 +303,7 @@ impl ClusterMap {
         if !node.announced.hostname.is_empty() {
             fields.push(field("hostname", Reply::text(&*node.announced.hostname)));
         }
-        let health = if self.standings[at] == Standing::Away { "fail" } else { "online" };
+        let health = if self.statuses[at] == NodeStatus::Down { "fail" } else { "online" };
         fields.extend([
             field("role", Reply::text(role)),
             field("replication-offset", Reply::Integer(0)),
@@ -311,21 +312,21 @@ impl ClusterMap {
         Reply::Map(fields)
     }
 
-    /// `CLUSTER NODES`: every member is a master, and no slot has two lines.
+    /// `CLUSTER NODES`: every node is a master, and each slot appears on only one line.
     pub fn nodes(&self, own_host: Option<&str>, is_tls: bool) -> String {
         let texts = self.texts(own_host, is_tls);
         let lines = || (0..self.view.nodes.len()).map(|at| self.node_line(at, &texts)).collect();
         texts.nodes.get_or_init(lines).clone()
     }
 
-    /// One line of `CLUSTER NODES`, with its line end.
+    /// One line of `CLUSTER NODES`, including the newline.
     fn node_line(&self, at: usize, texts: &Texts) -> String {
         let (node, epoch) = (&self.view.nodes[at], self.view.epoch);
         let myself = if at == self.view.me { "myself," } else { "" };
-        let (flag, link) = match self.standings[at] {
-            Standing::InService | Standing::Leaving => ("", "connected"),
-            Standing::Suspected => (",fail?", "connected"),
-            Standing::Away => (",fail", "disconnected"),
+        let (flag, link) = match self.statuses[at] {
+            NodeStatus::InService | NodeStatus::Leaving => ("", "connected"),
+            NodeStatus::Suspected => (",fail?", "connected"),
+            NodeStatus::Down => (",fail", "disconnected"),
         };
         let host = self.host(at, texts);
         let mut line = format!("{} {host}:{}@{}", node.id, self.port(node, texts.is_tls), node.cluster_port);

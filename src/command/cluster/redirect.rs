@@ -18,10 +18,10 @@ use crate::resp::request::Request;
 use crate::session::ClusterSession;
 use bytes::Bytes;
 
-/// What a plain client reads of too few replicas, and what a cluster client is to read.
+/// The error prefixes for too few replicas: first for standalone clients, then for cluster clients.
 const TOO_FEW: (&str, &str) = ("NOREPLICAS ", "CLUSTERDOWN ");
 
-/// Why a request is not run here, if so. A wrong number of words is not its business.
+/// Returns an error if this node must not run the request. A wrong number of arguments is reported elsewhere.
 pub fn refusal(
     cluster_map: &ClusterMap,
     cluster_session: ClusterSession,
@@ -36,7 +36,7 @@ pub fn refusal(
     refusal_of(cluster_map, ClusterSession { since, ..cluster_session }, slots(command, arguments))
 }
 
-/// Why an EXEC of these requests is not run here, if so: all their keys must lie in one slot, and still here.
+/// Returns an error for an `EXEC` unless all keys of its requests are in one slot that this node still serves.
 pub fn refusal_of_all<'a>(
     cluster_map: &ClusterMap,
     cluster_session: ClusterSession,
@@ -66,7 +66,7 @@ fn refusal_of(
     is_elsewhere.then(|| cluster_map.moved(slot, session.is_tls))
 }
 
-/// Redis's words for commands that name another database. In a transaction they are queued like others.
+/// Returns Redis's error if a command names another database. A transaction still queues such a command as usual.
 pub fn leaves_the_database(arguments: &[Bytes]) -> Option<Reply> {
     let name = arguments.first()?;
     if is(name, "MOVE") || is(name, "SWAPDB") {
@@ -78,7 +78,7 @@ pub fn leaves_the_database(arguments: &[Bytes]) -> Option<Reply> {
     copies.then(|| Reply::error("ERR Copying to another database is not allowed in cluster mode"))
 }
 
-/// A reply as cluster clients are to read it.
+/// Translates a reply's error prefix for cluster clients.
 pub fn in_cluster_words(reply: Reply) -> Reply {
     match reply {
         Reply::Error(line) => Reply::Error(match line.strip_prefix(TOO_FEW.0) {
@@ -104,13 +104,13 @@ mod tests {
     }
 
     #[test]
-    fn only_what_changed_nothing_is_clusterdown() {
-        let told = |failure| line(in_cluster_words(failure::reply(failure)));
-        let too_few = told(Failure::NoReplicas { reachable: 1, needed: 2 });
+    fn only_failures_that_changed_nothing_become_clusterdown() {
+        let error_for = |failure| line(in_cluster_words(failure::reply(failure)));
+        let too_few = error_for(Failure::NoReplicas { reachable: 1, needed: 2 });
         assert!(too_few.starts_with("CLUSTERDOWN Not enough good replicas to write. 1 of 2"), "{too_few}");
         assert!(too_few.contains("nothing was changed"), "{too_few}");
         for failure in [Failure::WriteUnsure { acknowledged: 1, needed: 2 }, Failure::ForwardLost] {
-            assert!(told(failure).starts_with("NOQUORUM "));
+            assert!(error_for(failure).starts_with("NOQUORUM "));
         }
         let partly =
             line(in_cluster_words(failure::of_another_key(1, "NOREPLICAS Not enough good replicas to write.")));
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_one_database() {
+    fn commands_that_name_another_database_are_rejected() {
         let refused = |text: &str| leaves_the_database(&arguments(text)).map(line);
         assert_eq!(refused("move a 1").as_deref(), Some("ERR MOVE is not allowed in cluster mode"));
         assert_eq!(refused("SwapDB 0 1").as_deref(), Some("ERR SWAPDB is not allowed in cluster mode"));

@@ -11,37 +11,37 @@ use crate::domain::key::{SLOTS, Slots};
 use crate::domain::slot_map::SlotOwners;
 use std::collections::VecDeque;
 
-/// How long a SCAN may have been under way that is told the keys of slots handed back meanwhile, whatever its connection.
+/// How long `SCAN` keeps covering a returned slot on every connection, in case the scan began on an older one.
 const RECENT_MS: u64 = 10 * 60 * 1000;
 
-/// A listing, and who this node is in it.
+/// A slot assignment, and this node's position in it.
 #[derive(Clone, Debug)]
-pub struct Mine {
-    /// The listing.
+pub struct LocalSlotMap {
+    /// The nodes that serve each slot.
     pub slot_owners: SlotOwners,
-    /// This node's place among the members.
+    /// This node's index in the membership list.
     pub me: u16,
 }
 
-impl Mine {
+impl LocalSlotMap {
     fn leads(&self, slot: u16) -> bool {
         self.slot_owners.owners(slot)[0] == self.me
     }
 }
 
-/// What was handed back. See the module.
+/// Tracks which slots this node has returned, and when.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReturnedSlots {
     number: u32,
-    /// For each slot the number under which it was handed back, 0: it was not; empty: none was.
+    /// The sequence number at which each slot was returned, or 0 if it was not. Empty until the first slot is returned.
     last: Vec<u32>,
-    /// The numbers of late, and when they were given.
+    /// The recent sequence numbers, and when they were assigned.
     recent: VecDeque<(u32, u64)>,
 }
 
 impl ReturnedSlots {
-    /// What is handed back when a listing follows another.
-    pub fn after(&self, before: &Mine, now: &Mine, now_ms: u64) -> ReturnedSlots {
+    /// Returns the state after the slot assignment changes from `before` to `now`.
+    pub fn after(&self, before: &LocalSlotMap, now: &LocalSlotMap, now_ms: u64) -> ReturnedSlots {
         let mut after = self.clone();
         after.forget_old(now_ms);
         let lost: Vec<u16> = (0..SLOTS).filter(|slot| before.leads(*slot) && !now.leads(*slot)).collect();
@@ -61,17 +61,17 @@ impl ReturnedSlots {
         self.recent.retain(|(_, at_ms)| at_ms + RECENT_MS > now_ms);
     }
 
-    /// The last number: what a connection that is opened now keeps.
+    /// The latest sequence number, which a new connection remembers.
     pub fn number(&self) -> u32 {
         self.number
     }
 
-    /// Whether a slot was handed back after this number.
+    /// Whether a slot was returned after the given sequence number.
     pub fn is_since(&self, slot: u16, number: u32) -> bool {
         self.number > number && self.last.get(usize::from(slot)).is_some_and(|last| *last > number)
     }
 
-    /// What was handed back after this number, or of late.
+    /// The slots that were returned after the given sequence number or within the last ten minutes.
     pub fn since_or_recent(&self, number: u32, now_ms: u64) -> impl Iterator<Item = Slots> {
         let recent = self.recent.iter().find(|(_, at_ms)| at_ms + RECENT_MS > now_ms);
         let from = recent.map_or(number, |(recent, _)| number.min(recent - 1));
@@ -88,8 +88,8 @@ mod tests {
     use crate::domain::ring::{Ring, RingMember};
     use crate::dynamo::scan::slot_ranges::SlotRanges;
 
-    /// Three nodes that each keep every slot, as the first of them sees it; `in_service` says who is listed.
-    fn slot_owners(in_service: [bool; 3]) -> Mine {
+    /// The slot map of three nodes that each store every slot, as seen by the first. Only nodes in service are listed.
+    fn slot_owners(in_service: [bool; 3]) -> LocalSlotMap {
         let member = |n: u8| RingMember {
             id: NodeId([n; 20]),
             zone: String::new(),
@@ -98,7 +98,7 @@ mod tests {
             left: None,
         };
         let ring = Ring::new(&[1, 2, 3].map(member), Partitions::new(64).unwrap());
-        Mine { slot_owners: SlotOwners::new(&ring, 3, &in_service), me: 0 }
+        LocalSlotMap { slot_owners: SlotOwners::new(&ring, 3, &in_service), me: 0 }
     }
 
     const ALL: [bool; 3] = [true; 3];
@@ -110,10 +110,10 @@ mod tests {
     }
 
     #[test]
-    fn what_a_returned_node_leads_again_is_handed_back_to_those_who_were_there() {
+    fn slots_count_as_returned_only_for_older_connections() {
         let none = ReturnedSlots::default();
         let stood_in = none.after(&slot_owners(ALL), &slot_owners(WITHOUT_2), 0);
-        assert_eq!(stood_in, none, "who begins to lead hands nothing back");
+        assert_eq!(stood_in, none, "taking over slots returns none");
         let back = stood_in.after(&slot_owners(WITHOUT_2), &slot_owners(ALL), 0);
         assert_eq!((back.number(), back.number() - 1), (1, none.number()));
         let without = slot_owners(WITHOUT_2);
@@ -124,18 +124,18 @@ mod tests {
         assert!((0..SLOTS).filter(|slot| !handed.contains(slot)).all(|slot| !back.is_since(slot, 0)));
 
         let again = back.after(&slot_owners(ALL), &slot_owners(WITHOUT_2), 0);
-        assert!(handed.iter().all(|slot| !again.is_since(*slot, 0)), "it leads them again");
+        assert!(handed.iter().all(|slot| !again.is_since(*slot, 0)), "this node is their master again");
         let twice = again.after(&slot_owners(WITHOUT_2), &slot_owners(ALL), 0);
         assert!(handed.iter().all(|slot| twice.is_since(*slot, 1)));
     }
 
     #[test]
-    fn a_scan_is_told_of_what_was_handed_back_since_it_can_have_begun() {
+    fn scan_covers_slots_that_may_have_been_returned_while_it_ran() {
         let back = ReturnedSlots::default().after(&slot_owners(WITHOUT_2), &slot_owners(ALL), 1000);
         let slots = |number, now_ms| SlotRanges::of(back.since_or_recent(number, now_ms)).count();
         let all = slots(0, u64::MAX / 2);
-        assert!(all > 0, "the connection was there");
-        assert_eq!(slots(1, 1000 + RECENT_MS - 1), all, "it was not, but another may have been");
+        assert!(all > 0, "the connection predates the return");
+        assert_eq!(slots(1, 1000 + RECENT_MS - 1), all, "the scan may have begun on an older connection");
         assert_eq!(slots(1, 1000 + RECENT_MS), 0);
         assert_eq!(back.after(&slot_owners(ALL), &slot_owners(ALL), 1000 + RECENT_MS).recent.len(), 0);
     }

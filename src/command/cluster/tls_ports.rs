@@ -7,15 +7,15 @@ use crate::domain::causality::NodeId;
 use crate::dynamo::gossip::registers::Registers;
 use crate::membership::NotDone;
 
-/// How the names of registers begin that hold a port; the member's id follows.
+/// The name prefix of the registers that hold a port. The node ID follows it.
 const PREFIX: &str = "tls-port:";
 
-/// A member's port; 0: it has told none.
+/// A node's TLS port, or 0 if it has not published one.
 pub fn port(registers: &Registers, id: &NodeId) -> u16 {
     registers.get(&format!("{PREFIX}{id}")).and_then(|port| port.parse().ok()).unwrap_or(0)
 }
 
-/// Tells all members the port that these settings announce.
+/// Publishes this node's announced TLS port to all nodes.
 pub async fn publish(coordinator: &Coordinator, config: &Config) -> Result<(), NotDone> {
     let (me, now_ms) = (coordinator.view().own().id, coordinator.now_ms());
     let (name, announced) = (format!("{PREFIX}{me}"), config.announced_tls_port().map(|port| port.to_string()));

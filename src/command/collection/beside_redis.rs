@@ -25,24 +25,24 @@ fn number(name: &str, default: u64) -> u64 {
 
 #[test]
 #[ignore = "needs a Redis server at COMPAT_ORACLE"]
-fn random_sequences_are_answered_as_redis_answers_them() {
+fn replies_to_random_sequences_match_redis() {
     let address = std::env::var("COMPAT_ORACLE").expect("COMPAT_ORACLE is host:port");
     let first = number("COLLECTIONS_SEED", 1);
-    let mut complaints = Vec::new();
+    let mut differences = Vec::new();
     for seed in first..first + number("COLLECTIONS_SEQUENCES", SEQUENCES) {
         let protocol = if seed % 2 == 0 { Protocol::Resp2 } else { Protocol::Resp3 };
-        complaints.extend(try_sequence(&address, protocol, seed));
-        if complaints.len() >= 10 {
+        differences.extend(try_sequence(&address, protocol, seed));
+        if differences.len() >= 10 {
             break;
         }
     }
-    assert!(complaints.is_empty(), "{} sequences differ:\n{}", complaints.len(), complaints.join("\n"));
+    assert!(differences.is_empty(), "{} sequences differ:\n{}", differences.len(), differences.join("\n"));
 }
 
-/// Thousands of elements: sketches grow out of their first encoding.
+/// Adds thousands of elements, so that the sketches outgrow the sparse encoding.
 #[test]
 #[ignore = "needs a Redis server at COMPAT_ORACLE"]
-fn large_sketches_are_those_of_redis() {
+fn large_sketches_match_redis() {
     let address = std::env::var("COMPAT_ORACLE").expect("COMPAT_ORACLE is host:port");
     let (mut oracle, mut model) = (Oracle::connect(&address, Protocol::Resp2, "8"), Model::default());
     for round in 0..400 {
@@ -62,7 +62,7 @@ fn large_sketches_are_those_of_redis() {
     }
 }
 
-/// Runs one sequence; the first difference ends it.
+/// Runs one sequence, and describes the first difference, if any.
 fn try_sequence(address: &str, protocol: Protocol, seed: u64) -> Option<String> {
     let mut oracle = Oracle::connect(address, protocol, "9");
     let (mut random, mut model) = (StdRng::seed_from_u64(seed), Model::default());
@@ -80,12 +80,12 @@ fn try_sequence(address: &str, protocol: Protocol, seed: u64) -> Option<String> 
         let [shown, wanted] = [&ours, &redis].map(|value| request.order.normal(value.clone()));
         if shown != wanted {
             last.push(format!("{text}\n    Redis {wanted:?}\n    ours  {shown:?}"));
-            let told = last.len().saturating_sub(12);
-            return Some(format!("seed {seed}, {protocol:?}:\n  {}", last[told..].join("\n  ")));
+            let first_shown = last.len().saturating_sub(12);
+            return Some(format!("seed {seed}, {protocol:?}:\n  {}", last[first_shown..].join("\n  ")));
         }
         last.push(text);
         if request.order == Order::Random && request.arguments[0] == "SPOP" {
-            // Each has removed another member.
+            // The model and Redis may have popped different members.
             let arguments = ["DEL".into(), request.arguments[1].clone()];
             model.forget(&request.arguments[1]);
             oracle.run(&arguments);
@@ -95,7 +95,7 @@ fn try_sequence(address: &str, protocol: Protocol, seed: u64) -> Option<String> 
 }
 
 impl Order {
-    /// A reply without what may differ.
+    /// Removes the parts of a reply that are allowed to differ.
     pub(super) fn normal(self, value: Value) -> Value {
         match (self, value) {
             (Order::Random, Value::Items(kind, items)) => {
@@ -103,7 +103,7 @@ impl Order {
             }
             (Order::Random, Value::Bulk(kind, _)) => Value::Bulk(kind, "…".into()),
             (Order::Open, Value::Items(kind, _)) => Value::Items(kind, Vec::new()),
-            // What a scan answers: a cursor, then what was found.
+            // A scan reply consists of a cursor and the results.
             (Order::Any | Order::AnyPairs, Value::Items(kind, items)) if matches!(items[..], [_, Value::Items(..)]) => {
                 Value::Items(kind, items.into_iter().map(|item| self.normal(item)).collect())
             }

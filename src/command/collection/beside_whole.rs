@@ -25,7 +25,7 @@ fn indexed(held: Held) -> Option<Indexed> {
     Indexed::of(Record { actor_epoch: None, object })
 }
 
-/// As a replica does it; `None` if the whole is needed.
+/// Evaluates a request on the B+ tree, as a replica does. Returns `None` if it needs the whole collection.
 fn by_index(indexed: &Indexed, request: &Request) -> Option<Evaluation> {
     let told = indexed.elements(request.needs).and_then(|elements| tell(request, &elements));
     let told = told.map(|told| Evaluation { told: Ok(told), writes: Vec::new() });
@@ -33,7 +33,7 @@ fn by_index(indexed: &Indexed, request: &Request) -> Option<Evaluation> {
 }
 
 #[test]
-fn commands_come_to_the_same_by_an_index_as_by_the_whole() {
+fn partial_and_full_reads_give_the_same_results() {
     let mut evaluated = BTreeSet::new();
     for seed in 0..150 {
         let (mut random, mut model) = (StdRng::seed_from_u64(seed), Model::default());
@@ -61,5 +61,5 @@ fn commands_come_to_the_same_by_an_index_as_by_the_whole() {
     }
     let wanted =
         "zrangebylex zlexcount zremrangebylex zrangebyscore lpos linsert lindex geoadd geosearch georadiusbymember";
-    assert!(wanted.split(' ').all(|name| evaluated.contains(name)), "by index were judged {evaluated:?}");
+    assert!(wanted.split(' ').all(|name| evaluated.contains(name)), "commands that used the index: {evaluated:?}");
 }

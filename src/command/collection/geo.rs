@@ -26,33 +26,34 @@ fn point(longitude: &[u8], latitude: &[u8]) -> Result<Point, Reply> {
     Some(point).filter(|point| point.is_valid()).ok_or_else(error)
 }
 
-/// Reads a unit of length: how many metres it has.
+/// Parses a unit of length, and returns its size in metres.
 fn unit(argument: &[u8]) -> Result<f64, Reply> {
     let units = [("m", 1.0), ("km", 1000.0), ("ft", 0.3048), ("mi", 1609.34)];
     let found = units.iter().find(|(name, _)| is(argument, name)).map(|(_, metres)| *metres);
     found.ok_or_else(|| Reply::error("ERR unsupported unit provided. please use M, KM, FT, MI"))
 }
 
-/// A distance as it is told: with four decimals.
-fn told_distance(distance: f64) -> Reply {
+/// Formats a distance with four decimal places.
+fn distance_reply(distance: f64) -> Reply {
     let parts = (distance * 10_000.0).round_ties_even() as i64;
     Reply::text(format!("{}.{:04}", parts / 10_000, parts % 10_000))
 }
 
-/// A place as it is told: with 17 decimals, which RESP3 calls a double.
-fn told_point(resp3: bool, point: Point) -> Reply {
-    let told = |number| {
+/// Formats coordinates with 17 decimal places, as doubles in RESP3.
+fn point_reply(resp3: bool, point: Point) -> Reply {
+    let to_reply = |number| {
         let text = LongDouble::from(number).text();
         if resp3 { Reply::Double(text.parse().unwrap_or(number)) } else { Reply::text(text) }
     };
-    Reply::Array(vec![told(point.longitude), told(point.latitude)])
+    Reply::Array(vec![to_reply(point.longitude), to_reply(point.latitude)])
 }
 
 fn place(member: &Member) -> Point {
     Point::of_score(Scored::of(member).score)
 }
 
-/// `GEOADD key [NX|XX] [CH] longitude latitude member [longitude latitude member …]`: how many are new, or changed with CH.
+/// `GEOADD key [NX|XX] [CH] longitude latitude member [longitude latitude member …]`: returns the number of members
+/// added, plus those changed if `CH` is given.
 pub fn geoadd(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let is_option = |argument: &&Bytes| ["NX", "XX", "CH"].iter().any(|option| is(argument, option));
     let start = 2 + call.arguments[2..].iter().take_while(is_option).count();
@@ -62,7 +63,7 @@ pub fn geoadd(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     if !rest.is_empty() || (has("NX") && has("XX")) {
         return Err(syntax_error());
     }
-    // From here on it is ZADD.
+    // Rewrite the request as a ZADD.
     let mut arguments = options.to_vec();
     for [longitude, latitude, member] in places {
         let score = point(longitude, latitude)?.score();
@@ -71,9 +72,9 @@ pub fn geoadd(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     add::zadd(&Call { arguments: &arguments, ..*call }, keys)
 }
 
-/// `GEOPOS key [member …]`: the place of each, or nil.
+/// `GEOPOS key [member …]`: returns the coordinates of each member, or nil.
 pub fn geopos(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    each(call, keys, |found| found.map_or(Reply::NullArray, |member| told_point(call.resp3, place(member))))
+    each(call, keys, |found| found.map_or(Reply::NullArray, |member| point_reply(call.resp3, place(member))))
 }
 
 /// `GEOHASH key [member …]`: the geohash of each, or nil.
@@ -81,13 +82,13 @@ pub fn geohash(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     each(call, keys, |found| found.map_or(Reply::Null, |member| Reply::text(place(member).geohash())))
 }
 
-fn each(call: &Call<'_>, keys: &[Held], told: impl Fn(Option<&Member>) -> Reply) -> Result<Effect, Reply> {
+fn each(call: &Call<'_>, keys: &[Held], to_reply: impl Fn(Option<&Member>) -> Reply) -> Result<Effect, Reply> {
     let names = &call.arguments[2..];
     let lookup = Lookup::new(members(keys, 0, SORTED_SET)?, names.len());
-    Effect::reply(Reply::Array(names.iter().map(|name| told(lookup.get(name))).collect()))
+    Effect::reply(Reply::Array(names.iter().map(|name| to_reply(lookup.get(name))).collect()))
 }
 
-/// `GEODIST key member member [M|KM|FT|MI]`: how far they are apart, or nil.
+/// `GEODIST key member member [M|KM|FT|MI]`: returns the distance between two members, or nil.
 pub fn geodist(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let metres = match &call.arguments[4..] {
         [] => 1.0,
@@ -96,5 +97,5 @@ pub fn geodist(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     };
     let lookup = Lookup::new(members(keys, 0, SORTED_SET)?, 2);
     let both = lookup.get(&call.arguments[2]).zip(lookup.get(&call.arguments[3]));
-    Effect::reply(both.map_or(Reply::Null, |(one, other)| told_distance(place(one).distance(place(other)) / metres)))
+    Effect::reply(both.map_or(Reply::Null, |(one, other)| distance_reply(place(one).distance(place(other)) / metres)))
 }

@@ -12,13 +12,13 @@ use bytes::Bytes;
 
 const HASH: Kind = Kind::Hash;
 
-/// `HSET key field value [field value …]`: how many fields are new.
+/// `HSET key field value [field value …]`: returns the number of fields added.
 pub fn hset(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let (new, changes) = set_fields(call, keys, "hset")?;
     change(number(new), HASH, changes)
 }
 
-/// `HMSET key field value [field value …]`: the same, answered with OK.
+/// `HMSET key field value [field value …]`: like `HSET`, but returns `OK`.
 pub fn hmset(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let (_, changes) = set_fields(call, keys, "hmset")?;
     change(Reply::Ok, HASH, changes)
@@ -43,7 +43,7 @@ fn put(field: &Bytes, value: Bytes) -> Change {
     Change::Put(Member { name: field.clone(), value })
 }
 
-/// `HSETNX key field value`: 1 when the field was not there and is set, 0 otherwise.
+/// `HSETNX key field value`: sets the field if it does not exist. Returns 1 if it was set, and 0 otherwise.
 pub fn hsetnx(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     match value(call, keys)? {
         Some(_) => Effect::reply(Reply::Integer(0)),
@@ -51,7 +51,7 @@ pub fn hsetnx(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     }
 }
 
-/// The value of the field that the third word names.
+/// The value of the field named by the argument after the key.
 fn value<'a>(call: &Call<'_>, keys: &'a [Held]) -> Result<Option<&'a Bytes>, Reply> {
     let member = Lookup::new(members(keys, 0, HASH)?, 1).get(&call.arguments[2]);
     Ok(member.map(|member| &member.value))
@@ -96,17 +96,17 @@ pub fn hexists(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     Effect::reply(number(value(call, keys)?.iter().count()))
 }
 
-/// `HSTRLEN key field`: the length of the value in bytes; 0 without one.
+/// `HSTRLEN key field`: the length of the value in bytes, or 0 if the field does not exist.
 pub fn hstrlen(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     Effect::reply(number(value(call, keys)?.map_or(0, Bytes::len)))
 }
 
-/// `HDEL key field [field …]`: how many fields there were.
+/// `HDEL key field [field …]`: returns the number of fields removed.
 pub fn hdel(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     remove(call, keys, HASH)
 }
 
-/// `HINCRBY key field increment`: the number after it. Increments of several nodes at once all count.
+/// `HINCRBY key field increment`: returns the new value. Concurrent increments on different nodes all count.
 pub fn hincrby(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let amount = integer(&call.arguments[3])?;
     let before = match value(call, keys)? {
@@ -118,8 +118,8 @@ pub fn hincrby(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     change(Reply::Integer(after), HASH, vec![Change::Add(call.arguments[2].clone(), amount)])
 }
 
-/// `HINCRBYFLOAT key field increment`: the number after it, as text. A floating-point sum depends on the order, so it is written as it was
-/// read.
+/// `HINCRBYFLOAT key field increment`: returns the new value as text. It writes the sum rather than the increment,
+/// because floating-point addition depends on the order.
 pub fn hincrbyfloat(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let number = |text: &[u8], error| LongDouble::parse(text).ok_or_else(|| Reply::error(error));
     let zero = number(b"0", "ERR value is not a valid float")?;
@@ -133,8 +133,8 @@ pub fn hincrbyfloat(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 
 /// `HSCAN key cursor [MATCH pattern] [COUNT count]`
 pub fn hscan(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    scan(call, keys, HASH, |member, told| {
-        told.extend([Reply::Bulk(member.name.clone()), Reply::Bulk(member.value.clone())]);
+    scan(call, keys, HASH, |member, replies| {
+        replies.extend([Reply::Bulk(member.name.clone()), Reply::Bulk(member.value.clone())]);
     })
 }
 
@@ -143,7 +143,7 @@ mod tests {
     use crate::command::collection::trial::check;
 
     #[test]
-    fn only_the_fields_that_are_named_change() {
+    fn only_named_fields_change() {
         check(&[
             ("HSET h a 5 d 6 d 7", ":1; h: put a=5, put d=7"),
             ("HMSET new a 1", "+OK; new: put a=1"),
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_numbers_are_added_and_others_written() {
+    fn integer_increments_are_deltas_and_float_increments_overwrite() {
         check(&[
             ("HINCRBY h a 5", ":6; h: add 5 to a"),
             ("HINCRBY h new -5", ":-5; h: add -5 to new"),

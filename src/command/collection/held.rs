@@ -10,12 +10,12 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 use std::ops::Range;
 
-/// The key is of another kind than the command.
+/// The error for a key whose type does not match the command.
 pub fn wrong_type() -> Reply {
     Reply::error("WRONGTYPE Operation against a key holding the wrong kind of value")
 }
 
-/// The members of the key at `place`; none if there is no such key.
+/// The members of `keys[place]`, or an empty slice if the key does not exist.
 pub fn members(keys: &[Held], place: usize, kind: Kind) -> Result<&[Member], Reply> {
     match keys.get(place) {
         None | Some(Held::Nothing) => Ok(&[]),
@@ -24,12 +24,12 @@ pub fn members(keys: &[Held], place: usize, kind: Kind) -> Result<&[Member], Rep
     }
 }
 
-/// A number of things as a reply.
+/// A count as an integer reply.
 pub fn number(count: usize) -> Reply {
     Reply::Integer(count as i64)
 }
 
-/// The places from `start` to `end`, both included, among so many; negative ones count from the end.
+/// Resolves the inclusive indexes `start` and `end` for `length` elements. Negative indexes count from the end.
 pub fn places(start: i64, end: i64, length: usize) -> Range<usize> {
     let length = length as i64;
     let place = |index: i64| if index < 0 { index.saturating_add(length) } else { index };
@@ -37,12 +37,12 @@ pub fn places(start: i64, end: i64, length: usize) -> Range<usize> {
     if start > end { 0..0 } else { start as usize..end as usize + 1 }
 }
 
-/// Bulk strings.
+/// Converts values to bulk string replies.
 pub fn bulks<'a>(values: impl IntoIterator<Item = &'a Bytes>) -> Vec<Reply> {
     values.into_iter().cloned().map(Reply::Bulk).collect()
 }
 
-/// Names beside something else: pairs in RESP3, one flat array in RESP2.
+/// A reply of names with their values or scores: nested pairs in RESP3, or one flat array in RESP2.
 pub fn pairs(resp3: bool, pairs: impl Iterator<Item = (Bytes, Reply)>) -> Reply {
     let pairs = pairs.map(|(name, other)| [Reply::Bulk(name), other]);
     Reply::Array(if resp3 { pairs.map(|pair| Reply::Array(pair.into())).collect() } else { pairs.flatten().collect() })
@@ -53,18 +53,18 @@ pub fn change(reply: Reply, kind: Kind, changes: Vec<Change>) -> Result<Effect, 
     change_at(0, reply, kind, changes)
 }
 
-/// The same for the key at `place`.
+/// Like [`change`], for the key at index `place`.
 pub fn change_at(place: usize, reply: Reply, kind: Kind, changes: Vec<Change>) -> Result<Effect, Reply> {
     let writes = if changes.is_empty() { Vec::new() } else { vec![(place, Write::Change(kind, changes))] };
     Ok(Effect { reply, writes })
 }
 
-/// Puts a result in the place of the first key, whatever that holds, and answers how many members it has.
+/// Replaces the first key with `members`, regardless of its type, and replies with their number.
 pub fn store(keys: &[Held], kind: Kind, members: Vec<Member>) -> Result<Effect, Reply> {
     store_at(0, keys, kind, members)
 }
 
-/// The same for the key at `place`.
+/// Like [`store`], for the key at index `place`.
 pub fn store_at(place: usize, keys: &[Held], kind: Kind, members: Vec<Member>) -> Result<Effect, Reply> {
     let reply = number(members.len());
     let held = if members.is_empty() { Held::Nothing } else { Held::Collection(Collection { kind, members }) };
@@ -72,7 +72,7 @@ pub fn store_at(place: usize, keys: &[Held], kind: Kind, members: Vec<Member>) -
     Ok(Effect { reply, writes: if is_gone { Vec::new() } else { vec![(place, Write::Replace(held))] } })
 }
 
-/// `HDEL`, `SREM`, `ZREM`: removes the members that are named from the third word on, and answers how many there were.
+/// `HDEL`, `SREM` and `ZREM`: removes the members named after the key, and returns the number removed.
 pub fn remove(call: &Call<'_>, keys: &[Held], kind: Kind) -> Result<Effect, Reply> {
     let names = &call.arguments[2..];
     let lookup = Lookup::new(members(keys, 0, kind)?, names.len());
@@ -85,17 +85,17 @@ pub fn remove(call: &Call<'_>, keys: &[Held], kind: Kind) -> Result<Effect, Repl
     change(number(changes.len()), kind, changes)
 }
 
-/// `HSCAN`, `SSCAN`, `ZSCAN`: all members whose names match, in one answer. `told` adds what is told of a member.
+/// `HSCAN`, `SSCAN` and `ZSCAN`: returns all matching members in one reply. `append` adds one member to that reply.
 pub fn scan(
     call: &Call<'_>,
     keys: &[Held],
     kind: Kind,
-    told: impl Fn(&Member, &mut Vec<Reply>),
+    append: impl Fn(&Member, &mut Vec<Reply>),
 ) -> Result<Effect, Reply> {
     read_cursor(&call.arguments[2]).ok_or_else(|| Reply::error("ERR invalid cursor"))?;
     let members = members(keys, 0, kind)?;
     let mut found = Vec::new();
-    // Redis reads the options only where there is something to scan.
+    // Redis parses the options only if the key exists.
     if !members.is_empty() {
         let options = Options::read_for(false, &call.arguments[3..])?;
         found.extend(members.iter().filter(|member| options.wants(&member.name)));
@@ -104,6 +104,6 @@ pub fn scan(
         found.sort_by(|one, other| Scored::of(one).order(&Scored::of(other)));
     }
     let mut replies = Vec::with_capacity(found.len() * 2);
-    found.into_iter().for_each(|member| told(member, &mut replies));
+    found.into_iter().for_each(|member| append(member, &mut replies));
     Effect::reply(Reply::Array(vec![Reply::text("0"), Reply::Array(replies)]))
 }

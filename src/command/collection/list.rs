@@ -15,14 +15,14 @@ const LIST: Kind = Kind::List;
 /// One end of a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// The first elements.
+    /// The left end, at index 0.
     Head,
-    /// The last ones.
+    /// The right end.
     Tail,
 }
 
 impl End {
-    /// The change that adds an element here.
+    /// The change that pushes an element onto this end.
     pub fn push(self, element: Bytes) -> Change {
         match self {
             End::Head => Change::PushHead(element),
@@ -30,7 +30,7 @@ impl End {
         }
     }
 
-    /// So many elements, or all, from this end on.
+    /// Up to `count` elements, starting from this end.
     pub fn take(self, elements: &[Member], count: usize) -> Vec<&Member> {
         match self {
             End::Head => elements.iter().take(count).collect(),
@@ -39,7 +39,7 @@ impl End {
     }
 }
 
-/// The changes that take these elements away.
+/// The changes that remove these elements.
 pub fn removals<'a>(elements: impl IntoIterator<Item = &'a Member>) -> Vec<Change> {
     elements.into_iter().map(|element| Change::Remove(element.name.clone())).collect()
 }
@@ -49,22 +49,22 @@ pub fn values<'a>(elements: impl IntoIterator<Item = &'a Member>) -> Vec<Reply> 
     bulks(elements.into_iter().map(|element| &element.value))
 }
 
-/// `LPUSH key element [element …]`: the length after it. The last element named becomes the first.
+/// `LPUSH key element [element …]`: returns the new length. The last element named becomes the first.
 pub fn lpush(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     push(call, keys, End::Head, true)
 }
 
-/// `RPUSH key element [element …]`: the length after it.
+/// `RPUSH key element [element …]`: returns the new length.
 pub fn rpush(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     push(call, keys, End::Tail, true)
 }
 
-/// `LPUSHX key element [element …]`: the same where there is a list, else 0.
+/// `LPUSHX key element [element …]`: like `LPUSH`, but returns 0 if the list does not exist.
 pub fn lpushx(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     push(call, keys, End::Head, false)
 }
 
-/// `RPUSHX key element [element …]`: the same where there is a list, else 0.
+/// `RPUSHX key element [element …]`: like `RPUSH`, but returns 0 if the list does not exist.
 pub fn rpushx(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     push(call, keys, End::Tail, false)
 }
@@ -77,12 +77,12 @@ fn push(call: &Call<'_>, keys: &[Held], end: End, creates: bool) -> Result<Effec
     change(number(list.len() + new.len()), LIST, new.iter().cloned().map(|element| end.push(element)).collect())
 }
 
-/// `LPOP key [count]`: the first element, or so many of them.
+/// `LPOP key [count]`: removes and returns the first element, or the first `count` elements.
 pub fn lpop(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     pop(call, keys, End::Head, "lpop")
 }
 
-/// `RPOP key [count]`: the last element, or so many of them, the last one first.
+/// `RPOP key [count]`: removes and returns the last element, or the last `count` elements in reverse order.
 pub fn rpop(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     pop(call, keys, End::Tail, "rpop")
 }
@@ -95,11 +95,11 @@ fn pop(call: &Call<'_>, keys: &[Held], end: End, command: &str) -> Result<Effect
     };
     let list = members(keys, 0, LIST)?;
     let taken = end.take(list, wanted.unwrap_or(1));
-    let mut told = values(taken.iter().copied());
+    let mut replies = values(taken.iter().copied());
     let reply = match wanted {
-        None => told.pop().unwrap_or(Reply::Null),
+        None => replies.pop().unwrap_or(Reply::Null),
         Some(_) if list.is_empty() => Reply::NullArray,
-        Some(_) => Reply::Array(told),
+        Some(_) => Reply::Array(replies),
     };
     change(reply, LIST, removals(taken))
 }
@@ -116,7 +116,7 @@ pub fn lrange(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     Effect::reply(Reply::Array(values(&list[places(start, end, list.len())])))
 }
 
-/// `LTRIM key start stop`: takes away all but these.
+/// `LTRIM key start stop`: removes all elements outside the range.
 pub fn ltrim(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let (start, end) = (integer(&call.arguments[2])?, integer(&call.arguments[3])?);
     let list = members(keys, 0, LIST)?;
@@ -139,7 +139,7 @@ pub fn lindex(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     Effect::reply(found.map_or(Reply::Null, |element| Reply::Bulk(element.value.clone())))
 }
 
-/// `LSET key index element`: puts an element in another's place.
+/// `LSET key index element`: replaces the element at an index.
 pub fn lset(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let list = members(keys, 0, LIST)?;
     if list.is_empty() {

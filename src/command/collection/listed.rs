@@ -9,7 +9,7 @@ use crate::resp::listed::{Listed, Shape};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
-/// The reply to a request whose members these are.
+/// Builds a reply that streams the members in `listing`.
 pub fn listed(command: &Command, arguments: &[Bytes], listing: Listing) -> Result<Reply, Reply> {
     let shape = match command.streams.ok_or_else(failure::out_of_step)? {
         Shape::Scores if !has_option(arguments, 4, "WITHSCORES") => Shape::Names,

@@ -4,19 +4,19 @@ use crate::command::arguments::{integer_from, is, syntax_error};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
-/// What they ask for.
+/// A parsed `LMPOP` or `ZMPOP` request.
 #[derive(Debug)]
 pub struct Pop<'a> {
     /// The keys, in order.
     pub keys: &'a [Bytes],
-    /// From which end.
+    /// Whether to pop from the tail of a list, or the highest scores of a sorted set.
     pub from_end: bool,
-    /// How many at most.
+    /// The maximum number of members to pop.
     pub count: usize,
 }
 
 impl<'a> Pop<'a> {
-    /// Reads `numkeys key [key …] end [COUNT count]`; `from_end` knows the words for the ends.
+    /// Parses `numkeys key [key …] end [COUNT count]`. `from_end` interprets the `end` argument.
     pub fn read(arguments: &'a [Bytes], from_end: impl Fn(&[u8]) -> Option<bool>) -> Result<Pop<'a>, Reply> {
         let (number, rest) = arguments.split_first().ok_or_else(syntax_error)?;
         let number = integer_from(1, number, "ERR numkeys should be greater than 0")?;

@@ -4,21 +4,21 @@ use crate::domain::collection::Member;
 use bytes::Bytes;
 use std::collections::HashMap;
 
-/// Up to so many names a walk is quicker than hashing.
-const WALKED_MAX: usize = 8;
+/// Up to this number of names, a linear search is faster than hashing.
+const LINEAR_SEARCH_MAX: usize = 8;
 
-/// A map that keeps the order in which its names came.
+/// A map that preserves insertion order.
 #[derive(Debug)]
 pub struct Names<'a, V> {
     entries: Vec<(&'a Bytes, V)>,
-    /// Empty while a walk is quicker.
+    /// The index of each name in `entries`. It stays empty while a linear search is faster.
     places: HashMap<&'a [u8], usize>,
 }
 
 impl<'a, V> Names<'a, V> {
-    /// An empty map with room for so many names.
+    /// An empty map with capacity for `names` entries.
     pub fn with_capacity(names: usize) -> Names<'a, V> {
-        let hashed = if names > WALKED_MAX { names } else { 0 };
+        let hashed = if names > LINEAR_SEARCH_MAX { names } else { 0 };
         Names { entries: Vec::with_capacity(names), places: HashMap::with_capacity(hashed) }
     }
 
@@ -27,12 +27,12 @@ impl<'a, V> Names<'a, V> {
         self.place(name).map(|place| &self.entries[place].1)
     }
 
-    /// The value of a name, to be changed.
+    /// A mutable reference to the value of a name.
     pub fn get_mut(&mut self, name: &[u8]) -> Option<&mut V> {
         self.place(name).map(|place| &mut self.entries[place].1)
     }
 
-    /// Sets the value of a name, and says whether it is new.
+    /// Sets the value of a name, and returns whether the name is new.
     pub fn insert(&mut self, name: &'a Bytes, value: V) -> bool {
         if let Some(place) = self.place(name) {
             self.entries[place].1 = value;
@@ -40,7 +40,7 @@ impl<'a, V> Names<'a, V> {
         }
         self.entries.push((name, value));
         match self.entries.len() {
-            ..=WALKED_MAX => {}
+            ..=LINEAR_SEARCH_MAX => {}
             length if self.places.is_empty() => {
                 self.places.extend(self.entries.iter().map(|(name, _)| &name[..]).zip(0..length));
             }
@@ -51,7 +51,7 @@ impl<'a, V> Names<'a, V> {
         true
     }
 
-    /// The names with their values, in the order in which they came.
+    /// The names and their values, in insertion order.
     pub fn into_entries(self) -> Vec<(&'a Bytes, V)> {
         self.entries
     }
@@ -72,14 +72,14 @@ pub struct Lookup<'a> {
 }
 
 impl<'a> Lookup<'a> {
-    /// Prepares for so many lookups: only many are worth an index.
+    /// Builds a hash index only if the expected number of `lookups` justifies it.
     pub fn new(members: &'a [Member], lookups: usize) -> Lookup<'a> {
-        let many = lookups > WALKED_MAX && members.len() > WALKED_MAX;
+        let many = lookups > LINEAR_SEARCH_MAX && members.len() > LINEAR_SEARCH_MAX;
         let index = || members.iter().map(|member| &member.name[..]).zip(0..).collect();
         Lookup { members, places: many.then(index) }
     }
 
-    /// The member of that name.
+    /// Finds a member by name.
     pub fn get(&self, name: &[u8]) -> Option<&'a Member> {
         match &self.places {
             None => self.members.iter().find(|member| member.name == name),
@@ -93,9 +93,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_names_and_many_are_found_alike() {
+    fn linear_and_hashed_lookups_agree() {
         let names: Vec<Bytes> = (0..50).map(|number| Bytes::from(format!("n{number}"))).collect();
-        for count in [0, 1, WALKED_MAX, WALKED_MAX + 1, 50] {
+        for count in [0, 1, LINEAR_SEARCH_MAX, LINEAR_SEARCH_MAX + 1, 50] {
             let mut map = Names::with_capacity(0);
             for (number, name) in names.iter().enumerate().take(count) {
                 assert!(map.insert(name, 0) && !map.insert(name, number));

@@ -12,71 +12,71 @@ use crate::domain::collection::{AccessPattern, FindRanges};
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 
-/// Whoever wants more elements than these is told by the way that watches how much memory answers take.
+/// Requests for more elements than this use an access pattern that accounts for the memory of the reply.
 const ELEMENTS_MAX: usize = 4096;
 
-/// So many members HSCAN and its kin tell at a time, if nobody says otherwise.
+/// The default `COUNT` of `HSCAN`, `SSCAN` and `ZSCAN`.
 const PAGE_MEMBERS: usize = 10;
 
-/// Tells what a request needs.
+/// Derives a request's access pattern from its arguments.
 pub type FindAccessPattern = fn(&[Bytes]) -> AccessPattern;
 
-/// Everything.
+/// The whole collection.
 pub fn all(_arguments: &[Bytes]) -> AccessPattern {
     AccessPattern::All
 }
 
-/// The members of a stream that it looks up itself.
+/// Ordered access, through which a stream command looks up members as it needs them.
 pub fn ordered(_arguments: &[Bytes]) -> AccessPattern {
     AccessPattern::Ordered
 }
 
-/// All members, which are told one after the other.
+/// All members, streamed one at a time.
 pub fn each(_arguments: &[Bytes]) -> AccessPattern {
     AccessPattern::Each
 }
 
-/// The members it names.
+/// The members that the arguments name.
 pub fn named(_arguments: &[Bytes]) -> AccessPattern {
     AccessPattern::Named
 }
 
-/// The members it names, each with a value behind it.
+/// The members named in field-value pairs.
 pub fn named_with_values(_arguments: &[Bytes]) -> AccessPattern {
     AccessPattern::Paired { is_second: false }
 }
 
-/// The members it names, each behind a score.
+/// The members named in score-member pairs.
 pub fn named_with_scores(_arguments: &[Bytes]) -> AccessPattern {
     AccessPattern::Paired { is_second: true }
 }
 
-/// How many there are.
+/// Only the number of members.
 pub fn number(_arguments: &[Bytes]) -> AccessPattern {
     AccessPattern::Number
 }
 
-/// Whether there is a collection at all, and of what kind.
+/// Only the existence and type of the collection.
 pub fn existence(_arguments: &[Bytes]) -> AccessPattern {
     AccessPattern::First(1)
 }
 
-/// What LPOP takes.
+/// The elements that `LPOP` removes.
 pub fn popped_head(arguments: &[Bytes]) -> AccessPattern {
     popped(arguments).filter(|count| *count <= ELEMENTS_MAX).map_or(AccessPattern::All, AccessPattern::First)
 }
 
-/// What RPOP takes.
+/// The elements that `RPOP` removes.
 pub fn popped_tail(arguments: &[Bytes]) -> AccessPattern {
     popped(arguments).filter(|count| *count <= ELEMENTS_MAX).map_or(AccessPattern::All, AccessPattern::Last)
 }
 
-/// What LMOVE and RPOPLPUSH take.
+/// The element that `LMOVE` or `RPOPLPUSH` moves.
 pub fn moved(arguments: &[Bytes]) -> AccessPattern {
     if arguments.get(3).is_some_and(|end| is(end, "LEFT")) { AccessPattern::First(1) } else { AccessPattern::Last(1) }
 }
 
-/// The elements that `LMPOP` takes from its only key. Of several keys, it needs to know only which are empty.
+/// The elements that `LMPOP` removes from a single key. With several keys, it only checks which are empty.
 pub fn popped_of_first_list(arguments: &[Bytes]) -> AccessPattern {
     match Pop::read(&arguments[1..], |end| Some(is(end, "RIGHT"))) {
         Ok(Pop { keys: [_], count, .. }) if count > ELEMENTS_MAX => AccessPattern::All,
@@ -86,7 +86,7 @@ pub fn popped_of_first_list(arguments: &[Bytes]) -> AccessPattern {
     }
 }
 
-/// The members that `ZMPOP` takes from its only key. Of several keys, it needs to know only which are empty.
+/// The members that `ZMPOP` removes from a single key. With several keys, it only checks which are empty.
 pub fn popped_of_first_sorted_set(arguments: &[Bytes]) -> AccessPattern {
     match Pop::read(&arguments[1..], |end| Some(is(end, "MAX"))) {
         Ok(Pop { keys: [_], from_end: false, count }) => AccessPattern::Least(count),
@@ -95,22 +95,22 @@ pub fn popped_of_first_sorted_set(arguments: &[Bytes]) -> AccessPattern {
     }
 }
 
-/// What LREM takes.
+/// The elements that `LREM` removes.
 pub fn equal(arguments: &[Bytes]) -> AccessPattern {
     index(arguments, 2).map_or(AccessPattern::All, AccessPattern::Equal)
 }
 
-/// The element at the index that its third word is.
+/// The element at the index given after the key.
 pub fn at_index(arguments: &[Bytes]) -> AccessPattern {
     between(index(arguments, 2), index(arguments, 2), 1)
 }
 
-/// Those from its third word to its fourth.
+/// The elements between the two indexes given after the key.
 pub fn range(arguments: &[Bytes]) -> AccessPattern {
     between(index(arguments, 2), index(arguments, 3), 2)
 }
 
-/// What LTRIM takes.
+/// The elements that `LTRIM` removes.
 pub fn trimmed(arguments: &[Bytes]) -> AccessPattern {
     match (index(arguments, 2), index(arguments, 3)) {
         (Some(start), Some(end)) => AccessPattern::Outside { start, end },
@@ -118,22 +118,22 @@ pub fn trimmed(arguments: &[Bytes]) -> AccessPattern {
     }
 }
 
-/// What ZPOPMIN takes.
+/// The members that `ZPOPMIN` removes.
 pub fn least(arguments: &[Bytes]) -> AccessPattern {
     popped(arguments).map_or(AccessPattern::All, AccessPattern::Least)
 }
 
-/// What ZPOPMAX takes.
+/// The members that `ZPOPMAX` removes.
 pub fn greatest(arguments: &[Bytes]) -> AccessPattern {
     popped(arguments).map_or(AccessPattern::All, AccessPattern::Greatest)
 }
 
-/// What SPOP draws.
+/// The random members that `SPOP` removes.
 pub fn drawn(arguments: &[Bytes]) -> AccessPattern {
     popped(arguments).map_or(AccessPattern::All, AccessPattern::Drawn)
 }
 
-/// What SRANDMEMBER and its kin draw: by a negative count with repetitions.
+/// A random sample for `SRANDMEMBER` and related commands. A negative count allows repetition.
 pub fn sampled(arguments: &[Bytes]) -> AccessPattern {
     match index(arguments, 2) {
         Some(count @ ..0) => AccessPattern::Repeated(usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX)),
@@ -141,7 +141,7 @@ pub fn sampled(arguments: &[Bytes]) -> AccessPattern {
     }
 }
 
-/// What HSCAN and its kin tell at a time.
+/// One page of results for `HSCAN`, `SSCAN` or `ZSCAN`.
 pub fn page(arguments: &[Bytes]) -> AccessPattern {
     let cursor = arguments.get(2).and_then(|cursor| std::str::from_utf8(cursor).ok()?.parse().ok());
     let mut count = Some(PAGE_MEMBERS);
@@ -210,27 +210,27 @@ fn count_of(range: AccessPattern) -> AccessPattern {
     }
 }
 
-/// The members in the cells that a search for places looks through.
+/// The members in the geohash cells that a geo search covers.
 pub fn near(_arguments: &[Bytes]) -> AccessPattern {
     AccessPattern::Ranges(FindRanges(geo::search::ranges))
 }
 
-/// Where LINSERT puts its element.
+/// The elements around the pivot of `LINSERT`.
 pub fn pivot(_arguments: &[Bytes]) -> AccessPattern {
     AccessPattern::Pivot
 }
 
-/// What LPOS compares.
+/// The elements that `LPOS` searches.
 pub fn elements(_arguments: &[Bytes]) -> AccessPattern {
     AccessPattern::Elements
 }
 
-/// What ZRANK counts.
+/// A member's ascending rank, for `ZRANK`.
 pub fn rank(_arguments: &[Bytes]) -> AccessPattern {
     AccessPattern::Place { is_reverse: false }
 }
 
-/// What ZREVRANK counts.
+/// A member's descending rank, for `ZREVRANK`.
 pub fn reverse_rank(_arguments: &[Bytes]) -> AccessPattern {
     AccessPattern::Place { is_reverse: true }
 }
@@ -246,7 +246,7 @@ fn popped(arguments: &[Bytes]) -> Option<usize> {
     }
 }
 
-/// The elements from one index to another; `arguments` of its words name them.
+/// The elements from `start` to `end`. `arguments` is the number of index arguments in the request.
 fn between(start: Option<i64>, end: Option<i64>, arguments: u8) -> AccessPattern {
     const MAX: i64 = ELEMENTS_MAX as i64;
     const MIN: i64 = -MAX;
@@ -265,11 +265,11 @@ mod tests {
     use crate::domain::collection::{Ends, score_order};
 
     #[test]
-    fn commands_see_what_they_name_or_an_end() {
+    fn access_patterns_are_derived_from_the_arguments() {
         let needs = |line: &str| {
             let arguments: Vec<Bytes> =
                 line.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect();
-            let Found::Command(entry) = find(&arguments) else { panic!("{line} is no command") };
+            let Found::Command(entry) = find(&arguments) else { panic!("{line} is not a command") };
             (entry.command.needs)(&arguments)
         };
         let scores = |from, below| Ends::Scores(score_order(from), score_order(below));

@@ -14,13 +14,13 @@ use rand::rngs::StdRng;
 use rand::seq::index::sample;
 use rand::{RngExt, SeedableRng};
 
-/// The most that members drawn with repetition may come to, in bytes.
+/// The maximum total size of a sample with repetition, in bytes.
 const REPEATED_BYTES_MAX: usize = 64 << 20;
 
-/// What a member takes in a reply beside its bytes.
+/// The overhead of each member in a reply.
 const MEMBER_BYTES: usize = 64;
 
-/// `SPOP key [count]`: takes members away and tells them.
+/// `SPOP key [count]`: removes and returns random members.
 pub fn spop(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let wanted = match &call.arguments[2..] {
         [] => None,
@@ -34,27 +34,29 @@ pub fn spop(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     change(reply, Kind::Set, changes)
 }
 
-/// `SRANDMEMBER key [count]`: a member, or some; with a negative count members may come twice.
+/// `SRANDMEMBER key [count]`: returns random members. A negative count allows repetition.
 pub fn srandmember(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     if call.arguments.len() > 3 {
-        // Only the number of words is wrong here, whatever the count says.
+        // Extra arguments are reported before an invalid count.
         return Err(syntax_error());
     }
-    tell(call, keys, Kind::Set, "", |_| Reply::Null)
+    reply_with_sample(call, keys, Kind::Set, "", |_| Reply::Null)
 }
 
-/// `HRANDFIELD key [count [WITHVALUES]]`: a field, or some; with a negative count fields may come twice.
+/// `HRANDFIELD key [count [WITHVALUES]]`: returns random fields. A negative count allows repetition.
 pub fn hrandfield(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    tell(call, keys, Kind::Hash, "WITHVALUES", |member| Reply::Bulk(member.value.clone()))
+    reply_with_sample(call, keys, Kind::Hash, "WITHVALUES", |member| Reply::Bulk(member.value.clone()))
 }
 
-/// `ZRANDMEMBER key [count [WITHSCORES]]`: a member, or some; with a negative count members may come twice.
+/// `ZRANDMEMBER key [count [WITHSCORES]]`: returns random members. A negative count allows repetition.
 pub fn zrandmember(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    tell(call, keys, Kind::SortedSet, "WITHSCORES", |member| Reply::Double(score(&member.value).unwrap_or_default()))
+    reply_with_sample(call, keys, Kind::SortedSet, "WITHSCORES", |member| {
+        Reply::Double(score(&member.value).unwrap_or_default())
+    })
 }
 
-/// Draws as the words from the third on say. `with` is the option that adds what `other` makes of each member.
-fn tell(
+/// Replies with a random sample. If the request has the option `with`, each name is paired with `other(member)`.
+fn reply_with_sample(
     call: &Call<'_>,
     keys: &[Held],
     kind: Kind,
@@ -81,7 +83,7 @@ fn tell(
     }
     let members = members(keys, 0, kind)?;
     let repeated = if wanted < 0 && !members.is_empty() { number.min(REPEATED_BYTES_MAX / MEMBER_BYTES) } else { 0 };
-    // A pair is three replies; one more stands for the list of the members that are drawn.
+    // A pair takes three `Reply` values, and a name takes one. One more covers the list of sampled members.
     let _claim = call.allowance.claim(repeated * size_of::<Reply>() * if is_paired { 4 } else { 2 })?;
     let drawn = if wanted < 0 { draw_repeated(call, members, number)? } else { draw(call, members, number) };
     Effect::reply(match is_paired {
@@ -90,7 +92,7 @@ fn tell(
     })
 }
 
-/// So many different members; all in their order if there are no more.
+/// Samples `wanted` distinct members, or returns all members in order if there are no more than that.
 fn draw<'a>(call: &Call<'_>, members: &'a [Member], wanted: usize) -> Vec<&'a Member> {
     if wanted >= members.len() {
         return members.iter().collect();
@@ -99,7 +101,7 @@ fn draw<'a>(call: &Call<'_>, members: &'a [Member], wanted: usize) -> Vec<&'a Me
     sample(&mut random, members.len(), wanted).into_iter().map(|place| &members[place]).collect()
 }
 
-/// So many members, each drawn from all.
+/// Samples `wanted` members with repetition.
 fn draw_repeated<'a>(call: &Call<'_>, members: &'a [Member], wanted: usize) -> Result<Vec<&'a Member>, Reply> {
     let (mut random, mut drawn, mut bytes) = (StdRng::seed_from_u64(call.seed), Vec::new(), 0);
     while drawn.len() < wanted && !members.is_empty() {

@@ -14,17 +14,17 @@ pub struct Scored<'a> {
 }
 
 impl<'a> Scored<'a> {
-    /// Reads a member as it is kept.
+    /// Decodes a stored member.
     pub fn of(member: &'a Member) -> Scored<'a> {
         Scored { score: score(&member.value).unwrap_or_default(), name: &member.name }
     }
 
-    /// The member as it is kept: -0 as 0.
+    /// Encodes the member for storage, normalizing a score of -0 to 0.
     pub fn kept(&self) -> Member {
         Member { name: self.name.clone(), value: score_bytes(self.score + 0.0) }
     }
 
-    /// The order of a sorted set: by score, those of one score by name.
+    /// The order of a sorted set: by score, and then by name.
     pub fn order(&self, other: &Scored<'_>) -> Ordering {
         self.score.partial_cmp(&other.score).unwrap_or(Ordering::Equal).then_with(|| self.name.cmp(other.name))
     }

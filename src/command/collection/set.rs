@@ -16,7 +16,7 @@ pub fn member(name: &Bytes) -> Member {
     Member { name: name.clone(), value: Bytes::new() }
 }
 
-/// `SADD key member [member …]`: how many are new. Those that are there stay as they are.
+/// `SADD key member [member …]`: returns the number of members added. Existing members are not rewritten.
 pub fn sadd(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let names = &call.arguments[2..];
     let lookup = Lookup::new(members(keys, 0, SET)?, names.len());
@@ -28,7 +28,7 @@ pub fn sadd(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     change(number(changes.len()), SET, changes)
 }
 
-/// `SREM key member [member …]`: how many there were.
+/// `SREM key member [member …]`: returns the number of members removed.
 pub fn srem(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     remove(call, keys, SET)
 }
@@ -56,7 +56,7 @@ pub fn smismember(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     Effect::reply(Reply::Array(names.iter().map(|name| number(lookup.get(name).iter().count())).collect()))
 }
 
-/// `SMOVE source destination member`: 1 when the source had it, 0 otherwise.
+/// `SMOVE source destination member`: returns 1 if the source contained the member, and 0 otherwise.
 pub fn smove(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let [_, from, to, name] = call.arguments else { return Effect::reply(Reply::Integer(0)) };
     let source = members(keys, 0, SET)?;
@@ -69,7 +69,7 @@ pub fn smove(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     }
     let mut writes = Vec::new();
     if from != to {
-        // Whoever reads in between finds the member twice rather than nowhere.
+        // Add before removing, so that a concurrent reader sees the member twice rather than not at all.
         if Lookup::new(destination, 1).get(name).is_none() {
             writes.push((1, Write::Change(SET, vec![Change::Put(member(name))])));
         }
@@ -80,7 +80,7 @@ pub fn smove(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 
 /// `SSCAN key cursor [MATCH pattern] [COUNT count]`
 pub fn sscan(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    scan(call, keys, SET, |member, told| told.push(Reply::Bulk(member.name.clone())))
+    scan(call, keys, SET, |member, replies| replies.push(Reply::Bulk(member.name.clone())))
 }
 
 #[cfg(test)]
@@ -88,7 +88,7 @@ mod tests {
     use crate::command::collection::trial::check;
 
     #[test]
-    fn members_that_are_there_are_not_written_again() {
+    fn existing_members_are_not_rewritten() {
         check(&[
             ("SADD s a d d e", ":2; s: put d=, put e="),
             ("SADD s a", ":0"),

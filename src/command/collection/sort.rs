@@ -16,19 +16,18 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 use std::cmp::Ordering;
 
-/// The memory that one element takes for one pattern, beside the name of its key: as a reference, as a value and as a reply.
+/// The memory per element and pattern for the reference, its value and its reply, excluding the key name.
 const REFERENCE_BYTES: usize = 192;
 
-/// The options.
 #[derive(Debug)]
 struct Options<'a> {
     descending: bool,
     alphabetic: bool,
-    /// LIMIT's two numbers.
+    /// The offset and count of `LIMIT`.
     offset: i64,
     limit: i64,
     by: Option<&'a Bytes>,
-    /// A pattern without a star: elements stay in the order they have.
+    /// Whether a `BY` pattern has no `*`, which disables sorting.
     unsorted: bool,
     gets: Vec<&'a Bytes>,
     stored: bool,
@@ -47,9 +46,9 @@ impl<'a> Options<'a> {
             stored: false,
         };
         let mut rest = arguments;
-        while let [argument, behind @ ..] = rest {
+        while let [argument, after @ ..] = rest {
             let mut used = 1;
-            match (&argument[..], behind) {
+            match (&argument[..], after) {
                 (argument, _) if is(argument, "ASC") => (options.descending, used) = (false, 0),
                 (argument, _) if is(argument, "DESC") => (options.descending, used) = (true, 0),
                 (argument, _) if is(argument, "ALPHA") => (options.alphabetic, used) = (true, 0),
@@ -64,7 +63,7 @@ impl<'a> Options<'a> {
                 (argument, [pattern, ..]) if is(argument, "GET") => options.gets.push(pattern),
                 _ => return Err(syntax_error()),
             }
-            rest = &behind[used..];
+            rest = &after[used..];
         }
         Ok(options)
     }
@@ -75,23 +74,23 @@ impl<'a> Options<'a> {
     }
 }
 
-/// A pattern with an element in the place of its star: a key, and a field if it is a hash that is meant.
+/// A pattern with an element substituted for its `*`. It refers to a key, or to a field of a hash.
 struct Reference {
     key: Bytes,
     field: Option<Bytes>,
 }
 
 impl Reference {
-    /// `None`: the pattern has no star.
+    /// Returns `None` if the pattern has no `*`.
     fn new(pattern: &[u8], element: &[u8]) -> Option<Reference> {
         let star = pattern.iter().position(|byte| *byte == b'*')?;
-        let (before, behind) = (&pattern[..star], &pattern[star + 1..]);
-        let arrow = behind.windows(2).position(|two| two == b"->").filter(|arrow| arrow + 2 < behind.len());
-        let (behind, field) = match arrow {
-            Some(arrow) => (&behind[..arrow], Some(Bytes::copy_from_slice(&behind[arrow + 2..]))),
-            None => (behind, None),
+        let (before, after) = (&pattern[..star], &pattern[star + 1..]);
+        let arrow = after.windows(2).position(|two| two == b"->").filter(|arrow| arrow + 2 < after.len());
+        let (after, field) = match arrow {
+            Some(arrow) => (&after[..arrow], Some(Bytes::copy_from_slice(&after[arrow + 2..]))),
+            None => (after, None),
         };
-        Some(Reference { key: [before, element, behind].concat().into(), field })
+        Some(Reference { key: [before, element, after].concat().into(), field })
     }
 
     fn value(&self, held: &Held) -> Option<Bytes> {
@@ -103,7 +102,7 @@ impl Reference {
     }
 }
 
-/// Claims the memory for putting each of the elements into each of the patterns.
+/// Claims the memory needed to expand every pattern for every element.
 fn claim_references(call: &Call<'_>, patterns: &[&Bytes], elements: &[&Bytes]) -> Result<Claim, Reply> {
     let for_each_element: usize = patterns.iter().map(|pattern| pattern.len() + REFERENCE_BYTES).sum();
     let starred = patterns.iter().filter(|pattern| pattern.contains(&b'*')).count();
@@ -111,7 +110,7 @@ fn claim_references(call: &Call<'_>, patterns: &[&Bytes], elements: &[&Bytes]) -
     Ok(call.allowance.claim(for_each_element.saturating_mul(elements.len()).saturating_add(copied))?)
 }
 
-/// A request, and what is to be sorted.
+/// The options of a request and the elements to sort.
 struct Sorting<'a> {
     options: Options<'a>,
     kind: Kind,
@@ -120,7 +119,7 @@ struct Sorting<'a> {
 
 impl<'a> Sorting<'a> {
     fn new(call: &Call<'a>, keys: &'a [Held]) -> Result<Sorting<'a>, Reply> {
-        // SORT_RO knows no STORE.
+        // SORT_RO does not accept STORE.
         let options = Options::read(&call.arguments[2..], is(&call.arguments[0], "SORT"))?;
         let (kind, elements) = match keys.first() {
             None | Some(Held::Nothing) => (Kind::List, Vec::new()),
@@ -139,18 +138,18 @@ impl<'a> Sorting<'a> {
         Ok(Sorting { options, kind, elements })
     }
 
-    /// The pattern that gives the elements their weights, if they are sorted by one.
-    fn weighed_by(&self) -> Option<&'a Bytes> {
+    /// The `BY` pattern, unless sorting is disabled.
+    fn weight_pattern(&self) -> Option<&'a Bytes> {
         self.options.by.filter(|_| !self.options.unsorted)
     }
 
-    /// The elements that are told, in order. `weights` are what the keys behind BY hold.
+    /// The elements of the result, in order. `weights` holds the contents of the keys that `BY` refers to.
     fn sorted(&self, weights: &[Held]) -> Result<Vec<&'a Bytes>, Reply> {
         let options = &self.options;
         let mut elements = self.elements.clone();
         if options.unsorted {
             if self.kind == Kind::Set && options.stored {
-                // A set has no order that could be kept, so it gets one.
+                // A set has no order to preserve, so sort it to make the stored list deterministic.
                 elements.sort_unstable();
             }
             if options.descending && (self.kind != Kind::Set || options.stored) {
@@ -165,17 +164,17 @@ impl<'a> Sorting<'a> {
     }
 
     fn compared(&self, weights: &[Held]) -> Result<Vec<&'a Bytes>, Reply> {
-        let weight = |(place, element): (usize, &'a Bytes)| match self.weighed_by() {
+        let weight = |(place, element): (usize, &'a Bytes)| match self.weight_pattern() {
             None => Some(element.clone()),
             Some(pattern) => Reference::new(pattern, element)?.value(weights.get(place)?),
         };
         let weights: Vec<Option<Bytes>> = self.elements.iter().copied().enumerate().map(weight).collect();
-        let turned = |order: Ordering| if self.options.descending { order.reverse() } else { order };
+        let directed = |order: Ordering| if self.options.descending { order.reverse() } else { order };
         if self.options.alphabetic {
             let mut pairs: Vec<(Option<Bytes>, &Bytes)> =
                 weights.into_iter().zip(self.elements.iter().copied()).collect();
-            // What has no weight comes first.
-            pairs.sort_by(|one, other| turned(one.0.cmp(&other.0)));
+            // Elements without a weight sort first.
+            pairs.sort_by(|one, other| directed(one.0.cmp(&other.0)));
             return Ok(pairs.into_iter().map(|(_, element)| element).collect());
         }
         let number = |weight: Option<Bytes>| weight.map_or(Some(0.0), |text| sort_weight(&text));
@@ -183,11 +182,11 @@ impl<'a> Sorting<'a> {
         let numbers = numbers.ok_or_else(|| Reply::error("ERR One or more scores can't be converted into double"))?;
         let pairs = numbers.into_iter().zip(self.elements.iter().copied());
         let mut pairs: Vec<Scored> = pairs.map(|(score, name)| Scored { score, name }).collect();
-        pairs.sort_by(|one, other| turned(one.order(other)));
+        pairs.sort_by(|one, other| directed(one.order(other)));
         Ok(pairs.into_iter().map(|pair| pair.name).collect())
     }
 
-    /// What the patterns behind GET stand for, element by element; `None`: the element itself.
+    /// Expands each `GET` pattern for each element, into either a reference or, for `#`, the element itself.
     fn references(&self, elements: &[&Bytes]) -> Vec<(Option<Reference>, Option<Bytes>)> {
         let of = |element: &Bytes| {
             let reference = |pattern: &&Bytes| match &pattern[..] {
@@ -200,11 +199,12 @@ impl<'a> Sorting<'a> {
     }
 }
 
-/// The keys that are needed beyond those that were read; `None` if it can be evaluated. An error shows then.
+/// The keys that must still be read. The list is empty if the request is ready for evaluation, or if it is invalid; the
+/// evaluator then reports the error.
 pub fn further_keys(call: &Call<'_>, keys: &[Held]) -> Result<Vec<Bytes>, Reply> {
     let Ok(sorting) = Sorting::new(call, keys) else { return Ok(Vec::new()) };
     let read = keys.len().saturating_sub(sorting.options.named());
-    let weights = match sorting.weighed_by() {
+    let weights = match sorting.weight_pattern() {
         Some(pattern) if read == 0 => {
             let _claim = claim_references(call, &[pattern], &sorting.elements)?;
             let key = |element: &&Bytes| Reference::new(pattern, element).map(|reference| reference.key);
@@ -226,11 +226,11 @@ pub fn further_keys(call: &Call<'_>, keys: &[Held]) -> Result<Vec<Bytes>, Reply>
 pub fn sort(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let sorting = Sorting::new(call, keys)?;
     let further = keys.get(sorting.options.named()..).unwrap_or_default();
-    let weights = if sorting.weighed_by().is_some() { sorting.elements.len() } else { 0 };
+    let weights = if sorting.weight_pattern().is_some() { sorting.elements.len() } else { 0 };
     let (weights, rest) = further.split_at(weights.min(further.len()));
     let elements = sorting.sorted(weights)?;
     let _claim = claim_references(call, &sorting.options.gets, &elements)?;
-    let told: Vec<Option<Bytes>> = if sorting.options.gets.is_empty() {
+    let values: Vec<Option<Bytes>> = if sorting.options.gets.is_empty() {
         elements.into_iter().cloned().map(Some).collect()
     } else {
         let mut rest = rest.iter();
@@ -242,14 +242,14 @@ pub fn sort(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     };
     if !sorting.options.stored {
         return Effect::reply(Reply::Array(
-            told.into_iter().map(|value| value.map_or(Reply::Null, Reply::Bulk)).collect(),
+            values.into_iter().map(|value| value.map_or(Reply::Null, Reply::Bulk)).collect(),
         ));
     }
     let element = |value: Option<Bytes>| Member { name: Bytes::new(), value: value.unwrap_or_default() };
-    store_at(1, keys, Kind::List, told.into_iter().map(element).collect())
+    store_at(1, keys, Kind::List, values.into_iter().map(element).collect())
 }
 
-/// `SORT_RO`: the same without STORE.
+/// `SORT_RO`: like `SORT`, without `STORE`.
 pub fn sort_ro(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     sort(call, keys)
 }
@@ -259,7 +259,7 @@ mod tests {
     use crate::command::collection::trial::check;
 
     #[test]
-    fn patterns_lead_to_other_keys() {
+    fn by_and_get_patterns_read_other_keys() {
         check(&[
             ("SORT l ALPHA", "*[\"a\", \"a\", \"b\", \"c\"]"),
             ("SORT l", "-ERR One or more scores can't be converted into double"),

@@ -18,12 +18,12 @@ use std::cmp::Ordering;
 
 const SORTED_SET: Kind = Kind::SortedSet;
 
-/// The members of the key at `place`, in no order.
+/// The members of `keys[place]` with their scores, unsorted.
 pub fn scored(keys: &[Held], place: usize) -> Result<Vec<Scored<'_>>, Reply> {
     Ok(members(keys, place, SORTED_SET)?.iter().map(Scored::of).collect())
 }
 
-/// The members of ranks from `start` up to `end`, in order. Only these are sorted: the first ten of many cost one walk.
+/// The members with ranks `start..end`, in order. Only these are sorted, so a small range takes linear time.
 pub fn ranked(mut members: Vec<Scored<'_>>, start: usize, end: usize) -> Vec<Scored<'_>> {
     let end = end.min(members.len());
     if start >= end {
@@ -41,7 +41,7 @@ pub fn ranked(mut members: Vec<Scored<'_>>, start: usize, end: usize) -> Vec<Sco
     members
 }
 
-/// `ZREM key member [member …]`: how many there were.
+/// `ZREM key member [member …]`: returns the number of members removed.
 pub fn zrem(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     remove(call, keys, SORTED_SET)
 }
@@ -54,26 +54,26 @@ pub fn zcard(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
 /// `ZSCORE key member`: the score, or nil.
 pub fn zscore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let found = Lookup::new(members(keys, 0, SORTED_SET)?, 1).get(&call.arguments[2]);
-    Effect::reply(told(found))
+    Effect::reply(score_reply(found))
 }
 
 /// `ZMSCORE key member [member …]`: each score or nil, in order.
 pub fn zmscore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let names = &call.arguments[2..];
     let lookup = Lookup::new(members(keys, 0, SORTED_SET)?, names.len());
-    Effect::reply(Reply::Array(names.iter().map(|name| told(lookup.get(name))).collect()))
+    Effect::reply(Reply::Array(names.iter().map(|name| score_reply(lookup.get(name))).collect()))
 }
 
-fn told(found: Option<&Member>) -> Reply {
+fn score_reply(found: Option<&Member>) -> Reply {
     found.map_or(Reply::Null, |member| Reply::Double(Scored::of(member).score))
 }
 
-/// `ZRANK key member [WITHSCORE]`: how many members stand before it, or nil.
+/// `ZRANK key member [WITHSCORE]`: returns the member's rank in ascending order, or nil.
 pub fn zrank(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     rank(call, keys, Ordering::Less)
 }
 
-/// `ZREVRANK key member [WITHSCORE]`: how many members stand behind it, or nil.
+/// `ZREVRANK key member [WITHSCORE]`: returns the member's rank in descending order, or nil.
 pub fn zrevrank(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     rank(call, keys, Ordering::Greater)
 }
@@ -95,7 +95,7 @@ fn rank(call: &Call<'_>, keys: &[Held], side: Ordering) -> Result<Effect, Reply>
 
 /// `ZSCAN key cursor [MATCH pattern] [COUNT count]`
 pub fn zscan(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    scan(call, keys, SORTED_SET, |member, told| {
-        told.extend([Reply::Bulk(member.name.clone()), Reply::text(double(Scored::of(member).score))]);
+    scan(call, keys, SORTED_SET, |member, replies| {
+        replies.extend([Reply::Bulk(member.name.clone()), Reply::text(double(Scored::of(member).score))]);
     })
 }

@@ -9,14 +9,14 @@ use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
-/// Runs a request with what `held` says of each key, and returns the keys' places, too.
+/// Evaluates a request, with `held` supplying each key's contents. Also returns the argument indexes of the keys.
 pub fn evaluate(
     arguments: &[Bytes],
     protocol: Protocol,
     seed: u64,
     held: impl Fn(&Bytes) -> Held,
 ) -> Result<(Vec<usize>, Effect), Reply> {
-    let Found::Command(entry) = find(arguments) else { panic!("{:?} is in no table", arguments[0]) };
+    let Found::Command(entry) = find(arguments) else { panic!("{:?} is not in the command table", arguments[0]) };
     let command = entry.command;
     if !command.takes(arguments.len()) {
         return Err(wrong_number_of_arguments(command.name));
@@ -31,12 +31,12 @@ pub fn evaluate(
         }
         keys.extend(further.iter().map(&held));
     }
-    let effect = command.evaluate.expect("it is evaluated")(&call, &keys)?;
-    assert!(effect.writes.is_empty() || command.is(flag::WRITE), "{} writes", command.name);
+    let effect = command.evaluate.expect("the command has an evaluator")(&call, &keys)?;
+    assert!(effect.writes.is_empty() || command.is(flag::WRITE), "{} lacks the WRITE flag", command.name);
     Ok((places, effect))
 }
 
-/// A collection of names and values; those of a sorted set are scores, the names of a list its positions.
+/// Builds a collection from names and values. A sorted set's values are scores, and a list's names are positions.
 fn collection(kind: Kind, members: &[(&str, &str)]) -> Held {
     let value = |text: &str| match kind {
         Kind::SortedSet => score_bytes(text.parse().expect("a score")),
@@ -46,8 +46,8 @@ fn collection(kind: Kind, members: &[(&str, &str)]) -> Held {
     Held::Collection(Collection { kind, members: members.iter().map(member).collect() })
 }
 
-/// The keys of every test: a hash `h`, the sets `s` and `t`, the sorted sets `z` and `y`, the list `l`, the string `q`. All others hold
-/// nothing.
+/// The test fixture: the hash `h`, the sets `s` and `t`, the sorted sets `z` and `y`, the list `l` and the string `q`.
+/// No other key exists.
 fn key(name: &Bytes) -> Held {
     match &name[..] {
         b"h" => collection(Kind::Hash, &[("a", "1"), ("b", "text"), ("c", "9223372036854775807")]),
@@ -99,21 +99,21 @@ fn write(write: &Write) -> String {
     }
 }
 
-/// What a line comes to: the reply in RESP2, then for each key that changes its name and how.
+/// Runs a command line, and renders its RESP2 reply followed by the changes to each key.
 fn effect(line: &str) -> String {
     let arguments: Vec<Bytes> = line.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect();
-    let told = |reply: &Reply| format!("{:?}", Value::read(&mut &reply.encoded(Protocol::Resp2)[..]));
+    let render = |reply: &Reply| format!("{:?}", Value::read(&mut &reply.encoded(Protocol::Resp2)[..]));
     match evaluate(&arguments, Protocol::Resp2, 1, key) {
-        Err(error) => told(&error),
+        Err(error) => render(&error),
         Ok((places, effect)) => {
             let writes =
                 effect.writes.iter().map(|(at, each)| format!("{}: {}", text(&arguments[places[*at]]), write(each)));
-            [told(&effect.reply)].into_iter().chain(writes).collect::<Vec<_>>().join("; ")
+            [render(&effect.reply)].into_iter().chain(writes).collect::<Vec<_>>().join("; ")
         }
     }
 }
 
-/// Holds lines against what they should come to.
+/// Asserts that each command line has the expected reply and changes.
 pub fn check(rows: &[(&str, &str)]) {
     let wrong: Vec<String> = rows
         .iter()

@@ -118,7 +118,7 @@ pub fn list(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         }
         _ => return done(syntax_error()),
     }
-    // One client with a long name may be named many times.
+    // Limit the reply's memory, because the request can repeat the ID of a client with a long name many times.
     let (mut meter, mut lines) = (context.allowance().meter(), String::new());
     for line in wanted.iter().map(|client| describe(client)) {
         if let Err(refused) = meter.add(line.len()) {
@@ -132,12 +132,12 @@ pub fn list(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 /// Redis's types of clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Type {
-    /// Asks and is answered; also one that watches with MONITOR.
+    /// A client without subscriptions, including one that runs `MONITOR`.
     Normal,
     /// Has subscriptions.
     Pubsub,
-    /// Redis's masters and replicas: nobody here.
-    Nobody,
+    /// Redis's master and replica types, which match no client in Dynamis.
+    Replication,
 }
 
 impl Type {
@@ -145,7 +145,7 @@ impl Type {
         match kind {
             kind if is(kind, "NORMAL") => Ok(Type::Normal),
             kind if is(kind, "PUBSUB") => Ok(Type::Pubsub),
-            kind if ["MASTER", "SLAVE", "REPLICA"].iter().any(|other| is(kind, other)) => Ok(Type::Nobody),
+            kind if ["MASTER", "SLAVE", "REPLICA"].iter().any(|other| is(kind, other)) => Ok(Type::Replication),
             other => Err(Reply::error(format!("ERR Unknown client type '{}'", text(other)))),
         }
     }
@@ -155,7 +155,7 @@ impl Type {
     }
 }
 
-/// Whom to show out.
+/// Selects the clients that `CLIENT KILL` disconnects.
 #[derive(Debug, Default)]
 struct Filter {
     id: Option<u64>,
@@ -168,7 +168,7 @@ struct Filter {
 }
 
 impl Filter {
-    /// `user` finds the user of a name.
+    /// Parses the filters. `user` looks up a user by name.
     fn read(options: &[Bytes], user: impl Fn(&str) -> Option<Arc<User>>) -> Result<Filter, Reply> {
         let mut filter = Filter { keep_me: true, ..Filter::default() };
         for pair in options.chunks(2) {
@@ -191,7 +191,7 @@ impl Filter {
         Ok(filter)
     }
 
-    fn takes(&self, client: &Client, me: u64) -> bool {
+    fn matches(&self, client: &Client, me: u64) -> bool {
         let spared = self.keep_me && client.id == me;
         !spared
             && self.kind.is_none_or(|kind| kind == Type::of(client))
@@ -222,7 +222,7 @@ pub fn kill(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let me = context.session.client.id;
     let mut killed = 0;
     for client in context.server.clients.all() {
-        if !filter.takes(&client, me) {
+        if !filter.matches(&client, me) {
             continue;
         }
         killed += 1;
@@ -294,21 +294,21 @@ mod tests {
     }
 
     #[test]
-    fn filters_hold_together_and_spare_the_asker() {
+    fn all_filters_must_match_and_the_caller_is_skipped_by_default() {
         let user = |name: &str| (name == "default").then(|| User::anybody(true));
         let clients = Clients::new();
         let a = clients.enter(9, "h:1".into(), "l:9".into(), 4).unwrap();
         let b = clients.enter(9, "h:2".into(), "l:9".into(), 5).unwrap();
-        let takes = |text: &str| {
+        let matches = |text: &str| {
             let filter = Filter::read(&arguments(text), user).unwrap();
-            (filter.takes(&a, a.id), filter.takes(&b, a.id))
+            (filter.matches(&a, a.id), filter.matches(&b, a.id))
         };
-        assert_eq!(takes("laddr l:9"), (false, true));
-        assert_eq!(takes("LADDR l:9 SKIPME no"), (true, true));
-        assert_eq!(takes("laddr l:9 addr h:1 skipme no"), (true, false));
-        assert_eq!(takes("type pubsub skipme no"), (false, false));
-        assert_eq!(takes("id 2 user default"), (false, true));
-        assert_eq!(takes("maxage 1000"), (false, false));
+        assert_eq!(matches("laddr l:9"), (false, true));
+        assert_eq!(matches("LADDR l:9 SKIPME no"), (true, true));
+        assert_eq!(matches("laddr l:9 addr h:1 skipme no"), (true, false));
+        assert_eq!(matches("type pubsub skipme no"), (false, false));
+        assert_eq!(matches("id 2 user default"), (false, true));
+        assert_eq!(matches("maxage 1000"), (false, false));
         let refused = |text: &str| Filter::read(&arguments(text), user).unwrap_err();
         assert_eq!(refused("id 0"), Reply::error("ERR client-id should be greater than 0"));
         assert_eq!(refused("type x"), Reply::error("ERR Unknown client type 'x'"));
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_has_redis_s_fields() {
+    fn client_line_has_the_same_fields_as_in_redis() {
         let client = Clients::new().enter(9, "h:1".into(), "l:9".into(), 4).unwrap();
         client.facts.lock().name = "x".into();
         let line = describe(&client);
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_of_clients_are_whole() {
+    fn client_ids_must_be_integers() {
         assert!(positive(b"1.5", "x").is_err());
         assert_eq!(positive(b"3", "x"), Ok(3));
     }

@@ -22,7 +22,7 @@ use crate::resp::reply::Reply;
 use crate::session::subscriptions::{KINDS, Kind};
 use bytes::Bytes;
 
-/// What a RESP2 client with subscriptions may still ask for.
+/// Whether a RESP2 client with subscriptions may run this command.
 pub fn is_for_subscribers(name: &str) -> bool {
     const NAMES: [&str; 9] = [
         "ping",
@@ -38,7 +38,7 @@ pub fn is_for_subscribers(name: &str) -> bool {
     NAMES.contains(&name)
 }
 
-/// What it is told when it asks for anything else.
+/// The error for a command that a RESP2 client with subscriptions may not run.
 pub fn not_for_subscribers(name: &str) -> Reply {
     Reply::error(format!(
         "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this \
@@ -48,38 +48,38 @@ pub fn not_for_subscribers(name: &str) -> Reply {
 
 /// `SUBSCRIBE channel …`
 pub fn subscribe(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    enter(context, arguments, Kind::Channel)
+    add_subscriptions(context, arguments, Kind::Channel)
 }
 
 /// `PSUBSCRIBE pattern …`
 pub fn psubscribe(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    enter(context, arguments, Kind::Pattern)
+    add_subscriptions(context, arguments, Kind::Pattern)
 }
 
-/// `SSUBSCRIBE shardchannel …`: alone of its kind it is refused in a transaction, as in Redis 7.0.
+/// `SSUBSCRIBE shardchannel …`. As in Redis 7.0, this is the only subscription command that a transaction rejects.
 pub fn ssubscribe(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     if !context.may_wait {
         return done(Reply::error("ERR SSUBSCRIBE isn't allowed for a DENY BLOCKING client"));
     }
-    enter(context, arguments, Kind::Shard)
+    add_subscriptions(context, arguments, Kind::Shard)
 }
 
 /// `UNSUBSCRIBE [channel …]`
 pub fn unsubscribe(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    strike(context, arguments, Kind::Channel)
+    remove_subscriptions(context, arguments, Kind::Channel)
 }
 
 /// `PUNSUBSCRIBE [pattern …]`
 pub fn punsubscribe(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    strike(context, arguments, Kind::Pattern)
+    remove_subscriptions(context, arguments, Kind::Pattern)
 }
 
 /// `SUNSUBSCRIBE [shardchannel …]`
 pub fn sunsubscribe(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    strike(context, arguments, Kind::Shard)
+    remove_subscriptions(context, arguments, Kind::Shard)
 }
 
-/// The words a client is answered with when it enters and leaves.
+/// The message types that confirm subscribing and unsubscribing.
 fn verbs(kind: Kind) -> (&'static str, &'static str) {
     match kind {
         Kind::Channel => ("subscribe", "unsubscribe"),
@@ -88,45 +88,45 @@ fn verbs(kind: Kind) -> (&'static str, &'static str) {
     }
 }
 
-/// One line of an answer. Channels and patterns are counted together, shard channels apart.
-fn changed(verb: &'static str, name: Reply, kind: Kind, counts: [u32; KINDS.len()]) -> Reply {
+/// One confirmation message. Channels and patterns are counted together, and shard channels separately.
+fn confirmation(verb: &'static str, name: Reply, kind: Kind, counts: [u32; KINDS.len()]) -> Reply {
     let [channels, patterns, shards] = counts.map(i64::from);
     let count = if kind == Kind::Shard { shards } else { channels + patterns };
     Reply::Push(vec![Reply::Bulk(Bytes::from_static(verb.as_bytes())), name, Reply::Integer(count)])
 }
 
-fn enter(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
+fn add_subscriptions(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
     let verb = verbs(kind).0;
-    let (lines, counts, come) = context.session.client.resubscribe(|register, client| {
+    let (lines, counts, push_position) = context.session.client.resubscribe(|register, client| {
         let one = |name: &Bytes| {
             register.subscribe(client.id, client, kind, name);
-            changed(verb, Reply::Bulk(name.clone()), kind, register.counts(client.id))
+            confirmation(verb, Reply::Bulk(name.clone()), kind, register.counts(client.id))
         };
         arguments[1..].iter().map(one).collect()
     });
-    answer(context, lines, counts, come)
+    confirm(context, lines, counts, push_position)
 }
 
-fn strike(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
+fn remove_subscriptions(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
     let verb = verbs(kind).1;
-    let (lines, counts, come) = context.session.client.resubscribe(|register, client| {
+    let (lines, counts, push_position) = context.session.client.resubscribe(|register, client| {
         let names = if arguments.len() > 1 { arguments[1..].to_vec() } else { register.names(client.id, kind) };
         if names.is_empty() {
-            return vec![changed(verb, Reply::Null, kind, register.counts(client.id))];
+            return vec![confirmation(verb, Reply::Null, kind, register.counts(client.id))];
         }
         let one = |name: Bytes| {
             register.unsubscribe(client.id, kind, &name);
-            changed(verb, Reply::Bulk(name), kind, register.counts(client.id))
+            confirmation(verb, Reply::Bulk(name), kind, register.counts(client.id))
         };
         names.into_iter().map(one).collect()
     });
-    answer(context, lines, counts, come)
+    confirm(context, lines, counts, push_position)
 }
 
-fn answer(context: &mut CommandContext, lines: Vec<Reply>, counts: [u32; KINDS.len()], come: u64) -> Step {
+fn confirm(context: &mut CommandContext, lines: Vec<Reply>, counts: [u32; KINDS.len()], push_position: u64) -> Step {
     let session = &mut *context.session;
-    (session.subscriptions, session.after) = (counts, come);
-    // As in Redis, CLIENT REPLY silences answers, and these count as messages.
+    (session.subscriptions, session.after) = (counts, push_position);
+    // As in Redis, confirmations count as messages, so CLIENT REPLY does not suppress them.
     session.answered_anyway = true;
     done(Reply::Several(lines))
 }
@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     fn channels_and_patterns_are_counted_together() {
-        let count = |kind| match changed("x", Reply::Null, kind, [1, 2, 4]) {
+        let count = |kind| match confirmation("x", Reply::Null, kind, [1, 2, 4]) {
             Reply::Push(items) => items[2].clone(),
             other => panic!("{other:?}"),
         };

@@ -28,8 +28,8 @@ use bytes::Bytes;
 /// How much of each value `DYN.EXPLAIN … PREVIEW` returns.
 const PREVIEW_BYTES: usize = 128;
 
-/// `DYN.RING [CHANGE]`: epoch, number of partitions, N of the connection's database, for each partition its first and last slot and the
-/// addresses of its homes, in order; and how far a change of the ring is. With CHANGE only that.
+/// `DYN.RING [CHANGE]`: returns the epoch, the number of partitions, the current database's N, each partition's slot
+/// range and ordered home nodes, and the progress of any ring change. With `CHANGE`, it returns only the progress.
 pub fn ring(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let copies = policy::in_force(context, context.session.stored()).n;
     let view = context.server.coordinator.view();
@@ -37,7 +37,7 @@ pub fn ring(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     if arguments.get(1).is_some_and(|argument| is(argument, "CHANGE")) {
         return Step::Reply(change);
     }
-    Step::Reply(match shown_ring(&view, copies) {
+    Step::Reply(match ring_reply(&view, copies) {
         Reply::Map(mut entries) => {
             entries.push((Reply::text("change"), change));
             Reply::Map(entries)
@@ -46,16 +46,18 @@ pub fn ring(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     })
 }
 
-/// `DYN.MEMBERS`: for each member its id, address, bus port, zone, weight, whether it can be reached, how many
-/// microseconds it takes to answer as a rule (0: nobody knows), about how many bytes are kept here for it, whether it is this node, and of how many partitions it is a home in the connection's database.
+/// `DYN.MEMBERS`: returns each node's ID, address, bus port, zone, weight, reachability and typical response time in
+/// microseconds (0 if unknown). It also marks this node, estimates the bytes of hints that it holds for each other
+/// node, and counts each node's home partitions in the current database.
 pub fn members(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let copies = policy::in_force(context, context.session.stored()).n;
     let replica = context.server.coordinator.replica();
-    Step::Reply(shown_members(&context.server.coordinator.view(), copies, |home| replica.hinted_bytes(home)))
+    Step::Reply(members_reply(&context.server.coordinator.view(), copies, |home| replica.hinted_bytes(home)))
 }
 
-/// `DYN.EXPLAIN key [FIELD name] [PREVIEW count]`: slot and partition, and for each replica in the order of the preference list who it is, whether it
-/// is a home, can be reached and agrees with the merge of all, and what it holds; of a collection perhaps only this member.
+/// `DYN.EXPLAIN key [FIELD name] [PREVIEW count]`: returns the key's slot and partition, and its replicas in preference
+/// order. Each entry shows the replica's role, its reachability, its siblings, and whether they match the merged state
+/// of all replicas. `FIELD` restricts a collection to one member.
 pub fn explain(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let now_ms = context.now_ms;
     let (mut name, mut preview) = (None, None);
@@ -78,7 +80,7 @@ pub fn explain(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
                     object.siblings.retain(|sibling| sibling.name.as_ref().is_none_or(|own| own.name == name));
                 }
             }
-            shown_explanation(&explanation, preview, now_ms)
+            explanation_reply(&explanation, preview, now_ms)
         }))
     }))
 }
@@ -106,17 +108,17 @@ fn yes_or_no(name: &str, value: bool) -> (Reply, Reply) {
     text(name, if value { "yes" } else { "no" })
 }
 
-/// A partition's homes: the first N of its preference list, as places in the view's nodes.
+/// A partition's home nodes, which are the first N of its preference list, as indexes into `view.nodes`.
 fn homes(view: &View, partition: Partition, copies: u8) -> impl Iterator<Item = usize> {
     view.ring.preference(partition).iter().take(copies.into()).copied().map(usize::from)
 }
 
 fn partitions(view: &View) -> impl Iterator<Item = Partition> {
-    // Q is at most 16384, so every number fits.
+    // There are at most 16,384 partitions, so every number fits in a `u16`.
     (0..view.ring.partitions().count()).map(|number| Partition(number as u16))
 }
 
-fn shown_ring(view: &View, copies: u8) -> Reply {
+fn ring_reply(view: &View, copies: u8) -> Reply {
     let home = |place: usize| view.nodes.get(place).map(|node| Reply::text(address(&node.host, node.port)));
     let rows = partitions(view).map(|partition| {
         let (first, last) = view.ring.partitions().slots(partition);
@@ -131,7 +133,7 @@ fn shown_ring(view: &View, copies: u8) -> Reply {
     ])
 }
 
-fn shown_members(view: &View, copies: u8, hinted_bytes: impl Fn(NodeTag) -> u64) -> Reply {
+fn members_reply(view: &View, copies: u8, hinted_bytes: impl Fn(NodeTag) -> u64) -> Reply {
     let mut home_of = vec![0u64; view.nodes.len()];
     for place in partitions(view).flat_map(|partition| homes(view, partition, copies)) {
         if let Some(count) = home_of.get_mut(place) {
@@ -155,8 +157,8 @@ fn shown_members(view: &View, copies: u8, hinted_bytes: impl Fn(NodeTag) -> u64)
     Reply::Array(rows.collect())
 }
 
-fn shown_explanation(explanation: &Explanation, preview: Option<usize>, now_ms: u64) -> Reply {
-    let replicas = explanation.replicas.iter().map(|replica| shown_replica(replica, preview, now_ms)).collect();
+fn explanation_reply(explanation: &Explanation, preview: Option<usize>, now_ms: u64) -> Reply {
+    let replicas = explanation.replicas.iter().map(|replica| replica_reply(replica, preview, now_ms)).collect();
     Reply::Map(vec![
         number("slot", explanation.slot),
         number("partition", explanation.partition),
@@ -165,7 +167,7 @@ fn shown_explanation(explanation: &Explanation, preview: Option<usize>, now_ms: 
     ])
 }
 
-fn shown_replica(replica: &ReplicaView, preview: Option<usize>, now_ms: u64) -> Reply {
+fn replica_reply(replica: &ReplicaView, preview: Option<usize>, now_ms: u64) -> Reply {
     let mut entries = vec![
         text("node", &*replica.node),
         text("address", &*replica.address),
@@ -175,9 +177,9 @@ fn shown_replica(replica: &ReplicaView, preview: Option<usize>, now_ms: u64) -> 
     match &replica.answer {
         Ok(object) => {
             entries.push(yes_or_no("agrees", replica.agrees));
-            entries.push(shown_context(object));
+            entries.push(context_field(object));
             let deadlines = object.deadlines();
-            let shown = |sibling| shown_sibling(sibling, deadlines, preview.is_some(), now_ms);
+            let shown = |sibling| sibling_reply(sibling, deadlines, preview.is_some(), now_ms);
             let siblings = object.siblings.iter().take(preview.unwrap_or(usize::MAX)).map(shown).collect();
             entries.push((Reply::text("siblings"), Reply::Array(siblings)));
             entries.extend(preview.map(|_| number("siblings-total", object.siblings.len() as u64)));
@@ -187,12 +189,12 @@ fn shown_replica(replica: &ReplicaView, preview: Option<usize>, now_ms: u64) -> 
     Reply::Map(entries)
 }
 
-fn shown_context(object: &Object) -> (Reply, Reply) {
+fn context_field(object: &Object) -> (Reply, Reply) {
     let token = if object.context.is_empty() { Reply::Null } else { Reply::text(token::encode(&object.context)) };
     (Reply::text("context"), token)
 }
 
-fn shown_sibling(sibling: &Sibling, deadlines: Deadlines, shows_value: bool, now_ms: u64) -> Reply {
+fn sibling_reply(sibling: &Sibling, deadlines: Deadlines, shows_value: bool, now_ms: u64) -> Reply {
     let state = match &sibling.value {
         None => "tombstone",
         Some(_) if deadlines.is_live(sibling, now_ms) => "live",
@@ -226,7 +228,7 @@ fn shown_sibling(sibling: &Sibling, deadlines: Deadlines, shows_value: bool, now
     Reply::Map(entries)
 }
 
-/// A dot as people compare it: node, birth, HLC, each as 16 hex digits.
+/// Formats a dot for display: its node, actor epoch and HLC, each as 16 hexadecimal digits.
 fn dot_name(dot: &Dot) -> String {
     format!("{}-{:016x}@{:016x}", dot.actor.node, dot.actor.actor_epoch.0, dot.hlc.0)
 }
@@ -259,7 +261,7 @@ mod tests {
         let held = object(&[(1, Some("four"), None), (2, None, None), (3, Some("x"), Some(NOW_MS))]);
         let replicas = vec![replica(Ok(held)), replica(Err("timed out".to_owned()))];
         let shown =
-            shown_explanation(&Explanation { slot: 12182, partition: 190, replicas, locked_by: None }, None, NOW_MS);
+            explanation_reply(&Explanation { slot: 12182, partition: 190, replicas, locked_by: None }, None, NOW_MS);
         assert_eq!(entry(&shown, "slot"), Some(&Reply::Integer(12182)));
         assert_eq!(entry(&shown, "partition"), Some(&Reply::Integer(190)));
         let Some(Reply::Array(replicas)) = entry(&shown, "replicas") else { panic!("{shown:?}") };
@@ -275,8 +277,8 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_knows_nothing_of_the_key_has_no_context() {
-        let shown = shown_replica(&replica(Ok(Object::default())), None, NOW_MS);
+    fn replica_without_the_key_has_no_context() {
+        let shown = replica_reply(&replica(Ok(Object::default())), None, NOW_MS);
         assert_eq!(entry(&shown, "context"), Some(&Reply::Null));
         assert_eq!(entry(&shown, "siblings"), Some(&Reply::Array(Vec::new())));
     }

@@ -26,7 +26,7 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
 
-/// The field's name, and what stands behind it, if these words name one.
+/// If the arguments start with `FIELD name`, returns the name and the remaining arguments.
 pub fn named(arguments: &[Bytes]) -> Option<(&Bytes, &[Bytes])> {
     match arguments {
         [argument, name, rest @ ..] if is(argument, "FIELD") => Some((name, rest)),
@@ -34,10 +34,10 @@ pub fn named(arguments: &[Bytes]) -> Option<(&Bytes, &[Bytes])> {
     }
 }
 
-/// The only value that a set's member has.
+/// The value that represents membership in a set.
 const IS_MEMBER: &[u8] = b"1";
 
-/// Of which kind a key's members with names are; `None` if it holds nothing.
+/// The key's collection type, or `None` if the key is missing. Fails unless it is a hash, a set or a sorted set.
 fn kind<V: Value>(object: &Object<V>, now_ms: u64) -> Result<Option<Kind>, Reply> {
     match object.shown(now_ms).map(|shown| shown.kind()) {
         None => Ok(None),
@@ -46,24 +46,24 @@ fn kind<V: Value>(object: &Object<V>, now_ms: u64) -> Result<Option<Kind>, Reply
     }
 }
 
-/// Reads a field's siblings at R.
+/// Reads a field's siblings from R replicas.
 pub fn get(coordinator: &Coordinator, target: Target, name: Bytes) -> Step {
-    let may_be_long = coordinator.asks(target.key());
-    let kind = if may_be_long { excerpt::ask(AccessPattern::Siblings, [name.clone()]) } else { OperationKind::Get };
+    let may_be_large = coordinator.asks(target.key());
+    let kind = if may_be_large { excerpt::ask(AccessPattern::Siblings, [name.clone()]) } else { OperationKind::Get };
     let answer = move |outcomes: Outcomes, now_ms| {
         told(object(outcomes).and_then(|object| context_and_values(&object, &name, now_ms)))
     };
     Step::Ask(smallvec![target.operation(kind)], Then::Answer(Box::new(answer)))
 }
 
-/// What was read: all that the key holds, or enough of a long collection.
+/// Extracts the result of the read: the whole object, or the relevant part of a large collection.
 fn object(outcomes: Outcomes) -> Result<Object, Reply> {
     let [Outcome::Edited(edited)] = &outcomes[..] else { return got_one(outcomes) };
     edited
         .result
         .replies()
         .first()
-        .and_then(|told| Object::decode(told.as_ref().ok()?).ok())
+        .and_then(|reply| Object::decode(reply.as_ref().ok()?).ok())
         .ok_or_else(failure::out_of_step)
 }
 
@@ -83,7 +83,7 @@ pub fn context_and_values(object: &Object, name: &[u8], now_ms: u64) -> Result<R
     Ok(Reply::Array(vec![context, Reply::Array(siblings.into_iter().map(|(_, value)| shown(value)).collect())]))
 }
 
-/// Writes a field. `instead`: what else the words may mean.
+/// Writes a field. If the arguments are also a valid string write, `instead` is the step that performs it.
 pub fn set(
     mut target: Target,
     (name, value): (&Bytes, &Bytes),
@@ -96,8 +96,8 @@ pub fn set(
     target.w = options.w.or(target.w);
     let (name, value, writer) = (name.clone(), value.clone(), target.clone());
     let seen = options.context.unwrap_or_default();
-    Ok(target.probe(move |head, now_ms| {
-        let kind = match (kind(&head, now_ms), instead) {
+    Ok(target.probe(move |metadata, now_ms| {
+        let kind = match (kind(&metadata, now_ms), instead) {
             (Ok(Some(kind)), _) => kind,
             (_, Some(instead)) => return Ok(instead),
             (kind, None) => kind?.unwrap_or(Kind::Hash),

@@ -11,7 +11,7 @@ use bytes::Bytes;
 /// The longest request id, in bytes.
 pub const ID_BYTES_MAX: usize = 256;
 
-/// What DYN.GET may be told.
+/// The options of `DYN.GET`.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct GetOptions {
     pub(super) field: Option<Bytes>,
@@ -36,12 +36,12 @@ impl GetOptions {
                 return Err(syntax_error());
             }
         }
-        // Asking nobody and asking R replicas contradict each other.
+        // LOCAL contacts no other replica, so it conflicts with R.
         if options.local && options.r.is_some() { Err(syntax_error()) } else { Ok(options) }
     }
 }
 
-/// What DYN.SET and DYN.DEL may be told.
+/// The options of `DYN.SET` and `DYN.DEL`.
 #[derive(Debug, Default)]
 pub(super) struct WriteOptions {
     pub(super) context: Option<Context>,
@@ -83,7 +83,7 @@ fn request_id(word: &Bytes) -> Result<Bytes, Reply> {
     Ok(word.clone())
 }
 
-/// The context of a write.
+/// Replies with the context token of a completed write.
 pub(super) fn wrote(outcomes: Outcomes, _now_ms: u64) -> Reply {
     told(written_one(outcomes).map(|context| Reply::text(token::encode(&context))))
 }

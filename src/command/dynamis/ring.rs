@@ -28,10 +28,10 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Of how many partitions records are looked at to tell how large they are.
+/// The number of partitions that are sampled to estimate the size of a record.
 const SAMPLED_PARTITIONS: usize = 8;
 
-/// The id under which a plan shows a node that is not there yet.
+/// The placeholder ID of the joining node in `DYN.PLAN JOIN`.
 const NEWCOMER: NodeId = NodeId([0xff; 20]);
 
 fn requested_change(context: &CommandContext, request: RingRequest) -> Step {
@@ -60,7 +60,7 @@ pub fn known_id(context: &CommandContext, argument: &[u8]) -> Result<NodeId, Rep
     }
 }
 
-/// `DYN.LEAVE [node-id]`: the member, or this node, hands over what it keeps, then stops.
+/// `DYN.LEAVE [node-id]`: makes the given node, or this one, hand off its data and then stop.
 pub fn leave(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let id = match arguments.get(1) {
         None => Ok(context.server.coordinator.view().own().id),
@@ -69,8 +69,8 @@ pub fn leave(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     id.map_or_else(Step::Reply, |id| requested_change(context, RingRequest::Leave(id)))
 }
 
-/// `CLUSTER FORGET node-id [FORCE]`: the member is dead for good. With FORCE also where no vote could pass without it; done on both
-/// sides of a cut that makes two clusters.
+/// `CLUSTER FORGET node-id [FORCE]`: declares a node permanently dead. `FORCE` works even if no majority is possible
+/// without that node. Using it on both sides of a network partition splits the cluster in two.
 pub fn forget(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let force = match &arguments[3..] {
         [] => false,
@@ -81,8 +81,8 @@ pub fn forget(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         .map_or_else(Step::Reply, |id| requested_change(context, RingRequest::Forget { id, force }))
 }
 
-/// `CLUSTER MEET ip port [bus-port]`: this node and that one become members of one cluster. Redis has the bus port at port +
-/// 10000, and so has this.
+/// `CLUSTER MEET ip port [bus-port]`: joins this node and the given one into one cluster. As in Redis, the bus port
+/// defaults to `port` + 10000.
 pub fn meet(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let port =
         |argument: &Bytes| integer(argument).ok().and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0);
@@ -108,23 +108,23 @@ pub fn meet(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }))
 }
 
-/// `DYN.REPLACE dead-id`: this node, which has no place in the ring yet, takes that of a dead member.
+/// `DYN.REPLACE dead-id`: gives a dead node's ring position to this node, which must not have one yet.
 pub fn replace(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     known_id(context, &arguments[1]).map_or_else(Step::Reply, |id| requested_change(context, RingRequest::Replace(id)))
 }
 
-/// `DYN.SPLIT`: twice as many partitions.
+/// `DYN.SPLIT`: doubles the number of partitions.
 pub fn split(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    alone(context, arguments, RingRequest::Split)
+    without_arguments(context, arguments, RingRequest::Split)
 }
 
-/// `DYN.CANCEL`: takes back whatever was asked for and reads do not go by yet.
+/// `DYN.CANCEL`: cancels every requested change, unless reads already use its new ring.
 pub fn cancel(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    alone(context, arguments, RingRequest::Cancel)
+    without_arguments(context, arguments, RingRequest::Cancel)
 }
 
-/// A command that takes no options yet.
-fn alone(context: &CommandContext, arguments: &[Bytes], request: RingRequest) -> Step {
+/// Requests a change for a command that accepts no arguments.
+fn without_arguments(context: &CommandContext, arguments: &[Bytes], request: RingRequest) -> Step {
     if arguments.len() > 1 { Step::Reply(syntax_error()) } else { requested_change(context, request) }
 }
 
@@ -140,8 +140,8 @@ fn client_address(node: &Node) -> String {
     address(&node.host, node.port)
 }
 
-/// The change under way, for DYN.RING: its phase, what the next step waits for, and how far each member is that has to do
-/// something.
+/// Describes the current ring change for `DYN.RING`: its phase, what the next step is waiting for, and the progress of
+/// each node that has work left.
 pub fn shown_change(view: &View, change: &ChangeStatus) -> Reply {
     let waits_for = waited_for(change.waits_for.as_ref());
     let named = |id: &NodeId| view.index_of(id).map_or_else(|| id.to_string(), |at| client_address(&view.nodes[at]));
@@ -150,7 +150,7 @@ pub fn shown_change(view: &View, change: &ChangeStatus) -> Reply {
     };
     let rows = view.nodes.iter().filter_map(|node| {
         let progress = change.progress.get(&node.id).filter(busy)?;
-        Some(shown_progress(node, progress))
+        Some(progress_reply(node, progress))
     });
     let rows: Vec<Reply> = rows.collect();
     let state = state(view.phase, change.waits_for.as_ref(), !rows.is_empty());
@@ -201,7 +201,7 @@ fn reason(waiting: Option<&Waiting>) -> String {
     }
 }
 
-fn shown_progress(node: &Node, progress: &Progress) -> Reply {
+fn progress_reply(node: &Node, progress: &Progress) -> Reply {
     let left = progress.bytes.saturating_sub(progress.bytes_done);
     let seconds_left = left.div_ceil(progress.bytes_per_s.max(1));
     Reply::Map(vec![
@@ -218,24 +218,25 @@ fn shown_progress(node: &Node, progress: &Progress) -> Reply {
     ])
 }
 
-/// `DYN.PLAN JOIN [ZONE zone] [WEIGHT weight] | LEAVE id | WEIGHT id weight | ZONE id zone | N index n | SPLIT`: what that would move.
+/// `DYN.PLAN JOIN [ZONE zone] [WEIGHT weight] | LEAVE id | WEIGHT id weight | ZONE id zone | N n | SPLIT`: reports
+/// which data the change would move.
 pub fn plan(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let view = context.server.coordinator.view();
     let database = context.session.stored();
     let mut desired_state = DesiredState::default();
-    if let Err(reply) = planned(context, &view, &arguments[1..], &mut desired_state) {
+    if let Err(reply) = parse_planned_change(context, &view, &arguments[1..], &mut desired_state) {
         return Step::Reply(reply);
     }
     let replica = context.server.coordinator.replica().clone();
     let copies = policy::in_force(context, database).n;
     let configured = policy::configured(context, database);
-    let work = move || shown_plan(&view, &desired_state, database, (copies, configured.n), &replica);
+    let work = move || plan_reply(&view, &desired_state, database, (copies, configured.n), &replica);
     Step::Wait(Box::pin(async move {
         crate::runtime::env::spawn_blocking(work).await.unwrap_or_else(|_| Reply::error("ERR the node is stopping"))
     }))
 }
 
-fn planned(
+fn parse_planned_change(
     context: &CommandContext,
     view: &View,
     arguments: &[Bytes],
@@ -284,7 +285,7 @@ fn planned(
     Ok(())
 }
 
-fn shown_plan(
+fn plan_reply(
     view: &View,
     desired_state: &DesiredState,
     database: u8,
@@ -346,7 +347,7 @@ fn shown_plan(
     ])
 }
 
-/// About how much each partition holds, judged by what this node keeps: nodes that keep nothing of a partition take the mean.
+/// Estimates partition sizes from this node's data. A partition without local keys is assumed to have the mean size.
 struct Sizes {
     keys: Vec<u64>,
     mean: u64,
@@ -370,7 +371,7 @@ impl Sizes {
     }
 }
 
-/// How many bytes a key and its record take on an average, judged by the first ones of a few partitions.
+/// Estimates the average size of a key and its record from the first page of a few partitions.
 fn bytes_per_key(replica: &Replica, partitions: Partitions, keys: &[u64]) -> u64 {
     let held: Vec<usize> = (0..keys.len()).filter(|at| keys[*at] > 0).collect();
     let (mut count, mut bytes) = (0, 0);

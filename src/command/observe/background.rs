@@ -23,17 +23,17 @@ use pace::{Pace, Paces, Sample};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long a pause lasts unless that is said, in seconds.
+/// The default length of a pause, in seconds.
 const PAUSE_S: i64 = 3600;
 
 /// The longest pause, in seconds.
 const PAUSE_S_MAX: i64 = 86_400;
 
-/// The lowest limit: pages of copies are as large.
+/// The lowest allowed rate limit, which is the size of one page of copied records.
 const BYTES_PER_S_MIN: u64 = 1 << 20;
 
 impl Paces {
-    /// Looks at all tasks; to be called each second.
+    /// Samples every task. Call this once per second.
     pub fn sample(&mut self, server: &Server) {
         let (at_ms, stats) =
             (server.started.elapsed().as_millis() as u64, server.coordinator.replica().store().stats());
@@ -51,7 +51,7 @@ impl Paces {
     }
 }
 
-/// What is left to do, in the task's [`unit`].
+/// A task's remaining work, in its [`unit`].
 fn backlog(server: &Server, task: Task) -> Option<u64> {
     let (coordinator, replica) = (&server.coordinator, server.coordinator.replica());
     match task {
@@ -75,7 +75,7 @@ fn backlog(server: &Server, task: Task) -> Option<u64> {
     }
 }
 
-/// What a task's backlog counts.
+/// The unit of a task's backlog.
 fn unit(task: Task) -> &'static str {
     match task {
         Task::Handoff | Task::Compaction | Task::Export => "bytes",
@@ -87,20 +87,20 @@ fn unit(task: Task) -> &'static str {
     }
 }
 
-/// What is known of a task.
+/// The status of one task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
-    /// Which one.
+    /// The task that this row describes.
     pub task: Task,
-    /// What it moved, and how it is steered.
+    /// The task's byte count, rate limit and pause state.
     pub stats: TaskStats,
-    /// Bytes moved until the last look.
+    /// The total bytes processed as of the latest sample.
     pub bytes: u64,
-    /// Bytes moved in a second.
+    /// The recent throughput.
     pub bytes_per_s: u64,
-    /// What is left, in its unit; `None` if nobody knows.
+    /// The remaining work in the task's unit, or `None` if it is unknown.
     pub backlog: Option<u64>,
-    /// Until nothing is left; `None` if nobody can tell.
+    /// The estimated time to completion, or `None` if there is no estimate.
     pub seconds_left: Option<u64>,
 }
 
@@ -118,7 +118,7 @@ pub fn rows(server: &Server) -> Vec<Row> {
     Task::ALL.into_iter().zip(&paces.0).map(row).collect()
 }
 
-/// The tasks that are paused, as INFO names them.
+/// The comma-separated names of the paused tasks, for `INFO`.
 pub fn paused(replica: &Replica) -> String {
     let paused = Task::ALL.into_iter().filter(|task| replica.throttle.is_paused(*task));
     paused.map(Task::name).collect::<Vec<_>>().join(",")
@@ -176,11 +176,15 @@ fn task(argument: &[u8]) -> Result<Task, Reply> {
     Task::named(argument).ok_or_else(|| Reply::Error(refusal()))
 }
 
-/// Steers a task, and answers with its row.
-fn steer(context: &CommandContext, argument: &[u8], steer: impl FnOnce(&Replica, Task) -> Result<(), Reply>) -> Step {
+/// Applies `control` to the task that `argument` names, and replies with the task's row.
+fn control(
+    context: &CommandContext,
+    argument: &[u8],
+    control: impl FnOnce(&Replica, Task) -> Result<(), Reply>,
+) -> Step {
     let replica = context.server.coordinator.replica();
-    let steered = task(argument).and_then(|task| steer(replica, task).map(|()| task));
-    done(match steered {
+    let result = task(argument).and_then(|task| control(replica, task).map(|()| task));
+    done(match result {
         Ok(task) => {
             pauses::apply(replica);
             rows(context.server).iter().find(|row| row.task == task).map_or(Reply::Null, Row::shown)
@@ -205,7 +209,7 @@ pub fn pause(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         }
         Err(refusal) => return done(refusal),
     };
-    steer(context, &arguments[2], |replica, task| {
+    control(context, &arguments[2], |replica, task| {
         let refuse = |why: &str| {
             Err(Reply::Error(format!("ERR {} cannot be paused: {why}; use RATE to slow it down", task.name())))
         };
@@ -230,7 +234,7 @@ pub fn pause(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
 
 /// `DYN.BACKGROUND RESUME task`
 pub fn resume(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
-    steer(context, &arguments[2], |replica, task| {
+    control(context, &arguments[2], |replica, task| {
         if replica.throttle.is_paused(task) {
             replica.throttle.pause(task, None);
             tracing::info!(task = task.name(), "resumed by DYN.BACKGROUND");
@@ -248,7 +252,7 @@ pub fn rate(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
              budget; nothing was changed",
         ));
     };
-    steer(context, &arguments[2], |replica, task| {
+    control(context, &arguments[2], |replica, task| {
         replica.throttle.limit(task, bytes_per_s);
         tracing::info!(
             task = task.name(),
@@ -259,7 +263,8 @@ pub fn rate(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     })
 }
 
-/// `DYN.BACKGROUND CLIENT`. Without it, the large pipelines of a backup would look like waiting clients, and it would throttle itself.
+/// `DYN.BACKGROUND CLIENT`: marks this connection as background work. Otherwise, a backup's large pipelines would count
+/// as client latency, and the backup would throttle itself.
 pub fn client(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     context.session.acks.set_background();
     done(Reply::Ok)
@@ -291,25 +296,25 @@ mod tests {
     }
 
     #[test]
-    fn the_state_says_whether_it_gets_on() {
+    fn state_reflects_progress_and_pauses() {
         let idle = row(Task::Handoff);
         assert_eq!(idle.state(), "idle");
-        let away = Row { backlog: Some(7), seconds_left: None, ..idle.clone() };
-        assert_eq!(away.state(), "waiting", "the home is still away");
-        assert_eq!(Row { bytes_per_s: 5, ..away.clone() }.state(), "running");
+        let stalled = Row { backlog: Some(7), seconds_left: None, ..idle.clone() };
+        assert_eq!(stalled.state(), "waiting", "the home node is still down");
+        assert_eq!(Row { bytes_per_s: 5, ..stalled.clone() }.state(), "running");
         assert_eq!(
-            Row { seconds_left: Some(3), ..away.clone() }.state(),
+            Row { seconds_left: Some(3), ..stalled.clone() }.state(),
             "running",
-            "keys go without bytes being moved"
+            "the backlog can shrink without moving bytes"
         );
         let stats = TaskStats { pause_left: Some(Duration::from_millis(1)), ..TaskStats::default() };
-        assert_eq!(Row { bytes_per_s: 5, stats, ..away }.state(), "paused");
+        assert_eq!(Row { bytes_per_s: 5, stats, ..stalled }.state(), "paused");
     }
 
     #[test]
-    fn a_row_says_what_follows_from_its_pause_only() {
+    fn only_a_paused_task_has_a_remark() {
         let stats = TaskStats { pause_left: Some(Duration::from_millis(1500)), ..TaskStats::default() };
-        let (Reply::Map(going), Reply::Map(paused)) =
+        let (Reply::Map(running), Reply::Map(paused)) =
             (row(Task::Reap).shown(), Row { stats, ..row(Task::Reap) }.shown())
         else {
             panic!("rows are maps")
@@ -317,15 +322,15 @@ mod tests {
         let Reply::Bulk(remark) = &paused[8].1 else { panic!("{paused:?}") };
         assert!(remark.starts_with(b"deleted and expired keys"), "{remark:?}");
         assert_eq!(
-            (&going[8].1, &going[7].1, &paused[7].1),
+            (&running[8].1, &running[7].1, &paused[7].1),
             (&Reply::text(""), &Reply::Integer(0), &Reply::Integer(2))
         );
     }
 
     #[test]
-    fn tasks_are_found_by_name_and_an_unknown_one_names_them_all() {
+    fn tasks_are_found_by_name_and_errors_list_the_valid_names() {
         assert!(Task::ALL.into_iter().all(|known| task(known.name().to_uppercase().as_bytes()) == Ok(known)));
-        let Err(Reply::Error(refusal)) = task(b"x\r\ny") else { panic!("there is no such task") };
+        let Err(Reply::Error(refusal)) = task(b"x\r\ny") else { panic!("an unknown task was accepted") };
         assert!(refusal.starts_with("ERR unknown task 'x  y'; the tasks are handoff, exchange, "), "{refusal}");
     }
 }

@@ -4,27 +4,27 @@ use crate::command::table::Entry;
 use crate::coordinator::request::waits::Waits;
 use bytes::Bytes;
 
-/// The commands whose time is what their client asked for.
-const PATIENT: [&str; 2] = ["wait", "waitaof"];
+/// The commands that wait at the client's request, and therefore never count as slow.
+const WAITING_COMMANDS: [&str; 2] = ["wait", "waitaof"];
 
 /// A command that ran.
 #[derive(Clone, Copy, Debug)]
 pub struct Executed<'a> {
     /// Its row in the table.
     pub entry: &'static Entry,
-    /// Its words.
+    /// The command name and its arguments.
     pub arguments: &'a [Bytes],
-    /// The database the connection was in afterwards, as Redis tells it.
+    /// The connection's database after the command, which is what Redis reports.
     pub database: u8,
     /// How long it took, see [`crate::command::run::timings`].
     pub took_us: u64,
-    /// What it waited for meanwhile.
+    /// The time that it spent waiting, by cause.
     pub waits: Waits,
 }
 
 impl Executed<'_> {
-    /// How long it took by itself: waiting that its client asked for does not count.
+    /// The duration to compare with slowness thresholds. It is 0 for a command that waits at the client's request.
     pub(super) fn slow_us(&self) -> u64 {
-        if PATIENT.contains(&&*self.entry.name) { 0 } else { self.took_us }
+        if WAITING_COMMANDS.contains(&&*self.entry.name) { 0 } else { self.took_us }
     }
 }

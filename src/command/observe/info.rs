@@ -1,11 +1,13 @@
 //! INFO: the state of a node for operators, dashboards and client libraries.
 //!
-//! The reply consists of `name:value` lines, ended by CRLF, under `# Section` titles. Sections appear once each and in Redis's
-//! order, and unknown sections are ignored. Every field of Redis 7.2 is present, with facts about the process read from /proc.
-//! A field for a feature that Dynamis lacks has the value that is true here: for example, no fork has ever run.
+//! The reply consists of `name:value` lines, ended by CRLF, under `# Section` titles. Sections appear once each and in
+//! Redis's order, and unknown sections are ignored. Every field of Redis 7.2 is present, with facts about the process
+//! read from /proc. A field for a feature that Dynamis lacks has the value that is true here: for example, no fork has
+//! ever run.
 //!
-//! INFO never asks other nodes. After an unclean stop the node counts its keys in the background. Until it has finished,
-//! `INFO keyspace` waits, and a request for several sections omits the keyspace section instead of returning wrong counts.
+//! INFO never asks other nodes. After an unclean stop the node counts its keys in the background. Until it has
+//! finished, `INFO keyspace` waits, and a request for several sections omits the keyspace section instead of returning
+//! wrong counts.
 
 mod counted;
 mod dynamo;
@@ -48,7 +50,8 @@ const KEYSPACE: &str = "keyspace";
 /// Sections that are shown only when named, or with `all`.
 const ON_DEMAND: [&str; 2] = ["commandstats", "latencystats"];
 
-/// So long a reply with other sections waits for the keys to be counted: client libraries ask for it before they do anything else.
+/// How long a request for several sections waits for the key count. It is short because client libraries send `INFO`
+/// before anything else.
 const COUNTING_WAIT_MAX: Duration = Duration::from_millis(200);
 
 /// `INFO [section …]`
@@ -89,12 +92,12 @@ pub fn metrics() -> impl Iterator<Item = &'static Metric> {
     .flatten()
 }
 
-/// What INFO says now of all that is counted here.
+/// Renders the sections of `INFO` that contain metrics.
 pub(super) fn numbers(server: &Arc<Server>) -> String {
     render(server, PortKind::Plain, &["server", "clients", "memory", "persistence", "stats", "cpu", "dynamo"])
 }
 
-/// The sections that the words name, in order.
+/// The sections that the arguments select, in output order.
 fn wanted(arguments: &[Bytes]) -> Vec<&'static str> {
     let named = |name: &str| arguments.iter().any(|argument| argument.eq_ignore_ascii_case(name.as_bytes()));
     let (all, default) = (named("all") || named("everything"), arguments.is_empty() || named("default"));
@@ -124,7 +127,7 @@ fn render(server: &Arc<Server>, port_kind: PortKind, wanted: &[&'static str]) ->
             "cpu" => process::cpu(&mut out),
             "commandstats" => counted::commands(server, &mut out),
             "errorstats" => counted::errors(server, &mut out),
-            // Libraries choose by it whether they look for other nodes and keep to one slot.
+            // Client libraries use this field to decide whether to discover other nodes and route requests by slot.
             "cluster" => {
                 line(&mut out, format_args!("cluster_enabled:{}", u8::from(port_kind == PortKind::ClusterView)))
             }

@@ -25,42 +25,42 @@ use std::fmt::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The events that commands make, and whether they are fast ones.
+/// The event names for commands, each with a flag that says whether it covers the `fast` commands.
 pub const COMMAND_EVENTS: [(&str, bool); 2] = [("command", false), ("fast-command", true)];
 
-/// Before the name of a phase of a command.
+/// The prefix of an event that is named after a command phase.
 pub const PART: &str = "command-";
 
-/// Before the address of a replica that commands waited for.
+/// The prefix of an event that is named after the address of a slow replica.
 pub const REPLICA: &str = "replica-";
 
 /// `LATENCY LATEST`
 pub fn latest(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let events = context.server.events.lock();
-    let told = events.latest().map(|(event, at_s, latest_ms, most_ms)| {
+    let rows = events.latest().map(|(event, at_s, latest_ms, most_ms)| {
         let numbers = [at_s, latest_ms, most_ms].map(|number| Reply::Integer(number as i64));
         Reply::Array([Reply::text(event)].into_iter().chain(numbers).collect())
     });
-    done(Reply::Array(told.collect()))
+    done(Reply::Array(rows.collect()))
 }
 
 /// `LATENCY HISTORY event`
 pub fn history(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let (event, events) = (text(&arguments[2]), context.server.events.lock());
-    let told = events
+    let rows = events
         .history(&event)
         .map(|sample| Reply::Array(vec![Reply::Integer(sample.at_s as i64), Reply::Integer(sample.took_ms as i64)]));
-    done(Reply::Array(told.collect()))
+    done(Reply::Array(rows.collect()))
 }
 
 /// `LATENCY RESET [event …]`
 pub fn reset(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let mut events = context.server.events.lock();
-    let forgotten = match &arguments[2..] {
+    let removed = match &arguments[2..] {
         [] => events.forget_all(),
         names => names.iter().filter(|name| events.forget(&text(name))).count(),
     };
-    done(Reply::Integer(forgotten as i64))
+    done(Reply::Integer(removed as i64))
 }
 
 /// `LATENCY GRAPH event`
@@ -147,7 +147,7 @@ pub fn histogram(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
             names.iter().filter_map(|name| table().whole_name(name)).flat_map(with_subcommands).filter(is_new).collect()
         }
     };
-    let told = named.into_iter().filter_map(|entry| {
+    let rows = named.into_iter().filter_map(|entry| {
         let buckets = histogram_of(context.server, entry)?.by_doubling();
         let calls = buckets.last()?.1;
         let number = |number: u64| Reply::Integer(number as i64);
@@ -155,7 +155,7 @@ pub fn histogram(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         let facts = vec![(Reply::text("calls"), number(calls)), (Reply::text("histogram_usec"), Reply::Map(buckets))];
         Some((Reply::text(entry.name.clone()), Reply::Map(facts)))
     });
-    done(Reply::Map(told.collect()))
+    done(Reply::Map(rows.collect()))
 }
 
 fn with_subcommands(entry: &'static Entry) -> impl Iterator<Item = &'static Entry> {
@@ -181,7 +181,7 @@ pub fn info_lines(server: &Server) -> Vec<String> {
     table().entries.iter().filter_map(line).collect()
 }
 
-/// Looks each second how long the log took to be forced to the disk, for ever.
+/// Checks the log's longest fsync every second, and records an event if it reaches the threshold. Never returns.
 pub async fn watch_log(server: Arc<Server>) {
     let mut ticks = tokio::time::interval(Duration::from_secs(1));
     loop {

@@ -22,32 +22,32 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 use smallvec::smallvec;
 
-/// So many members of a long collection stand for all.
+/// The number of members that are sampled to estimate the size of a large collection.
 const SAMPLES: usize = 256;
 
-/// Below so many bytes there is nothing to say, as in Redis.
+/// As in Redis, `MEMORY DOCTOR` gives no diagnosis below this memory usage.
 const SMALL_BYTES: u64 = 5 << 20;
 
-/// Buffers of so many bytes for each client are worth a word, as in Redis.
-const CLIENT_BYTES_MANY: u64 = 200 << 10;
+/// As in Redis, `MEMORY DOCTOR` warns if the average client's buffers exceed this size.
+const LARGE_CLIENT_BYTES: u64 = 200 << 10;
 
-/// What is known of this process's memory, in bytes.
+/// The memory usage of this process, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
-    /// In RAM now.
+    /// The current resident memory.
     pub used: u64,
-    /// The most that ever was.
+    /// The peak resident memory.
     pub peak: u64,
-    /// When clients were first served.
+    /// The resident memory when the node began to serve clients.
     pub startup: u64,
     /// Read and reply buffers of the clients.
     pub clients: u64,
-    /// What the machine has.
+    /// The machine's total memory.
     pub machine: u64,
 }
 
 impl Memory {
-    /// A look at it.
+    /// Measures the current memory usage.
     pub fn of(server: &Server) -> Memory {
         let used = process::resident_bytes();
         let clients = server.clients.all().iter().map(|client| client.buffer_bytes() as u64).sum();
@@ -61,28 +61,28 @@ impl Memory {
         }
     }
 
-    /// What is not data: the process as it started, and the clients' buffers.
+    /// The memory that holds no data: the startup size plus the client buffers.
     pub fn overhead(&self) -> u64 {
         self.startup.saturating_add(self.clients).min(self.used)
     }
 
-    /// What is data: caches, tables, copies on their way to the disk.
+    /// The memory that holds data: caches, tables and pending writes.
     pub fn dataset(&self) -> u64 {
         self.used - self.overhead()
     }
 
-    /// The data's share of what came since the start, in percent.
+    /// The dataset as a percentage of the growth since startup.
     pub fn dataset_percent(&self) -> f64 {
         percent(self.dataset(), self.used.saturating_sub(self.startup)).min(100.0)
     }
 
-    /// Now, of the peak, in percent.
+    /// The current usage as a percentage of the peak.
     pub fn peak_percent(&self) -> f64 {
         percent(self.used, self.peak)
     }
 
-    fn complaints(&self, clients: u64) -> Vec<&'static str> {
-        let complaints = [
+    fn warnings(&self, clients: u64) -> Vec<&'static str> {
+        let warnings = [
             (
                 self.used.saturating_mul(3) / 2 < self.peak,
                 "Peak memory: this node used much more memory in the past than it does now. This is usually \
@@ -94,12 +94,12 @@ impl Memory {
                  it a larger machine.",
             ),
             (
-                clients > 0 && self.clients / clients > CLIENT_BYTES_MANY,
+                clients > 0 && self.clients / clients > LARGE_CLIENT_BYTES,
                 "Big client buffers: client buffers use more than 200 KiB each on average. This happens when \
                  clients send or request very large values, or do not read their replies. See CLIENT LIST.",
             ),
         ];
-        complaints.into_iter().filter(|(holds, _)| *holds).map(|(_, text)| text).collect()
+        warnings.into_iter().filter(|(holds, _)| *holds).map(|(_, text)| text).collect()
     }
 }
 
@@ -136,7 +136,7 @@ pub fn usage(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }
 }
 
-/// The bytes of what was read; `None` if it holds nothing.
+/// The size of the object that was read, or `None` if the key does not exist.
 fn bytes(outcome: Outcome, now_ms: u64) -> Result<Option<usize>, Reply> {
     let Outcome::Edited(edited) = outcome else {
         return got(outcome).map(|object| object.shown(now_ms).map(|_| object.encoded_bytes()));
@@ -148,13 +148,13 @@ fn bytes(outcome: Outcome, now_ms: u64) -> Result<Option<usize>, Reply> {
 
 /// `MEMORY STATS`: waits while keys are still being counted after an unclean stop.
 pub fn stats(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
-    let (server, meant) = (context.server.clone(), context.session.databases);
+    let (server, mapping) = (context.server.clone(), context.session.databases);
     if !server.coordinator.replica().is_backfilling() {
-        return done(stats_of(&server, meant));
+        return done(stats_of(&server, mapping));
     }
     Step::Wait(Box::pin(async move {
         match server.coordinator.replica().counted().await {
-            true => stats_of(&server, meant),
+            true => stats_of(&server, mapping),
             false => {
                 Reply::error("ERR could not count the keys: this node's disk is not responding; nothing was changed")
             }
@@ -162,12 +162,12 @@ pub fn stats(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     }))
 }
 
-fn stats_of(server: &Server, meant: Databases) -> Reply {
+fn stats_of(server: &Server, mapping: Databases) -> Reply {
     let memory = Memory::of(server);
     let number = |bytes: u64| Reply::Integer(i64::try_from(bytes).unwrap_or(i64::MAX));
     let replica = server.coordinator.replica();
     let databases: Vec<(u8, u64)> =
-        (0..DATABASES).map(|index| (index, replica.keyspace(meant.stored(index)).0)).collect();
+        (0..DATABASES).map(|index| (index, replica.keyspace(mapping.stored(index)).0)).collect();
     let keys: u64 = databases.iter().map(|(_, keys)| keys).sum();
     let grown = memory.used.saturating_sub(memory.startup);
     let table = |name: &str| (Reply::text(name), Reply::Integer(0));
@@ -218,8 +218,8 @@ fn stats_of(server: &Server, meant: Databases) -> Reply {
 /// `MEMORY DOCTOR`
 pub fn doctor(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let memory = Memory::of(context.server);
-    let complaints = memory.complaints(context.server.clients.count() as u64);
-    done(Reply::Verbatim(match complaints.as_slice() {
+    let warnings = memory.warnings(context.server.clients.count() as u64);
+    done(Reply::Verbatim(match warnings.as_slice() {
         _ if memory.used < SMALL_BYTES => {
             "Hi Sam, this instance is empty or is using very little memory, my issues detector can't be used in these \
              conditions. Please, leave for your mission on Earth and fill it with some data. The new Sam and I will be \
@@ -230,8 +230,8 @@ pub fn doctor(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
             "Hi Sam, I can't find any memory issue in your instance. I can only account for what occurs on this base.\n"
                 .to_owned()
         }
-        complaints => {
-            let list: String = complaints.iter().map(|complaint| format!(" * {complaint}\n\n")).collect();
+        warnings => {
+            let list: String = warnings.iter().map(|warning| format!(" * {warning}\n\n")).collect();
             format!(
                 "Sam, I detected a few issues in this Dynamis node's memory:\n\n{list}I'm here to keep you safe, Sam. I want to help you.\n"
             )
@@ -239,7 +239,7 @@ pub fn doctor(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     }))
 }
 
-/// `MEMORY PURGE`: the allocator gives back what it can by itself, so there is nothing to do.
+/// `MEMORY PURGE`: does nothing, because the allocator releases unused memory automatically.
 pub fn purge(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Ok)
 }
@@ -272,22 +272,22 @@ pub fn help(_context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
 mod tests {
     use super::*;
 
-    const CALM: Memory =
+    const HEALTHY: Memory =
         Memory { used: 100 << 20, peak: 110 << 20, startup: 20 << 20, clients: 1 << 20, machine: 1 << 30 };
 
     #[test]
-    fn the_parts_add_up() {
-        assert_eq!(CALM.overhead() + CALM.dataset(), CALM.used);
-        assert!((CALM.dataset_percent() - 98.75).abs() < 1e-9 && CALM.peak_percent() < 100.0);
-        let small = Memory { used: 10, startup: 20, ..CALM };
+    fn overhead_and_dataset_add_up_to_used_memory() {
+        assert_eq!(HEALTHY.overhead() + HEALTHY.dataset(), HEALTHY.used);
+        assert!((HEALTHY.dataset_percent() - 98.75).abs() < 1e-9 && HEALTHY.peak_percent() < 100.0);
+        let small = Memory { used: 10, startup: 20, ..HEALTHY };
         assert_eq!((small.overhead(), small.dataset(), small.dataset_percent()), (10, 0, 0.0));
     }
 
     #[test]
-    fn the_doctor_complains_of_what_is_wrong_only() {
-        let complaints = |memory: Memory| memory.complaints(10).len();
-        assert_eq!(complaints(CALM), 0);
-        assert_eq!(complaints(Memory { peak: 200 << 20, ..CALM }), 1);
-        assert_eq!(complaints(Memory { machine: 110 << 20, clients: 30 << 20, ..CALM }), 2);
+    fn doctor_reports_only_actual_problems() {
+        let warnings = |memory: Memory| memory.warnings(10).len();
+        assert_eq!(warnings(HEALTHY), 0);
+        assert_eq!(warnings(Memory { peak: 200 << 20, ..HEALTHY }), 1);
+        assert_eq!(warnings(Memory { machine: 110 << 20, clients: 30 << 20, ..HEALTHY }), 2);
     }
 }

@@ -22,17 +22,17 @@ use std::fmt::{Display, Write};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-/// How metrics are written down.
+/// An exposition format for metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// Prometheus's own.
+    /// The Prometheus text format.
     Text,
-    /// That of OpenMetrics: a counter's family is named without `_total`, and the page has an end.
+    /// OpenMetrics, in which a counter family's name omits `_total` and the output ends with `# EOF`.
     OpenMetrics,
 }
 
 impl Format {
-    /// What the format is called in an answer by HTTP.
+    /// The format's HTTP `Content-Type`.
     pub fn content_type(self) -> &'static str {
         match self {
             Format::Text => "text/plain; version=0.0.4; charset=utf-8",
@@ -50,13 +50,13 @@ pub fn render(server: &Arc<Server>, format: Format) -> String {
     page.family("dynamis_build_info", Kind::Gauge, "Always 1; the labels identify the running release.");
     let labels = format!("version=\"{DYNAMIS_VERSION}\",redis_version=\"{REDIS_VERSION}\"");
     page.sample("dynamis_build_info", &labels, 1);
-    of_info(&info::numbers(server), &mut page);
-    of_groups(server, &mut page);
-    of_phases(server, &mut page);
-    of_tasks(server, &mut page);
-    of_members(server, &mut page);
+    write_info(&info::numbers(server), &mut page);
+    write_groups(server, &mut page);
+    write_phases(server, &mut page);
+    write_tasks(server, &mut page);
+    write_members(server, &mut page);
     if !server.coordinator.replica().is_backfilling() {
-        of_databases(server, &mut page);
+        write_databases(server, &mut page);
     }
     if format == Format::OpenMetrics {
         page.text.push_str("# EOF\n");
@@ -69,7 +69,7 @@ pub fn values(server: &Arc<Server>) -> Values {
     known(&info::numbers(server)).map(|(metric, value)| (metric.name, value)).collect()
 }
 
-/// The metrics whose values this text of INFO gives.
+/// Extracts the metrics that have known values from the text of `INFO`.
 fn known(text: &str) -> impl Iterator<Item = (&'static Metric, f64)> {
     let found: HashMap<&str, &str> = text.lines().filter_map(|line| line.split_once(':')).collect();
     info::metrics().filter_map(move |metric| {
@@ -78,27 +78,27 @@ fn known(text: &str) -> impl Iterator<Item = (&'static Metric, f64)> {
     })
 }
 
-fn of_info(text: &str, page: &mut Page) {
+fn write_info(text: &str, page: &mut Page) {
     for (metric, value) in known(text) {
         page.family(metric.name, metric.kind, metric.help);
         page.sample(metric.name, "", value);
     }
 }
 
-/// A metric's name, what it is, and where its number is found.
+/// A metric's name, its help text, and a function that reads its value.
 type Figure<T> = (&'static str, &'static str, fn(&T) -> u64);
 
-/// What the commands of one group did.
+/// The statistics of one command group.
 #[derive(Default)]
-struct Group {
+struct GroupStats {
     calls: u64,
     failed: u64,
     rejected: u64,
     times: Merged,
 }
 
-fn of_groups(server: &Server, page: &mut Page) {
-    let mut groups: BTreeMap<&str, Group> = BTreeMap::new();
+fn write_groups(server: &Server, page: &mut Page) {
+    let mut groups: BTreeMap<&str, GroupStats> = BTreeMap::new();
     for (Entry { command, .. }, stats) in commands().entries.iter().zip(&server.stats.commands) {
         let group = groups.entry(command.group.name()).or_default();
         group.calls += stats.calls.sum();
@@ -106,7 +106,7 @@ fn of_groups(server: &Server, page: &mut Page) {
         group.rejected += stats.rejected.sum();
         stats.times.get().iter().for_each(|times| group.times.add(times));
     }
-    let counters: [Figure<Group>; 3] = [
+    let counters: [Figure<GroupStats>; 3] = [
         ("dynamis_commands_total", "Commands run, by command group.", |group| group.calls),
         ("dynamis_commands_failed_total", "Commands that ran and returned an error.", |group| group.failed),
         (
@@ -128,7 +128,7 @@ fn of_groups(server: &Server, page: &mut Page) {
     groups.iter().for_each(|(group, of)| page.histogram(name, &format!("group=\"{group}\""), &of.times));
 }
 
-fn of_phases(server: &Server, page: &mut Page) {
+fn write_phases(server: &Server, page: &mut Page) {
     let name = "dynamis_request_phase_duration_seconds";
     page.family(
         name,
@@ -142,7 +142,7 @@ fn of_phases(server: &Server, page: &mut Page) {
     }
 }
 
-fn of_tasks(server: &Server, page: &mut Page) {
+fn write_tasks(server: &Server, page: &mut Page) {
     let rows = background::rows(server);
     let figures: [(Figure<Row>, Kind); 2] = [
         (
@@ -159,7 +159,7 @@ fn of_tasks(server: &Server, page: &mut Page) {
     }
 }
 
-fn of_members(server: &Server, page: &mut Page) {
+fn write_members(server: &Server, page: &mut Page) {
     let (view, replica) = (server.coordinator.view(), server.coordinator.replica());
     let label = |node: &Node| format!("member=\"{}\"", node.id);
     let others = || view.nodes.iter().filter_map(|node| Some((node, node.link.as_ref()?)));
@@ -187,9 +187,9 @@ fn of_members(server: &Server, page: &mut Page) {
     );
 }
 
-fn of_databases(server: &Server, page: &mut Page) {
-    let (meant, replica) = (server.coordinator.databases(), server.coordinator.replica());
-    let counts: Vec<_> = (0..DATABASES).map(|database| replica.keyspace(meant.stored(database))).collect();
+fn write_databases(server: &Server, page: &mut Page) {
+    let (mapping, replica) = (server.coordinator.databases(), server.coordinator.replica());
+    let counts: Vec<_> = (0..DATABASES).map(|database| replica.keyspace(mapping.stored(database))).collect();
     let figures: [Figure<(u64, u64)>; 2] = [
         ("dynamis_keys", "Keys of which this node keeps a copy.", |counts| counts.0),
         ("dynamis_keys_expiring", "Keys that have an expiry.", |counts| counts.1),
@@ -202,8 +202,8 @@ fn of_databases(server: &Server, page: &mut Page) {
     }
 }
 
-/// The name and type of a counter's family in OpenMetrics. Where a gauge has the name without `_total`, the counter keeps its own, and
-/// no type: so all samples are called the same in both formats.
+/// The name and type of a counter family in OpenMetrics. If a gauge already uses the name without `_total`, the counter
+/// keeps its full name and has the type `unknown`. Samples thus have the same names in both formats.
 fn open_counter(name: &str) -> (&str, String) {
     match name.strip_suffix("_total") {
         Some(short) if info::metrics().all(|other| other.name != short) => (short, Kind::Counter.to_string()),
@@ -211,7 +211,7 @@ fn open_counter(name: &str) -> (&str, String) {
     }
 }
 
-/// The text so far.
+/// The output that is being rendered.
 struct Page {
     text: String,
     format: Format,
@@ -228,7 +228,7 @@ impl Page {
         let _ = writeln!(self.text, "# HELP {name} {help}\n# TYPE {name} {kind}");
     }
 
-    /// A family of gauges, with their labels; none, if there is no sample.
+    /// Writes a family of labelled gauges, or nothing if there are no samples.
     fn gauges<T: Display>(&mut self, name: &str, help: &str, samples: impl Iterator<Item = (String, T)>) {
         let mut samples = samples.peekable();
         if samples.peek().is_some() {
@@ -237,7 +237,7 @@ impl Page {
         }
     }
 
-    /// The samples of a histogram in microseconds, by `labels`.
+    /// Writes the samples of a histogram, converted from microseconds to seconds.
     fn histogram(&mut self, name: &str, labels: &str, times: &Merged) {
         let bucket = format!("{name}_bucket");
         for power in BOUNDS {
@@ -249,7 +249,7 @@ impl Page {
         self.sample(&format!("{name}_count"), labels, times.runs());
     }
 
-    /// `labels`: as they are to stand there; none of their values needs escaping.
+    /// Writes one sample. `labels` is inserted verbatim, so its values must not need escaping.
     fn sample(&mut self, name: &str, labels: &str, value: impl Display) {
         let _ = match labels {
             "" => writeln!(self.text, "{name} {value}"),
@@ -263,9 +263,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_are_info_s_in_base_units_and_unknown_ones_are_left_out() {
+    fn info_values_use_base_units_and_unknown_values_are_omitted() {
         let mut page = Page { text: String::new(), format: Format::Text };
-        of_info(
+        write_info(
             "uptime_in_seconds:7\r\nwrite_stalled_ms:1250\r\nhints_pending:-1\r\nclock_correction_ms:-3\r\nodd:1\r\n",
             &mut page,
         );
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_counter_s_family_has_its_name_as_the_format_wants_it() {
+    fn counter_family_name_depends_on_the_format() {
         let family = |format| {
             let mut page = Page { text: String::new(), format };
             page.family("dynamis_fsyncs_total", Kind::Counter, "Times.");

@@ -25,7 +25,7 @@ pub fn monitor(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     }
     let session = &mut *context.session;
     if session.is_monitor {
-        // As in Redis, it is not even answered.
+        // As in Redis, a repeated MONITOR gets no reply.
         return done(Reply::Several(Vec::new()));
     }
     session.after = session.client.watch();
@@ -33,22 +33,22 @@ pub fn monitor(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     done(Reply::Ok)
 }
 
-/// What a monitor is told that wants to touch keys: Redis takes it for a replica.
+/// The error for a monitor that accesses keys. It mentions a replica because Redis treats monitors as replicas.
 pub const NO_KEYS: &str = "ERR Replica can't interact with the keyspace";
 
-/// Whether a monitor may not run this.
+/// Whether a command accesses keys or publishes, which a monitor may not do.
 pub fn touches_keys(entry: &Entry) -> bool {
     let publishes = entry.name == "publish" || entry.name == "spublish";
     publishes || entry.command.is(flag::WRITE) || entry.command.is(flag::READONLY)
 }
 
-/// Shows all monitors what ran.
+/// Sends the executed commands to all monitors.
 pub fn show<'a>(server: &Server, address: &str, executed: impl Iterator<Item = Executed<'a>>) {
     let is_shown = |executed: &Executed<'_>| !executed.entry.command.is(flag::ADMIN | flag::SKIP_MONITOR);
     show_always(server, address, executed.filter(is_shown));
 }
 
-/// As [`show`], whatever the commands' flags are. `EVAL` shows itself before the commands of its script.
+/// Like [`show`], but ignores the commands' flags. `EVAL` uses this to appear before the commands of its script.
 pub fn show_always<'a>(server: &Server, address: &str, executed: impl Iterator<Item = Executed<'a>>) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let mut lines = String::new();
@@ -86,7 +86,7 @@ mod tests {
     use crate::coordinator::request::waits::Waits;
 
     #[test]
-    fn a_line_is_redis_s() {
+    fn line_format_matches_redis() {
         let arguments = ["keys", "*"].map(Bytes::from);
         let entry = table().named(b"get").unwrap();
         let mut out = String::new();
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn monitors_touch_no_keys() {
+    fn monitors_may_not_access_keys_or_publish() {
         let touches = |name: &str| touches_keys(table().whole_name(name.as_bytes()).unwrap());
         assert!(touches("get") && touches("set") && touches("publish"));
         assert!(!touches("ping") && !touches("subscribe") && !touches("reset"));

@@ -12,11 +12,11 @@ use crate::command::table::flag;
 use crate::config::Config;
 use crate::session::Session;
 
-/// The most entries of the slow log that one batch makes: the commands of a pipeline share the time of their round, and one
-/// slow round must not push everything else out.
+/// The maximum number of slow log entries per batch. Pipelined commands share the duration of their round, so one slow
+/// round could otherwise displace the whole log.
 const SLOW_PER_BATCH_MAX: usize = 16;
 
-/// Keeps what is to be kept of a batch that took so long in all.
+/// Reports a batch that took `took_us` in total to the monitors, the slow log and the latency monitor.
 pub fn keep<'a>(
     server: &Server,
     config: &Config,
@@ -42,19 +42,19 @@ pub fn keep<'a>(
     let threshold_ms = config.latency_monitor_threshold;
     if threshold_ms > 0 && took_us / 1000 >= threshold_ms {
         for (event, fast) in COMMAND_EVENTS {
-            let most_ms = most_us(executed.clone(), fast) / 1000;
-            if most_ms >= threshold_ms {
-                server.events.lock().add(event, server.coordinator.now_ms() / 1000, most_ms);
+            let max_ms = max_us(executed.clone(), fast) / 1000;
+            if max_ms >= threshold_ms {
+                server.events.lock().add(event, server.coordinator.now_ms() / 1000, max_ms);
             }
         }
         if let Some(slowest) = executed.max_by_key(|executed| executed.slow_us()) {
-            note_parts(server, &slowest, threshold_ms);
+            record_slow_phases(server, &slowest, threshold_ms);
         }
     }
 }
 
-/// Notes what the slowest command of a batch waited for, if that took long by itself.
-fn note_parts(server: &Server, slowest: &Executed<'_>, threshold_ms: u64) {
+/// Records a latency event for each phase of the batch's slowest command that reached the threshold.
+fn record_slow_phases(server: &Server, slowest: &Executed<'_>, threshold_ms: u64) {
     let (took_us, at_s) = (slowest.slow_us(), server.coordinator.now_ms() / 1000);
     let waits = slowest.waits.within(took_us);
     for phase in Phase::ALL {
@@ -68,15 +68,15 @@ fn note_parts(server: &Server, slowest: &Executed<'_>, threshold_ms: u64) {
     }
 }
 
-/// Those of a batch's commands that the slow log shows.
+/// Selects the commands of a batch that belong in the slow log.
 fn slow<'a>(executed: impl Iterator<Item = Executed<'a>>, slow_us: u64) -> impl Iterator<Item = Executed<'a>> {
     let slow = executed
         .filter(move |executed| executed.slow_us() >= slow_us && !executed.entry.command.is(flag::SKIP_SLOWLOG));
     slow.take(SLOW_PER_BATCH_MAX)
 }
 
-/// How long the slowest command took of those that should be fast, or of the others; 0: there was none.
-fn most_us<'a>(executed: impl Iterator<Item = Executed<'a>>, fast: bool) -> u64 {
+/// The longest duration among the commands whose `FAST` flag equals `fast`, or 0 if there are none.
+fn max_us<'a>(executed: impl Iterator<Item = Executed<'a>>, fast: bool) -> u64 {
     executed
         .filter(|executed| executed.entry.command.is(flag::FAST) == fast)
         .map(|executed| executed.slow_us())
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn what_took_as_long_as_is_slow_is_shown_unless_its_client_asked_for_that_or_it_is_left_out() {
+    fn slow_commands_are_logged_except_wait_and_exec() {
         let all = [
             executed("get", 9),
             executed("get", 10),
@@ -113,8 +113,8 @@ mod tests {
             executed("set", 11),
             executed("exec", 20),
         ];
-        assert_eq!(shown(&all, 10), [10, 11], "an EXEC is shown by what it ran");
-        assert_eq!(shown(&all, 0), [9, 10, 5000, 11], "0: everything is");
+        assert_eq!(shown(&all, 10), [10, 11], "EXEC itself is not logged, only its commands");
+        assert_eq!(shown(&all, 0), [9, 10, 5000, 11], "a threshold of 0 also logs WAIT");
     }
 
     #[test]
@@ -123,9 +123,9 @@ mod tests {
     }
 
     #[test]
-    fn fast_and_other_commands_are_told_apart_and_waiting_counts_for_nothing() {
+    fn fast_commands_are_measured_separately_and_wait_is_ignored() {
         let all = [executed("get", 7), executed("get", 9), executed("wait", 5000), executed("mset", 20)];
-        assert_eq!([true, false].map(|fast| most_us(all.iter().copied(), fast)), [9, 20]);
-        assert_eq!(most_us(all[2..3].iter().copied(), false), 0);
+        assert_eq!([true, false].map(|fast| max_us(all.iter().copied(), fast)), [9, 20]);
+        assert_eq!(max_us(all[2..3].iter().copied(), false), 0);
     }
 }

@@ -6,26 +6,26 @@
 use super::latency::histogram::Histogram;
 use crate::coordinator::request::waits::Waits;
 
-/// What a request's time is made of.
+/// A phase in which a request spends time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// It came in several pieces: from the first to the last.
+    /// Receiving a request that arrives in several pieces, from the first to the last.
     Receive,
-    /// It waited for memory, or behind other large writes.
+    /// Waiting for memory, or for other large writes.
     Turn,
-    /// This node's own storage and processor.
+    /// Using this node's storage and CPU.
     Storage,
-    /// This node's log was forced to the disk.
+    /// Waiting for this node to fsync its log.
     Fsync,
-    /// Other nodes answered.
+    /// Waiting for responses from other nodes.
     Peers,
 }
 
 impl Phase {
-    /// All of them.
+    /// All phases.
     pub const ALL: [Phase; 5] = [Phase::Receive, Phase::Turn, Phase::Storage, Phase::Fsync, Phase::Peers];
 
-    /// Its name for operators.
+    /// The name used in metrics, latency events and the slow log.
     pub fn name(self) -> &'static str {
         match self {
             Phase::Receive => "receive",
@@ -36,7 +36,7 @@ impl Phase {
         }
     }
 
-    /// How much of a round that took so long it was, in microseconds.
+    /// The microseconds spent in this phase, out of a round that took `took_us`.
     pub fn of(self, waits: &Waits, took_us: u64) -> u64 {
         match self {
             Phase::Receive => 0,
@@ -53,12 +53,12 @@ impl Phase {
 pub struct Phases([Box<Histogram>; Phase::ALL.len()]);
 
 impl Phases {
-    /// A phase took so long.
+    /// Records the duration of a phase.
     pub fn add(&self, phase: Phase, us: u64) {
         self.0[phase as usize].add(us, 1);
     }
 
-    /// A round took so long, and waited for this.
+    /// Splits the duration of a round into phases, and records each.
     pub fn round(&self, took_us: u64, waits: Waits) {
         let waits = waits.within(took_us);
         for phase in [Phase::Turn, Phase::Fsync, Phase::Peers] {
@@ -70,12 +70,12 @@ impl Phases {
         self.add(Phase::Storage, waits.own_us(took_us));
     }
 
-    /// The times of a phase.
+    /// The histogram of a phase.
     pub fn times(&self, phase: Phase) -> &Histogram {
         &self.0[phase as usize]
     }
 
-    /// Forgets all.
+    /// Resets all histograms.
     pub fn clear(&self) {
         self.0.iter().for_each(|times| times.clear());
     }
@@ -86,14 +86,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_round_counts_in_the_phases_that_it_had() {
+    fn round_is_recorded_only_in_the_phases_that_occurred() {
         let phases = Phases::default();
         phases.round(100, Waits::default());
         phases.round(100, Waits { peers_us: 1000, ..Waits::default() });
         phases.round(100, Waits { fsync_us: 60, turn_us: 30, ..Waits::default() });
         let counted = |phase| phases.times(phase).by_doubling().last().map_or(0, |(_, count)| *count);
         assert_eq!(Phase::ALL.map(counted), [0, 1, 3, 1, 1]);
-        assert_eq!(phases.times(Phase::Storage).percentile_us(0.0), Some(0), "all the time was others'");
+        assert_eq!(phases.times(Phase::Storage).percentile_us(0.0), Some(0), "one round only waited for peers");
         phases.clear();
         assert_eq!(Phase::ALL.map(counted), [0; 5]);
     }

@@ -5,43 +5,43 @@
 use crate::runtime::memory_budget::allowed;
 use std::fs::read_to_string;
 
-/// Bytes in a page, as Linux counts memory in /proc/self/statm on the machines we run on.
+/// The page size, which is the unit of /proc/self/statm. It is assumed to be 4 KiB.
 const PAGE_BYTES: u64 = 4096;
 
-/// Ticks in a second in /proc/self/stat: fixed by Linux for what it shows to programs.
+/// The clock ticks per second in /proc/self/stat, which Linux keeps constant for user space.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// Memory that lies in RAM, in bytes.
+/// The resident memory, in bytes.
 pub fn resident_bytes() -> u64 {
     let pages = read_to_string("/proc/self/statm").ok().and_then(|text| field(&text, 1));
     pages.unwrap_or(0) * PAGE_BYTES
 }
 
-/// The most memory that ever lay in RAM, in bytes.
+/// The peak resident memory, in bytes.
 pub fn resident_peak_bytes() -> u64 {
     let status = read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
     line.and_then(|line| field(line, 0)).unwrap_or(0) * 1024
 }
 
-/// Processor seconds.
+/// CPU times, in seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Cpu {
-    /// Of this process, in the system.
+    /// The system time of this process.
     pub system: f64,
-    /// Of this process, its own.
+    /// The user time of this process.
     pub user: f64,
-    /// Of its children, in the system.
+    /// The system time of child processes.
     pub children_system: f64,
-    /// Of its children, their own.
+    /// The user time of child processes.
     pub children_user: f64,
-    /// Of its first thread, in the system.
+    /// The system time of the main thread.
     pub main_system: f64,
-    /// Of its first thread, its own.
+    /// The user time of the main thread.
     pub main_user: f64,
 }
 
-/// Processor seconds spent so far.
+/// The CPU time used so far.
 pub fn cpu() -> Cpu {
     let process = read_to_string("/proc/self/stat").unwrap_or_default();
     let main = read_to_string(format!("/proc/self/task/{}/stat", std::process::id())).unwrap_or_default();
@@ -57,12 +57,12 @@ pub fn cpu() -> Cpu {
 
 /// A field of a stat file, in seconds.
 fn seconds(stat: &str, place: usize) -> f64 {
-    // The program's name stands in parentheses and may hold spaces.
+    // Skip the program name, which is in parentheses and may contain spaces.
     let after_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
     field(after_name, place).unwrap_or(0) as f64 / TICKS_PER_SECOND
 }
 
-/// The system's name, release and machine, as `uname` says them.
+/// The operating system's name, release and architecture, as `uname` reports them.
 pub fn system() -> String {
     let release = read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let name = if cfg!(target_os = "linux") { "Linux" } else { std::env::consts::OS };
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_process_has_a_size_below_its_peak_and_the_machine() {
+    fn process_statistics_are_plausible() {
         assert!(resident_bytes() > 1 << 20);
         assert!(resident_peak_bytes() <= machine_bytes());
         assert!(allowed::allowed_bytes() <= machine_bytes());

@@ -12,7 +12,7 @@ use std::time::Duration;
 /// The time between two samples.
 pub const SAMPLE_EVERY: Duration = Duration::from_millis(500);
 
-/// Samples kept: the oldest and the newest are two seconds apart.
+/// The number of samples kept, which span two seconds.
 const SAMPLES: usize = 5;
 
 /// Amounts since the start, or per second.
@@ -49,12 +49,12 @@ impl Rates {
         samples.push_back((now, amounts));
     }
 
-    /// Forgets the samples: the counters start again.
+    /// Discards the samples after the counters were reset.
     pub fn clear(&self) {
         self.0.lock().clear();
     }
 
-    /// What happens in a second; nothing before there are two samples.
+    /// The current rates, which are zero until there are two samples.
     pub fn per_second(&self) -> Amounts {
         let samples = self.0.lock();
         let (Some((from, before)), Some((to, after))) = (samples.front(), samples.back()) else {
@@ -87,9 +87,9 @@ mod tests {
         (1..=4).for_each(|number| at(number, f64::from(number) * 100.0));
         assert_eq!(rates.per_second(), Amounts { commands: 200.0, bytes_in: 2000.0, bytes_out: 0.0 });
         (5..=8).for_each(|number| at(number, 400.0));
-        assert_eq!(rates.per_second(), Amounts::default(), "what is long ago no longer counts");
+        assert_eq!(rates.per_second(), Amounts::default(), "old samples are ignored");
         at(9, 0.0);
-        assert_eq!(rates.per_second().commands, 0.0, "counters that were reset count as nothing");
+        assert_eq!(rates.per_second().commands, 0.0, "a reset must not cause a negative rate");
         rates.clear();
         assert_eq!(rates.per_second(), Amounts::default());
     }

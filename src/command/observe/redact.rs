@@ -11,10 +11,10 @@ use crate::config::{Config, REDACTED};
 use bytes::Bytes;
 use std::fmt::Write;
 
-/// Redis's secrets that are no settings here; some tools set them anyway.
+/// Secret Redis settings that Dynamis does not have, but that some tools set anyway.
 const REDIS_SECRETS: [&str; 2] = ["masterauth", "masteruser"];
 
-/// The words with secrets hidden.
+/// The arguments, with secrets redacted.
 pub fn shown<'a>(entry: &Entry, arguments: &'a [Bytes]) -> impl Iterator<Item = &'a [u8]> {
     let hides: fn(&[Bytes], usize) -> bool = match &*entry.name {
         "auth" => |_, at| at > 0,
@@ -39,7 +39,7 @@ fn is_secret(name: &[u8]) -> bool {
     Config::is_secret(&name) || REDIS_SECRETS.iter().any(|secret| name.eq_ignore_ascii_case(secret))
 }
 
-/// Appends a word in quotes, as MONITOR writes it.
+/// Appends a quoted and escaped argument, in the format of `MONITOR`.
 pub fn quote(argument: &[u8], out: &mut String) {
     out.push('"');
     for byte in argument {
@@ -66,7 +66,7 @@ mod tests {
     fn line(text: &str) -> String {
         let arguments: Vec<Bytes> =
             text.split(' ').map(|argument| Bytes::copy_from_slice(argument.as_bytes())).collect();
-        let Found::Command(entry) = find(&arguments) else { panic!("{text} is a command") };
+        let Found::Command(entry) = find(&arguments) else { panic!("{text} is not a command") };
         let arguments: Vec<_> = shown(entry, &arguments).map(String::from_utf8_lossy).collect();
         arguments.join(" ")
     }
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_bytes_are_written_out() {
+    fn special_bytes_are_escaped() {
         let mut out = String::new();
         quote(b"a \"b\"\\\r\n\t\x07\x08\x00\xff~", &mut out);
         assert_eq!(out, r#""a \"b\"\\\r\n\t\a\b\x00\xff~""#);

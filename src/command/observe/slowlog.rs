@@ -26,20 +26,20 @@ use crate::session::Session;
 use bytes::Bytes;
 use log::Slow;
 
-/// The most words an entry shows.
-const WORDS_MAX: usize = 32;
+/// The maximum number of arguments in an entry.
+const ARGUMENTS_MAX: usize = 32;
 
-/// The most bytes of a word that an entry shows.
-const WORD_BYTES_MAX: usize = 128;
+/// The length at which an entry truncates an argument.
+const ARGUMENT_BYTES_MAX: usize = 128;
 
-/// How many entries GET shows when it is not told.
-const SHOWN: usize = 10;
+/// The number of entries returned if the request has no count.
+const DEFAULT_COUNT: usize = 10;
 
-/// What is kept of a command.
+/// Builds the slow log entry for a command.
 pub fn entry(executed: &Executed<'_>, session: &Session, now_ms: u64) -> Slow {
     let mut arguments: Vec<Bytes> = Vec::new();
     for (at, argument) in shown(executed.entry, executed.arguments).enumerate() {
-        if at + 1 == WORDS_MAX && executed.arguments.len() > WORDS_MAX {
+        if at + 1 == ARGUMENTS_MAX && executed.arguments.len() > ARGUMENTS_MAX {
             arguments.push(format!("... ({} more arguments)", executed.arguments.len() - at).into());
             break;
         }
@@ -56,18 +56,18 @@ pub fn entry(executed: &Executed<'_>, session: &Session, now_ms: u64) -> Slow {
 }
 
 fn shortened(argument: &[u8]) -> Bytes {
-    if argument.len() <= WORD_BYTES_MAX {
+    if argument.len() <= ARGUMENT_BYTES_MAX {
         return Bytes::copy_from_slice(argument);
     }
-    let more = format!("... ({} more bytes)", argument.len() - WORD_BYTES_MAX);
-    [&argument[..WORD_BYTES_MAX], more.as_bytes()].concat().into()
+    let more = format!("... ({} more bytes)", argument.len() - ARGUMENT_BYTES_MAX);
+    [&argument[..ARGUMENT_BYTES_MAX], more.as_bytes()].concat().into()
 }
 
 /// `SLOWLOG GET [count]`
 pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let count = match &arguments[2..] {
-        [] => SHOWN,
-        [count] => match wanted(count) {
+        [] => DEFAULT_COUNT,
+        [count] => match parse_count(count) {
             Ok(count) => count,
             Err(refusal) => return done(refusal),
         },
@@ -79,11 +79,11 @@ pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
         }
     };
     let log = context.server.slow_log.lock();
-    done(Reply::Array(log.newest().take(count).map(|(id, slow)| told(id, slow)).collect()))
+    done(Reply::Array(log.newest().take(count).map(|(id, slow)| entry_reply(id, slow)).collect()))
 }
 
-/// How many entries are asked for.
-fn wanted(count: &[u8]) -> Result<usize, Reply> {
+/// Parses the number of entries to return, where -1 means all.
+fn parse_count(count: &[u8]) -> Result<usize, Reply> {
     match parse_integer(count) {
         Some(-1) => Ok(usize::MAX),
         Some(count) if count >= 0 => Ok(count as usize),
@@ -94,8 +94,8 @@ fn wanted(count: &[u8]) -> Result<usize, Reply> {
 /// The number of entries that the arguments of `DYN.SLOWLOG` ask for.
 pub(super) fn count(arguments: &[Bytes]) -> Result<usize, Reply> {
     match arguments {
-        [] => Ok(SHOWN),
-        [count] => wanted(count),
+        [] => Ok(DEFAULT_COUNT),
+        [count] => parse_count(count),
         _ => Err(syntax_error()),
     }
 }
@@ -122,14 +122,14 @@ fn explanation(id: u64, slow: &Slow, view: &View) -> Reply {
     Reply::Map(entries)
 }
 
-/// The address at which clients reach the replica that was waited for; the number of one that is no member any more.
+/// The client address of the replica that a command waited for, or its node tag if it has left the cluster.
 pub fn slowest(waits: &Waits, view: &View) -> Option<String> {
     let tag = waits.slowest.filter(|_| waits.peers_us > 0)?;
     let known = view.index_of_tag(tag).map(|at| address(&view.nodes[at].host, view.nodes[at].port));
     Some(known.unwrap_or_else(|| format!("{:016x}", tag.0)))
 }
 
-fn told(id: u64, slow: &Slow) -> Reply {
+fn entry_reply(id: u64, slow: &Slow) -> Reply {
     Reply::Array(vec![
         Reply::Integer(id as i64),
         Reply::Integer(slow.at_s as i64),
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_says_where_its_time_went_and_names_who_was_waited_for() {
+    fn entry_reports_its_phases_and_the_slowest_replica() {
         let view = View::five();
         let waits = Waits { turn_us: 0, peers_us: 60, fsync_us: 10, slowest: Some(view.nodes[2].tag) };
         let slow = |waits| Slow {
@@ -213,17 +213,17 @@ mod tests {
         let value = |entries: &[(Reply, Reply)], name| {
             entries.iter().find(|(key, _)| *key == Reply::text(name)).map(|(_, value)| value.clone())
         };
-        let told = entries(waits);
-        let phases = ["turn-us", "storage-us", "fsync-us", "peers-us"].map(|name| value(&told, name));
+        let fields = entries(waits);
+        let phases = ["turn-us", "storage-us", "fsync-us", "peers-us"].map(|name| value(&fields, name));
         assert_eq!(phases, [0, 30, 10, 60].map(|us| Some(Reply::Integer(us))));
         let third = address(&view.nodes[2].host, view.nodes[2].port);
-        assert_eq!(value(&told, "slowest-replica"), Some(Reply::text(third)));
+        assert_eq!(value(&fields, "slowest-replica"), Some(Reply::text(third)));
         let alone = entries(Waits { peers_us: 0, ..waits });
         assert_eq!(value(&alone, "slowest-replica"), Some(Reply::Null));
     }
 
     #[test]
-    fn words_are_cut_where_redis_cuts_them() {
+    fn arguments_are_truncated_as_in_redis() {
         let arguments = |count| vec!["w"; count];
         assert_eq!(kept(&arguments(32)), arguments(32));
         let cut = kept(&arguments(34));

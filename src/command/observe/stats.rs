@@ -11,32 +11,32 @@ use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The most error prefixes counted apart; further ones are counted as `OTHER`.
+/// The maximum number of error prefixes that are counted separately. Further prefixes count as `OTHER`.
 pub const ERROR_PREFIXES_MAX: usize = 128;
 
-/// What one command did.
+/// The statistics of one command.
 #[derive(Debug, Default)]
 pub struct CommandStats {
-    /// Runs.
+    /// The number of calls.
     pub calls: StripedCounter,
-    /// Microseconds: each command of a batch gets an equal share of the batch's time.
+    /// The total duration. Each command in a batch is charged an equal share of the batch's time.
     pub microseconds: StripedCounter,
-    /// Not run: wrong arity, not logged in.
+    /// Calls rejected before execution, for example for wrong arity or missing authentication.
     pub rejected: StripedCounter,
-    /// Ran and answered an error.
+    /// Calls that ran and returned an error.
     pub failed: StripedCounter,
-    /// How long runs took; there once it ran.
+    /// The latency histogram, allocated on first use.
     pub times: OnceLock<Box<Histogram>>,
 }
 
-/// Everything counted.
+/// The server's counters.
 #[derive(Debug)]
 pub struct Stats {
-    /// By number in the command table.
+    /// The statistics of each command, indexed by its number in the command table.
     pub commands: Vec<CommandStats>,
-    /// Where the time went.
+    /// The latency of each request phase.
     pub phases: Phases,
-    /// Connections let in.
+    /// Connections accepted.
     pub connections: StripedCounter,
     /// Connections refused: by protected mode, or because of `maxclients`.
     pub connections_refused: StripedCounter,
@@ -50,26 +50,26 @@ pub struct Stats {
     pub reads: StripedCounter,
     /// Writes to clients' sockets.
     pub writes: StripedCounter,
-    /// Errors answered.
+    /// Error replies sent.
     pub errors: StripedCounter,
-    /// Clients cut because they did not read what others sent them.
+    /// Subscribers and monitors that were disconnected for reading too slowly.
     pub slow_subscribers: StripedCounter,
     /// Requests that the ACL denied, by [`Reason`](crate::command::acl::log::Reason).
     pub denials: [StripedCounter; 4],
     /// Reads that found a value.
     pub hits: StripedCounter,
-    /// Reads that found none.
+    /// Reads that found no value.
     pub misses: StripedCounter,
-    /// Commands that had to start again because another write came between.
+    /// Commands that were retried because of a concurrent write.
     pub races: StripedCounter,
-    /// Connections that wait in a command just now.
+    /// Connections that are currently waiting in a command.
     waiting: AtomicU64,
-    /// Connections whose client takes nothing of what is written to it just now.
+    /// Connections whose clients are currently not reading their replies.
     unread: AtomicU64,
     error_prefixes: Mutex<BTreeMap<String, u64>>,
 }
 
-/// A connection that is counted as long as this is there.
+/// A guard that counts a connection until it is dropped.
 pub struct WaitGuard<'a>(&'a AtomicU64);
 
 impl Drop for WaitGuard<'_> {
@@ -79,7 +79,7 @@ impl Drop for WaitGuard<'_> {
 }
 
 impl Stats {
-    /// Nothing was counted yet; `commands` is how many the table has.
+    /// Creates zeroed counters for a command table with `commands` entries.
     pub fn new(commands: usize) -> Stats {
         Stats {
             commands: (0..commands).map(|_| CommandStats::default()).collect(),
@@ -112,7 +112,7 @@ impl Stats {
         *prefixes.entry(if known { prefix } else { "OTHER" }.to_string()).or_default() += 1;
     }
 
-    /// The error prefixes and how often each was answered.
+    /// The number of error replies with each prefix.
     pub fn error_prefixes(&self) -> Vec<(String, u64)> {
         self.error_prefixes.lock().iter().map(|(prefix, count)| (prefix.clone(), *count)).collect()
     }
@@ -123,18 +123,18 @@ impl Stats {
         WaitGuard(&self.waiting)
     }
 
-    /// How many connections wait in a command just now.
+    /// The number of connections that are currently waiting in a command.
     pub fn waiting(&self) -> u64 {
         self.waiting.load(Ordering::Relaxed)
     }
 
-    /// Counts a connection whose client does not read until the guard is dropped; also says whether it is the only one.
+    /// Counts a client as not reading its replies, until the guard is dropped. Also returns whether it is the only one.
     pub fn leave_unread(&self) -> (WaitGuard<'_>, bool) {
         let is_first = self.unread.fetch_add(1, Ordering::Relaxed) == 0;
         (WaitGuard(&self.unread), is_first)
     }
 
-    /// How many clients do not read what is written to them just now.
+    /// The number of clients that are currently not reading their replies.
     pub fn unread(&self) -> u64 {
         self.unread.load(Ordering::Relaxed)
     }
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_prefixes_are_counted_apart_up_to_a_bound() {
+    fn error_prefixes_are_counted_separately_up_to_a_limit() {
         let stats = Stats::new(1);
         stats.error("ERR no");
         stats.error("ERR again");

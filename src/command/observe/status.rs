@@ -21,7 +21,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How often the counters that have alerts are sampled. It is the error in the length of their windows.
+/// How often the counters used by alerts are sampled. An alert's window is accurate to within this interval.
 const SAMPLE_EVERY: Duration = Duration::from_secs(30);
 
 /// The maximum number of slow log entries that `DYN.SLOWLOG … CLUSTER` returns for each node.
@@ -128,7 +128,7 @@ pub fn traffic(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     }))
 }
 
-/// Reports this node's part, for one of the commands above on any node.
+/// Builds this node's response to a status request from any node.
 pub fn serve(server: &Arc<Server>, request: StatusRequest) -> Vec<u8> {
     let encoded =
         |reply: Reply, is_resp3| reply.encoded(if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 }).into();

@@ -1,8 +1,8 @@
 //! The recent history of throughput and latency, which `DYN.TRAFFIC` returns.
 //!
-//! Only commands that name keys are counted, so that monitoring does not show up as traffic. The history is derived from
-//! the counters behind `INFO`, and adds no work to the request path. It keeps whole histograms, because the percentiles
-//! of several nodes cannot be combined.
+//! Only commands that name keys are counted, so that monitoring does not show up as traffic. The history is derived
+//! from the counters behind `INFO`, and adds no work to the request path. It keeps whole histograms, because the
+//! percentiles of several nodes cannot be combined.
 
 use super::latency::histogram::Merged;
 use super::stats::Stats;
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interval_counts_its_own_commands_on_keys() {
+    fn each_interval_counts_only_new_commands_that_have_keys() {
         let (mut traffic, stats) = started();
         run(&stats, "get", 7, 10);
         run(&stats, "info", 100, 10);

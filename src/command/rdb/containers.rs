@@ -28,7 +28,7 @@ use foldhash::{HashSet, HashSetExt};
 
 const END: u8 = 0xff;
 
-/// Reads what follows this number: of which kind it is, and its strings one after the other.
+/// Decodes a value of RDB type `number` into its collection type and a flat list of strings.
 pub fn open(number: u8, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<(Kind, Vec<Bytes>)> {
     let kind = match number {
         10 | 14 | 18 => Kind::List,
@@ -60,8 +60,8 @@ pub fn open(number: u8, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<(K
     Some((kind, items))
 }
 
-/// A collection of these strings: fields and values, members and scores as text, members, or elements. `None` if there are none, one
-/// stands twice, or a score is no number.
+/// Builds a collection from a flat list of strings, in which fields alternate with values and sorted set members with
+/// textual scores. Returns `None` if the list is empty, a name is duplicated, or a score is invalid.
 pub fn collected(kind: Kind, items: Vec<Bytes>) -> Option<Collection> {
     let members: Option<Vec<Member>> = match kind {
         Kind::List => Some(items.into_iter().map(|value| Member { name: Bytes::new(), value }).collect()),
@@ -79,7 +79,7 @@ pub fn collected(kind: Kind, items: Vec<Bytes>) -> Option<Collection> {
     checked(kind, members?)
 }
 
-/// A sorted set of members and scores as they are kept.
+/// Builds a sorted set from alternating members and binary-encoded scores.
 pub fn scored(items: Vec<Bytes>) -> Option<Collection> {
     checked(Kind::SortedSet, paired(items)?)
 }
@@ -94,17 +94,17 @@ fn paired(items: Vec<Bytes>) -> Option<Vec<Member>> {
 
 fn checked(kind: Kind, members: Vec<Member>) -> Option<Collection> {
     let mut names = HashSet::with_capacity(members.len());
-    let is_sound =
+    let is_valid =
         !members.is_empty() && (kind == Kind::List || members.iter().all(|member| names.insert(&member.name)));
     drop(names);
-    is_sound.then_some(Collection { kind, members })
+    is_valid.then_some(Collection { kind, members })
 }
 
 fn digits(number: i64) -> Bytes {
     Bytes::copy_from_slice(itoa::Buffer::new().format(number).as_bytes())
 }
 
-/// A number of so many bytes.
+/// Reads a little-endian integer of `width` bytes, and returns it as decimal text.
 fn number(bytes: &mut Bytes, width: usize) -> Option<Bytes> {
     (bytes.len() >= width).then(|| digits(bytes.get_int_le(width)))
 }
@@ -112,8 +112,8 @@ fn number(bytes: &mut Bytes, width: usize) -> Option<Bytes> {
 fn intset(mut bytes: Bytes, limits: &mut Limits<'_>) -> Option<Vec<Bytes>> {
     let width = u32::from_le_bytes(take(&mut bytes)?) as usize;
     let count = u32::from_le_bytes(take(&mut bytes)?) as usize;
-    let is_sound = matches!(width, 2 | 4 | 8) && count.checked_mul(width) == Some(bytes.len());
-    is_sound.then(|| limits.count_items(count))??;
+    let is_valid = matches!(width, 2 | 4 | 8) && count.checked_mul(width) == Some(bytes.len());
+    is_valid.then(|| limits.count_items(count))??;
     Some((0..count).map(|_| digits(bytes.get_int_le(width))).collect())
 }
 
@@ -198,7 +198,8 @@ pub fn listpack(mut bytes: Bytes, limits: &mut Limits<'_>) -> Option<Vec<Bytes>>
         });
         let length = before - bytes.len();
         let back = [0x7f, 0x3fff, 0x1f_ffff, 0xfff_ffff].iter().filter(|most| length > **most).count() + 1;
-        // Redis 7 writes the largest length that fits two, three or four bytes with a zero before it; later releases and Valkey do not.
+        // Redis 7 writes the largest length that fits two, three or four bytes with a zero before it; later releases
+        // and Valkey do not.
         let is_padded = matches!(length, 0x3fff | 0x1f_ffff | 0xfff_ffff) && bytes.first() == Some(&0);
         take_bytes(&mut bytes, back as u64 + u64::from(is_padded))?;
     }

@@ -33,7 +33,7 @@ pub struct Unreadable {
     pub problem: String,
 }
 
-/// What Dynamis cannot store of a key.
+/// Why Dynamis cannot store a key, or part of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unsupported {
     /// The value belongs to a module.
@@ -53,7 +53,7 @@ pub enum Item {
     Key {
         /// The index of its database.
         database: u64,
-        /// Its contents, as far as Dynamis has them. An empty collection holds nothing.
+        /// The contents that Dynamis can store. An empty collection becomes [`Held::Nothing`].
         record: Record,
         /// What is missing from the record.
         unsupported: Option<Unsupported>,

@@ -8,7 +8,7 @@ use crc::{Digest, Table};
 pub(super) const SELECT: u8 = 254;
 pub(super) const END: u8 = 255;
 
-/// Redis 6.2 refuses later versions, and later servers accept their own types in a file of this one.
+/// RDB version 9, the latest that Redis 6.2 accepts. Later servers also accept their newer types in such a file.
 const HEADER: &[u8] = b"REDIS0009";
 
 /// An RDB file that is being written in pieces.
@@ -25,7 +25,7 @@ impl Default for FileWriter {
 }
 
 impl FileWriter {
-    /// Says to which database the following records belong.
+    /// Selects the database for the following records.
     pub fn select(&mut self, database: u8) {
         self.out.push(SELECT);
         put_length(&mut self.out, database.into());

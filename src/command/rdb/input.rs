@@ -32,7 +32,7 @@ impl<R: BufRead> Input<R> {
         Input { source, offset: 0, checksum: CRC.digest(), kept: Vec::new(), has_overflowed: false }
     }
 
-    /// Forgets the bytes that have been read.
+    /// Discards the buffered bytes after adding them to the checksum.
     pub(super) fn discard(&mut self) {
         self.checksum.update(&self.kept);
         self.kept.clear();

@@ -19,7 +19,7 @@ pub fn pack<'a>(sources: impl Iterator<Item = &'a Bytes>) -> Vec<u8> {
     sealed(out)
 }
 
-/// Unpacks the sources, which may have `bytes_max` in all. An error is an error line.
+/// Decodes the library sources, up to `bytes_max` in total. An error is the text of the reply to the client.
 pub fn open(payload: &Bytes, bytes_max: usize) -> Result<Vec<Bytes>, String> {
     let (mut bytes, _) = unsealed(payload).map_err(|error| format!("ERR {error}"))?;
     let mut limits = Limits { string_bytes: bytes_max as u64, meter: &mut Allowance::default().meter() };

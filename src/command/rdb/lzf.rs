@@ -7,10 +7,10 @@
 //! ```
 //! Compression is not implemented, because Redis also accepts uncompressed payloads.
 
-/// The most that one packed byte can become.
+/// An upper bound on the output per compressed byte.
 pub(super) const EXPANSION_MAX: usize = 264;
 
-/// Unpacks exactly `length` bytes; `None` if the bytes are no such thing.
+/// Decompresses `packed`. Returns `None` if it is malformed or does not yield exactly `length` bytes.
 pub fn unpack(packed: &[u8], length: usize) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(length.min(packed.len().saturating_mul(EXPANSION_MAX)));
     let mut rest = packed;
@@ -21,16 +21,16 @@ pub fn unpack(packed: &[u8], length: usize) -> Option<Vec<u8>> {
             out.extend_from_slice(rest.get(..run)?);
             rest = &rest[run..];
         } else {
-            let mut again = usize::from(control >> 5) + 2;
-            if again == 9 {
-                again += usize::from(*rest.first()?);
+            let mut match_length = usize::from(control >> 5) + 2;
+            if match_length == 9 {
+                match_length += usize::from(*rest.first()?);
                 rest = &rest[1..];
             }
             let back = usize::from(control & 31) << 8 | usize::from(*rest.first()?);
             rest = &rest[1..];
             let from = out.len().checked_sub(back + 1)?;
-            // What is repeated may reach into what is being written.
-            (from..from + again).for_each(|at| out.push(out[at]));
+            // Copy byte by byte, because the source may overlap the output.
+            (from..from + match_length).for_each(|at| out.push(out[at]));
         }
         if out.len() > length {
             return None;
@@ -45,7 +45,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn runs_and_repetitions_are_unpacked() {
+    fn literals_and_back_references_are_decompressed() {
         assert_eq!(unpack(&[2, b'a', b'b', b'c'], 3).unwrap(), b"abc");
         assert_eq!(unpack(&[1, b'a', b'b', 0x20 | 2 << 5, 1], 7).unwrap(), b"abababa");
         assert_eq!(unpack(&[0, b'a', 0xe0, 10, 0], 20).unwrap(), [b'a'; 20]);
@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_or_reaches_before_the_beginning_is_refused() {
+    fn truncated_input_and_invalid_back_references_are_rejected() {
         for (packed, length) in [
             (&[2, b'a'][..], 3),
             (&[0x20], 3),
@@ -69,7 +69,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_never_panic_nor_grow_beyond_what_was_announced(
+        fn arbitrary_input_never_panics_or_exceeds_the_declared_length(
             packed in proptest::collection::vec(any::<u8>(), 0..60), length in 0usize..300
         ) {
             prop_assert!(unpack(&packed, length).is_none_or(|bytes| bytes.len() == length));

@@ -39,13 +39,14 @@ use crate::domain::collection::{self, Collection, Held, Kind, Member};
 use bytes::Bytes;
 use crc::{CRC_64_REDIS, Crc, Table};
 
-/// The version that is written, that of Redis 7.0: it and all later ones take it.
+/// The RDB version that Dynamis writes. Redis 7.0 and all later releases accept it.
 const RDB_VERSION: u16 = 10;
 
-/// The greatest version of Redis that is opened, that of the latest Redis 8. (7.2 has 11, 7.4 and 8.0 have 12.)
+/// The highest Redis RDB version accepted, which is that of the latest Redis 8. Redis 7.2 writes version 11, and 7.4
+/// and 8.0 write version 12.
 pub(super) const REDIS_VERSION_MAX: u16 = 15;
 
-/// Valkey's since its release 9. Before it had Redis 7.2's.
+/// The RDB version of Valkey 9. Earlier Valkey releases use the same version as Redis 7.2.
 pub(super) const VALKEY_VERSION: u16 = 80;
 
 const TYPE_STRING: u8 = 0;
@@ -60,35 +61,35 @@ const TYPE_EXPIRING_LISTPACK: u8 = 25;
 
 const EXPIRING_HASH: &str = "hash with field expiry";
 
-/// Version and checksum.
+/// The size of the trailing version and checksum.
 pub const FOOTER_BYTES: usize = 10;
 
-/// A number of more digits is kept as it is written.
+/// A string longer than this is never encoded as an integer.
 const NUMBER_BYTES_MAX: usize = 11;
 
 pub(super) static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 
-/// Why a payload cannot be opened. The lines begin with Redis's words.
+/// Why a payload cannot be decoded. Each message starts with Redis's error text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unopened {
-    /// Too short, or damaged.
+    /// The payload is too short, or its checksum is wrong.
     #[error("DUMP payload version or checksum are wrong")]
     Footer,
-    /// Whole, but of a version that nobody knew when this was written.
+    /// The checksum is valid, but the RDB version is unknown.
     #[error(
         "DUMP payload version or checksum are wrong: its RDB version is {0}, but only versions up to \
          {REDIS_VERSION_MAX} (Redis 8) and version {VALKEY_VERSION} (Valkey 9) are supported"
     )]
     Version(u16),
-    /// Whole, and of a type that is not kept here.
+    /// The checksum is valid, but Dynamis does not support the value's type.
     #[error("Bad data format: the payload holds a {0}, which Dynamis does not support")]
     Type(&'static str),
-    /// Whole, but no value, or none that may be this long.
+    /// The checksum is valid, but the value is malformed or too large.
     #[error("Bad data format")]
     Content,
 }
 
-/// Packs a value. A number is written as Redis writes it; nothing is compressed.
+/// Encodes a string without compression. Integers use Redis's integer encodings.
 pub fn pack(value: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(value.len() + 1 + 9 + FOOTER_BYTES);
     out.push(TYPE_STRING);
@@ -96,7 +97,7 @@ pub fn pack(value: &[u8]) -> Vec<u8> {
     sealed(out)
 }
 
-/// Packs a collection, in the plain forms, which every Redis reads.
+/// Encodes a collection in the plain encoding of its type, which every Redis reads.
 pub fn pack_collection(collection: &Collection) -> Vec<u8> {
     let bytes: usize = collection.members.iter().map(|member| member.name.len() + member.value.len() + 18).sum();
     let mut out = Vec::with_capacity(bytes + 1 + 9 + FOOTER_BYTES);
@@ -172,12 +173,12 @@ pub(super) fn unsealed(payload: &Bytes) -> Result<(Bytes, u16), Unopened> {
     Ok((payload.slice(..body), version))
 }
 
-/// Opens a payload. `limit`: the longest string there may be, in bytes.
+/// Decodes a payload. `limit` is the maximum length of a string, in bytes.
 pub fn open(payload: &Bytes, limit: u64) -> Result<Held, Unopened> {
     open_metered(payload, limit, &mut Allowance::default().meter())
 }
 
-/// As [`open`], and counts the memory that it takes. It fails as soon as the meter refuses.
+/// Like [`open`], but charges the memory to `meter`, and fails as soon as the meter refuses.
 pub fn open_metered(payload: &Bytes, limit: u64, meter: &mut Meter) -> Result<Held, Unopened> {
     let (body, version) = unsealed(payload)?;
     let (mut bytes, mut limits) = (body, Limits { string_bytes: limit, meter });
@@ -186,7 +187,7 @@ pub fn open_metered(payload: &Bytes, limit: u64, meter: &mut Meter) -> Result<He
         VALKEY_VERSION => number == TYPE_VALKEY_EXPIRING_HASH,
         _ => matches!(number, TYPE_EXPIRING_HASH | TYPE_EXPIRING_LISTPACK),
     };
-    if let Some(name) = other_type(number).filter(|_| !fields_may_expire) {
+    if let Some(name) = unsupported_type(number).filter(|_| !fields_may_expire) {
         return Err(Unopened::Type(name));
     }
     let (held, times) = open_with_field_expiry(number, &mut bytes, &mut limits).ok_or(Unopened::Content)?;
@@ -227,8 +228,8 @@ pub(super) fn open_with_field_expiry(
     containers::collected(Kind::Hash, items).map(|hash| (Held::Collection(hash), times))
 }
 
-/// What a payload holds whose first byte is this; `None`: something that is kept here, or nothing known.
-fn other_type(number: u8) -> Option<&'static str> {
+/// The name of an unsupported RDB type, or `None` if the type is supported or unknown.
+fn unsupported_type(number: u8) -> Option<&'static str> {
     Some(match number {
         22..=25 => EXPIRING_HASH,
         6 | 7 => "module's value",
@@ -280,13 +281,13 @@ fn open_value(number: u8, bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<
     containers::collected(kind, items).map(Held::Collection)
 }
 
-/// Reads a length, and as many strings, or groups of them.
+/// Reads a count, followed by that many groups of `each` strings.
 fn open_strings(bytes: &mut Bytes, each: u64, limits: &mut Limits<'_>) -> Option<Vec<Bytes>> {
     let count = take_length(bytes)?.checked_mul(each).filter(|count| *count <= bytes.len() as u64)?;
     (0..count).map(|_| open_string(bytes, limits)).collect()
 }
 
-/// Reads a sorted set whose scores stand beside its members.
+/// Reads a sorted set in which each member is followed by its score.
 fn open_scores(bytes: &mut Bytes, number: u8, limits: &mut Limits<'_>) -> Option<Held> {
     let count = take_length(bytes)?.checked_mul(2).filter(|count| *count <= bytes.len() as u64)? / 2;
     let mut items = Vec::new();
@@ -298,7 +299,7 @@ fn open_scores(bytes: &mut Bytes, number: u8, limits: &mut Limits<'_>) -> Option
     containers::scored(items).map(Held::Collection)
 }
 
-/// A score as releases before 4 wrote it, and all read it.
+/// Reads a textual score. Redis wrote this form before version 4, and still accepts it.
 fn take_text_score(bytes: &mut Bytes) -> Option<f64> {
     match take::<1>(bytes)? {
         [253] => None,

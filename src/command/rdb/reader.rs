@@ -9,14 +9,14 @@ pub(super) const INT16: u8 = 0xc1;
 pub(super) const INT32: u8 = 0xc2;
 pub(super) const LZF: u8 = 0xc3;
 
-/// The memory that a string of a collection takes beside its bytes: in the list of strings, as a member, and in the check for repeated names.
+/// The memory overhead of each decoded string: in the list of strings, as a member, and in the check for duplicates.
 const ITEM_BYTES: usize = 192;
 
-/// What a payload may unpack to. A few bytes can stand for millions of members.
+/// Limits on the decoded size of a payload, in which a few bytes can expand to millions of members.
 pub(super) struct Limits<'a> {
-    /// The longest string there may be.
+    /// The maximum length of a string.
     pub(super) string_bytes: u64,
-    /// Counts all that is unpacked.
+    /// Accounts for the memory of all decoded data.
     pub(super) meter: &'a mut Meter,
 }
 
@@ -27,7 +27,7 @@ impl Limits<'_> {
     }
 }
 
-/// Reads the string at the start of `bytes`; what is not packed is a slice of them.
+/// Reads the string at the start of `bytes`. An uncompressed string is returned without copying.
 pub(super) fn open_string(bytes: &mut Bytes, limits: &mut Limits<'_>) -> Option<Bytes> {
     let limit = limits.string_bytes;
     limits.count_items(1)?;
@@ -61,20 +61,20 @@ fn digits(number: impl Into<i64>) -> Bytes {
     Bytes::copy_from_slice(itoa::Buffer::new().format(number.into()).as_bytes())
 }
 
-/// Takes so many bytes.
+/// Consumes `N` bytes.
 pub(super) fn take<const N: usize>(bytes: &mut Bytes) -> Option<[u8; N]> {
     let taken = *bytes.first_chunk::<N>()?;
     *bytes = bytes.slice(N..);
     Some(taken)
 }
 
-/// Takes so many bytes as a slice.
+/// Consumes `count` bytes without copying them.
 pub(super) fn take_bytes(bytes: &mut Bytes, count: u64) -> Option<Bytes> {
     let count = usize::try_from(count).ok().filter(|count| *count <= bytes.len())?;
     Some(bytes.split_to(count))
 }
 
-/// Takes a length.
+/// Consumes an RDB length.
 pub(super) fn take_length(bytes: &mut Bytes) -> Option<u64> {
     let [first] = take(bytes)?;
     match first {

@@ -40,9 +40,9 @@ pub struct Older {
 pub struct Record {
     /// The name of the key.
     pub key: Bytes,
-    /// What readers see.
+    /// The value that readers see.
     pub held: Held,
-    /// When that expires, in Unix milliseconds.
+    /// When the value expires, in Unix milliseconds.
     pub expiry: Option<u64>,
     /// The other siblings, oldest first.
     pub older: Vec<Older>,
@@ -80,7 +80,7 @@ impl Record {
         Some(Record { key, held, expiry, older })
     }
 
-    /// Appends it.
+    /// Appends the encoded record to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         if !self.older.is_empty() {
             let mut siblings = vec![SIBLINGS_FORMAT];

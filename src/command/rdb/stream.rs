@@ -7,7 +7,8 @@
 //!            live entries, deleted entries, the number of shared fields, those fields, 0, then the entries
 //! entry      flags (1: deleted, 2: it has the shared fields), the two differences from the base ID,
 //!            either the values, or the number of fields and the pairs; then the number of these items
-//! group      name, last ID, (19) entries read; a length, then that many pending entries; a length, then that many consumers
+//! group      name, last ID, (19) entries read; a length, then that many pending entries;
+//!            a length, then that many consumers
 //! pending    16 bytes of ID, u64 delivery time, the number of deliveries
 //! consumer   name, u64 seen time, (21) u64 active time; a length, then the 16 bytes of each ID that it owns
 //! ```
@@ -146,7 +147,7 @@ fn take_integer(items: &mut &[Bytes]) -> Option<i64> {
     parse_integer(items.split_off_first()?)
 }
 
-/// Takes a count, and `each` items for each of that count.
+/// Consumes a count, followed by `count * each` items.
 fn take_counted<'a>(items: &mut &'a [Bytes], each: usize) -> Option<&'a [Bytes]> {
     let count = usize::try_from(take_integer(items)?).ok()?.checked_mul(each)?;
     items.split_off(..count)
@@ -221,7 +222,8 @@ fn open_group(
         }
     }
     for _ in 0..if number >= TYPE_WITH_RELEASED { take_length(bytes)? } else { 0 } {
-        // Here every pending entry has an owner. Other consumers can claim the entries of this one at once.
+        // In Dynamis, every pending entry needs an owner. Assign released entries to an unnamed consumer with a
+        // delivery time of 0, so that others can claim them at once.
         let id = Id(u128::from_be_bytes(take(bytes)?));
         let (_, deliveries) = unowned.remove(&id)?;
         limits.meter.add(2 * name.len()).ok()?;

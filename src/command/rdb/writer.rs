@@ -7,7 +7,7 @@ const LISTPACK_FRAME_BYTES: usize = 7;
 #[derive(Default)]
 pub(super) struct Listpack {
     entries: Vec<u8>,
-    /// Stops at its maximum, which means that the reader has to count.
+    /// The number of entries. It saturates at `u16::MAX`, which tells readers to count the entries themselves.
     count: u16,
 }
 

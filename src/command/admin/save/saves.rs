@@ -2,25 +2,25 @@
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 
-/// What is known of the saves of this process.
+/// The save status that `INFO` and `LASTSAVE` report.
 #[derive(Debug)]
 pub struct Saves {
-    /// A save runs.
+    /// Whether a save is in progress.
     pub running: AtomicBool,
-    /// The Unix second at which the last good one ended.
+    /// When the last successful save ended, in Unix seconds.
     pub last_s: AtomicU64,
-    /// Whole seconds the last one took; -1: there was none.
+    /// The duration of the last save in seconds, or -1 if there was none.
     pub took_s: AtomicI64,
-    /// The last one failed.
+    /// Whether the last save failed.
     pub failed: AtomicBool,
-    /// Writes this node had coordinated when the last good one began.
+    /// The number of writes that this node had coordinated when the last successful save began.
     pub puts: AtomicU64,
-    /// Good ones since the start.
+    /// The number of successful saves since startup.
     pub count: AtomicU64,
 }
 
 impl Saves {
-    /// None yet; the process started at that Unix second.
+    /// The initial status of a process that started at `started_s`, in Unix seconds.
     pub fn new(started_s: u64) -> Saves {
         Saves {
             running: AtomicBool::new(false),
@@ -32,16 +32,16 @@ impl Saves {
         }
     }
 
-    /// Takes the right to run a save; false if one is running.
+    /// Marks a save as running. Returns false if one is already running.
     pub(super) fn begin(&self) -> bool {
         self.running.compare_exchange(false, true, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 
-    /// A save has ended.
-    pub(super) fn end(&self, good: bool, now_s: u64, took_s: u64, puts: u64) {
-        self.failed.store(!good, Ordering::Relaxed);
+    /// Records the result of a save.
+    pub(super) fn end(&self, succeeded: bool, now_s: u64, took_s: u64, puts: u64) {
+        self.failed.store(!succeeded, Ordering::Relaxed);
         self.took_s.store(i64::try_from(took_s).unwrap_or(i64::MAX), Ordering::Relaxed);
-        if good {
+        if succeeded {
             self.last_s.store(now_s, Ordering::Relaxed);
             self.puts.store(puts, Ordering::Relaxed);
             self.count.fetch_add(1, Ordering::Relaxed);
@@ -55,15 +55,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_save_runs_at_a_time_and_a_failed_one_is_not_the_last() {
+    fn saves_are_exclusive_and_only_success_updates_lastsave() {
         let saves = Saves::new(7);
-        let told = || (saves.last_s.load(Ordering::Relaxed), saves.failed.load(Ordering::Relaxed));
+        let status = || (saves.last_s.load(Ordering::Relaxed), saves.failed.load(Ordering::Relaxed));
         assert!(saves.begin() && !saves.begin());
         saves.end(false, 9, 1, 5);
-        assert_eq!(told(), (7, true));
+        assert_eq!(status(), (7, true));
         assert!(saves.begin());
         saves.end(true, 11, 2, 6);
-        assert_eq!(told(), (11, false));
+        assert_eq!(status(), (11, false));
         assert_eq!((saves.took_s.load(Ordering::Relaxed), saves.count.load(Ordering::Relaxed)), (2, 1));
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
 
-/// See the module.
+/// A flag that requests a shutdown and can be awaited.
 #[derive(Debug, Default)]
 pub struct Shutdown {
     asked: AtomicBool,
@@ -17,12 +17,12 @@ impl Shutdown {
         self.wake.notify_one();
     }
 
-    /// Whether it was asked to.
+    /// Whether a shutdown has been requested.
     pub fn is_asked(&self) -> bool {
         self.asked.load(Ordering::Acquire)
     }
 
-    /// Ends when it was asked to stop, also before this call. One may wait here at a time.
+    /// Waits for a shutdown request, or returns immediately if there already was one. Only one task may wait at a time.
     pub async fn asked(&self) {
         while !self.is_asked() {
             self.wake.notified().await;
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_asks_early_is_heard() {
+    async fn request_before_the_wait_is_not_lost() {
         let shutdown = Shutdown::default();
         assert!(!shutdown.is_asked());
         shutdown.ask();

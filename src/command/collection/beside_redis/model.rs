@@ -10,8 +10,8 @@ use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 use std::collections::HashMap;
 
-/// Where GETRANGE begins in these tests: Redis keeps an estimate in front, which PFCOUNT changes.
-const BEHIND_ESTIMATE: usize = 16;
+/// The offset at which `GETRANGE` starts in these tests. It skips the cached estimate, which Redis's `PFCOUNT` changes.
+const AFTER_ESTIMATE: usize = 16;
 
 /// All keys, and the position of the next list element.
 #[derive(Default)]
@@ -36,7 +36,7 @@ impl Model {
             let held = self.keys.get(&arguments[1]).cloned().unwrap_or_default();
             return match held {
                 Held::Nothing => Ok(Reply::text("")),
-                Held::String(value) => Ok(Reply::Bulk(value.slice(value.len().min(BEHIND_ESTIMATE)..))),
+                Held::String(value) => Ok(Reply::Bulk(value.slice(value.len().min(AFTER_ESTIMATE)..))),
                 Held::Collection(_) => Err(wrong_type()),
             };
         }
@@ -47,12 +47,12 @@ impl Model {
         Ok(effect.reply)
     }
 
-    /// What a key holds.
+    /// The contents of a key.
     pub fn held(&self, key: &Bytes) -> Held {
         self.keys.get(key).cloned().unwrap_or_default()
     }
 
-    /// Whether a key is a set: what SORT keeps in its order has none then.
+    /// Whether a key holds a set, whose members `SORT` may return in any order if it does not sort them.
     pub fn is_set(&self, key: &Bytes) -> bool {
         matches!(self.keys.get(key), Some(Held::Collection(held)) if held.kind == Kind::Set)
     }
@@ -65,7 +65,7 @@ impl Model {
     fn write(&mut self, key: &Bytes, write: Write) {
         let held = match write {
             Write::Replace(Held::Collection(mut collection)) => {
-                assert!(!collection.members.is_empty(), "an empty collection is nothing");
+                assert!(!collection.members.is_empty(), "an empty collection must not be stored");
                 if collection.kind == Kind::List {
                     collection.members.iter_mut().for_each(|member| member.name = self.position());
                 }
@@ -73,7 +73,7 @@ impl Model {
             }
             Write::Replace(held) => held,
             Write::Update(string) => {
-                assert!(!matches!(self.keys.get(key), Some(Held::Collection(_))), "a string comes from a string");
+                assert!(!matches!(self.keys.get(key), Some(Held::Collection(_))), "only strings can be updated");
                 Held::String(string)
             }
             Write::Change(kind, changes) => {
@@ -82,7 +82,7 @@ impl Model {
                     Some(Held::Collection(held)) if held.kind == kind => held.members,
                     Some(other) => panic!("{kind:?} in the place of {other:?}"),
                 };
-                assert!(!changes.is_empty(), "nothing is no change");
+                assert!(!changes.is_empty(), "a write must contain a change");
                 changes.into_iter().for_each(|change| self.change(kind, &mut members, change));
                 Held::Collection(Collection { kind, members })
             }
@@ -107,12 +107,12 @@ impl Model {
             Change::Put(member) => match place(members, &member.name) {
                 Some(place) => members[place] = member,
                 None => {
-                    assert!(kind != Kind::List, "LSET keeps a position that there is");
+                    assert!(kind != Kind::List, "LSET must use an existing position");
                     members.push(member);
                 }
             },
             Change::Remove(name) => {
-                members.remove(place(members, &name).expect("what is removed was read"));
+                members.remove(place(members, &name).expect("the removed member exists"));
             }
             Change::Add(name, amount) => {
                 let before = place(members, &name).map(|place| members.remove(place).value);
@@ -131,7 +131,7 @@ impl Model {
             Change::Insert { after, before, value } => {
                 let after = after.map_or(0, |name| place(members, &name).expect("a neighbour") + 1);
                 let before = before.map_or(members.len(), |name| place(members, &name).expect("a neighbour"));
-                assert_eq!(after, before, "neighbours are neighbours");
+                assert_eq!(after, before, "the neighbours must be adjacent");
                 members.insert(after, Member { name: self.position(), value });
             }
         }

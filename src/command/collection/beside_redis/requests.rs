@@ -6,28 +6,28 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use std::fmt;
 
-/// What of a reply may differ.
+/// How two replies are allowed to differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// Nothing.
+    /// They must be identical.
     Same,
-    /// The order of its elements.
+    /// The elements may come in any order.
     Any,
-    /// The order of its pairs.
+    /// The pairs may come in any order.
     AnyPairs,
-    /// Which members it tells.
+    /// The returned members may differ.
     Random,
-    /// All but whether it is an error.
+    /// Only errors are compared.
     Open,
 }
 
 use Order::{Any, AnyPairs, Random, Same};
 
-/// Forms. `h s z l` name a key, mostly of that kind, `x` a sorted set whose scores are all 0; `m` a member, `v` a value, `i` an index,
-/// `n` a small number, `d` a score, `b` an end of a range of scores, `e` one of names. `p` is a key for estimates, `w` one for places; `o a` are a
-/// longitude and a latitude, `r u` a distance and its unit. What stands in brackets comes or not, `a|b` is one of
-/// them, `+` repeats the blank before it.
-const FORMS: &[(&str, Order)] = &[
+/// The request templates. `h`, `s`, `z` and `l` are keys, usually of that type; `x` is a sorted set whose scores are
+/// all 0, `p` a HyperLogLog and `w` a geospatial index. `m` is a member, `v` a value, `i` an index, `n` a small number,
+/// `d` a score, `b` a score bound and `e` a lexicographic bound. `o` and `a` are a longitude and a latitude, and `r`
+/// and `u` a distance and its unit. Brackets mark an optional part, and `|` separates alternatives.
+const TEMPLATES: &[(&str, Order)] = &[
     ("SET q v", Same),
     ("HSET h m v [m v] [m v] [m]", Same),
     ("HMSET h m v [m v] [m]", Same),
@@ -175,9 +175,9 @@ const KEYS: &[&str] = &["h1", "h2", "s1", "s2", "z1", "z2", "l1", "l2", "q1", "n
 
 /// One request.
 pub struct Request {
-    /// Its words.
+    /// The command name and its arguments.
     pub arguments: Vec<Bytes>,
-    /// What of its reply may differ.
+    /// How the replies are allowed to differ.
     pub order: Order,
 }
 
@@ -194,17 +194,18 @@ fn one<'a>(random: &mut StdRng, of: &[&'a str]) -> &'a str {
 }
 
 impl Request {
-    /// A request, mostly without faults.
+    /// Generates a random request, which is usually valid.
     pub fn any(random: &mut StdRng) -> Request {
-        let (form, order) = FORMS[random.random_range(..FORMS.len())];
+        let (template, order) = TEMPLATES[random.random_range(..TEMPLATES.len())];
         let mut arguments: Vec<&str> = Vec::new();
-        fill(random, form, &mut arguments);
+        fill(random, template, &mut arguments);
         let mut arguments: Vec<Bytes> =
             arguments.into_iter().map(|argument| Bytes::from(argument.to_owned())).collect();
-        // A small COUNT ends a scan early there. SET and GETRANGE are not under test, and lists of names need equal scores.
-        let is_left = ["SET", "GETRANGE", "SSCAN", "HSCAN", "ZSCAN"].iter().any(|name| arguments[0] == name)
-            || form.contains(" x");
-        let is_plain = order != Random && !is_left;
+        // Some requests are never corrupted: a small COUNT ends a scan early in Redis, SET and GETRANGE are not under
+        // test, and lexicographic ranges need equal scores.
+        let is_exempt = ["SET", "GETRANGE", "SSCAN", "HSCAN", "ZSCAN"].iter().any(|name| arguments[0] == name)
+            || template.contains(" x");
+        let is_plain = order != Random && !is_exempt;
         if is_plain && random.random_ratio(1, 15) {
             corrupt(random, &mut arguments);
             // Redis 7.0, which the replies are compared with, has no WITHSCORE option.
@@ -216,7 +217,7 @@ impl Request {
     }
 }
 
-/// Leaves a word out, says it twice, or puts a stray one in.
+/// Removes, repeats, replaces or inserts one argument.
 fn corrupt(random: &mut StdRng, arguments: &mut Vec<Bytes>) {
     let at = random.random_range(1..=arguments.len());
     match random.random_range(..4u32) {
@@ -229,8 +230,8 @@ fn corrupt(random: &mut StdRng, arguments: &mut Vec<Bytes>) {
     }
 }
 
-fn fill<'a>(random: &mut StdRng, form: &'a str, arguments: &mut Vec<&'a str>) {
-    let mut rest = form.trim_start();
+fn fill<'a>(random: &mut StdRng, template: &'a str, arguments: &mut Vec<&'a str>) {
+    let mut rest = template.trim_start();
     while !rest.is_empty() {
         let end = match rest.strip_prefix('[') {
             Some(inside) => {

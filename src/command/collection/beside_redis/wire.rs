@@ -32,7 +32,7 @@ impl Value {
     }
 }
 
-/// A number in the one way that Rust writes it; another text as it is.
+/// Reformats a number in Rust's notation, and leaves other text unchanged.
 fn plain(text: &str) -> String {
     text.parse::<f64>().map_or_else(|_| text.to_owned(), |number| format!("{number:?}"))
 }

@@ -15,15 +15,15 @@ pub struct Point {
     pub latitude: f64,
 }
 
-/// What is searched, in metres.
+/// The search area, in metres.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Shape {
-    /// All within a distance.
+    /// A circle around the center.
     Circle {
-        /// The distance.
+        /// The maximum distance from the center.
         radius: f64,
     },
-    /// All within a box whose sides run along the meridians and parallels.
+    /// A box whose sides run along the meridians and parallels.
     Rectangle {
         /// From west to east.
         width: f64,
@@ -32,9 +32,9 @@ pub enum Shape {
     },
 }
 
-/// The longitudes that have a hash: from minus this to this.
+/// The largest absolute longitude that can be encoded.
 const LONGITUDE_MAX: f64 = 180.0;
-/// The latitudes that have a hash. The poles have none.
+/// The largest absolute latitude that can be encoded. The poles are excluded.
 const LATITUDE_MAX: f64 = 85.051_128_78;
 /// How often each axis is halved for a score: 52 bits, which a double holds exactly.
 const STEPS_MAX: u32 = 26;
@@ -42,7 +42,7 @@ const STEPS_MAX: u32 = 26;
 const BITS_END: f64 = 18_446_744_073_709_551_616.0;
 /// The earth's mean radius, in metres.
 const EARTH_RADIUS: f64 = 6_372_797.560_856;
-/// Half the way round the earth on a Mercator map, in metres.
+/// Half the earth's circumference in the Mercator projection, in metres.
 const MERCATOR_MAX: f64 = 20_037_726.37;
 
 fn radians(degrees: f64) -> f64 {
@@ -53,7 +53,7 @@ fn degrees(radians: f64) -> f64 {
     radians / (PI / 180.0)
 }
 
-/// A cell of the grid that halving both axes `steps` times makes.
+/// A cell of the grid formed by halving both axes `steps` times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cell {
     row: u32,
@@ -71,7 +71,7 @@ struct Edges {
 }
 
 impl Point {
-    /// Whether there is a hash of it.
+    /// Whether the point can be encoded as a geohash.
     pub fn is_valid(self) -> bool {
         self.longitude.abs() <= LONGITUDE_MAX && self.latitude.abs() <= LATITUDE_MAX
     }
@@ -81,9 +81,9 @@ impl Point {
         Cell::of(self, LATITUDE_MAX, STEPS_MAX).bits() as f64
     }
 
-    /// The place of a member with this score: the middle of its cell.
+    /// Decodes a score to the center of its cell.
     pub fn of_score(score: f64) -> Point {
-        // Scores that are no places come to what C makes of them on x86.
+        // Scores outside the geohash range are converted as a C cast does on x86.
         let bits = match score {
             score if score < 0.0 => score as i64 as u64,
             score if score < BITS_END => score as u64,
@@ -97,16 +97,17 @@ impl Point {
         }
     }
 
-    /// The usual geohash, of eleven characters. It divides the latitudes up to the poles, and so is not made of the same bits.
+    /// The standard eleven-character geohash. Its latitude range includes the poles, so its bits differ from the
+    /// score's.
     pub fn geohash(self) -> String {
         let bits = Cell::of(self, 90.0, STEPS_MAX).bits();
         let letter =
             |place: u32| char::from(b"0123456789bcdefghjkmnpqrstuvwxyz"[(bits >> (47 - 5 * place) & 31) as usize]);
-        // 52 bits are ten characters and a bit: Redis ends with a zero.
+        // 52 bits fill only ten characters, so Redis pads the result with a zero.
         (0..10).map(letter).chain(['0']).collect()
     }
 
-    /// How far it is to another place, in metres.
+    /// The distance to another point, in metres.
     pub fn distance(self, other: Point) -> f64 {
         let across = ((radians(other.longitude) - radians(self.longitude)) / 2.0).sin();
         let (here, there) = (radians(self.latitude), radians(other.latitude));
@@ -118,7 +119,7 @@ impl Point {
         2.0 * EARTH_RADIUS * haversine.sqrt().asin()
     }
 
-    /// How far another place is from here, if it lies within the shape around here.
+    /// The distance to `other`, if it is inside `shape` centered on this point.
     pub fn distance_within(self, shape: Shape, other: Point) -> Option<f64> {
         match shape {
             Shape::Circle { radius } => Some(self.distance(other)).filter(|distance| *distance <= radius),
@@ -133,7 +134,7 @@ impl Point {
 }
 
 impl Cell {
-    /// The cell that a place lies in, of a grid that ends at this latitude.
+    /// The cell that contains `point`, in a grid that extends to `latitude_max`.
     fn of(point: Point, latitude_max: f64, steps: u32) -> Cell {
         let cells = f64::from(1u32 << steps);
         let row = (point.latitude + latitude_max) / (latitude_max + latitude_max);
@@ -141,12 +142,12 @@ impl Cell {
         Cell { row: (row * cells) as u32, column: (column * cells) as u32, steps }
     }
 
-    /// Both numbers in one, bit by bit.
+    /// Interleaves the bits of the row and the column.
     fn bits(self) -> u64 {
         spread(self.row) | spread(self.column) << 1
     }
 
-    /// The scores of the members in it: from, up to.
+    /// The half-open range of the scores in this cell.
     pub fn scores(self) -> (f64, f64) {
         let shift = 2 * (STEPS_MAX - self.steps);
         ((self.bits() << shift) as f64, ((self.bits() + 1) << shift) as f64)
@@ -165,25 +166,25 @@ impl Cell {
         }
     }
 
-    /// The cell so many rows further north and columns further east. The grid has no end: behind the last row comes the first.
-    fn beside(self, north: i32, east: i32) -> Cell {
+    /// The cell at an offset of `north` rows and `east` columns. The grid wraps around.
+    fn neighbour(self, north: i32, east: i32) -> Cell {
         let last = (1 << self.steps) - 1;
         let row = self.row.wrapping_add_signed(north) & last;
         Cell { row, column: self.column.wrapping_add_signed(east) & last, ..self }
     }
 }
 
-/// The bits of a number with a gap before each.
+/// Moves the bits of a number to the even bit positions.
 fn spread(number: u32) -> u64 {
     (0..32).fold(0, |bits, place| bits | u64::from(number >> place & 1) << (2 * place))
 }
 
-/// Every second bit, from the last on.
+/// Extracts the bits at even positions.
 fn even_bits(bits: u64) -> u32 {
     (0..32).fold(0, |number, place| number | ((bits >> (2 * place) & 1) as u32) << place)
 }
 
-/// How often the grid may be halved so that a cell and its neighbours still hold a circle.
+/// How many times the grid can be halved while a cell and its neighbours still cover the circle.
 fn steps_for(radius: f64, latitude: f64) -> u32 {
     if radius == 0.0 {
         return STEPS_MAX;
@@ -199,14 +200,14 @@ fn steps_for(radius: f64, latitude: f64) -> u32 {
     steps.clamp(1, STEPS_MAX as i32) as u32
 }
 
-/// The degrees between which a shape lies.
+/// The bounding box of a shape, in degrees.
 fn bounds(center: Point, shape: Shape) -> Edges {
     let (across, along) = match shape {
         Shape::Circle { radius } => (radius, radius),
         Shape::Rectangle { width, height } => (width / 2.0, height / 2.0),
     };
     let rows = degrees(along / EARTH_RADIUS);
-    // Of the two parallels the one that is nearer to a pole is shorter, so that more degrees are needed there.
+    // Use the edge nearer to the pole, where the same width spans more degrees.
     let parallel = if center.latitude < 0.0 { center.latitude - rows } else { center.latitude + rows };
     let columns = degrees(across / EARTH_RADIUS / radians(parallel).cos());
     Edges {
@@ -217,7 +218,7 @@ fn bounds(center: Point, shape: Shape) -> Edges {
     }
 }
 
-/// The cells that together hold a shape around a place, the one in the middle first.
+/// The cells that cover a shape around `center`, starting with the central cell.
 pub fn cover(center: Point, shape: Shape) -> Vec<Cell> {
     let bounds = bounds(center, shape);
     let radius = match shape {
@@ -227,11 +228,11 @@ pub fn cover(center: Point, shape: Shape) -> Vec<Cell> {
     let mut steps = steps_for(radius, center.latitude);
     let middle = |steps| Cell::of(center, LATITUDE_MAX, steps);
     let is_short = {
-        let beside = |north, east| middle(steps).beside(north, east).edges();
-        beside(1, 0).north < bounds.north
-            || beside(-1, 0).south > bounds.south
-            || beside(0, 1).east < bounds.east
-            || beside(0, -1).west > bounds.west
+        let neighbour = |north, east| middle(steps).neighbour(north, east).edges();
+        neighbour(1, 0).north < bounds.north
+            || neighbour(-1, 0).south > bounds.south
+            || neighbour(0, 1).east < bounds.east
+            || neighbour(0, -1).west > bounds.west
     };
     if steps > 1 && is_short {
         steps -= 1;
@@ -246,7 +247,7 @@ pub fn cover(center: Point, shape: Shape) -> Vec<Cell> {
     };
     let around = [(0, 0), (1, 0), (-1, 0), (0, 1), (0, -1), (1, 1), (1, -1), (-1, 1), (-1, -1)];
     let mut cells: Vec<Cell> = Vec::with_capacity(around.len());
-    for cell in around.iter().filter(|way| is_needed(way)).map(|(north, east)| middle.beside(*north, *east)) {
+    for cell in around.iter().filter(|way| is_needed(way)).map(|(north, east)| middle.neighbour(*north, *east)) {
         // In a grid of four cells some neighbours are the same.
         if !cells.contains(&cell) {
             cells.push(cell);
@@ -260,9 +261,9 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Asked of Redis 7.0.15.
+    /// The expected values come from Redis 7.0.15.
     #[test]
-    fn scores_and_hashes_are_those_of_redis() {
+    fn scores_and_hashes_match_redis() {
         let palermo = Point { longitude: 13.361389, latitude: 38.115556 };
         let catania = Point { longitude: 15.087269, latitude: 37.502669 };
         assert_eq!(palermo.score(), 3_479_099_956_230_698.0);
@@ -274,7 +275,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_lies_within_a_shape_lies_in_its_cells(
+        fn cells_cover_every_point_in_the_shape(
             longitude in -170.0..170.0f64,
             latitude in -60.0..60.0f64,
             east in -1.0..1.0f64,

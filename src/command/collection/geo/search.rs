@@ -1,7 +1,7 @@
 //! Searches for the members near a place: GEOSEARCH, GEOSEARCHSTORE, and GEORADIUS in its four forms.
 
 use super::cell::{Point, Shape, cover};
-use super::{SORTED_SET, place, point, told_distance, told_point, unit};
+use super::{SORTED_SET, distance_reply, place, point, point_reply, unit};
 use crate::command::arguments::double::double_or;
 use crate::command::arguments::{integer, is, syntax_error};
 use crate::command::collection::held::{members, store_at};
@@ -12,24 +12,24 @@ use crate::domain::collection::{Held, Member, ScoreRange, score_order};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
-/// Which options a command knows.
+/// The command variant, which determines the accepted options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Form {
     /// GEORADIUS and GEORADIUSBYMEMBER: STORE and STOREDIST name a key.
     Radius,
-    /// The same without these.
+    /// The `_RO` variants, which accept neither STORE nor STOREDIST.
     RadiusReadOnly,
     /// GEOSEARCH: the place and the shape are options.
     Search,
-    /// GEOSEARCHSTORE: and STOREDIST is one without a key.
+    /// GEOSEARCHSTORE: like GEOSEARCH, plus a STOREDIST flag that takes no key.
     SearchStore,
 }
 
-/// What is asked for.
+/// A parsed search request.
 #[derive(Clone, Copy, Debug, Default)]
 struct Request {
     center: Option<Point>,
-    /// The shape, and the metres of its unit.
+    /// The shape, and the size of the request's unit in metres.
     shape: Option<(Shape, f64)>,
     with_distance: bool,
     with_hash: bool,
@@ -38,7 +38,7 @@ struct Request {
     ascending: Option<bool>,
     count: usize,
     any: bool,
-    /// Where the result is kept, by the place among the keys; and whether with distances for scores.
+    /// The index of the destination among the command's keys, if the result is stored.
     stored: Option<usize>,
     stores_distance: bool,
 }
@@ -50,7 +50,7 @@ struct Found<'a> {
     distance: f64,
 }
 
-/// A length that is not negative, in a unit: metres, and those of the unit.
+/// Parses a non-negative radius and its unit. Returns the circle, and the size of the unit in metres.
 fn radius(arguments: &[Bytes]) -> Result<(Shape, f64), Reply> {
     let radius = double_or(&arguments[0], "ERR need numeric radius")?;
     if radius < 0.0 {
@@ -70,7 +70,7 @@ fn rectangle(arguments: &[Bytes]) -> Result<(Shape, f64), Reply> {
     Ok((Shape::Rectangle { width: width * metres, height: height * metres }, metres))
 }
 
-/// The place of a member that must be there; none in a set without members, where it does not matter.
+/// The coordinates of a member, which must exist. For an empty set, returns a dummy point that is never searched.
 fn place_of(name: &[u8], members: &[Member]) -> Result<Point, Reply> {
     if members.is_empty() {
         return Ok(Point { longitude: 0.0, latitude: 0.0 });
@@ -80,14 +80,15 @@ fn place_of(name: &[u8], members: &[Member]) -> Result<Point, Reply> {
 }
 
 impl Request {
-    /// Reads all words of a command. `members`: of its source at least those that it names, and any one.
+    /// Parses a command. `members` must include the source's members that the command names, and must be empty only if
+    /// the source is.
     fn of(arguments: &[Bytes], form: Form, members: &[Member]) -> Result<Request, Reply> {
         let (center, shape, options) = match form {
             Form::Search => (None, None, 2),
             Form::SearchStore => (None, None, 3),
             _ if is_around_member(&arguments[0]) => {
                 let center = place_of(&arguments[2], members)?;
-                // Without a source Redis does not look at the radius.
+                // Redis does not validate the radius if the source key is missing.
                 let nothing = (Shape::Circle { radius: 0.0 }, 1.0);
                 (Some(center), Some(if members.is_empty() { nothing } else { radius(&arguments[3..])? }), 5)
             }
@@ -103,7 +104,7 @@ impl Request {
         let (mut from_member, mut from_place, mut by_radius, mut by_box) = (false, false, false, false);
         let (mut stores, mut stores_distance) = (false, false);
         let mut rest = arguments;
-        while let [argument, behind @ ..] = rest {
+        while let [argument, following @ ..] = rest {
             let mut used = 0;
             match argument {
                 argument if is(argument, "WITHDIST") => self.with_distance = true,
@@ -112,37 +113,37 @@ impl Request {
                 argument if is(argument, "ANY") => self.any = true,
                 argument if is(argument, "ASC") => self.ascending = Some(true),
                 argument if is(argument, "DESC") => self.ascending = Some(false),
-                argument if is(argument, "COUNT") && !behind.is_empty() => {
-                    let count = integer(&behind[0])?;
+                argument if is(argument, "COUNT") && !following.is_empty() => {
+                    let count = integer(&following[0])?;
                     let count = usize::try_from(count).ok().filter(|count| *count > 0);
                     (self.count, used) = (count.ok_or_else(|| Reply::error("ERR COUNT must be > 0"))?, 1);
                 }
-                argument if form == Form::Radius && is(argument, "STORE") && !behind.is_empty() => {
+                argument if form == Form::Radius && is(argument, "STORE") && !following.is_empty() => {
                     (self.stores_distance, stores, used) = (false, true, 1);
                 }
-                argument if form == Form::Radius && is(argument, "STOREDIST") && !behind.is_empty() => {
+                argument if form == Form::Radius && is(argument, "STOREDIST") && !following.is_empty() => {
                     (self.stores_distance, stores_distance, used) = (true, true, 1);
                 }
                 argument if form == Form::SearchStore && is(argument, "STOREDIST") => self.stores_distance = true,
-                argument if is_search && !from_place && is(argument, "FROMMEMBER") && !behind.is_empty() => {
-                    self.center = Some(place_of(&behind[0], members)?);
+                argument if is_search && !from_place && is(argument, "FROMMEMBER") && !following.is_empty() => {
+                    self.center = Some(place_of(&following[0], members)?);
                     (from_member, used) = (true, 1);
                 }
-                argument if is_search && !from_member && is(argument, "FROMLONLAT") && behind.len() >= 2 => {
-                    self.center = Some(point(&behind[0], &behind[1])?);
+                argument if is_search && !from_member && is(argument, "FROMLONLAT") && following.len() >= 2 => {
+                    self.center = Some(point(&following[0], &following[1])?);
                     (from_place, used) = (true, 2);
                 }
-                argument if is_search && !by_box && is(argument, "BYRADIUS") && behind.len() >= 2 => {
-                    self.shape = Some(radius(behind)?);
+                argument if is_search && !by_box && is(argument, "BYRADIUS") && following.len() >= 2 => {
+                    self.shape = Some(radius(following)?);
                     (by_radius, used) = (true, 2);
                 }
-                argument if is_search && !by_radius && is(argument, "BYBOX") && behind.len() >= 3 => {
-                    self.shape = Some(rectangle(behind)?);
+                argument if is_search && !by_radius && is(argument, "BYBOX") && following.len() >= 3 => {
+                    self.shape = Some(rectangle(following)?);
                     (by_box, used) = (true, 3);
                 }
                 _ => return Err(syntax_error()),
             }
-            rest = &behind[used..];
+            rest = &following[used..];
         }
         // The keys are named in this order: the source, STORE's, STOREDIST's.
         self.stored = match form {
@@ -153,7 +154,7 @@ impl Request {
         Ok(())
     }
 
-    /// Refuses what does not go together, and returns the middle and the shape.
+    /// Rejects conflicting options, and returns the center, the shape and the unit.
     fn check(&self, form: Form, command: &[u8]) -> Result<(Point, Shape, f64), Reply> {
         if self.stored.is_some() && (self.with_distance || self.with_hash || self.with_place) {
             let name = if form == Form::SearchStore { "GEOSEARCHSTORE" } else { "STORE option in GEORADIUS" };
@@ -184,7 +185,7 @@ impl Request {
             });
             found.extend(within.take(enough - found.len()));
         }
-        // So many that are the nearest, unless any will do.
+        // Without ANY, COUNT selects the nearest members, so it implies ASC.
         match self.ascending.or((self.count > 0 && !self.any).then_some(true)) {
             Some(true) => found.sort_by(|one, other| one.distance.total_cmp(&other.distance)),
             Some(false) => found.sort_by(|one, other| other.distance.total_cmp(&one.distance)),
@@ -196,12 +197,12 @@ impl Request {
         found
     }
 
-    fn told(&self, resp3: bool, found: &Found<'_>, metres: f64) -> Reply {
+    fn member_reply(&self, resp3: bool, found: &Found<'_>, metres: f64) -> Reply {
         let name = Reply::Bulk(found.member.name.clone());
         let others = [
-            self.with_distance.then(|| told_distance(found.distance / metres)),
+            self.with_distance.then(|| distance_reply(found.distance / metres)),
             self.with_hash.then(|| Reply::Integer(found.member.score as i64)),
-            self.with_place.then(|| told_point(resp3, found.place)),
+            self.with_place.then(|| point_reply(resp3, found.place)),
         ];
         if others.iter().all(Option::is_none) {
             return name;
@@ -214,9 +215,9 @@ fn is_around_member(command: &[u8]) -> bool {
     is(command, "GEORADIUSBYMEMBER") || is(command, "GEORADIUSBYMEMBER_RO")
 }
 
-/// The scores of the cells that a command of one key looks through; none if it is refused.
+/// The score ranges of the cells that a single-key command searches. The list is empty if the request is invalid.
 pub fn ranges(arguments: &[Bytes], members: &[Member]) -> Vec<ScoreRange> {
-    // Without STORE the other forms mean the same.
+    // Without STORE, the GEORADIUS commands are equivalent to their read-only variants.
     let form = if is(&arguments[0], "GEOSEARCH") { Form::Search } else { Form::RadiusReadOnly };
     let asked = Request::of(arguments, form, members).and_then(|request| request.check(form, &arguments[0]));
     let cells = asked.map(|(center, shape, _)| cover(center, shape)).unwrap_or_default();
@@ -230,7 +231,7 @@ fn search(call: &Call<'_>, keys: &[Held], form: Form) -> Result<Effect, Reply> {
     let found = if members.is_empty() { Vec::new() } else { request.find(members, center, shape) };
     let Some(stored) = request.stored else {
         return Effect::reply(Reply::Array(
-            found.iter().map(|found| request.told(call.resp3, found, metres)).collect(),
+            found.iter().map(|found| request.member_reply(call.resp3, found, metres)).collect(),
         ));
     };
     let kept = |found: &Found<'_>| match request.stores_distance {
@@ -240,24 +241,25 @@ fn search(call: &Call<'_>, keys: &[Held], form: Form) -> Result<Effect, Reply> {
     store_at(stored, keys, SORTED_SET, found.iter().map(kept).collect())
 }
 
-/// `GEOSEARCH key FROMMEMBER member|FROMLONLAT longitude latitude BYRADIUS radius unit|BYBOX width height unit [ASC|DESC]
-/// [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]`
+/// `GEOSEARCH key FROMMEMBER member|FROMLONLAT longitude latitude BYRADIUS radius unit|BYBOX width height unit
+/// [ASC|DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]`
 pub fn geosearch(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     search(call, keys, Form::Search)
 }
 
-/// `GEOSEARCHSTORE destination source …`, with the options of GEOSEARCH and STOREDIST: how many there are.
+/// `GEOSEARCHSTORE destination source …`, with the options of GEOSEARCH and STOREDIST: returns the number of members
+/// stored.
 pub fn geosearchstore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     search(call, keys, Form::SearchStore)
 }
 
-/// `GEORADIUS key longitude latitude radius unit …` and `GEORADIUSBYMEMBER key member radius unit …`, with the options of GEOSEARCH, and `STORE key` or
-/// `STOREDIST key`.
+/// `GEORADIUS key longitude latitude radius unit …` and `GEORADIUSBYMEMBER key member radius unit …`, with the options
+/// of GEOSEARCH, and `STORE key` or `STOREDIST key`.
 pub fn georadius(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     search(call, keys, Form::Radius)
 }
 
-/// `GEORADIUS_RO` and `GEORADIUSBYMEMBER_RO`: the same without STORE.
+/// `GEORADIUS_RO` and `GEORADIUSBYMEMBER_RO`: like [`georadius`], without STORE and STOREDIST.
 pub fn georadius_ro(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     search(call, keys, Form::RadiusReadOnly)
 }

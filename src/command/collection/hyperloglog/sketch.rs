@@ -9,13 +9,13 @@ use bytes::Bytes;
 
 const REGISTERS: usize = 1 << REGISTER_BITS;
 const REGISTER_BITS: u32 = 14;
-/// The longest run that is counted, the one that ends it included.
+/// The largest register value: the longest run of zeros, plus the one bit that ends it.
 const RUN_MAX: usize = 64 - REGISTER_BITS as usize + 1;
 const HEADER_BYTES: usize = 16;
 const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * 6 / 8;
 /// Redis's `hll-sparse-max-bytes`.
 const SPARSE_BYTES_MAX: usize = 3_000;
-/// What a run of equal registers other than 0 can say.
+/// The largest register value that the sparse encoding can represent.
 const RUN_VALUE_MAX: u8 = 32;
 const RUN_LENGTH_MAX: usize = 4;
 /// 1 / (2 ln 2), as Redis writes it.
@@ -23,7 +23,7 @@ const ALPHA: f64 = 0.721_347_520_444_481_7;
 /// Longer runs of zeros take two bytes.
 const SHORT_ZEROS_MAX: usize = 64;
 
-/// Neighbouring registers of one value.
+/// A run of adjacent registers with the same value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Run {
     value: u8,
@@ -40,11 +40,11 @@ enum Encoding {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Packed(Vec<u8>);
 
-/// A sketch as it is kept.
+/// A sketch in its stored encoding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sketch {
     encoding: Encoding,
-    /// Redis's last estimate; a bit says that it is out of date.
+    /// Redis's cached estimate. Its highest bit marks it as stale.
     estimate: [u8; 8],
 }
 
@@ -69,7 +69,7 @@ impl Run {
         if self.value == 0 && self.length > SHORT_ZEROS_MAX { 2 } else { 1 }
     }
 
-    /// Reads the first run of these bytes, and what is behind it.
+    /// Decodes the first run, and returns it with the remaining bytes.
     fn read(bytes: &[u8]) -> Option<(Run, &[u8])> {
         let (&first, rest) = bytes.split_first()?;
         let low = usize::from(first & 63);
@@ -93,7 +93,7 @@ impl Run {
 }
 
 impl Sketch {
-    /// Reads a value that was written by PFADD, here or in a Redis.
+    /// Decodes a value written by `PFADD` in Dynamis or in Redis.
     pub fn read(bytes: &[u8]) -> Result<Sketch, Reply> {
         let other = || Reply::error("WRONGTYPE Key is not a valid HyperLogLog string value.");
         let (header, registers) = bytes.split_at_checked(HEADER_BYTES).ok_or_else(other)?;
@@ -110,7 +110,7 @@ impl Sketch {
         Ok(Sketch { encoding, estimate })
     }
 
-    /// The value to keep.
+    /// Encodes the sketch as a string value.
     pub fn bytes(&self) -> Bytes {
         let mut out = b"HYLL".to_vec();
         out.extend([u8::from(!self.is_dense()), 0, 0, 0]);
@@ -122,12 +122,12 @@ impl Sketch {
         out.into()
     }
 
-    /// Whether each register has its own six bits.
+    /// Whether the sketch uses the dense encoding, with six bits per register.
     pub fn is_dense(&self) -> bool {
         matches!(self.encoding, Encoding::Dense(_))
     }
 
-    /// Gives each register its own six bits.
+    /// Converts the sketch to the dense encoding.
     pub fn make_dense(&mut self) {
         if let Encoding::Sparse(_) = self.encoding {
             let mut registers = Registers::default();
@@ -136,26 +136,26 @@ impl Sketch {
         }
     }
 
-    /// Adds an element, and says whether that changed anything.
+    /// Adds an element, and returns whether the sketch changed.
     pub fn add(&mut self, element: &[u8]) -> bool {
         let hash = murmur(element);
         let run = (hash >> REGISTER_BITS | 1 << (64 - REGISTER_BITS)).trailing_zeros() + 1;
         let is_raised = self.raise((hash % REGISTERS as u64) as usize, run as u8);
         if is_raised {
-            self.forget_estimate();
+            self.invalidate_estimate();
         }
         is_raised
     }
 
-    /// Raises every register to at least what it is there.
+    /// Raises each register to at least its value in `registers`.
     pub fn raise_all(&mut self, registers: &Registers) {
         for (place, value) in registers.0.iter().enumerate().filter(|(_, value)| **value > 0) {
             self.raise(place, *value);
         }
-        self.forget_estimate();
+        self.invalidate_estimate();
     }
 
-    fn forget_estimate(&mut self) {
+    fn invalidate_estimate(&mut self) {
         self.estimate[7] |= 128;
     }
 
@@ -173,7 +173,7 @@ impl Sketch {
     }
 }
 
-/// Reads runs that together are all registers.
+/// Decodes the sparse encoding. Returns `None` unless the runs cover exactly all registers.
 fn runs(mut bytes: &[u8]) -> Option<Vec<Run>> {
     let mut runs = Vec::new();
     while !bytes.is_empty() {
@@ -184,7 +184,8 @@ fn runs(mut bytes: &[u8]) -> Option<Vec<Run>> {
     (runs.iter().map(|run| run.length).sum::<usize>() == REGISTERS).then_some(runs)
 }
 
-/// Raises a register among runs, and says whether it was lower; `None`: there is no room for that in this encoding.
+/// Raises a register in the sparse encoding, and returns whether it changed. Returns `None` if the result needs the
+/// dense encoding.
 fn raise(runs: &mut Vec<Run>, place: usize, value: u8) -> Option<bool> {
     if value > RUN_VALUE_MAX {
         return None;
@@ -214,7 +215,7 @@ fn raise(runs: &mut Vec<Run>, place: usize, value: u8) -> Option<bool> {
     Some(true)
 }
 
-/// Joins equal runs from a place on, as far as Redis looks.
+/// Merges adjacent runs of equal value, starting at `at`. Like Redis, it stops after five steps.
 fn merge(runs: &mut Vec<Run>, mut at: usize) {
     for _ in 0..5 {
         let Some([one, other]) = runs.get(at..at + 2) else { return };
@@ -229,7 +230,7 @@ fn merge(runs: &mut Vec<Run>, mut at: usize) {
 }
 
 impl Packed {
-    /// Raises a register, and says whether it was lower.
+    /// Raises a register, and returns whether it changed.
     fn raise(&mut self, place: usize, value: u8) -> bool {
         // Four registers take three bytes.
         let three = &mut self.0[place / 4 * 3..place / 4 * 3 + 3];
@@ -260,7 +261,7 @@ impl Registers {
         Packed(self.0.chunks_exact(4).flat_map(three).collect())
     }
 
-    /// Raises every register to at least what it is in a sketch.
+    /// Raises each register to at least its value in `sketch`.
     pub fn join(&mut self, sketch: &Sketch) {
         let mut raise = |place: usize, value| self.0[place] = self.0[place].max(value);
         match &sketch.encoding {
@@ -274,7 +275,7 @@ impl Registers {
         }
     }
 
-    /// About how many different elements were added: Ertl's estimator (arXiv:1702.01284), as in Redis.
+    /// Estimates the number of distinct elements with Ertl's estimator (arXiv:1702.01284), as Redis does.
     pub fn estimate(&self) -> usize {
         let mut counts = [0u32; 64];
         self.0.iter().for_each(|value| counts[usize::from(*value)] += 1);
@@ -320,14 +321,14 @@ fn tau(mut x: f64) -> f64 {
 fn murmur(bytes: &[u8]) -> u64 {
     const FACTOR: u64 = 0xc6a4_a793_5bd1_e995;
     let mut hash = 0xadc8_3b19 ^ (bytes.len() as u64).wrapping_mul(FACTOR);
-    let (arguments, rest) = bytes.as_chunks::<8>();
-    for argument in arguments {
-        let argument = u64::from_le_bytes(*argument).wrapping_mul(FACTOR);
-        hash = (hash ^ (argument ^ argument >> 47).wrapping_mul(FACTOR)).wrapping_mul(FACTOR);
+    let (words, rest) = bytes.as_chunks::<8>();
+    for word in words {
+        let word = u64::from_le_bytes(*word).wrapping_mul(FACTOR);
+        hash = (hash ^ (word ^ word >> 47).wrapping_mul(FACTOR)).wrapping_mul(FACTOR);
     }
     if !rest.is_empty() {
-        let argument = rest.iter().rev().fold(0, |argument, byte| argument << 8 | u64::from(*byte));
-        hash = (hash ^ argument).wrapping_mul(FACTOR);
+        let word = rest.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte));
+        hash = (hash ^ word).wrapping_mul(FACTOR);
     }
     hash = (hash ^ hash >> 47).wrapping_mul(FACTOR);
     hash ^ hash >> 47
@@ -338,7 +339,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn registers_and_runs_are_read_back() {
+    fn sparse_and_dense_encodings_round_trip() {
         let mut sketch = Sketch::default();
         let mut last = 0;
         for number in 0..5_000 {
@@ -359,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn other_strings_are_refused() {
+    fn invalid_sketches_are_rejected() {
         let whole = Sketch::default().bytes();
         let with = |change: fn(&mut Vec<u8>)| {
             let mut bytes = whole.to_vec();

@@ -11,9 +11,9 @@ use bytes::Bytes;
 /// LPOS's options.
 #[derive(Clone, Copy, Debug)]
 struct Options {
-    /// Which match is the first that counts; negative: from the end.
+    /// The first match to return, counted from 1. A negative rank searches from the end.
     rank: i64,
-    /// How many matches are wanted, 0 for all; `None`: one, told without an array.
+    /// The number of matches to return, or 0 for all. `None` returns one match without an enclosing array.
     count: Option<usize>,
     /// How many elements are compared, 0 for all.
     compared_max: usize,
@@ -54,14 +54,15 @@ fn limit(number: usize) -> usize {
     if number == 0 { usize::MAX } else { number }
 }
 
-/// `LPOS key element [RANK rank] [COUNT count] [MAXLEN length]`: the index of the element, or nil; with COUNT an array of indexes.
+/// `LPOS key element [RANK rank] [COUNT count] [MAXLEN length]`: the index of the element, or nil; with COUNT an array
+/// of indexes.
 pub fn lpos(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let options = Options::read(&call.arguments[3..])?;
     let list = members(keys, 0, LIST)?;
     Effect::reply(find(options, list.len(), |place| list[place].value == call.arguments[2]))
 }
 
-/// The same of the elements of a list, as they lie.
+/// Evaluates `LPOS` on borrowed elements, without copying them. Returns `None` if the options are invalid.
 pub fn lpos_among(arguments: &[Bytes], elements: &[&[u8]]) -> Option<Reply> {
     let options = Options::read(arguments.get(3..)?).ok()?;
     Some(find(options, elements.len(), |place| elements[place] == arguments[2]))
@@ -81,7 +82,7 @@ fn find(options: Options, length: usize, is_equal: impl Fn(usize) -> bool) -> Re
     }
 }
 
-/// `LINSERT key BEFORE|AFTER pivot element`: the length after it; -1 without such a pivot, 0 without a list.
+/// `LINSERT key BEFORE|AFTER pivot element`: returns the new length, -1 if the pivot is missing, or 0 if the list is.
 pub fn linsert(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let is_after = match &call.arguments[2] {
         argument if is(argument, "AFTER") => true,
@@ -102,7 +103,8 @@ pub fn linsert(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     change(number(list.len() + 1), LIST, vec![insert])
 }
 
-/// `LREM key count element`: takes so many equal elements away, all if 0, from the end if negative; how many there were.
+/// `LREM key count element`: removes up to `count` matches, or all if it is 0, and returns the number removed. A
+/// negative count starts from the end.
 pub fn lrem(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let count = integer(&call.arguments[2])?;
     let list = members(keys, 0, LIST)?;

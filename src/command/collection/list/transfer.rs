@@ -8,15 +8,15 @@ use crate::command::collection::{Call, Effect};
 use crate::domain::collection::{Change, Held, Write};
 use crate::resp::reply::Reply;
 
-/// `LMOVE source destination PUSHED|RIGHT PUSHED|RIGHT`: takes an element from one end of a list, adds it to an end of another and tells it;
-/// nil without a source.
+/// `LMOVE source destination LEFT|RIGHT LEFT|RIGHT`: moves an element between lists and returns it, or returns nil if
+/// the source does not exist.
 pub fn lmove(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let from = end(&call.arguments[3]).ok_or_else(syntax_error)?;
     let to = end(&call.arguments[4]).ok_or_else(syntax_error)?;
     transfer(call, keys, from, to)
 }
 
-/// `RPOPLPUSH source destination`: the same from the tail to the head.
+/// `RPOPLPUSH source destination`: like `LMOVE`, from the tail to the head.
 pub fn rpoplpush(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     transfer(call, keys, End::Tail, End::Head)
 }
@@ -28,7 +28,8 @@ fn end(argument: &[u8]) -> Option<End> {
 fn transfer(call: &Call<'_>, keys: &[Held], from: End, to: End) -> Result<Effect, Reply> {
     let Some(taken) = from.take(members(keys, 0, LIST)?, 1).pop() else { return Effect::reply(Reply::Null) };
     members(keys, 1, LIST)?;
-    // Added first: whoever reads in between finds the element twice rather than nowhere, and a list of one element is never empty.
+    // Add before removing, so that a concurrent reader sees the element twice rather than not at all, and rotating a
+    // one-element list never empties it.
     let (added, removed) = (to.push(taken.value.clone()), Change::Remove(taken.name.clone()));
     let reply = Reply::Bulk(taken.value.clone());
     if call.arguments[1] == call.arguments[2] {
@@ -38,7 +39,7 @@ fn transfer(call: &Call<'_>, keys: &[Held], from: End, to: End) -> Result<Effect
     Ok(Effect { reply, writes })
 }
 
-/// `LMPOP numkeys key [key …] PUSHED|RIGHT [COUNT count]`: the first key that has elements, and what is taken from it.
+/// `LMPOP numkeys key [key …] LEFT|RIGHT [COUNT count]`: returns the first non-empty key and its popped elements.
 pub fn lmpop(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let request = Pop::read(&call.arguments[1..], |argument| end(argument).map(|end| end == End::Tail))?;
     let end = if request.from_end { End::Tail } else { End::Head };

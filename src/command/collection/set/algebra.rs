@@ -11,40 +11,40 @@ use bytes::Bytes;
 
 const SET: Kind = Kind::Set;
 
-/// Joins sets to one: a function of their members, and of how many of them are wanted.
+/// Combines several sets into one. It may stop after the given number of members.
 type Join = for<'a> fn(&[&'a [Member]], usize) -> Vec<&'a Bytes>;
 
-/// `SINTER key [key …]`: the members that all have.
+/// `SINTER key [key …]`: the members that are in every set.
 pub fn sinter(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    answer(intersection, keys)
+    reply_with(intersection, keys)
 }
 
-/// `SUNION key [key …]`: the members that any has.
+/// `SUNION key [key …]`: the members that are in any of the sets.
 pub fn sunion(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    answer(union, keys)
+    reply_with(union, keys)
 }
 
-/// `SDIFF key [key …]`: the members that only the first has.
+/// `SDIFF key [key …]`: the members that are only in the first set.
 pub fn sdiff(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    answer(difference, keys)
+    reply_with(difference, keys)
 }
 
-/// `SINTERSTORE destination key [key …]`: how many there are.
+/// `SINTERSTORE destination key [key …]`: returns the number of members stored.
 pub fn sinterstore(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    answer_stored(intersection, keys)
+    store_result(intersection, keys)
 }
 
-/// `SUNIONSTORE destination key [key …]`: how many there are.
+/// `SUNIONSTORE destination key [key …]`: returns the number of members stored.
 pub fn sunionstore(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    answer_stored(union, keys)
+    store_result(union, keys)
 }
 
-/// `SDIFFSTORE destination key [key …]`: how many there are.
+/// `SDIFFSTORE destination key [key …]`: returns the number of members stored.
 pub fn sdiffstore(_call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    answer_stored(difference, keys)
+    store_result(difference, keys)
 }
 
-/// `SINTERCARD numkeys key [key …] [LIMIT limit]`: how many members all have, counted up to the limit.
+/// `SINTERCARD numkeys key [key …] [LIMIT limit]`: returns the size of the intersection, up to the limit.
 pub fn sintercard(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let arguments = &call.arguments[1..];
     let count = integer_from(1, &arguments[0], "ERR numkeys should be greater than 0")?;
@@ -61,17 +61,17 @@ pub fn sintercard(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     Effect::reply(number(intersection(&sets(keys, 0)?, wanted).len()))
 }
 
-fn answer(join: Join, keys: &[Held]) -> Result<Effect, Reply> {
+fn reply_with(join: Join, keys: &[Held]) -> Result<Effect, Reply> {
     let mut names = join(&sets(keys, 0)?, usize::MAX);
     sort_integer_set(&mut names, |name| &name[..]);
     Effect::reply(Reply::Set(bulks(names)))
 }
 
-fn answer_stored(join: Join, keys: &[Held]) -> Result<Effect, Reply> {
+fn store_result(join: Join, keys: &[Held]) -> Result<Effect, Reply> {
     store(keys, SET, join(&sets(keys, 1)?, usize::MAX).into_iter().map(member).collect())
 }
 
-/// The sets from one of the keys on.
+/// The members of each set in `keys[from..]`.
 fn sets(keys: &[Held], from: usize) -> Result<Vec<&[Member]>, Reply> {
     (from..keys.len()).map(|place| members(keys, place, SET)).collect()
 }
@@ -80,7 +80,7 @@ fn intersection<'a>(sets: &[&'a [Member]], wanted: usize) -> Vec<&'a Bytes> {
     let mut sets = sets.to_vec();
     sets.sort_by_key(|members| members.len());
     let Some((smallest, others)) = sets.split_first() else { return Vec::new() };
-    // Not even an index of the others is needed.
+    // Return early to avoid indexing the other sets.
     if smallest.is_empty() {
         return Vec::new();
     }
@@ -112,7 +112,7 @@ mod tests {
     use crate::command::collection::trial::check;
 
     #[test]
-    fn results_take_the_place_of_whatever_was_there() {
+    fn stored_results_replace_a_destination_of_any_type() {
         check(&[
             ("SINTER s t", "*[\"c\"]"),
             ("SUNION s none t", "*[\"a\", \"b\", \"c\", \"d\"]"),

@@ -16,8 +16,8 @@ use crate::domain::collection::{Change, Held};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
-/// From here on not every whole number is a double.
-const WHOLE_MAX: f64 = 9_007_199_254_740_992.0;
+/// 2^53, above which a double cannot represent every integer.
+const EXACT_INTEGER_MAX: f64 = 9_007_199_254_740_992.0;
 
 /// ZADD's options.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -31,7 +31,7 @@ struct Options {
 }
 
 impl Options {
-    /// Reads the options from the third word on, and says where the scores begin.
+    /// Parses the options after the key, and returns them with the index of the first score.
     fn read(arguments: &[Bytes]) -> (Options, usize) {
         let mut options = Options::default();
         let mut at = 2;
@@ -65,13 +65,13 @@ impl Options {
         Ok(())
     }
 
-    /// The score a member gets; `None`: these options leave it as it is.
-    fn score(self, before: Option<f64>, said: f64) -> Result<Option<f64>, Reply> {
-        let Some(before) = before else { return Ok(Some(said).filter(|_| !self.only_known)) };
+    /// The member's new score, or `None` if the options prevent the update.
+    fn score(self, before: Option<f64>, given: f64) -> Result<Option<f64>, Reply> {
+        let Some(before) = before else { return Ok(Some(given).filter(|_| !self.only_known)) };
         if self.only_new {
             return Ok(None);
         }
-        let after = if self.adds { before + said } else { said };
+        let after = if self.adds { before + given } else { given };
         if after.is_nan() {
             return Err(Reply::error("ERR resulting score is not a number (NaN)"));
         }
@@ -80,7 +80,8 @@ impl Options {
     }
 }
 
-/// `ZADD key [NX|XX] [GT|LT] [CH] [INCR] score member [score member …]`: how many are new, or changed with CH; with INCR the new score.
+/// `ZADD key [NX|XX] [GT|LT] [CH] [INCR] score member [score member …]`: returns the number of members added, plus
+/// those changed if `CH` is given. With `INCR`, it returns the new score.
 pub fn zadd(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let (options, start) = Options::read(call.arguments);
     add(call, keys, options, start)
@@ -105,9 +106,9 @@ fn add(call: &Call<'_>, keys: &[Held], options: Options, start: usize) -> Result
     let kept = |name: &Bytes| lookup.get(name).map(|member| Scored::of(member).score);
     let mut written = Names::with_capacity(pairs.len());
     let (mut new, mut changed, mut last) = (0, 0, None);
-    for ([_, name], said) in pairs.iter().zip(scores) {
+    for ([_, name], given) in pairs.iter().zip(scores) {
         let before = written.get(name).copied().or_else(|| kept(name));
-        last = options.score(before, said)?;
+        last = options.score(before, given)?;
         let Some(after) = last else { continue };
         match before {
             None => new += 1,
@@ -117,7 +118,7 @@ fn add(call: &Call<'_>, keys: &[Held], options: Options, start: usize) -> Result
         written.insert(name, after);
     }
     let changes = written.into_entries().into_iter().map(|(name, score)| {
-        match amount.and_then(|amount| whole_increment(kept(name).unwrap_or(0.0), amount)) {
+        match amount.and_then(|amount| integer_increment(kept(name).unwrap_or(0.0), amount)) {
             Some(amount) => Change::Add(name.clone(), amount),
             None => Change::Put(Scored { score, name }.kept()),
         }
@@ -129,9 +130,9 @@ fn add(call: &Call<'_>, keys: &[Held], options: Options, start: usize) -> Result
     change(reply, SORTED_SET, changes.collect())
 }
 
-/// The increment as a whole number, if it comes to the same: all three are whole and exact.
-fn whole_increment(before: f64, amount: f64) -> Option<i64> {
-    let is_whole = |number: f64| number.fract() == 0.0 && number.abs() < WHOLE_MAX;
+/// Returns the increment as an integer, if it and both the old and new scores are exact integers.
+fn integer_increment(before: f64, amount: f64) -> Option<i64> {
+    let is_whole = |number: f64| number.fract() == 0.0 && number.abs() < EXACT_INTEGER_MAX;
     (is_whole(before) && is_whole(amount) && is_whole(before + amount)).then_some(amount as i64)
 }
 
@@ -152,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_increments_are_added_and_others_written() {
+    fn integer_increments_are_deltas_and_others_overwrite() {
         check(&[
             ("ZINCRBY z 2 a", "\"3\"; z: add 2 to a"),
             ("ZINCRBY z 2 new", "\"2\"; z: add 2 to new"),

@@ -11,7 +11,7 @@ use crate::domain::collection::{Held, Kind, Member};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
-/// What is made of several collections.
+/// The set operation that combines the inputs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Join {
     Union,
@@ -19,15 +19,15 @@ enum Join {
     Difference,
 }
 
-/// What becomes of the result.
+/// Whether the result is returned, stored or only counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Use {
-    Told,
+enum Output {
+    Returned,
     Stored,
     Counted,
 }
 
-/// What becomes of the scores of one member.
+/// How a member's scores from several inputs are combined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Aggregate {
     Sum,
@@ -46,12 +46,12 @@ impl Aggregate {
     }
 }
 
-/// inf − inf and 0 · inf are 0 here.
+/// Maps NaN, which results from inf − inf or 0 · inf, to 0.
 fn not_nan(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }
 
-/// A collection that takes part. The members of a set have the score 1.
+/// An input collection. The members of a plain set have a score of 1.
 #[derive(Clone, Copy, Debug)]
 struct Source<'a> {
     members: &'a [Member],
@@ -76,43 +76,43 @@ impl<'a> Source<'a> {
     }
 }
 
-/// What follows the keys.
+/// The options that follow the keys.
 #[derive(Clone, Copy, Debug)]
 struct Options {
     aggregate: Aggregate,
     with_scores: bool,
-    /// ZINTERCARD counts no further.
+    /// The count at which `ZINTERCARD` stops.
     limit: usize,
 }
 
 impl Options {
-    fn read(arguments: &[Bytes], sources: &mut [Source<'_>], join: Join, used: Use) -> Result<Options, Reply> {
+    fn read(arguments: &[Bytes], sources: &mut [Source<'_>], join: Join, output: Output) -> Result<Options, Reply> {
         let mut options = Options { aggregate: Aggregate::Sum, with_scores: false, limit: usize::MAX };
-        let is_weighed = join != Join::Difference && used != Use::Counted;
+        let is_weighted = join != Join::Difference && output != Output::Counted;
         let mut rest = arguments;
-        while let [argument, behind @ ..] = rest {
-            rest = behind;
+        while let [argument, after @ ..] = rest {
+            rest = after;
             match argument {
-                argument if is_weighed && is(argument, "WEIGHTS") && behind.len() >= sources.len() => {
-                    for (source, weight) in sources.iter_mut().zip(behind) {
+                argument if is_weighted && is(argument, "WEIGHTS") && after.len() >= sources.len() => {
+                    for (source, weight) in sources.iter_mut().zip(after) {
                         source.weight = double_or(weight, "ERR weight value is not a float")?;
                     }
-                    rest = &behind[sources.len()..];
+                    rest = &after[sources.len()..];
                 }
-                argument if is_weighed && is(argument, "AGGREGATE") && !behind.is_empty() => {
-                    options.aggregate = match &behind[0] {
+                argument if is_weighted && is(argument, "AGGREGATE") && !after.is_empty() => {
+                    options.aggregate = match &after[0] {
                         argument if is(argument, "SUM") => Aggregate::Sum,
                         argument if is(argument, "MIN") => Aggregate::Min,
                         argument if is(argument, "MAX") => Aggregate::Max,
                         _ => return Err(syntax_error()),
                     };
-                    rest = &behind[1..];
+                    rest = &after[1..];
                 }
-                argument if used == Use::Told && is(argument, "WITHSCORES") => options.with_scores = true,
-                argument if used == Use::Counted && is(argument, "LIMIT") && !behind.is_empty() => {
-                    let limit = integer_from(0, &behind[0], "ERR LIMIT can't be negative")?;
+                argument if output == Output::Returned && is(argument, "WITHSCORES") => options.with_scores = true,
+                argument if output == Output::Counted && is(argument, "LIMIT") && !after.is_empty() => {
+                    let limit = integer_from(0, &after[0], "ERR LIMIT can't be negative")?;
                     options.limit = if limit == 0 { usize::MAX } else { limit as usize };
-                    rest = &behind[1..];
+                    rest = &after[1..];
                 }
                 _ => return Err(syntax_error()),
             }
@@ -121,8 +121,8 @@ impl Options {
     }
 }
 
-fn run(call: &Call<'_>, keys: &[Held], command: &str, join: Join, used: Use) -> Result<Effect, Reply> {
-    let is_stored = used == Use::Stored;
+fn run(call: &Call<'_>, keys: &[Held], command: &str, join: Join, output: Output) -> Result<Effect, Reply> {
+    let is_stored = output == Output::Stored;
     let arguments = &call.arguments[if is_stored { 2 } else { 1 }..];
     let count = integer(&arguments[0])?;
     if count < 1 {
@@ -132,9 +132,9 @@ fn run(call: &Call<'_>, keys: &[Held], command: &str, join: Join, used: Use) -> 
     let first = usize::from(is_stored);
     let mut sources: Vec<Source> =
         (first..first + count).map(|place| Source::of(keys.get(place))).collect::<Result<_, _>>()?;
-    let options = Options::read(&arguments[1 + count..], &mut sources, join, used)?;
+    let options = Options::read(&arguments[1 + count..], &mut sources, join, output)?;
     if join != Join::Difference {
-        // The smallest first: that is quickest, and sums of fractions depend on the order.
+        // Start with the smallest input. This is fastest, and the order also affects floating-point sums.
         sources.sort_by_key(|source| source.members.len());
     }
     let mut found = match join {
@@ -145,7 +145,7 @@ fn run(call: &Call<'_>, keys: &[Held], command: &str, join: Join, used: Use) -> 
     if is_stored {
         return store(keys, SORTED_SET, found.iter().map(Scored::kept).collect());
     }
-    if used == Use::Counted {
+    if output == Output::Counted {
         return Effect::reply(number(found.len()));
     }
     found.sort_unstable_by(Scored::order);
@@ -199,37 +199,37 @@ fn difference<'a>(sources: &[Source<'a>]) -> Vec<Scored<'a>> {
 
 /// `ZUNION numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM|MIN|MAX] [WITHSCORES]`
 pub fn zunion(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    run(call, keys, "zunion", Join::Union, Use::Told)
+    run(call, keys, "zunion", Join::Union, Output::Returned)
 }
 
 /// `ZINTER numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM|MIN|MAX] [WITHSCORES]`
 pub fn zinter(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    run(call, keys, "zinter", Join::Intersection, Use::Told)
+    run(call, keys, "zinter", Join::Intersection, Output::Returned)
 }
 
 /// `ZDIFF numkeys key [key …] [WITHSCORES]`
 pub fn zdiff(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    run(call, keys, "zdiff", Join::Difference, Use::Told)
+    run(call, keys, "zdiff", Join::Difference, Output::Returned)
 }
 
-/// `ZUNIONSTORE destination numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM|MIN|MAX]`: how many there are.
+/// `ZUNIONSTORE destination numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM|MIN|MAX]`: the result's size.
 pub fn zunionstore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    run(call, keys, "zunionstore", Join::Union, Use::Stored)
+    run(call, keys, "zunionstore", Join::Union, Output::Stored)
 }
 
-/// `ZINTERSTORE destination numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM|MIN|MAX]`: how many there are.
+/// `ZINTERSTORE destination numkeys key [key …] [WEIGHTS weight …] [AGGREGATE SUM|MIN|MAX]`: the result's size.
 pub fn zinterstore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    run(call, keys, "zinterstore", Join::Intersection, Use::Stored)
+    run(call, keys, "zinterstore", Join::Intersection, Output::Stored)
 }
 
-/// `ZDIFFSTORE destination numkeys key [key …]`: how many there are.
+/// `ZDIFFSTORE destination numkeys key [key …]`: the result's size.
 pub fn zdiffstore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    run(call, keys, "zdiffstore", Join::Difference, Use::Stored)
+    run(call, keys, "zdiffstore", Join::Difference, Output::Stored)
 }
 
-/// `ZINTERCARD numkeys key [key …] [LIMIT limit]`: how many members all have, counted up to the limit.
+/// `ZINTERCARD numkeys key [key …] [LIMIT limit]`: returns the size of the intersection, up to the limit.
 pub fn zintercard(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    run(call, keys, "zintercard", Join::Intersection, Use::Counted)
+    run(call, keys, "zintercard", Join::Intersection, Output::Counted)
 }
 
 #[cfg(test)]
@@ -237,7 +237,7 @@ mod tests {
     use crate::command::collection::trial::check;
 
     #[test]
-    fn scores_are_weighed_and_joined() {
+    fn scores_are_weighted_and_aggregated() {
         check(&[
             ("ZUNION 3 z y s WITHSCORES", "*[\"d\", \"0\", \"b\", \"3.5\", \"c\", \"4\", \"a\", \"12\"]"),
             ("ZINTER 2 z y WEIGHTS 2 -1 WITHSCORES", "*[\"a\", \"-8\"]"),

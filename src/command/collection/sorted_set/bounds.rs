@@ -10,19 +10,19 @@ use crate::resp::reply::Reply;
 enum End<'a> {
     /// `-`: before all names.
     Before,
-    /// `[name`, or `(name` if the name itself is not meant.
+    /// `[name` includes the name, and `(name` excludes it.
     At { name: &'a [u8], included: bool },
-    /// `+`: behind all names.
-    Behind,
+    /// `+`: after all names.
+    After,
 }
 
-/// Which members are meant.
+/// A range of scores or names that selects members.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Bounds<'a>(Range<'a>);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Range<'a> {
-    /// Each end with whether it is included.
+    /// Each bound is paired with a flag that says whether it is inclusive.
     Scores {
         min: (f64, bool),
         max: (f64, bool),
@@ -44,11 +44,11 @@ impl<'a> Bounds<'a> {
         Ok(Bounds(Range::Scores { min: ends.0, max: ends.1 }))
     }
 
-    /// Reads a range of names. It is meant for members that all have one score.
+    /// Parses a lexicographic range, which assumes that all members have the same score.
     pub fn names(min: &'a [u8], max: &'a [u8]) -> Result<Bounds<'a>, Reply> {
         let end = |argument: &'a [u8]| match argument {
             b"-" => Some(End::Before),
-            b"+" => Some(End::Behind),
+            b"+" => Some(End::After),
             [b'[', name @ ..] => Some(End::At { name, included: true }),
             [b'(', name @ ..] => Some(End::At { name, included: false }),
             _ => None,
@@ -58,7 +58,7 @@ impl<'a> Bounds<'a> {
         Ok(Bounds(Range::Names { min, max }))
     }
 
-    /// As an index is asked for them.
+    /// The bounds in the form that a B+ tree lookup uses.
     pub fn ends(&self) -> Ends {
         match self.0 {
             Range::Scores { min: (min, with_min), max: (max, with_max) } => {
@@ -68,8 +68,8 @@ impl<'a> Bounds<'a> {
         }
     }
 
-    /// Whether a member is meant.
-    pub fn hold(&self, member: &Scored<'_>) -> bool {
+    /// Whether a member is within the bounds.
+    pub fn contains(&self, member: &Scored<'_>) -> bool {
         match self.0 {
             Range::Scores { min: (min, with_min), max: (max, with_max) } => {
                 let (score, above, below) = (member.score, member.score > min, member.score < max);
@@ -80,13 +80,13 @@ impl<'a> Bounds<'a> {
                 let is_above = match min {
                     End::Before => true,
                     End::At { name: min, included } => name > min || (included && name == min),
-                    End::Behind => false,
+                    End::After => false,
                 };
                 is_above
                     && match max {
                         End::Before => false,
                         End::At { name: max, included } => name < max || (included && name == max),
-                        End::Behind => true,
+                        End::After => true,
                     }
             }
         }

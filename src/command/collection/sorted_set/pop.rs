@@ -10,12 +10,12 @@ use crate::domain::collection::{Change, Held};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
-/// `ZPOPMIN key [count]`: the members with the least scores.
+/// `ZPOPMIN key [count]`: removes and returns the members with the lowest scores.
 pub fn zpopmin(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     pop(call, keys, false)
 }
 
-/// `ZPOPMAX key [count]`: the members with the greatest scores.
+/// `ZPOPMAX key [count]`: removes and returns the members with the highest scores.
 pub fn zpopmax(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     pop(call, keys, true)
 }
@@ -27,12 +27,12 @@ fn pop(call: &Call<'_>, keys: &[Held], from_end: bool) -> Result<Effect, Reply> 
         _ => return Err(syntax_error()),
     };
     let taken = take(scored(keys, 0)?, wanted.unwrap_or(1), from_end);
-    // Only asked for a number of them RESP3 tells them in pairs.
-    let reply = pairs(call.resp3 && wanted.is_some(), told(&taken));
+    // RESP3 nests the pairs only if the request has a count.
+    let reply = pairs(call.resp3 && wanted.is_some(), with_scores(&taken));
     change(reply, SORTED_SET, removed(&taken))
 }
 
-/// `ZMPOP numkeys key [key …] MIN|MAX [COUNT count]`: the first key that has members, and what is taken from it.
+/// `ZMPOP numkeys key [key …] MIN|MAX [COUNT count]`: returns the first non-empty key and its popped members.
 pub fn zmpop(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let request = Pop::read(&call.arguments[1..], |argument| {
         if is(argument, "MIN") { Some(false) } else { is(argument, "MAX").then_some(true) }
@@ -42,7 +42,7 @@ pub fn zmpop(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
             continue;
         }
         let taken = take(scored(keys, place)?, request.count, request.from_end);
-        let reply = Reply::Array(vec![Reply::Bulk(name.clone()), pairs(true, told(&taken))]);
+        let reply = Reply::Array(vec![Reply::Bulk(name.clone()), pairs(true, with_scores(&taken))]);
         return change_at(place, reply, SORTED_SET, removed(&taken));
     }
     Effect::reply(Reply::NullArray)
@@ -58,7 +58,7 @@ fn take(members: Vec<Scored<'_>>, wanted: usize, from_end: bool) -> Vec<Scored<'
     taken
 }
 
-fn told<'a>(taken: &'a [Scored<'_>]) -> impl Iterator<Item = (Bytes, Reply)> + 'a {
+fn with_scores<'a>(taken: &'a [Scored<'_>]) -> impl Iterator<Item = (Bytes, Reply)> + 'a {
     taken.iter().map(|member| (member.name.clone(), Reply::Double(member.score)))
 }
 
@@ -71,7 +71,7 @@ mod tests {
     use crate::command::collection::trial::check;
 
     #[test]
-    fn what_is_taken_is_removed() {
+    fn popped_members_are_removed() {
         check(&[
             ("ZPOPMIN z", "*[\"a\", \"1\"]; z: remove a"),
             ("ZPOPMAX z 2", "*[\"c\", \"3\", \"b\", \"2.5\"]; z: remove c, remove b"),

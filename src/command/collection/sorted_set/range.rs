@@ -1,4 +1,5 @@
-//! Ranges of a sorted set by rank, by score and by name: ZRANGE with its older forms, ZRANGESTORE, ZCOUNT, ZLEXCOUNT, ZREMRANGEBY….
+//! Ranges of a sorted set by rank, by score and by name: ZRANGE with its older forms, ZRANGESTORE, ZCOUNT, ZLEXCOUNT,
+//! ZREMRANGEBY….
 
 use super::bounds::Bounds;
 use super::{SORTED_SET, ranked, scored};
@@ -10,7 +11,7 @@ use crate::domain::collection::{AccessPattern, Change, Held};
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 
-/// What a range is a range of.
+/// The property by which a range selects members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum By {
     /// Positions.
@@ -21,39 +22,40 @@ pub enum By {
     Name,
 }
 
-/// What follows the two ends of a range.
+/// The options that follow the bounds of a range.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Options {
     by: By,
     reverse: bool,
     with_scores: bool,
-    /// LIMIT's two numbers.
+    /// The offset and count of `LIMIT`.
     offset: i64,
     limit: i64,
 }
 
 impl Options {
-    /// Reads the options. Only ZRANGE and ZRANGESTORE leave `by` and `reverse` open; what is stored always has its scores.
+    /// Parses the options. Only `ZRANGE` and `ZRANGESTORE` pass `None` for `by` and `reverse`. A stored result always
+    /// includes scores, so `WITHSCORES` is then rejected.
     fn read(arguments: &[Bytes], by: Option<By>, reverse: Option<bool>, stored: bool) -> Result<Options, Reply> {
-        let (mut chosen, mut turned) = (by, reverse);
+        let (mut chosen, mut reversed) = (by, reverse);
         let (mut with_scores, mut offset, mut limit) = (false, 0, -1);
         let mut rest = arguments;
-        while let [argument, behind @ ..] = rest {
-            rest = behind;
+        while let [argument, after @ ..] = rest {
+            rest = after;
             match argument {
                 argument if !stored && is(argument, "WITHSCORES") => with_scores = true,
-                argument if is(argument, "LIMIT") && behind.len() >= 2 => {
-                    (offset, limit) = (integer(&behind[0])?, integer(&behind[1])?);
-                    rest = &behind[2..];
+                argument if is(argument, "LIMIT") && after.len() >= 2 => {
+                    (offset, limit) = (integer(&after[0])?, integer(&after[1])?);
+                    rest = &after[2..];
                 }
-                // Each may be said once, and only where the command's name leaves it open.
-                argument if turned.is_none() && is(argument, "REV") => turned = Some(true),
+                // Each may appear once, and only if the command name does not already determine it.
+                argument if reversed.is_none() && is(argument, "REV") => reversed = Some(true),
                 argument if chosen.is_none() && is(argument, "BYLEX") => chosen = Some(By::Name),
                 argument if chosen.is_none() && is(argument, "BYSCORE") => chosen = Some(By::Score),
                 _ => return Err(syntax_error()),
             }
         }
-        let (by, reverse) = (chosen.unwrap_or(By::Rank), turned.unwrap_or(false));
+        let (by, reverse) = (chosen.unwrap_or(By::Rank), reversed.unwrap_or(false));
         if limit != -1 && by == By::Rank {
             let text = "ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX";
             return Err(Reply::error(text));
@@ -65,7 +67,7 @@ impl Options {
         Ok(Options { by, reverse, with_scores, offset, limit })
     }
 
-    /// The members between two ends, in the order they are told in.
+    /// The members between two bounds, in reply order.
     fn select<'a>(
         self,
         ends: &[Bytes],
@@ -84,14 +86,14 @@ impl Options {
             By::Name => Bounds::names(min, max)?,
         };
         let mut members = members()?;
-        members.retain(|member| bounds.hold(member));
-        // A negative offset leads to nothing, a negative limit is none.
+        members.retain(|member| bounds.contains(member));
+        // A negative offset selects nothing, and a negative count means no limit.
         let Ok(offset) = usize::try_from(self.offset) else { return Ok(Vec::new()) };
         Ok(window(members, offset, usize::try_from(self.limit).unwrap_or(usize::MAX), self.reverse))
     }
 }
 
-/// So many members from a place on, counted and told from the end if `reverse`.
+/// Up to `count` members from rank `start`, in descending order if `reverse` is set.
 fn window(members: Vec<Scored<'_>>, start: usize, count: usize, reverse: bool) -> Vec<Scored<'_>> {
     let length = members.len();
     let (start, end) = (start.min(length), start.saturating_add(count).min(length));
@@ -103,8 +105,8 @@ fn window(members: Vec<Scored<'_>>, start: usize, count: usize, reverse: bool) -
     found
 }
 
-/// What a command on a range has to see. One that is refused whatever its key holds needs no member.
-/// `by` and `reverse` are `None` if the options choose them.
+/// The access pattern of a range command. A request with invalid arguments needs no members. `by` and `reverse` are
+/// `None` if the options choose them.
 pub fn needs(arguments: &[Bytes], by: Option<By>, reverse: Option<bool>) -> AccessPattern {
     let needs = || {
         let [_, _, first, second, options @ ..] = arguments else { return None };
@@ -122,14 +124,14 @@ pub fn needs(arguments: &[Bytes], by: Option<By>, reverse: Option<bool>) -> Acce
             By::Score => Bounds::scores(min, max).ok()?,
             By::Name => Bounds::names(min, max).ok()?,
         };
-        // A negative offset leads to nothing, a negative limit is none.
+        // A negative offset selects nothing, and a negative count means no limit.
         let [skipped, count] = [offset, limit].map(|number| usize::try_from(number).unwrap_or(usize::MAX));
         Some(AccessPattern::Span { ends: bounds.ends(), is_reverse, skipped, count })
     };
     needs().unwrap_or(AccessPattern::Number)
 }
 
-fn answer(call: &Call<'_>, keys: &[Held], by: Option<By>, reverse: Option<bool>) -> Result<Effect, Reply> {
+fn reply_with_range(call: &Call<'_>, keys: &[Held], by: Option<By>, reverse: Option<bool>) -> Result<Effect, Reply> {
     let options = Options::read(&call.arguments[4..], by, reverse, false)?;
     let found = options.select(&call.arguments[2..4], || scored(keys, 0))?;
     Effect::reply(match options.with_scores {
@@ -140,66 +142,66 @@ fn answer(call: &Call<'_>, keys: &[Held], by: Option<By>, reverse: Option<bool>)
 
 /// `ZRANGE key min max [BYSCORE|BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`
 pub fn zrange(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    answer(call, keys, None, None)
+    reply_with_range(call, keys, None, None)
 }
 
 /// `ZREVRANGE key start stop [WITHSCORES]`
 pub fn zrevrange(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    answer(call, keys, Some(By::Rank), Some(true))
+    reply_with_range(call, keys, Some(By::Rank), Some(true))
 }
 
 /// `ZRANGEBYSCORE key min max [WITHSCORES] [LIMIT offset count]`
 pub fn zrangebyscore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    answer(call, keys, Some(By::Score), Some(false))
+    reply_with_range(call, keys, Some(By::Score), Some(false))
 }
 
 /// `ZREVRANGEBYSCORE key max min [WITHSCORES] [LIMIT offset count]`
 pub fn zrevrangebyscore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    answer(call, keys, Some(By::Score), Some(true))
+    reply_with_range(call, keys, Some(By::Score), Some(true))
 }
 
 /// `ZRANGEBYLEX key min max [LIMIT offset count]`
 pub fn zrangebylex(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    answer(call, keys, Some(By::Name), Some(false))
+    reply_with_range(call, keys, Some(By::Name), Some(false))
 }
 
 /// `ZREVRANGEBYLEX key max min [LIMIT offset count]`
 pub fn zrevrangebylex(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    answer(call, keys, Some(By::Name), Some(true))
+    reply_with_range(call, keys, Some(By::Name), Some(true))
 }
 
-/// `ZRANGESTORE destination source min max [BYSCORE|BYLEX] [REV] [LIMIT offset count]`: how many there are.
+/// `ZRANGESTORE destination source min max [BYSCORE|BYLEX] [REV] [LIMIT offset count]`: returns the number stored.
 pub fn zrangestore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     let options = Options::read(&call.arguments[5..], None, None, true)?;
     let found = options.select(&call.arguments[3..5], || scored(keys, 1))?;
     store(keys, SORTED_SET, found.iter().map(Scored::kept).collect())
 }
 
-/// `ZCOUNT key min max`: how many members have a score in between.
+/// `ZCOUNT key min max`: how many members have a score in the range.
 pub fn zcount(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     count(Bounds::scores(&call.arguments[2], &call.arguments[3])?, keys)
 }
 
-/// `ZLEXCOUNT key min max`: how many members have a name in between.
+/// `ZLEXCOUNT key min max`: how many members have a name in the range.
 pub fn zlexcount(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     count(Bounds::names(&call.arguments[2], &call.arguments[3])?, keys)
 }
 
 fn count(bounds: Bounds<'_>, keys: &[Held]) -> Result<Effect, Reply> {
-    Effect::reply(number(scored(keys, 0)?.iter().filter(|member| bounds.hold(member)).count()))
+    Effect::reply(number(scored(keys, 0)?.iter().filter(|member| bounds.contains(member)).count()))
 }
 
-/// `ZREMRANGEBYRANK key start stop`: how many there were.
+/// `ZREMRANGEBYRANK key start stop`: returns the number of members removed.
 pub fn zremrangebyrank(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     remove(call, keys, By::Rank)
 }
 
-/// `ZREMRANGEBYSCORE key min max`: how many there were.
+/// `ZREMRANGEBYSCORE key min max`: returns the number of members removed.
 pub fn zremrangebyscore(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     remove(call, keys, By::Score)
 }
 
-/// `ZREMRANGEBYLEX key min max`: how many there were.
+/// `ZREMRANGEBYLEX key min max`: returns the number of members removed.
 pub fn zremrangebylex(call: &Call<'_>, keys: &[Held]) -> Result<Effect, Reply> {
     remove(call, keys, By::Name)
 }
@@ -216,7 +218,7 @@ mod tests {
     use crate::command::collection::trial::check;
 
     #[test]
-    fn ranges_are_told_removed_and_kept() {
+    fn ranges_are_returned_removed_and_stored() {
         check(&[
             ("ZRANGE z 0 1 WITHSCORES", "*[\"a\", \"1\", \"b\", \"2.5\"]"),
             ("ZRANGE z (1 +inf BYSCORE LIMIT 1 5", "*[\"c\"]"),

@@ -36,12 +36,12 @@ impl NewId {
         }
     }
 
-    /// The ID that it stands for, if that is at least `least`.
-    fn resolve(self, least: Id, now_ms: u64) -> Option<Id> {
+    /// Resolves the argument to an ID, or returns `None` if that ID would be below `min_id`.
+    fn resolve(self, min_id: Id, now_ms: u64) -> Option<Id> {
         match self {
-            NewId::Automatic => Some(least.max(Id::new(now_ms, 0))),
-            NewId::InMillisecond(ms) => (ms >= least.ms()).then(|| least.max(Id::new(ms, 0))),
-            NewId::Exact(id) => (id >= least).then_some(id),
+            NewId::Automatic => Some(min_id.max(Id::new(now_ms, 0))),
+            NewId::InMillisecond(ms) => (ms >= min_id.ms()).then(|| min_id.max(Id::new(ms, 0))),
+            NewId::Exact(id) => (id >= min_id).then_some(id),
         }
     }
 }
@@ -107,10 +107,10 @@ impl Options<'_> {
         let ranks = stream.entry_ranks();
         let length = ranks.len() + usize::from(added.is_some());
         let mut count = match threshold {
-            Threshold::MaxLength(most) => length.saturating_sub(most),
-            Threshold::MinId(least) => {
-                let kept = stream.entry_ranks_between(least, Id::MAX).len();
-                length.saturating_sub(kept + usize::from(added.is_some_and(|id| id >= least)))
+            Threshold::MaxLength(max_length) => length.saturating_sub(max_length),
+            Threshold::MinId(min_id) => {
+                let kept = stream.entry_ranks_between(min_id, Id::MAX).len();
+                length.saturating_sub(kept + usize::from(added.is_some_and(|id| id >= min_id)))
             }
         };
         if self.is_approximate {
@@ -148,10 +148,10 @@ pub fn xadd(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> {
     if options.must_exist && !stream.exists() {
         return Ok(Reply::Null);
     }
-    let Some(least) = stream.header.last_id.next() else {
+    let Some(min_id) = stream.header.last_id.next() else {
         return Err(Reply::error("ERR The stream has exhausted the last possible ID, unable to add more items"));
     };
-    let Some(id) = id.resolve(least, call.now_ms) else {
+    let Some(id) = id.resolve(min_id, call.now_ms) else {
         return Err(Reply::error("ERR The ID specified in XADD is equal or smaller than the target stream top item"));
     };
     stream.put_entry(id, Fields::new(items));

@@ -6,7 +6,7 @@
 use crate::util::codec::integer::parse_integer;
 use bytes::Bytes;
 
-/// An event. The order is the order of publication, and gives the bits that nodes exchange.
+/// A stream event. The order of the variants defines both the publication order and the bits that nodes exchange.
 #[derive(Clone, Copy, Debug)]
 pub enum Event {
     /// The key was created.

@@ -12,7 +12,7 @@ use bytes::Bytes;
 /// The longest part of an argument that an error quotes.
 const QUOTED_BYTES_MAX: usize = 256;
 
-/// An argument in quotes, fit for an error line.
+/// Quotes an argument so that it is safe to include in an error message.
 pub fn quoted(argument: &[u8]) -> String {
     let text = String::from_utf8_lossy(&argument[..argument.len().min(QUOTED_BYTES_MAX)]);
     format!("'{}'", text.replace(['\r', '\n'], " "))
@@ -24,7 +24,7 @@ pub fn subcommand_syntax_error(arguments: &[Bytes]) -> Reply {
     Reply::error(format!("ERR unknown subcommand or wrong number of arguments for {subcommand}. Try {command} HELP."))
 }
 
-/// Finds a group, or returns the error of the commands that do not distinguish a missing key. It ends with `suffix`.
+/// Finds a group. A missing key and a missing group cause the same `NOGROUP` error, which ends with `suffix`.
 pub fn find(stream: &Stream<'_>, key: &[u8], group: &[u8], suffix: &str) -> Result<Group, Reply> {
     stream.group(group).ok_or_else(|| {
         Reply::error(format!("NOGROUP No such key {} or consumer group {}{suffix}", quoted(key), quoted(group)))

@@ -13,12 +13,12 @@ impl Id {
     /// The greatest ID.
     pub const MAX: Id = Id(u128::MAX);
 
-    /// The ID with these halves.
+    /// Builds an ID from a timestamp and a sequence number.
     pub fn new(ms: u64, sequence: u64) -> Id {
         Id(u128::from(ms) << 64 | u128::from(sequence))
     }
 
-    /// Its milliseconds.
+    /// The timestamp, in Unix milliseconds.
     pub fn ms(self) -> u64 {
         (self.0 >> 64) as u64
     }

@@ -3,7 +3,7 @@
 use super::id::Id;
 use super::layout::{Group, Header, Stream};
 
-/// The properties of a stream from which the counters follow.
+/// The stream properties from which `entries-read` and `lag` are computed.
 #[derive(Default)]
 pub struct Progress {
     /// Its counters.
@@ -15,7 +15,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Reads them from a stream.
+    /// Reads the properties of a stream.
     pub fn of(stream: &Stream<'_>) -> Progress {
         Progress { header: stream.header, length: stream.length() as u64, first_id: stream.first_id() }
     }

@@ -9,7 +9,8 @@
 //! owned      4, [group], [consumer], ID    nothing: it indexes the pending entries by consumer
 //! entry      5, ID                         [field], [value], ...
 //! ```
-//! Numbers are big-endian, an ID has 16 bytes, and `[x]` is `x` after its length as a u32. An unknown number is `u64::MAX`.
+//! Numbers are big-endian, an ID has 16 bytes, and `[x]` is `x` after its length as a u32. An unknown number is
+//! `u64::MAX`.
 //!
 //! # Contract
 //! - Every change rewrites the header, which also keeps an empty stream alive.
@@ -64,7 +65,7 @@ pub struct Header {
 pub struct Group {
     /// The last ID that it has delivered.
     pub last_id: Id,
-    /// The number of entries up to that ID that were ever added, if it is known.
+    /// The number of entries ever added up to `last_id`, if it is known.
     pub entries_read: Option<u64>,
 }
 
@@ -361,7 +362,7 @@ impl<'a> Stream<'a> {
     }
 }
 
-/// The first `count` of some ranks.
+/// Truncates a range of ranks to its first `count`.
 pub fn first(ranks: Range<usize>, count: usize) -> Range<usize> {
     ranks.start..ranks.start + ranks.len().min(count)
 }
@@ -397,7 +398,7 @@ fn take_number(value: &mut Bytes) -> u64 {
     value.try_get_u64().unwrap_or_default()
 }
 
-/// A stored number, unless it stands for an unknown one.
+/// Decodes a stored number, where `u64::MAX` means unknown.
 pub fn known(number: u64) -> Option<u64> {
     (number != UNKNOWN).then_some(number)
 }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 /// The default `COUNT` of `XAUTOCLAIM`.
 const DEFAULT_CLAIM_COUNT: usize = 100;
 
-/// Redis's limit for that `COUNT`.
+/// Redis's limit for the `COUNT` of `XAUTOCLAIM`.
 const CLAIM_COUNT_MAX: i64 = i64::MAX / 16;
 
 /// `XAUTOCLAIM` examines at most this many pending entries for each one that it may claim.
@@ -80,7 +80,7 @@ struct Claim<'a> {
     consumer: &'a Bytes,
     min_idle_ms: u64,
     delivered_ms: u64,
-    /// Replaces the number of deliveries.
+    /// The `RETRYCOUNT` option, which overrides the delivery count.
     deliveries: Option<u64>,
     returns_only_ids: bool,
 }
@@ -110,7 +110,8 @@ fn option_value(argument: &[u8], name: &str, command: &str) -> Result<i64, Reply
     parse_integer(argument).ok_or_else(|| Reply::error(format!("ERR Invalid {name} argument for {command}")))
 }
 
-/// `XCLAIM key group consumer min-idle-time id [id ...] [IDLE ms] [TIME ms] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID id]`
+/// `XCLAIM key group consumer min-idle-time id [id ...] [IDLE ms] [TIME ms] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID
+/// id]`
 pub fn xclaim(call: &Call<'_>, stream: &mut Stream<'_>) -> Result<Reply, Reply> {
     let group = groups::find(stream, &call.arguments[1], &call.arguments[2], "")?;
     let mut claim = Claim::new(call, "XCLAIM")?;

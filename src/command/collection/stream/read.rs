@@ -1,6 +1,7 @@
 //! `XREAD` and `XREADGROUP` for one stream. A request for several streams is [split](Read::for_stream) first.
 //!
-//! The reply for one stream is its entries, or a null array if the client's reply omits that stream. Nothing here waits.
+//! The reply for one stream is its entries, or a null array if the client's reply omits that stream. Nothing here
+//! waits.
 
 use super::groups::{self, see_consumer};
 use super::id::Id;

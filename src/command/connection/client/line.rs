@@ -7,20 +7,20 @@ use crate::runtime::env::net::is_unix_client;
 use crate::session::client::{Client, NO_TRANSACTION};
 use std::sync::atomic::Ordering::Relaxed;
 
-/// One line of `CLIENT LIST`, with its line end.
+/// One line of `CLIENT LIST`, including the newline.
 pub fn describe(client: &Client) -> String {
     let facts = client.facts.lock().clone();
     let (flags, queued) = (flags(client), client.queued.load(Relaxed));
     let queued_bytes = client.queued_bytes.load(Relaxed);
-    let (unread, room) = (client.unread_bytes.load(Relaxed), client.unread_room_bytes.load(Relaxed));
+    let (unread, free) = (client.unread_bytes.load(Relaxed), client.unread_room_bytes.load(Relaxed));
     let replies = client.reply_room_bytes.load(Relaxed);
-    let (left, left_bytes) = client.push_queue.load();
+    let (pushes, push_bytes) = client.push_queue.load();
     let [channels, patterns, shards] = client.subscriptions.each_ref().map(|count| count.load(Relaxed));
     let command = table::table().entries.get(usize::from(client.last_command.load(Relaxed)));
     format!(
         "id={} addr={} laddr={} fd={} name={} age={} idle={} flags={flags} db={} sub={channels} psub={patterns} ssub={shards} \
-         multi={queued} qbuf={unread} qbuf-free={room} argv-mem=0 multi-mem={queued_bytes} rbs={replies} rbp={replies} \
-         obl=0 oll={left} omem={left_bytes} \
+         multi={queued} qbuf={unread} qbuf-free={free} argv-mem=0 multi-mem={queued_bytes} rbs={replies} rbp={replies} \
+         obl=0 oll={pushes} omem={push_bytes} \
          tot-mem={} events=r cmd={} user={} redir={} resp={} lib-name={} lib-ver={}\n",
         client.id,
         client.address,
@@ -30,7 +30,7 @@ pub fn describe(client: &Client) -> String {
         client.age_s(),
         client.idle_s(),
         client.database.load(Relaxed),
-        unread + room + replies + left_bytes + queued_bytes + size_of::<Client>(),
+        unread + free + replies + push_bytes + queued_bytes + size_of::<Client>(),
         command.map_or("NULL", |entry| &entry.name),
         client.user.load().name,
         client.redirect.load(Relaxed),
@@ -40,7 +40,7 @@ pub fn describe(client: &Client) -> String {
     )
 }
 
-/// One letter for each thing that is special about a client, or `N`.
+/// The client's flags, one letter each, or `N` if none is set.
 fn flags(client: &Client) -> String {
     let special = [
         ('O', client.is_monitor.load(Relaxed)),

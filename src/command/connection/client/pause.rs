@@ -31,7 +31,7 @@ fn read_pause(arguments: &[Bytes]) -> Result<(Duration, Held), Reply> {
         [_, mode] if is(mode, "ALL") => Held::All,
         [_, mode] if is(mode, "WRITE") => Held::Writes,
         [_, _] => return Err(Reply::error("ERR CLIENT PAUSE mode must be WRITE or ALL")),
-        _ => return Err(no_such_form("PAUSE")),
+        _ => return Err(too_many_arguments("PAUSE")),
     };
     match parse_integer(&arguments[0]) {
         None => Err(Reply::error("ERR timeout is not an integer or out of range")),
@@ -65,13 +65,13 @@ fn read_unblock(arguments: &[Bytes]) -> Result<(i64, Unblock), Reply> {
         [_, reason] if is(reason, "TIMEOUT") => Unblock::TimedOut,
         [_, reason] if is(reason, "ERROR") => Unblock::WithError,
         [_, _] => return Err(Reply::error("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")),
-        _ => return Err(no_such_form("UNBLOCK")),
+        _ => return Err(too_many_arguments("UNBLOCK")),
     };
     Ok((integer(&arguments[0])?, how))
 }
 
-/// Too many words for a subcommand that takes some, or some more.
-fn no_such_form(subcommand: &str) -> Reply {
+/// The error for too many arguments to a subcommand that has optional ones.
+fn too_many_arguments(subcommand: &str) -> Reply {
     Reply::error(format!("ERR unknown subcommand or wrong number of arguments for '{subcommand}'. Try CLIENT HELP."))
 }
 
@@ -81,7 +81,7 @@ mod tests {
     use crate::command::arguments::target::trial::arguments;
 
     #[test]
-    fn a_pause_is_read_as_redis_reads_it() {
+    fn pause_arguments_are_parsed_as_in_redis() {
         assert_eq!(read_pause(&arguments("5")), Ok((Duration::from_millis(5), Held::All)));
         assert_eq!(read_pause(&arguments("5 write")), Ok((Duration::from_millis(5), Held::Writes)));
         assert_eq!(read_pause(&arguments("9223372036854775807 ALL")).map(|read| read.1), Ok(Held::All));
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_to_go_on_is_read_as_redis_reads_it() {
+    fn unblock_arguments_are_parsed_as_in_redis() {
         assert_eq!(read_unblock(&arguments("7")), Ok((7, Unblock::TimedOut)));
         assert_eq!(read_unblock(&arguments("7 Error")), Ok((7, Unblock::WithError)));
         assert_eq!(read_unblock(&arguments("x")), Err(Reply::error("ERR value is not an integer or out of range")));

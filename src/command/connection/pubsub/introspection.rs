@@ -38,13 +38,13 @@ pub fn numpat(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     Step::Wait(Box::pin(async move { Reply::Integer(found.await.len() as i64) }))
 }
 
-/// What is found where this connection looks.
+/// Queries the subscriptions of all nodes, or of only this node in the cluster view.
 fn survey_for(context: &CommandContext, survey: Survey) -> Found {
     let everywhere = context.session.port_kind == PortKind::Plain;
     context.server.coordinator.survey(&survey, everywhere)
 }
 
-/// The names that somebody in the whole cluster is subscribed to.
+/// Lists the channels that have at least one subscriber.
 fn list(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
     let pattern = match &arguments[2..] {
         [] => None,
@@ -60,15 +60,15 @@ fn list(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
     Step::Wait(Box::pin(async move { Reply::Array(found.await.into_keys().map(Reply::Bulk).collect()) }))
 }
 
-/// How many clients of the whole cluster are subscribed to each of these names.
+/// Counts the subscribers of each given channel.
 fn count(context: &mut CommandContext, arguments: &[Bytes], kind: Kind) -> Step {
     let names = arguments[2..].to_vec();
     if names.is_empty() {
         return done(Reply::Array(Vec::new()));
     }
-    // Each once: what several nodes say of one name is added up.
-    let once: BTreeSet<Bytes> = names.iter().cloned().collect();
-    let names_asked = Names::These(once.into_iter().collect());
+    // Remove duplicates, because all counts reported for a name are summed.
+    let unique: BTreeSet<Bytes> = names.iter().cloned().collect();
+    let names_asked = Names::These(unique.into_iter().collect());
     let found = survey_for(context, Survey { kind: kind as u8, names: names_asked });
     Step::Wait(Box::pin(async move {
         let found = found.await;

@@ -14,11 +14,11 @@ use crate::util::codec::body::Body;
 use bytes::Bytes;
 use std::sync::{Arc, Weak};
 
-/// Knows this node's subscribers.
+/// Gives the coordinator access to this node's subscribers.
 pub struct LocalSubscribers(Weak<Server>);
 
 impl LocalSubscribers {
-    /// The subscribers of this server's clients.
+    /// Creates a handle that does not keep the server alive.
     pub fn new(server: &Arc<Server>) -> LocalSubscribers {
         LocalSubscribers(Arc::downgrade(server))
     }
@@ -26,7 +26,7 @@ impl LocalSubscribers {
 
 impl Subscribers for LocalSubscribers {
     fn publish(&self, published: &Published) -> u64 {
-        self.0.upgrade().map_or(0, |server| hand_out(&server, published))
+        self.0.upgrade().map_or(0, |server| deliver(&server, published))
     }
 
     fn count(&self, Published { shard, channel, .. }: &Published) -> u64 {
@@ -50,8 +50,8 @@ impl Subscribers for LocalSubscribers {
     }
 }
 
-/// Leaves a message for each subscriber here; gives how many.
-fn hand_out(server: &Server, published: &Published) -> u64 {
+/// Queues a message for each local subscriber, and returns their number.
+fn deliver(server: &Server, published: &Published) -> u64 {
     let config = server.config.load();
     let limit = &config.output_limits.pubsub;
     let mut encodings = Encodings::new(published);
@@ -71,11 +71,11 @@ fn hand_out(server: &Server, published: &Published) -> u64 {
     received
 }
 
-/// A message in the forms it is sent in, each made once.
+/// Caches the encodings of one message, so that each is built only once.
 struct Encodings<'a> {
     published: &'a Published,
     plain: [Option<Bytes>; 2],
-    /// The pattern it was last sent by, with its forms.
+    /// The pattern that matched last, with its RESP2 and RESP3 encodings.
     by_pattern: (Option<Bytes>, [Option<Bytes>; 2]),
 }
 
@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_has_redis_s_forms() {
+    fn messages_are_encoded_as_in_redis() {
         let mut published = Published { shard: false, channel: "c".into(), message: "hi".into() };
         let mut encodings = Encodings::new(&published);
         let (one, other) = (Bytes::from_static(b"c*"), Bytes::from_static(b"*"));

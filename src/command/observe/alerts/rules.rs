@@ -9,7 +9,7 @@ pub enum Condition {
     Below(&'static str, f64),
     /// The gauge is zero.
     Zero(&'static str),
-    /// During the last minutes, the counter has grown by more than this amount per second.
+    /// The counter's average growth per second over a recent window exceeds a threshold.
     Rate {
         /// The counter.
         metric: &'static str,
@@ -46,7 +46,7 @@ pub const NOTHING_FORGOTTEN: &str = "DynamisNothingForgotten";
 /// The alert about clocks that are wrong.
 pub const CLOCK_WRONG: &str = "DynamisClockWrong";
 
-/// Causes come before their likely effects.
+/// All rules, ordered so that causes come before their likely effects.
 pub const RULES: &[Rule] = &[
     Rule {
         name: "DynamisDataLost",
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rules_are_those_of_the_prometheus_file() {
+    fn rules_match_the_prometheus_file() {
         let mut names = BTreeSet::new();
         for text in include_str!("../../../../config/alerts.yml").split("- alert: ").skip(1) {
             let name = text.lines().next().unwrap();

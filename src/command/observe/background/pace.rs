@@ -6,17 +6,17 @@
 use crate::runtime::throttle::task::Task;
 use std::collections::VecDeque;
 
-/// Samples kept: the first and the last are ten seconds apart.
+/// The number of samples kept, which span ten seconds.
 const SAMPLES: usize = 11;
 
-/// How far a task was at some time.
+/// A task's progress at one point in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sample {
-    /// Milliseconds of any clock that does not go back.
+    /// The time of the sample, on any monotonic clock.
     pub at_ms: u64,
     /// Bytes moved since the start.
     pub bytes: u64,
-    /// What is left to do, in the task's own unit; `None` if nobody knows.
+    /// The remaining work in the task's unit, or `None` if it is unknown.
     pub backlog: Option<u64>,
 }
 
@@ -25,7 +25,7 @@ pub struct Sample {
 pub struct Pace(VecDeque<Sample>);
 
 impl Pace {
-    /// One more.
+    /// Adds a sample, and drops the oldest if the window is full.
     pub fn add(&mut self, sample: Sample) {
         if self.0.len() == SAMPLES {
             self.0.pop_front();
@@ -39,22 +39,22 @@ impl Pace {
         Some((first, last, last.at_ms - first.at_ms)).filter(|(.., passed_ms)| *passed_ms > 0)
     }
 
-    /// Bytes moved until the last sample.
+    /// The total bytes processed as of the latest sample.
     pub fn bytes(&self) -> u64 {
         self.0.back().map_or(0, |last| last.bytes)
     }
 
-    /// Bytes moved in a second.
+    /// The average throughput over the window.
     pub fn bytes_per_s(&self) -> u64 {
         self.ends().map_or(0, |(first, last, passed_ms)| last.bytes.saturating_sub(first.bytes) * 1000 / passed_ms)
     }
 
-    /// What was left at the last sample.
+    /// The remaining work as of the latest sample.
     pub fn backlog(&self) -> Option<u64> {
         self.0.back()?.backlog
     }
 
-    /// Seconds until nothing is left, if it goes on like this; `None` if nobody can tell.
+    /// The time to completion at the current rate, or `None` if there is no estimate.
     pub fn seconds_left(&self) -> Option<u64> {
         if self.backlog() == Some(0) {
             return Some(0);
@@ -66,7 +66,7 @@ impl Pace {
     }
 }
 
-/// How fast everything goes, in the order of [`Task::ALL`].
+/// The samples of every task, in the order of [`Task::ALL`].
 #[derive(Debug, Default)]
 pub struct Paces(pub(super) [Pace; Task::ALL.len()]);
 
@@ -81,18 +81,18 @@ mod tests {
     }
 
     #[test]
-    fn time_is_left_as_long_as_there_is_less_each_second() {
+    fn time_is_estimated_only_while_the_backlog_shrinks() {
         assert_eq!(pace(&[]), (0, None, None));
         assert_eq!(pace(&[(0, 5, Some(9))]), (0, Some(9), None));
         assert_eq!(pace(&[(0, 0, Some(100)), (2, 50, Some(90))]), (25, Some(90), Some(18)));
-        assert_eq!(pace(&[(0, 0, Some(100)), (3, 0, Some(1))]), (0, Some(1), Some(1)), "less than a second is one");
-        assert_eq!(pace(&[(0, 0, Some(10)), (2, 50, Some(10))]), (25, Some(10), None), "it does not get less");
+        assert_eq!(pace(&[(0, 0, Some(100)), (3, 0, Some(1))]), (0, Some(1), Some(1)), "the estimate rounds up");
+        assert_eq!(pace(&[(0, 0, Some(10)), (2, 50, Some(10))]), (25, Some(10), None), "the backlog is constant");
         assert_eq!(pace(&[(0, 0, None), (2, 50, None)]), (25, None, None));
         assert_eq!(pace(&[(0, 0, Some(7)), (1, 7, Some(0))]), (7, Some(0), Some(0)));
     }
 
     #[test]
-    fn what_was_long_ago_does_not_count() {
+    fn samples_outside_the_window_are_ignored() {
         let samples: Vec<_> = (0..=20).map(|at_s| (at_s, if at_s < 10 { at_s * 1000 } else { 10_000 }, None)).collect();
         assert_eq!(pace(&samples).0, 0);
     }

@@ -2,14 +2,14 @@
 
 use std::fmt::{Display, Formatter};
 
-/// What a metric does over time.
+/// A Prometheus metric type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// It only rises, but for a restart or `CONFIG RESETSTAT`.
+    /// A value that only increases, except after a restart or `CONFIG RESETSTAT`.
     Counter,
-    /// It rises and falls.
+    /// A value that can increase and decrease.
     Gauge,
-    /// It counts by size.
+    /// A distribution of observations over buckets.
     Histogram,
 }
 
@@ -23,20 +23,20 @@ impl Display for Kind {
     }
 }
 
-/// One figure.
+/// The metric that exports one `INFO` field.
 #[derive(Debug)]
 pub struct Metric {
     /// Its name in INFO.
     pub field: &'static str,
     /// Its name for Prometheus.
     pub name: &'static str,
-    /// What it does over time.
+    /// The metric type.
     pub kind: Kind,
-    /// How many of INFO's units make one of Prometheus's.
+    /// Divides the `INFO` value to convert it to the metric's unit.
     pub divisor: f64,
-    /// Whether it may be negative; otherwise that means that it is not known.
+    /// Whether negative values are valid. If not, a negative value means unknown.
     pub is_signed: bool,
-    /// What it is.
+    /// The description in the `# HELP` line.
     pub help: &'static str,
 }
 

@@ -34,7 +34,7 @@ section! {
     "process_id": std::process::id(),
     "process_supervised": "no",
     "run_id": server.run_id,
-    // Of the port that is asked, as of a Redis that listens there alone.
+    // Report the port of the client's view, as if it were a separate Redis server.
     "tcp_port": if port_kind == PortKind::ClusterView { config.view_port().unwrap_or(config.port) } else { config.port },
     "cluster_port": config.cluster_port(),
     "server_time_usec": now_ms * 1000,
@@ -67,7 +67,7 @@ pub(super) fn listeners(server: &Server, out: &mut String) {
 section! {
     fn clients(server: &Server) -> CLIENTS {
         let all = server.clients.all();
-        let most = |bytes: fn(&Client) -> usize| all.iter().map(|client| bytes(client)).max().unwrap_or(0);
+        let largest = |bytes: fn(&Client) -> usize| all.iter().map(|client| bytes(client)).max().unwrap_or(0);
     }
     "connected_clients": all.len()
         => gauge("dynamis_connected_clients", "Clients connected."),
@@ -76,8 +76,8 @@ section! {
     "maxclients": server.config.load().maxclients
         => gauge("dynamis_maxclients", "Maximum number of connected clients."),
     "client_recent_max_input_buffer":
-        most(|client| client.unread_bytes.load(Relaxed) + client.unread_room_bytes.load(Relaxed)),
-    "client_recent_max_output_buffer": most(|client| client.reply_room_bytes.load(Relaxed)),
+        largest(|client| client.unread_bytes.load(Relaxed) + client.unread_room_bytes.load(Relaxed)),
+    "client_recent_max_output_buffer": largest(|client| client.reply_room_bytes.load(Relaxed)),
     "blocked_clients": server.stats.waiting() + server.waiters.blocked()
         => gauge("dynamis_blocked_clients", "Clients blocked in a command."),
     "tracking_clients": server.tracker.counts().clients,
@@ -86,7 +86,7 @@ section! {
     "clients_in_timeout_table": 0,
 }
 
-// The process's memory as the system counts it; the allocator keeps no second book, so its figures are the same.
+// These figures come from the operating system. The allocator has no separate accounting, so its fields repeat them.
 section! {
     fn memory(server: &Server) -> MEMORY {
         let (memory, functions) = (Memory::of(server), server.functions());
@@ -149,7 +149,7 @@ section! {
     "lazyfreed_objects": 0,
 }
 
-/// Bytes for people, as Redis writes them.
+/// Formats a byte count in Redis's human-readable form.
 fn human(bytes: u64) -> String {
     let (mut amount, mut unit) = (bytes as f64, "B");
     for next in ["K", "M", "G", "T"] {
@@ -242,11 +242,11 @@ section! {
     "used_cpu_user_main_thread": format_args!("{:.6}", cpu.main_user),
 }
 
-/// This node's own copies, as in a Redis Cluster; DBSIZE counts the whole cluster.
+/// Counts only this node's copies, as in Redis Cluster. In contrast, `DBSIZE` counts the whole cluster.
 pub(super) fn keyspace(server: &Arc<Server>, out: &mut String) {
-    let meant = server.coordinator.databases();
+    let mapping = server.coordinator.databases();
     for database in 0..DATABASES {
-        let stored = meant.stored(database);
+        let stored = mapping.stored(database);
         let (keys, expires) = server.coordinator.replica().keyspace(stored);
         if keys > 0 {
             let ttl_ms = if expires > 0 { server.lifetimes.left_ms(stored, server.coordinator.now_ms()) } else { 0 };
@@ -260,7 +260,7 @@ mod tests {
     use super::human;
 
     #[test]
-    fn bytes_for_people() {
+    fn byte_counts_are_formatted_with_units() {
         assert_eq!(human(100), "100B");
         assert_eq!(human(1536), "1.50K");
         assert_eq!(human(5 << 30), "5.00G");

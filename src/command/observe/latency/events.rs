@@ -7,18 +7,18 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 
-/// How many events are kept: there is one for each replica that was waited for.
+/// The maximum number of events. A limit is needed because each slow replica has its own event.
 pub const EVENTS_MAX: usize = 64;
 
 /// How many samples of an event are kept.
 pub const SAMPLES_MAX: usize = 160;
 
-/// The longest of one second.
+/// The highest latency within one second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sample {
     /// Unix seconds.
     pub at_s: u64,
-    /// Milliseconds.
+    /// The latency in milliseconds.
     pub took_ms: u64,
 }
 
@@ -33,7 +33,7 @@ struct Series {
 pub struct Events(BTreeMap<Cow<'static, str>, Series>);
 
 impl Events {
-    /// An event took so long.
+    /// Records a latency spike for an event.
     pub fn add(&mut self, event: impl Into<Cow<'static, str>>, at_s: u64, took_ms: u64) {
         let event = event.into();
         if self.0.len() >= EVENTS_MAX && !self.0.contains_key(&event) {
@@ -54,7 +54,7 @@ impl Events {
         }
     }
 
-    /// Of each event: its name, when it was last, how long that took, and the longest ever.
+    /// Returns each event's name, the time and latency of its latest sample, and its all-time maximum.
     pub fn latest(&self) -> impl Iterator<Item = (&str, u64, u64, u64)> {
         self.0.iter().filter_map(|(event, series)| {
             let last = series.samples.back()?;
@@ -62,22 +62,22 @@ impl Events {
         })
     }
 
-    /// The samples of an event, oldest first; none of an event that never was.
+    /// An event's samples, oldest first. An unknown event has none.
     pub fn history(&self, event: &str) -> impl Iterator<Item = &Sample> {
         self.0.get(event).into_iter().flat_map(|series| &series.samples)
     }
 
-    /// The longest ever of an event.
+    /// An event's all-time maximum latency.
     pub fn most_ms(&self, event: &str) -> Option<u64> {
         self.0.get(event).map(|series| series.most_ms)
     }
 
-    /// Forgets an event; false: there was none.
+    /// Removes an event, and returns whether it existed.
     pub fn forget(&mut self, event: &str) -> bool {
         self.0.remove(event).is_some()
     }
 
-    /// Forgets all; how many there were.
+    /// Removes all events, and returns their number.
     pub fn forget_all(&mut self) -> usize {
         std::mem::take(&mut self.0).len()
     }
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_has_one_sample_and_the_last_are_kept() {
+    fn history_keeps_one_sample_per_second_and_is_bounded() {
         let mut events = Events::default();
         for (at_s, took_ms) in [(5, 10), (5, 30), (5, 20), (6, 7)] {
             events.add("command", at_s, took_ms);

@@ -6,13 +6,13 @@
 use super::events::Sample;
 use std::fmt::Write;
 
-/// Samples side by side.
+/// The number of samples per line.
 const COLUMNS: usize = 80;
 
 /// Rows of the drawing.
 const ROWS: usize = 4;
 
-/// A cell's heights.
+/// The characters for the top of a bar, from lowest to highest.
 const HEIGHTS: [char; 3] = ['_', 'o', '#'];
 
 /// Draws an event's samples, oldest first.
@@ -44,13 +44,13 @@ pub fn draw(event: &str, samples: &[Sample], most_ms: u64, now_s: u64) -> String
     out
 }
 
-/// How high a value is, of all steps of all rows.
+/// Scales a value to a bar height, measured in thirds of a row.
 fn step(value: u64, highest: u64) -> usize {
     let steps = (ROWS * HEIGHTS.len()) as u64;
     (value * steps / highest.max(1)).min(steps - 1) as usize
 }
 
-/// What stands in a row (0 is the lowest) for a value so high.
+/// The character in `row` (0 is the bottom) of a bar of height `step`.
 fn cell(step: usize, row: usize) -> char {
     match step.checked_sub(row * HEIGHTS.len()) {
         None => ' ',
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_drawing_is_redis_s() {
+    fn graph_matches_redis() {
         let sample = |at_s, took_ms| Sample { at_s, took_ms };
         let drawn = draw("command", &[sample(0, 100), sample(990, 300), sample(1000, 500)], 700, 1000);
         let expected = [
@@ -89,6 +89,6 @@ mod tests {
             "",
         ];
         assert_eq!(drawn, expected.join("\n"));
-        assert_eq!(draw("x", &[sample(0, 5)], 5, 0).lines().nth(5), Some("_"), "all alike lie low");
+        assert_eq!(draw("x", &[sample(0, 5)], 5, 0).lines().nth(5), Some("_"), "equal samples are at the bottom");
     }
 }

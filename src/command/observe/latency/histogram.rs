@@ -8,39 +8,39 @@ use crate::util::histogram::{bucket, greatest, least, percentile};
 use crate::util::striped::Striped;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Ranges in each doubling, as a power of two.
+/// Each power of two is divided into `2^BITS` buckets.
 const BITS: u32 = 4;
 
-/// All ranges: 32 doublings above the first ones.
-const RANGES: usize = 33 << BITS;
+/// The number of buckets: the exact ones, and those for 32 further powers of two.
+const BUCKETS: usize = 33 << BITS;
 
-/// Counts by range.
+/// The number of samples in each bucket.
 #[derive(Debug)]
-pub struct Histogram(Striped<[AtomicU64; RANGES]>);
+pub struct Histogram(Striped<[AtomicU64; BUCKETS]>);
 
 impl Default for Histogram {
     fn default() -> Histogram {
-        Histogram(Striped::of(|| [const { AtomicU64::new(0) }; RANGES]))
+        Histogram(Striped::of(|| [const { AtomicU64::new(0) }; BUCKETS]))
     }
 }
 
-/// The range a time falls into.
+/// The index of the bucket for a duration.
 fn range(us: u64) -> usize {
-    bucket(us, BITS).min(RANGES - 1)
+    bucket(us, BITS).min(BUCKETS - 1)
 }
 
 fn percentile_us(counts: impl Iterator<Item = u64> + Clone, percent: f64) -> Option<u64> {
     let found = percentile(counts, percent)?;
-    Some(if found + 1 < RANGES { greatest(found, BITS) } else { least(found, BITS) })
+    Some(if found + 1 < BUCKETS { greatest(found, BITS) } else { least(found, BITS) })
 }
 
 impl Histogram {
-    /// So many runs took so long each.
+    /// Records `runs` samples of `us` microseconds each.
     pub fn add(&self, us: u64, runs: u64) {
         self.0.local()[range(us)].fetch_add(runs, Relaxed);
     }
 
-    /// Forgets all.
+    /// Resets all counts to zero.
     pub fn clear(&self) {
         self.0.iter().flatten().for_each(|count| count.store(0, Relaxed));
     }
@@ -50,16 +50,16 @@ impl Histogram {
     }
 
     fn counts(&self) -> impl Iterator<Item = (usize, u64)> {
-        (0..RANGES).map(|range| (range, self.count(range))).filter(|(_, count)| *count > 0)
+        (0..BUCKETS).map(|range| (range, self.count(range))).filter(|(_, count)| *count > 0)
     }
 
-    /// The time within which so many percent of the runs came, at most a sixteenth too long. `None` if nothing ran.
+    /// The latency at a percentile, overestimated by at most one sixteenth. Returns `None` if there are no samples.
     pub fn percentile_us(&self, percent: f64) -> Option<u64> {
-        percentile_us((0..RANGES).map(|range| self.count(range)), percent)
+        percentile_us((0..BUCKETS).map(|range| self.count(range)), percent)
     }
 
-    /// Redis's form: bounds in microseconds that double, each with how many runs took no longer. Bounds that add nothing are
-    /// left out.
+    /// The histogram in Redis's format: cumulative counts for doubling upper bounds in microseconds. Empty buckets are
+    /// omitted.
     pub fn by_doubling(&self) -> Vec<(u64, u64)> {
         let mut bounds: Vec<(u64, u64)> = Vec::new();
         let (mut exponent, mut seen) = (0, 0);
@@ -79,16 +79,16 @@ impl Histogram {
 
 /// The counts of several histograms together.
 #[derive(Debug)]
-pub struct Merged([u64; RANGES]);
+pub struct Merged([u64; BUCKETS]);
 
 impl Default for Merged {
     fn default() -> Merged {
-        Merged([0; RANGES])
+        Merged([0; BUCKETS])
     }
 }
 
 impl Merged {
-    /// Adds all that one has counted.
+    /// Adds the counts of a histogram.
     pub fn add(&mut self, times: &Histogram) {
         times.counts().for_each(|(range, count)| self.0[range] += count);
     }
@@ -102,7 +102,7 @@ impl Merged {
     /// Adds buckets that [`Merged::since`] has returned on any node.
     pub fn add_buckets(&mut self, buckets: &[(u16, u64)]) {
         for (bucket, count) in buckets {
-            self.0[usize::from(*bucket).min(RANGES - 1)] += count;
+            self.0[usize::from(*bucket).min(BUCKETS - 1)] += count;
         }
     }
 
@@ -111,24 +111,24 @@ impl Merged {
         percentile_us(self.0.iter().copied(), percent)
     }
 
-    /// How many runs took less than this power of two in microseconds.
+    /// The number of samples below `2^power` microseconds.
     pub fn below_power(&self, power: u32) -> u64 {
         self.0[..range(1 << power)].iter().sum()
     }
 
-    /// All runs.
+    /// The total number of samples.
     pub fn runs(&self) -> u64 {
         self.0.iter().sum()
     }
 
-    /// The time of all runs together, to a 32nd: each has that of the middle of its range.
+    /// The sum of all samples, accurate to 1/32. Each sample counts as the midpoint of its bucket.
     pub fn sum_us(&self) -> u64 {
         let middle = |range| (least(range, BITS) + greatest(range, BITS)) / 2;
         self.0.iter().enumerate().map(|(range, count)| middle(range) * count).sum()
     }
 }
 
-/// Redis's bounds: powers of two of 1.024 µs, and up to a 128th more, in whole microseconds.
+/// Redis's bucket bound: 1.024 µs times `2^exponent`, plus almost 1/128 of that, in whole microseconds.
 fn bound_us(exponent: u32) -> u64 {
     let nanoseconds = (1024_u64 << exponent) + (8 << exponent) - 1;
     nanoseconds / 1000
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bounds_are_redis_s() {
+    fn bucket_bounds_match_redis() {
         let bounds: Vec<u64> = (0..12).map(bound_us).collect();
         assert_eq!(bounds, [1, 2, 4, 8, 16, 33, 66, 132, 264, 528, 1056, 2113]);
         let times = Histogram::default();
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn several_are_counted_together() {
+    fn merged_histograms_add_their_counts() {
         let (mut both, [one, other]) = (Merged::default(), [Histogram::default(), Histogram::default()]);
         [(0, 1), (31, 2), (32, 1)].into_iter().for_each(|(us, runs)| one.add(us, runs));
         other.add(1_000_000, 1);
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_those_of_the_runs() {
+    fn percentiles_match_the_samples() {
         let times = Histogram::default();
         (1..=10).for_each(|us| times.add(us, 1));
         let percentiles = [0.0, 50.0, 90.0, 99.9, 100.0].map(|percent| times.percentile_us(percent).unwrap());

@@ -7,16 +7,16 @@ use crate::coordinator::request::waits::Waits;
 use bytes::Bytes;
 use std::collections::VecDeque;
 
-/// What is kept of a slow command.
+/// One entry of the slow log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Slow {
     /// When it was answered, in Unix seconds.
     pub at_s: u64,
     /// How long it took, in microseconds.
     pub took_us: u64,
-    /// What it waited for meanwhile.
+    /// The time that it spent waiting, by cause.
     pub waits: Waits,
-    /// Its words, shortened.
+    /// The command's arguments, truncated.
     pub arguments: Vec<Bytes>,
     /// The client's address.
     pub address: String,
@@ -24,21 +24,21 @@ pub struct Slow {
     pub name: Bytes,
 }
 
-/// The log.
+/// The most recent slow commands.
 #[derive(Debug, Default)]
 pub struct SlowLog {
     /// Newest first.
     entries: VecDeque<Slow>,
-    /// How many there ever were.
+    /// The number of entries ever added, which is also the next ID.
     count: u64,
 }
 
 impl SlowLog {
-    /// Notes an entry, and forgets the oldest above `most`.
-    pub fn note(&mut self, slow: Slow, most: u64) {
+    /// Adds an entry, and drops the oldest entries beyond `entries_max`.
+    pub fn note(&mut self, slow: Slow, entries_max: u64) {
         self.entries.push_front(slow);
         self.count += 1;
-        self.entries.truncate(usize::try_from(most).unwrap_or(usize::MAX));
+        self.entries.truncate(usize::try_from(entries_max).unwrap_or(usize::MAX));
     }
 
     /// The entries with their ids, newest first.
@@ -51,12 +51,12 @@ impl SlowLog {
         self.entries.len()
     }
 
-    /// Whether there is none.
+    /// Whether the log has no entries.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// Forgets all; ids go on.
+    /// Removes all entries, without resetting the IDs.
     pub fn clear(&mut self) {
         self.entries.clear();
     }
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_stay_and_ids_go_on() {
+    fn newest_entries_are_kept_and_ids_are_not_reused() {
         let mut log = SlowLog::default();
         (0..5).for_each(|took| log.note(slow(took), 3));
         let seen = |log: &SlowLog| log.newest().map(|(id, slow)| (id, slow.took_us)).collect::<Vec<_>>();

@@ -22,9 +22,9 @@ fn collection(kind: Kind, members: &[&str]) -> Held {
     Held::Collection(Collection { kind, members: members.iter().map(member).collect() })
 }
 
-/// What redis-server 7.0.15 gives for small collections.
+/// These payloads are what redis-server 7.0.15 dumps for small collections.
 #[test]
-fn packed_forms_of_redis_are_opened() {
+fn compact_redis_encodings_are_decoded() {
     let long = format!("long={}", "x".repeat(100));
     let longer = format!("={}", "x".repeat(70));
     for (hex, held) in [
@@ -47,9 +47,9 @@ fn packed_forms_of_redis_are_opened() {
     }
 }
 
-/// The forms of Redis 5 and 6; redis-server 7.0.15 takes these payloads, and shows the same.
+/// These are the encodings of Redis 5 and 6. redis-server 7.0.15 restores them to the same contents.
 #[test]
-fn older_forms_are_opened() {
+fn older_encodings_are_decoded() {
     let run = "78".repeat(300);
     let entries = format!(
         "66660100005c0100000a0000016103f102fd02fe9c03c02c0104f090eefe05d0002d310106e000f2052a010000000a412c{run}fe2f010000\
@@ -74,9 +74,9 @@ fn older_forms_are_opened() {
     }
 }
 
-/// Byte for byte what redis-server 7.0.15 writes where a collection is too large for a packed form.
+/// The output is identical to that of redis-server 7.0.15 for collections that do not use a compact encoding.
 #[test]
-fn plain_forms_are_written_as_redis_writes_them() {
+fn plain_encodings_match_redis() {
     for (held, hex) in [
         (collection(Kind::Set, &["a", "b"]), "0202016101620a00fe642125eb033d0d"),
         (collection(Kind::Hash, &["f=v"]), "0401016601760a00adf24356b1860efc"),
@@ -89,9 +89,9 @@ fn plain_forms_are_written_as_redis_writes_them() {
 }
 
 #[test]
-fn a_name_that_stands_twice_and_an_empty_collection_are_refused() {
+fn duplicate_names_and_empty_collections_are_rejected() {
     let refused = |kind, members: &[&str]| {
-        let Held::Collection(packed) = collection(kind, members) else { panic!("it is one") };
+        let Held::Collection(packed) = collection(kind, members) else { panic!("expected a collection") };
         payload::open(&payload::pack_collection(&packed).into(), LIMIT)
     };
     assert_eq!(refused(Kind::Set, &["a", "a"]), Err(Unopened::Content));
@@ -100,16 +100,16 @@ fn a_name_that_stands_twice_and_an_empty_collection_are_refused() {
     assert!(refused(Kind::List, &["=a", "=a"]).is_ok());
 }
 
-/// A payload of this body.
+/// Appends a version and a valid checksum to `body`.
 fn sealed(body: &[u8], version: u16) -> Bytes {
     let signed = [body, &version.to_le_bytes()].concat();
     let checksum = crc::Crc::<u64>::new(&crc::CRC_64_REDIS).checksum(&signed);
     [&signed[..], &checksum.to_le_bytes()].concat().into()
 }
 
-/// Around each length at which the trailer of an entry grows, as Redis 7 writes it and as later releases do.
+/// Tests the lengths at which an entry's trailer grows, in the encodings of both Redis 7 and later releases.
 #[test]
-fn listpack_entries_open_with_either_trailer() {
+fn listpack_entries_decode_with_either_trailer() {
     for (length, trailer) in [
         (127, &b"\x7f"[..]),
         (128, b"\x01\x80"),
@@ -123,7 +123,7 @@ fn listpack_entries_open_with_either_trailer() {
     ] {
         let value = "v".repeat(length - 5);
         let entry = [&[0xf0][..], &(value.len() as u32).to_le_bytes(), value.as_bytes(), trailer].concat();
-        // The number 0 follows: its first byte must not be taken for a part of the trailer.
+        // The next entry is the integer 0, whose first byte must not be mistaken for part of the trailer.
         let listpack = [&[0; 6][..], &entry, b"\0\x01\xff"].concat();
         let body = [&b"\x12\x01\x02\x80"[..], &(listpack.len() as u32).to_be_bytes(), &listpack].concat();
         let expected = collection(Kind::List, &[&format!("={value}"), "=0"]);
@@ -132,7 +132,7 @@ fn listpack_entries_open_with_either_trailer() {
 }
 
 #[test]
-fn hashes_with_field_expiry_open_only_if_no_field_expires() {
+fn field_expiry_encodings_are_accepted_only_if_no_field_expires() {
     let open = |parts: &[&[u8]], version| payload::open(&sealed(&parts.concat(), version), LIMIT);
     let (hash, expiring) = (Ok(collection(Kind::Hash, &["f=v"])), Err(Unopened::Type("hash with field expiry")));
     let (earliest, field) = (&[7; 8][..], &b"\x01f\x01v"[..]);

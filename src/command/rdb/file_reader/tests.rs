@@ -43,7 +43,7 @@ fn records_keep_their_live_siblings_and_expiry_times() {
 }
 
 #[test]
-fn a_file_that_is_cut_or_changed_at_any_byte_is_refused() {
+fn file_truncated_or_corrupted_at_any_byte_is_rejected() {
     let file = file();
     for at in 0..file.len() {
         assert!(read(&file[..at]).unwrap_err().offset <= at as u64);
@@ -54,7 +54,7 @@ fn a_file_that_is_cut_or_changed_at_any_byte_is_refused() {
 }
 
 #[test]
-fn a_length_that_the_file_does_not_deliver_allocates_nothing() {
+fn length_beyond_the_end_of_the_file_is_not_allocated() {
     let huge = [0x81, 0x7f, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff];
     for before in [&b"\x00\x01k"[..], b"\x04\x01k", b"\x00\x01k\xc3\x01", b"\xfa"] {
         assert_eq!(read(&[b"REDIS0009", before, &huge, b"\x00"].concat()).unwrap_err().offset, 9);

@@ -1,6 +1,6 @@
 use super::*;
 
-/// A string's payload, opened.
+/// Decodes a payload that must hold a string.
 fn open(payload: &Bytes, limit: u64) -> Result<Bytes, Unopened> {
     super::open(payload, limit).map(|held| match held {
         Held::String(value) => value,
@@ -16,16 +16,16 @@ fn bytes(hex: &str) -> Bytes {
     digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect::<Vec<u8>>().into()
 }
 
-/// A body with a footer that fits it.
+/// Appends a version and a valid checksum to `body`.
 fn sealed(body: &[u8], version: u16) -> Bytes {
     let mut out = [body, &version.to_le_bytes()].concat();
     out.extend_from_slice(&CRC.checksum(&out).to_le_bytes());
     out.into()
 }
 
-/// Payloads of redis-server 7.0.15, to the byte.
+/// The expected payloads come from redis-server 7.0.15.
 #[test]
-fn parcels_are_those_of_redis() {
+fn payloads_match_redis() {
     for (value, payload) in [
         ("", "00000a005d9b5c400f7fa2da"),
         ("a", "0001610a00bffeef9b8f367db4"),
@@ -42,9 +42,8 @@ fn parcels_are_those_of_redis() {
     }
 }
 
-/// What Redis compresses is opened.
 #[test]
-fn compressed_parcels_of_redis_are_opened() {
+fn compressed_redis_payloads_are_decoded() {
     let hundred = bytes("00c3094064016161e057000161610a00e8a3b507b06df271");
     assert_eq!(open(&hundred, LIMIT).unwrap(), "a".repeat(100));
     let fox = "00c33841951f74686520717569636b2062726f776e20666f78206a756d7073206f7665722074201e086c617a7920646f672c600de0ff2c\
@@ -54,9 +53,10 @@ fn compressed_parcels_of_redis_are_opened() {
     assert_eq!(open(&long, LIMIT).unwrap(), "ab".repeat(400) + "xyz");
 }
 
-/// Strings are the same in all of them: 11 is Redis 7.2's and Valkey 7.2's and 8's, 12 Redis 7.4's and 8.0's, 80 Valkey 9's.
+/// All RDB versions encode strings alike. Redis 7.2 and Valkey 7.2 and 8 write version 11, Redis 7.4 and 8.0 write
+/// version 12, and Valkey 9 writes version 80.
 #[test]
-fn strings_of_later_releases_are_opened_and_unknown_versions_are_named() {
+fn known_versions_are_decoded_and_unknown_versions_are_reported() {
     for version in [1, 9, 10, 11, 12, 13, 14, 15, 80] {
         assert_eq!(open(&sealed(b"\0\x01a", version), LIMIT).unwrap(), "a", "version {version}");
     }
@@ -65,11 +65,11 @@ fn strings_of_later_releases_are_opened_and_unknown_versions_are_named() {
         assert_eq!(refused, Unopened::Version(version));
         assert!(refused.to_string().contains(&format!("its RDB version is {version},")), "{refused}");
     }
-    assert_eq!(pack(b"a")[3..5], 10u16.to_le_bytes(), "Redis 7.0 takes what DUMP gives");
+    assert_eq!(pack(b"a")[3..5], 10u16.to_le_bytes(), "Redis 7.0 must accept the output of DUMP");
 }
 
 #[test]
-fn what_is_of_another_type_is_named() {
+fn error_names_the_unsupported_type() {
     let refused = open(&sealed(b"\x07\x0a", 11), LIMIT).unwrap_err();
     assert_eq!(refused, Unopened::Type("module's value"));
     assert_eq!(
@@ -92,7 +92,7 @@ fn a_damaged_footer_is_refused_before_anything_is_read() {
 }
 
 #[test]
-fn what_is_no_string_is_refused() {
+fn malformed_strings_are_rejected() {
     for body in [
         &b""[..],
         b"\0",
@@ -108,22 +108,22 @@ fn what_is_no_string_is_refused() {
     ] {
         assert_eq!(open(&sealed(body, 10), LIMIT), Err(Unopened::Content), "{body:?}");
     }
-    assert_eq!(open(&sealed(b"\0\x03abc", 10), 2), Err(Unopened::Content), "longer than a value may be");
+    assert_eq!(open(&sealed(b"\0\x03abc", 10), 2), Err(Unopened::Content), "the string exceeds the limit");
 }
 
 #[test]
-fn what_follows_a_whole_string_is_passed_over() {
+fn trailing_bytes_are_ignored() {
     assert_eq!(open(&sealed(b"\0\x01abc", 10), LIMIT).unwrap(), "a");
 }
 
 proptest! {
     #[test]
-    fn what_was_packed_is_opened(value in proptest::collection::vec(any::<u8>(), 0..300)) {
+    fn strings_round_trip(value in proptest::collection::vec(any::<u8>(), 0..300)) {
         prop_assert_eq!(open(&pack(&value).into(), LIMIT).unwrap(), value);
     }
 
     #[test]
-    fn numbers_too(number: i64) {
+    fn integers_round_trip(number: i64) {
         let value = number.to_string();
         prop_assert_eq!(open(&pack(value.as_bytes()).into(), LIMIT).unwrap(), value);
     }
@@ -134,7 +134,7 @@ proptest! {
     }
 
     #[test]
-    fn lengths_come_back(length in prop_oneof![0u64..70, 16380u64..16390, any::<u64>(), 0xffff_fff0..0x1_0000_0010u64]) {
+    fn lengths_round_trip(length in prop_oneof![0u64..70, 16380u64..16390, any::<u64>(), 0xffff_fff0..0x1_0000_0010u64]) {
         let mut out = Vec::new();
         put_length(&mut out, length);
         prop_assert_eq!(take_length(&mut out.into()), Some(length));
