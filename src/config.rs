@@ -58,24 +58,24 @@ use table::{ChangedBy, SETTINGS, Setting};
 /// How many databases (Redis's SELECT) there are: 0 to 15.
 pub const DATABASES: u8 = 16;
 
-/// How far the bus port lies above the client port when `cluster-port` is 0.
+/// The offset from the client port to the bus port when `cluster-port` is 0.
 pub const CLUSTER_PORT_OFFSET: u16 = 10_000;
 
-/// What stands in a secret's place where settings and commands are shown.
+/// The text that replaces a secret when settings and commands are shown.
 pub const REDACTED: &str = "(redacted)";
 
-/// How far the cluster view's port lies above the client port when `cluster-view-port` is auto.
+/// The offset from the client port to the cluster view's port when `cluster-view-port` is auto.
 pub const VIEW_PORT_OFFSET: u16 = 1_000;
 
 impl Config {
-    /// Every name `CONFIG GET` answers: settings, fixed facts, and what has no effect.
+    /// Every name that `CONFIG GET` knows, including fixed settings and those without effect.
     pub fn names() -> impl Iterator<Item = &'static str> {
         let own = SETTINGS.iter().map(|setting| setting.name);
         own.chain(fixed::facts().map(|fact| fact.name)).chain(inert::names())
     }
 
-    /// A setting's or fixed fact's value as `CONFIG GET` prints it (memory in bytes, yes or no). `None`: no such name.
-    /// Names are compared without regard to case, as Redis does.
+    /// Returns a setting's value as `CONFIG GET` prints it (sizes in bytes, booleans as yes or no), or `None` if the
+    /// name is unknown. Names are case-insensitive, as in Redis.
     pub fn get(&self, name: &str) -> Option<String> {
         if let Some(setting) = setting(name) {
             return Some((setting.get)(self, &setting.range));
@@ -87,7 +87,7 @@ impl Config {
     }
 
     /// Parses `text`, checks its range and stores it, whether or not the setting may change while the node runs.
-    /// A fixed fact may be set to the value it has. On an error nothing has changed.
+    /// A fixed setting may be set to its fixed value. On an error nothing has changed.
     pub fn set(&mut self, name: &str, text: &str) -> Result<(), ConfigError> {
         if let Some(setting) = setting(name) {
             let quoted = if setting.secret { redact::HIDDEN } else { text };
@@ -109,8 +109,9 @@ impl Config {
         }
     }
 
-    /// `CONFIG SET`: as [`Config::set`], and refuses what cannot change while the node runs. Where several pairs come
-    /// together, change a clone and swap it in when all were taken. Who puts back a [`REDACTED`] secret changes nothing.
+    /// Implements `CONFIG SET`. It works like [`Config::set`], but rejects settings that cannot change at run time, and
+    /// ignores an attempt to set a secret to [`REDACTED`]. To change several settings atomically, change a clone and
+    /// swap it in.
     pub fn change(&mut self, name: &str, text: &str) -> Result<(), ConfigError> {
         if text == REDACTED && Config::is_secret(name) {
             return Ok(());
@@ -125,24 +126,24 @@ impl Config {
         }
     }
 
-    /// Whether its value must not be shown.
+    /// Whether a setting's value must be hidden.
     pub fn is_secret(name: &str) -> bool {
         setting(name).is_some_and(|setting| setting.secret)
     }
 
-    /// Whether `CONFIG SET` may change it while the node runs. `None`: no such name.
+    /// Whether `CONFIG SET` may change a setting. Returns `None` if the name is unknown.
     pub fn mutable(name: &str) -> Option<bool> {
         let fixed = || fixed::find(name).map(|_| false);
         let inert = || inert::find(name).map(|inert| !inert.at_start);
         setting(name).map(|setting| setting.changed_by == ChangedBy::ConfigSet).or_else(inert).or_else(fixed)
     }
 
-    /// Whether it is a fact that no configuration changes.
+    /// Whether a setting has a fixed value.
     pub fn is_fixed(name: &str) -> bool {
         setting(name).is_none() && fixed::find(name).is_some()
     }
 
-    /// The disk space at which an evicting policy acts; 0 if there is none.
+    /// The disk usage at which eviction starts, or 0 for no limit.
     pub fn disk_limit(&self) -> u64 {
         if self.maxdisk > 0 { self.maxdisk } else { self.maxmemory.saturating_mul(4) }
     }
@@ -152,12 +153,13 @@ impl Config {
         u32::from_str_radix(&self.unixsocketperm.to_string(), 8).ok()
     }
 
-    /// Whether clients can come in without TLS. With `port` 0 the system chooses one, but for a node that has `tls-port`.
+    /// Whether clients can connect without TLS. Port 0 disables the plain port if `tls-port` is set, and otherwise lets
+    /// the system choose a port.
     pub fn has_plain_port(&self) -> bool {
         self.port != 0 || self.tls_port == 0
     }
 
-    /// The port by which this node is known: `port`, or `tls-port` where there is no other.
+    /// The port that identifies this node. It is `port`, or `tls-port` if the plain port is disabled.
     pub fn main_port(&self) -> u16 {
         if self.has_plain_port() { self.port } else { self.tls_port }
     }
@@ -170,8 +172,8 @@ impl Config {
         }
     }
 
-    /// The host that other nodes and clients are told: `cluster-announce-ip`, or the first one of `bind`; to begin with, where
-    /// that [is everywhere](Config::is_everywhere).
+    /// The host announced to other nodes and clients: `cluster-announce-ip`, or else the first address of `bind`. If
+    /// that is a [wildcard](Config::is_everywhere), the node starts with the loopback address.
     pub fn announced_host(&self) -> &str {
         match self.bind.first() {
             _ if !self.cluster_announce_ip.is_empty() => &self.cluster_announce_ip,
@@ -180,13 +182,13 @@ impl Config {
         }
     }
 
-    /// Whether no setting says where this node is to be found: it listens on every address, and is told none to announce.
+    /// Whether the node binds a wildcard address without `cluster-announce-ip`, so that no setting gives its address.
     pub fn is_everywhere(&self) -> bool {
         let is_every = |host: &String| matches!(host.trim_start_matches('-'), "0.0.0.0" | "::");
         self.cluster_announce_ip.is_empty() && self.bind.first().is_some_and(is_every)
     }
 
-    /// The port at which other nodes are told to reach this one: `cluster-announce-bus-port`, or the bus port.
+    /// The port announced to other nodes: `cluster-announce-bus-port`, or else the bus port.
     pub fn announced_cluster_port(&self) -> u16 {
         match self.cluster_announce_bus_port {
             0 => self.cluster_port(),
@@ -194,7 +196,8 @@ impl Config {
         }
     }
 
-    /// The port that cluster clients are told: `cluster-announce-port`, or the cluster view's; 0: the one for clients.
+    /// The port announced to cluster clients: `cluster-announce-port`, or else the cluster view's port. The value 0
+    /// stands for the ordinary client port.
     pub fn announced_view_port(&self) -> u16 {
         match self.cluster_announce_port {
             0 => self.view_port().unwrap_or_default(),
@@ -202,17 +205,19 @@ impl Config {
         }
     }
 
-    /// The cluster view's port: `cluster-view-port`, or `port` + 1000 when that is auto. `None` if there is no cluster view.
+    /// The cluster view's port: `cluster-view-port`, or `port` + 1000 when that is auto. `None` if there is no cluster
+    /// view.
     pub fn view_port(&self) -> Option<u16> {
         match (self.cluster_view_port, self.port) {
-            // Nobody can tell others what the system will choose.
+            // A port that the system chooses cannot be announced in advance.
             (PortChoice::Given(0), _) | (PortChoice::Auto, 0) => None,
             (PortChoice::Given(port), _) => Some(port),
             (PortChoice::Auto, port) => port.checked_add(VIEW_PORT_OFFSET),
         }
     }
 
-    /// The cluster view's port for TLS: `cluster-view-tls-port`, or `tls-port` + 1000 when that is auto. `None` if there is none.
+    /// The cluster view's port for TLS: `cluster-view-tls-port`, or `tls-port` + 1000 when that is auto. `None` if
+    /// there is none.
     pub fn view_tls_port(&self) -> Option<u16> {
         match (self.cluster_view_tls_port, self.tls_port) {
             (PortChoice::Given(0), _) | (PortChoice::Auto, 0) => None,
@@ -221,7 +226,7 @@ impl Config {
         }
     }
 
-    /// The port that cluster clients which come by TLS are told; `None` if none may.
+    /// The port announced to cluster clients that use TLS, or `None` if TLS is disabled.
     pub fn announced_tls_port(&self) -> Option<u16> {
         match (self.cluster_announce_tls_port, self.tls_port) {
             (0, 0) => None,
@@ -230,7 +235,7 @@ impl Config {
         }
     }
 
-    /// These settings with n, r, w, dw, sloppy and conflict as the `[[database]]` table of that index says, if any.
+    /// Returns a copy of these settings with the `[[database]]` table for `index` applied, if there is one.
     pub fn for_database(&self, index: u8) -> Config {
         let database = self.databases.iter().find(|database| database.index == index);
         database.map_or_else(|| self.clone(), |database| database.laid_over(self))
@@ -260,7 +265,7 @@ mod tests {
     use super::{Config, ConfigError, PortChoice, SETTINGS, fixed, inert};
 
     #[test]
-    fn every_value_shown_can_be_set_and_is_shown_again() {
+    fn every_setting_round_trips_through_get_and_set() {
         let mut config = Config::default();
         for name in Config::names() {
             let shown = config.get(name).unwrap();
@@ -288,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_change_at_run_time_is_refused_and_nothing_changes() {
+    fn rejected_config_set_changes_nothing() {
         let mut config = Config::default();
         assert_eq!(config.change("port", "1").unwrap_err().reason(), "can't set immutable config");
         assert_eq!(
@@ -345,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn who_puts_back_a_redacted_secret_changes_nothing() {
+    fn setting_a_secret_to_the_redacted_placeholder_changes_nothing() {
         let mut config = Config::default();
         config.change("requirepass", "sesame").unwrap();
         config.change("requirepass", super::REDACTED).unwrap();

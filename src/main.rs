@@ -10,24 +10,26 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
-/// mimalloc, but for what is huge. That comes from the system and goes back to it at once: mimalloc would keep room for it in arenas of
-/// a gigabyte, of which two values of 512 MiB take two. And what grows need not be copied: the system moves its pages.
+/// Uses mimalloc for everything except huge allocations, which go to the system allocator. mimalloc would keep them in
+/// 1 GiB arenas, and would need two arenas for two 512 MiB values. The system allocator releases them immediately, and
+/// grows them by remapping pages instead of copying.
 #[cfg(feature = "mimalloc")]
 mod allocator {
     use mimalloc::MiMalloc;
     use std::alloc::{GlobalAlloc, Layout, System};
 
-    /// From so many bytes on glibc maps every piece for itself, whatever it has seen before.
+    /// From this size on, glibc always uses a separate `mmap`, regardless of its dynamic threshold.
     const HUGE_BYTES: usize = (32 << 20) + 1;
 
     pub struct Allocator;
 
-    #[expect(unsafe_code, reason = "an allocator's functions are")]
-    // SAFETY: each piece goes back to where it came from, since its size says where that was; all else is theirs.
+    #[expect(unsafe_code, reason = "GlobalAlloc is an unsafe trait")]
+    // SAFETY: a block's size determines its allocator, so each block is freed by the one that allocated it. The two
+    // allocators uphold the rest of the contract.
     unsafe impl GlobalAlloc for Allocator {
         unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
             match (layout.size() < HUGE_BYTES, layout.align() <= align_of::<usize>()) {
-                // All its pieces are aligned to words: to ask for that would take twice as long.
+                // mimalloc's blocks are always word-aligned, and its aligned entry point takes twice as long.
                 (true, true) => unsafe { libmimalloc_sys::mi_malloc(layout.size()).cast() },
                 (true, false) => unsafe { MiMalloc.alloc(layout) },
                 (false, _) => unsafe { System.alloc(layout) },
@@ -40,21 +42,21 @@ mod allocator {
             }
         }
 
-        unsafe fn dealloc(&self, piece: *mut u8, layout: Layout) {
+        unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
             unsafe {
-                if layout.size() < HUGE_BYTES { MiMalloc.dealloc(piece, layout) } else { System.dealloc(piece, layout) }
+                if layout.size() < HUGE_BYTES { MiMalloc.dealloc(block, layout) } else { System.dealloc(block, layout) }
             }
         }
 
-        unsafe fn realloc(&self, piece: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
+        unsafe fn realloc(&self, block: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
             match (layout.size() < HUGE_BYTES, bytes < HUGE_BYTES) {
-                (true, true) => unsafe { MiMalloc.realloc(piece, layout, bytes) },
-                (false, false) => unsafe { System.realloc(piece, layout, bytes) },
+                (true, true) => unsafe { MiMalloc.realloc(block, layout, bytes) },
+                (false, false) => unsafe { System.realloc(block, layout, bytes) },
                 _ => unsafe {
                     let moved = self.alloc(Layout::from_size_align_unchecked(bytes, layout.align()));
                     if !moved.is_null() {
-                        moved.copy_from_nonoverlapping(piece, layout.size().min(bytes));
-                        self.dealloc(piece, layout);
+                        moved.copy_from_nonoverlapping(block, layout.size().min(bytes));
+                        self.dealloc(block, layout);
                     }
                     moved
                 },
@@ -63,20 +65,23 @@ mod allocator {
     }
 }
 
-/// Has other threads use again what this one has allocated and is freed from now on; else it would wait for this one to
-/// allocate again, and caches that are filled by turns would take twice their room.
+/// Abandons this thread's heap, so that other threads can reuse its blocks as they are freed. Otherwise the blocks
+/// would stay idle until this thread allocates again, and a cache that two threads fill in turn would use twice the
+/// memory.
 #[cfg(feature = "mimalloc")]
 #[expect(unsafe_code, reason = "the allocator is not written in Rust")]
 fn leave_memory() {
-    // SAFETY: what the allocator itself does when a thread ends. A thread that goes on begins anew with its next allocation.
+    // SAFETY: mimalloc makes the same call when a thread exits. A thread that continues gets a new heap with its next
+    // allocation.
     unsafe { libmimalloc_sys::mi_thread_done() }
 }
 
 #[cfg(not(feature = "mimalloc"))]
 fn leave_memory() {}
 
-/// How long freed memory is kept before the system gets it back, in milliseconds. It clears every page that it hands out
-/// again, which for a value of megabytes costs more than all else; the allocator's own 10 ms is over before the next one comes.
+/// How long freed memory is kept before it is returned to the system. The kernel zeroes every page that it hands out
+/// again, which dominates the cost of multi-megabyte values. mimalloc's default of 10 ms expires before the next such
+/// value arrives.
 #[cfg(feature = "mimalloc")]
 const FREED_MEMORY_KEPT_MS: std::ffi::c_long = 1000;
 

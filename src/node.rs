@@ -39,13 +39,13 @@ use tokio::task::JoinHandle;
 
 pub use error::StartError;
 
-/// The name under which is noted that this node is no member any more; empty.
+/// An empty marker file that records that this node has left its cluster.
 const REMOVED_FILE: &str = "removed";
 
-/// How often a node that stops looks whether the clients of its cluster view have left.
+/// How often a stopping node checks whether its cluster view clients have disconnected.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long a node that stops waits for what others have forwarded to it, at most.
+/// The longest that a stopping node waits for forwarded requests to finish.
 const FORWARDED_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// A running node.
@@ -60,12 +60,12 @@ pub struct Node {
 }
 
 impl Node {
-    /// What commands see of the node.
+    /// The server state that commands use.
     pub fn server(&self) -> &Arc<Server> {
         &self.server
     }
 
-    /// Logs which of the given settings only found a cluster, and say something else than the cluster that this node is in.
+    /// Warns about settings in `given` that apply only when a cluster is founded, and that differ from this cluster's.
     pub fn warn_of_ignored(&self, given: &BTreeSet<String>) {
         let (view, databases) = (self.coordinator.view(), self.coordinator.databases());
         let policy = |index| view.configured[usize::from(databases.stored(index))];
@@ -80,8 +80,8 @@ impl Node {
         &self.coordinator
     }
 
-    /// Returns once this node is no member of its cluster any more. One that leaves sends its clients elsewhere as soon as it has no
-    /// place in the ring: it can do nothing for them then, and what they would write went with it.
+    /// Returns once this node is no longer in its cluster. A leaving node redirects its clients as soon as it is out of
+    /// the ring, because it can no longer serve them and their writes would be lost with it.
     pub async fn gone(&self) {
         tokio::select! {
             biased;
@@ -91,7 +91,7 @@ impl Node {
         note_removal(&self.data_dir);
     }
 
-    /// Closes to clients once this node has no place in the ring any more; never returns.
+    /// Stops serving clients once this node is out of the ring. It never returns.
     async fn retire(&self) {
         if is_broken(Mutation::UnplacedServes) {
             return pending().await;
@@ -109,7 +109,7 @@ impl Node {
         pending().await
     }
 
-    /// Sends cluster clients elsewhere, takes no new requests, and ends those under way.
+    /// Redirects cluster clients, stops accepting requests, and finishes those in progress.
     async fn close(&self) {
         self.server.begin_stop();
         self.drain().await;
@@ -117,7 +117,7 @@ impl Node {
         finish_forwarded(&self.coordinator, &self.replica).await;
     }
 
-    /// Stops: cluster clients are sent elsewhere, no new requests, goodbye to the others, everything on disk.
+    /// Shuts down cleanly: drains the clients, notifies the other nodes, and writes everything to disk.
     pub async fn stop(self) {
         self.close().await;
         self.membership.stop().await;
@@ -133,7 +133,7 @@ impl Node {
                 tracing::warn!(%error, "could not save the key counters; the next start will recount them");
             }
             replica.store().stop();
-            // Else the next incarnation would stamp ahead of everybody's time, by as much as this one was allowed to.
+            // Give up the unused lease. Otherwise, the next incarnation's timestamps would start ahead of real time.
             if let Err(error) = data_dir.write_lease(replica.clock.end()) {
                 tracing::warn!(%error, "could not save the clock; after the next start, timestamps will be a few seconds ahead");
             }
@@ -145,8 +145,8 @@ impl Node {
         tracing::info!("stopped");
     }
 
-    /// Has the clients of the cluster view sent to other nodes, for `shutdown-drain-ms` or until they have left. Everybody
-    /// else is served as ever meanwhile.
+    /// Redirects the cluster view's clients to other nodes, until they have left or `shutdown-drain-ms` has passed.
+    /// Other clients are served as usual in the meantime.
     async fn drain(&self) {
         let view = self.membership.view();
         if !view.nodes.iter().any(|node| node.link.is_some() && node.is_in_service()) {
@@ -169,22 +169,24 @@ impl Node {
     }
 }
 
-/// Records that this node has left its cluster, for `--dev-cluster` and for the init container in `config/kubernetes.yml`.
+/// Records that this node has left its cluster, for `--dev-cluster` and for the init container in
+/// `config/kubernetes.yml`.
 fn note_removal(data_dir: &DataDir) {
     if let Err(error) = data_dir.write_checksummed(REMOVED_FILE, &[]) {
         tracing::warn!(%error, "could not record that this node has left its cluster; the other nodes know");
     }
 }
 
-/// Waits until what others forwarded is answered and no more has come for a while: they know that this node leaves.
+/// Waits until forwarded requests have finished and no new ones arrive, which shows that the other nodes know of the
+/// shutdown.
 async fn finish_forwarded(coordinator: &Coordinator, replica: &Replica) {
-    let came = || coordinator.stats.forwarded_in.load(Ordering::Relaxed);
+    let forwarded = || coordinator.stats.forwarded_in.load(Ordering::Relaxed);
     let finished = async {
         loop {
-            let before = came();
+            let before = forwarded();
             let earlier = replica.in_flight.advance();
             tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
-            if earlier.has_ended() && came() == before {
+            if earlier.has_ended() && forwarded() == before {
                 return;
             }
         }

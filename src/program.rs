@@ -18,7 +18,8 @@ use tokio::signal::unix::{SignalKind, signal};
 /// The smallest cache for which the process uses transparent huge pages.
 const HUGE_PAGES_FROM_BYTES: u64 = 1 << 30;
 
-/// Huge pages speed up a large cache, but each thread then takes memory 2 MiB at a time: an idle node needs 48 MB instead of 6.
+/// Huge pages speed up a large cache, but each thread then takes memory 2 MiB at a time: an idle node needs 48 MB
+/// instead of 6.
 fn choose_page_size(sizes: Sizes) {
     if sizes.cache_bytes < HUGE_PAGES_FROM_BYTES {
         // If the kernel refuses, the node only takes more memory.
@@ -38,8 +39,8 @@ pub enum FreedMemory {
 /// Below this memory limit, the freed memory that the allocator keeps could push a busy node over the limit.
 const KEEPS_FREED_MEMORY_FROM_BYTES: u64 = 1 << 30;
 
-/// Runs the program. `leave_memory` is called by a thread that is about to stand by, so that others can reuse its memory.
-/// `set_freed_memory` changes the allocator's policy.
+/// Runs the program. `leave_memory` is called by a thread that is about to stand by, so that others can reuse its
+/// memory. `set_freed_memory` changes the allocator's policy.
 pub fn run(leave_memory: fn(), set_freed_memory: fn(FreedMemory)) -> ExitCode {
     if let Some(status) = cli::run(&std::env::args_os().collect::<Vec<_>>()) {
         return status;
@@ -78,7 +79,7 @@ pub fn run(leave_memory: fn(), set_freed_memory: fn(FreedMemory)) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let last_words = log.clone();
+    let exit_log = log.clone();
     let ended = threads.block_on(async {
         ignore_hangups().map_err(|error| error.to_string())?;
         match loaded.dev_cluster {
@@ -92,13 +93,13 @@ pub fn run(leave_memory: fn(), set_freed_memory: fn(FreedMemory)) -> ExitCode {
     match ended {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            last_words.refuse(&error);
+            exit_log.refuse(&error);
             ExitCode::FAILURE
         }
     }
 }
 
-/// Does what a node needs before it can stand in for a Redis.
+/// Prepares a node to replace a Redis server: reports ignored directives, secures the bus and imports Redis's data.
 fn replace_redis(loaded: &mut Loaded) -> Result<(), String> {
     if dev_cluster::has_parent() {
         return Ok(());
@@ -113,7 +114,8 @@ fn replace_redis(loaded: &mut Loaded) -> Result<(), String> {
     if loaded.dev_cluster.is_some() { Ok(()) } else { cli::first_start::import(loaded) }
 }
 
-/// The command line. Secrets on it are taken out of the process list first: the program starts itself again without them.
+/// The command line. Secrets on it are taken out of the process list first: the program starts itself again without
+/// them.
 fn arguments() -> Vec<OsString> {
     let given: Vec<OsString> = std::env::args_os().collect();
     if let Some((shown, hidden)) = hidden_flags::take_out(&given)
@@ -126,8 +128,8 @@ fn arguments() -> Vec<OsString> {
     hidden_flags::put_back(given, std::env::var_os(hidden_flags::VARIABLE).as_deref())
 }
 
-/// Keeps SIGHUP from ending the process, as Redis does: log rotation, certificate renewal and closing a terminal all send it.
-/// Rust already ignores SIGPIPE, the other signal that Redis ignores.
+/// Keeps SIGHUP from ending the process, as Redis does: log rotation, certificate renewal and closing a terminal all
+/// send it. Rust already ignores SIGPIPE, the other signal that Redis ignores.
 fn ignore_hangups() -> std::io::Result<()> {
     let mut hangups = signal(SignalKind::hangup())?;
     spawn(async move {

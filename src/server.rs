@@ -43,16 +43,16 @@ use unix_socket::UnixSocket;
 /// How long [`ClientServer::stop`] lets batches finish.
 pub const STOP_PATIENCE: Duration = Duration::from_secs(5);
 
-/// How long a client may take to agree on TLS.
+/// The timeout for a client's TLS handshake.
 pub const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 
-/// How often the log tells of clients with which that failed, at most.
+/// The minimum interval between warnings about failed TLS handshakes.
 const FAILURES_EVERY_MS: u64 = 1000;
 
-/// How long the acceptor waits when the system has no socket left for the next client.
-const REST: Duration = Duration::from_millis(100);
+/// The pause after `accept` fails, which usually means that file descriptors have run out.
+const SHORT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Redis's words to a client of another machine while there is no password; the remedies are this server's.
+/// Redis's error for a remote client in protected mode, with its remedies adapted to Dynamis.
 const PROTECTED: &str = "DENIED Redis is running in protected mode because protected mode is enabled and no password is set for the \
     default user. In this mode connections are only accepted from the loopback interface. If you want to connect from external \
     computers to Redis you may adopt one of the following solutions: 1) Just disable protected mode sending the command 'CONFIG \
@@ -64,15 +64,15 @@ const PROTECTED: &str = "DENIED Redis is running in protected mode because prote
     requirepass'. NOTE: You only need to do one of the above things in order for the server to start accepting connections from \
     the outside.";
 
-/// Sockets where clients come in in one way.
+/// A group of client sockets with the same port kind and TLS setting.
 pub struct Entrance {
-    /// They listen already.
+    /// The TCP sockets, which are already listening.
     pub listeners: Vec<TcpListener>,
     /// The Unix socket, if these clients may use one.
     pub unix_socket: Option<UnixSocket>,
-    /// The manners clients are met with.
+    /// Whether this is the plain port or the cluster view.
     pub port_kind: PortKind,
-    /// Whether they have to speak TLS.
+    /// Whether clients must use TLS.
     pub is_tls: bool,
 }
 
@@ -80,22 +80,22 @@ pub struct Entrance {
 pub struct ClientServer {
     server: Arc<Server>,
     stopping: watch::Sender<bool>,
-    inside: tokio::sync::Mutex<mpsc::Receiver<()>>,
+    tasks_ended: tokio::sync::Mutex<mpsc::Receiver<()>>,
 }
 
 impl ClientServer {
-    /// Lets clients in at every one of these sockets.
+    /// Starts accepting clients on all of these sockets.
     pub fn open(entrances: Vec<Entrance>, server: Arc<Server>) -> ClientServer {
         let (stopping, stop) = watch::channel(false);
-        // Every task holds a sender; when the last is gone, so is the last connection.
-        let (presence, inside) = mpsc::channel(1);
-        let failure_told_ms = Arc::new(AtomicU64::new(0));
+        // Every task holds a sender, so the channel closes when the last connection has ended.
+        let (presence, tasks_ended) = mpsc::channel(1);
+        let failure_logged_ms = Arc::new(AtomicU64::new(0));
         for Entrance { listeners, unix_socket, port_kind, is_tls } in entrances {
             let acceptor = Acceptor {
                 server: server.clone(),
                 port_kind,
                 is_tls,
-                failure_told_ms: failure_told_ms.clone(),
+                failure_logged_ms: failure_logged_ms.clone(),
                 stop: stop.clone(),
                 presence: presence.clone(),
             };
@@ -106,33 +106,33 @@ impl ClientServer {
                 tokio::spawn(acceptor.accept_unix_loop(socket));
             }
         }
-        ClientServer { server, stopping, inside: tokio::sync::Mutex::new(inside) }
+        ClientServer { server, stopping, tasks_ended: tokio::sync::Mutex::new(tasks_ended) }
     }
 
-    /// Closes. Ends when the last connection has gone. Doing it twice is harmless.
+    /// Stops accepting clients, and waits for the connections to close. It is safe to call this twice.
     pub async fn stop(&self) {
-        let mut inside = self.inside.lock().await;
-        // Fails only when no task is left to hear it.
+        let mut tasks_ended = self.tasks_ended.lock().await;
+        // This fails only if all tasks have already ended.
         let _ = self.stopping.send(true);
-        // Whoever comes in after this look sees the watch.
+        // A client that is missing from this list sees `stopping` when its task starts.
         self.server.clients.all().iter().for_each(|client| client.drain());
-        if tokio::time::timeout(STOP_PATIENCE, inside.recv()).await.is_err() {
+        if tokio::time::timeout(STOP_PATIENCE, tasks_ended.recv()).await.is_err() {
             self.server.clients.all().iter().for_each(|client| client.kill());
-            if tokio::time::timeout(STOP_PATIENCE, inside.recv()).await.is_err() {
+            if tokio::time::timeout(STOP_PATIENCE, tasks_ended.recv()).await.is_err() {
                 tracing::warn!("closing {} connections that did not finish in time", self.server.clients.count());
             }
         }
     }
 }
 
-/// Lets clients in at one listener.
+/// Accepts clients on one listener.
 #[derive(Clone)]
 struct Acceptor {
     server: Arc<Server>,
     port_kind: PortKind,
     is_tls: bool,
-    /// When the log last told of a client with which TLS failed, in Unix milliseconds.
-    failure_told_ms: Arc<AtomicU64>,
+    /// When a failed TLS handshake was last logged as a warning, in Unix milliseconds.
+    failure_logged_ms: Arc<AtomicU64>,
     stop: watch::Receiver<bool>,
     presence: mpsc::Sender<()>,
 }
@@ -147,11 +147,11 @@ impl Acceptor {
             };
             match accepted {
                 Ok((stream, from)) => {
-                    // Whoever has left by now goes first: the new client does not find it among those connected.
+                    // Process pending disconnects first, so that the new client does not see them as connected.
                     yield_to_ready().await;
                     self.accept_one(stream, from);
                 }
-                Err(why) => rest_after(why).await,
+                Err(why) => pause_after(why).await,
             }
         }
     }
@@ -169,7 +169,7 @@ impl Acceptor {
                     yield_to_ready().await;
                     self.admit(stream, socket.client_address(), socket.client_address());
                 }
-                Err(why) => rest_after(why).await,
+                Err(why) => pause_after(why).await,
             }
         }
     }
@@ -210,27 +210,27 @@ impl Acceptor {
         }
         let acceptor = self.clone();
         tokio::spawn(async move {
-            if let Some(stream) = acceptor.agree_on_tls(stream, &session.client.share()).await {
+            if let Some(stream) = acceptor.tls_handshake(stream, &session.client.share()).await {
                 connection::serve(stream, session, server, stop).await;
             }
             drop((presence, cluster_client));
         });
     }
 
-    /// Tells a client why it is not let in; one that expects TLS could not read it. What the socket does not take at once is not
-    /// sent.
+    /// Makes a brief attempt to send an error to a rejected client. A TLS client gets none, because it could not read
+    /// plain text.
     fn reject(&self, mut stream: TcpStream, why: &'static str) {
         if self.is_tls {
             return;
         }
         tokio::spawn(async move {
             let out = Reply::error(why).encoded(Default::default());
-            let _ = tokio::time::timeout(REST, stream.write_all(&out)).await;
+            let _ = tokio::time::timeout(SHORT_PAUSE, stream.write_all(&out)).await;
         });
     }
 
-    /// Agrees on TLS with a client; `None` if that failed, of which the log tells.
-    async fn agree_on_tls(&self, stream: TcpStream, client: &Client) -> Option<Stream> {
+    /// Performs the TLS handshake with a client. A failure is logged and returns `None`.
+    async fn tls_handshake(&self, stream: TcpStream, client: &Client) -> Option<Stream> {
         let (mut stop, from) = (self.stop.clone(), &client.address);
         let agreed = tokio::select! {
             biased;
@@ -245,10 +245,10 @@ impl Acceptor {
         };
         self.server.stats.connections_refused.add(1);
         let now_ms = wall_ms();
-        // Anybody can cause this, as often as they like.
-        match now_ms >= self.failure_told_ms.load(Ordering::Relaxed) + FAILURES_EVERY_MS {
+        // Limit the rate of warnings, because any host could otherwise flood the log.
+        match now_ms >= self.failure_logged_ms.load(Ordering::Relaxed) + FAILURES_EVERY_MS {
             true => {
-                self.failure_told_ms.store(now_ms, Ordering::Relaxed);
+                self.failure_logged_ms.store(now_ms, Ordering::Relaxed);
                 tracing::warn!("TLS handshake with the client at {from} failed: {why}");
             }
             false => tracing::debug!("TLS handshake with the client at {from} failed: {why}"),
@@ -257,25 +257,26 @@ impl Acceptor {
     }
 }
 
-async fn rest_after(why: io::Error) {
+async fn pause_after(why: io::Error) {
     tracing::warn!(
         "cannot accept a client connection: {why}; will retry; if there are too many open files, raise ulimit -n"
     );
-    tokio::time::sleep(REST).await;
+    tokio::time::sleep(SHORT_PAUSE).await;
 }
 
-/// Whether protected mode refuses who comes from there.
+/// Whether protected mode refuses a client from this address.
 fn is_refused(users: &Users, config: &Config, from: SocketAddr) -> bool {
     config.protected_mode && !net::is_loopback(from.ip()) && users.default().rules().needs_no_password()
 }
 
-/// Small replies must not wait for company, and vanished clients must be noticed.
+/// Disables Nagle's algorithm so that small replies are not delayed, and enables keepalive to detect dead clients.
 fn prepare(stream: &TcpStream, keepalive_s: u64) -> io::Result<()> {
     stream.set_nodelay(true)?;
     if keepalive_s > 0 {
         let every = Duration::from_secs(keepalive_s);
-        let keepalive = Keepalive { idle: every, interval: every / 3 + REST, probes: Some(3), user_timeout: None };
-        // A client whose end goes unnoticed is better than none.
+        let keepalive =
+            Keepalive { idle: every, interval: every / 3 + SHORT_PAUSE, probes: Some(3), user_timeout: None };
+        // Serving the client without keepalive is better than rejecting it.
         if let Err(why) = net::watch(stream, keepalive) {
             tracing::debug!("could not enable TCP keepalive on a connection: {why}");
         }

@@ -35,53 +35,53 @@ use transaction::{Transaction, WatchList};
 use user::User;
 use waiters::Waiter;
 
-/// What of a session the operations of a command depend on.
+/// The session state that determines a command's operations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Scope {
-    /// What the indexes mean to the command.
+    /// The mapping from database indexes to stored databases.
     pub databases: Databases,
     /// Redis's SELECT index, below [`crate::domain::key::DATABASES`].
     pub database: u8,
-    /// R for plain commands (`DYN.QUORUM`); `None`: the database's.
+    /// The read quorum that `DYN.QUORUM` set for plain commands. `None` uses the database's.
     pub r: Option<u8>,
-    /// W for plain commands (`DYN.QUORUM`); `None`: the database's.
+    /// The write quorum that `DYN.QUORUM` set for plain commands. `None` uses the database's.
     pub w: Option<u8>,
 }
 
 /// Which replies the client wants to see (`CLIENT REPLY`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Replies {
-    /// All.
+    /// Every reply is sent.
     #[default]
     On,
-    /// None until it says ON.
+    /// No reply is sent until `CLIENT REPLY ON`.
     Off,
-    /// Not the next one.
+    /// The next reply is skipped.
     SkipNext,
 }
 
-/// The manners a connection is met with, by the port it came in at.
+/// The port on which a client connected, which determines how the node behaves towards it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PortKind {
-    /// `port`: any node takes any command for the whole cluster.
+    /// On `port`, any node accepts any command for the whole cluster.
     #[default]
     Plain,
-    /// `cluster-view-port`: Redis Cluster's manners.
+    /// On `cluster-view-port`, the node behaves like a Redis Cluster node.
     ClusterView,
 }
 
-/// What of a connection of the cluster view decides where its requests go.
+/// The routing state of a connection to the cluster view.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClusterSession {
-    /// The number of what this node had handed back when it came in.
+    /// The latest sequence number of this node's returned slots at the time the client connected.
     pub since: u32,
-    /// It has said READONLY: any owner of a key may answer what it reads.
+    /// Whether the client has sent `READONLY`, so that any owner of a key may serve its reads.
     pub reads_anywhere: bool,
-    /// It came by TLS, and is told the ports for that.
+    /// Whether the client uses TLS, and must therefore be given TLS ports.
     pub is_tls: bool,
 }
 
-/// What a client has asked of an RDB export.
+/// A client's options for an RDB export.
 #[derive(Debug, Default)]
 pub struct Export {
     /// Whether it accepts a file that ends with a mark instead of starting with its size.
@@ -96,51 +96,51 @@ pub struct Export {
 
 /// One connection's state.
 pub struct Session {
-    /// Where it came in.
+    /// The port on which the client connected.
     pub port_kind: PortKind,
-    /// On the cluster view: where its requests go.
+    /// The routing state, which only the cluster view uses.
     pub cluster_session: ClusterSession,
-    /// What others see of it; leaves the register when the session is dropped.
+    /// The state shared with other connections. Dropping the session removes it from the client table.
     pub client: Entry,
-    /// What the indexes mean to the command being run: what this node knew when it began, or when its EXEC looked at the
-    /// watched keys.
+    /// The mapping from database indexes to stored databases. It is captured when a command starts, or when `EXEC`
+    /// checks the watched keys.
     pub databases: Databases,
-    /// Redis's SELECT index. Where its keys lie is [`Session::stored`].
+    /// The `SELECT` index. [`Session::stored`] maps it to the stored database.
     pub database: u8,
-    /// R for plain commands (`DYN.QUORUM`); `None`: the database's.
+    /// The read quorum that `DYN.QUORUM` set for plain commands. `None` uses the database's.
     pub r: Option<u8>,
-    /// W for plain commands (`DYN.QUORUM`); `None`: the database's.
+    /// The write quorum that `DYN.QUORUM` set for plain commands. `None` uses the database's.
     pub w: Option<u8>,
     /// RESP2 until HELLO says otherwise.
     pub protocol: Protocol,
-    /// Who it is logged in as, or would be if no password were asked for.
+    /// The user that the client is logged in as, or the default user before it logs in.
     pub user: Arc<User>,
-    /// Whether it has logged in, or no password was asked for when it came.
+    /// Whether the client has logged in, or needed no password when it connected.
     pub authenticated: bool,
     /// Which replies are sent.
     pub replies: Replies,
-    /// The command being run is not to be answered (`CLIENT REPLY OFF` and `SKIP` themselves).
+    /// Suppresses the current command's reply. `CLIENT REPLY OFF` and `SKIP` set this for themselves.
     pub muted: bool,
-    /// The command being run is to be answered although replies were off before (`CLIENT REPLY ON`).
+    /// Sends the current command's reply although replies were off when it started (`CLIENT REPLY ON`).
     pub answered_anyway: bool,
-    /// Nothing more is read or run; the connection closes once what was answered is written.
+    /// Stops reading and running commands. The connection closes once its pending replies are written.
     pub closing: bool,
     /// How many subscriptions of each kind it has.
     pub subscriptions: Counts,
-    /// Whether it watches all commands (MONITOR).
+    /// Whether it is in `MONITOR` mode.
     pub is_monitor: bool,
-    /// So many items had been left for it when the command being run changed what is left for it: they are written before
-    /// its reply, and later ones after it. 0: it did not.
+    /// The position of the push queue when the current command changed the subscriptions, protocol or `MONITOR` mode,
+    /// or 0 if it changed none. Earlier messages are written before the command's reply, and later ones after it.
     pub after: u64,
     /// Which replicas acknowledged this connection's writes, for WAIT.
     pub acks: Arc<AckLog>,
-    /// What its requests may keep of large values; all there is, until somebody says otherwise.
+    /// Limits the memory that its requests may use for large values. It is unlimited by default.
     pub read_budget: Arc<ReadBudget>,
-    /// What was asked for since MULTI; `None`: no transaction is open.
+    /// The commands queued since `MULTI`, or `None` outside a transaction.
     pub transaction: Option<Transaction>,
-    /// The collection that the EXEC being run has changed last.
+    /// The collection that the current `EXEC` changed most recently.
     pub changed: Option<StorageKey>,
-    /// The keys that must not have been touched by EXEC.
+    /// The watched keys. `EXEC` fails if any of them has changed.
     pub watches: Arc<WatchList>,
     /// The blocking command that it is running.
     pub waiter: Option<Waiter>,
@@ -153,7 +153,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// A fresh connection at `port` that may do everything; `authenticated` when no password is asked for.
+    /// Creates a session on the plain port with all permissions. Pass `authenticated` if no password is required.
     pub fn new(client: Entry, authenticated: bool) -> Session {
         Session::with(client, (User::anybody(authenticated), authenticated), Arc::default(), ReadBudget::unlimited())
     }
@@ -204,7 +204,7 @@ impl Session {
         }
     }
 
-    /// What a command that starts now depends on.
+    /// Captures the scope for a command that starts now.
     pub fn scope(&self) -> Scope {
         Scope { databases: self.databases, database: self.database, r: self.r, w: self.w }
     }
@@ -214,25 +214,25 @@ impl Session {
         self.databases.stored(self.database)
     }
 
-    /// Puts back what a command that starts again depends on; gives what was there.
+    /// Restores the scope of a restarted command, and returns the previous scope.
     pub fn swap_scope(&mut self, scope: Scope) -> Scope {
         let before = self.scope();
         (self.databases, self.database, self.r, self.w) = (scope.databases, scope.database, scope.r, scope.w);
         before
     }
 
-    /// It is this user from now on; `authenticated` when it has logged in, or need not.
+    /// Switches to `user`. `authenticated` is true if the client has logged in or needs no password.
     pub fn become_user(&mut self, user: Arc<User>, authenticated: bool) {
         self.client.user.store(user.clone());
         (self.user, self.authenticated) = (user, authenticated);
     }
 
-    /// Whether it may run commands: it has logged in, or no password is asked for now.
+    /// Whether the client may run commands, because it has logged in or no password is currently required.
     pub fn is_logged_in(&self) -> bool {
         self.authenticated || self.user.rules().needs_no_password()
     }
 
-    /// Back to how a fresh connection of the default user is (`RESET`). Its id, its library's name and its writes so far stay.
+    /// Restores the state of a new connection, for `RESET`. The id, library name and record of earlier writes are kept.
     pub fn reset(&mut self, default: Arc<User>) {
         self.swap_scope(Scope::default());
         self.unlisten();
@@ -254,12 +254,12 @@ impl Session {
         self.acks.set_writer(0);
     }
 
-    /// Speaks this protocol from now on. What is left for a listener from now on is in it, too.
+    /// Switches the protocol of all later replies and pushed messages.
     pub fn speak(&mut self, protocol: Protocol) {
         self.protocol = protocol;
         let number = if protocol == Protocol::Resp3 { 3 } else { 2 };
         if self.is_subscribed() {
-            // Nobody leaves a message meanwhile.
+            // The subscription lock keeps publishers from queueing a message during the switch.
             self.after = self.client.resubscribe(|_, client| client.protocol.store(number, Relaxed)).2;
         } else {
             self.client.protocol.store(number, Relaxed);
@@ -271,7 +271,7 @@ impl Session {
         self.subscriptions != Counts::default()
     }
 
-    /// Whether others may leave something for it.
+    /// Whether the client can receive pub/sub or `MONITOR` messages.
     pub fn is_listening(&self) -> bool {
         self.is_monitor || self.is_subscribed()
     }
@@ -279,8 +279,8 @@ impl Session {
     /// Ends all its subscriptions, and MONITOR.
     fn unlisten(&mut self) {
         if self.is_subscribed() {
-            let (_, counts, come) = self.client.resubscribe(|register, client| register.leave(client.id));
-            (self.subscriptions, self.after) = (counts, come);
+            let (_, counts, pushed) = self.client.resubscribe(|register, client| register.leave(client.id));
+            (self.subscriptions, self.after) = (counts, pushed);
         }
         if std::mem::take(&mut self.is_monitor) {
             self.after = self.client.unwatch();
@@ -293,14 +293,14 @@ impl Session {
         self.client.queued.store(0, Relaxed);
     }
 
-    /// Ends the transaction, if there is one, and gives it back. Watched keys stay watched.
+    /// Ends the open transaction, if any, and returns it. Watched keys stay watched.
     pub fn end_transaction(&mut self) -> Option<Transaction> {
         self.client.queued.store(NO_TRANSACTION, Relaxed);
         self.client.queued_bytes.store(0, Relaxed);
         self.transaction.take()
     }
 
-    /// Takes one reply off: whether the command that starts now is to be answered.
+    /// Resets the reply state for a new command, and returns whether `CLIENT REPLY` allows its reply.
     pub fn take_reply(&mut self) -> bool {
         (self.muted, self.answered_anyway, self.after) = (false, false, 0);
         match self.replies {
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn skip_silences_one_reply_and_off_all() {
+    fn reply_skip_suppresses_one_reply_and_reply_off_suppresses_all() {
         let mut session = session();
         assert!(session.take_reply());
         session.replies = Replies::SkipNext;
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn reset_forgets_what_the_client_chose_but_not_who_it_is() {
+    fn reset_clears_client_options_but_keeps_the_id() {
         let mut session = session();
         let id = session.client.id;
         session.database = 3;

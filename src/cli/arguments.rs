@@ -134,7 +134,7 @@ pub fn command() -> Command {
         .subcommands([backup, restore, import, migrate, compare, convert])
 }
 
-/// The value of an option that is text.
+/// The value of a string option.
 pub fn text<'a>(options: &'a ArgMatches, name: &str) -> Option<&'a str> {
     options.get_one::<String>(name).map(String::as_str)
 }
@@ -189,7 +189,7 @@ fn password(file: Option<&str>, variables: &[&str]) -> Result<Option<String>, St
     Ok(Some(text.trim_end_matches(['\r', '\n']).to_owned()))
 }
 
-/// No error quotes the URL, because it may contain a password.
+/// Parses a server URL. Errors never quote it, because it may contain a password.
 fn endpoint(options: &ArgMatches, url: &str, password: Option<String>) -> Result<Endpoint, String> {
     let Some((scheme @ ("redis" | "rediss"), rest)) = url.split_once("://") else {
         return Err("a URL must start with redis:// or rediss://".to_owned());

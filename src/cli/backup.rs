@@ -1,9 +1,9 @@
-//! Logical backups of a running cluster. `docs/backup.md` states their promise, and `docs/formats.md` their files.
+//! Logical backups of a running cluster. `docs/backup.md` states their guarantees, and `docs/formats.md` their files.
 //!
-//! A backup has one *part* for each database and range of slots. A part consists of *runs*, one from the full backup and
-//! one from each increment. A run is a sequence of *segments* in storage order, and a segment is an RDB file with an
-//! index of its keys and their digests. An increment stores the keys whose digests differ from the earlier runs, and marks
-//! the missing ones as deleted. A restore merges the runs, and the newest entry of each key wins.
+//! A backup has one *part* for each database and range of slots. A part consists of *runs*, one from the full backup
+//! and one from each increment. A run is a sequence of *segments* in storage order, and a segment is an RDB file with
+//! an index of its keys and their digests. An increment stores the keys whose digests differ from the earlier runs, and
+//! marks the missing ones as deleted. A restore merges the runs, and the newest entry of each key wins.
 
 mod directory;
 #[cfg(feature = "s3")]

@@ -1,4 +1,5 @@
-//! A client of a Dynamis cluster, which takes turns among the nodes that the operator has named and avoids those that fail.
+//! A client of a Dynamis cluster, which takes turns among the nodes that the operator has named and avoids those that
+//! fail.
 
 use super::connection::{Connection, Endpoint, Shapes, is_permanent};
 use super::pace::Pace;
@@ -37,7 +38,7 @@ impl Patience {
         Patience { limit, failing_since: None }
     }
 
-    /// Notes that something has succeeded.
+    /// Resets the time limit after a success.
     pub fn renew(&mut self) {
         self.failing_since = None;
     }
@@ -63,7 +64,7 @@ struct Node {
 pub struct Cluster {
     nodes: Vec<Node>,
     current: usize,
-    /// How long it waits for nodes that are down.
+    /// How long to wait for nodes that are down.
     pub timeout: Duration,
     pub pace: Arc<Pace>,
     id: Arc<OnceLock<String>>,
@@ -112,7 +113,7 @@ impl Cluster {
         }
     }
 
-    /// The user as whom it logs in.
+    /// The user name for logging in.
     pub fn user(&self) -> &str {
         self.nodes[self.current].endpoint.user.as_deref().unwrap_or("default")
     }
@@ -124,7 +125,8 @@ impl Cluster {
         self.current = others.find(is_usable).unwrap_or((self.current + 1) % self.nodes.len());
     }
 
-    /// Closes the current connection, and moves on. Returns the error with the node's address.
+    /// Closes the current connection and switches to the next node. Returns the error, prefixed with the failed node's
+    /// address.
     pub fn fail_over(&mut self, error: &dyn std::fmt::Display) -> String {
         let node = &mut self.nodes[self.current];
         (node.connection, node.failed_at) = (None, Some(Instant::now()));
@@ -176,7 +178,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Sends a request that is safe to repeat, until it has succeeded or has failed for good.
+    /// Sends an idempotent request, and retries until it succeeds or fails permanently.
     pub fn try_call(&mut self, database: u8, arguments: &[impl AsRef<[u8]>]) -> Result<Reply, String> {
         let mut patience = Patience::new(self.timeout);
         loop {
@@ -197,7 +199,7 @@ impl Cluster {
         }
     }
 
-    /// The database that needs no `SELECT`.
+    /// The currently selected database.
     fn selected(&self) -> u8 {
         self.nodes[self.current].connection.as_ref().and_then(|(_, selected)| *selected).unwrap_or(0)
     }
@@ -221,7 +223,8 @@ impl Cluster {
         self.info("members_down").parse().unwrap_or(0)
     }
 
-    /// Waits while a key could lack a majority of its home nodes. A write would then miss the copy that it should replace.
+    /// Waits while a key could lack a majority of its home nodes. A write would then miss the copy that it should
+    /// replace.
     pub fn wait_for_majority(&mut self, database: u8) -> Result<(), String> {
         let mut patience = Patience::new(self.timeout);
         loop {
@@ -240,7 +243,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until all earlier writes are on the disks of all their home nodes. The inner error says why they were not in time.
+    /// Waits until all earlier writes are on the disks of all their home nodes. The inner error explains a timeout.
     pub fn wait_until_stable(&mut self, limit: Duration) -> Result<Result<(), String>, String> {
         let deadline = Instant::now() + limit;
         loop {
@@ -259,7 +262,7 @@ impl Cluster {
         }
     }
 
-    /// Waits for that as long as the operator allows, and says why if it takes long.
+    /// Calls [`Cluster::wait_until_stable`] with the operator's timeout, and prints the reason if the wait is long.
     pub fn require_stable(&mut self) -> Result<(), String> {
         let Err(why) = self.wait_until_stable(STABLE_SOON.min(self.timeout))? else { return Ok(()) };
         notice(&format!("waiting: {why}"));

@@ -11,7 +11,7 @@ use clap::ArgMatches;
 use serde_json::json;
 use std::time::Instant;
 
-/// The most keys that are listed.
+/// The maximum number of differing keys that are listed.
 const EXAMPLES_MAX: usize = 100;
 
 /// Runs the subcommand.

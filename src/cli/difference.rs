@@ -6,7 +6,7 @@ use crate::domain::collection::{Collection, Held, Kind, Member, score};
 use bytes::Bytes;
 use foldhash::HashMap;
 
-/// How far the clocks of two servers, and the times of two reads, may be apart.
+/// The tolerance for expiry times, which covers clock skew and the delay between two reads.
 const TOLERANCE_MS: u64 = 2000;
 
 /// How the second value differs from the first.

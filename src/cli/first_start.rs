@@ -2,8 +2,8 @@
 //!
 //! # Contract
 //! - The import goes through a [`LocalNode`] on the same directory, so no client can see a part of the data.
-//! - The marker directory exists from before the first write until all data is durable. While it does, every start repeats
-//!   the import, and a start that cannot do so is refused.
+//! - The marker directory exists from before the first write until all data is durable. While it does, every start
+//!   repeats the import, and a start that cannot do so is refused.
 
 use super::import::Import;
 use super::import::aof::RedisFile;

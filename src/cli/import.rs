@@ -1,6 +1,7 @@
 //! `import`: checks RDB files and append-only files, and then loads them into a running cluster.
 //!
-//! Every file is read to its end before anything is written, so that an import neither fails halfway nor loses data silently.
+//! Every file is read to its end before anything is written, so that an import neither fails halfway nor loses data
+//! silently.
 
 pub mod aof;
 mod replay;
@@ -26,10 +27,10 @@ use std::io::BufReader;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-/// Something to import.
+/// One input of an import.
 enum Input {
     Dump(PathBuf),
-    /// With the path of its last part.
+    /// A replayed append-only file, with the path of its last part.
     Log(PathBuf, Replayed),
 }
 
@@ -229,7 +230,7 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let (started, selection, skipped) = (Instant::now(), arguments::selection(options)?, Skipped::of(options));
     let paths = options.get_many::<PathBuf>("path").into_iter().flatten();
     let files = paths.map(|path| RedisFile::open(path)).collect::<Result<_, _>>()?;
-    // A wrong address should not show only after a long check.
+    // Connect first, so that a wrong address is reported before the long check.
     let cluster = (!options.get_flag("check")).then(|| arguments::cluster(options, "to")).transpose()?;
     let unwritten = |error| format!("{error}\nNothing was written.");
     let import = Import::new(files, selection, skipped, arguments::state_dir(options)).map_err(unwritten)?;

@@ -1,7 +1,7 @@
 //! Loads a sequence of keys into a running cluster, for `restore` and `import`.
 //!
 //! # Contract
-//! - Unless it replaces, it writes only keys that do not exist.
+//! - Without `--replace`, the loader writes only keys that do not exist.
 //! - A key whose write is in doubt is set aside, and written again after `DYN.STABLE`.
 //! - The checkpoint advances only after `DYN.STABLE`, and success is reported only after it.
 //! - A key that takes several requests is noted in the checkpoint first, and is replaced when it is repeated. Otherwise
@@ -28,11 +28,12 @@ use std::time::{Duration, Instant};
 use steps::Outcome;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The most keys and bytes in one pipeline. Its replies must fit into the socket's buffer, because they are read afterwards.
+/// The maximum number of keys and bytes in one pipeline. Its replies must fit into the socket's buffer, because they
+/// are read only after all requests have been sent.
 pub const BATCH_KEYS_MAX: usize = 256;
 pub const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// With this many bytes set aside, it waits for the node that is down.
+/// Once this many bytes are set aside, the loader waits for the node that is down.
 const ASIDE_BYTES_MAX: usize = 16 << 20;
 
 /// The time between checkpoints doubles from the first value to the second, because each takes a second or two.
@@ -181,7 +182,7 @@ impl Loader {
     fn write_in_steps(&mut self, Pending { number, database, record, .. }: &Pending) -> Result<Outcome, String> {
         let replaces = self.replaces || self.checkpoint.begun.contains(number);
         if !replaces {
-            // Otherwise a crash after the note would make the next run replace the existing key.
+            // Check before recording the key as begun. Otherwise, a run after a crash would replace the existing key.
             self.cluster.wait_for_majority(*database)?;
             if self.cluster.call(*database, &[&b"EXISTS"[..], &record.key])?.integer() > 0 {
                 return Ok(Outcome::Exists);
@@ -220,7 +221,8 @@ impl Loader {
         Ok(())
     }
 
-    /// After a successful `DYN.STABLE`, repeats the writes that were in doubt, or else saves a checkpoint and returns true.
+    /// After a successful `DYN.STABLE`, repeats the writes that were in doubt, or else saves a checkpoint and returns
+    /// true.
     fn use_stability(&mut self) -> Result<bool, String> {
         let (aside, _) = std::mem::take(&mut self.aside);
         if !aside.is_empty() {
@@ -268,7 +270,7 @@ impl Loader {
     }
 }
 
-/// Completes an error that has interrupted a load.
+/// Adds instructions for resuming to an error that has interrupted a load.
 pub fn interrupted(error: String) -> String {
     format!("{error}\nSome keys may have been written. Run the same command again to continue.")
 }

@@ -24,7 +24,7 @@ pub struct LocalNode {
     pub endpoint: Endpoint,
 }
 
-/// A secret that nobody can guess.
+/// Generates a random 128-bit secret.
 pub fn random_secret() -> String {
     format!("{:032x}", u128::from_le_bytes(random_bytes()))
 }
@@ -67,7 +67,7 @@ impl LocalNode {
         Cluster::connect(vec![self.endpoint.clone()], Duration::from_secs(30), Pace::new(u64::MAX))
     }
 
-    /// Stops it cleanly.
+    /// Stops the node cleanly.
     pub fn stop(mut self) -> Result<(), String> {
         let (failed, deadline) =
             (|why: String| format!("cannot stop the temporary node: {why}"), Instant::now() + TIMEOUT);

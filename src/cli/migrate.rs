@@ -1,7 +1,7 @@
 //! `migrate`: copies a live Redis into a cluster, and follows its changes until the cut-over.
 //!
-//! Replaying the source's commands would apply some twice after a failure. The replication stream therefore only says which
-//! keys are *dirty*, and their current values are copied, which is safe to repeat.
+//! Replaying the source's commands would apply some twice after a failure. The replication stream therefore only says
+//! which keys are *dirty*, and their current values are copied, which is safe to repeat.
 //!
 //! # Contract
 //! - A pass starts only while every primary is being followed, and starts again whenever changes may have been missed.
@@ -35,7 +35,8 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// A changed key above this size waits for its turn, and the copier then works on others for this many times as long.
+/// A changed key above `LARGE_BYTES` is queued. After copying one, the copier spends `LARGE_PAUSE_FACTOR` times as long
+/// on other keys.
 const LARGE_BYTES: usize = 1 << 20;
 const LARGE_PAUSE_FACTOR: u32 = 9;
 
@@ -45,21 +46,21 @@ const ROUND: Duration = Duration::from_millis(20);
 /// How long the source must be quiet before the cut-over.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// How long it waits for the listeners or for `DYN.STABLE`, before it goes on copying.
+/// How long the migration waits for the listeners or for `DYN.STABLE` before it resumes copying.
 const SHORT_WAIT: Duration = Duration::from_secs(3);
 
-/// With this many keys set aside, it waits for the node that is down.
+/// Once this many keys are set aside, the migration waits for the node that is down.
 const ASIDE_KEYS_MAX: usize = 100_000;
 
-/// After this many verifying passes in a row that have repaired keys during a cut-over, it gives up.
+/// A cut-over fails after this many consecutive verifying passes have had to repair keys.
 const FAILED_PASSES_MAX: u32 = 3;
 
-/// What the migration is doing beside copying the dirty keys.
+/// What the migration is doing in addition to copying the dirty keys.
 enum Phase {
-    /// It waits for the listeners, to start a pass.
+    /// Waiting for the listeners to connect, so that a pass can start.
     Connecting,
     Copying(Pass),
-    /// With the number of repaired keys, and an example.
+    /// A verifying pass, with the number of keys that it has repaired and one example.
     Verifying(Pass, u64, Option<Bytes>),
     Ready,
 }
@@ -71,18 +72,18 @@ struct Migration<'a> {
     phase: Phase,
     /// Whether the target has no keys other than those of the current pass, so that it need not be read.
     is_fresh: bool,
-    /// The large keys that wait, each with the time of its change; and when the next may be copied.
+    /// The queued large keys, each with the time of its change, and the earliest time to copy the next one.
     large: (VecDeque<(u64, Bytes, Instant)>, Instant),
     /// How long the latest large key took.
     large_cost: Duration,
-    /// The keys of the current round that remain, and when the oldest of them changed.
+    /// The number of keys left in the current round, and when the oldest of them changed.
     round: (usize, Option<Instant>),
     stable_tried_at: Instant,
     /// Whether the operator has asked for the cut-over.
     is_ending: Arc<AtomicBool>,
     status: StatusLine,
     passes: u64,
-    /// The keys that the current pass has listed.
+    /// The number of keys that the current pass has listed.
     listed: usize,
     failed_passes: u32,
     repaired: u64,
@@ -200,7 +201,7 @@ impl Migration<'_> {
             if (is_ending && self.is_quiet()) || Instant::now() >= self.large.1 {
                 self.copy_large()?;
             }
-            // A pass gets a third of the time at least, so that it ends under any load.
+            // A pass gets at least a third of the time, so that it finishes under any load.
             let deadline = Instant::now() + started.elapsed() / 2;
             while self.advance()? && Instant::now() < deadline {}
             if is_ending && self.is_quiet() && self.is_complete() && self.cut_over()? {
@@ -293,7 +294,7 @@ impl Migration<'_> {
         Ok(())
     }
 
-    /// Copies the keys that were set aside, if the target allows that by now.
+    /// Copies the keys that were set aside, once the target is stable.
     fn resolve_doubts(&mut self) -> Result<(), String> {
         if count(&self.copier.aside) >= ASIDE_KEYS_MAX {
             self.settle()?;
@@ -370,7 +371,7 @@ impl Migration<'_> {
         Ok(matches!(self.phase, Phase::Copying(_) | Phase::Verifying(..)))
     }
 
-    /// Those of the differing keys whose difference no known change explains.
+    /// Returns the differing keys that no known change on the source explains.
     fn unexplained(&mut self, database: u64, mut keys: Vec<Bytes>) -> Result<Vec<Bytes>, String> {
         if keys.is_empty() || !self.catch_up()? {
             return Ok(Vec::new());
@@ -401,7 +402,8 @@ impl Migration<'_> {
         Ok(Phase::Verifying(self.new_pass()?, 0, None))
     }
 
-    /// Waits until the listeners have noted everything that the source has done so far. Returns whether they have in time.
+    /// Waits until the listeners have received all of the source's changes so far. Returns false on a timeout or
+    /// disconnect.
     fn catch_up(&mut self) -> Result<bool, String> {
         let (primaries, deadline) =
             (self.copier.source.ask_all(&["INFO", "replication"])?, Instant::now() + SHORT_WAIT);

@@ -12,7 +12,7 @@ const BURST: Duration = Duration::from_millis(50);
 pub struct Pace {
     bytes_per_s_max: u64,
     budget: AtomicU64,
-    /// When the bytes so far are paid for.
+    /// The time by which the rate allows all bytes taken so far.
     paid_at: Mutex<Instant>,
 }
 
@@ -26,7 +26,7 @@ impl Pace {
         self.budget.store(budget, Relaxed);
     }
 
-    /// Waits until these bytes are paid for.
+    /// Waits until the rate allows `bytes` more.
     pub fn take(&self, bytes: usize) {
         let (now, rate) = (Instant::now(), self.bytes_per_s_max.min(self.budget.load(Relaxed)).max(1));
         let debt = {

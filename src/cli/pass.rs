@@ -8,14 +8,14 @@ use bytes::Bytes;
 pub struct Page {
     /// The database's index in the source, and in the target.
     pub databases: (u64, u64),
-    /// Whether the target has listed them.
+    /// Whether the keys were listed from the target rather than the source.
     pub is_of_target: bool,
     pub keys: Vec<Bytes>,
 }
 
 /// A pass in progress.
 pub struct Pass {
-    /// The scans that remain, last first.
+    /// The remaining scans, in reverse order.
     scans: Vec<((u64, u64), bool)>,
     cursor: Cursor,
 }

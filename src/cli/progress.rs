@@ -26,7 +26,7 @@ fn printable(text: &str) -> String {
     text.replace(|letter: char| letter.is_control() && letter != '\n', " ")
 }
 
-/// A key as text.
+/// Quotes, escapes and truncates a key for display.
 pub fn shown(key: &[u8]) -> String {
     format!("\"{}{}\"", key[..key.len().min(200)].escape_ascii(), if key.len() > 200 { "…" } else { "" })
 }
@@ -109,9 +109,9 @@ impl Progress {
 
 /// The result of a subcommand that has run to its end.
 pub struct Summary {
-    /// For people.
+    /// The human-readable summary.
     pub text: String,
-    /// For `--json`.
+    /// The summary for `--json`.
     pub fields: Value,
     /// The exit status.
     pub status: u8,

@@ -11,10 +11,11 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
-/// The most bytes of names in one pipeline. Its requests must fit into the socket's buffer, because it is read afterwards.
+/// The maximum size of one pipeline. Its requests must fit into the socket's buffer, because replies are read only
+/// after all requests have been sent.
 const PIPELINE_BYTES_MAX: usize = 16 << 10;
 
-/// What a request costs beside its key.
+/// The size of a request, excluding its key.
 const REQUEST_BYTES: usize = 32;
 
 /// What a server holds under a key.

@@ -9,7 +9,7 @@ use crate::replica::write::edit::{COLLECTION_BYTES_MAX, COLLECTION_MEMBERS_MAX};
 use crate::runtime::env::wall_ms;
 use clap::ArgMatches;
 
-/// About how many bytes a stored member has beside its name and value.
+/// The approximate storage overhead of each collection member.
 const MEMBER_BYTES: usize = 32;
 
 /// The kinds that `--skip` names.
@@ -25,7 +25,7 @@ impl<'a> Skipped<'a> {
         self.0.contains(&kind)
     }
 
-    /// The kind that keeps a key from being stored as it is.
+    /// Returns the `--skip` kind that prevents a key from being stored unchanged, if any.
     pub fn obstacle(&self, record: &Record, unsupported: Option<&Unsupported>) -> Option<&'static str> {
         let is_oversized = match &record.held {
             Held::Nothing => false,

@@ -34,12 +34,12 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// After this many redirections of one key, the shards disagree, and it is retried later.
 const REDIRECTIONS_MAX: usize = 5;
 
-/// The error for an error reply. It is [permanent](is_permanent) unless the server is in a passing state.
+/// Converts an error reply to an I/O error, which is [permanent](is_permanent) unless the server's state is transient.
 pub fn refusal(line: String) -> io::Error {
-    let passing =
+    let transient =
         ["LOADING", "BUSY ", "TRYAGAIN", "CLUSTERDOWN", "MASTERDOWN", "NOMASTERLINK", "NOREPLICAS", "NOQUORUM", "OOM"];
-    let is_passing = passing.iter().any(|prefix| line.starts_with(prefix));
-    io::Error::new(if is_passing { ErrorKind::Other } else { ErrorKind::PermissionDenied }, line)
+    let is_transient = transient.iter().any(|prefix| line.starts_with(prefix));
+    io::Error::new(if is_transient { ErrorKind::Other } else { ErrorKind::PermissionDenied }, line)
 }
 
 /// Turns an error reply into an error.
@@ -86,8 +86,8 @@ pub struct Source {
     history: Option<Arc<Mutex<History>>>,
     servers: BTreeMap<String, Server>,
     topology: Topology,
-    /// The server that has told the topology, and when. `None` makes it outdated.
-    told: (String, Option<Instant>),
+    /// The server that last reported the topology, and when. A time of `None` marks the topology as outdated.
+    reported: (String, Option<Instant>),
     run_ids: BTreeMap<String, String>,
     /// Grows whenever the primaries change or one restarts, which invalidates scan cursors.
     epoch: u64,
@@ -101,8 +101,8 @@ impl Source {
         history: Option<Arc<Mutex<History>>>,
     ) -> Result<Source, String> {
         let (servers, topology, run_ids) = Default::default();
-        let told = (seeds[0].address.clone(), None);
-        let mut source = Source { seeds, timeout, history, servers, topology, told, run_ids, epoch: 0 };
+        let reported = (seeds[0].address.clone(), None);
+        let mut source = Source { seeds, timeout, history, servers, topology, reported, run_ids, epoch: 0 };
         source.discover().map_err(|error| match error.to_string() {
             error if error.contains("NOAUTH") => format!("cannot use {error} See --help for the password options."),
             error => format!("cannot use {error}"),
@@ -135,18 +135,18 @@ impl Source {
         Ok(Server { connection, database: 0, is_cluster: field("cluster_enabled") == "1", has_expiry_time: major >= 7 })
     }
 
-    /// Asks one server after another for the topology, starting with the one that has told it last.
+    /// Asks each server in turn for the topology, starting with the one that last reported it.
     fn discover(&mut self) -> io::Result<()> {
         let seeds = self.seeds.iter().map(|seed| &seed.address);
         let mut candidates: Vec<String> = seeds.chain(&self.topology.primaries).cloned().collect();
-        candidates.retain(|address| *address != self.told.0);
+        candidates.retain(|address| *address != self.reported.0);
         let mut failure: Option<io::Error> = None;
-        for address in [self.told.0.clone()].into_iter().chain(candidates) {
+        for address in [self.reported.0.clone()].into_iter().chain(candidates) {
             match self.ask_for_topology(&address) {
                 Ok(topology) => {
                     self.epoch += u64::from(topology.primaries != self.topology.primaries);
                     self.servers.retain(|other, _| *other == address || topology.primaries.contains(other));
-                    (self.topology, self.told) = (topology, (address, Some(Instant::now())));
+                    (self.topology, self.reported) = (topology, (address, Some(Instant::now())));
                     return Ok(());
                 }
                 Err(error) if failure.is_none() || is_permanent(&error) => failure = Some(error),
@@ -185,17 +185,17 @@ impl Source {
         })
     }
 
-    /// Repeats `attempt` with a current topology until it succeeds, or has failed for good.
+    /// Repeats `attempt` with a current topology until it succeeds or fails permanently.
     fn retry<T>(&mut self, mut attempt: impl FnMut(&mut Source) -> io::Result<T>) -> Result<T, String> {
         let mut patience = Patience::new(self.timeout);
         loop {
-            let is_current = self.told.1.is_some_and(|at| at.elapsed() < TOPOLOGY_AGE_MAX);
+            let is_current = self.reported.1.is_some_and(|at| at.elapsed() < TOPOLOGY_AGE_MAX);
             match if is_current { Ok(()) } else { self.discover() }.and_then(|()| attempt(self)) {
                 Ok(value) => return Ok(value),
                 Err(error) if is_permanent(&error) => return Err(format!("cannot read from {error}")),
                 Err(error) => patience.wait(&format!("cannot read from {error}"))?,
             }
-            self.told.1 = None;
+            self.reported.1 = None;
         }
     }
 
@@ -216,7 +216,8 @@ impl Source {
         })
     }
 
-    /// Sends some commands for each key to its primary, and returns their replies. There are none if the database does not exist.
+    /// Sends some commands for each key to its primary, and returns their replies. There are none if the database does
+    /// not exist.
     fn exchange(&mut self, database: u64, keys: &[Bytes], commands: Commands) -> Result<Vec<Vec<Reply>>, String> {
         let mut all = Vec::with_capacity(keys.len());
         for keys in pipelines(keys) {
@@ -226,7 +227,7 @@ impl Source {
     }
 
     fn route(&mut self, database: u64, keys: &[Bytes], commands: Commands) -> io::Result<Vec<Vec<Reply>>> {
-        // The positions of the keys for each server, and for whether they need `ASKING` there.
+        // Group the keys' positions by server and by whether they need `ASKING`.
         let (mut all, mut routes) = (vec![Vec::new(); keys.len()], BTreeMap::<(String, bool), Vec<usize>>::new());
         for (at, key) in keys.iter().enumerate() {
             routes.entry((self.topology.owner(slot(key)).to_owned(), false)).or_default().push(at);
@@ -253,7 +254,7 @@ impl Source {
         }
     }
 
-    /// Those of the keys that do not exist.
+    /// Returns the keys that do not exist.
     pub fn absent(&mut self, database: u64, keys: &[Bytes]) -> Result<Vec<Bytes>, String> {
         let found = keys.iter().zip(self.exchange(database, keys, |_| &[&["EXISTS"]])?);
         Ok(found
@@ -262,7 +263,7 @@ impl Source {
             .collect())
     }
 
-    /// The keys with their approximate sizes, which are 0 if the server does not tell them.
+    /// Returns the keys with their approximate sizes, which are 0 if the server does not report them.
     pub fn sized(&mut self, database: u64, keys: Vec<Bytes>) -> Result<Vec<(Bytes, usize)>, String> {
         let all = self.exchange(database, &keys, |_| &[&["MEMORY", "USAGE"]])?;
         Ok(keys
@@ -324,7 +325,7 @@ impl Server {
             }
             match (command[0], self.connection.receive()?) {
                 (_, reply) if redirection(&reply).is_some() => Ok(reply),
-                // Hosted services often forbid it, and the size is only a hint.
+                // Hosted services often forbid `MEMORY USAGE`, and the size is only a hint.
                 ("MEMORY", Reply::Error(_)) => Ok(Reply::Null),
                 ("PTTL", Reply::Integer(left @ 0..)) => Ok(Reply::Array(vec![Reply::Integer(wall_ms() as i64 + left)])),
                 (_, reply) => accepted(reply),

@@ -11,17 +11,17 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, IsTerminal, stdout};
 use std::time::Duration;
 
-/// How often the node is asked.
+/// The interval between polls.
 const PERIOD: Duration = Duration::from_millis(500);
 
-/// How often in a row the ring has to be stable: a change that was just asked for, or copies that are still to be handed over, show
-/// a moment later.
+/// The number of consecutive polls that must find the ring stable. A newly requested change or a pending handover takes
+/// a moment to appear.
 const STABLE_MIN: u32 = 6;
 
-/// How often in a row it may fail to answer.
+/// The number of consecutive failed polls after which the command gives up.
 const FAILURES_MAX: u32 = 20;
 
-/// What DYN.RING CHANGE says.
+/// The parsed reply of `DYN.RING CHANGE`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Change {
     version: i64,
@@ -134,9 +134,9 @@ impl Member {
     }
 }
 
-/// What is on the screen.
+/// The state of the display.
 struct Shown {
-    /// `None` where the output is no terminal.
+    /// `None` if the output is not a terminal.
     bars: Option<(MultiProgress, ProgressBar)>,
     members: BTreeMap<String, ProgressBar>,
     last: Change,
@@ -164,7 +164,7 @@ impl Shown {
         };
         head.set_message(change.headline());
         head.tick();
-        // The template is a constant, and right.
+        // The template is a valid constant, so the fallback is never used.
         let style = ProgressStyle::with_template("{prefix:22} [{bar:30}] {msg}")
             .unwrap_or_else(|_| ProgressStyle::default_bar());
         for member in &change.members {
@@ -202,7 +202,7 @@ mod tests {
     use crate::cli::connection::read_reply;
 
     #[test]
-    fn what_dyn_ring_says_is_read() {
+    fn ring_change_reply_is_parsed() {
         let reply = "*10\r\n$7\r\nversion\r\n:3\r\n$5\r\nstate\r\n$7\r\ncopying\r\n$9\r\nwaits-for\r\n*1\r\n$3\r\na:1\r\n$6\r\nreason\r\n$0\r\n\r\n\
                      $7\r\nmembers\r\n*1\r\n*4\r\n$7\r\naddress\r\n$3\r\na:1\r\n$15\r\npartitions-done\r\n:7\r\n";
         let read = change(&read_reply(&mut reply.as_bytes(), &mut Vec::new(), 0).unwrap());

@@ -6,9 +6,9 @@ use super::value::StorageEngine;
 use super::{CLUSTER_PORT_OFFSET, Config, ConfigError, PortChoice, VIEW_PORT_OFFSET};
 
 impl Config {
-    /// Finds contradictions; the first one is the error.
+    /// Returns the first contradiction between settings, if there is one.
     pub fn check(&self) -> Result<(), ConfigError> {
-        check_copies(self).map_err(ConfigError::Contradiction)?;
+        check_quorums(self).map_err(ConfigError::Contradiction)?;
         check_addresses(self).map_err(ConfigError::Contradiction)?;
         for (at, database) in self.databases.iter().enumerate() {
             let index = database.index;
@@ -16,14 +16,14 @@ impl Config {
                 return Err(ConfigError::Database(format!("{index} appears twice; keep one")));
             }
             let settings = database.laid_over(self);
-            check_copies(&settings).map_err(|why| ConfigError::Database(format!("{index}: {why}")))?;
+            check_quorums(&settings).map_err(|why| ConfigError::Database(format!("{index}: {why}")))?;
         }
         Ok(())
     }
 }
 
-/// R, W ≤ N; DW ≤ W; and nobody waits for an fsync that cannot come.
-fn check_copies(config: &Config) -> Result<(), String> {
+/// Checks that R ≤ N, W ≤ N and DW ≤ W, and that DW is 0 with the memory engine, which never fsyncs.
+fn check_quorums(config: &Config) -> Result<(), String> {
     let Config { n, r, w, dw, .. } = *config;
     let exceeds = |small: &str, small_value: u8, large: &str, large_value: u8, because: &str| {
         let message = format!("{small} ({small_value}) must not exceed {large} ({large_value}): {because}");
@@ -38,7 +38,7 @@ fn check_copies(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
-/// Ports that are as many as their settings, and users from one place.
+/// Checks that the ports are valid and distinct, that the socket mode is octal, and that users have only one source.
 fn check_addresses(config: &Config) -> Result<(), String> {
     let (port, cluster_port) = (config.main_port(), config.cluster_port);
     if !config.aclfile.is_empty() && !config.users.0.is_empty() {
@@ -85,7 +85,7 @@ fn check_addresses(config: &Config) -> Result<(), String> {
     check_tls_ports(config)
 }
 
-/// Those for TLS differ from all others, and from each other.
+/// Checks that the TLS ports differ from each other and from all other ports.
 fn check_tls_ports(config: &Config) -> Result<(), String> {
     let others = [
         ("port", if config.has_plain_port() { config.port } else { 0 }),
@@ -115,7 +115,7 @@ fn check_tls_ports(config: &Config) -> Result<(), String> {
 mod tests {
     use crate::config::{Config, DatabaseSettings};
 
-    fn complaint(pairs: &[(&str, &str)]) -> String {
+    fn error_for(pairs: &[(&str, &str)]) -> String {
         let mut config = Config::default();
         pairs.iter().for_each(|(name, text)| config.set(name, text).unwrap());
         config.check().unwrap_err().to_string()
@@ -148,14 +148,14 @@ mod tests {
             (&[("aclfile", "a"), ("user", "b on")], "user and aclfile (a) must not both"),
         ];
         for (pairs, sentence) in cases {
-            let said = complaint(pairs);
+            let said = error_for(pairs);
             assert!(said.starts_with(sentence), "{said}");
         }
         assert_eq!(Config::default().check(), Ok(()));
     }
 
     #[test]
-    fn databases_are_checked_over_the_rest() {
+    fn database_overrides_are_checked_with_inherited_settings() {
         let mut config = Config {
             databases: vec![DatabaseSettings { index: 3, n: Some(1), ..Default::default() }],
             ..Config::default()

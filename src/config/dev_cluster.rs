@@ -9,11 +9,11 @@
 
 use super::{CLUSTER_PORT_OFFSET, ConfigError};
 
-/// The first node's port for clients, unless `--port` says another.
+/// The first node's client port, unless `--port` is given.
 pub const FIRST_PORT: u16 = 7001;
 
-/// What follows from each node's port, or from its being a node of such a cluster.
-const FOLLOWS: [&str; 9] = [
+/// The settings that a development cluster derives for each node.
+const DERIVED_SETTINGS: [&str; 9] = [
     "cluster-port",
     "cluster-view-port",
     "cluster-announce-port",
@@ -25,20 +25,20 @@ const FOLLOWS: [&str; 9] = [
     "bind",
 ];
 
-/// The nodes to start on this machine for trying out.
+/// A development cluster to start on this machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DevCluster {
-    /// How many.
+    /// The number of nodes.
     pub nodes: u16,
-    /// The first one's port for clients.
+    /// The first node's client port.
     pub first_port: u16,
 }
 
 impl DevCluster {
-    /// So many nodes, where these flags put them.
+    /// Validates the flags for a cluster of `nodes` nodes, and determines its first port.
     pub fn new(nodes: u16, flags: &[(String, String)]) -> Result<DevCluster, ConfigError> {
         let given = |name: &str| flags.iter().find(|(given, _)| given == name);
-        if let Some(name) = FOLLOWS.iter().find(|name| given(name).is_some()) {
+        if let Some(name) = DERIVED_SETTINGS.iter().find(|name| given(name).is_some()) {
             let why = format!("--{name} cannot be given with --dev-cluster: each node derives it from its own port");
             return Err(ConfigError::Usage(why));
         }
@@ -57,26 +57,29 @@ impl DevCluster {
 mod tests {
     use super::*;
 
-    fn asked(nodes: u16, flags: &[(&str, &str)]) -> Result<u16, String> {
+    fn first_port_for(nodes: u16, flags: &[(&str, &str)]) -> Result<u16, String> {
         let flags: Vec<_> = flags.iter().map(|(name, text)| (name.to_string(), text.to_string())).collect();
         DevCluster::new(nodes, &flags).map(|cluster| cluster.first_port).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn the_first_port_is_the_flag_s() {
-        assert_eq!(asked(3, &[("r", "1"), ("dir", "here")]), Ok(7001));
-        assert_eq!(asked(3, &[("port", "7640")]), Ok(7640));
-        assert_eq!((asked(1, &[("port", "55535")]), asked(64, &[("port", "55472")])), (Ok(55535), Ok(55472)));
+    fn port_flag_sets_the_first_port() {
+        assert_eq!(first_port_for(3, &[("r", "1"), ("dir", "here")]), Ok(7001));
+        assert_eq!(first_port_for(3, &[("port", "7640")]), Ok(7640));
+        assert_eq!(
+            (first_port_for(1, &[("port", "55535")]), first_port_for(64, &[("port", "55472")])),
+            (Ok(55535), Ok(55472))
+        );
         for (nodes, port) in [(1, "55536"), (64, "55473"), (3, "0")] {
-            let refused = asked(nodes, &[("port", port)]).unwrap_err();
+            let refused = first_port_for(nodes, &[("port", port)]).unwrap_err();
             assert!(refused.starts_with(&format!("--port {port} cannot be the first of {nodes} nodes")), "{refused}");
         }
     }
 
     #[test]
-    fn what_would_be_ignored_is_refused() {
-        for name in FOLLOWS {
-            let refused = asked(3, &[("port", "7640"), (name, "1")]).unwrap_err();
+    fn flags_for_derived_settings_are_rejected() {
+        for name in DERIVED_SETTINGS {
+            let refused = first_port_for(3, &[("port", "7640"), (name, "1")]).unwrap_err();
             assert!(refused.starts_with(&format!("--{name} cannot be given with --dev-cluster")), "{refused}");
         }
     }

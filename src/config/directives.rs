@@ -1,7 +1,7 @@
 //! Decides what becomes of each directive of a `redis.conf`, and of each of Redis's flags.
 //!
-//! A directive that Dynamis has too is applied. One that it lacks is refused if ignoring it would endanger data, security or
-//! connectivity, and is otherwise ignored.
+//! A directive that Dynamis has too is applied. One that it lacks is refused if ignoring it would endanger data,
+//! security or connectivity, and is otherwise ignored.
 
 use super::range::Range;
 use super::redis_conf::Directive;
@@ -76,7 +76,7 @@ const PATHS: [&str; 8] = [
     "tls-ca-cert-dir",
 ];
 
-/// The names of the directives that are no settings here, and that `CONFIG GET` does not show either.
+/// The names of the known directives that are not Dynamis settings and that `CONFIG GET` does not show.
 pub fn other_names() -> impl Iterator<Item = &'static str> {
     let refused = REFUSED.iter().flat_map(|(names, ..)| names.split(' '));
     NEWER.split(' ').chain(refused).chain(["availability-zone"]).filter(|name| fixed::find(name).is_none())
@@ -132,7 +132,7 @@ impl RedisFiles {
     }
 }
 
-/// What the directives have said beside settings.
+/// The results of applying Redis directives, other than the settings themselves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FromRedis {
     /// Whether the file is a `redis.conf`.

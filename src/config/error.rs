@@ -4,29 +4,29 @@ use super::range::Refusal;
 use super::redact::redacted;
 use std::path::{Path, PathBuf};
 
-/// How much of an offending text an error repeats; the rest tells nobody more, and may be huge.
+/// The maximum number of characters that an error quotes, because the offending text may be huge.
 const QUOTED_CHARS_MAX: usize = 64;
 
 /// A configuration that is refused. Nothing has been changed, opened or started.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// A name nobody knows. `CONFIG SET` and its kin.
+    /// An unknown name in `CONFIG SET` or a related command.
     #[error("there is no setting {name}")]
     Unknown {
         /// The name, shortened.
         name: String,
     },
-    /// A key of the file, or a flag, that nobody knows.
+    /// An unknown key in the file, or an unknown flag.
     #[error("there is no {kind} {name}; the nearest known one is {nearest}")]
     Mistyped {
         /// `key`, `flag`, or `key of [[database]]`.
         kind: &'static str,
         /// The name, shortened.
         name: String,
-        /// The known name that takes the fewest changes.
+        /// The known name with the smallest edit distance.
         nearest: String,
     },
-    /// A text that is no value of its setting.
+    /// An invalid value for a setting.
     #[error("{name} cannot be {text:?}: {why}")]
     Refused {
         /// The setting.
@@ -42,17 +42,17 @@ pub enum ConfigError {
         /// The setting.
         name: &'static str,
     },
-    /// A fact of this server that no configuration changes.
+    /// An attempt to change a Redis setting that has a fixed value in Dynamis.
     #[error("{name} is always {value:?} here and cannot be set to anything else: {why}")]
     Fixed {
-        /// The fact.
+        /// The setting.
         name: &'static str,
-        /// Its one value.
+        /// Its fixed value.
         value: &'static str,
-        /// Why it is so.
+        /// Why the value is fixed.
         why: &'static str,
     },
-    /// Settings that are allowed alone and contradict each other.
+    /// Settings that are valid individually but contradict each other.
     #[error("{0}")]
     Contradiction(String),
     /// A `[[database]]` table that cannot be used.
@@ -63,7 +63,7 @@ pub enum ConfigError {
     Kind {
         /// The key.
         name: String,
-        /// What was found, with its article.
+        /// The type that was found, such as "a list".
         kind: &'static str,
     },
     /// The file is not TOML.
@@ -77,7 +77,7 @@ pub enum ConfigError {
     /// Directives of Redis that are refused, each with its place and its remedy.
     #[error("these settings cannot be used:\n  {}", .0.join("\n  "))]
     Directives(Vec<String>),
-    /// Something is wrong in that file.
+    /// An error together with the file in which it occurred.
     #[error("{}: {why}", path.display())]
     InFile {
         /// The file.
@@ -90,7 +90,7 @@ pub enum ConfigError {
     Unreadable {
         /// The file.
         path: PathBuf,
-        /// What the system says.
+        /// The reason, usually from the operating system.
         why: String,
     },
     /// The file cannot be written.
@@ -98,7 +98,7 @@ pub enum ConfigError {
     Unwritable {
         /// The file.
         path: PathBuf,
-        /// What the system says.
+        /// The operating system's error.
         why: String,
     },
     /// The command line cannot be understood.
@@ -115,7 +115,7 @@ impl ConfigError {
         ConfigError::Refused { name: name.to_string(), text: shortened(text), why }
     }
 
-    /// A name nobody knows, with the known one that takes the fewest changes.
+    /// Reports an unknown name, and suggests the known name with the smallest edit distance.
     pub(super) fn mistyped<'a>(kind: &'static str, name: &str, known: impl Iterator<Item = &'a str>) -> ConfigError {
         let name = shortened(name);
         let nearest = known.min_by_key(|known| strsim::damerau_levenshtein(&name, known)).unwrap_or_default();
@@ -126,7 +126,8 @@ impl ConfigError {
         ConfigError::InFile { path: path.to_path_buf(), why: Box::new(self) }
     }
 
-    /// The words that follow `ERR CONFIG SET failed (possibly related to argument '…') - `; Redis's where it has them.
+    /// The text that follows `ERR CONFIG SET failed (possibly related to argument '…') - `. It matches Redis where
+    /// possible.
     pub fn reason(&self) -> String {
         match self {
             ConfigError::Refused { why, .. } => why.to_string(),
@@ -139,7 +140,7 @@ impl ConfigError {
     }
 }
 
-/// The first characters of a text without its secrets, and a sign that there were more.
+/// Removes secrets from `text`, and truncates it with an ellipsis if it is too long.
 fn shortened(text: &str) -> String {
     let text = redacted(text);
     match text.char_indices().nth(QUOTED_CHARS_MAX) {
@@ -162,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_huge_text_is_not_repeated() {
+    fn errors_truncate_long_input() {
         let huge = "é".repeat(1 << 20);
         assert!(ConfigError::unknown(&huge).to_string().len() < 200);
         assert!(ConfigError::mistyped("key", &huge, ["port"].into_iter()).to_string().len() < 250);

@@ -12,10 +12,10 @@ use toml::{Table, Value};
 /// The key of the tables that seed a new cluster's policies.
 const DATABASE: &str = "database";
 
-/// The key that may hold a list: a text for each user.
+/// The only setting whose value may be a list, with one string per user.
 const USER: &str = "user";
 
-/// Reads a file's text over the defaults. Contradictions are not looked for yet: flags may still settle them.
+/// Applies a file's settings to the defaults. Contradictions are checked later, because flags may resolve them.
 pub fn parse(text: &str) -> Result<Config, ConfigError> {
     let table: Table = text.parse().map_err(|error| syntax(text, &error))?;
     let mut config = Config::default();
@@ -23,10 +23,10 @@ pub fn parse(text: &str) -> Result<Config, ConfigError> {
         if key == DATABASE {
             config.databases = databases(value)?;
         } else if let (USER, Some(lines)) = (&**key, value.as_array()) {
-            let lines: Result<Vec<String>, _> = lines.iter().map(|line| plain(key, line)).collect();
+            let lines: Result<Vec<String>, _> = lines.iter().map(|line| flag_text(key, line)).collect();
             config.set(key, &lines?.join("\n"))?;
         } else if Config::names().any(|name| name == key) {
-            config.set(key, &plain(key, value)?)?;
+            config.set(key, &flag_text(key, value)?)?;
         } else {
             return Err(ConfigError::mistyped("key", key, Config::names().chain([DATABASE])));
         }
@@ -34,7 +34,7 @@ pub fn parse(text: &str) -> Result<Config, ConfigError> {
     Ok(config)
 }
 
-/// The keys that a file's text names; none where it is no TOML.
+/// Returns the file's top-level keys, or an empty set if it is not valid TOML.
 pub fn keys(text: &str) -> BTreeSet<String> {
     text.parse::<Table>().map(|table| table.keys().cloned().collect()).unwrap_or_default()
 }
@@ -91,17 +91,17 @@ fn databases(value: &Value) -> Result<Vec<DatabaseSettings>, ConfigError> {
 fn database(table: &Table) -> Result<DatabaseSettings, ConfigError> {
     let mut pairs = Vec::with_capacity(table.len());
     for (key, value) in table {
-        // A mistyped key is the better news, even if its value is of no use either.
+        // Skip the value of an unknown key, so that the more helpful error about the key is reported.
         pairs.push((
             key.as_str(),
-            if DatabaseSettings::KEYS.contains(&key.as_str()) { plain(key, value)? } else { String::new() },
+            if DatabaseSettings::KEYS.contains(&key.as_str()) { flag_text(key, value)? } else { String::new() },
         ));
     }
     DatabaseSettings::read(pairs.into_iter())
 }
 
-/// The text a flag would have.
-fn plain(key: &str, value: &Value) -> Result<String, ConfigError> {
+/// Converts a TOML value to the text that the equivalent flag would have.
+fn flag_text(key: &str, value: &Value) -> Result<String, ConfigError> {
     let kind = match value {
         Value::String(text) => return Ok(text.clone()),
         Value::Integer(number) => return Ok(number.to_string()),
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn values_come_as_numbers_texts_and_truths() {
+    fn values_may_be_numbers_strings_or_booleans() {
         let text = "port = 7001\nsloppy = false\ncache-bytes = '1mb'\nproto-max-bulk-len = 2000000\nw = '3'\n\
             appendonly = true";
         let config = parse(text).unwrap();
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn errors_explain_the_problem() {
         let cases = [
             ("prot = 1", "there is no key prot; the nearest known one is port"),
             ("Port = 1", "there is no key Port; the nearest known one is port"),

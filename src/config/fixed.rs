@@ -6,29 +6,29 @@
 //! does not have, so `CONFIG SET` and a TOML file reject it with the reason. A `redis.conf` or a flag may give one
 //! ([`super::directives`]). Settings that merely tune Redis are in [`super::inert`].
 
-/// A fact: its name in redis.conf, and its one value.
+/// A Redis setting with a fixed value.
 #[derive(Clone, Copy, Debug)]
 pub struct Fact {
     /// The name in redis.conf.
     pub name: &'static str,
-    /// The value, here and always.
+    /// The fixed value.
     pub value: &'static str,
-    /// Why it is so.
+    /// Why the value is fixed.
     pub why: &'static str,
 }
 
-/// Every fact.
+/// Returns all fixed settings.
 pub fn facts() -> impl Iterator<Item = Fact> {
     let of = |&(why, facts): &Reason| facts.iter().map(move |&(name, value)| Fact { name, value, why });
     BY_REASON.iter().flat_map(of)
 }
 
-/// The fact of this name, without regard to case.
+/// Finds a fixed setting by name, ignoring case.
 pub fn find(name: &str) -> Option<Fact> {
     facts().find(|fact| fact.name.eq_ignore_ascii_case(name))
 }
 
-/// Why something is so, and the names and values of what is so for that reason.
+/// A reason, with the names and values of the settings that are fixed for that reason.
 type Reason = (&'static str, &'static [(&'static str, &'static str)]);
 
 const BY_REASON: &[Reason] = &[

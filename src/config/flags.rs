@@ -19,11 +19,11 @@ use clap::{Arg, Command};
 use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 
-/// The file's place on the command line.
+/// The placeholder for the configuration file in the help text.
 const FILE: &str = "CONFIG.toml";
-/// A flag that is no setting: it starts a whole cluster for trying out.
+/// The flag that starts a development cluster. It is not a setting.
 const DEV_CLUSTER: &str = "dev-cluster";
-/// The other one: it starts nothing, and shows how a cluster changes.
+/// The flag that shows a cluster's ring changes instead of starting a node. It is not a setting.
 const WATCH: &str = "watch";
 /// The most nodes that `--dev-cluster` starts.
 const DEV_NODES_MAX: u16 = 64;
@@ -41,18 +41,18 @@ const OTHER_LISTS: [&str; 10] = [
     "shutdown-on-sigterm",
 ];
 
-/// What a command line says.
+/// A parsed command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Flags {
-    /// Print this and end: `--help`, `--version`.
+    /// Print this text and exit, for `--help` and `--version`.
     Print(String),
-    /// Start.
+    /// Run with these options.
     Run {
         /// The configuration file, if one is named.
         file: Option<PathBuf>,
-        /// How many nodes to start on this machine for trying out, if asked to.
+        /// The number of nodes given to `--dev-cluster`.
         dev_cluster: Option<u16>,
-        /// The node whose cluster is to be watched, if that is all that is asked for.
+        /// The address given to `--watch`.
         watch: Option<String>,
         /// The settings given as flags: name and text, each name once.
         overrides: Vec<(String, String)>,
@@ -242,7 +242,8 @@ fn flag(setting: &'static Setting) -> Arg {
         .long_help(format!("{}\n[default: {default}{unit}] [range: {}]", setting.meaning, setting.range))
 }
 
-/// The text of `--version`. The format version rises with each release that stores something the one before cannot read.
+/// The text of `--version`. The format version rises with each release that stores something the one before cannot
+/// read.
 fn version() -> &'static str {
     concat!(env!("CARGO_PKG_VERSION"), " (commit ", env!("DYNAMIS_COMMIT"), ", format version 3)")
 }
@@ -260,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_is_sound() {
+    fn clap_definition_is_valid() {
         command().debug_assert();
     }
 
@@ -281,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_understood_is_refused() {
+    fn invalid_command_lines_are_rejected() {
         assert_eq!(read("--prot 1").unwrap_err(), "there is no flag prot; the nearest known one is port");
         assert_eq!(
             read("--cluster_port=1").unwrap_err(),

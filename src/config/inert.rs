@@ -11,10 +11,10 @@
 
 use super::range::Refusal;
 
-/// What values Redis takes.
+/// The type of value that Redis accepts for a setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A whole number from the first to the second.
+    /// An integer within these inclusive bounds.
     Number(i64, i64),
     /// An amount of memory, with Redis's units.
     Memory,
@@ -39,7 +39,7 @@ pub struct Inert {
     pub default: &'static str,
     /// What values it takes.
     pub kind: Kind,
-    /// Whether Redis reads it only at its start.
+    /// Whether Redis reads it only at startup.
     pub at_start: bool,
 }
 
@@ -80,12 +80,12 @@ impl Inert {
         self
     }
 
-    /// Whether that is one of its names, without regard to case.
+    /// Whether `name` is its name or alias, ignoring case.
     pub fn is_called(&self, name: &str) -> bool {
         self.name.eq_ignore_ascii_case(name) || self.alias.is_some_and(|alias| alias.eq_ignore_ascii_case(name))
     }
 
-    /// The text as `CONFIG GET` shows it, when it is of the right kind.
+    /// Validates a value, and returns it in the form that `CONFIG GET` shows.
     pub fn read(&self, text: &str) -> Result<String, Refusal> {
         match self.kind {
             Kind::Number(least, most) => match text.parse::<i64>() {
@@ -117,9 +117,9 @@ fn oom_scores(text: &str) -> Result<String, Refusal> {
     if words.iter().all(is_score) { Ok(words.join(" ")) } else { Err(Refusal::NoOomScores) }
 }
 
-/// All of them.
+/// All settings without effect.
 pub const INERT: &[Inert] = &[
-    // How small values of types are laid out.
+    // The compact encodings of small collections.
     number("hash-max-listpack-entries", "512", 0, LONG_MAX).or("hash-max-ziplist-entries"),
     number("hash-max-listpack-value", "64", 0, LONG_MAX).or("hash-max-ziplist-value"),
     number("list-max-listpack-size", "-2", INT_MIN, INT_MAX).or("list-max-ziplist-size"),
@@ -132,7 +132,7 @@ pub const INERT: &[Inert] = &[
     number("hll-sparse-max-bytes", "3000", 0, LONG_MAX),
     memory("stream-node-max-bytes", "4096"),
     number("stream-node-max-entries", "100", 0, LONG_MAX),
-    // The pace of work in the background of one thread, and of memory that is given back.
+    // Background tasks, defragmentation and lazy freeing.
     number("hz", "10", 0, INT_MAX),
     yes_no("dynamic-hz", "yes"),
     number("active-expire-effort", "1", 1, 10),
@@ -153,7 +153,7 @@ pub const INERT: &[Inert] = &[
     number("maxmemory-eviction-tenacity", "10", 0, 100),
     number("lfu-log-factor", "10", 0, INT_MAX),
     number("lfu-decay-time", "1", 0, INT_MAX),
-    // Snapshots and the append only file, as files.
+    // RDB and AOF files.
     yes_no("rdbcompression", "yes"),
     yes_no("rdb-save-incremental-fsync", "yes"),
     yes_no("rdb-del-sync-files", "no"),
@@ -165,7 +165,7 @@ pub const INERT: &[Inert] = &[
     yes_no("no-appendfsync-on-rewrite", "no"),
     memory("auto-aof-rewrite-min-size", "67108864"),
     number("auto-aof-rewrite-percentage", "100", 0, INT_MAX),
-    // The stream of writes from a master to its replicas.
+    // Replication from a master to its replicas.
     memory("repl-backlog-size", "1048576"),
     number("repl-backlog-ttl", "3600", 0, LONG_MAX),
     yes_no("repl-disable-tcp-nodelay", "no"),
@@ -184,13 +184,13 @@ pub const INERT: &[Inert] = &[
     yes_no("replica-serve-stale-data", "yes").or("slave-serve-stale-data"),
     yes_no("replica-ignore-maxmemory", "yes").or("slave-ignore-maxmemory"),
     yes_no("replica-lazy-flush", "no").or("slave-lazy-flush"),
-    // Failover of a master to its replica, of which there is neither.
+    // Failover from a master to a replica. Dynamis has no such roles.
     number("cluster-migration-barrier", "1", 0, INT_MAX),
     number("cluster-replica-validity-factor", "10", 0, INT_MAX).or("cluster-slave-validity-factor"),
-    // The bus of Redis's nodes.
+    // The Redis Cluster bus.
     number("cluster-node-timeout", "15000", 0, LONG_MAX),
     memory("cluster-link-sendbuf-limit", "0"),
-    // Redis's threads, and where they and the log's lines go.
+    // Threads, CPU affinity, OOM scores and syslog.
     yes_no("io-threads-do-reads", "no").at_start(),
     text("server_cpulist", "").at_start(),
     text("bio_cpulist", "").at_start(),
@@ -199,7 +199,7 @@ pub const INERT: &[Inert] = &[
     inert("oom-score-adj-values", "0 200 800", Kind::OomScores),
     text("syslog-ident", "redis").at_start(),
     inert("syslog-facility", "local0", Kind::OneOf(SYSLOG_FACILITIES)).at_start(),
-    // Parts of TLS that are here as they are: keys are exchanged on curves, and sessions are kept for as long as settings hold.
+    // Dynamis always uses elliptic-curve key exchange, and caches TLS sessions until the TLS settings change.
     text("tls-dh-params-file", ""),
     yes_no("tls-session-caching", "yes"),
     number("tls-session-cache-size", "20480", 0, INT_MAX),
@@ -213,7 +213,7 @@ pub fn find(name: &str) -> Option<&'static Inert> {
     INERT.iter().find(|inert| inert.is_called(name))
 }
 
-/// All their names.
+/// The names and aliases of all settings without effect.
 pub fn names() -> impl Iterator<Item = &'static str> {
     INERT.iter().flat_map(|inert| [Some(inert.name), inert.alias]).flatten()
 }
@@ -224,14 +224,14 @@ mod tests {
     use crate::config::Config;
 
     #[test]
-    fn every_default_is_of_its_kind() {
+    fn every_default_is_valid() {
         for inert in INERT {
             assert_eq!(inert.read(inert.default).as_deref(), Ok(inert.default), "{}", inert.name);
         }
     }
 
     #[test]
-    fn what_is_set_is_remembered_under_both_names() {
+    fn value_is_shared_between_name_and_alias() {
         let mut config = Config::default();
         config.change("list-max-ziplist-size", "7").unwrap();
         assert_eq!(config.get("list-max-listpack-size").as_deref(), Some("7"));
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_are_redis_s() {
+    fn error_messages_match_redis() {
         let refused = |name: &str, text: &str| Config::default().change(name, text).unwrap_err().reason();
         assert_eq!(refused("hz", "abc"), "argument couldn't be parsed into an integer");
         assert_eq!(refused("active-expire-effort", "11"), "argument must be between 1 and 10 inclusive");
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn what_redis_reads_at_its_start_can_be_given_there_and_not_changed() {
+    fn startup_only_setting_cannot_change_at_run_time() {
         let mut config = Config::default();
         config.set("io-threads-do-reads", "yes").unwrap();
         assert_eq!(config.get("io-threads-do-reads").as_deref(), Some("yes"));

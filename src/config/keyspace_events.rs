@@ -6,17 +6,17 @@
 use super::range::{Range, Refusal};
 use super::value::Value;
 
-/// Classes of events, and where they are published, each a letter of Redis's.
+/// The enabled event classes and channel types, with one bit for each of Redis's letters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyspaceEvents(u32);
 
 /// Every letter but `A`, in the order in which they are shown.
 const LETTERS: &[u8] = b"g$lshzxetdnKEm";
 
-/// What `A` stands for: the first ones.
+/// The classes that `A` stands for, which are the first ten letters.
 const ALL: u32 = (1 << 10) - 1;
 
-/// The bit of a letter; none of an unknown one.
+/// Returns the bit for a letter, or 0 if the letter is unknown.
 const fn bit(letter: u8) -> u32 {
     let mut at = 0;
     while at < LETTERS.len() {
@@ -29,13 +29,13 @@ const fn bit(letter: u8) -> u32 {
 }
 
 impl KeyspaceEvents {
-    /// Whether any event can be published: a class, and a place.
+    /// Whether any event can be published. This requires both an event class and a channel type (`K` or `E`).
     pub fn is_on(self) -> bool {
-        let places = bit(b'K') | bit(b'E');
-        self.0 & places != 0 && self.0 & !places != 0
+        let channel_types = bit(b'K') | bit(b'E');
+        self.0 & channel_types != 0 && self.0 & !channel_types != 0
     }
 
-    /// Whether a class of events, or a place, is among them.
+    /// Whether an event class or channel type is enabled.
     pub fn has(self, letter: u8) -> bool {
         self.0 & bit(letter) != 0
     }
@@ -45,7 +45,7 @@ impl KeyspaceEvents {
         LETTERS.iter().filter(|letter| self.has(**letter)).map(|letter| char::from(*letter)).collect()
     }
 
-    /// What these letters say; `None` if there is another among them.
+    /// Parses a string of letters. Returns `None` if any letter is unknown.
     pub fn of(letters: &str) -> Option<KeyspaceEvents> {
         let mut events = 0;
         for letter in letters.bytes() {
@@ -59,14 +59,14 @@ impl KeyspaceEvents {
     }
 }
 
-/// As one word, to be looked at without a lock.
+/// Packs the setting into an integer, so that it can be stored in an atomic.
 impl From<KeyspaceEvents> for u32 {
     fn from(events: KeyspaceEvents) -> u32 {
         events.0
     }
 }
 
-/// What was one word.
+/// Unpacks the setting from its integer form.
 impl From<u32> for KeyspaceEvents {
     fn from(events: u32) -> KeyspaceEvents {
         KeyspaceEvents(events)
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn events_need_a_class_and_a_place() {
+    fn events_need_a_class_and_a_channel_type() {
         let is_on = |letters| KeyspaceEvents::of(letters).unwrap().is_on();
         assert!(is_on("Kx") && is_on("EA") && is_on("Em"));
         assert!(!is_on("") && !is_on("KE") && !is_on("Anm"));

@@ -15,15 +15,15 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// The largest file that is read; the whole manual has a fiftieth of it.
+/// The maximum size of a configuration file, far above that of the fully commented `config/dynamis.toml`.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// What the command line asks for.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Asked {
-    /// Print this text and end: `--help`, `--version`.
+    /// Print this text and exit, for `--help` and `--version`.
     Print(String),
-    /// Run with this.
+    /// Run with this configuration.
     Run(Box<Loaded>),
 }
 
@@ -40,14 +40,15 @@ pub struct Loaded {
     pub file: Option<PathBuf>,
     /// The settings that the file or a flag names.
     pub given: BTreeSet<String>,
-    /// The flags, name and text, to hand on to the nodes of a dev cluster.
+    /// The names and values of the flags, which are passed on to the nodes of a development cluster.
     pub overrides: Vec<(String, String)>,
-    /// What a `redis.conf` and Redis's flags have said beside settings.
+    /// The results of a `redis.conf` and of Redis's flags, other than settings.
     pub redis: FromRedis,
 }
 
 impl Loaded {
-    /// Whether a `redis.conf` would let strangers past its password through the cluster bus, which its author does not expect.
+    /// Whether a `redis.conf` leaves the cluster bus open. Remote hosts could then bypass the password, which the
+    /// file's author would not expect.
     pub fn has_open_bus(&self) -> bool {
         let Config { protected_mode, seeds, cluster_secret, .. } = &self.config;
         self.redis.is_file && !protected_mode && seeds.is_empty() && cluster_secret.is_empty()
@@ -112,7 +113,7 @@ impl Files for Disk {
     }
 }
 
-/// Reads a file of text, as far as one may be long.
+/// Reads a UTF-8 file of at most [`FILE_BYTES_MAX`] bytes.
 fn read(path: &Path) -> Result<String, ConfigError> {
     let unreadable = |why: String| ConfigError::Unreadable { path: path.to_path_buf(), why };
     let mut bytes = Vec::new();
@@ -131,8 +132,8 @@ fn read(path: &Path) -> Result<String, ConfigError> {
     })
 }
 
-/// Enters the running settings into the file ([`rewritten`]), atomically and durably: whatever happens, the file is the old
-/// one or the new one, whole. Who could read it still can, and nobody else. Blocks.
+/// Writes the running settings to the file (see [`rewritten`]). The file is replaced atomically and durably, and keeps
+/// its permissions. This function blocks.
 pub fn store(path: &Path, running: &Config) -> Result<(), ConfigError> {
     let old = read(path)?;
     if file::is_redis_conf(path, &old) {
@@ -148,7 +149,7 @@ pub fn store(path: &Path, running: &Config) -> Result<(), ConfigError> {
 
 fn replace(path: &Path, text: &str) -> std::io::Result<()> {
     static REWRITES: AtomicU64 = AtomicU64::new(0);
-    // A link stays a link.
+    // Replace the target of a symbolic link, not the link itself.
     let path = path.canonicalize()?;
     let dir = path.parent().unwrap_or(Path::new("/"));
     let number = REWRITES.fetch_add(1, Ordering::Relaxed);
@@ -161,7 +162,7 @@ fn replace(path: &Path, text: &str) -> std::io::Result<()> {
         fs::rename(&temporary, &path)
     })();
     if written.is_err() {
-        // The error is told already; what is left over is only litter.
+        // Cleanup is best effort, because the original error is the one to report.
         let _ = fs::remove_file(&temporary);
     }
     written?;
@@ -203,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_used_is_named() {
+    fn errors_name_the_unusable_file() {
         let file = written("prot = 1");
         let path = file.path().to_str().unwrap();
         assert_eq!(run(&[path]).unwrap_err(), format!("{path}: there is no key prot; the nearest known one is port"));
@@ -229,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rewritten_file_keeps_its_notes_its_rights_and_its_link() {
+    fn rewrite_preserves_comments_permissions_and_symlinks() {
         use std::os::unix::fs::PermissionsExt;
         let dir = tempfile::tempdir().unwrap();
         let (path, link) = (dir.path().join("node.toml"), dir.path().join("link.toml"));

@@ -70,7 +70,7 @@ fn render() -> String {
 }
 
 #[test]
-fn the_manual_is_what_the_table_says() {
+fn manual_matches_the_settings_table() {
     let expected = render();
     if let Some((found, wanted)) = MANUAL.lines().zip(expected.lines()).find(|(found, wanted)| found != wanted) {
         panic!("config/dynamis.toml says\n{found}\nwhere the table says\n{wanted}\nThe whole manual:\n{expected}");

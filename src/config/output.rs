@@ -3,25 +3,25 @@
 use super::range::{Range, Refusal};
 use super::value::{Value, memory};
 
-/// The bounds of one class of clients; 0: no bound.
+/// The output limits of one client class. A size of 0 means no limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OutputLimit {
-    /// At so many bytes the client is cut at once.
+    /// The client is disconnected as soon as its output reaches this size.
     pub hard_bytes: u64,
-    /// Above so many bytes for longer than `soft_s` it is cut, too.
+    /// The client is disconnected if its output stays above this size for longer than `soft_s`.
     pub soft_bytes: u64,
-    /// Seconds.
+    /// How many seconds the soft limit may be exceeded.
     pub soft_s: u64,
 }
 
-/// The bounds of all classes.
+/// The output limits of all client classes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OutputLimits {
-    /// Clients that only ask and are answered. Nothing is kept for them beyond the answers being written.
+    /// Ordinary clients. Only the replies that are being written are buffered for them.
     pub normal: OutputLimit,
     /// Redis's replicas, which do not exist here.
     pub replica: OutputLimit,
-    /// Subscribers, and those that watch with MONITOR.
+    /// Subscribers and `MONITOR` clients.
     pub pubsub: OutputLimit,
 }
 
@@ -73,7 +73,7 @@ mod tests {
     use crate::config::Config;
 
     #[test]
-    fn classes_not_named_stay() {
+    fn omitted_classes_keep_their_limits() {
         let mut config = Config::default();
         config.change("client-output-buffer-limit", "pubsub 1mb 2k 3").unwrap();
         let shown = config.get("client-output-buffer-limit").unwrap();

@@ -8,7 +8,7 @@ use super::value::Value;
 pub struct Percentiles(Vec<String>);
 
 impl Percentiles {
-    /// Each as it is shown, and as a number.
+    /// Returns each percentile as text and as a number.
     pub fn each(&self) -> impl Iterator<Item = (&str, f64)> {
         self.0.iter().filter_map(|text| Some((text.as_str(), text.parse().ok()?)))
     }

@@ -2,16 +2,16 @@
 
 use std::fmt::{Display, Formatter};
 
-/// What values a setting takes. `Display` gives the words of the manual and of `--help`.
+/// The valid values of a setting. `Display` describes them for the manual and `--help`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Range {
-    /// A whole number from the first to the second, both included.
+    /// An integer within these inclusive bounds.
     Between(u64, u64),
-    /// A power of two from 1 to this.
+    /// A power of two, up to this maximum.
     PowerOfTwo(u64),
     /// An amount of memory in bytes, with Redis's units: k, kb, m, mb, g, gb.
     Memory(u64, u64),
-    /// A whole number from this on.
+    /// An integer with this minimum.
     AtLeast(i64),
     /// Redis's classes of clients, each with hard and soft bytes and seconds.
     OutputLimits,
@@ -25,9 +25,9 @@ pub enum Range {
     YesNo,
     /// One of these words.
     OneOf(&'static [&'static str]),
-    /// Letters, digits, `.`, `_` and `-`: from so many to so many of them.
+    /// Letters, digits, `.`, `_` and `-`, with a minimum and maximum length.
     Word(usize, usize),
-    /// Any text of at most so many bytes.
+    /// Any text, with a maximum length in bytes.
     Text(usize),
     /// A path of the file system.
     Path,
@@ -43,13 +43,13 @@ pub enum Range {
     Users,
 }
 
-/// The most bytes that the users of a configuration may take.
+/// The maximum total size of the user definitions in a configuration.
 pub const USERS_BYTES_MAX: usize = 1 << 20;
 
-/// The most bytes a path, or one list of addresses, may have.
+/// The maximum length of a path or address list, in bytes.
 pub const TEXT_MAX: usize = 4096;
 
-/// The most bytes of a host name.
+/// The maximum length of a host name, in bytes.
 pub const HOST_NAME_MAX: usize = 255;
 
 impl Display for Range {
@@ -92,40 +92,40 @@ fn memory(bytes: u64) -> String {
     }
 }
 
-/// Why a text is no value of a setting. The words are Redis's where Redis has them, since clients match on them.
+/// Why a value was rejected. The messages are the same as in Redis where possible, because clients match on them.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// No whole number.
+    /// The value is not an integer.
     #[error("argument couldn't be parsed into an integer")]
     NoNumber,
-    /// A whole number outside the range.
+    /// An unsigned integer is out of range.
     #[error("argument must be between {0} and {1} inclusive")]
     Outside(u64, u64),
-    /// The same, where numbers may be negative.
+    /// A signed integer is out of range.
     #[error("argument must be between {0} and {1} inclusive")]
     OutsideSigned(i64, i64),
-    /// Output limits come in fours.
+    /// An output limit does not have four arguments.
     #[error("Wrong number of arguments in buffer limit configuration.")]
     OutputLimitWords,
-    /// No class of clients.
+    /// The client class is unknown.
     #[error("Invalid client class specified in buffer limit configuration.")]
     OutputLimitClass,
-    /// No number of bytes or seconds.
+    /// An output limit has an invalid size or duration.
     #[error("Error in hard, soft or soft_seconds setting in buffer limit configuration.")]
     OutputLimitNumber,
-    /// A percentile that is no number, or none from 0 to 100.
+    /// A percentile is not a number.
     #[error("Invalid latency-tracking-info-percentiles parameters")]
     NoPercentile,
-    /// The same, for a number.
+    /// A percentile is not between 0 and 100.
     #[error("latency-tracking-info-percentiles parameters should sit between [0.0,100.0]")]
     PercentileOutside,
-    /// A letter that stands for no class of keyspace events.
+    /// A letter does not name a class of keyspace events.
     #[error("Invalid event class character. Use 'Ag$lshzxeKEtmdn'.")]
     NoEventClass,
-    /// No power of two, or too large a one.
+    /// The value is not a power of two, or is too large.
     #[error("argument must be a power of two, at most {0}")]
     NoPowerOfTwo(u64),
-    /// No amount of memory.
+    /// The value is not a memory size.
     #[error("argument must be a memory value")]
     NoMemory,
     /// Neither yes nor no.
@@ -134,22 +134,22 @@ pub enum Refusal {
     /// None of the known words.
     #[error("argument(s) must be one of the following: {}", .0.join(", "))]
     NoneOf(&'static [&'static str]),
-    /// Not as many words as there must be.
+    /// The number of arguments is wrong.
     #[error("wrong number of arguments")]
     WrongCount,
-    /// No scores for the system's choice of whom to kill.
+    /// The scores for the kernel's OOM killer are invalid.
     #[error("Invalid oom-score-adj-values, elements must be between -2000 and 2000.")]
     NoOomScores,
-    /// No host name: it is too long.
+    /// The host name is too long.
     #[error("Hostnames must be less than {} characters", HOST_NAME_MAX + 1)]
     HostNameLong,
-    /// No host name: it has other characters.
+    /// The host name contains invalid characters.
     #[error("Hostnames may only contain alphanumeric characters, hyphens or dots")]
     HostNameCharacters,
-    /// A user that stands there twice.
+    /// A user is defined twice.
     #[error("Duplicate user found. A user can only be defined once in config files")]
     DuplicateUser,
-    /// A text, host or list that breaks its range.
+    /// A string, host or list does not satisfy its [`Range`].
     #[error("argument must be {0}")]
     Not(Range),
 }

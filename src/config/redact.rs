@@ -1,14 +1,14 @@
 //! Removes secrets from the user's text before an error message quotes it.
 //!
-//! Errors never quote the value of a secret setting. This module handles secrets that ended up somewhere else by mistake: a
-//! URL in `seeds`, a private key where a path belongs, or `--requirepass x` inside another argument.
+//! Errors never quote the value of a secret setting. This module handles secrets that ended up somewhere else by
+//! mistake: a URL in `seeds`, a private key where a path belongs, or `--requirepass x` inside another argument.
 
 use super::table::SETTINGS;
 
 /// The text that replaces a secret.
 pub const HIDDEN: &str = "(hidden)";
 
-/// Texts that a secret follows, apart from the names of secret settings.
+/// Strings that precede a secret, in addition to the names of secret settings.
 const MARKERS: [&str; 3] = ["masterauth", "password=", "-----begin"];
 
 /// Returns `text` without the credentials of a URL, and without anything that follows the name of a secret setting.

@@ -1,6 +1,6 @@
 //! Reads a `redis.conf` into directives, with Redis's rules for quotes and `include`.
 //!
-//! No problem quotes a value, because it may be a secret.
+//! Error messages never quote a value, because it may be a secret.
 
 use crate::util::{glob, inline};
 use bytes::Bytes;

@@ -12,8 +12,8 @@ use super::table::SETTINGS;
 use super::{Config, ConfigError, file};
 use toml_edit::{DocumentMut, Item, Value};
 
-/// The file's text with the running settings entered. An error when the file can no longer be understood: it was changed
-/// by hand since the start, and is left to that hand.
+/// Returns the file's text, updated with the running settings. Fails if an edit since startup has made the file
+/// invalid, so that the edit is not overwritten.
 pub fn rewritten(text: &str, running: &Config) -> Result<String, ConfigError> {
     let written = file::parse(text)?;
     let mut document: DocumentMut =
@@ -21,20 +21,20 @@ pub fn rewritten(text: &str, running: &Config) -> Result<String, ConfigError> {
     for setting in SETTINGS {
         let [old, new] = [&written, running].map(|config| (setting.get)(config, &setting.range));
         if old != new {
-            enter(&mut document, setting.name, &new);
+            set_key(&mut document, setting.name, &new);
         }
     }
     Ok(document.to_string())
 }
 
-fn enter(document: &mut DocumentMut, name: &str, text: &str) {
+fn set_key(document: &mut DocumentMut, name: &str, text: &str) {
     let mut value = match text.parse::<i64>() {
-        // "007" may be a password: only what is printed the same is a number.
+        // "007" may be a password, so a value is written as a number only if it round-trips.
         Ok(number) if number.to_string() == text => Value::from(number),
         _ => Value::from(text),
     };
     match document.get_mut(name).and_then(Item::as_value_mut) {
-        // The blanks before and the comment behind it stay.
+        // Keep the whitespace before the value and the comment after it.
         Some(old) => {
             *value.decor_mut() = old.decor().clone();
             *old = value;
@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changed_is_entered_and_all_else_stays() {
+    fn only_changed_settings_are_rewritten() {
         let text = "# A note.\nport = 7001   # ours\n\nproto-max-bulk-len = '512mb' # as it comes\nsloppy = true\n\n# More.\n\
             [[database]]\nindex = 1\nn = 1\nr = 1\nw = 1 # alone\n";
         let mut config = file::parse(text).unwrap();
@@ -73,27 +73,27 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_file_gets_what_is_no_default() {
+    fn empty_file_gets_only_non_default_settings() {
         assert_eq!(rewritten("", &Config::default()).unwrap(), "");
         assert_eq!(rewritten("", &running(&[("maxclients", "7"), ("hz", "50")])).unwrap(), "maxclients = 7\n");
         assert_eq!(rewritten("maxclients = 7", &Config::default()).unwrap(), "maxclients = 10000\n");
     }
 
     #[test]
-    fn a_password_of_digits_keeps_them_all() {
+    fn numeric_password_keeps_its_leading_zeros() {
         let config = running(&[("requirepass", "007")]);
         assert_eq!(file::parse(&rewritten("", &config).unwrap()), Ok(config));
     }
 
     #[test]
-    fn a_file_broken_since_is_left_alone() {
+    fn invalid_file_is_not_rewritten() {
         assert!(rewritten("port = ", &Config::default()).is_err());
         assert!(rewritten("prot = 1", &Config::default()).is_err());
     }
 
     proptest! {
         #[test]
-        fn the_new_file_says_what_runs(password in "[ -~é\n]{0,20}", timeout in 0u32..100, backlog in 1u32..100, sloppy: bool) {
+        fn rewritten_file_loads_as_the_running_config(password in "[ -~é\n]{0,20}", timeout in 0u32..100, backlog in 1u32..100, sloppy: bool) {
             let mut config = running(&[("timeout", &timeout.to_string()), ("requirepass", &password)]);
             let text = format!("tcp-backlog = {backlog} # kept\n# kept, too\nsloppy = {sloppy}\n");
             config.set("tcp-backlog", "9").unwrap();

@@ -5,17 +5,17 @@ use std::path::PathBuf;
 
 /// A type that a setting can have. For every value and its setting's range: `parse(show(value)) = value`.
 pub(super) trait Value: Sized {
-    /// Reads a text, held against the setting's range.
+    /// Parses a value and checks it against the setting's range.
     fn parse(text: &str, range: &Range) -> Result<Self, Refusal>;
     /// The text that `CONFIG GET` prints.
     fn show(&self, range: &Range) -> String;
-    /// Reads a text that may change only a part of what is set.
+    /// Parses a value that may replace only part of the current one.
     fn parse_over(&self, text: &str, range: &Range) -> Result<Self, Refusal> {
         Self::parse(text, range)
     }
 }
 
-/// The whole numbers.
+/// Implements [`Value`] for unsigned integer types.
 macro_rules! numbers {
     ($($kind:ty),*) => { $(
         impl Value for $kind {
@@ -32,7 +32,7 @@ macro_rules! numbers {
 
 numbers!(u8, u16, u32, u64);
 
-/// The settings that are one of a few words.
+/// Defines enums for the settings whose value is one of a few keywords.
 macro_rules! words {
     ($($(#[$doc:meta])* $name:ident { $($(#[$each:meta])* $choice:ident = $word:literal),* $(,)? })*) => { $(
         $(#[$doc])*
@@ -43,7 +43,7 @@ macro_rules! words {
             /// The words, in the order of the variants.
             pub const WORDS: &[&str] = &[$($word),*];
 
-            /// The word as it stands in the configuration.
+            /// The keyword as it is written in the configuration.
             pub fn word(self) -> &'static str {
                 match self { $($name::$choice => $word),* }
             }
@@ -62,20 +62,20 @@ macro_rules! words {
 }
 
 words! {
-    /// When a node's log reaches the disk for good; Redis's meaning.
+    /// When the write-ahead log is fsynced. The values mean the same as in Redis.
     AppendFsync {
         /// Before each write is acknowledged.
         Always = "always",
         /// Once a second.
         Everysec = "everysec",
-        /// When the operating system likes.
+        /// The operating system decides.
         No = "no",
     }
-    /// Which keys are evicted; Redis's words and order.
+    /// Which keys are evicted. The keywords and their order match Redis.
     EvictionPolicy {
         /// Those with an expiry time, the least recently written first.
         VolatileLru = "volatile-lru",
-        /// The same, because accesses are not counted.
+        /// Behaves like `volatile-lru`, because accesses are not counted.
         VolatileLfu = "volatile-lfu",
         /// Those with an expiry time, in any order.
         VolatileRandom = "volatile-random",
@@ -83,63 +83,63 @@ words! {
         VolatileTtl = "volatile-ttl",
         /// The least recently written.
         AllKeysLru = "allkeys-lru",
-        /// The same, because accesses are not counted.
+        /// Behaves like `allkeys-lru`, because accesses are not counted.
         AllKeysLfu = "allkeys-lfu",
         /// Any keys.
         AllKeysRandom = "allkeys-random",
-        /// None.
+        /// No keys are evicted.
         NoEviction = "noeviction",
     }
-    /// Who may run DEBUG; Redis's words and order.
+    /// Which clients may run `DEBUG`. The keywords and their order match Redis.
     DebugCommand {
-        /// Nobody.
+        /// No client.
         No = "no",
-        /// Everybody.
+        /// Every client.
         Yes = "yes",
         /// Clients on this machine.
         Local = "local",
     }
-    /// The least important kind of line that is logged.
+    /// The lowest severity that is logged.
     LogLevel {
         /// Everything.
         Debug = "debug",
-        /// Connections, exchanges, and what follows.
+        /// Connections and anti-entropy exchanges, plus notices and warnings.
         Verbose = "verbose",
-        /// What an operator wants to know, and what follows.
+        /// Events of interest to an operator, plus warnings.
         Notice = "notice",
-        /// Only what needs someone's attention.
+        /// Only events that need an operator's attention.
         Warning = "warning",
     }
-    /// What a line of the log looks like.
+    /// The format of log lines.
     LogFormat {
-        /// For people.
+        /// Human-readable text.
         Text = "text",
-        /// For programs: an object.
+        /// One JSON object per line.
         Json = "json",
     }
-    /// Whether clients must show a certificate; Redis's words and order.
+    /// Whether clients must present a certificate. The keywords and their order match Redis.
     TlsAuthClients {
-        /// They are not asked.
+        /// No certificate is requested.
         No = "no",
-        /// They must.
+        /// A certificate is required.
         Yes = "yes",
-        /// They may.
+        /// A certificate is requested but not required.
         Optional = "optional",
     }
-    /// Whether nodes talk by TLS; Redis's words, and one for the way from one to the other.
+    /// Whether nodes use TLS with each other. Dynamis adds `optional` for switching a running cluster over.
     TlsCluster {
-        /// They do not.
+        /// TLS is not used.
         No = "no",
-        /// They do.
+        /// TLS is required.
         Yes = "yes",
-        /// With those that can.
+        /// TLS is used with the nodes that support it.
         Optional = "optional",
     }
-    /// Which channels new users may use; Redis's words and order.
+    /// Which channels new users may use. The keywords and their order match Redis.
     AclPubsubDefault {
-        /// All.
+        /// All channels.
         Allchannels = "allchannels",
-        /// None.
+        /// No channels.
         Resetchannels = "resetchannels",
     }
     /// Where a node keeps its replicas.
@@ -184,12 +184,12 @@ impl Value for i64 {
     }
 }
 
-/// A port that follows another one unless it is given.
+/// A port that is derived from another port unless it is set explicitly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PortChoice {
-    /// `auto`: it follows the other one.
+    /// The port is derived.
     Auto,
-    /// This one; 0: none.
+    /// An explicit port, or 0 to disable it.
     Given(u16),
 }
 
@@ -243,7 +243,7 @@ impl Value for String {
     }
 }
 
-/// Users of the configuration, a line for each: the name, then rules.
+/// The configured users. Each line holds a name followed by its rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UserLines(pub Vec<String>);
 
@@ -313,7 +313,7 @@ fn bounds(range: &Range) -> (u64, u64) {
     }
 }
 
-/// Reads a whole number or an amount of memory and holds it against its range.
+/// Parses an integer or memory size, and checks it against its range.
 fn number(text: &str, range: &Range) -> Result<u64, Refusal> {
     let value = match range {
         Range::Memory(..) => memory(text).ok_or(Refusal::NoMemory)?,
@@ -333,7 +333,7 @@ fn outside(range: &Range) -> Refusal {
     Refusal::Outside(least, most)
 }
 
-/// Digits and nothing else; Rust's own parser would take a plus sign too.
+/// Parses a string of digits. Rust's own parser would also accept a plus sign.
 fn digits(text: &str) -> Option<u64> {
     if text.bytes().all(|byte| byte.is_ascii_digit()) { text.parse().ok() } else { None }
 }
@@ -355,8 +355,8 @@ pub fn memory(text: &str) -> Option<u64> {
     digits(amount)?.checked_mul(factor)
 }
 
-/// One of `bind`. Redis's stars mean every address of IPv4 or IPv6; they are said the way sockets do. One with `-` before it may
-/// be missing.
+/// Normalizes one address of `bind` by replacing Redis's `*` and `::*` with the IPv4 and IPv6 wildcard addresses. A
+/// leading `-`, which marks the address as optional, is kept.
 fn bound_host(text: &str) -> String {
     let (sign, host) = if let Some(host) = text.strip_prefix('-') { ("-", host) } else { ("", text) };
     let host = match host {
@@ -367,7 +367,7 @@ fn bound_host(text: &str) -> String {
     format!("{sign}{host}")
 }
 
-/// Whether a text can be an IP address or a host name. Whether it resolves is found out when it is used.
+/// Whether `text` has the syntax of an IP address or host name. The name is not resolved until it is used.
 fn is_host(text: &str) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || ".-_:%".contains(c);
     let address =
@@ -375,7 +375,7 @@ fn is_host(text: &str) -> bool {
     !text.is_empty() && text.len() <= 255 && !text.starts_with('-') && text.chars().all(allowed) && address
 }
 
-/// A host name as Redis takes it: whether anybody is there under it is not asked.
+/// Validates a host name by Redis's rules, without resolving it.
 fn host_name(text: &str) -> Result<&str, Refusal> {
     match text {
         _ if text.len() > HOST_NAME_MAX => Err(Refusal::HostNameLong),
@@ -384,7 +384,7 @@ fn host_name(text: &str) -> Result<&str, Refusal> {
     }
 }
 
-/// Whether a text is host:port; an IPv6 address stands in brackets.
+/// Whether `text` has the form `host:port`. An IPv6 address must be in brackets.
 fn is_endpoint(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
     let host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_held_against_their_range() {
+    fn numbers_are_checked_against_their_range() {
         assert_eq!(u16::parse("65536", &Range::Between(0, 65535)), Err(Refusal::Outside(0, 65535)));
         assert_eq!(u16::parse("65535", &Range::Between(0, 65535)), Ok(65535));
         assert_eq!(u16::parse("-1", &Range::Between(0, 65535)), Err(Refusal::Outside(0, 65535)));
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_is_given_or_follows() {
+    fn port_is_a_number_or_auto() {
         let parse = |text| PortChoice::parse(text, &Range::PortOrAuto);
         assert_eq!(parse("Auto"), Ok(PortChoice::Auto));
         assert_eq!((parse("0"), parse("7379")), (Ok(PortChoice::Given(0)), Ok(PortChoice::Given(7379))));
@@ -469,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn announced_host_names_are_redis_s() {
+    fn announced_host_names_follow_redis_rules() {
         let parse = |text: &str| String::parse(text, &Range::HostName);
         for good in ["", "one.example", "-x", "127.0.0.1", &"a".repeat(255)] {
             assert_eq!(parse(good).as_deref(), Ok(good));
@@ -483,7 +483,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_read_or_refused_and_what_is_read_is_shown_again(text: String) {
+        fn any_accepted_text_round_trips(text: String) {
             for range in [Range::Hosts, Range::Endpoints] {
                 if let Ok(list) = Vec::<String>::parse(&text, &range) {
                     assert_eq!(Vec::<String>::parse(&list.show(&range), &range), Ok(list));

@@ -22,7 +22,7 @@ use std::rc::Rc;
 /// The maximum number of compiled scripts that are cached.
 const CACHED_SCRIPTS_MAX: usize = 1024;
 
-/// Cached scripts may keep one part in this many of the memory limit, and so may the garbage of earlier runs.
+/// The script cache and the garbage of earlier runs may each use the memory limit divided by this number.
 const RETAINED_SHARE: usize = 8;
 
 /// The maximum number of keys and arguments that are passed on Lua's stack.
@@ -40,7 +40,8 @@ pub enum Ended {
 }
 
 struct Compiled {
-    /// A script, or the callbacks of a library. This is not a [`Function`], because mlua has room for only 8,000 live handles, which arguments also need.
+    /// A script, or the callbacks of a library. This is not a [`Function`], because mlua allows only 8,000 live
+    /// handles, which arguments also need.
     function: RegistryKey,
     mentions_unpack: bool,
 }
@@ -177,7 +178,8 @@ impl Interpreter {
         }
     }
 
-    /// Runs a library, puts its callbacks into the cache and returns its declarations. The inner error is an error line.
+    /// Runs a library, puts its callbacks into the cache and returns its declarations. The inner error is an error
+    /// line.
     fn load_library(&mut self, library: &Script, host: &mut dyn Host) -> mlua::Result<Result<Table, String>> {
         let used_before = self.make_room()?;
         let chunk = match loader::compile(&self.lua, library.code(), "@user_function")? {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// A function as `redis.register_function` has declared it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Declaration {
-    /// Callers may write it in any case.
+    /// The function's name, which is case-insensitive for callers.
     pub name: String,
     /// The text for `FUNCTION LIST`.
     pub description: Option<Vec<u8>>,
@@ -30,7 +30,7 @@ pub struct Library {
     pub name: String,
     /// Its source.
     pub script: Script,
-    /// In the order of their registration.
+    /// Its functions, in the order in which they were registered.
     pub functions: Vec<Declaration>,
 }
 

@@ -72,7 +72,7 @@ impl Packer<'_> {
         self.out.extend_from_slice(&bits.to_be_bytes()[8 - bytes..]);
     }
 
-    /// Writes a 16-bit length, or a 32-bit one, whose marker is always the next.
+    /// Writes a 16-bit length with `marker`, or a 32-bit length with `marker + 1`.
     fn long_header(&mut self, marker: u8, length: usize) {
         if length <= 0xffff { self.put(marker, length as u64, 2) } else { self.put(marker + 1, length as u64, 4) }
     }

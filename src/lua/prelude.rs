@@ -6,8 +6,8 @@
 /// The prelude's name in error positions.
 pub const NAME: &str = "sandbox";
 
-/// Takes the libraries and the helpers that are written in Rust. Returns the scripts' environment, and the function
-/// that runs a script or a function, and the function that loads a library.
+/// The prelude's source. It takes the libraries and helpers that are written in Rust, and returns the scripts'
+/// environment and the entry points `run` and `load_library`.
 pub const SOURCE: &str = r##"
 local globals, helpers = ...
 local examine, locate, poll = helpers.examine, helpers.locate, helpers.poll

@@ -23,13 +23,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// The name under which the member list is kept.
+/// The file that stores the member list.
 pub(super) const CLUSTER_FILE: &str = "cluster";
 
-/// The name under which is kept what this node has voted about the next configuration.
+/// The file that stores this node's vote on the next ring configuration.
 const VOTE_FILE: &str = "vote";
 
-/// The name under which is kept what all members keep together beside it.
+/// The file that stores the registers that all nodes share.
 const REGISTERS_FILE: &str = "registers";
 
 pub(super) fn peer_settings(config: &Config, opened: &Opened, memory: Arc<Memory>, tls: Arc<Tls>) -> Arc<PeerSettings> {
@@ -47,7 +47,7 @@ pub(super) fn peer_settings(config: &Config, opened: &Opened, memory: Arc<Memory
     Arc::new(peers)
 }
 
-/// The policies of the databases for a cluster founded here.
+/// The database policies to use if this node founds a cluster.
 pub(super) fn policies(config: &Config) -> [Policy; 16] {
     std::array::from_fn(|index| {
         let of = config.for_database(index as u8);
@@ -113,14 +113,14 @@ pub(super) async fn start_membership(
     Ok(Membership::start(settings, hooks, saved).await?)
 }
 
-/// The dead member whose place this node is to take, if one is named.
+/// The dead node that this node replaces, if `replace` is set.
 fn instead_of(config: &Config) -> Result<Option<NodeId>, StartError> {
     let wrong = || StartError::Setting(format!("replace must be a node id of 40 hex digits, not {:?}", config.replace));
     let named = Some(&config.replace).filter(|id| !id.is_empty());
     named.map(|id| NodeId::parse(id).ok_or_else(wrong)).transpose()
 }
 
-/// What all members keep together, as this node knew it last.
+/// Restores the shared registers from this node's saved copy.
 pub(super) fn shared_registers(
     membership: &Arc<Membership>,
     data_dir: &Arc<DataDir>,

@@ -1,8 +1,9 @@
 //! `--dev-cluster N`: a development cluster of N processes on this machine.
 //!
-//! Each node runs this program with its own port, directory and log file. Client ports start at 7001 or `--port`; the cluster
-//! view is 1,000 higher, the console 2,000 and the cluster bus 10,000. The parent process starts the nodes, prints how to connect, shows
-//! their warnings, and stops them when it is stopped. If the parent is killed, the nodes exit too ([`follow_parent`]).
+//! Each node runs this program with its own port, directory and log file. Client ports start at 7001 or `--port`; the
+//! cluster view is 1,000 higher, the console 2,000 and the cluster bus 10,000. The parent process starts the nodes,
+//! prints how to connect, shows their warnings, and stops them when it is stopped. If the parent is killed, the nodes
+//! exit too ([`follow_parent`]).
 
 mod node_log;
 
@@ -26,23 +27,23 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
-/// Set for the nodes, so that they end with the process that started them.
+/// The environment variable that gives each node its parent's process id, so that it can exit with the parent.
 pub const PARENT_VARIABLE: &str = "DYNAMIS_DEV_CLUSTER_PARENT";
 
-/// Flags of which each node gets its own value.
+/// The flags for which each node gets its own value.
 const OWN_FLAGS: [&str; 3] = ["port", "dir", "admin-port"];
 
 /// How far above its client port a node's admin port is, unless the operator has set one.
 const ADMIN_PORT_OFFSET: u16 = 2000;
 
-/// The most nodes that are started, those that have joined by hand among them.
+/// The maximum number of nodes to start, including those that were added by hand.
 const NODES_MAX: u16 = 64;
 
 /// How long the nodes may take to find each other.
-const READY: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long the nodes may take to stop.
-const STOPPED: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How often the parent process checks the nodes and their logs.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -77,7 +78,7 @@ pub enum DevClusterError {
         status: String,
     },
     /// The nodes did not find each other.
-    #[error("the nodes did not find each other within {} s and have been stopped; see their log files", READY.as_secs())]
+    #[error("the nodes did not find each other within {} s and have been stopped; see their log files", READY_TIMEOUT.as_secs())]
     NotReady,
     /// The signal handlers could not be installed.
     #[error("could not install the signal handlers: {0}")]
@@ -123,9 +124,9 @@ async fn start_and_watch(
     for index in (0..cluster.nodes).chain((cluster.nodes..NODES_MAX).filter(is_member)) {
         nodes.push(spawn(index, cluster, &base, loaded)?);
     }
-    let deadline = Instant::now() + READY;
-    while !all_know_all(nodes, &loaded.config.requirepass).await {
-        ended(nodes)?;
+    let deadline = Instant::now() + READY_TIMEOUT;
+    while !is_cluster_ready(nodes, &loaded.config.requirepass).await {
+        check_running(nodes)?;
         if Instant::now() > deadline {
             return Err(DevClusterError::NotReady);
         }
@@ -136,9 +137,9 @@ async fn start_and_watch(
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         print_warnings(nodes);
-        // One node killed by hand is what a dev cluster is for; the others go on.
+        // Users kill single nodes to try out failures, so keep running until all nodes have exited.
         if nodes.iter_mut().all(|node| matches!(node.child.try_wait(), Ok(Some(_)))) {
-            return ended(nodes);
+            return check_running(nodes);
         }
     }
 }
@@ -187,17 +188,17 @@ fn spawn(index: u16, cluster: DevCluster, base: &Path, loaded: &Loaded) -> Resul
     let admin_port = match loaded.config.admin_port {
         0 if loaded.overrides.iter().any(|(name, _)| name == "admin-port") => 0,
         0 => free_port(port + ADMIN_PORT_OFFSET),
-        // One too high for a port is refused by the node, as taken.
+        // Past 65535, nodes get the same port, and fail to start because it is in use.
         first => first.saturating_add(index),
     };
     command.args(["--admin-port", &admin_port.to_string()]);
     if loaded.config.cache_bytes == 0 {
-        // Together they take what one would.
+        // The nodes share the cache size that a single node would get.
         command
             .args(["--cache-bytes", &(Sizes::of(&loaded.config).cache_bytes / u64::from(cluster.nodes)).to_string()]);
     }
     command.env(PARENT_VARIABLE, std::process::id().to_string()).kill_on_drop(true);
-    // A process group of its own: Ctrl-C reaches this process, which then stops the nodes one clean way.
+    // In a separate process group, the node does not receive Ctrl-C. The parent does, and stops it cleanly.
     command.process_group(0);
     let path = log_of(&dir);
     let opened = std::fs::create_dir_all(base).and_then(|()| NodeLog::open(&path));
@@ -206,13 +207,13 @@ fn spawn(index: u16, cluster: DevCluster, base: &Path, loaded: &Loaded) -> Resul
     Ok(DevNode { port, admin_port, dir, log, child })
 }
 
-/// Returns this port, or another if it is in use. Nobody has asked for it, so it must not make the start fail.
+/// Returns `preferred`, or another port if it is in use. The user did not choose it, so it must not fail the start.
 fn free_port(preferred: u16) -> u16 {
     let bound = |port| std::net::TcpListener::bind(("127.0.0.1", port))?.local_addr();
     bound(preferred).or_else(|_| bound(0)).map_or(0, |address| address.port())
 }
 
-fn ended(nodes: &mut [DevNode]) -> Result<(), DevClusterError> {
+fn check_running(nodes: &mut [DevNode]) -> Result<(), DevClusterError> {
     for node in nodes {
         if let Ok(Some(status)) = node.child.try_wait() {
             return Err(DevClusterError::Ended { port: node.port, status: status.to_string() });
@@ -221,11 +222,11 @@ fn ended(nodes: &mut [DevNode]) -> Result<(), DevClusterError> {
     Ok(())
 }
 
-/// Whether every node answers and knows and reaches all others.
-async fn all_know_all(nodes: &[DevNode], password: &str) -> bool {
+/// Whether every node responds, and reports that it can reach all the others.
+async fn is_cluster_ready(nodes: &[DevNode], password: &str) -> bool {
     let wanted = format!("cluster_known_nodes:{}\r", nodes.len());
     for node in nodes {
-        match ask(node.port, password).await {
+        match cluster_info(node.port, password).await {
             Ok(answer) if answer.contains(&wanted) && answer.contains("cluster_slots_pfail:0\r") => {}
             _ => return false,
         }
@@ -233,8 +234,8 @@ async fn all_know_all(nodes: &[DevNode], password: &str) -> bool {
     true
 }
 
-/// What a node answers to CLUSTER INFO, after what it says to the password.
-async fn ask(port: u16, password: &str) -> std::io::Result<String> {
+/// Returns a node's reply to `CLUSTER INFO`, after authenticating if there is a password.
+async fn cluster_info(port: u16, password: &str) -> std::io::Result<String> {
     let login = match password.len() {
         0 => String::new(),
         length => format!("*2\r\n$4\r\nAUTH\r\n${length}\r\n{password}\r\n"),
@@ -250,7 +251,7 @@ async fn ask(port: u16, password: &str) -> std::io::Result<String> {
     tokio::time::timeout(Duration::from_secs(2), exchange).await.map_err(late)?
 }
 
-/// The one text among some replies, or the first error.
+/// Extracts the bulk string from a sequence of replies, or returns the first error reply.
 fn text(mut replies: Bytes) -> std::io::Result<String> {
     let mut found = String::new();
     while let Some((frame, bytes)) = decode_bytes(&replies).map_err(std::io::Error::other)? {
@@ -299,11 +300,11 @@ async fn stop(nodes: &mut [DevNode]) {
             let _ = kill_process(pid, Signal::TERM);
         }
     }
-    let deadline = Instant::now() + STOPPED;
+    let deadline = Instant::now() + STOP_TIMEOUT;
     for node in nodes {
         if tokio::time::timeout_at(deadline, node.child.wait()).await.is_err() {
             logging::print_error(&format_args!("the node on port {} did not stop in time; killing it", node.port));
-            // It ends with us in any case (kill_on_drop).
+            // If this fails, `kill_on_drop` kills the node when the parent exits.
             let _ = node.child.kill().await;
         }
     }
@@ -314,7 +315,7 @@ pub fn has_parent() -> bool {
     std::env::var_os(PARENT_VARIABLE).is_some()
 }
 
-/// Makes such a node end when the process that started it is gone.
+/// Stops this node when its parent process exits, if it [has one](has_parent).
 pub fn follow_parent() {
     let Some(parent) = std::env::var(PARENT_VARIABLE).ok().and_then(|pid| pid.parse().ok()) else { return };
     tokio::spawn(async move {
@@ -336,7 +337,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_among_replies_is_found_and_so_is_an_error() {
+    fn bulk_string_or_error_is_extracted_from_replies() {
         let read = |replies: &'static str| text(Bytes::from_static(replies.as_bytes())).map_err(|why| why.to_string());
         assert_eq!(read("+OK\r\n$12\r\nstate:ok\r\n\r\n\r\n+OK\r\n").as_deref(), Ok("state:ok\r\n\r\n"));
         assert_eq!(read("-WRONGPASS no\r\n-NOAUTH no\r\n"), Err("WRONGPASS no".to_owned()));

@@ -5,7 +5,7 @@ use crate::runtime::tls::credentials::TlsError;
 use crate::storage::data_dir::checksummed_file::FileError;
 use crate::storage::error::OpenError;
 
-/// Why a node does not start. Nothing was changed for others.
+/// Why a node failed to start. Nothing that other nodes can see has changed.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// A port cannot be bound.
@@ -23,16 +23,16 @@ pub enum StartError {
     /// The saved cluster state cannot be used.
     #[error(transparent)]
     Membership(#[from] crate::membership::StartError),
-    /// TLS cannot be spoken as the settings say.
+    /// The TLS settings or files are invalid.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// A setting that only the start can judge.
+    /// A setting is invalid in a way that can be detected only at startup.
     #[error("{0}")]
     Setting(String),
-    /// SHUTDOWN came before the cluster was found.
+    /// The node was stopped before it found its cluster.
     #[error("the node was stopped while it was looking for its cluster")]
     ToldToStop,
-    /// A background step ended badly.
+    /// A startup task panicked or was cancelled.
     #[error("startup was interrupted: {0}")]
     Interrupted(#[from] tokio::task::JoinError),
 }

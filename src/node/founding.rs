@@ -11,7 +11,7 @@ use crate::domain::key::DATABASES;
 use crate::domain::policy::{Conflict, Policy};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The value of one of a policy's settings, as the configuration writes it.
+/// Formats one setting of a policy as it is written in the configuration.
 type Value = fn(&Policy) -> String;
 
 /// A policy's settings, by name.
@@ -24,7 +24,8 @@ const SETTINGS: [(&str, Value); 6] = [
     ("conflict", |policy| if policy.conflict == Conflict::Newest { "newest" } else { "siblings" }.to_owned()),
 ];
 
-/// A sentence for each difference. `given`: the settings that the file or a flag names; `of`: the cluster's policy of a database.
+/// Returns a warning for each difference. `given` names the settings that were set explicitly, and `of` returns the
+/// cluster's policy for a database.
 pub fn ignored(config: &Config, given: &BTreeSet<String>, of: impl Fn(u8) -> Policy, partitions: usize) -> Vec<String> {
     let mut found = Vec::new();
     if given.contains("partitions") && usize::from(config.partitions) != partitions {
@@ -48,7 +49,7 @@ pub fn ignored(config: &Config, given: &BTreeSet<String>, of: impl Fn(u8) -> Pol
     found
 }
 
-/// The settings in which two policies differ: the name, what the configuration says, what the cluster has.
+/// The name, configured value and cluster value of each setting that differs.
 type Difference = Vec<(&'static str, String, String)>;
 
 fn difference(wanted: &Policy, found: &Policy, is_given: impl Fn(&str) -> bool) -> Difference {
@@ -78,7 +79,7 @@ fn sentence(difference: &Difference, indexes: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    fn told(text: &str, change: impl Fn(u8, &mut Policy)) -> Vec<String> {
+    fn warnings(text: &str, change: impl Fn(u8, &mut Policy)) -> Vec<String> {
         let config = crate::config::file::parse(text).unwrap();
         let of = |index| {
             let mut policy = Policy::default();
@@ -89,18 +90,18 @@ mod tests {
     }
 
     #[test]
-    fn what_the_cluster_has_is_passed_over() {
+    fn matching_and_omitted_settings_cause_no_warning() {
         let same = "n = 3\nr = 2\nsloppy = true\npartitions = 256\n[[database]]\nindex = 1\nconflict = 'siblings'";
-        assert_eq!(told(same, |_, _| {}), [""; 0]);
-        // Nobody asked for the defaults, whatever DYN.DATABASE has made of them.
-        assert_eq!(told("port = 7001", |_, policy| policy.n = 5), [""; 0]);
+        assert_eq!(warnings(same, |_, _| {}), [""; 0]);
+        // Settings that were not given are not reported, even if `DYN.DATABASE` has changed them.
+        assert_eq!(warnings("port = 7001", |_, policy| policy.n = 5), [""; 0]);
     }
 
     #[test]
     fn each_difference_names_both_values_and_the_command() {
-        let told = told("n = 1\nr = 1\nw = 1\npartitions = 512", |_, _| {});
+        let warnings = warnings("n = 1\nr = 1\nw = 1\npartitions = 512", |_, _| {});
         assert_eq!(
-            told,
+            warnings,
             [
                 "the configured partitions = 512 has no effect: this cluster has 256; DYN.SPLIT doubles them",
                 "the configuration has no effect on the policy of every database, because policies are cluster state once \
@@ -112,18 +113,18 @@ mod tests {
     }
 
     #[test]
-    fn databases_of_their_own_are_told_apart() {
+    fn warnings_group_databases_by_their_differences() {
         let text = "n = 3\n[[database]]\nindex = 4\nconflict = 'newest'\nsloppy = 'no'";
-        let told = told(text, |index, policy| policy.n = if index == 2 || index == 3 { 5 } else { 3 });
+        let warnings = warnings(text, |index, policy| policy.n = if index == 2 || index == 3 { 5 } else { 3 });
         let end = |line: &String| line.split("founded: ").last().unwrap().to_owned();
         assert_eq!(
-            told.iter().map(end).collect::<Vec<_>>(),
+            warnings.iter().map(end).collect::<Vec<_>>(),
             [
                 "n = 3 (the cluster has 5); to change it: DYN.DATABASE 2 N 3, and so on for each",
                 "sloppy = no (the cluster has yes), conflict = newest (the cluster has siblings); to change it: \
              DYN.DATABASE 4 SLOPPY no CONFLICT newest",
             ]
         );
-        assert!(told[0].contains("databases 2, 3") && told[1].contains("database 4"), "{told:?}");
+        assert!(warnings[0].contains("databases 2, 3") && warnings[1].contains("database 4"), "{warnings:?}");
     }
 }

@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStringExt;
 
-/// Where they stand: `name=value` for each, the value in base64, separated by spaces.
+/// The environment variable for hidden flags. It holds space-separated `name=value` pairs with base64 values.
 pub const VARIABLE: &str = "DYNAMIS_HIDDEN_FLAGS";
 
 /// The value of [`VARIABLE`] for these flags.
@@ -19,8 +19,8 @@ pub fn hidden<'a>(flags: impl Iterator<Item = (&'a str, &'a [u8])>) -> String {
     flags.map(one).collect::<Vec<_>>().join(" ")
 }
 
-/// The arguments without flags that hold a secret, and the value of [`VARIABLE`] for those. `None` if there are none, or if
-/// the command line is invalid and the program is about to exit.
+/// The arguments without flags that hold a secret, and the value of [`VARIABLE`] for those. `None` if there are none,
+/// or if the command line is invalid and the program is about to exit.
 pub fn take_out(arguments: &[OsString]) -> Option<(Vec<OsString>, String)> {
     let items = flags::items(arguments).ok()?;
     let secrets = items.iter().filter_map(|item| match item {
@@ -35,7 +35,7 @@ pub fn take_out(arguments: &[OsString]) -> Option<(Vec<OsString>, String)> {
     (!secrets.is_empty()).then(|| (shown, hidden(secrets.iter().map(|(name, value, _)| (*name, *value)))))
 }
 
-/// The arguments with those that stand in [`VARIABLE`].
+/// Appends the flags from [`VARIABLE`] to the arguments.
 pub fn put_back(mut arguments: Vec<OsString>, variable: Option<&OsStr>) -> Vec<OsString> {
     let words = variable.and_then(OsStr::to_str).unwrap_or_default().split(' ');
     for (name, value) in words.filter_map(|word| word.split_once('=')) {
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn without_secrets_nothing_moves() {
+    fn command_line_without_secrets_is_unchanged() {
         assert_eq!(take_out(&words(&["server", "--port", "1", "requirepass"])), None);
         assert_eq!(take_out(&words(&["server", "--requirepass"])), None);
         assert_eq!(put_back(words(&["server"]), None), words(&["server"]));

@@ -13,7 +13,7 @@ pub enum ListenError {
     Unresolved {
         /// The name.
         host: String,
-        /// What the system said.
+        /// The operating system's error.
         why: io::Error,
     },
     /// The port is taken.
@@ -31,7 +31,7 @@ pub enum ListenError {
     Unix {
         /// Its path.
         path: String,
-        /// What the system said.
+        /// The operating system's error.
         why: io::Error,
     },
     /// Anything else.
@@ -39,13 +39,13 @@ pub enum ListenError {
     Refused {
         /// Address and port.
         address: SocketAddr,
-        /// What the system said.
+        /// The operating system's error.
         why: io::Error,
     },
 }
 
-/// Listens on every host of `bind` at `port` (0: the system chooses), or on none. `*` is every IPv4 address; a host with
-/// `-` before it may fail. Whoever connects waits until the socket is served.
+/// Listens at `port` on every host of `bind`, and fails if any of them fails, except those with a leading `-`. Port 0
+/// lets the system choose, and `*` means every IPv4 address. Connections wait in the backlog until they are accepted.
 pub async fn listen(bind: &[String], port: u16, backlog: u32) -> Result<Vec<TcpListener>, ListenError> {
     let mut listeners = Vec::new();
     for host in bind {

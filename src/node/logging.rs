@@ -26,7 +26,7 @@ use tracing_subscriber::reload;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Registry, fmt};
 
-/// Changes the log's level and form later.
+/// A handle for changing the log's level and format at run time.
 #[derive(Clone)]
 pub struct LogHandle {
     filter: reload::Handle<Targets, Registry>,
@@ -34,14 +34,14 @@ pub struct LogHandle {
 }
 
 impl LogHandle {
-    /// Sets the level and the form.
+    /// Sets the level and the format.
     pub fn set(&self, level: LogLevel, format: LogFormat) {
         // Fails only when the subscriber is gone, that is, at the very end of the process.
         let _ = self.filter.reload(filter(level));
         self.is_json.store(format == LogFormat::Json, Ordering::Relaxed);
     }
 
-    /// The last line: why the process ends.
+    /// Reports the error with which the process is about to exit.
     pub fn refuse(&self, error: &dyn Display) {
         match self.is_json.load(Ordering::Relaxed) {
             true => tracing::error!("{error}"),
@@ -50,7 +50,8 @@ impl LogHandle {
     }
 }
 
-/// Prints an error as one line on standard error. Unlike `eprintln!`, it does not panic if the terminal has been closed.
+/// Prints an error as one line on standard error. Unlike `eprintln!`, it does not panic if the terminal has been
+/// closed.
 pub fn print_error(error: &dyn Display) {
     let mut line = Escaping(String::new());
     let _ = write!(line, "dynamis-server: {error}");
@@ -86,7 +87,7 @@ fn log_panics() {
     }));
 }
 
-/// Our own lines at the level asked for; of the libraries only what is wrong.
+/// Logs Dynamis's events at the configured level, and only warnings and errors from libraries.
 fn filter(level: LogLevel) -> Targets {
     let own = match level {
         LogLevel::Debug => LevelFilter::TRACE,

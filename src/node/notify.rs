@@ -9,16 +9,17 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// The ports are open, but nobody is served yet. It counts as started: another node that is started next may be the one it waits for.
+/// The ports are open, but clients are not served yet. This counts as ready, because the node may be waiting for one
+/// that systemd starts after it.
 pub const SEEKING: &str = "READY=1\nSTATUS=looking for its cluster; clients get LOADING";
 
 /// Clients are served.
 pub const SERVING: &str = "READY=1\nSTATUS=serving clients";
 
-/// The node was told to stop.
+/// The node is shutting down.
 pub const STOPPING: &str = "STOPPING=1\nSTATUS=stopping";
 
-/// Tells the service manager, if there is one.
+/// Sends a status to the service manager, if there is one.
 pub fn tell(state: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(why) = send(socket.as_bytes(), state) {
@@ -39,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_kinds_of_sockets_are_told() {
+    fn status_reaches_path_and_abstract_sockets() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let name = format!("dynamis-test-{}", std::process::id());

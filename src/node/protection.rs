@@ -21,7 +21,7 @@ pub(super) fn is_exposed<'a>(mut listeners: impl Iterator<Item = &'a TcpListener
     listeners.any(|listener| listener.local_addr().is_ok_and(|address| !is_loopback(address.ip())))
 }
 
-/// The settings as they hold in this directory. `given`: those that somebody has chosen.
+/// Resolves `protected-mode` for this data directory. `given` names the settings that were set explicitly.
 pub(super) fn effective_config(
     mut config: Config,
     given: &BTreeSet<String>,
@@ -35,13 +35,14 @@ pub(super) fn effective_config(
         data_dir.note_protected()?;
     }
     if is_exposed {
-        sentences(&config, is_kept_open).iter().for_each(|sentence| tracing::warn!("{sentence}"));
+        warnings(&config, is_kept_open).iter().for_each(|warning| tracing::warn!("{warning}"));
     }
     Ok(config)
 }
 
-/// What an operator should know of a node that other machines can reach. `is_kept_open`: only for its directory's age.
-fn sentences(config: &Config, is_kept_open: bool) -> Vec<String> {
+/// The warnings for a node that other machines can reach. `is_kept_open` means that protected mode is off only because
+/// the data directory predates it.
+fn warnings(config: &Config, is_kept_open: bool) -> Vec<String> {
     let missing = [
         ("requirepass", config.requirepass.is_empty(), "clients", "set it to accept them"),
         (
@@ -73,7 +74,7 @@ fn sentences(config: &Config, is_kept_open: bool) -> Vec<String> {
     }
 }
 
-/// What `CONFIG SET protected-mode` changes.
+/// Applies `CONFIG SET protected-mode` to the running node.
 pub(super) struct Protection {
     peers: Arc<PeerSettings>,
     data_dir: Arc<DataDir>,
@@ -85,18 +86,18 @@ impl Protection {
         Protection { peers, data_dir, is_exposed }
     }
 
-    /// Takes the setting over. Connections that there are stay.
+    /// Applies the setting. Existing connections stay open.
     pub(super) fn set(&self, config: &Config) {
         if self.peers.protected_mode.swap(config.protected_mode, Ordering::Relaxed) == config.protected_mode {
             return;
         }
         if self.is_exposed {
-            sentences(config, false).iter().for_each(|sentence| tracing::warn!("{sentence}"));
+            warnings(config, false).iter().for_each(|warning| tracing::warn!("{warning}"));
         }
         if config.protected_mode {
             let data_dir = self.data_dir.clone();
             spawn_blocking(move || {
-                // The file may leave out what is the default.
+                // Record the mode in the data directory, because `CONFIG REWRITE` may omit a default value.
                 if let Err(error) = data_dir.note_protected() {
                     tracing::warn!(%error, "protected-mode may revert to no at the next start; set it in the configuration file");
                 }
@@ -120,21 +121,21 @@ mod tests {
         assert!(is_protected(&[]), "a new one is protected");
         std::fs::remove_file(dir.path().join("protected")).unwrap();
         assert!(!is_protected(&["port"]));
-        assert!(is_protected(&["protected-mode"]), "somebody has chosen");
-        assert!(is_protected(&[]), "and it stays so");
+        assert!(is_protected(&["protected-mode"]), "an explicit setting applies");
+        assert!(is_protected(&[]), "the directory stays protected");
     }
 
     #[test]
-    fn the_log_names_what_is_missing_and_nothing_else() {
+    fn warnings_name_only_the_missing_secrets() {
         let mut config = Config::default();
-        assert_eq!(sentences(&config, false).len(), 2);
+        assert_eq!(warnings(&config, false).len(), 2);
         config.set("requirepass", "p").unwrap();
-        let refused = sentences(&config, false);
+        let refused = warnings(&config, false);
         assert!(refused.len() == 1 && refused[0].contains("cluster-secret"), "{refused:?}");
         config.set("protected-mode", "no").unwrap();
-        let open = sentences(&config, true);
+        let open = warnings(&config, true);
         assert!(open.len() == 1 && open[0].contains("earlier release") && !open[0].contains("requirepass"), "{open:?}");
         config.set("cluster-secret", "s").unwrap();
-        assert_eq!(sentences(&config, true), [""; 0]);
+        assert_eq!(warnings(&config, true), [""; 0]);
     }
 }

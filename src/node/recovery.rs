@@ -23,27 +23,27 @@ use crate::storage::open::{self, EngineChoice, Opened};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The name under which a clean stop leaves the key counters.
+/// The file in which a clean shutdown saves the key counters.
 const COUNTS_FILE: &str = "counts";
 
-/// The name under which a clean stop leaves how far everyone has written, and what was flushed is swept away.
+/// The file in which a clean shutdown saves each node's latest write, and the progress of purging flushed data.
 const FLUSHES_FILE: &str = "flushes";
 
-/// The name under which a clean stop leaves what the copies add up to.
+/// The file in which a clean shutdown saves the Merkle trees.
 const TREES_FILE: &str = "trees";
 
-/// The name under which is kept from when on actors' epochs count (u64, little-endian).
+/// The file that stores the timestamp from which actor epochs are valid, as a little-endian `u64`.
 const ACTOR_EPOCHS_FILE: &str = "births";
 
-/// The name under which is kept how far everyone has written, as a checkpoint of the log.
+/// The file that stores each node's latest write, as of a checkpoint of the log.
 const SEEN_FILE: &str = "seen";
 
 /// The engine that the configuration asks for.
 pub(super) fn engine(config: &Config) -> EngineChoice {
     match config.storage_engine {
         StorageEngine::Fjall => {
-            // An eighth for blocks of tables, five sixteenths for records: the system keeps files in memory, too, so that a
-            // missing record costs far more than a missing block. The rest goes to the gaps between them, as measured.
+            // Table blocks get 1/8 of the cache and records get 5/16. The page cache also holds the blocks, so a record
+            // miss costs far more than a block miss. The rest covers the measured fragmentation.
             let Sizes { cache_bytes: bytes, unflushed_bytes, .. } = Sizes::of(config);
             let settings = DiskSettings::sized(bytes / 8, bytes / 16 * 5, unflushed_bytes);
             let settings = DiskSettings { checkpoint: Some(Checkpoint::default()), ..settings };
@@ -76,8 +76,8 @@ pub(super) async fn open_storage(engine: EngineChoice, config: &Config) -> Resul
     Ok(spawn_blocking(move || open_or_set_aside(settings)).await??)
 }
 
-/// Opens the storage. If its files are provably corrupted and other nodes hold copies, the files are set aside, and the node
-/// starts empty and rebuilds. A node that is alone refuses to start instead: those files are all there is.
+/// Opens the storage. If its files are provably corrupted and other nodes hold copies, the files are set aside, and the
+/// node starts empty and rebuilds. A node that is alone refuses to start instead: those files are all there is.
 fn open_or_set_aside(settings: open::Settings) -> Result<Opened, OpenError> {
     let error = match open::open(settings.clone()) {
         Err(error @ OpenError::Corrupt { .. }) => error,
@@ -102,8 +102,9 @@ pub(super) fn fsync(setting: AppendFsync) -> Fsync {
     }
 }
 
-/// The clock starts at the lease of the last incarnation, so that no stamp is given twice. After anything but a clean stop of a
-/// store that has all it had, the actors of earlier incarnations are void: this node may have forgotten what it wrote.
+/// Starts the clock at the previous incarnation's lease, so that no timestamp is issued twice. Also returns the time
+/// from which actor epochs are valid. An unclean shutdown or a truncated log invalidates all earlier actors, because
+/// this node may have lost some of its own writes.
 pub(super) fn wind_clock(config: &Config, opened: &Opened) -> Result<(NodeClock, Hlc), StartError> {
     let clock = NodeClock::new(opened.lease, opened.lease, config.max_clock_drift_ms);
     let lease = clock.next_lease();
@@ -114,7 +115,7 @@ pub(super) fn wind_clock(config: &Config, opened: &Opened) -> Result<(NodeClock,
     }
     let valid_from = match opened.clean && !opened.truncated {
         true => actor_epochs_valid_from(&opened.data_dir)?,
-        // Above every stamp of the earlier incarnations, and below the first of this one.
+        // The lease is above every timestamp of the earlier incarnations, and below the first of this one.
         false => {
             opened.data_dir.write_checksummed(ACTOR_EPOCHS_FILE, &opened.lease.0.to_le_bytes())?;
             opened.lease
@@ -127,28 +128,28 @@ pub(super) fn wind_clock(config: &Config, opened: &Opened) -> Result<(NodeClock,
     Ok((clock, valid_from))
 }
 
-/// What the last unclean stop made void stays void through every clean one after it.
+/// Reads the saved bound, so that the actors that a crash invalidated stay invalid across later clean restarts.
 fn actor_epochs_valid_from(data_dir: &DataDir) -> Result<Hlc, FileError> {
     let saved = data_dir.read_checksummed(ACTOR_EPOCHS_FILE)?;
     let saved = saved.and_then(|saved| saved.try_into().ok().map(u64::from_le_bytes));
     Ok(Hlc(saved.unwrap_or_default()))
 }
 
-/// Whether nobody else has ever written here: no member is forgotten, not even one that was told to leave.
+/// Whether no other node can ever have written here. The member list keeps even the nodes that have left.
 fn has_always_been_alone(data_dir: &DataDir) -> Result<bool, FileError> {
     let saved = absent_if_damaged(data_dir.read_checksummed(CLUSTER_FILE))?;
     Ok(saved.and_then(|saved| ClusterState::decode(&saved).ok()).is_some_and(|state| state.members.len() == 1))
 }
 
-/// The highest GC watermark that earlier incarnations wrote down.
+/// Restores the highest GC watermark that earlier incarnations saved.
 pub(super) fn take_gc_watermark(replica: &Replica, data_dir: &DataDir) -> Result<(), FileError> {
     let saved = data_dir.read_checksummed(GC_WATERMARK_FILE)?.and_then(|saved| saved.try_into().ok());
     replica.raise_gc_watermark(Hlc(saved.map_or(0, u64::from_le_bytes)));
     Ok(())
 }
 
-/// What is known of the records, as a clean stop left it. After another, how far everyone has written is found out at once, since a
-/// flush may ask for it; the rest is counted while the node serves.
+/// Restores the summaries of the records that a clean shutdown saved. After a crash, each node's latest write is
+/// recomputed immediately, because a flush may need it. The rest is recomputed while the node serves.
 pub(super) async fn take_sums(
     replica: &Arc<Replica>,
     opened: &Opened,
@@ -166,7 +167,7 @@ pub(super) async fn take_sums(
     }
     let is_known = saved(FLUSHES_FILE)?.is_some_and(|flushes| replica.flushes_restored(&flushes, incarnation).is_ok());
     if let Some(purged) = read(PURGED_FILE)?.filter(|_| !is_known && !opened.lost) {
-        // A damaged one says nothing: it is swept anew.
+        // A damaged file is ignored, and the purge runs again.
         let _ = replica.purged_restored(&purged);
     }
     if !is_known && !has_always_been_alone(&opened.data_dir)? {
@@ -186,13 +187,13 @@ pub(super) async fn take_sums(
     Ok(())
 }
 
-/// Saves what the records add up to, for the next incarnation; not what is known of some of them only.
+/// Saves the summaries of the records for the next incarnation. Incomplete counters and trees are not saved.
 pub(super) fn save_sums(replica: &Replica, data_dir: &DataDir) -> Result<(), FileError> {
     data_dir.write_checksummed(FLUSHES_FILE, &replica.flushes_saved(data_dir.start_number()))?;
     if replica.is_backfilling() {
         return Ok(());
     }
     data_dir.write_checksummed(COUNTS_FILE, &replica.counts_saved())?;
-    // The trees name this incarnation and are taken only with it; so they come last.
+    // The trees carry the incarnation number that also validates the counters, so they are written last.
     data_dir.write_checksummed(TREES_FILE, &replica.trees_saved(data_dir.start_number()))
 }

@@ -46,17 +46,17 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// The longest that a starting node keeps clients waiting while it connects to the other nodes and learns what it missed.
+/// The longest that a starting node keeps clients waiting while it connects to the other nodes and learns what it
+/// missed.
 const CATCH_UP: Duration = Duration::from_millis(500);
 
-/// How long clients are not accepted at most while this node looks for its cluster. A usual start takes less, and nobody hears
-/// of it; whoever asks for longer must not take the node for dead.
-const SHUT: Duration = Duration::from_secs(1);
+/// The longest that clients wait to be accepted while this node looks for its cluster. A normal start is faster, so
+/// clients notice nothing. After this time they get `LOADING`, so that they do not consider the node dead.
+const ACCEPT_DELAY_MAX: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Starts a node and returns once it serves clients. A fresh node with seeds looks for its cluster here; when that takes
-    /// long, clients are told so.
-    /// `given`: the settings that somebody has chosen.
+    /// Starts a node, and returns once it serves clients. A new node with seeds first looks for its cluster, and
+    /// replies with `LOADING` if that takes long. `given` names the settings that were set explicitly.
     pub async fn start(
         config: Config,
         file: Option<PathBuf>,
@@ -68,7 +68,7 @@ impl Node {
         Node::start_on(engine, config, file, given, log).await
     }
 
-    /// As [`Node::start`], on this engine whatever the configuration says.
+    /// Like [`Node::start`], but uses `engine` instead of the configured storage engine.
     pub async fn start_on(
         engine: EngineChoice,
         config: Config,
@@ -94,7 +94,7 @@ impl Node {
         let tag = opened.node_id.tag();
         let replica = Arc::new(Replica::new(store, tag, clock, actor_epochs_valid_from, config.max_siblings));
         replica.throttle.set(config.background_latency_target_ms, config.background_bytes_per_s_max);
-        // Before any other node can ask: what was lost here answers no reads until it is rebuilt.
+        // This must precede serving peers, because a replica that lost data may serve no reads until it is rebuilt.
         replica.resume_rebuild(&opened)?;
         if opened.lost {
             replica.gc_watermark_unknown();
@@ -139,7 +139,7 @@ impl Node {
             Coordinator::new(membership.clone(), replica.clone(), stability.clone(), memory, timeout_ms, shared);
         coordinator.set_hedge_percentile(config.hedge_percentile);
         coordinator.first_homes.set_timeout_ms(config.first_home_timeout_ms);
-        // Before peers are served, and before garbage collection or a ring change can proceed.
+        // This must happen before peers are served, and before garbage collection or a ring change can proceed.
         coordinator.restore_groups()?;
         let watcher = coordinator.clone();
         tasks.push(for_ever("watching requests", move || {
@@ -152,7 +152,7 @@ impl Node {
         tasks.push(for_ever("causal stability", move || {
             stability::run(driver.clone(), members.clone(), place.clone(), lost)
         }));
-        // Before this node serves: a newcomer takes part in the change that lets it in.
+        // This starts before clients are served, because a new node takes part in the ring change that adds it.
         let (driver, members, copies) = (stability.clone(), membership.clone(), replica.clone());
         tasks.push(for_ever("changing the ring", move || {
             transfer::run(members.clone(), driver.clone(), copies.clone())
@@ -165,7 +165,7 @@ impl Node {
         tasks.push(for_ever("rebuilding", move || rebuilding.clone().run()));
         rebuilder.decided_if_alone().await;
         if !membership.is_formed() {
-            // A member that leaves, and was started anew: it serves nobody, and still hands back what it keeps for others.
+            // A node that restarts while leaving serves no clients, but must still deliver its hints.
             let (members, copies) = (membership.clone(), replica.clone());
             tasks.push(for_ever("handing off hints before serving", move || {
                 hand_back_unserved(members.clone(), copies.clone())
@@ -202,7 +202,7 @@ impl Node {
         for socket in admin {
             tasks.push(spawn(admin::serve(socket, server.clone())));
         }
-        // Also one that was started anew while it waited for its place.
+        // A node that restarted while it was waiting to join also counts as new.
         let newcomer = newcomer || !membership.is_formed();
         let found = find_cluster(&server, &users, newcomer.then_some(&*stability), &data_dir);
         let gone = async {
@@ -240,7 +240,7 @@ impl Node {
     }
 }
 
-/// The settings with the zone and weight that this node has in the ring, where nobody has chosen others for this start.
+/// Takes the zone and weight from this node's entry in the ring, unless they were set explicitly.
 fn with_place(mut config: Config, given: &BTreeSet<String>, own: &view::Node) -> Config {
     if !given.contains("zone") {
         config.zone.clone_from(&own.zone);
@@ -251,7 +251,7 @@ fn with_place(mut config: Config, given: &BTreeSet<String>, own: &view::Node) ->
     config
 }
 
-/// Spawns work that others wait for, as long as the node lives: a panic in it does not end it.
+/// Spawns a task that runs for the node's lifetime, and is restarted if it panics.
 fn for_ever<F>(what: &'static str, work: impl Fn() -> F + Send + Sync + 'static) -> JoinHandle<()>
 where
     F: Future<Output = ()> + Send + 'static,
@@ -259,7 +259,7 @@ where
     spawn(async move { restart_on_panic(what, work).await })
 }
 
-/// What makes copies whole again, and forgets what is settled.
+/// Spawns the tasks for purging flushed data, hinted handoff, garbage collection and anti-entropy.
 fn repairs(
     membership: &Arc<Membership>,
     replica: &Arc<Replica>,
@@ -280,8 +280,8 @@ fn repairs(
     ]
 }
 
-/// Returns once the node may serve: it is in its cluster, and knows what was flushed while it was away, as far as others can
-/// tell it soon. `newcomer`: it has never been in one. `users`: those of the configuration.
+/// Waits until the node may serve clients. It must be in its cluster, and briefly tries to learn of the flushes that it
+/// missed. `newcomer` is set if the node is joining for the first time, and `users` are the configured users.
 async fn find_cluster(
     server: &Arc<Server>,
     users: &[(String, Rules)],
@@ -291,13 +291,14 @@ async fn find_cluster(
     let (membership, registers) = (server.coordinator.membership(), &server.coordinator.registers);
     membership.formed().await;
     if let Some(stability) = newcomer {
-        // Who may do what here is known by the others alone.
+        // Only the other nodes know the cluster's users and permissions.
         registers.caught_up().await;
-        // Its clock may be behind: what it stamps must lie above all that was settled before it came.
+        // This node's clock may be behind, and its timestamps must exceed all that were causally stable before it
+        // joined.
         stability.counted_in().await;
         persist_lease(server.coordinator.replica(), data_dir).await?;
     }
-    // Who has been away goes by what was known then, if nobody can be asked soon.
+    // If no other node responds in time, a restarted node continues with its saved state.
     let _ = tokio::join!(membership.caught_up(CATCH_UP), timeout(CATCH_UP, registers.caught_up()));
     acl::configured::apply(server, users, newcomer.is_some()).await;
     if let Err(why) = tls_ports::publish(&server.coordinator, &server.config.load()).await {
@@ -306,21 +307,21 @@ async fn find_cluster(
     Ok(())
 }
 
-/// Hands back what is kept for others until this node serves; from then on that is done [anyway](repairs).
+/// Runs hinted handoff until this node serves clients, when the task from [`repairs`] takes over.
 async fn hand_back_unserved(membership: Arc<Membership>, replica: Arc<Replica>) {
     tokio::select! {
         biased;
         () = membership.formed() => {}
         () = async {
             while membership.view().epoch == 0 {
-                tokio::time::sleep(SHUT).await;
+                tokio::time::sleep(ACCEPT_DELAY_MAX).await;
             }
             handoff::run(membership.clone(), replica.clone()).await;
         } => {}
     }
 }
 
-/// Has clients told that this node looks for its cluster whenever it has come to another one, for ever.
+/// Whenever this node moves to another cluster, makes it reply with `LOADING` until it has joined. It never returns.
 async fn follow_cluster(
     server: Arc<Server>,
     users: Arc<[(String, Rules)]>,
@@ -332,14 +333,14 @@ async fn follow_cluster(
         server.seek_cluster();
         if let Err(error) = find_cluster(&server, &users, Some(&stability), &data_dir).await {
             tracing::error!(%error, "could not save the clock lease; clients are not served until it is saved; check this node's disk");
-            tokio::time::sleep(SHUT).await;
+            tokio::time::sleep(ACCEPT_DELAY_MAX).await;
             continue;
         }
         server.found_cluster();
     }
 }
 
-/// Lets clients in once the cluster is found, or, to tell them that it is not, once they have waited for long enough.
+/// Starts accepting clients when the cluster is found, or after [`ACCEPT_DELAY_MAX`] so that they get `LOADING`.
 async fn open_to_clients(
     found: impl Future<Output = Result<(), StartError>>,
     entrances: Vec<Entrance>,
@@ -347,7 +348,7 @@ async fn open_to_clients(
     gone: impl Future<Output = ()>,
 ) -> Result<ClientServer, StartError> {
     let mut found = std::pin::pin!(found);
-    if let Ok(found) = timeout(SHUT, &mut found).await {
+    if let Ok(found) = timeout(ACCEPT_DELAY_MAX, &mut found).await {
         found?;
         server.found_cluster();
         let client_server = ClientServer::open(entrances, server.clone());
@@ -366,7 +367,7 @@ async fn open_to_clients(
     Ok(client_server)
 }
 
-/// The sockets where clients come in.
+/// Opens the listening sockets for clients.
 async fn entrances(config: &Config) -> Result<Vec<Entrance>, ListenError> {
     let wanted = [
         (config.has_plain_port().then_some(config.port), PortKind::Plain, false),
@@ -394,7 +395,7 @@ async fn entrances(config: &Config) -> Result<Vec<Entrance>, ListenError> {
     Ok(entrances)
 }
 
-/// Persists a lease at once, after the clock was put forward.
+/// Persists a new lease immediately, which is needed after the clock has jumped forward.
 async fn persist_lease(replica: &Replica, data_dir: &Arc<DataDir>) -> Result<(), StartError> {
     let (lease, data_dir) = (replica.clock.next_lease(), data_dir.clone());
     spawn_blocking(move || data_dir.write_lease(lease)).await??;
@@ -402,8 +403,8 @@ async fn persist_lease(replica: &Replica, data_dir: &Arc<DataDir>) -> Result<(),
     Ok(())
 }
 
-/// Persists the clock's lease ahead of use, for ever. When the disk does not answer, the clock stops stamping at the
-/// lease's end and writes fail with a clear error.
+/// Keeps renewing the clock's lease before it runs out. If the disk stalls, the clock stops issuing timestamps at the
+/// end of the lease, and writes fail with a clear error.
 async fn renew_lease(replica: Arc<Replica>, data_dir: Arc<DataDir>) {
     let mut ticks = tokio::time::interval(Duration::from_millis(LEASE_RENEW_MS));
     loop {
@@ -432,7 +433,7 @@ async fn evict(server: Arc<Server>) {
     server.coordinator.evict(&|| server.config.load_full(), &|key| keyspace_events::tell_evicted(&server, key)).await;
 }
 
-/// Lets background work yield to requests, for ever.
+/// Runs the control loops for the repair throttle and for pauses. It never returns.
 async fn steer_throttle(replica: Arc<Replica>) {
     tokio::join!(replica.throttle.run(), pauses::run(&replica));
 }
@@ -441,7 +442,7 @@ fn hint_limits(config: &Config) -> HintLimits {
     HintLimits { ttl_ms: config.hint_ttl_ms, bytes_max: config.hint_bytes_max }
 }
 
-/// What CONFIG SET changes beside the settings themselves.
+/// Returns the callback that applies `CONFIG SET` to the running components.
 fn apply_settings(
     coordinator: Arc<Coordinator>,
     exchange_interval: Arc<exchange::Interval>,

@@ -17,11 +17,11 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config as Cases, TestRunner};
 use std::net::{Ipv4Addr, TcpListener};
 
-/// A client that stays until the end, and takes what it is given.
+/// A client that never disconnects, and collects the replies that are written early.
 #[derive(Default)]
-struct Here(parking_lot::Mutex<Vec<ClientReply>>);
+struct TestClient(parking_lot::Mutex<Vec<ClientReply>>);
 
-impl Presence for Here {
+impl Presence for TestClient {
     async fn gone(&self) {
         std::future::pending().await
     }
@@ -32,7 +32,7 @@ impl Presence for Here {
     }
 }
 
-/// A node of its own, and a connection to it.
+/// One side of the comparison: a standalone node with one session.
 struct Side {
     node: Node,
     session: Session,
@@ -40,7 +40,7 @@ struct Side {
     _dir: tempfile::TempDir,
 }
 
-/// A port that is free, and the one 10,000 above it, too.
+/// Finds a free port whose bus port, 10,000 higher, is also free.
 fn free_port() -> u16 {
     let is_free = |port: u16| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
     let given = || TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap().port();
@@ -67,14 +67,14 @@ impl Side {
         Side { node, session, takes_fast_paths, _dir: dir }
     }
 
-    /// What a batch comes to.
+    /// Runs a batch and returns its replies.
     async fn replies(&mut self, lines: &[Vec<Bytes>]) -> Vec<Reply> {
         fast_path_switch::set_open(self.takes_fast_paths);
-        // As after each write to a client: a value that finds no room would be read anew.
+        // Renew the budget, as a connection does after each write. A value that exceeded it would be read twice.
         self.session.read_budget = ReadBudget::unlimited();
         let mut requests: Vec<Request> =
             lines.iter().map(|words| Request { arguments: words.iter().cloned().collect() }).collect();
-        let here = Here::default();
+        let here = TestClient::default();
         let mut answers = Vec::new();
         while !requests.is_empty() {
             let batched = run(&self.node.server, &mut self.session, &mut requests, &here).await;
@@ -86,7 +86,7 @@ impl Side {
         answers.into_iter().map(|answer| answer.reply).collect()
     }
 
-    /// What there is of each key: how many writes of which none has seen the others, and what is shown of them.
+    /// Describes each key by its number of siblings and its visible value.
     fn stored(&self) -> Vec<String> {
         let now_ms = self.node.coordinator.now_ms();
         let stored = |key: &String| {
@@ -96,14 +96,14 @@ impl Side {
         keys().iter().map(stored).collect()
     }
 
-    /// How many reads and writes were coordinated. A command that reads and then writes does both anew when the key was changed in between,
-    /// as by whoever removes what has lapsed: only plain reads and writes come to the same each time.
+    /// The numbers of coordinated reads and writes. They are deterministic only for plain reads and writes, because a
+    /// read-modify-write command retries if the key changes, for example when an expired value is removed.
     fn coordinated(&self) -> [u64; 2] {
         let stats = &self.node.coordinator.stats;
         [stats.gets.sum(), stats.puts.sum()]
     }
 
-    /// What was counted, but for times.
+    /// The node's counters, excluding durations.
     fn counted(&self) -> Vec<(String, u64)> {
         let (stats, coordinated) = (&self.node.server.stats, &self.node.coordinator.stats);
         let mut counted = vec![
@@ -126,12 +126,12 @@ fn keys() -> Vec<String> {
     ["a", "b", "c", "hash"].map(str::to_owned).to_vec()
 }
 
-/// A request, as its words.
+/// Splits a command line into arguments.
 fn words(line: &str) -> Vec<Bytes> {
     line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
 }
 
-/// Read buffers as they are: all GETs, all HGETALLs, all SETs, all one change of collections, or anything.
+/// Generates typical pipelines: only `GET`, only `HGETALL`, only `SET`, only one collection command, or a mixture.
 fn batch() -> impl Strategy<Value = Vec<Vec<Bytes>>> {
     let too_long = "k".repeat(KEY_BYTES_MAX + 1);
     let key = || prop_oneof![8 => proptest::sample::select(keys()), 1 => Just("missing".to_owned())];
@@ -141,7 +141,7 @@ fn batch() -> impl Strategy<Value = Vec<Vec<Bytes>>> {
     let set = (key(), 0..3_usize).prop_map(|(key, size)| format!("SET {key} {}", "v".repeat([1, 100, 70_000][size])));
     let other = prop_oneof![
         key().prop_map(|key| format!("DEL {key}")),
-        // One that lapses within its batch would tell who is quicker.
+        // A key that expired within its batch would make the result depend on timing.
         key().prop_map(|key| format!("PEXPIRE {key} 1000000")),
         key().prop_map(|key| format!("APPEND {key} x")),
         key().prop_map(|key| format!("HSET {key} f v")),
@@ -150,7 +150,7 @@ fn batch() -> impl Strategy<Value = Vec<Vec<Bytes>>> {
     ];
     let any = prop_oneof![get.clone(), set.clone(), other];
     let several = 1..6_usize;
-    let lapses = key().prop_map(|key| vec![format!("PEXPIRE {key} 1")]);
+    let expires = key().prop_map(|key| vec![format!("PEXPIRE {key} 1")]);
     let edits = proptest::sample::select(&["HSET", "HDEL", "HINCRBY", "SADD", "ZADD"][..]);
     let edits = (edits, proptest::collection::vec((key(), " [12x]( [12x]){0,2}"), several.clone()))
         .prop_map(|(name, rests)| rests.iter().map(|(key, rest)| format!("{name} {key}{rest}")).collect());
@@ -158,7 +158,7 @@ fn batch() -> impl Strategy<Value = Vec<Vec<Bytes>>> {
         3 => edits,
         2 => proptest::collection::vec(key().prop_map(|key| format!("HGETALL {key}")), several.clone()),
         1 => key().prop_map(|key| vec![format!("DEL {key}"), format!("HSET {key} f v g w")]),
-        1 => lapses,
+        1 => expires,
         3 => proptest::collection::vec(get, several.clone()),
         3 => proptest::collection::vec(set, several.clone()),
         2 => proptest::collection::vec(any, several),
@@ -167,7 +167,7 @@ fn batch() -> impl Strategy<Value = Vec<Vec<Bytes>>> {
 }
 
 #[test]
-fn fast_paths_come_to_the_same_as_the_general_way() {
+fn fast_paths_match_the_general_path() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let mut sides = runtime.block_on(async { [Side::start(true).await, Side::start(false).await] });
     let mut runner = TestRunner::new(Cases { cases: 300, failure_persistence: None, ..Cases::default() });
@@ -181,7 +181,7 @@ fn fast_paths_come_to_the_same_as_the_general_way() {
             let before = [fast.coordinated(), general.coordinated()];
             let encoded = |replies: Vec<Reply>| Reply::Array(replies).encoded(Protocol::Resp2);
             prop_assert_eq!(encoded(fast.replies(&lines).await), encoded(general.replies(&lines).await));
-            // What lapses at once has done so on both.
+            // Wait until the 1 ms expiries have passed on both nodes.
             tokio::time::sleep(Duration::from_millis(2)).await;
             prop_assert_eq!(fast.stored(), general.stored());
             prop_assert_eq!(fast.counted(), general.counted());

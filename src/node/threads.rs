@@ -1,9 +1,9 @@
 //! The runtime's threads: one serves clients and other nodes, and a standby worker takes over while it is blocked.
 //!
 //! # Contract
-//! - With `io-threads` 1, one thread serves and a second stands by. When the first has spent [`HELD_UP`] on one thing
-//!   (a stalled write, a read from a slow disk, a command with a hundred thousand keys), the second serves all other
-//!   work, until the first has run normally for [`CALM`].
+//! - With `io-threads` 1, one thread serves and a second stands by. When the first has spent [`BLOCKED_AFTER`] on one
+//!   thing (a stalled write, a read from a slow disk, a command with a hundred thousand keys), the second serves all
+//!   other work, until the first has run normally for [`CALM`].
 //! - A thread that is waiting for a CPU core does not count as blocked, because a second thread would have to wait too.
 //! - With a higher `io-threads`, that many threads serve and none stands by.
 //!
@@ -32,53 +32,53 @@ use tokio::runtime::{Builder, Handle, Runtime, RuntimeMetrics, worker_index};
 
 use crate::runtime::env::yield_to_ready;
 
-/// Longer than anything that is served takes, but for what holds others up.
-const HELD_UP: Duration = Duration::from_millis(10);
+/// A thread that makes no progress for this long counts as blocked. Ordinary requests take less time.
+const BLOCKED_AFTER: Duration = Duration::from_millis(10);
 
-/// How often who stands by looks whether the other is held up.
+/// How often the standby thread checks whether the serving thread is blocked.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The same while nobody comes to the counter.
+/// The interval to which those checks back off while the node is idle.
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(40);
 
-/// How long nobody must have been held up before one rests again.
+/// How long neither thread may be blocked before one returns to standby.
 const CALM: Duration = Duration::from_millis(500);
 
-/// After so long a rest is interrupted.
-const REST_MAX: Duration = Duration::from_secs(1);
+/// How long the standby thread sleeps before it runs its deferred tasks.
+const STANDBY_MAX: Duration = Duration::from_secs(1);
 
-/// How often who may not rest yet tries again.
-const PAUSE: Duration = Duration::from_millis(1);
+/// The delay between attempts to enter standby.
+const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
-/// After so many tasks a thread looks at its sockets, and does what it has put off.
-const TASKS_PER_LOOK: u32 = 61;
+/// The number of tasks after which a worker polls its sockets and runs its deferred tasks.
+const TASKS_PER_POLL: u32 = 61;
 
-/// Within so short a time after waking up a thread can have put nothing off.
+/// A worker that woke up this recently cannot have deferred any task.
 const JUST_WOKEN: Duration = Duration::from_micros(20);
 
 thread_local! {
     static WOKEN_AT: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// Where the system says what each of the two threads does, once it is known.
-type Folders = Arc<[OnceLock<PathBuf>; 2]>;
+/// The `/proc` directory of each worker thread, once it is known.
+type ProcDirs = Arc<[OnceLock<PathBuf>; 2]>;
 
-/// The runtime that a node lives in.
+/// The runtime on which a node runs.
 pub struct Threads {
-    /// Dropped before the runtime, which waits for who stands by; and he for this.
+    /// Dropping this ends the standby. It must be dropped before the runtime, which waits for the standby thread.
     _open: Option<Sender<Infallible>>,
     runtime: Runtime,
 }
 
 impl Threads {
-    /// Starts them; `io_threads` is at least 1. `before_rest` is called by a thread that is about to stand by.
-    pub fn start(io_threads: usize, before_rest: fn()) -> io::Result<Threads> {
+    /// Starts the runtime. `io_threads` must be at least 1. A thread calls `before_standby` whenever it enters standby.
+    pub fn start(io_threads: usize, before_standby: fn()) -> io::Result<Threads> {
         let mut builder = Builder::new_multi_thread();
         builder.enable_all();
         if io_threads > 1 {
             return Ok(Threads { _open: None, runtime: builder.worker_threads(io_threads).build()? });
         }
-        let folders = Folders::default();
+        let folders = ProcDirs::default();
         let noted = folders.clone();
         let note = move || {
             if WOKEN_AT.replace(Some(Instant::now())).is_none()
@@ -87,9 +87,9 @@ impl Threads {
                 noted[worker].get_or_init(|| Path::new("/proc").join(own));
             }
         };
-        let runtime = builder.worker_threads(2).event_interval(TASKS_PER_LOOK).on_thread_unpark(note).build()?;
+        let runtime = builder.worker_threads(2).event_interval(TASKS_PER_POLL).on_thread_unpark(note).build()?;
         let (open, closed) = channel();
-        runtime.spawn(run_standby(closed, folders, before_rest));
+        runtime.spawn(run_standby(closed, folders, before_standby));
         Ok(Threads { _open: Some(open), runtime })
     }
 
@@ -99,98 +99,101 @@ impl Threads {
     }
 }
 
-/// How a rest ended.
+/// Why a period of standby ended.
 #[derive(Debug, PartialEq, Eq)]
-enum Rested {
-    /// The other is held up.
-    Called,
-    /// It was long enough.
-    Enough,
-    /// The runtime ends.
+enum StandbyEnd {
+    /// The serving thread is blocked.
+    OtherBlocked,
+    /// [`STANDBY_MAX`] has elapsed.
+    TimedOut,
+    /// The runtime is shutting down.
     Closed,
 }
 
-/// What shows from outside what a thread does.
+/// A sample of Tokio's metrics for one worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Sample {
-    /// How often it fell asleep and woke up.
-    turns: u64,
-    /// What it had worked when it last looked at its sockets.
+    /// The number of times that the worker has parked or unparked.
+    transitions: u64,
+    /// The worker's total busy time, as of its last poll of the sockets.
     worked: Duration,
 }
 
 impl Sample {
     fn at(metrics: &RuntimeMetrics, worker: usize) -> Sample {
-        Sample { turns: metrics.worker_park_unpark_count(worker), worked: metrics.worker_total_busy_duration(worker) }
+        Sample {
+            transitions: metrics.worker_park_unpark_count(worker),
+            worked: metrics.worker_total_busy_duration(worker),
+        }
     }
 
     fn is_asleep(self) -> bool {
-        self.turns % 2 == 1
+        self.transitions % 2 == 1
     }
 
-    /// Awake, and at the same thing as before.
+    /// Whether the worker is awake but has made no progress since `before`.
     fn is_stuck_since(self, before: Sample) -> bool {
         self == before && !self.is_asleep()
     }
 }
 
-/// What the system says a thread has done.
+/// The kernel's scheduling statistics for a thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Work {
-    /// It runs, or could if a core were free.
+struct SchedStats {
+    /// Whether the thread is running or runnable.
     is_ready: bool,
-    /// How long it has run.
+    /// The thread's total CPU time.
     ran: Duration,
 }
 
-impl Work {
-    /// `None` if nobody knows.
-    fn of(folder: Option<&PathBuf>) -> Option<Work> {
+impl SchedStats {
+    /// Reads a thread's statistics from `/proc`. Returns `None` if they are unavailable.
+    fn of(folder: Option<&PathBuf>) -> Option<SchedStats> {
         let read = |name| std::fs::read_to_string(folder?.join(name)).ok();
-        Work::from_texts(&read("stat")?, &read("schedstat")?)
+        SchedStats::from_texts(&read("stat")?, &read("schedstat")?)
     }
 
-    fn from_texts(stat: &str, schedstat: &str) -> Option<Work> {
-        // Behind the name, which may hold anything.
+    fn from_texts(stat: &str, schedstat: &str) -> Option<SchedStats> {
+        // The state follows the thread's name, which may contain any character.
         let is_ready = stat.rsplit_once(") ")?.1.starts_with('R');
         let ran = schedstat.split(' ').next()?.parse().ok()?;
-        Some(Work { is_ready, ran: Duration::from_nanos(ran) })
+        Some(SchedStats { is_ready, ran: Duration::from_nanos(ran) })
     }
 
-    /// Whether it has done little else than wait for a core, since it was at `before` so long ago.
-    fn waited_for_core(self, before: Work, elapsed: Duration) -> bool {
+    /// Whether the thread has mostly waited for a CPU core during the `elapsed` time since `before`.
+    fn waited_for_core(self, before: SchedStats, elapsed: Duration) -> bool {
         self.is_ready && self.ran.saturating_sub(before.ran) < elapsed / 4
     }
 }
 
-/// The other one of two.
+/// The index of the worker that is not running the caller.
 fn other_worker() -> usize {
     1 - worker_index().unwrap_or_default()
 }
 
-async fn run_standby(closed: Receiver<Infallible>, folders: Folders, before_rest: fn()) {
+async fn run_standby(closed: Receiver<Infallible>, folders: ProcDirs, before_standby: fn()) {
     let metrics = Handle::current().metrics();
     loop {
         while WOKEN_AT.get().is_none_or(|woken| woken.elapsed() > JUST_WOKEN) {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
-        let mut rested = rest(&metrics, &closed, &folders, before_rest);
-        while rested == Rested::Enough && catch_up().await {
-            rested = rest(&metrics, &closed, &folders, before_rest);
+        let mut end = stand_by(&metrics, &closed, &folders, before_standby);
+        while end == StandbyEnd::TimedOut && catch_up().await {
+            end = stand_by(&metrics, &closed, &folders, before_standby);
         }
-        match rested {
-            Rested::Called => until_calm(&metrics, &folders).await,
-            Rested::Enough => {}
-            Rested::Closed => return,
+        match end {
+            StandbyEnd::OtherBlocked => until_calm(&metrics, &folders).await,
+            StandbyEnd::TimedOut => {}
+            StandbyEnd::Closed => return,
         }
     }
 }
 
-/// Does what this thread has put off. Returns false if it is another that goes on with the caller: the one that rests should
-/// remain the same, for a thread that begins to serve has to take over what the other allocated.
+/// Runs this thread's deferred tasks. Returns false if the caller has moved to the other thread. The same thread should
+/// stay on standby, because a thread that starts serving has to take over the other's allocations.
 async fn catch_up() -> bool {
     let own = worker_index();
-    for _ in 0..=TASKS_PER_LOOK {
+    for _ in 0..=TASKS_PER_POLL {
         yield_to_ready().await;
         if worker_index() != own {
             return false;
@@ -199,54 +202,59 @@ async fn catch_up() -> bool {
     true
 }
 
-/// Blocks this thread until the other is held up.
-fn rest(metrics: &RuntimeMetrics, closed: &Receiver<Infallible>, folders: &Folders, before_rest: fn()) -> Rested {
-    before_rest();
+/// Blocks this thread until the serving thread is blocked, [`STANDBY_MAX`] elapses or the runtime shuts down.
+fn stand_by(
+    metrics: &RuntimeMetrics,
+    closed: &Receiver<Infallible>,
+    folders: &ProcDirs,
+    before_standby: fn(),
+) -> StandbyEnd {
+    before_standby();
     let begun = Instant::now();
     wake_other();
     let other_worker = other_worker();
-    let work = || Work::of(folders[other_worker].get());
+    let work = || SchedStats::of(folders[other_worker].get());
     let (mut seen, mut since, mut pause) = (Sample::at(metrics, other_worker), begun, POLL_INTERVAL);
-    // When he was first seen to be at the same thing as before.
+    // The time and statistics from when the serving thread was first seen to make no progress.
     let mut stuck = None;
-    while begun.elapsed() < REST_MAX {
+    while begun.elapsed() < STANDBY_MAX {
         if closed.recv_timeout(pause) == Err(RecvTimeoutError::Disconnected) {
-            return Rested::Closed;
+            return StandbyEnd::Closed;
         }
         let now = Sample::at(metrics, other_worker);
         if now.is_stuck_since(seen) {
             let (at, before) = *stuck.get_or_insert_with(|| (Instant::now(), work()));
-            if since.elapsed() >= HELD_UP && !waited_for_core(before, work(), at.elapsed()) {
-                return Rested::Called;
+            if since.elapsed() >= BLOCKED_AFTER && !waited_for_core(before, work(), at.elapsed()) {
+                return StandbyEnd::OtherBlocked;
             }
             continue;
         }
         pause = if now == seen { POLL_INTERVAL_MAX.min(pause * 2) } else { POLL_INTERVAL };
         (seen, since, stuck) = (now, Instant::now(), None);
     }
-    Rested::Enough
+    StandbyEnd::TimedOut
 }
 
-fn waited_for_core(before: Option<Work>, now: Option<Work>, elapsed: Duration) -> bool {
+fn waited_for_core(before: Option<SchedStats>, now: Option<SchedStats>, elapsed: Duration) -> bool {
     before.zip(now).is_some_and(|(before, now)| now.waited_for_core(before, elapsed))
 }
 
-/// Has the other look at the sockets, if he sleeps. Only who is outside the runtime wakes a thread for certain.
+/// Wakes the other worker so that it polls the sockets. Only a spawn from outside the workers reliably wakes one.
 fn wake_other() {
     let runtime = Handle::current();
     tokio::task::spawn_blocking(move || drop(runtime.spawn(async {})));
 }
 
-/// Serves with the other until nobody has been held up for a while.
-async fn until_calm(metrics: &RuntimeMetrics, folders: &Folders) {
+/// Lets both threads serve until neither has been blocked for [`CALM`].
+async fn until_calm(metrics: &RuntimeMetrics, folders: &ProcDirs) {
     tracing::debug!("the serving thread is blocked; the standby thread is serving too");
-    let look = || [0, 1].map(|worker| (Sample::at(metrics, worker), Work::of(folders[worker].get())));
-    let (mut seen, mut calm_since) = (look(), Instant::now());
+    let sample = || [0, 1].map(|worker| (Sample::at(metrics, worker), SchedStats::of(folders[worker].get())));
+    let (mut seen, mut calm_since) = (sample(), Instant::now());
     while calm_since.elapsed() < CALM {
-        tokio::time::sleep(HELD_UP).await;
-        let (now, other_worker) = (look(), other_worker());
+        tokio::time::sleep(BLOCKED_AFTER).await;
+        let (now, other_worker) = (sample(), other_worker());
         let ((now_at, now_work), (seen_at, seen_work)) = (now[other_worker], seen[other_worker]);
-        if now_at.is_stuck_since(seen_at) && !waited_for_core(seen_work, now_work, HELD_UP) {
+        if now_at.is_stuck_since(seen_at) && !waited_for_core(seen_work, now_work, BLOCKED_AFTER) {
             calm_since = Instant::now();
         }
         seen = now;
@@ -259,8 +267,8 @@ mod tests {
     use std::collections::BTreeSet;
     use std::sync::atomic::{AtomicU32, Ordering};
 
-    /// Which threads serve, seen from many short tasks that wait in between, as connections do.
-    fn who_serves(threads: &Threads) -> BTreeSet<Option<usize>> {
+    /// Returns the workers that run a set of short tasks, which sleep between steps as connections do.
+    fn serving_workers(threads: &Threads) -> BTreeSet<Option<usize>> {
         let visit = || async {
             let mut seen = BTreeSet::new();
             for _ in 0..20 {
@@ -278,19 +286,19 @@ mod tests {
         })
     }
 
-    fn soon_one_serves(threads: &Threads) {
+    fn wait_until_one_serves(threads: &Threads) {
         let begun = Instant::now();
-        while who_serves(threads).len() != 1 {
-            assert!(begun.elapsed() < Duration::from_secs(20), "two threads go on serving");
+        while serving_workers(threads).len() != 1 {
+            assert!(begun.elapsed() < Duration::from_secs(20), "two threads are still serving");
         }
     }
 
     #[test]
-    fn one_serves_and_when_it_is_held_up_the_other_does() {
-        static RESTS: AtomicU32 = AtomicU32::new(0);
-        let threads = Threads::start(1, || _ = RESTS.fetch_add(1, Ordering::Relaxed)).unwrap();
-        soon_one_serves(&threads);
-        assert!(RESTS.load(Ordering::Relaxed) > 0, "nobody was told that a thread rests");
+    fn standby_takes_over_while_the_serving_thread_is_blocked() {
+        static STANDBYS: AtomicU32 = AtomicU32::new(0);
+        let threads = Threads::start(1, || _ = STANDBYS.fetch_add(1, Ordering::Relaxed)).unwrap();
+        wait_until_one_serves(&threads);
+        assert!(STANDBYS.load(Ordering::Relaxed) > 0, "the standby callback was not called");
         for works in [false, true, false] {
             let (begun, blocked) = (Instant::now(), Duration::from_secs(2));
             threads.block_on(async {
@@ -302,33 +310,34 @@ mod tests {
                 for _ in 0..20 {
                     tokio::spawn(tokio::time::sleep(Duration::from_millis(5))).await.unwrap();
                 }
-                assert!(!held_up.is_finished(), "nobody served for {:?}", begun.elapsed());
+                assert!(!held_up.is_finished(), "no task ran for {:?}", begun.elapsed());
                 held_up.await.unwrap();
             });
-            soon_one_serves(&threads);
+            wait_until_one_serves(&threads);
         }
     }
 
     #[test]
-    fn who_waits_for_a_core_is_told_from_who_blocks_or_works() {
+    fn waiting_for_a_core_is_distinguished_from_blocking_and_running() {
         let ms = Duration::from_millis;
         let work = |state, ran_ms: u64| {
-            Work::from_texts(&format!("7 (a) S b) {state} 1 2"), &format!("{} 55 3\n", ran_ms * 1_000_000)).unwrap()
+            SchedStats::from_texts(&format!("7 (a) S b) {state} 1 2"), &format!("{} 55 3\n", ran_ms * 1_000_000))
+                .unwrap()
         };
         let before = work('S', 100);
-        assert_eq!(before, Work { is_ready: false, ran: ms(100) });
+        assert_eq!(before, SchedStats { is_ready: false, ran: ms(100) });
         assert!(work('R', 101).waited_for_core(before, ms(10)));
-        assert!(!work('R', 106).waited_for_core(before, ms(10)), "it works");
+        assert!(!work('R', 106).waited_for_core(before, ms(10)), "it is running");
         assert!(!work('D', 100).waited_for_core(before, ms(10)), "it waits for a disk");
-        assert!(!waited_for_core(None, Some(before), ms(10)), "nobody knows");
-        assert_eq!(Work::from_texts("", "1 2 3"), None);
+        assert!(!waited_for_core(None, Some(before), ms(10)), "the statistics are unavailable");
+        assert_eq!(SchedStats::from_texts("", "1 2 3"), None);
     }
 
     #[test]
-    fn more_threads_all_serve() {
+    fn all_threads_serve_with_several_io_threads() {
         let threads = Threads::start(3, || {}).unwrap();
         threads.block_on(async {
-            // Each waits for the other two: with fewer threads none would come back.
+            // Each task waits for the other two, so fewer than three threads would deadlock.
             let meeting = std::sync::Arc::new(std::sync::Barrier::new(3));
             let coming =
                 (0..3).map(|_| meeting.clone()).map(|meeting| tokio::spawn(async move { meeting.wait().is_leader() }));
@@ -341,9 +350,9 @@ mod tests {
     }
 
     #[test]
-    fn who_stands_by_does_not_hold_up_the_end() {
+    fn standby_does_not_delay_shutdown() {
         let threads = Threads::start(1, || {}).unwrap();
-        soon_one_serves(&threads);
+        wait_until_one_serves(&threads);
         let begun = Instant::now();
         drop(threads);
         assert!(begun.elapsed() < Duration::from_millis(500), "{:?}", begun.elapsed());

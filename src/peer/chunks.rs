@@ -12,7 +12,7 @@
 //! - Memory is reserved for the bytes that have arrived, plus at most [`AHEAD_BYTES`] or [`AHEAD_SHARE`] times those
 //!   bytes.
 
-use super::frame::{Frame, FrameError, Kind, metadata_of};
+use super::frame::{Frame, FrameError, Kind, head_of_parts};
 use crate::util::codec::body::Body;
 use crate::util::simulated::is_simulated;
 use bytes::{Buf, Bytes, BytesMut};
@@ -24,16 +24,17 @@ pub fn chunk_bytes() -> usize {
     if is_simulated() { 32 } else { 256 * 1024 }
 }
 
-/// So many chunks may be on the way unacknowledged. What waits in the kernel's buffers is in the way of everything, too.
+/// The maximum number of unacknowledged chunks. Chunks in the kernel's buffers also delay every later frame.
 pub const CHUNKS_UNACKED_MAX: usize = 4;
 
-/// So much may be reserved ahead of bytes which have come.
+/// The buffer space that may always be reserved beyond the bytes that have arrived.
 pub const AHEAD_BYTES: usize = 1024 * 1024;
 
-/// Or so many times what has come: a long body is moved once or twice while it grows.
+/// A buffer may also grow by this multiple of the bytes that have arrived, so a large body is reallocated only once or
+/// twice.
 pub const AHEAD_SHARE: usize = 16;
 
-/// A frame on its way out, chunk by chunk.
+/// Splits an outgoing frame into chunks.
 pub struct Chunker {
     kind: Kind,
     id: u64,
@@ -42,32 +43,32 @@ pub struct Chunker {
 }
 
 impl Chunker {
-    /// A frame to be cut.
+    /// Prepares a frame for splitting.
     pub fn new(kind: Kind, id: u64, body: Body) -> Chunker {
         let bytes_left = body.len();
         Chunker { kind, id, parts: body.into_parts().into(), bytes_left }
     }
 
-    /// The next chunk: what goes before it, the chunk, and whether it is the last. Not to be called after that.
+    /// Returns the next chunk's header, its bytes, and whether it is the last. Do not call this after the last chunk.
     pub fn next_chunk(&mut self) -> (BytesMut, Bytes, bool) {
         while self.parts.len() > 1 && self.parts[0].is_empty() {
             self.parts.pop_front();
         }
         let chunk = self.parts.front_mut().map(|part| part.split_to(part.len().min(chunk_bytes()))).unwrap_or_default();
         self.bytes_left -= chunk.len();
-        let mut before = BytesMut::new();
+        let mut header = BytesMut::new();
         if self.bytes_left == 0 {
-            before.extend_from_slice(&metadata_of(self.kind, self.id, [&chunk[..]]));
-            return (before, chunk, true);
+            header.extend_from_slice(&head_of_parts(self.kind, self.id, [&chunk[..]]));
+            return (header, chunk, true);
         }
         let left = (self.bytes_left as u32).to_le_bytes();
-        before.extend_from_slice(&metadata_of(Kind::Chunk, self.id, [&left[..], &chunk]));
-        before.extend_from_slice(&left);
-        (before, chunk, false)
+        header.extend_from_slice(&head_of_parts(Kind::Chunk, self.id, [&left[..], &chunk]));
+        header.extend_from_slice(&left);
+        (header, chunk, false)
     }
 }
 
-/// The chunks of a frame that have come so far.
+/// The chunks of an incoming frame that have arrived so far.
 #[derive(Debug, Default)]
 pub struct Reassembly {
     id: u64,
@@ -76,7 +77,7 @@ pub struct Reassembly {
 }
 
 impl Reassembly {
-    /// Takes in a chunk, and gives it back. An acknowledgement is only given back.
+    /// Appends a chunk to the body and returns the chunk. An acknowledgement is returned without any effect.
     pub fn take_in(&mut self, chunk: Frame, bytes_max: usize) -> Result<Frame, FrameError> {
         if chunk.is_ack() {
             return Ok(chunk);
@@ -85,26 +86,26 @@ impl Reassembly {
         if rest.len() <= 4 || !(self.bytes.is_empty() || self.id == chunk.id) {
             return Err(FrameError::Kind);
         }
-        let to_come = rest.get_u32_le() as usize + rest.len();
-        if self.bytes.len() + to_come > bytes_max {
-            return Err(FrameError::TooLong { bytes: self.bytes.len() + to_come, bytes_max });
+        let remaining = rest.get_u32_le() as usize + rest.len();
+        if self.bytes.len() + remaining > bytes_max {
+            return Err(FrameError::TooLong { bytes: self.bytes.len() + remaining, bytes_max });
         }
         self.id = chunk.id;
-        self.whole_bytes = self.bytes.len() + to_come;
+        self.whole_bytes = self.bytes.len() + remaining;
         if self.bytes.capacity() - self.bytes.len() < rest.len() {
             let ahead = AHEAD_BYTES.max(self.bytes.len() * AHEAD_SHARE);
-            self.bytes.reserve(to_come.min(ahead).max(rest.len()));
+            self.bytes.reserve(remaining.min(ahead).max(rest.len()));
         }
         self.bytes.extend_from_slice(&rest);
         Ok(chunk)
     }
 
-    /// How many bytes the body of the frame will have whose chunk came last.
+    /// The announced body size of the frame whose chunk arrived last.
     pub fn whole_bytes(&self) -> usize {
         self.whole_bytes
     }
 
-    /// The frame, whole, if this is the end of the one that comes in chunks; else as it is.
+    /// Returns the reassembled frame if `frame` is its last chunk. Any other frame is returned unchanged.
     pub fn complete(&mut self, frame: Frame) -> Frame {
         if self.bytes.is_empty() || self.id != frame.id {
             return frame;
@@ -127,7 +128,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_body_comes_back_whole_and_others_come_between_its_pieces(
+        fn chunked_body_is_reassembled_despite_interleaved_frames(
             lengths in proptest::collection::vec(prop_oneof![0usize..3, chunk_bytes() - 1..chunk_bytes() + 2], 1..4),
         ) {
             let mut body = Body::default();
@@ -138,9 +139,9 @@ mod tests {
             let (mut cut, mut stream, mut chunks) = (Chunker::new(Kind::Call, 7, body), BytesMut::new(), 0);
             loop {
                 encode_into(&mut stream, Kind::Call, 8, b"short");
-                let (before, chunk, is_last) = cut.next_chunk();
+                let (header, chunk, is_last) = cut.next_chunk();
                 prop_assert!(chunk.len() <= chunk_bytes());
-                stream.extend_from_slice(&before);
+                stream.extend_from_slice(&header);
                 stream.extend_from_slice(&chunk);
                 chunks += 1;
                 if is_last {
@@ -163,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_promised_is_neither_reserved_nor_allowed_beyond_the_limit() {
+    fn announced_length_is_limited_and_not_preallocated() {
         let chunk = |left: u32, bytes: usize| {
             let payload = [&left.to_le_bytes()[..], &vec![0; bytes]].concat().into();
             Frame { kind: Kind::Chunk, id: 1, payload }

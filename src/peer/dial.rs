@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-/// A vanished peer must not be waited for a quarter of an hour.
+/// Detects a vanished peer much sooner than the kernel's default of about 15 minutes.
 const KEEPALIVE: Keepalive = Keepalive {
     idle: Duration::from_secs(15),
     interval: Duration::from_secs(5),
@@ -27,59 +27,60 @@ const KEEPALIVE: Keepalive = Keepalive {
 
 /// A connection after its handshake.
 pub struct Connection {
-    /// What comes.
+    /// The read half.
     pub reader: Reader,
-    /// What goes.
+    /// The write half.
     pub writer: Writer,
-    /// What was read beyond the handshake.
+    /// Bytes that were read past the end of the handshake.
     pub buffer: BytesMut,
-    /// Who is at the other end.
+    /// The peer's identity.
     pub hello: Hello,
 }
 
-/// Why no connection came about. No call was sent.
+/// Why a connection could not be established. No call was sent.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
     /// The socket failed.
     #[error("the address cannot be reached: {0}; nothing was sent")]
     Io(#[from] io::Error),
-    /// Connecting or greeting took too long.
+    /// The connection attempt or the handshake timed out.
     #[error("the handshake timed out; nothing was sent")]
     TimedOut,
-    /// What came was no frame.
+    /// The peer sent an invalid frame.
     #[error("the handshake response is corrupted ({0}); check that the address is a cluster port")]
     Frame(#[from] FrameError),
     /// One side refused the other.
     #[error("{0}")]
     HandshakeError(#[from] HandshakeError),
-    /// Another node lives at the address.
+    /// The address belongs to a different node.
     #[error(
         "node {found} answers at the address of node {expected}; nothing was sent; if {expected} has lost its directory, start it with an \
          empty one and --replace {expected}"
     )]
     OtherNode {
-        /// Who was looked for.
+        /// The node that was dialed.
         expected: NodeId,
-        /// Who is there.
+        /// The node that responded.
         found: NodeId,
     },
 }
 
-/// Why a question to an address has no answer.
+/// Why [`ask_address`] got no response.
 #[derive(Debug, thiserror::Error)]
 pub enum AskError {
-    /// No connection came about: the question was not sent.
+    /// The connection could not be established, so the request was not sent.
     #[error("{0}")]
     Dial(#[from] DialError),
-    /// The connection broke after the question was sent; it may have been acted on.
+    /// The connection broke. The request may have taken effect.
     #[error("the connection broke before the response arrived; the request may have taken effect")]
     Lost,
-    /// The answer did not come in time; the question may have been acted on.
+    /// The response did not arrive in time. The request may have taken effect.
     #[error("no response in time; the request may have taken effect")]
     Late,
 }
 
-/// Connects to `address` (host and port, resolved now) and shakes hands. With `expect`, only that node will do.
+/// Resolves `address` (`host:port`), connects and performs the handshake. If `expect` is set, any other node is
+/// rejected.
 pub async fn dial(settings: &PeerSettings, address: &str, expect: Option<NodeId>) -> Result<Connection, DialError> {
     let result = timeout(settings.limits.handshake, dial_untimed(settings, address, expect)).await;
     let result = result.unwrap_or(Err(DialError::TimedOut));
@@ -95,37 +96,37 @@ async fn dial_untimed(settings: &PeerSettings, address: &str, expect: Option<Nod
         Err(_) if settings.tls.is_optional_between_nodes() => Stream::Plain(dialed().await?),
         agreed => agreed?,
     };
-    let mut greeter = Greeter::new(settings, stream);
-    if settings.is_refused(&greeter.stream) {
-        // It could not come in here: half a link is worse than none.
+    let mut handshaker = Handshaker::new(settings, stream);
+    if settings.is_refused(&handshaker.stream) {
+        // This node would refuse the peer's own connection, and a one-way link is worse than none.
         return Err(HandshakeError::Ours(Refusal::Protected).into());
     }
-    settings.own_address.note(greeter.stream.tcp().local_addr()?);
+    settings.own_address.note(handshaker.stream.tcp().local_addr()?);
     let (dialer, greeting) = Dialer::start(&settings.identity, settings.nonce());
-    greeter.send(&greeting).await?;
-    let welcome = greeter.receive().await?;
+    handshaker.send(&greeting).await?;
+    let welcome = handshaker.receive().await?;
     let (hello, keys, proof) = match dialer.welcome(&settings.identity, &welcome) {
         Ok(welcomed) => welcomed,
-        Err(error) => return Err(greeter.refuse(error).await),
+        Err(error) => return Err(handshaker.refuse(error).await),
     };
     if let Some(expected) = expect.filter(|expected| *expected != hello.node_id) {
         return Err(DialError::OtherNode { expected, found: hello.node_id });
     }
     if settings.is_removed(&hello.node_id) {
-        return Err(greeter.refuse(HandshakeError::Ours(Refusal::Removed)).await);
+        return Err(handshaker.refuse(HandshakeError::Ours(Refusal::Removed)).await);
     }
-    greeter.send(&proof).await?;
-    let accepted = greeter.receive().await?;
+    handshaker.send(&proof).await?;
+    let accepted = handshaker.receive().await?;
     if let Err(error) = dialer.accepted(&accepted) {
         if error == HandshakeError::Theirs(Refusal::Removed) {
             settings.was_removed.store(true, Ordering::Relaxed);
         }
         return Err(error.into());
     }
-    Ok(greeter.into_connection(hello, keys))
+    Ok(handshaker.into_connection(hello, keys))
 }
 
-/// Shakes hands on a connection that came in.
+/// Performs the handshake on an inbound connection.
 pub async fn accept(settings: &PeerSettings, stream: TcpStream) -> Result<Connection, DialError> {
     let result = timeout(settings.limits.handshake, accept_untimed(settings, stream)).await;
     let result = result.unwrap_or(Err(DialError::TimedOut));
@@ -136,39 +137,39 @@ pub async fn accept(settings: &PeerSettings, stream: TcpStream) -> Result<Connec
 }
 
 async fn accept_untimed(settings: &PeerSettings, stream: TcpStream) -> Result<Connection, DialError> {
-    let mut greeter = Greeter::new(settings, settings.tls.accept_node(prepared(stream)?).await?);
-    let greeting = greeter.receive().await?;
+    let mut handshaker = Handshaker::new(settings, settings.tls.accept_node(prepared(stream)?).await?);
+    let greeting = handshaker.receive().await?;
     let (acceptor, welcome) = match Acceptor::start(&settings.identity, settings.nonce(), &greeting) {
         Ok(started) => started,
-        Err(error) => return Err(greeter.refuse(error).await),
+        Err(error) => return Err(handshaker.refuse(error).await),
     };
-    if settings.is_refused(&greeter.stream) {
-        return Err(greeter.refuse(HandshakeError::Ours(Refusal::Protected)).await);
+    if settings.is_refused(&handshaker.stream) {
+        return Err(handshaker.refuse(HandshakeError::Ours(Refusal::Protected)).await);
     }
-    greeter.send(&welcome).await?;
-    let proof = greeter.receive().await?;
+    handshaker.send(&welcome).await?;
+    let proof = handshaker.receive().await?;
     let (hello, keys, accepted) = match acceptor.proof(&proof) {
         Ok(proved) => proved,
-        Err(error) => return Err(greeter.refuse(error).await),
+        Err(error) => return Err(handshaker.refuse(error).await),
     };
     if settings.is_removed(&hello.node_id) {
-        return Err(greeter.refuse(HandshakeError::Ours(Refusal::Removed)).await);
+        return Err(handshaker.refuse(HandshakeError::Ours(Refusal::Removed)).await);
     }
-    greeter.send(&accepted).await?;
-    settings.own_address.note(greeter.stream.tcp().local_addr()?);
-    Ok(greeter.into_connection(hello, keys))
+    handshaker.send(&accepted).await?;
+    settings.own_address.note(handshaker.stream.tcp().local_addr()?);
+    Ok(handshaker.into_connection(hello, keys))
 }
 
-/// Asks whoever is at `address` one question, over a connection of its own. For seeds, whose node id is not known yet.
-/// `limit` runs from the end of the handshake, which has its own.
+/// Sends one request to `address` over a new connection. This is for seeds, whose node ids are not yet known. `limit`
+/// starts after the handshake, which has its own timeout.
 pub async fn ask_address(
     settings: &Arc<PeerSettings>,
     address: &str,
     body: Vec<u8>,
     limit: Duration,
 ) -> Result<(Hello, Bytes), AskError> {
-    let line = dial(settings, address, None).await?;
-    let Connection { reader, writer, buffer, hello } = line;
+    let connection = dial(settings, address, None).await?;
+    let Connection { reader, writer, buffer, hello } = connection;
     let answer = timeout(limit, ask_once((reader, writer), buffer, settings.limits.frame_bytes_max, body)).await;
     match answer {
         Ok(Some(answer)) => Ok((hello, answer)),
@@ -197,29 +198,29 @@ async fn ask_once(
     }
 }
 
-/// Learns who is at `address`, proved by the cluster's secret. The connection is closed again.
+/// Performs a handshake to learn which node is at `address`, and then closes the connection.
 pub async fn identify(settings: &Arc<PeerSettings>, address: &str) -> Result<Hello, DialError> {
     Ok(dial(settings, address, None).await?.hello)
 }
 
-/// Sends and receives greetings, and nothing longer than a greeting.
-struct Greeter {
+/// Sends and receives handshake frames, and rejects any frame above the handshake's size limit.
+struct Handshaker {
     stream: Stream,
     buffer: BytesMut,
     reader: FrameReader,
 }
 
 fn prepared(stream: TcpStream) -> io::Result<TcpStream> {
-    // Small, urgent messages: no waiting to fill packets.
+    // Messages are small and sensitive to latency, so disable Nagle's algorithm.
     stream.set_nodelay(true)?;
     net::watch(&stream, KEEPALIVE)?;
     Ok(stream)
 }
 
-impl Greeter {
-    fn new(settings: &PeerSettings, stream: Stream) -> Greeter {
+impl Handshaker {
+    fn new(settings: &PeerSettings, stream: Stream) -> Handshaker {
         let reader = FrameReader::new(settings.limits.handshake_bytes_max);
-        Greeter { stream, buffer: BytesMut::with_capacity(512), reader }
+        Handshaker { stream, buffer: BytesMut::with_capacity(512), reader }
     }
 
     fn into_connection(mut self, hello: Hello, keys: Option<SealKeys>) -> Connection {
@@ -248,7 +249,7 @@ impl Greeter {
         }
     }
 
-    /// Tells the other side that it is refused. If that fails too, there is nobody left to tell.
+    /// Sends our refusal to the peer. A failure to send it is ignored, because the connection is closing anyway.
     async fn refuse(&mut self, error: HandshakeError) -> DialError {
         if let HandshakeError::Ours(refusal) = &error {
             let told = self.send(&refuse(refusal)).await;

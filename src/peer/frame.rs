@@ -28,23 +28,24 @@ pub const HEAD_BYTES: usize = 17;
 /// Bytes that `length` does not count.
 const OUTER_BYTES: usize = 8;
 const PARITY_BIT: u32 = 1 << 31;
-/// A read buffer with less room than this gets a fresh block.
+/// A read buffer grows when it has less free space than this.
 pub(super) const ROOM_BYTES_MIN: usize = 4 * 1024;
-/// The block a read buffer usually grows by.
+/// The usual amount by which a read buffer grows.
 pub(super) const ROOM_BYTES: usize = 64 * 1024;
 
 /// What a frame is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A question; its id comes back in the answer.
+    /// A request. Its response carries the same id.
     Call,
-    /// The answer to the call of the same id.
+    /// The response to the call with the same id.
     Answer,
-    /// A message nobody answers.
+    /// A one-way message.
     Tell,
-    /// A step of the handshake; never after it.
+    /// A handshake message, which is invalid once the handshake has finished.
     Handshake,
-    /// A part of a frame that is still coming, or, without a payload, the acknowledgement for one ([`chunks`](super::chunks)).
+    /// A part of a larger frame or, without a payload, the acknowledgement of such a part. See
+    /// [`chunks`](super::chunks).
     Chunk,
 }
 
@@ -67,9 +68,9 @@ impl Kind {
 /// One message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// What it is for.
+    /// The kind of message.
     pub kind: Kind,
-    /// Which call it is, or answers; 0 where that means nothing.
+    /// The id that matches a response to its call, or 0 if the kind needs none.
     pub id: u64,
     /// The message itself.
     pub payload: Bytes,
@@ -82,38 +83,38 @@ impl Frame {
     }
 }
 
-/// Bytes that are no frame. Nothing was acted on; the stream has lost its place and has to be closed.
+/// An invalid frame. It had no effect, but the frame boundaries are lost, so the connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The length word's parity is odd.
     #[error("a frame's length is corrupted; the link is closed")]
     Length,
-    /// Longer than allowed here.
+    /// The frame exceeds the size limit.
     #[error("a frame of {bytes} bytes is over the limit of {bytes_max}; the link is closed")]
     TooLong {
-        /// What the frame claims, without length and checksum.
+        /// The announced size, excluding the length and checksum.
         bytes: usize,
-        /// What is allowed.
+        /// The size limit.
         bytes_max: usize,
     },
     /// Too short to hold a kind and an id.
     #[error("a frame of {0} bytes is too short; the link is closed")]
     TooShort(usize),
-    /// The checksum does not fit.
+    /// The checksum does not match.
     #[error("a frame's checksum does not match; it was dropped and the link is closed")]
     Checksum,
-    /// A kind nobody knows, or one that has no business here.
+    /// The kind is unknown, or is not allowed at this point.
     #[error("received a frame of an unexpected kind; it was dropped and the link is closed")]
     Kind,
 }
 
-/// The 17 bytes before a body. That has to be shorter than 2 GiB; callers hold it far below.
+/// Builds the 17-byte header for a body. The body must be smaller than 2 GiB, and callers keep it far below that.
 pub fn head(kind: Kind, id: u64, body: &Body) -> [u8; HEAD_BYTES] {
-    metadata_of(kind, id, body.parts())
+    head_of_parts(kind, id, body.parts())
 }
 
-/// The same for a body in parts.
-pub(super) fn metadata_of<'a, P>(kind: Kind, id: u64, parts: P) -> [u8; HEAD_BYTES]
+/// Builds the header for a body that is given in parts.
+pub(super) fn head_of_parts<'a, P>(kind: Kind, id: u64, parts: P) -> [u8; HEAD_BYTES]
 where
     P: IntoIterator<Item = &'a [u8], IntoIter: Clone>,
 {
@@ -136,6 +137,6 @@ where
 /// Appends one frame to `buffer`.
 pub fn encode_into(buffer: &mut BytesMut, kind: Kind, id: u64, payload: &[u8]) {
     buffer.reserve(HEAD_BYTES + payload.len());
-    buffer.extend_from_slice(&metadata_of(kind, id, [payload]));
+    buffer.extend_from_slice(&head_of_parts(kind, id, [payload]));
     buffer.extend_from_slice(payload);
 }

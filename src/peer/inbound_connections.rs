@@ -9,27 +9,26 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// One connection.
 struct Inbound {
     since_ms: u64,
     outbox: Arc<Outbox>,
 }
 
-/// What is known of a connection that another node has to this one.
+/// Statistics of a connection from another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InboundStats {
-    /// The Unix millisecond of its greeting.
+    /// When the handshake finished, in Unix milliseconds.
     pub since_ms: u64,
-    /// Bytes of answers that wait for the write under way to end.
+    /// The bytes of responses that are queued or being written.
     pub unsent_bytes: usize,
 }
 
-/// Connections by node, its start number, and the order in which they came. See the module.
+/// The inbound connections, keyed by node, start number and connection number.
 #[derive(Default)]
 pub struct InboundConnections(Mutex<BTreeMap<(NodeId, u64, u64), Inbound>>);
 
 impl InboundConnections {
-    /// A connection came, the `number`th of all; its answers leave by `outbox`.
+    /// Registers a connection with its sequence number and the outbox for its responses.
     pub(super) fn add(&self, node: NodeId, start_number: u64, number: u64, outbox: Arc<Outbox>, since_ms: u64) {
         self.0.lock().insert((node, start_number, number), Inbound { since_ms, outbox });
     }
@@ -38,7 +37,7 @@ impl InboundConnections {
         self.0.lock().remove(&(node, start_number, number));
     }
 
-    /// Whether a connection of a life before `start_number` is left.
+    /// Whether the node still has a connection from an incarnation before `start_number`.
     pub fn has_older(&self, node: NodeId, start_number: u64) -> bool {
         self.0.lock().range((node, 0, 0)..(node, start_number, 0)).next().is_some()
     }
@@ -71,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn older_lives_are_there_until_their_last_connection_leaves() {
+    fn older_incarnation_is_listed_until_its_last_connection_closes() {
         let (inbound, a, b) = (InboundConnections::default(), NodeId([1; 20]), NodeId([2; 20]));
         let take = |node, incarnation, number| {
             inbound.add(node, incarnation, number, Arc::new(Outbox::new(100, 100)), number * 10)
@@ -90,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_connection_is_told_with_what_it_has_not_sent() {
+    fn latest_connection_reports_its_unsent_bytes() {
         let (inbound, node, outbox) = (InboundConnections::default(), NodeId([1; 20]), Arc::new(Outbox::new(100, 100)));
         assert_eq!(inbound.latest(node), None);
         inbound.add(node, 7, 2, outbox.clone(), 20);

@@ -32,40 +32,41 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// What an unanswered call weighs beyond its length, so that many empty calls count too.
+/// The overhead charged for each unanswered call, so that many empty calls also reach the limit.
 const CALL_WEIGHT_BYTES: usize = 1024;
-/// The pause after the system refused to accept (out of file descriptors, mostly).
+/// The pause after `accept` fails, which usually means that file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The size above which a response with copies is sent in chunks.
-fn uncut_bytes_max() -> usize {
+fn unchunked_bytes_max() -> usize {
     16 * chunk_bytes()
 }
 
-/// What stands behind the listener. Its methods run on the connection's task and must not block.
+/// Handles the messages that the listener receives. Its methods run on the connection's task and must not block.
 pub trait Service: Send + Sync + 'static {
-    /// A call of `from`. `body` keeps its read buffer alive: copy what is to be kept. Answer later from any thread.
+    /// Handles a call. `body` keeps its read buffer alive, so copy any data that you keep. The response may be sent
+    /// later from any thread.
     fn call(&self, from: NodeId, body: Bytes, answer: Responder);
-    /// A message of `from` that nobody answers. Nothing here bounds how many come: take them or drop them.
+    /// Handles a one-way message. These have no backpressure, so the service must process or drop them.
     fn tell(&self, from: NodeId, body: Bytes);
-    /// A node has proved who it is; its messages follow.
+    /// Called after a node has authenticated, and before its first message.
     fn greeted(&self, hello: &Hello);
 }
 
-/// The right to answer one call. Dropped unused, nothing is sent, and the asker's call is late.
+/// Sends the response to one call. If it is dropped unused, the call times out at the caller.
 pub struct Responder {
     settings: Arc<PeerSettings>,
     outbox: Arc<Outbox>,
     id: u64,
     hold: Option<Hold>,
-    /// That of the call, until it is answered.
+    /// The call's share of the memory budget, which is held until the response is sent.
     _memory: Option<Share>,
 }
 
 impl Responder {
-    /// Answers. Never blocks; if the connection is gone, so is the answer.
+    /// Sends the response without blocking. It is discarded if the connection has closed.
     pub fn send(self, body: impl Into<Body>) {
-        // Each says which call it answers.
+        // Responses carry the id of their call, so their order does not matter.
         let body = body.into().unordered();
         let stats = &self.settings.stats;
         let fits = body.len() < self.settings.limits.frame_bytes_max - HEAD_BYTES;
@@ -78,21 +79,23 @@ impl Responder {
         }
     }
 
-    /// Answers with copies that may be very long. Those go in chunks, one answer after the other: in one piece they would hold up all other answers, and
-    /// fill the queue so that these are dropped. Waits until those before have left, or the connection is gone.
+    /// Sends a response with replica data, which may be very large. Large responses are chunked and sent one at a time,
+    /// because they would otherwise delay all other responses and crowd them out of the queue. Waits until the earlier
+    /// ones have drained or the connection closes.
     pub async fn send_copies(mut self, copies: Vec<u8>) {
-        if copies.len() <= uncut_bytes_max() {
+        if copies.len() <= unchunked_bytes_max() {
             return self.send(copies);
         }
         let (share, mut body) = (self.settings.memory.holder(Lane::Replica).take(copies.len() as u64), Body::default());
         body.put(&share.cover(copies.into()));
-        // While calls weigh too much nothing is read, nor the acknowledgements that those before need.
+        // Release the call's load first. An overloaded connection is not read, so the earlier responses would never
+        // receive their chunk acknowledgements.
         self.release();
         self.outbox.room(Size::Long).await;
         self.send(body);
     }
 
-    /// The call weighs no more.
+    /// Removes the call from the connection's load.
     fn release(&mut self) {
         self.hold.take().into_iter().for_each(|hold| self.outbox.release(hold));
     }
@@ -104,8 +107,8 @@ impl Drop for Responder {
     }
 }
 
-/// Serves every node that dials `listener` and proves that it belongs here. Runs for ever; dropping the future closes
-/// the listener and every connection.
+/// Serves every node that connects to `listener` and passes the handshake. It runs until the future is dropped, which
+/// closes the listener and every connection.
 pub async fn serve(listener: TcpListener, settings: Arc<PeerSettings>, service: Arc<dyn Service>) {
     let handshakes = Arc::new(Semaphore::new(settings.limits.handshakes_max));
     let shared =
@@ -154,11 +157,12 @@ impl ListenerState {
                 drop(permit);
                 self.serve_one(number, line).await;
             }
-            // The old node cannot name the release to install. It keeps retrying and is not authenticated, so warn only once.
+            // The old node cannot name the release to install. It keeps retrying and is not authenticated, so warn only
+            // once.
             Err(DialError::HandshakeError(HandshakeError::Ours(refusal @ Refusal::OldRelease(_)))) => {
                 self.old_release_warning.call_once(|| tracing::warn!("refused a connection: {refusal}"));
             }
-            // Anybody can cause this, as often as they like; it is counted, and said aloud at the dialing node.
+            // Any host could flood the log with this. Refusals are counted, and the dialing node logs the failure.
             Err(error) => tracing::debug!("a handshake failed: {error}"),
         }
     }
@@ -180,7 +184,7 @@ impl ListenerState {
         }
     }
 
-    /// Enters a connection in the list, and closes those of the node's other incarnations.
+    /// Registers a connection, and closes those of the node's other incarnations.
     fn register<'a>(&'a self, number: u64, hello: &Hello, outbox: &Arc<Outbox>) -> InboundGuard<'a> {
         let mut connections = self.connections.lock();
         for connection in connections.values() {
@@ -206,7 +210,7 @@ impl ListenerState {
             outbox.room(Size::Short).await;
             let read = read.read_buf(&reader, &mut buffer);
             let read = match long_frames.awaits_more() {
-                // What it has memory for others may be waiting for.
+                // A stalled frame holds memory that others may be waiting for.
                 true => timeout(self.settings.limits.silence, read).await.unwrap_or(Ok(0)),
                 false => read.await,
             };
@@ -251,7 +255,7 @@ impl ListenerState {
     }
 }
 
-/// A connection's place in the list; leaving it closes the connection's outbox.
+/// Unregisters a connection and closes its outbox when it is dropped.
 struct InboundGuard<'a> {
     shared: &'a ListenerState,
     number: u64,

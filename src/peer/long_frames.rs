@@ -18,10 +18,10 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::task::JoinSet;
 
-/// A frame counts as many times: as it came, and as the record that is made of it.
-const TIMES: u64 = 2;
+/// A frame is charged twice: once for its own bytes, and once for the record that is built from it.
+const COPIES_PER_FRAME: u64 = 2;
 
-/// The long frames of one connection, one at a time. See the module.
+/// The flow control state of one connection, which receives one large frame at a time.
 pub(super) struct LongFrames {
     memory: Arc<Memory>,
     outbox: Arc<Outbox>,
@@ -32,20 +32,20 @@ struct Receiving {
     id: u64,
     holder: Arc<Holder>,
     acks: Arc<ChunkAcks>,
-    /// Waits for memory; ends when this is dropped.
+    /// The task that waits for memory. Dropping this field aborts it.
     _waiting: JoinSet<()>,
 }
 
-/// Receipts for the chunks of a frame.
+/// Sends or withholds the acknowledgements for the chunks of a frame.
 struct ChunkAcks {
     outbox: Arc<Outbox>,
     id: u64,
-    /// How many are held back; `None` if there is memory.
+    /// The number of withheld acknowledgements, or `None` once the frame has been admitted.
     held_back: Mutex<Option<usize>>,
 }
 
 impl ChunkAcks {
-    fn one(&self) {
+    fn acknowledge(&self) {
         match &mut *self.held_back.lock() {
             Some(held_back) => *held_back += 1,
             None => self.outbox.push_ack(self.id),
@@ -63,16 +63,16 @@ impl LongFrames {
         LongFrames { memory, outbox, receiving: None }
     }
 
-    /// A chunk has come, of a frame that will have so many bytes.
+    /// Handles a chunk of a frame whose total size is `whole_bytes`.
     pub(super) fn chunk(&mut self, id: u64, whole_bytes: usize) {
         if self.receiving.as_ref().is_none_or(|receiving| receiving.id != id) {
             self.receiving = Some(self.begin(id, whole_bytes));
         }
-        self.receiving.iter().for_each(|receiving| receiving.acks.one());
+        self.receiving.iter().for_each(|receiving| receiving.acks.acknowledge());
     }
 
     fn begin(&self, id: u64, whole_bytes: usize) -> Receiving {
-        let (holder, bytes) = (self.memory.holder(Lane::Replica), whole_bytes as u64 * TIMES);
+        let (holder, bytes) = (self.memory.holder(Lane::Replica), whole_bytes as u64 * COPIES_PER_FRAME);
         let has_memory = whole_bytes < BUDGETED_BYTES_MIN || holder.try_reserve(bytes);
         let held_back = Mutex::new((!has_memory).then_some(0));
         let acks = Arc::new(ChunkAcks { outbox: self.outbox.clone(), id, held_back });
@@ -88,12 +88,12 @@ impl LongFrames {
         Receiving { id, holder, acks, _waiting: waiting }
     }
 
-    /// Whether a frame has come in part, and the rest of it may come.
+    /// Whether a frame is partly received and has been admitted, so that its sender should be sending the rest.
     pub(super) fn awaits_more(&self) -> bool {
         self.receiving.as_ref().is_some_and(|receiving| receiving.acks.held_back.lock().is_none())
     }
 
-    /// A frame has come whole: its share of the memory, if it is long.
+    /// Handles a complete frame. Returns its share of the memory budget if it is large.
     pub(super) fn whole(&mut self, frame: &Frame) -> Option<Share> {
         let bytes = frame.payload.len();
         let arrived = self.receiving.take_if(|receiving| receiving.id == frame.id);
@@ -101,7 +101,7 @@ impl LongFrames {
             return None;
         }
         let holder = arrived.map_or_else(|| self.memory.holder(Lane::Replica), |arrived| arrived.holder.clone());
-        Some(holder.take(bytes as u64 * TIMES))
+        Some(holder.take(bytes as u64 * COPIES_PER_FRAME))
     }
 }
 
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn receipts_wait_for_memory_and_only_those_of_a_frame_for_which_there_is_none() {
+    async fn chunk_acks_are_withheld_until_the_frame_has_memory() {
         let memory = Memory::new(2 * BUDGETED_BYTES_MIN as u64);
         let outbox = Arc::new(Outbox::new(1 << 20, 1 << 20));
         let sent = || outbox.unsent_bytes() / HEAD_BYTES;
@@ -125,7 +125,7 @@ mod tests {
         assert_eq!(sent(), 1);
         let held = first.whole(&frame(1, BUDGETED_BYTES_MIN));
         assert_eq!(memory.stats().used_bytes, 2 * BUDGETED_BYTES_MIN as u64);
-        // Beyond what there is one is let in at a time.
+        // Only one holder at a time may exceed the budget.
         let overdraft = memory.holder(Lane::Replica);
         overdraft.reserve(1).await.unwrap();
         let mut second = LongFrames::new(memory.clone(), outbox.clone());
@@ -133,7 +133,7 @@ mod tests {
         second.chunk(7, BUDGETED_BYTES_MIN);
         tokio::task::yield_now().await;
         assert_eq!((sent(), memory.stats().waiting), (1, 1));
-        assert!(second.whole(&frame(8, 1)).is_none(), "short ones come in between");
+        assert!(second.whole(&frame(8, 1)).is_none(), "small frames may arrive between chunks");
         drop((held, overdraft));
         while memory.stats().waiting > 0 || sent() < 3 {
             tokio::task::yield_now().await;

@@ -1,7 +1,7 @@
 //! The send queue of one connection. Frames accumulate while a write is in progress, and then go out in one write.
 //!
-//! A frame that shares large buffers ([`Body::has_shared_pieces`]) is sent in chunks ([`Chunker`]), one after each write of the
-//! other frames.
+//! A frame that shares large buffers ([`Body::has_shared_pieces`]) is sent in chunks ([`Chunker`]), one after each
+//! write of the other frames.
 //!
 //! # Invariants
 //! - Frames are sent in the order in which they were pushed, each at most once. Only [unordered](Body::unordered)
@@ -30,28 +30,28 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use tokio::sync::Notify;
 
-/// A buffer that grew beyond this is given back after the write.
+/// A buffer that has grown beyond this size is freed after the write.
 const BUFFER_BYTES_KEPT: usize = 1024 * 1024;
 
-/// A frame to be queued, its checksum reckoned before any lock is held.
+/// A frame that is ready to be queued. Its checksum is computed in advance, outside any lock.
 pub struct OutgoingFrame {
     kind: Kind,
     id: u64,
-    /// None where the frame goes in chunks, which have their own.
+    /// `None` for a chunked frame, because each chunk has its own header.
     head: Option<[u8; HEAD_BYTES]>,
     pub(super) body: Body,
-    /// Of what is long in the body and not shared.
+    /// The share of the memory budget for the bytes that the body owns.
     share: Option<Share>,
 }
 
 impl OutgoingFrame {
-    /// A frame of this body.
+    /// Creates a frame, and computes its header unless it will be chunked.
     pub fn new(kind: Kind, id: u64, body: Body) -> OutgoingFrame {
         let head = (!body.has_shared_pieces()).then(|| head(kind, id, &body));
         OutgoingFrame { kind, id, head, body, share: None }
     }
 
-    /// The same frame. What is long in it and not shared counts until it is written.
+    /// Charges the body's own bytes to the memory budget until they are written, if they are large enough to count.
     pub fn counted(self, memory: &Arc<Memory>) -> OutgoingFrame {
         let bytes = self.body.own_len();
         let share = (bytes >= BUDGETED_BYTES_MIN).then(|| memory.holder(Lane::Replica).take(bytes as u64));
@@ -59,12 +59,13 @@ impl OutgoingFrame {
     }
 }
 
-/// Frames on their way to the socket, in order: short ones in `flat`, long bodies apart, each with its place in `flat`.
+/// The frames of one write, in order. Headers and small bodies are copied into `flat`. Large bodies stay in
+/// `large_parts`, each with the offset in `flat` at which it belongs.
 #[derive(Default)]
 struct Batch {
     flat: BytesMut,
-    apart: Vec<(usize, Bytes)>,
-    /// Frames that go in chunks, and those that must not overtake them. They go behind the rest.
+    large_parts: Vec<(usize, Bytes)>,
+    /// Chunked frames, and the frames that must not overtake them. They are sent after the rest of the batch.
     slow: VecDeque<Chunker>,
 }
 
@@ -72,56 +73,56 @@ struct Batch {
 struct State {
     queued: Batch,
     queued_bytes: usize,
-    /// How many frames that go in chunks, or must not overtake those, are not written to their end.
+    /// The number of [slow frames](Batch::slow) that are not yet completely written.
     slow: usize,
-    /// Chunks on their way unacknowledged.
+    /// The number of chunks that were sent but not yet acknowledged.
     chunks_unacked: usize,
-    /// How many batches the writer has taken; so, the number of the batch now gathering.
+    /// The number of batches that the writer has taken, which is also the number of the batch being gathered.
     batch: u64,
     writer_asleep: bool,
     closed: bool,
 }
 
-/// What one wants to send, or to take in.
+/// The size class of a frame, which determines when it must wait for capacity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Size {
-    /// It waits only while short frames pile up.
+    /// Waits only while too many small frames are queued.
     Short,
-    /// It waits for other long ones, too.
+    /// Also waits while too many large frames are queued.
     Long,
 }
 
-/// A call that is not answered yet.
+/// The load that an unanswered call adds to its connection.
 #[must_use]
 #[derive(Debug)]
 pub enum Hold {
-    /// Counts so many bytes.
+    /// The call adds this many bytes.
     Counted(usize),
-    /// The long one that is not counted.
+    /// The call is the one large call that is exempt.
     Spared,
 }
 
-/// One connection's frames on their way out. See the module for its invariants.
+/// The send queue of one connection. The module documentation lists its invariants.
 pub struct Outbox {
     state: Mutex<State>,
     gathering: AtomicBool,
     load: AtomicUsize,
-    /// The same for frames that others may overtake.
+    /// The unwritten bytes of the [slow frames](Batch::slow).
     slow_load: AtomicUsize,
-    /// Whether the load leaves out a long call on hold.
-    spares_one: AtomicBool,
+    /// Whether a large call is currently exempt from the load.
+    has_exempt_call: AtomicBool,
     load_max: usize,
     bytes_max: usize,
     writer: Notify,
     room: Notify,
 }
 
-/// The frame was not queued: the outbox is closed, or holds as much as it may. Nothing of it was or will be sent.
+/// Why a frame was not queued. No part of it was or will be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotQueued {
     /// The connection is gone.
     Closed,
-    /// Too many bytes wait already.
+    /// Too many bytes are already queued.
     Full,
 }
 
@@ -133,7 +134,7 @@ impl Outbox {
             gathering: AtomicBool::new(false),
             load: AtomicUsize::new(0),
             slow_load: AtomicUsize::new(0),
-            spares_one: AtomicBool::new(false),
+            has_exempt_call: AtomicBool::new(false),
             load_max,
             bytes_max,
             writer: Notify::new(),
@@ -141,7 +142,7 @@ impl Outbox {
         }
     }
 
-    /// Queues one frame; gives the number of the batch it is in. One frame may pass `bytes_max` by its own length.
+    /// Queues a frame and returns the number of its batch. The last accepted frame may take the queue over `bytes_max`.
     pub fn push(&self, frame: OutgoingFrame) -> Result<u64, NotQueued> {
         let mut state = self.state.lock();
         if state.closed {
@@ -151,7 +152,7 @@ impl Outbox {
         let bytes = HEAD_BYTES + body.len();
         let head = head.filter(|_| state.slow == 0 || body.is_unordered());
         let queued_bytes = if head.is_some() { state.queued_bytes } else { self.slow_load.load(Ordering::Relaxed) };
-        // Acknowledgements are few, and who misses one sends no more chunks.
+        // Acknowledgements are exempt, because they are few and a lost one would stall the sender's chunks.
         if queued_bytes > self.bytes_max && kind != Kind::Chunk {
             return Err(NotQueued::Full);
         }
@@ -163,14 +164,17 @@ impl Outbox {
                 match body.short() {
                     Some(short) => state.queued.flat.extend_from_slice(short),
                     None => {
-                        let place = state.queued.flat.len();
+                        let offset = state.queued.flat.len();
                         let mut count = |part: Bytes| match &mut share {
                             Some(share) if part.len() >= BUDGETED_BYTES_MIN => {
                                 share.part(part.len() as u64).cover(part)
                             }
                             _ => part,
                         };
-                        state.queued.apart.extend(body.into_parts().into_iter().map(|part| (place, count(part))));
+                        state
+                            .queued
+                            .large_parts
+                            .extend(body.into_parts().into_iter().map(|part| (offset, count(part))));
                     }
                 }
             }
@@ -187,13 +191,13 @@ impl Outbox {
         Ok(state.batch)
     }
 
-    /// Queues the acknowledgement of a chunk that has come.
+    /// Queues the acknowledgement of a received chunk.
     pub fn push_ack(&self, id: u64) {
         // Refused only when the connection is gone.
         let _ = self.push(OutgoingFrame::new(Kind::Chunk, id, Body::default().unordered()));
     }
 
-    /// A chunk has arrived at the other end.
+    /// Records that the peer has acknowledged a chunk.
     pub fn ack(&self) {
         let mut state = self.state.lock();
         state.chunks_unacked = state.chunks_unacked.saturating_sub(1);
@@ -202,25 +206,25 @@ impl Outbox {
         }
     }
 
-    /// Whether a write is about to begin, and none under way. See the module.
+    /// Whether the writer has been woken but has not yet taken its batch.
     pub fn is_gathering(&self) -> bool {
         self.gathering.load(Ordering::Relaxed)
     }
 
-    /// Bytes queued or in the write under way, and those on hold.
+    /// The bytes that are queued or being written, plus those of unanswered calls.
     pub fn load(&self) -> usize {
         self.load.load(Ordering::Relaxed) + self.slow_load.load(Ordering::Relaxed)
     }
 
-    /// Bytes that wait for the write under way to end.
+    /// The bytes that are queued or being written.
     pub fn unsent_bytes(&self) -> usize {
         self.state.lock().queued_bytes + self.slow_load.load(Ordering::Relaxed)
     }
 
-    /// Counts a call of so many bytes towards the load until it is released. One long call at a time is not counted: else
-    /// nothing could be read beside it.
+    /// Adds a call to the load until it is released. One large call at a time is exempt, because it would otherwise
+    /// stop all further reads from the connection.
     pub fn hold(&self, bytes: usize) -> Hold {
-        if bytes >= blob_bytes_min() && !self.spares_one.swap(true, Ordering::AcqRel) {
+        if bytes >= blob_bytes_min() && !self.has_exempt_call.swap(true, Ordering::AcqRel) {
             return Hold::Spared;
         }
         self.load.fetch_add(bytes, Ordering::Relaxed);
@@ -230,19 +234,19 @@ impl Outbox {
     /// Ends a [`Outbox::hold`].
     pub fn release(&self, hold: Hold) {
         match hold {
-            Hold::Spared => self.spares_one.store(false, Ordering::Release),
-            Hold::Counted(bytes) => self.lessen(&self.load, bytes),
+            Hold::Spared => self.has_exempt_call.store(false, Ordering::Release),
+            Hold::Counted(bytes) => self.reduce_load(&self.load, bytes),
         }
     }
 
-    fn lessen(&self, load: &AtomicUsize, bytes: usize) {
+    fn reduce_load(&self, load: &AtomicUsize, bytes: usize) {
         let before = load.fetch_sub(bytes, Ordering::AcqRel);
         if before > self.load_max && before - bytes <= self.load_max {
             self.room.notify_waiters();
         }
     }
 
-    /// Whether the load of `what` is not above `load_max`.
+    /// Whether the load that applies to this size class is within `load_max`.
     pub fn has_room(&self, what: Size) -> bool {
         let slow = if what == Size::Long { self.slow_load.load(Ordering::Relaxed) } else { 0 };
         self.load.load(Ordering::Relaxed).max(slow) <= self.load_max
@@ -271,7 +275,7 @@ impl Outbox {
         }
     }
 
-    /// Closes the outbox and drops what is queued. Frames of the batch returned, and of later ones, were never sent.
+    /// Closes the outbox and drops the queued frames. Returns the number of the first batch that was never sent.
     pub fn close(&self) -> u64 {
         let mut state = self.state.lock();
         state.closed = true;
@@ -283,14 +287,13 @@ impl Outbox {
         batch
     }
 
-    /// Writes batch after batch to `stream`, until that fails or the outbox closes. What goes in chunks goes one chunk after
-    /// each batch.
+    /// Writes batches to `stream` until a write fails or the outbox closes. At most one chunk follows each batch.
     pub async fn write_out(&self, mut stream: Writer, stats: &PeerStats) -> io::Result<()> {
         let (mut batch, mut slow) = (Batch::default(), VecDeque::new());
-        while let Some(has_turn) = self.take(&mut batch, !slow.is_empty()).await {
+        while let Some(may_send_chunk) = self.take(&mut batch, !slow.is_empty()).await {
             slow.append(&mut batch.slow);
             self.write_batch(&mut batch, &mut stream, stats).await?;
-            if let Some(frame) = slow.front_mut().filter(|_| has_turn)
+            if let Some(frame) = slow.front_mut().filter(|_| may_send_chunk)
                 && self.write_chunk(frame, &mut stream, stats).await?
             {
                 slow.pop_front();
@@ -301,12 +304,12 @@ impl Outbox {
 
     async fn write_batch(&self, batch: &mut Batch, stream: &mut Writer, stats: &PeerStats) -> io::Result<()> {
         let mut written = 0;
-        for (place, body) in batch.apart.drain(..) {
-            stream.write_all(&batch.flat[written..place]).await?;
+        for (offset, body) in batch.large_parts.drain(..) {
+            stream.write_all(&batch.flat[written..offset]).await?;
             stream.write_all(&body).await?;
-            PeerStats::add(&stats.bytes_out, place - written + body.len());
-            self.sent(place - written + body.len());
-            written = place;
+            PeerStats::add(&stats.bytes_out, offset - written + body.len());
+            self.sent(offset - written + body.len());
+            written = offset;
         }
         let rest = batch.flat.len() - written;
         if rest > 0 {
@@ -321,21 +324,21 @@ impl Outbox {
         Ok(())
     }
 
-    /// Writes the next chunk; gives whether it was the last.
+    /// Writes the next chunk, and returns whether it was the last.
     async fn write_chunk(&self, frame: &mut Chunker, stream: &mut Writer, stats: &PeerStats) -> io::Result<bool> {
         let (before, chunk, is_last) = frame.next_chunk();
-        // Before its acknowledgement can come.
+        // Count the chunk first, because its acknowledgement may arrive before the write returns.
         self.state.lock().chunks_unacked += usize::from(!is_last);
         stream.write_all(&before).await?;
         stream.write_all(&chunk).await?;
         PeerStats::add(&stats.bytes_out, before.len() + chunk.len());
         self.state.lock().slow -= usize::from(is_last);
-        self.lessen(&self.slow_load, chunk.len() + if is_last { HEAD_BYTES } else { 0 });
+        self.reduce_load(&self.slow_load, chunk.len() + if is_last { HEAD_BYTES } else { 0 });
         Ok(is_last)
     }
 
-    /// Swaps the empty `batch` for what is queued, as soon as there is anything, or the next chunk can go. Gives whether it
-    /// can; none once closed.
+    /// Waits until a frame is queued or a chunk may be sent, and swaps the queued frames into the empty `batch`.
+    /// Returns whether a chunk may be sent, or `None` if the outbox is closed.
     async fn take(&self, batch: &mut Batch, has_chunks: bool) -> Option<bool> {
         loop {
             {
@@ -343,24 +346,24 @@ impl Outbox {
                 if state.closed {
                     return None;
                 }
-                let has_turn = state.chunks_unacked < CHUNKS_UNACKED_MAX;
-                if has_turn && has_chunks || !state.queued.flat.is_empty() || !state.queued.slow.is_empty() {
+                let may_send_chunk = state.chunks_unacked < CHUNKS_UNACKED_MAX;
+                if may_send_chunk && has_chunks || !state.queued.flat.is_empty() || !state.queued.slow.is_empty() {
                     self.gathering.store(false, Ordering::Relaxed);
                     std::mem::swap(&mut state.queued, batch);
                     state.batch += 1;
-                    return Some(has_turn);
+                    return Some(may_send_chunk);
                 }
                 state.writer_asleep = true;
             }
             self.writer.notified().await;
-            // Whoever is ready goes first: what they bring leaves in the same write.
+            // Let ready tasks run first, so that their frames join this write.
             yield_to_ready().await;
         }
     }
 
     fn sent(&self, bytes: usize) {
         self.state.lock().queued_bytes -= bytes;
-        self.lessen(&self.load, bytes);
+        self.reduce_load(&self.load, bytes);
     }
 }
 
@@ -379,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_outbox_takes_nothing_and_a_closed_one_neither() {
+    fn full_or_closed_outbox_rejects_frames() {
         let outbox = Outbox::new(10, 100);
         assert_eq!(outbox.push(frame(200)), Ok(0));
         assert_eq!(outbox.push(frame(0)), Err(NotQueued::Full));
@@ -389,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn long_frames_hold_up_each_other_and_what_must_not_overtake_them() {
+    fn large_frame_blocks_ordered_frames_but_not_unordered_ones() {
         let outbox = Outbox::new(200, 200);
         assert_eq!(outbox.push(long()), Ok(0));
         assert_eq!((outbox.has_room(Size::Short), outbox.has_room(Size::Long)), (true, false));
@@ -402,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn one_long_call_on_hold_leaves_room_for_others() {
+    fn one_large_call_is_exempt_from_the_load() {
         let outbox = Outbox::new(10, 100);
         let first = outbox.hold(blob_bytes_min());
         assert!(outbox.has_room(Size::Short));
@@ -414,7 +417,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn room_comes_when_a_hold_ends_and_when_all_is_over() {
+    async fn waiter_wakes_when_a_hold_is_released_or_the_outbox_closes() {
         let outbox = Outbox::new(10, 100);
         let hold = outbox.hold(11);
         let first = async { tokio::join!(outbox.room(Size::Short), async { outbox.release(hold) }) };

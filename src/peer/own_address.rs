@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// What was found out. See the module.
+/// The inferred address of this node.
 #[derive(Debug, Default)]
 pub struct OwnAddress {
     is_wanted: AtomicBool,
@@ -18,33 +18,33 @@ pub struct OwnAddress {
 }
 
 impl OwnAddress {
-    /// Says whether the node goes by what is found here.
+    /// Sets whether the node announces the inferred address.
     pub fn want(&self, is_wanted: bool) {
         self.is_wanted.store(is_wanted, Ordering::Relaxed);
     }
 
-    /// Whether the node goes by what is found here.
+    /// Whether the node announces the inferred address.
     pub fn is_wanted(&self) -> bool {
         self.is_wanted.load(Ordering::Relaxed)
     }
 
-    /// A connection with another node has this end here.
+    /// Records the local address of a connection with another node.
     pub(super) fn note(&self, end: SocketAddr) {
         let mut seen = self.seen.lock();
-        if seen.is_none_or(|seen| !is_known_elsewhere(seen) && is_known_elsewhere(end.ip())) {
+        if seen.is_none_or(|seen| !is_routable(seen) && is_routable(end.ip())) {
             *seen = Some(end.ip());
         }
     }
 
-    /// The address; `None` if nothing was seen yet, or the node was told what to announce.
+    /// Returns the inferred address, or `None` if there is none yet or the node announces a configured address.
     pub fn found(&self) -> Option<String> {
         let seen = *self.seen.lock();
         seen.filter(|_| self.is_wanted()).map(|ip| ip.to_string())
     }
 }
 
-/// Whether an address means this node on other machines, too.
-fn is_known_elsewhere(ip: IpAddr) -> bool {
+/// Whether other machines could reach this node at `ip`.
+fn is_routable(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_unspecified(),
         IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unspecified() && !ip.is_unicast_link_local(),
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_address_that_others_know_stays() {
+    fn first_routable_address_is_kept() {
         let own = OwnAddress::default();
         own.want(true);
         assert_eq!(own.found(), None);
@@ -69,6 +69,6 @@ mod tests {
         assert_eq!(find("10.0.0.7:5"), "10.0.0.7");
         assert_eq!(find("10.1.0.7:5"), "10.0.0.7");
         own.want(false);
-        assert_eq!(own.found(), None, "it was told what to announce");
+        assert_eq!(own.found(), None, "a configured address takes precedence");
     }
 }

@@ -20,10 +20,10 @@ use super::frame::{ROOM_BYTES, ROOM_BYTES_MIN};
 use bytes::{Buf, BytesMut};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 
-/// What stands before the bytes of a record.
+/// The size of a record's header, which holds its length and tag.
 pub const HEAD_BYTES: usize = 20;
 
-/// The most bytes of one record.
+/// The maximum size of a record's payload.
 pub const RECORD_BYTES_MAX: usize = 256 * 1024;
 
 const LENGTH_BYTES: usize = 4;
@@ -34,13 +34,13 @@ pub type SealKey = [u8; 32];
 /// The keys of a connection, as one end sees them.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SealKeys {
-    /// For what it sends.
+    /// The key for outgoing records.
     pub out: SealKey,
-    /// For what comes.
+    /// The key for incoming records.
     pub into: SealKey,
 }
 
-/// A record that is not what the other node sent. The connection is to be closed.
+/// A record failed authentication. The connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "received data that was modified in transit, or is not from the node that made the handshake; it was dropped and \
@@ -63,22 +63,22 @@ impl Numbered {
     fn nonce(&mut self) -> Nonce {
         let mut nonce = [0; NONCE_LEN];
         nonce[..8].copy_from_slice(&self.next.to_le_bytes());
-        // There is no time for as many as would make it begin anew.
+        // No connection lives long enough for this 64-bit counter to wrap.
         self.next += 1;
         Nonce::assume_unique_for_key(nonce)
     }
 }
 
-/// Seals what is sent.
+/// Computes the MACs of outgoing records.
 pub struct Sealer(Numbered);
 
 impl Sealer {
-    /// For a fresh connection.
+    /// Creates the sealer for a new connection.
     pub fn new(key: &SealKey) -> Sealer {
         Sealer(Numbered::new(key))
     }
 
-    /// What goes before these bytes, at most [`RECORD_BYTES_MAX`].
+    /// Returns the header of the next record. `bytes` must not exceed [`RECORD_BYTES_MAX`].
     pub fn head(&mut self, bytes: &[u8]) -> [u8; HEAD_BYTES] {
         let nonce = self.0.nonce();
         let tag = self.0.key.seal_in_place_separate_tag(nonce, Aad::from(bytes), &mut []);
@@ -90,20 +90,20 @@ impl Sealer {
     }
 }
 
-/// Checks what comes, and takes it out of its records.
+/// Verifies incoming records and extracts their payloads.
 pub struct Opener {
     numbered: Numbered,
-    /// What has come and is not checked yet.
+    /// Received bytes that have not been verified yet.
     pub buffer: BytesMut,
 }
 
 impl Opener {
-    /// For a fresh connection, of which so much has come already.
+    /// Creates the opener for a new connection. `buffer` holds the bytes that have already arrived.
     pub fn new(key: &SealKey, buffer: BytesMut) -> Opener {
         Opener { numbered: Numbered::new(key), buffer }
     }
 
-    /// How many bytes are missing until a record is whole; 0: one is.
+    /// The number of bytes still needed to complete the first record.
     fn missing(&self) -> Result<usize, Forged> {
         let Some(length) = self.buffer.first_chunk::<LENGTH_BYTES>() else { return Ok(HEAD_BYTES - self.buffer.len()) };
         let length = u32::from_le_bytes(*length) as usize;
@@ -113,7 +113,7 @@ impl Opener {
         Ok((HEAD_BYTES + length).saturating_sub(self.buffer.len()))
     }
 
-    /// Moves the bytes of all whole records behind `out`; gives how many that were.
+    /// Verifies all complete records and appends their payloads to `out`. Returns the number of bytes appended.
     pub fn open(&mut self, out: &mut BytesMut) -> Result<usize, Forged> {
         let mut opened = 0;
         while self.missing()? == 0 {
@@ -123,13 +123,13 @@ impl Opener {
             let nonce = self.numbered.nonce();
             self.numbered.key.open_in_place(nonce, Aad::from(&bytes[..]), &mut tag).map_err(|_| Forged)?;
             opened += length;
-            // Mostly the buffer is empty and the record is whole: then nothing is copied.
+            // `out` is usually empty, in which case nothing is copied.
             if out.is_empty() { *out = bytes } else { out.extend_from_slice(&bytes) }
         }
         Ok(opened)
     }
 
-    /// Makes room for the next read: where there is enough left, the buffer stays.
+    /// Grows the buffer if it has too little space for the next read.
     pub fn make_room(&mut self) {
         let missing = self.missing().unwrap_or(0);
         if self.buffer.capacity() - self.buffer.len() < missing.max(ROOM_BYTES_MIN) {
@@ -161,7 +161,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_sealed_is_opened_however_it_comes(parts in parts(), steps in proptest::collection::vec(1usize..90, 1..20)) {
+        fn records_round_trip_however_the_stream_is_split(parts in parts(), steps in proptest::collection::vec(1usize..90, 1..20)) {
             let (mut stream, mut out) = (sealed(&parts), BytesMut::new());
             let mut opener = Opener::new(&KEY, BytesMut::new());
             for step in steps.iter().cycle() {
@@ -176,18 +176,18 @@ mod tests {
         }
 
         #[test]
-        fn nothing_that_was_changed_is_opened(parts in parts(), at in any::<prop::sample::Index>(), flip in 1u8..) {
+        fn modified_record_is_never_opened(parts in parts(), at in any::<prop::sample::Index>(), flip in 1u8..) {
             let mut stream = sealed(&parts);
             let at = at.index(stream.len());
             stream[at] ^= flip;
             let (mut out, mut opener) = (BytesMut::new(), Opener::new(&KEY, stream));
-            // A longer length only waits for more, and then does not fit.
+            // If the length was increased, the opener waits for more bytes before it can detect the change.
             prop_assert!(opener.open(&mut out).is_err() || !opener.buffer.is_empty());
             prop_assert!(parts.concat().starts_with(&out));
         }
 
         #[test]
-        fn any_bytes_are_refused_or_waited_on(bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
+        fn random_bytes_are_never_opened(bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
             let mut out = BytesMut::new();
             let _ = Opener::new(&KEY, BytesMut::from(&bytes[..])).open(&mut out);
             prop_assert!(out.is_empty());
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn small_records_share_a_block_though_what_came_is_still_in_use() {
+    fn small_records_share_one_allocation_while_in_use() {
         let (mut sealer, mut opener) = (Sealer::new(&KEY), Opener::new(&KEY, BytesMut::new()));
         let (mut in_use, mut room) = (Vec::new(), Vec::new());
         for _ in 0..3 {
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_sent_again_or_left_out_is_noticed() {
+    fn replayed_or_dropped_record_is_detected() {
         let parts = [b"one".to_vec(), b"two".to_vec()];
         let stream = sealed(&parts);
         let (first, second) = stream.split_at(HEAD_BYTES + 3);

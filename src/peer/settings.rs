@@ -20,26 +20,26 @@ use std::time::Duration;
 
 pub use stats::PeerStats;
 
-/// Who this node says it is. Name and host together have to stay far below the 4 KiB of a handshake frame.
+/// The identity that this node presents. Its cluster name and host must fit well within a 4 KiB handshake frame.
 pub struct Identity {
-    /// The cluster's name; nodes of other names are refused.
+    /// The cluster's name. Nodes with a different cluster name are refused.
     pub cluster_name: String,
     /// The cluster's secret; it never crosses the wire.
     pub secret: Vec<u8>,
     /// This node.
     pub node_id: NodeId,
-    /// Which life of this node it is; rises with every start.
+    /// This node's incarnation, which increases with every start.
     pub start_number: u64,
-    /// The host under which others reach this node, as it was at the start; the member list has the one of now.
+    /// The host that this node announced at startup. The member list has the current one.
     pub host: String,
-    /// The port, at that host, of this node's listener; as it was at the start.
+    /// The bus port that this node announced at startup.
     pub cluster_port: u16,
 }
 
-/// Bounds and times. The defaults are meant for use; tests and simulations shorten them.
+/// Size limits and timeouts. The defaults are for production; tests and simulations reduce them.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Longest frame after the handshake: Redis's 512 MiB value, and room for what surrounds it.
+    /// The maximum frame size after the handshake. It fits Redis's largest value of 512 MiB, plus metadata.
     pub frame_bytes_max: usize,
     /// Longest frame of the handshake.
     pub handshake_bytes_max: usize,
@@ -47,19 +47,19 @@ pub struct Limits {
     pub queue_bytes: usize,
     /// Above this many unsent bytes nothing more is queued at all; at least `queue_bytes`.
     pub queue_bytes_max: usize,
-    /// An incoming link is not read while its unanswered calls and unsent answers weigh more than this.
+    /// An inbound link is not read while its unanswered calls and unsent responses exceed this size.
     pub load_bytes_max: usize,
-    /// Incoming connections that have not finished their handshake.
+    /// The maximum number of concurrent inbound handshakes.
     pub handshakes_max: usize,
     /// Time to connect and finish the handshake.
     pub handshake: Duration,
-    /// First and longest pause between two tries to connect; in between they double.
+    /// The initial and maximum delay between connection attempts. The delay doubles after each attempt.
     pub pause: (Duration, Duration),
     /// A link that stayed up this long is dialed again at once when it drops.
     pub steady: Duration,
-    /// How often overdue calls are looked for, while there are any calls.
+    /// How often pending calls are checked for timeouts.
     pub sweep: Duration,
-    /// When a call is late and nothing at all was heard for this long, the link is taken for dead and dialed again.
+    /// If a call has timed out and nothing has arrived for this long, the link is considered dead and reconnects.
     pub silence: Duration,
 }
 
@@ -84,25 +84,25 @@ impl Default for Limits {
 
 /// Shared by all links and the listener of one node.
 pub struct PeerSettings {
-    /// Who this node is.
+    /// This node's identity.
     pub identity: Identity,
-    /// What it allows.
+    /// The size limits and timeouts.
     pub limits: Limits,
-    /// What it has counted.
+    /// The traffic and error counters.
     pub stats: PeerStats,
-    /// Who is connected to this node.
+    /// The connections from other nodes.
     pub inbound: InboundConnections,
-    /// Where others find it.
+    /// The inferred address of this node.
     pub own_address: OwnAddress,
     /// The memory for large values.
     pub memory: Arc<Memory>,
-    /// Whether nodes talk by TLS, and what this one shows then.
+    /// The TLS settings and certificates.
     pub tls: Arc<Tls>,
-    /// Whether nodes of other machines are to be refused as long as there is no secret.
+    /// Whether to refuse nodes on other machines when there is no secret.
     pub protected_mode: AtomicBool,
-    /// Nodes that are refused for good.
+    /// The nodes that were removed from the cluster, and are refused permanently.
     removed: ArcSwap<BTreeSet<NodeId>>,
-    /// Whether another node has refused this one for good.
+    /// Whether another node has refused this one because it was removed.
     pub was_removed: AtomicBool,
     random: Mutex<StdRng>,
 }
@@ -129,7 +129,7 @@ impl PeerSettings {
         }
     }
 
-    /// From now on these are refused, and whatever connections they have end.
+    /// Sets the removed nodes, and closes their inbound connections.
     pub fn remove(&self, nodes: &BTreeSet<NodeId>) {
         if **self.removed.load() != *nodes {
             self.removed.store(Arc::new(nodes.clone()));
@@ -137,7 +137,7 @@ impl PeerSettings {
         }
     }
 
-    /// Whether a node is refused for good.
+    /// Whether a node was removed from the cluster.
     pub(super) fn is_removed(&self, node: &NodeId) -> bool {
         self.removed.load().contains(node)
     }
@@ -147,8 +147,8 @@ impl PeerSettings {
         crate::runtime::env::random_bytes()
     }
 
-    /// Whether the other end of a connection may be no node of this cluster, whatever it says: anybody could say it. By TLS it has
-    /// shown a certificate.
+    /// Whether protected mode refuses this peer. A node on another machine cannot prove its identity without either a
+    /// cluster secret or a TLS certificate.
     pub(super) fn is_refused(&self, stream: &Stream) -> bool {
         let is_open = self.identity.secret.is_empty() && self.protected_mode.load(Ordering::Relaxed);
         is_open && !stream.is_tls() && !is_from_here(stream.tcp())
@@ -161,7 +161,7 @@ impl PeerSettings {
         nonce
     }
 
-    /// A number from 0.5 up to 1, to keep many nodes from dialing in step.
+    /// A random factor from 0.5 to 1, which keeps nodes from reconnecting in lockstep.
     pub(super) fn jitter(&self) -> f64 {
         self.random.lock().random_range(0.5..1.0)
     }

@@ -8,27 +8,28 @@ use bytes::BytesMut;
 use std::io::{self, IoSlice};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-/// What comes from the other node.
+/// The read half of a connection between nodes.
 pub enum Reader {
-    /// As it is.
+    /// Plain TCP.
     Plain(OwnedReadHalf),
-    /// In records with a MAC.
+    /// Records with a MAC.
     Sealed(Box<(OwnedReadHalf, Opener)>),
-    /// By TLS.
+    /// TLS.
     Tls(tokio::io::ReadHalf<Stream>),
 }
 
-/// What goes to it.
+/// The write half of a connection between nodes.
 pub enum Writer {
-    /// As it is.
+    /// Plain TCP.
     Plain(OwnedWriteHalf),
-    /// In records with a MAC.
+    /// Records with a MAC.
     Sealed(Box<(OwnedWriteHalf, Sealer)>),
-    /// By TLS.
+    /// TLS.
     Tls(tokio::io::WriteHalf<Stream>),
 }
 
-/// Takes a connection apart. `buffer`: what was read already; of a sealed one nothing is left in it.
+/// Splits a connection into halves. `buffer` holds any bytes that were already read. A sealed reader takes them out,
+/// because they still have to be verified.
 pub fn split(stream: Stream, keys: Option<SealKeys>, buffer: &mut BytesMut) -> (Reader, Writer) {
     match (stream, keys) {
         (Stream::Plain(stream), None) => {
@@ -48,10 +49,10 @@ pub fn split(stream: Stream, keys: Option<SealKeys>, buffer: &mut BytesMut) -> (
 }
 
 impl Reader {
-    /// Reads behind what `buffer` holds, of which `frames` has taken all whole ones; gives how many bytes, 0 at the end. May be given
-    /// up at any point: nothing is lost.
+    /// Appends to `buffer`, from which `frames` must have removed all complete frames. Returns the number of bytes
+    /// read, or 0 at the end of the stream. This method is cancel safe.
     pub async fn read_buf(&mut self, frames: &FrameReader, buffer: &mut BytesMut) -> io::Result<usize> {
-        // A record comes with memory of its own: only a frame that has begun needs more here.
+        // A sealed record brings its own allocation, so space is needed only to continue a partial frame.
         if !buffer.is_empty() || !matches!(self, Reader::Sealed(_)) {
             frames.make_room(buffer);
         }
@@ -74,7 +75,7 @@ impl Reader {
 }
 
 impl Writer {
-    /// Writes all of it.
+    /// Writes all of `bytes`.
     pub async fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
         match self {
             Writer::Plain(write) => write.write_all(bytes).await,
@@ -93,7 +94,7 @@ impl Writer {
     }
 }
 
-/// Both leave in one write, if the socket takes them.
+/// Writes a record with its header, in one system call if possible.
 async fn write_record(write: &mut OwnedWriteHalf, head: &[u8; HEAD_BYTES], record: &[u8]) -> io::Result<()> {
     let mut parts = [IoSlice::new(head), IoSlice::new(record)];
     let mut left = &mut parts[..];

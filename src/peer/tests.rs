@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-/// Far more than anything here needs; on a busy machine too.
+/// A timeout that is generous even on a busy machine.
 const SOON: Duration = Duration::from_secs(10);
 
 fn identity(node: u8) -> Identity {
@@ -43,7 +43,8 @@ fn limited(identity: Identity, limits: Limits) -> Arc<PeerSettings> {
     Arc::new(PeerSettings::new(identity, limits, Memory::new(1 << 30), PeerSettings::random_seed()))
 }
 
-/// Answers each call with its body; keeps calls that begin with `?`, drops those that begin with `!`, and takes those that begin with `*` for copies.
+/// Echoes each call. It holds back calls that start with `?`, drops those that start with `!`, and responds to those
+/// that start with `*` through [`Responder::send_copies`].
 #[derive(Default)]
 struct Echo {
     kept: Mutex<Vec<Responder>>,
@@ -70,7 +71,7 @@ impl Service for Echo {
     }
 }
 
-/// A node that listens; dropped, it dies with all its connections.
+/// A listening node. Closing it also closes its connections.
 struct TestNode {
     address: String,
     settings: Arc<PeerSettings>,
@@ -106,7 +107,7 @@ async fn change(changes: &mut Changes) -> (NodeId, bool) {
     timeout(SOON, changes.recv()).await.expect("a change in time").expect("a live link")
 }
 
-/// Node 2, and node 1's link to it, up.
+/// Starts node 2, and returns it with a connected link from node 1.
 async fn pair(ours: Arc<PeerSettings>) -> (TestNode, Arc<Link>, Changes) {
     let test_node = TestNode::open("127.0.0.1:0", settings(identity(2))).await;
     let (link, mut changes) = link_to(&test_node.address, &ours, 2);
@@ -137,7 +138,7 @@ async fn a_call_is_answered_and_a_tell_arrives() {
 
 #[tokio::test]
 async fn many_calls_share_one_link_small_and_large() {
-    let (_house, link, _changes) = pair(settings(identity(1))).await;
+    let (_test_node, link, _changes) = pair(settings(identity(1))).await;
     let calls = (0u32..500).map(|n| {
         let link = link.clone();
         tokio::spawn(async move {
@@ -156,7 +157,7 @@ async fn many_calls_share_one_link_small_and_large() {
 
 #[tokio::test]
 async fn only_unordered_bodies_overtake_a_long_body() {
-    let (_house, link, _changes) = pair(settings(identity(1))).await;
+    let (_test_node, link, _changes) = pair(settings(identity(1))).await;
     let (sender, mut answered) = mpsc::unbounded_channel();
     let call = |name: &'static str, body: Body| {
         let sender = sender.clone();
@@ -167,7 +168,7 @@ async fn only_unordered_bodies_overtake_a_long_body() {
     long.put_bytes(&vec![7; 100 * chunk_bytes()].into());
     call("long", long);
     call("in order", vec![1].into());
-    // Some of its pieces are on their way.
+    // Wait until some chunks of the long body have been sent.
     until(|| link.queued_bytes() < 99 * chunk_bytes()).await;
     call("unordered", Body::from(vec![2]).unordered());
     for name in ["unordered", "long", "in order"] {
@@ -177,14 +178,14 @@ async fn only_unordered_bodies_overtake_a_long_body() {
 }
 
 #[tokio::test]
-async fn long_copies_come_one_after_the_other_and_no_answer_is_dropped_for_them() {
+async fn large_responses_are_sent_in_turn_without_dropping_others() {
     let limits = Limits { load_bytes_max: 1 << 20, queue_bytes_max: 2 << 20, ..Limits::default() };
     let node = TestNode::open("127.0.0.1:0", limited(identity(2), limits)).await;
     let (link, mut changes) = link_to(&node.address, &settings(identity(1)), 2);
     change(&mut changes).await;
     let copies = [1, 2, 3].map(|number| {
         let (link, mut body) = (link.clone(), Body::from(vec![b'*']));
-        // Chunks go both ways at a time.
+        // Chunks travel in both directions at once.
         body.put(&vec![number; 40 * chunk_bytes()].into());
         tokio::spawn(async move { link.ask(body.clone(), SOON).await == Ok(body.into_bytes()) })
     });
@@ -198,13 +199,13 @@ async fn long_copies_come_one_after_the_other_and_no_answer_is_dropped_for_them(
 }
 
 #[tokio::test]
-async fn strangers_learn_why_they_are_refused() {
+async fn refused_handshake_reports_the_reason() {
     let test_node = TestNode::open("127.0.0.1:0", settings(identity(2))).await;
     let other_secret = settings(Identity { secret: b"simsim".to_vec(), ..identity(1) });
     let refused = identify(&other_secret, &test_node.address).await;
     assert!(matches!(refused, Err(DialError::HandshakeError(HandshakeError::Ours(Refusal::Secret)))), "{refused:?}");
-    let other_town = settings(Identity { cluster_name: "city".into(), ..identity(1) });
-    let refused = identify(&other_town, &test_node.address).await;
+    let other_cluster = settings(Identity { cluster_name: "city".into(), ..identity(1) });
+    let refused = identify(&other_cluster, &test_node.address).await;
     assert!(
         matches!(&refused, Err(DialError::HandshakeError(HandshakeError::Theirs(Refusal::Cluster(name)))) if name == "town")
     );
@@ -251,7 +252,7 @@ async fn when_the_peer_dies_calls_are_lost_at_once_and_the_link_comes_back_by_it
 }
 
 #[tokio::test]
-async fn a_call_without_an_answer_is_late_and_a_late_answer_is_only_counted() {
+async fn unanswered_call_times_out_and_a_late_response_is_counted() {
     let ours = settings(identity(1));
     let (test_node, link, _changes) = pair(ours.clone()).await;
     let timeout = Duration::from_millis(30);
@@ -265,16 +266,16 @@ async fn a_call_without_an_answer_is_late_and_a_late_answer_is_only_counted() {
 }
 
 #[tokio::test]
-async fn a_link_over_which_nothing_comes_back_is_dialed_again() {
+async fn silent_link_reconnects() {
     let limits = Limits { silence: Duration::from_millis(50), ..Limits::default() };
-    let (_house, link, mut changes) = pair(limited(identity(1), limits)).await;
+    let (_test_node, link, mut changes) = pair(limited(identity(1), limits)).await;
     assert_eq!(link.ask(b"!".to_vec(), Duration::from_millis(80)).await, Err(CallError::Late));
     assert_eq!(change(&mut changes).await, (NodeId([2; 20]), false));
     assert_eq!(change(&mut changes).await, (NodeId([2; 20]), true));
 }
 
 #[tokio::test]
-async fn a_silent_link_is_dialed_again_though_nobody_calls_any_more() {
+async fn silent_link_reconnects_without_further_calls() {
     let limits = Limits { silence: Duration::from_millis(500), ..Limits::default() };
     let (_node, link, mut changes) = pair(limited(identity(1), limits)).await;
     assert_eq!(link.ask(b"!".to_vec(), Duration::from_millis(10)).await, Err(CallError::Late));
@@ -283,7 +284,7 @@ async fn a_silent_link_is_dialed_again_though_nobody_calls_any_more() {
 }
 
 #[tokio::test]
-async fn a_late_answer_ends_the_silence() {
+async fn late_response_keeps_the_link_up() {
     let limits = Limits { silence: Duration::from_secs(2), ..Limits::default() };
     let (node, link, mut changes) = pair(limited(identity(1), limits)).await;
     assert_eq!(link.ask(b"?".to_vec(), Duration::from_millis(10)).await, Err(CallError::Late));
@@ -293,7 +294,7 @@ async fn a_late_answer_ends_the_silence() {
 }
 
 #[tokio::test]
-async fn stopping_fails_what_is_pending_and_what_comes_after() {
+async fn stopping_a_link_fails_pending_and_later_calls() {
     let (test_node, link, mut changes) = pair(settings(identity(1))).await;
     let (sender, mut outcomes) = mpsc::unbounded_channel();
     link.call(b"?".to_vec(), SOON, Box::new(move |outcome| sender.send(outcome).unwrap_or_default()));
@@ -307,7 +308,7 @@ async fn stopping_fails_what_is_pending_and_what_comes_after() {
     assert!(timeout(Duration::from_millis(100), changes.recv()).await.is_err(), "it stays down");
 }
 
-/// A listener that shakes hands with one dialer, and the socket it then has.
+/// Starts a listener that completes one handshake and returns the connection.
 async fn bare_peer(node: u8) -> (String, JoinHandle<Connection>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -317,24 +318,24 @@ async fn bare_peer(node: u8) -> (String, JoinHandle<Connection>) {
 }
 
 #[tokio::test]
-async fn a_peer_that_never_reads_is_felt_and_bounded() {
+async fn peer_that_never_reads_causes_backpressure_with_a_bounded_queue() {
     let (address, accepted) = bare_peer(2).await;
     let limits = Limits { queue_bytes: 1 << 20, queue_bytes_max: 4 << 20, ..Limits::default() };
     let ours = limited(identity(1), limits);
     let (link, mut changes) = link_to(&address, &ours, 2);
     assert_eq!(change(&mut changes).await, (NodeId([2; 20]), true));
     let stream = accepted.await.unwrap();
-    // The kernel takes some megabytes; then the queue fills.
+    // The kernel buffers a few megabytes before the queue starts to fill.
     for told in 0.. {
         if timeout(Duration::from_millis(300), link.writable(Size::Short)).await.is_err() {
             break;
         }
-        assert!(told < 10_000, "nobody is held up");
+        assert!(told < 10_000, "the sender never met backpressure");
         link.tell(vec![0; 100_000]);
         tokio::task::yield_now().await;
     }
     assert!(link.queued_bytes() > 1 << 20 && link.queued_bytes() < (1 << 20) + 200_000, "{}", link.queued_bytes());
-    // Who does not wait is refused, not queued without end.
+    // A sender that ignores backpressure is refused, so the queue stays bounded.
     for _ in 0..200 {
         link.tell(vec![0; 100_000]);
     }
@@ -346,11 +347,11 @@ async fn a_peer_that_never_reads_is_felt_and_bounded() {
     });
     assert_eq!(unsent.await.unwrap(), Err(CallError::NotSent));
     drop(stream);
-    timeout(SOON, link.writable(Size::Short)).await.expect("a broken link lets nobody wait");
+    timeout(SOON, link.writable(Size::Short)).await.expect("a broken link wakes its senders");
 }
 
 #[tokio::test]
-async fn what_never_reached_the_socket_is_not_called_lost() {
+async fn unwritten_call_fails_as_not_sent_rather_than_lost() {
     let (address, accepted) = bare_peer(2).await;
     let (link, mut changes) = link_to(&address, &settings(identity(1)), 2);
     change(&mut changes).await;
@@ -358,7 +359,7 @@ async fn what_never_reached_the_socket_is_not_called_lost() {
     let (sender, mut outcomes) = mpsc::unbounded_channel();
     for n in 0..2 {
         let sender = sender.clone();
-        // More than the kernel takes, so that the first fills the tube and the second waits behind it.
+        // The body exceeds the kernel's buffers, so the second call stays queued behind the first.
         let done = move |outcome: Result<Bytes, CallError>| sender.send((n, outcome.unwrap_err())).unwrap_or_default();
         link.call(vec![0; 30 << 20], Duration::from_secs(60), Box::new(done));
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -369,27 +370,27 @@ async fn what_never_reached_the_socket_is_not_called_lost() {
 }
 
 #[tokio::test]
-async fn an_asker_that_never_reads_stops_being_read() {
+async fn listener_stops_reading_from_a_caller_that_never_reads() {
     let limits = Limits { load_bytes_max: 1 << 20, ..Limits::default() };
     let test_node = TestNode::open("127.0.0.1:0", limited(identity(2), limits)).await;
-    let mut line = dial(&settings(identity(1)), &test_node.address, None).await.unwrap();
+    let mut connection = dial(&settings(identity(1)), &test_node.address, None).await.unwrap();
     let mut call = BytesMut::new();
     encode_into(&mut call, Kind::Call, 1, &[0; 100_000]);
     let fill = async {
-        while let Ok(sent) = timeout(Duration::from_millis(500), line.writer.write_all(&call)).await {
+        while let Ok(sent) = timeout(Duration::from_millis(500), connection.writer.write_all(&call)).await {
             sent.unwrap();
         }
     };
-    assert!(timeout(10 * SOON, fill).await.is_ok(), "the pressure reaches the asker");
+    assert!(timeout(10 * SOON, fill).await.is_ok(), "backpressure reaches the caller");
     let taken = PeerStats::read(&test_node.settings.stats.frames_in);
     tokio::time::sleep(Duration::from_millis(50)).await;
     assert_eq!(PeerStats::read(&test_node.settings.stats.frames_in), taken);
     assert_eq!(PeerStats::read(&test_node.settings.stats.answers_dropped), 0);
-    // Once the asker reads, it goes on.
+    // The node resumes once the caller reads its responses.
     let mut sink = BytesMut::new();
     let drain = async {
         while PeerStats::read(&test_node.settings.stats.frames_in) < taken + 10 {
-            assert!(line.reader.read_buf(&FrameReader::new(1000), &mut sink).await.unwrap() > 0);
+            assert!(connection.reader.read_buf(&FrameReader::new(1000), &mut sink).await.unwrap() > 0);
             sink.clear();
         }
     };
@@ -403,10 +404,13 @@ async fn a_corrupt_frame_closes_the_link_on_either_side() {
     encode_into(&mut bytes, Kind::Tell, 0, b"news");
     *bytes.last_mut().unwrap() ^= 1;
 
-    let mut line = dial(&settings(identity(1)), &test_node.address, None).await.unwrap();
-    line.writer.write_all(&bytes).await.unwrap();
+    let mut connection = dial(&settings(identity(1)), &test_node.address, None).await.unwrap();
+    connection.writer.write_all(&bytes).await.unwrap();
     assert_eq!(
-        timeout(SOON, line.reader.read_buf(&FrameReader::new(1000), &mut BytesMut::new())).await.unwrap().unwrap_or(0),
+        timeout(SOON, connection.reader.read_buf(&FrameReader::new(1000), &mut BytesMut::new()))
+            .await
+            .unwrap()
+            .unwrap_or(0),
         0
     );
     assert_eq!(PeerStats::read(&test_node.settings.stats.frames_corrupt), 1);
@@ -422,7 +426,7 @@ async fn a_corrupt_frame_closes_the_link_on_either_side() {
 }
 
 #[tokio::test]
-async fn before_the_handshake_nothing_large_is_taken_and_nothing_is_served() {
+async fn large_frames_and_messages_are_rejected_before_the_handshake() {
     let test_node = TestNode::open("127.0.0.1:0", settings(identity(2))).await;
     for (kind, length) in [(Kind::Handshake, 5000), (Kind::Tell, 4)] {
         let mut bytes = BytesMut::new();
@@ -435,7 +439,7 @@ async fn before_the_handshake_nothing_large_is_taken_and_nothing_is_served() {
 }
 
 #[tokio::test]
-async fn a_new_life_closes_the_connections_of_the_old_one() {
+async fn new_incarnation_closes_the_connections_of_the_old_one() {
     let test_node = TestNode::open("127.0.0.1:0", settings(identity(2))).await;
     let mut old = dial(&settings(identity(1)), &test_node.address, None).await.unwrap();
     let with_new_epoch = settings(Identity { start_number: 2, ..identity(1) });
@@ -461,7 +465,7 @@ async fn a_new_life_closes_the_connections_of_the_old_one() {
 }
 
 #[tokio::test]
-async fn an_address_can_be_asked_without_knowing_who_is_there() {
+async fn address_can_be_called_without_a_known_node_id() {
     let test_node = TestNode::open("127.0.0.1:0", settings(identity(2))).await;
     let ours = settings(identity(1));
     let (hello, answer) = ask_address(&ours, &test_node.address, b"who".to_vec(), SOON).await.unwrap();

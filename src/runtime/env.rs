@@ -56,13 +56,13 @@ pub fn wall_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX).saturating_sub(*BEHIND_MS)
 }
 
-/// Random bytes nobody can guess.
+/// Returns unpredictable random bytes.
 pub fn random_bytes<const COUNT: usize>() -> [u8; COUNT] {
     if is_simulated() { simulation::random_bytes() } else { rand::random() }
 }
 
-/// Erases the type of a task before it is spawned. Tokio compiles its task machinery again for each type, which would be a
-/// tenth of all the code in this crate.
+/// Erases the type of a task before it is spawned. Tokio compiles its task machinery again for each type, which would
+/// be a tenth of all the code in this crate.
 pub fn boxed<T>(task: impl Future<Output = T> + Send + 'static) -> Pin<Box<dyn Future<Output = T> + Send>> {
     Box::pin(task)
 }
@@ -72,7 +72,7 @@ pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) 
     tokio::spawn(boxed(task))
 }
 
-/// Lets every task go first that is ready now. Unlike after `yield_now`, any thread may go on with the caller.
+/// Lets all ready tasks run first. Unlike with `yield_now`, any thread may then resume the caller.
 pub async fn yield_to_ready() {
     let mut yielded = false;
     poll_fn(|context| match std::mem::replace(&mut yielded, true) {
@@ -85,11 +85,11 @@ pub async fn yield_to_ready() {
     .await;
 }
 
-/// A piece of work ended by a panic, which has been logged.
+/// A future panicked. The panic has been logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Panicked;
 
-/// Runs a future to its end, or to a panic in it, which goes no further.
+/// Runs a future to completion, and converts a panic into an error.
 pub async fn catch_panic<T>(work: impl Future<Output = T>) -> Result<T, Panicked> {
     let mut work = pin!(work);
     poll_fn(|context| match catch_unwind(AssertUnwindSafe(|| work.as_mut().poll(context))) {
@@ -100,18 +100,18 @@ pub async fn catch_panic<T>(work: impl Future<Output = T>) -> Result<T, Panicked
     .await
 }
 
-/// How long work rests that ended by a panic.
-const REST: Duration = Duration::from_secs(1);
+/// The delay before a task that panicked is restarted.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// Does work that others wait for, as long as the node lives: where it ends by a panic it is begun anew.
+/// Runs a long-lived task that others depend on, and restarts it whenever it panics.
 pub async fn restart_on_panic<F: Future<Output = ()>>(what: &str, work: impl Fn() -> F) {
     while catch_panic(work()).await.is_err() {
         tracing::error!("{what}: this task panicked and will be restarted; please report this bug");
-        tokio::time::sleep(REST).await;
+        tokio::time::sleep(RESTART_DELAY).await;
     }
 }
 
-/// A random number nobody can guess.
+/// Returns an unpredictable random number.
 pub fn random_u64() -> u64 {
     u64::from_le_bytes(random_bytes())
 }
@@ -122,7 +122,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     #[tokio::test]
-    async fn work_that_panics_is_begun_anew_and_work_that_ends_is_over() {
+    async fn task_is_restarted_after_a_panic_but_not_after_completion() {
         let begun = AtomicUsize::new(0);
         let work = || async {
             yield_to_ready().await;

@@ -5,8 +5,8 @@
 //! admission rules.
 //!
 //! # Contract
-//! - Only values of [`BUDGETED_BYTES_MIN`] or more are counted, and small values when one batch has many of them. Other work
-//!   neither reserves memory nor waits.
+//! - Only values of [`BUDGETED_BYTES_MIN`] or more are counted, and small values when one batch has many of them. Other
+//!   work neither reserves memory nor waits.
 //! - A wait times out after [`WAIT_MAX`] with [`NoSpace`], and reserves nothing in that case.
 //! - A value that is attached to its share ([`Share::cover`]) counts until the last reference to it is dropped,
 //!   wherever that happens.
@@ -26,18 +26,18 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// From so many bytes on a value is counted.
+/// The minimum size of a value that counts against the budget.
 pub const BUDGETED_BYTES_MIN: usize = 64 * 1024;
 
-/// How long anybody waits for memory.
+/// The maximum time to wait for memory.
 pub const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// Others held the memory for as long as one waits.
+/// A wait for memory timed out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("other requests held the memory for large values for too long")]
 pub struct NoSpace;
 
-/// The memory for large values. See the module.
+/// A node's memory budget for large values.
 pub struct Memory {
     state: Mutex<State>,
     request_bytes_max: u64,
@@ -49,27 +49,27 @@ pub struct Memory {
 
 struct State {
     admission: Admission,
-    /// Who waits, and how they hear that they need not any longer.
-    hearing: HashMap<HolderId, oneshot::Sender<()>>,
+    /// The waiting holders, each with the channel that notifies it of a grant.
+    waiters: HashMap<HolderId, oneshot::Sender<()>>,
 }
 
-/// How the memory for large values does.
+/// Statistics of the memory budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryStats {
-    /// Bytes that may be held before everybody has to wait.
+    /// The size of the budget.
     pub limit_bytes: u64,
     /// Bytes that are held.
     pub used_bytes: u64,
-    /// How many wait.
+    /// The number of holders that are waiting now.
     pub waiting: usize,
-    /// How many ever had to.
+    /// The total number of waits.
     pub waits: u64,
-    /// How many of those waited in vain.
+    /// The number of waits that timed out.
     pub refusals: u64,
 }
 
 impl Memory {
-    /// So many bytes, all free.
+    /// Creates a budget of `limit_bytes` with the default limit per request.
     pub fn new(limit_bytes: u64) -> Arc<Memory> {
         Memory::with_request_limit(limit_bytes, limit_bytes.max(sizes::REQUEST_BYTES_USUAL))
     }
@@ -78,7 +78,7 @@ impl Memory {
     pub fn with_request_limit(limit_bytes: u64, request_bytes_max: u64) -> Arc<Memory> {
         Arc::new(Memory {
             request_bytes_max,
-            state: Mutex::new(State { admission: Admission::new(limit_bytes), hearing: HashMap::new() }),
+            state: Mutex::new(State { admission: Admission::new(limit_bytes), waiters: HashMap::new() }),
             next: AtomicU64::new(0),
             waits: AtomicU64::new(0),
             refusals: AtomicU64::new(0),
@@ -86,7 +86,7 @@ impl Memory {
         })
     }
 
-    /// Somebody who may want some.
+    /// Creates a holder that can reserve memory in `lane`.
     pub fn holder(self: &Arc<Self>, lane: Lane) -> Arc<Holder> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         Arc::new(Holder {
@@ -103,12 +103,12 @@ impl Memory {
         self.request_bytes_max
     }
 
-    /// Whether anybody waits.
+    /// Whether any holder is waiting for memory.
     pub fn is_wanted(&self) -> bool {
         self.is_wanted.load(Ordering::Relaxed)
     }
 
-    /// A look at it.
+    /// Returns the current statistics.
     pub fn stats(&self) -> MemoryStats {
         let state = self.state.lock();
         MemoryStats {
@@ -120,36 +120,36 @@ impl Memory {
         }
     }
 
-    /// Changes the books, and tells those who need not wait any longer.
+    /// Updates the accounts, and wakes the holders whose requests were granted.
     fn change(&self, change: impl FnOnce(&mut Admission) -> Vec<HolderId>) {
         let mut state = self.state.lock();
         for granted in change(&mut state.admission) {
-            if let Some(told) = state.hearing.remove(&granted) {
-                // If nobody hears it, the holder is about to be dropped, and gives it back then.
-                let _ = told.send(());
+            if let Some(sender) = state.waiters.remove(&granted) {
+                // If the receiver is gone, the grant is released at the latest when its holder is dropped.
+                let _ = sender.send(());
             }
         }
         self.is_wanted.store(state.admission.waiting() > 0, Ordering::Relaxed);
     }
 }
 
-/// A request, or a frame of another node, that may hold large values. What it has left is free again when it is dropped.
+/// The memory account of a client request or of a frame from another node. Dropping it releases its reservation.
 pub struct Holder {
     memory: Arc<Memory>,
     lane: Lane,
     id: HolderId,
-    /// Granted, and not in use yet.
+    /// The bytes that are reserved but not yet in use.
     spare_bytes: AtomicU64,
     is_used: AtomicBool,
 }
 
 impl Holder {
-    /// Waits until so many bytes more may be held. They are for the shares taken next.
+    /// Reserves `bytes` more for later shares, and waits if necessary.
     pub async fn reserve(&self, bytes: u64) -> Result<(), NoSpace> {
         self.reserve_within(WAIT_MAX, bytes).await
     }
 
-    /// Waits until so many bytes are reserved, together with what is already.
+    /// Raises the reservation to at least `bytes`, and waits if necessary.
     pub async fn ensure(&self, bytes: u64) -> Result<(), NoSpace> {
         match bytes.saturating_sub(self.spare_bytes.load(Ordering::Acquire)) {
             0 => Ok(()),
@@ -158,60 +158,61 @@ impl Holder {
     }
 
     async fn reserve_within(&self, allowed: Duration, bytes: u64) -> Result<(), NoSpace> {
-        let (told, hear) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         {
-            let mut state = self.books();
+            let mut state = self.lock_state();
             if state.admission.ask(self.lane, self.id, bytes) {
                 self.spare_bytes.fetch_add(bytes, Ordering::AcqRel);
                 return Ok(());
             }
-            state.hearing.insert(self.id, told);
+            state.waiters.insert(self.id, sender);
             self.memory.is_wanted.store(true, Ordering::Relaxed);
         }
         self.memory.waits.fetch_add(1, Ordering::Relaxed);
         let waiting = Waiting { holder: self, bytes };
-        let heard = tokio::time::timeout(allowed, hear).await;
+        let outcome = tokio::time::timeout(allowed, receiver).await;
         drop(waiting);
-        if !matches!(heard, Ok(Ok(()))) {
+        if !matches!(outcome, Ok(Ok(()))) {
             self.memory.refusals.fetch_add(1, Ordering::Relaxed);
             return Err(NoSpace);
         }
         Ok(())
     }
 
-    /// Reserves so many bytes if nobody has to wait for that.
+    /// Reserves `bytes` if that is possible without waiting.
     pub fn try_reserve(&self, bytes: u64) -> bool {
-        let granted = self.books().admission.try_ask(self.lane, self.id, bytes);
+        let granted = self.lock_state().admission.try_ask(self.lane, self.id, bytes);
         self.spare_bytes.fetch_add(if granted { bytes } else { 0 }, Ordering::AcqRel);
         granted
     }
 
-    /// The share of something that is in memory already, whether there is room or not; out of what is reserved, if that is enough.
+    /// Accounts for memory that is already allocated, even if it exceeds the budget. The share comes out of the
+    /// reservation if that is large enough.
     pub fn take(self: &Arc<Self>, bytes: u64) -> Share {
         if !self.take_spare(bytes) {
-            self.books().admission.charge(self.id, bytes);
+            self.lock_state().admission.charge(self.id, bytes);
         }
         Share { holder: self.clone(), bytes }
     }
 
-    /// The same if there is room; else it is to be let go.
+    /// Like [`Holder::take`], but returns `None` if the budget is exhausted. The caller must then drop the value.
     pub fn try_take(self: &Arc<Self>, bytes: u64) -> Option<Share> {
-        let has = self.take_spare(bytes) || self.books().admission.try_ask(self.lane, self.id, bytes);
+        let has = self.take_spare(bytes) || self.lock_state().admission.try_ask(self.lane, self.id, bytes);
         has.then(|| Share { holder: self.clone(), bytes })
     }
 
-    /// As [`Holder::try_take`], and also by the overdraft of its lane if no other holder has that.
+    /// Like [`Holder::try_take`], but also claims the lane's overdraft if no other holder has it.
     pub fn try_overdraw(self: &Arc<Self>, bytes: u64) -> Option<Share> {
-        let has = self.take_spare(bytes) || self.books().admission.try_overdraw(self.lane, self.id, bytes);
+        let has = self.take_spare(bytes) || self.lock_state().admission.try_overdraw(self.lane, self.id, bytes);
         has.then(|| Share { holder: self.clone(), bytes })
     }
 
-    /// What it holds without what is only reserved.
+    /// The bytes in use, excluding the unused reservation.
     pub fn used_bytes(&self) -> u64 {
         self.held_bytes().saturating_sub(self.spare_bytes.load(Ordering::Acquire))
     }
 
-    /// All that it holds, in use or not.
+    /// The bytes held, including the unused reservation.
     pub fn held_bytes(&self) -> u64 {
         self.memory.state.lock().admission.held(self.id)
     }
@@ -226,7 +227,7 @@ impl Holder {
         self.is_used() && self.memory.state.lock().admission.blocks_others(self.lane, self.id)
     }
 
-    /// For whom it holds something.
+    /// The lane to which this holder belongs.
     pub fn lane(&self) -> Lane {
         self.lane
     }
@@ -236,7 +237,7 @@ impl Holder {
         self.is_used.load(Ordering::Relaxed)
     }
 
-    /// Gives back what is reserved and not in use.
+    /// Releases the unused reservation.
     pub fn give_back(&self) {
         match self.spare_bytes.swap(0, Ordering::AcqRel) {
             0 => {}
@@ -244,8 +245,8 @@ impl Holder {
         }
     }
 
-    /// The books, in which it is about to stand.
-    fn books(&self) -> MutexGuard<'_, State> {
+    /// Locks the budget's state, and marks this holder as needing cleanup when it is dropped.
+    fn lock_state(&self) -> MutexGuard<'_, State> {
         self.is_used.store(true, Ordering::Relaxed);
         self.memory.state.lock()
     }
@@ -269,7 +270,7 @@ impl Drop for Holder {
     }
 }
 
-/// Ends a wait that is over, or of which nobody wants to know any more.
+/// Removes a holder from the queue when its wait ends or is cancelled.
 struct Waiting<'a> {
     holder: &'a Holder,
     bytes: u64,
@@ -280,7 +281,7 @@ impl Drop for Waiting<'_> {
         let Holder { memory, id, spare_bytes, .. } = self.holder;
         memory.change(|admission| admission.give_up(*id));
         // A grant may arrive just as the wait is abandoned. It becomes a reservation, so that `give_back` releases it.
-        if memory.state.lock().hearing.remove(id).is_none() {
+        if memory.state.lock().waiters.remove(id).is_none() {
             spare_bytes.fetch_add(self.bytes, Ordering::AcqRel);
         }
     }
@@ -293,7 +294,7 @@ pub struct Share {
 }
 
 impl Share {
-    /// So many bytes.
+    /// The size of the share.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -303,14 +304,14 @@ impl Share {
         self.bytes += std::mem::take(&mut other.bytes);
     }
 
-    /// A part of it, to be let go of apart; at most what is left.
+    /// Splits off up to `bytes` as a share that can be released separately.
     pub fn part(&mut self, bytes: u64) -> Share {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
         Share { holder: self.holder.clone(), bytes }
     }
 
-    /// The same value, which from now on counts for as long as anybody has a copy of it.
+    /// Attaches the share to `value`, so that it counts until the last clone of the returned value is dropped.
     pub fn cover(self, value: Bytes) -> Bytes {
         Bytes::from_owner(Covered { value, _share: self })
     }
@@ -326,7 +327,7 @@ impl Drop for Share {
 
 struct Covered {
     value: Bytes,
-    /// Let go of after the value.
+    /// Declared last, so that it is dropped after the value.
     _share: Share,
 }
 
@@ -345,12 +346,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_covered_value_counts_until_its_last_copy_is_let_go() {
+    async fn covered_value_counts_until_its_last_clone_is_dropped() {
         let memory = Memory::new(100);
         let holder = memory.holder(Lane::Client);
         holder.reserve(60).await.unwrap();
         let value = holder.take(50).cover(Bytes::from_static(b"value"));
-        assert_eq!((&value[..], used(&memory)), (&b"value"[..], 60), "out of what is reserved");
+        assert_eq!((&value[..], used(&memory)), (&b"value"[..], 60), "the share comes out of the reservation");
         let part = value.slice(1..2);
         drop(value);
         holder.give_back();
@@ -362,13 +363,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_goes_on_when_there_is_room_and_leaves_nothing_when_it_gives_up() {
+    async fn waiter_resumes_when_memory_is_freed_and_cancellation_leaks_nothing() {
         let memory = Memory::new(100);
         let [first, overdraft, second, third] = [(); 4].map(|()| memory.holder(Lane::Client));
         let share = first.take(100);
         overdraft.reserve(1).await.unwrap();
         assert!(second.try_take(1).is_none() && !second.try_reserve(1) && !memory.is_wanted());
-        // As when a client goes away while it waits.
+        // Simulate a client that disconnects while it waits.
         let given_up = tokio::time::timeout(Duration::from_millis(5), third.reserve(1)).await;
         assert!(given_up.is_err() && !memory.is_wanted());
         let waits = async { second.reserve(30).await };
@@ -397,7 +398,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nobody_waits_for_ever() {
+    async fn wait_for_memory_times_out() {
         let memory = Memory::new(100);
         let [first, overdraft, second] = [(); 3].map(|()| memory.holder(Lane::Client));
         let _share = first.take(100);

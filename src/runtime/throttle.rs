@@ -26,16 +26,16 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 /// The longest time that [`RepairThrottle::take_time`] charges for.
 const TIME_MAX: Duration = Duration::from_millis(60);
 
-/// What is allowed until somebody sets it.
+/// The settings that apply until [`RepairThrottle::set`] is called.
 const SETTINGS: Settings = Settings { target_us: 50_000, bytes_per_s_max: 64 << 20 };
 
 /// One node's budget for background work.
 pub struct RepairThrottle {
     began: Instant,
     limit: Mutex<RateLimit>,
-    /// How many requests of this second took how long.
+    /// The histogram of request latencies in the current second.
     latencies: Striped<[AtomicU32; BUCKETS]>,
-    /// First come, first served.
+    /// Callers hold this lock while they wait, so they are served in arrival order.
     turn: tokio::sync::Mutex<()>,
     waiting: AtomicU64,
     bytes: AtomicU64,
@@ -43,16 +43,16 @@ pub struct RepairThrottle {
     tasks: [Steering; Task::ALL.len()],
 }
 
-/// What INFO shows.
+/// The throttle's statistics for `INFO`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ThrottleStats {
-    /// Bytes a second that background work may move now.
+    /// The current rate limit for background work.
     pub bytes_per_s: u64,
     /// Tasks that wait for their bytes.
     pub waiting: u64,
     /// Bytes taken so far.
     pub bytes: u64,
-    /// The 99th percentile of the foreground over the last seconds, in microseconds.
+    /// The 99th percentile of recent request latencies, in microseconds.
     pub p99_us: u64,
 }
 
@@ -71,13 +71,13 @@ impl Default for RepairThrottle {
 }
 
 impl RepairThrottle {
-    /// Goes by other settings from now on: `throttle-latency-target-ms`, `throttle-bytes-per-s-max`.
+    /// Applies `throttle-latency-target-ms` and `throttle-bytes-per-s-max`.
     pub fn set(&self, target_ms: u64, bytes_per_s_max: u64) {
         let settings = Settings { target_us: target_ms.saturating_mul(1000), bytes_per_s_max };
         self.limit.lock().set(settings, self.now_ms());
     }
 
-    /// A client's requests took so long.
+    /// Records the latency of a batch of client requests.
     pub fn observe(&self, latency: Duration) {
         let us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
         self.latencies.local()[Latencies::bucket(us)].fetch_add(1, Ordering::Relaxed);
@@ -87,7 +87,7 @@ impl RepairThrottle {
         &self.tasks[task as usize]
     }
 
-    /// Waits while a task is paused. Call it before anything is begun, and hold nothing that others wait for.
+    /// Waits while a task is paused. Call it before starting work, and without holding anything that others need.
     pub async fn allowed(&self, task: Task) {
         self.of(task).allowed().await;
     }
@@ -97,28 +97,28 @@ impl RepairThrottle {
         self.of(task).is_paused()
     }
 
-    /// Pauses a task for so long, or lets it go on.
+    /// Pauses a task for the given time. `None` resumes it.
     pub fn pause(&self, task: Task, pause: Option<Duration>) {
         self.of(task).pause(pause);
     }
 
-    /// The most bytes a second that a task may move from now on, whatever the budget allows; 0: what that allows.
+    /// Sets a task's own rate limit. With zero, only the shared budget applies.
     pub fn limit(&self, task: Task, bytes_per_s: u64) {
         self.of(task).set_limit(bytes_per_s);
     }
 
-    /// What a task has done, and how it is steered.
+    /// Returns a task's progress, rate limit and pause.
     pub fn task(&self, task: Task) -> TaskStats {
         self.of(task).stats()
     }
 
-    /// Waits until a task may move so many bytes.
+    /// Waits until a task may transfer `bytes`.
     pub async fn take(&self, task: Task, bytes: u64) {
-        self.take_worth(task, bytes, bytes).await;
+        self.charge(task, bytes, bytes).await;
     }
 
-    /// As [`RepairThrottle::take`], for so many bytes of the common budget.
-    async fn take_worth(&self, task: Task, moved: u64, bytes: u64) {
+    /// Charges `moved` to the task's own limit and `bytes` to the shared budget, and waits for both.
+    async fn charge(&self, task: Task, moved: u64, bytes: u64) {
         self.of(task).take(moved, || self.now_ms()).await;
         let _waiting = Waiting::new(&self.waiting);
         let _turn = self.turn.lock().await;
@@ -132,15 +132,15 @@ impl RepairThrottle {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Waits for bytes that were moved already, or for as many as the time it took is worth: who asks after each step works
-    /// half of the time at most, and ever less while less is allowed.
+    /// Charges a finished step for its bytes, or for its duration at the maximum rate if that costs more. A task that
+    /// calls this after each step works at most half of the time, and less as the rate falls.
     pub async fn take_time(&self, task: Task, bytes: u64, took: Duration) {
         let most = self.limit.lock().bytes_per_s_max();
         let worth = u128::from(most) * took.min(TIME_MAX).as_micros() / 1_000_000;
-        self.take_worth(task, bytes, bytes.max(u64::try_from(worth).unwrap_or(u64::MAX))).await;
+        self.charge(task, bytes, bytes.max(u64::try_from(worth).unwrap_or(u64::MAX))).await;
     }
 
-    /// Steers, for ever.
+    /// Adjusts the rate once a second. It never returns.
     pub async fn run(&self) {
         let mut seconds = interval(Duration::from_secs(1));
         seconds.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -154,7 +154,7 @@ impl RepairThrottle {
         }
     }
 
-    /// What INFO shows.
+    /// Returns the statistics for `INFO`.
     pub fn stats(&self) -> ThrottleStats {
         let limit = self.limit.lock();
         ThrottleStats {
@@ -170,7 +170,7 @@ impl RepairThrottle {
     }
 }
 
-/// Counts one who waits, also when the wait is given up.
+/// Counts a waiting caller until its wait ends or is cancelled.
 struct Waiting<'a>(&'a AtomicU64);
 
 impl Waiting<'_> {
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_takes_turns_works_half_of_the_time_at_most() {
+    async fn take_time_limits_work_to_half_of_the_time() {
         let throttle = throttle();
         let begun = Instant::now();
         for _ in 0..5 {
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_requests_took_is_steered_by() {
+    async fn slow_requests_lower_the_rate() {
         let throttle = throttle();
         throttle.observe(Duration::from_millis(80));
         let seconds = tokio::time::timeout(Duration::from_millis(100), throttle.run()).await;
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_gives_up_waiting_takes_nothing() {
+    async fn cancelled_wait_consumes_no_budget() {
         let throttle = throttle();
         throttle.take(Task::Handoff, 1_600).await;
         assert!(

@@ -40,7 +40,7 @@ use tokio::time::timeout;
 /// The maximum number of open connections.
 pub const CONNECTIONS_MAX: usize = 64;
 
-/// How long the TLS handshake may take, and then again the request's headers.
+/// The timeout for the TLS handshake, and separately for the request's headers.
 pub const REQUEST_MAX: Duration = Duration::from_secs(5);
 
 /// How long a connection may last.
@@ -50,16 +50,16 @@ pub const CONNECTION_MAX: Duration = Duration::from_secs(15);
 const HEADER_BYTES_MAX: usize = 16 << 10;
 
 /// The pause after a failure to accept a connection.
-const REST: Duration = Duration::from_millis(100);
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// How much input is discarded after a response. Closing a socket with unread input would discard the response.
 const IGNORED_BYTES_MAX: u64 = 8 << 20;
 
 /// Serves this socket until the future is dropped, which closes every connection.
 pub async fn serve(listener: TcpListener, server: Arc<Server>) {
-    let (places, console) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), Arc::new(Console::new(server.clone())));
+    let (permits, console) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), Arc::new(Console::new(server.clone())));
     let mut connections = JoinSet::new();
-    while let Ok(place) = places.clone().acquire_owned().await {
+    while let Ok(permit) = permits.clone().acquire_owned().await {
         let accepted = loop {
             tokio::select! {
                 biased;
@@ -73,10 +73,10 @@ pub async fn serve(listener: TcpListener, server: Arc<Server>) {
             Ok((stream, from)) => {
                 let (server, console) = (server.clone(), console.clone());
                 connections.spawn(boxed(async move {
-                    if let Ok(Err(why)) = timeout(CONNECTION_MAX, converse(stream, from, &server, &console)).await {
+                    if let Ok(Err(why)) = timeout(CONNECTION_MAX, serve_one(stream, from, &server, &console)).await {
                         tracing::debug!("a connection from {from} to the admin port failed: {why}");
                     }
-                    drop(place);
+                    drop(permit);
                 }));
             }
             Err(why) => {
@@ -84,13 +84,13 @@ pub async fn serve(listener: TcpListener, server: Arc<Server>) {
                     "the admin port cannot accept a connection: {why}; will retry; if there are too many open files, \
                      raise ulimit -n"
                 );
-                tokio::time::sleep(REST).await;
+                tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }
     }
 }
 
-async fn converse(stream: TcpStream, from: SocketAddr, server: &Arc<Server>, console: &Console) -> io::Result<()> {
+async fn serve_one(stream: TcpStream, from: SocketAddr, server: &Arc<Server>, console: &Console) -> io::Result<()> {
     let local = stream.local_addr()?;
     let mut stream = match server.config.load().tls_port {
         0 => Stream::Plain(stream),
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_guarded_as_clients_are() {
+    fn admin_port_enforces_protected_mode_and_passwords() {
         let mut config = Config::default();
         assert_eq!(refusal(&config, "127.0.0.1:1", "/metrics", ""), None);
         assert_eq!(refusal(&config, "[::ffff:127.0.0.1]:1", "/metrics", ""), None);

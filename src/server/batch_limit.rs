@@ -10,13 +10,13 @@
 /// The most requests in one batch.
 pub const BATCH_REQUESTS_MAX: usize = 1024;
 
-/// The most in a connection's first batch, before anything is known of its replies.
+/// The limit for a connection's first batch, when the size of its replies is still unknown.
 const BATCH_REQUESTS_FIRST: usize = 128;
 
-/// Once a batch's requests have so many bytes, it is full: more would only take longer than a request may.
+/// A batch is full once its requests reach this size. A larger one could exceed the request timeout.
 pub const BATCH_BYTES_MAX: usize = 1024 * 1024;
 
-/// Replies of one batch beyond so many bytes make the next batch smaller.
+/// If a batch's replies exceed this size, the next batch is smaller.
 const REPLY_BYTES_USUAL: usize = 8 * 1024 * 1024;
 
 /// How many requests the next batch may take.
@@ -32,12 +32,12 @@ impl Default for BatchLimit {
 }
 
 impl BatchLimit {
-    /// The most requests of the next batch; at least 1.
+    /// The maximum number of requests in the next batch, which is at least 1.
     pub fn requests(&self) -> usize {
         self.requests
     }
 
-    /// A batch of so many requests had replies of so many bytes.
+    /// Adjusts the limit after a batch of `requests` requests produced `bytes` bytes of replies.
     pub fn replied(&mut self, requests: usize, bytes: usize) {
         self.requests = if bytes > REPLY_BYTES_USUAL {
             let fitting = (requests as u128 * REPLY_BYTES_USUAL as u128 / bytes as u128) as usize;
@@ -53,9 +53,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn large_replies_make_small_batches_and_small_ones_large_again() {
+    fn batch_limit_shrinks_after_large_replies_and_then_recovers() {
         let mut batch_limit = BatchLimit::default();
-        assert_eq!(batch_limit.requests(), BATCH_REQUESTS_FIRST, "a stranger's first reads may all be of large values");
+        assert_eq!(batch_limit.requests(), BATCH_REQUESTS_FIRST, "a new client may read only large values");
         batch_limit.replied(1024, 1024 << 20);
         assert_eq!(batch_limit.requests(), 8);
         batch_limit.replied(8, 8 << 30);

@@ -37,26 +37,28 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::sync::{Mutex, watch};
 
-/// How often a connection that waits in a command looks whether its client is still there.
+/// How often a connection checks for a disconnect while its command is waiting.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A connection that waits in a command is closed once it has blocked other clients' memory for this many checks in a row.
-const BLOCKING_LOOKS_MAX: u32 = 5;
+/// A connection that waits in a command is closed once it has blocked other clients' memory for this many checks in a
+/// row.
+const BLOCKING_CHECKS_MAX: u32 = 5;
 
-/// The memory that a word of a request takes beside its bytes. As much again is reserved for the operation and the reply that it may cause.
-const WORD_BYTES: usize = 128;
+/// The memory overhead of each argument. The same amount is reserved again for the operation and reply that it may
+/// cause.
+const ARGUMENT_BYTES: usize = 128;
 
-/// A request with no more words counts only with its bytes.
-const UNCOUNTED_WORDS: usize = 4096;
+/// The number of arguments in a request for which no overhead is charged.
+const UNCOUNTED_ARGUMENTS: usize = 4096;
 
-/// How long a command that waits may go on when the node stops.
-const LAST_CHANCE: Duration = Duration::from_secs(1);
+/// How long a waiting command may continue once the node is stopping.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 
-/// What a connection has to do next.
-enum Came {
+/// The event that woke a connection.
+enum Event {
     /// Requests were read.
     Requests,
-    /// Others left something for the client.
+    /// A message was pushed to the client.
     Pushed,
 }
 
@@ -85,7 +87,7 @@ pub async fn serve(stream: Stream, session: Session, server: Arc<Server>, stop: 
         input: BytesMut::new(),
         requests: Vec::new(),
         request_bytes: 0,
-        is_passed_over: false,
+        has_skipped_request: false,
         has_read_ahead: false,
         awaits_since: None,
         incoming: None,
@@ -105,7 +107,7 @@ pub async fn serve(stream: Stream, session: Session, server: Arc<Server>, stop: 
         _ => tracing::debug!("connection {id} from {address} closed: {ended}"),
     }
     let Connection { session, writer, .. } = connection;
-    // As below.
+    // Remove the client from the client table before it sees the connection close.
     drop(session);
     writer.close().await;
 }
@@ -120,23 +122,23 @@ fn limits(config: &Config) -> Limits {
 }
 
 struct Connection {
-    /// Dropped before the stream: who sees that the connection has ended does not find it in the register any more.
+    /// Dropped before the stream, so that the client has left the client table by the time its socket closes.
     session: Session,
     writer: ReplyWriter,
     parser: RequestParser,
     input: BytesMut,
     requests: Vec<Request>,
-    /// Bytes of the input that those took.
+    /// The number of input bytes that `requests` were parsed from.
     request_bytes: usize,
-    /// The request behind those was skipped.
-    is_passed_over: bool,
+    /// Whether the request after `requests` was skipped for lack of memory.
+    has_skipped_request: bool,
     /// Whether the input has grown since requests were last gathered.
     has_read_ahead: bool,
-    /// Since when the rest of a request is awaited.
+    /// When the connection began to wait for the rest of an incomplete request.
     awaits_since: Option<Instant>,
-    /// The memory of requests that are large, from before they come until they are done.
+    /// The share of the memory budget for large requests. It is held from before they arrive until they finish.
     incoming: Option<Share>,
-    /// How the client sends those.
+    /// Tracks how fast the client sends large requests.
     progress: Progress,
     batch_limit: BatchLimit,
     server: Arc<Server>,
@@ -145,26 +147,26 @@ struct Connection {
 
 impl Connection {
     async fn run(&mut self) -> Result<std::convert::Infallible, Ended> {
-        // Later the client is told.
+        // A shutdown that begins after this check is signalled through `Client::drain`.
         if *self.stop.borrow() {
             return Err(Ended::Stopping);
         }
         loop {
             match self.read().await? {
-                Came::Requests => while self.step().await? {},
-                Came::Pushed => self.writer.hand_over_all().await?,
+                Event::Requests => while self.step().await? {},
+                Event::Pushed => self.writer.hand_over_all().await?,
             }
         }
     }
 
-    /// Runs one batch of what was read. False: more must be read.
+    /// Runs one batch from the input buffer. Returns false if more input is needed.
     async fn step(&mut self) -> Result<bool, Ended> {
         let gathered = self.gather();
         let more = matches!(gathered, Ok(true));
         if !self.requests.is_empty() {
             self.run_batch().await?;
         }
-        if std::mem::take(&mut self.is_passed_over) {
+        if std::mem::take(&mut self.has_skipped_request) {
             self.refuse().await?;
         }
         if self.session.closing {
@@ -188,7 +190,7 @@ impl Connection {
         Ok(std::mem::take(&mut self.has_read_ahead) || more)
     }
 
-    /// Takes whole requests out of the input, up to a batch. True: there may be more.
+    /// Parses up to one batch of complete requests. Returns true if the input may hold more.
     fn gather(&mut self) -> Result<bool, Ended> {
         let before = self.input.len();
         let gathered = self.gather_from_input();
@@ -200,13 +202,13 @@ impl Connection {
         self.requests.clear();
         let is_logged_in = self.session.is_logged_in();
         self.parser.set_authenticated(is_logged_in);
-        // What a stranger may send depends on the request before: logged in or not.
+        // Before login, parse one request at a time, because an `AUTH` changes the limits for the next one.
         let most = if is_logged_in { self.batch_limit.requests() } else { 1 };
         let mut bytes = 0;
         while self.requests.len() < most && bytes < BATCH_BYTES_MAX {
             let Some(request) = self.parser.next(&mut self.input).map_err(Ended::Broken)? else { return Ok(false) };
             let Some(name) = request.arguments.first() else {
-                self.is_passed_over = true;
+                self.has_skipped_request = true;
                 return Ok(true);
             };
             if name.eq_ignore_ascii_case(b"POST") || name.eq_ignore_ascii_case(b"Host:") {
@@ -233,7 +235,7 @@ impl Connection {
                 .requests
                 .iter()
                 .flat_map(|request| &request.arguments)
-                .map(|argument| argument.len() + WORD_BYTES / 4);
+                .map(|argument| argument.len() + ARGUMENT_BYTES / 4);
             Box::pin(eviction.delay(bytes.sum())).await;
         }
         let mut was_blocked = false;
@@ -261,13 +263,13 @@ impl Connection {
             ran.delivery.into_iter().for_each(Delivery::settle);
             drop(ran.claim);
             self.batch_limit.replied(count - self.requests.len(), bytes);
-            self.let_go();
+            self.release_memory();
             was_blocked = ran.is_blocked;
             if ran.is_blocked {
                 self.wait_for_keys().await?;
                 continue;
             }
-            // None is left, but for those that a pause holds up, or large values before them did.
+            // Requests remain only if they were delayed by a pause or by large values earlier in the batch.
             let Some(held) = self.requests.first() else { return Ok(()) };
             // A pause is the operator's choice, so the client is not closed for the memory that it holds meanwhile.
             let presence = Watched::new(&mut self.writer, &self.stop, None);
@@ -277,7 +279,7 @@ impl Connection {
         }
     }
 
-    /// Waits until the client's blocking command is to run again.
+    /// Waits until the client's blocking command should run again.
     async fn wait_for_keys(&mut self) -> Result<(), Ended> {
         let Some(mut waiter) = self.session.waiter.take() else { return Ok(()) };
         loop {
@@ -321,34 +323,34 @@ impl Connection {
         }
     }
 
-    /// What was answered is written: lets go of the memory that it had.
-    fn let_go(&mut self) {
+    /// Releases the memory of the requests whose replies have been written.
+    fn release_memory(&mut self) {
         if self.requests.is_empty() && self.session.transaction.is_none() {
             self.incoming = None;
         }
-        // Dropping the ration would not release its reservation: writes that are remembered for WAIT keep it alive.
+        // Dropping the read budget would not release its reservation, because writes recorded for `WAIT` keep it alive.
         self.session.read_budget.renew();
         if self.incoming.is_none() && self.session.read_budget.holder.is_used() {
-            // What is still on its way to other nodes counts for the old one.
+            // Data that is still being sent to other nodes stays charged to the old budget.
             self.session.read_budget = self.server.coordinator.read_budget();
         }
     }
 
-    /// Waits for memory when a large request is on its way. When there is none for too long, the request is skipped.
+    /// Reserves memory for a large request that is arriving. If the wait times out, the request is skipped.
     async fn make_room(&mut self) -> Result<(), Ended> {
         let arguments = self.parser.complete_words();
-        let of_words = arguments.saturating_sub(UNCOUNTED_WORDS) * WORD_BYTES;
-        // Halved, because twice what is coming is reserved, and the queue is there already.
+        let overhead = arguments.saturating_sub(UNCOUNTED_ARGUMENTS) * ARGUMENT_BYTES;
+        // The total is doubled below, but queued commands are already in memory and should count only once.
         let queued = self.session.transaction.as_ref().map_or(0, Transaction::bytes) / 2;
         let queued = if queued >= BATCH_BYTES_MAX { queued } else { 0 };
-        let coming = (self.input.len() + self.parser.wanted() + of_words + queued) as u64;
+        let coming = (self.input.len() + self.parser.wanted() + overhead + queued) as u64;
         let has = self.incoming.as_ref().map_or(0, Share::bytes);
         if (self.parser.wanted() > 0 || arguments > 0) && coming >= BUDGETED_BYTES_MIN as u64 && coming > has {
             let holder = self.session.read_budget.holder.clone();
             let reserved = tokio::select! {
                 biased;
                 () = std::future::ready(()), if 2 * coming > holder.request_bytes_max() => Err(NoSpace),
-                // For the request, and for what is made of it.
+                // Reserve for both the request and the data that is built from it.
                 reserved = holder.reserve(2 * (coming - has)) => reserved,
                 () = self.session.client.killed() => return Err(Ended::Asked),
             };
@@ -365,9 +367,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Answers a request that was skipped.
+    /// Replies with an `OOM` error to a request that was skipped.
     async fn refuse(&mut self) -> Result<(), Ended> {
-        self.let_go();
+        self.release_memory();
         self.session.transaction.iter_mut().for_each(Transaction::corrupt);
         if !self.session.take_reply() {
             return Ok(());
@@ -378,8 +380,8 @@ impl Connection {
         self.writer.write(vec![answer], false).await.map(drop)
     }
 
-    /// Waits for whatever comes first: requests, which are read, or something that others left for the client.
-    async fn read(&mut self) -> Result<Came, Ended> {
+    /// Waits until it has read more input or a message has been pushed to the client.
+    async fn read(&mut self) -> Result<Event, Ended> {
         let timeout_s = {
             let config = self.server.config.load();
             self.parser.set_limits(limits(&config));
@@ -391,7 +393,7 @@ impl Connection {
         self.make_room().await?;
         let idle = async {
             match timeout_s {
-                // A listener may be quiet for as long as it likes.
+                // Subscribers and monitors are exempt from the idle timeout.
                 _ if self.session.is_listening() => std::future::pending().await,
                 0 => std::future::pending().await,
                 seconds => tokio::time::sleep(Duration::from_secs(seconds)).await,
@@ -406,20 +408,21 @@ impl Connection {
         let client = &self.session.client;
         let read = tokio::select! {
             biased;
-            // Before what was left: that is written behind each batch anyway, and must not keep a client from leaving.
+            // Reads take priority, so that a flood of pushed messages cannot keep a client from leaving. Those messages
+            // are also written after each batch.
             read = self.writer.stream.read_buf(&mut self.input) => read?,
             () = self.progress.stalled(), if self.incoming.is_some() => return Err(Ended::InTheWay),
             () = client.called() => return match () {
                 () if client.is_killed() => Err(Ended::Asked),
                 () if client.is_draining() => Err(Ended::Stopping),
-                () => Ok(Came::Pushed),
+                () => Ok(Event::Pushed),
             },
             () = idle => return Err(Ended::Idle),
         };
         if read == 0 {
             return Err(Ended::Closed);
         }
-        // Whoever was killed before this was sent hears nothing more.
+        // Do not run requests that were sent after the client was killed.
         if self.session.client.is_killed() {
             return Err(Ended::Asked);
         }
@@ -428,15 +431,15 @@ impl Connection {
         }
         self.server.stats.reads.add(1);
         self.server.stats.bytes_in.add(read as u64);
-        Ok(Came::Requests)
+        Ok(Event::Requests)
     }
 }
 
-/// Looks whether the client is still there, without reading, and whether the node stops; and hands over answers while a batch runs.
+/// Serves a running batch: it detects a disconnect (without reading) or a shutdown, and writes early replies.
 struct Watched<'a> {
     /// The write side, and why the connection has to end, if it has to.
     writer: Mutex<(&'a mut ReplyWriter, Option<Ended>)>,
-    /// Cloned only by who waits: the count of receivers is shared by all connections.
+    /// Cloned only when a command waits, because all connections contend for the channel's receiver count.
     stop: &'a watch::Receiver<bool>,
     /// The memory of the batch. A command such as WAIT may never end, and must not keep other clients waiting for it.
     holder: Option<Arc<Holder>>,
@@ -455,7 +458,7 @@ impl<'a> Watched<'a> {
 
 impl Presence for Watched<'_> {
     async fn gone(&self) {
-        let (mut stop, mut blocking_looks) = (self.stop.clone(), 0);
+        let (mut stop, mut blocking_checks) = (self.stop.clone(), 0);
         loop {
             let stops = tokio::select! {
                 biased;
@@ -463,7 +466,7 @@ impl Presence for Watched<'_> {
                 _ = stop.wait_for(|stopping| *stopping) => true,
             };
             if stops {
-                tokio::time::sleep(LAST_CHANCE).await;
+                tokio::time::sleep(SHUTDOWN_GRACE).await;
                 return;
             }
             let (writer, ended) = &mut *self.writer.lock().await;
@@ -471,8 +474,8 @@ impl Presence for Watched<'_> {
                 return;
             }
             let is_blocking = self.holder.as_deref().is_some_and(Holder::blocks_others);
-            blocking_looks = if is_blocking { blocking_looks + 1 } else { 0 };
-            if blocking_looks == BLOCKING_LOOKS_MAX {
+            blocking_checks = if is_blocking { blocking_checks + 1 } else { 0 };
+            if blocking_checks == BLOCKING_CHECKS_MAX {
                 *ended = Some(Ended::InTheWay);
                 return;
             }

@@ -1,8 +1,8 @@
 //! The web console: a page that is embedded in the binary, and the route through which it runs commands.
 //!
 //! The page is a Redis client. It sends RESP to `POST /commands`, and the node serves each such request as a new client
-//! connection ([`commands`]), so the console can do exactly what its user can do with `redis-cli`. The page logs in with
-//! `HELLO` at the start of each request. There are no cookies and no sessions.
+//! connection ([`commands`]), so the console can do exactly what its user can do with `redis-cli`. The page logs in
+//! with `HELLO` at the start of each request. There are no cookies and no sessions.
 //!
 //! [`guard`] keeps other websites from using the operator's browser to reach the node.
 

@@ -3,7 +3,7 @@
 //! The reply is `$EOF:`, a random mark and a line break, then the file, and then the mark again.
 //!
 //! # Contract
-//! - The file has the promise of a backup, and contains each key at most once.
+//! - The file has the same guarantees as a backup, and contains each key at most once.
 //! - After any failure, the connection closes without the second mark, so a short file cannot pass for a complete one.
 //! - Keys are read only as fast as the client and the background budget allow.
 
@@ -28,10 +28,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long it waits for earlier writes to reach all their home nodes.
+/// How long an export waits for earlier writes to reach all their home nodes.
 const STABLE_WAIT: Duration = Duration::from_secs(10);
 
-/// How long it retries reads that have no majority.
+/// How long an export retries reads that fail to reach a majority.
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
 /// How long the client may take to read one [piece](PIECE_BYTES).
@@ -39,7 +39,7 @@ const WRITE_WAIT: Duration = Duration::from_secs(60);
 
 const PIECE_BYTES: usize = 1 << 20;
 
-/// The keys that are read in one batch.
+/// The maximum number of keys that are read in one batch.
 const READS_MAX: usize = 256;
 
 struct Export<'a> {
@@ -85,7 +85,7 @@ impl Export<'_> {
         let (server, coordinator) = (self.server, &self.server.coordinator);
         self.session.acks.set_background();
         let mut stable = pin!(coordinator.wait_until_stable(STABLE_WAIT));
-        // Clients take empty lines for a sign of life.
+        // Clients treat empty lines as keepalives.
         let stable = loop {
             match timeout(Duration::from_secs(1), &mut stable).await {
                 Ok(stable) => break stable,

@@ -1,6 +1,6 @@
 //! Detects stalled clients that hold a lot of memory while others wait for it.
 //!
-//! A client has stalled if others are waiting for memory and it has transferred less than [`LEAST_BYTES`] within
+//! A client has stalled if others are waiting for memory and it has transferred less than [`PROGRESS_BYTES_MIN`] within
 //! [`PERIOD`].
 
 use crate::runtime::memory_budget::Memory;
@@ -10,17 +10,17 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
-/// How long a client is watched before it is judged.
+/// The period over which a client's progress is measured.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// What it must have sent or taken by then, in bytes.
-const LEAST_BYTES: u64 = 1 << 20;
+/// The minimum that a client must send or receive in each period.
+const PROGRESS_BYTES_MIN: u64 = 1 << 20;
 
-/// See the module.
+/// Tracks the transfer of a large request or reply.
 pub(super) struct Progress {
     memory: Arc<Memory>,
     moved_bytes: AtomicU64,
-    /// Since when it is watched, and what had been moved then.
+    /// The start of the current period, and the value of `moved_bytes` at that time.
     mark: Mutex<(Instant, u64)>,
 }
 
@@ -29,27 +29,27 @@ impl Progress {
         Progress { memory, moved_bytes: AtomicU64::new(0), mark: Mutex::new((Instant::now(), 0)) }
     }
 
-    /// From now on the client holds much.
+    /// Starts a new period. Call it when the client begins to hold a large amount of memory.
     pub(super) fn begin(&self) {
         *self.mark.lock() = (Instant::now(), self.moved_bytes.load(Relaxed));
     }
 
-    /// So many bytes came or went.
+    /// Records bytes that were sent or received.
     pub(super) fn moved(&self, bytes: usize) {
         self.moved_bytes.fetch_add(bytes as u64, Relaxed);
     }
 
-    /// How many bytes have come or gone.
+    /// The total number of bytes recorded.
     pub(super) fn moved_bytes(&self) -> u64 {
         self.moved_bytes.load(Relaxed)
     }
 
-    /// Ends when the client has stalled.
+    /// Returns once the client has stalled.
     pub(super) async fn stalled(&self) {
         loop {
             let (since, before) = *self.mark.lock();
             sleep_until(since + PERIOD).await;
-            if self.memory.is_wanted() && self.moved_bytes.load(Relaxed) - before < LEAST_BYTES {
+            if self.memory.is_wanted() && self.moved_bytes.load(Relaxed) - before < PROGRESS_BYTES_MIN {
                 return;
             }
             self.begin();

@@ -20,39 +20,40 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 
-/// Replies are written when they have grown to so many bytes, and at the end of a batch.
+/// The output is flushed when it reaches this size, and at the end of each batch.
 const WRITE_AT_BYTES: usize = 1024 * 1024;
 
 /// A reply buffer that grew beyond this is not kept.
 const KEPT_BYTES: usize = 64 * 1024;
 
-/// How long answers may take to leave when the connection ends in a command that waits.
-const FAREWELL: Duration = Duration::from_millis(100);
+/// The time allowed for the last write to a closing connection.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The most that is encoded of such answers.
+/// The maximum size of the replies in that last write.
 const PARTING_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// How often a connection that cannot write looks whether that is too much for too long.
-const LIMIT_CHECK: Duration = Duration::from_millis(500);
+/// How often a blocked write checks the output buffer limit.
+const LIMIT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A client that has taken nothing for so long does not read.
+/// A client that accepts no bytes for this long is counted as not reading.
 const UNREAD_AFTER: Duration = Duration::from_secs(5);
 
 /// One connection's write side.
 pub(super) struct ReplyWriter {
-    /// Also what is read from.
+    /// The socket, which the connection also reads from.
     pub stream: Stream,
     client: Arc<Client>,
     server: Arc<Server>,
     output: Body,
-    /// What of the output others left for the client, by its weight.
+    /// The weight of the pushed messages in `output`.
     taken: usize,
-    /// Answers to all who have asked by now leave together: a program with many connections wakes up once for them. Where more
-    /// threads serve, each who waits would wake another thread.
-    waits_for_others: bool,
-    /// The answer that is being written holds on to more than the output.
+    /// Whether to yield before writing, so that the replies of all ready connections go out together and a program with
+    /// many connections wakes only once. It is off with several I/O threads, where each yield would wake another
+    /// thread.
+    yields_before_write: bool,
+    /// Whether the current reply is only partly encoded, and so holds more memory than `output`.
     is_unfinished: bool,
-    /// How the client reads large answers.
+    /// Tracks how fast the client reads large replies.
     progress: Progress,
 }
 
@@ -64,13 +65,13 @@ impl ReplyWriter {
             output: Body::default(),
             taken: 0,
             is_unfinished: false,
-            waits_for_others: server.config.load().io_threads == 1,
+            yields_before_write: server.config.load().io_threads == 1,
             progress: Progress::new(server.coordinator.memory.clone()),
             server,
         }
     }
 
-    /// Writes answers; gives their bytes. `closing`: what others have left is of no use any more.
+    /// Writes replies and returns their size in bytes. Pending pushed messages follow them unless `closing` is set.
     pub(super) async fn write(&mut self, answers: Vec<ClientReply>, closing: bool) -> Result<usize, Ended> {
         let mut bytes = 0;
         for ClientReply { reply, protocol, after } in answers {
@@ -82,60 +83,60 @@ impl ReplyWriter {
                 let before = self.output.len();
                 place = reply.encode_from(from, WRITE_AT_BYTES, protocol, &mut self.output);
                 bytes += self.output.len() - before;
-                // Of a long reply the rest is made once this is written.
+                // The rest of a large reply is encoded after this part has been written.
                 self.is_unfinished = place.is_some();
                 if self.output.len() >= WRITE_AT_BYTES {
                     self.flush().await?;
                 }
             }
-            // Only what is still to be written holds large values.
+            // Free the reply now, so that only the unwritten output keeps large values alive.
             drop(reply);
         }
         if self.client.has_pushed() && !closing {
             self.hand_over_all().await?;
         }
-        if self.waits_for_others && !self.output.is_empty() {
+        if self.yields_before_write && !self.output.is_empty() {
             yield_to_ready().await;
         }
         self.flush().await?;
         Ok(bytes)
     }
 
-    /// Writes what the socket still takes: the client may be gone, or may not read.
+    /// Makes a brief attempt to write the last replies. The client may have disconnected or stopped reading.
     pub(super) async fn part(&mut self, answers: &[ClientReply]) {
         let mut out = Body::default();
-        // No socket takes more in the time that is left.
+        // A socket could not accept more than this before the timeout.
         for answer in answers {
             if answer.reply.encode_from(0, PARTING_BYTES_MAX, answer.protocol, &mut out).is_some() {
                 break;
             }
         }
         if !out.is_broken_off() {
-            let _ = tokio::time::timeout(FAREWELL, write_all(&mut self.stream, &out, &self.progress)).await;
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, write_all(&mut self.stream, &out, &self.progress)).await;
         }
     }
 
-    /// Ends the connection. By TLS the client is told that it was no accident.
+    /// Closes the connection. A TLS client is sent `close_notify`, so that it sees a clean shutdown.
     pub(super) async fn close(mut self) {
         if self.stream.is_tls() {
-            // It may have gone already.
-            let _ = tokio::time::timeout(FAREWELL, self.stream.shutdown()).await;
+            // The client may already have disconnected.
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.stream.shutdown()).await;
         }
     }
 
-    /// Writes what others have left by now.
+    /// Writes all messages that have been pushed so far.
     pub(super) async fn hand_over_all(&mut self) -> Result<(), Ended> {
         self.client.looked();
-        // What comes meanwhile has to wait until requests were looked for.
-        let come = self.client.push_queue.pushed();
-        self.hand_over(come).await?;
+        // Later messages wait until the connection has checked for requests.
+        let pushed = self.client.push_queue.pushed();
+        self.hand_over(pushed).await?;
         self.flush().await
     }
 
-    /// Puts what others left before so many had come into the output, and writes when that grows.
-    async fn hand_over(&mut self, come: u64) -> Result<(), Ended> {
+    /// Moves the pushed messages with a sequence number below `pushed` to the output, and flushes it whenever it fills.
+    async fn hand_over(&mut self, pushed: u64) -> Result<(), Ended> {
         loop {
-            let taken = self.client.push_queue.take(come, WRITE_AT_BYTES, &mut self.output);
+            let taken = self.client.push_queue.take(pushed, WRITE_AT_BYTES, &mut self.output);
             if taken == 0 {
                 return Ok(());
             }
@@ -179,18 +180,18 @@ impl ReplyWriter {
     }
 }
 
-/// Runs while a write waits for the client, and counts it among those that do not read. Ends when the client has let too much lie
-/// for too long of what others sent it (`is_pushed`), though nothing more comes.
+/// Monitors a blocked write, and counts the client as not reading if it makes no progress. If the write contains pushed
+/// messages (`is_pushed`), this returns once the client exceeds its output buffer limit.
 async fn overdue(client: &Client, server: &Server, progress: &Progress, is_pushed: bool) {
     let (mut since, mut moved, mut unread) = (Instant::now(), progress.moved_bytes(), None);
     while !is_pushed || !client.push_queue.is_overdue(&server.config.load().output_limits.pubsub) {
-        tokio::time::sleep(LIMIT_CHECK).await;
+        tokio::time::sleep(LIMIT_CHECK_INTERVAL).await;
         if progress.moved_bytes() != moved {
             (since, moved, unread) = (Instant::now(), progress.moved_bytes(), None);
         } else if unread.is_none() && since.elapsed() >= UNREAD_AFTER {
             let (counted, is_first) = server.stats.leave_unread();
             unread = Some(counted);
-            // One line, however many there are.
+            // Log only the first such client, to avoid flooding the log.
             if is_first {
                 tracing::warn!(
                     id = client.id,
@@ -204,7 +205,7 @@ async fn overdue(client: &Client, server: &Server, progress: &Progress, is_pushe
     server.stats.slow_subscribers.add(1);
 }
 
-/// Writes everything. What is kept apart leaves in one write with what goes before it.
+/// Writes all of `output`, using vectored writes if it has several parts.
 async fn write_all(stream: &mut Stream, output: &Body, progress: &Progress) -> io::Result<()> {
     if let Some(short) = output.short() {
         stream.write_all(short).await?;

@@ -21,52 +21,52 @@ use std::task::Poll;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// No command yet, as [`Client::last_command`] says it.
+/// The value of [`Client::last_command`] before the first command.
 pub const NO_COMMAND: u16 = u16::MAX;
 
-/// Bits of [`Client::called`]: somebody killed it.
+/// A signal bit: the client was killed.
 const KILLED: u8 = 1;
 
-/// Bits of [`Client::called`]: something was left for it.
+/// A signal bit: a message was pushed to the client.
 const PUSHED: u8 = 2;
 
-/// Bits of [`Client::called`]: the node stops.
+/// A signal bit: the node is shutting down.
 const STOPPING: u8 = 4;
 
-/// Bits of [`Client::called`]: it hears an answer before it is killed.
+/// A signal bit: a kill is deferred until the client has its reply.
 const SPARED: u8 = 8;
 
-/// Bits of [`Client::called`]: somebody wanted to kill it.
-const DOOMED: u8 = 16;
+/// A signal bit: a kill was requested, and may have been deferred.
+const KILL_REQUESTED: u8 = 16;
 
-/// No transaction is open, as [`Client::queued`] says it.
+/// The value of [`Client::queued`] outside a transaction.
 pub const NO_TRANSACTION: i32 = -1;
 
-/// How `CLIENT UNBLOCK` ends what a client waits in.
+/// How `CLIENT UNBLOCK` ends a blocking command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unblock {
-    /// As if its time were over.
+    /// As if the command had timed out.
     TimedOut,
     /// With an error.
     WithError,
 }
 
-/// Whether a client waits in a command, and what became of it.
+/// The state of a client with respect to `CLIENT UNBLOCK`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Waiting {
-    /// It does not wait, or nobody may end it.
+    /// The client is not blocked, or its wait cannot be interrupted.
     #[default]
     No,
-    /// It waits.
+    /// The client is blocked.
     Yes,
-    /// It was told to go on.
+    /// The client was unblocked.
     Ended(Unblock),
 }
 
-/// What a client says of itself.
+/// The names that a client reports about itself.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
-    /// `CLIENT SETNAME`; empty: none.
+    /// The name from `CLIENT SETNAME`, or empty.
     pub name: Bytes,
     /// `CLIENT SETINFO LIB-NAME`.
     pub library_name: Bytes,
@@ -74,26 +74,26 @@ pub struct Facts {
     pub library_version: Bytes,
 }
 
-/// What other connections see of a connection.
+/// The state of a connection that other connections can access.
 #[derive(Debug)]
 pub struct Client {
-    /// Its number, from 1.
+    /// The client id. Ids start at 1.
     pub id: u64,
-    /// Its address, host:port.
+    /// The remote address, as `host:port`.
     pub address: String,
-    /// The address it came in at, host:port.
+    /// The local address, as `host:port`.
     pub local_address: String,
     /// Its file descriptor.
     pub descriptor: i32,
-    /// When it came.
+    /// When the client connected.
     pub since: Instant,
-    /// Who it is logged in as, or would be if no password were asked for.
+    /// The user that the client is logged in as, or the default user before it logs in.
     pub user: ArcSwap<User>,
-    /// What it says of itself.
+    /// The names that the client reports about itself.
     pub facts: Mutex<Facts>,
-    /// Its database.
+    /// The selected database.
     pub database: AtomicU8,
-    /// 2 or 3.
+    /// The RESP version, 2 or 3.
     pub protocol: AtomicU8,
     /// The number of its last command in the command table, or [`NO_COMMAND`].
     pub last_command: AtomicU16,
@@ -101,19 +101,19 @@ pub struct Client {
     pub last_heard_ms: AtomicU64,
     /// Bytes received and not yet answered.
     pub unread_bytes: AtomicUsize,
-    /// Bytes its read buffer can still take.
+    /// The free capacity of its read buffer.
     pub unread_room_bytes: AtomicUsize,
-    /// Bytes its reply buffer holds memory for.
+    /// The capacity of its reply buffer.
     pub reply_room_bytes: AtomicUsize,
     /// `CLIENT NO-EVICT on`.
     pub no_evict: AtomicBool,
     /// `CLIENT NO-TOUCH on`.
     pub no_touch: AtomicBool,
-    /// What was pushed to it.
+    /// The pushed messages that are waiting to be written.
     pub push_queue: PushQueue,
     /// How many subscriptions of each kind it has.
     pub subscriptions: [AtomicU32; KINDS.len()],
-    /// Whether it watches all commands (MONITOR).
+    /// Whether it is in `MONITOR` mode.
     pub is_monitor: AtomicBool,
     /// The client that receives its invalidation messages: 0 for itself, and -1 while `CLIENT TRACKING` is off.
     pub redirect: AtomicI64,
@@ -123,12 +123,12 @@ pub struct Client {
     pub is_broadcast: AtomicBool,
     /// Whether it has sent `QUIT`, and so receives no more messages.
     pub has_quit: AtomicBool,
-    called: AtomicU8,
+    signals: AtomicU8,
     /// How many commands its transaction holds, or [`NO_TRANSACTION`].
     pub queued: AtomicI32,
-    /// About how much memory they take, in bytes.
+    /// The approximate memory use of the queued commands.
     pub queued_bytes: AtomicUsize,
-    /// Whether a command of it waits for keys, for replicas or for the end of a pause.
+    /// Whether its current command is waiting for keys, for replicas or for the end of a pause.
     pub blocked: AtomicBool,
     waiting: Mutex<Waiting>,
     unblocked: Notify,
@@ -140,14 +140,14 @@ pub struct Spared(Arc<Client>);
 
 impl Drop for Spared {
     fn drop(&mut self) {
-        if self.0.called.fetch_and(!SPARED, Ordering::AcqRel) & DOOMED != 0 {
+        if self.0.signals.fetch_and(!SPARED, Ordering::AcqRel) & KILL_REQUESTED != 0 {
             self.0.kill();
         }
     }
 }
 
 impl Client {
-    /// A client that has just come in.
+    /// Creates the state of a new connection.
     pub(super) fn new(id: u64, address: String, local_address: String, descriptor: i32) -> Client {
         Client {
             id,
@@ -173,7 +173,7 @@ impl Client {
             is_redirect_broken: AtomicBool::new(false),
             is_broadcast: AtomicBool::new(false),
             has_quit: AtomicBool::new(false),
-            called: AtomicU8::new(0),
+            signals: AtomicU8::new(0),
             queued: AtomicI32::new(NO_TRANSACTION),
             queued_bytes: AtomicUsize::new(0),
             blocked: AtomicBool::new(false),
@@ -185,76 +185,76 @@ impl Client {
 
     /// Asks its task to close the connection.
     pub fn kill(&self) {
-        if self.called.fetch_or(DOOMED, Ordering::AcqRel) & SPARED == 0 {
-            self.called.fetch_or(KILLED, Ordering::Release);
+        if self.signals.fetch_or(KILL_REQUESTED, Ordering::AcqRel) & SPARED == 0 {
+            self.signals.fetch_or(KILLED, Ordering::Release);
             self.wake.wake();
         }
     }
 
-    /// Whoever kills it from now on does so once the guard is gone: for what a client may do to itself, and is to hear of.
+    /// Defers any kill until the guard is dropped, so that a command that disconnects its own client can still reply.
     pub fn spare(self: Arc<Client>) -> Spared {
-        self.called.fetch_or(SPARED, Ordering::AcqRel);
+        self.signals.fetch_or(SPARED, Ordering::AcqRel);
         Spared(self)
     }
 
-    /// Tells its task that the node stops: what is in hand is finished, nothing more is taken.
+    /// Signals a shutdown. The connection's task finishes its current commands and accepts no more.
     pub fn drain(&self) {
-        self.called.fetch_or(STOPPING, Ordering::Release);
+        self.signals.fetch_or(STOPPING, Ordering::Release);
         self.wake.wake();
     }
 
-    /// Whether the node stops.
+    /// Whether the node is shutting down.
     pub fn is_draining(&self) -> bool {
-        self.called.load(Ordering::Acquire) & STOPPING != 0
+        self.signals.load(Ordering::Acquire) & STOPPING != 0
     }
 
-    /// Ends when somebody killed it. Only the connection's task may wait here.
+    /// Waits until the client is killed. Only the connection's task may call this.
     pub async fn killed(&self) {
         self.until(KILLED).await;
     }
 
-    /// Ends when somebody killed it or left something, or the node stops. Only the connection's task may wait here.
+    /// Waits for a kill, a pushed message or a shutdown. Only the connection's task may call this.
     pub async fn called(&self) {
         self.until(KILLED | PUSHED | STOPPING).await;
     }
 
-    /// Ends when one of these bits is set. One task waits at a time, so that waiting takes no lock.
+    /// Waits until one of the signal `bits` is set. Only one task waits at a time, so no lock is needed.
     async fn until(&self, bits: u8) {
-        let is_set = || self.called.load(Ordering::Acquire) & bits != 0;
+        let is_set = || self.signals.load(Ordering::Acquire) & bits != 0;
         poll_fn(|context| {
             if is_set() {
                 return Poll::Ready(());
             }
             self.wake.register(context.waker());
-            // It may have been set just before.
+            // A bit may have been set just before the waker was registered.
             if is_set() { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
     }
 
-    /// Whether somebody killed it.
+    /// Whether the client was killed.
     pub fn is_killed(&self) -> bool {
-        self.called.load(Ordering::Acquire) & KILLED != 0
+        self.signals.load(Ordering::Acquire) & KILLED != 0
     }
 
-    /// Whether something was left for it since [`Client::looked`].
+    /// Whether a message was pushed since the last call to [`Client::looked`].
     pub fn has_pushed(&self) -> bool {
-        self.called.load(Ordering::Acquire) & PUSHED != 0
+        self.signals.load(Ordering::Acquire) & PUSHED != 0
     }
 
-    /// The connection's task is about to take what was left.
+    /// Clears [`Client::has_pushed`]. The connection's task calls this before it drains the push queue.
     pub fn looked(&self) {
-        self.called.fetch_and(!PUSHED, Ordering::AcqRel);
+        self.signals.fetch_and(!PUSHED, Ordering::AcqRel);
     }
 
-    /// Leaves something for it. False: that was too much, and it is being disconnected now.
+    /// Pushes a message to the client. Returns false if the message exceeded `limit`, which kills the client.
     pub fn send(&self, item: Bytes, limit: &OutputLimit) -> bool {
-        let left = self.push_queue.push(item, limit);
-        match left {
+        let pushed = self.push_queue.push(item, limit);
+        match pushed {
             Pushed::First | Pushed::Behind => {
-                self.called.fetch_or(PUSHED, Ordering::Release);
-                // Behind others it need not be woken: the task sleeps only when it has taken all.
-                if left == Pushed::First {
+                self.signals.fetch_or(PUSHED, Ordering::Release);
+                // The task sleeps only when the queue is empty, so only the first item has to wake it.
+                if pushed == Pushed::First {
                     self.wake.wake();
                 }
             }
@@ -267,7 +267,7 @@ impl Client {
         true
     }
 
-    /// The protocol it speaks just now.
+    /// The client's current protocol.
     pub fn protocol(&self) -> Protocol {
         if self.protocol.load(Ordering::Relaxed) == 3 { Protocol::Resp3 } else { Protocol::Resp2 }
     }
@@ -277,19 +277,19 @@ impl Client {
         self.subscriptions.iter().any(|count| count.load(Ordering::Relaxed) > 0)
     }
 
-    /// Bytes its buffers hold memory for.
+    /// The total capacity of its buffers.
     pub fn buffer_bytes(&self) -> usize {
         let buffers = [&self.unread_bytes, &self.unread_room_bytes, &self.reply_room_bytes];
         buffers.into_iter().map(|bytes| bytes.load(Ordering::Relaxed)).sum()
     }
 
-    /// Shows it as blocked until the guard is dropped.
+    /// Marks the client as blocked until the guard is dropped.
     pub fn block(&self) -> Blocked<'_> {
         self.blocked.store(true, Ordering::Relaxed);
         Blocked(&self.blocked)
     }
 
-    /// Shows it as blocked, and lets `CLIENT UNBLOCK` find it, until the guard is dropped.
+    /// Marks the client as blocked, and lets `CLIENT UNBLOCK` release it, until the guard is dropped.
     pub fn unblockable(self: Arc<Client>) -> Unblockable {
         *self.waiting.lock() = Waiting::Yes;
         self.blocked.store(true, Ordering::Relaxed);
@@ -301,7 +301,7 @@ impl Client {
         self.clone().unblockable().ended().await
     }
 
-    /// Ends what it waits in; false: it does not wait.
+    /// Ends the client's blocking command. Returns false if there is none.
     pub fn unblock(&self, how: Unblock) -> bool {
         let mut waiting = self.waiting.lock();
         let waits = *waiting == Waiting::Yes;
@@ -312,12 +312,12 @@ impl Client {
         waits
     }
 
-    /// It sent something, which is looked at now.
+    /// Records activity from the client, which resets its idle time.
     pub fn heard(&self, now: Instant) {
         self.last_heard_ms.store(now.duration_since(self.since).as_millis() as u64, Ordering::Relaxed);
     }
 
-    /// Whole seconds since it came.
+    /// Whole seconds since it connected.
     pub fn age_s(&self) -> u64 {
         self.since.elapsed().as_secs()
     }
@@ -327,7 +327,7 @@ impl Client {
         (self.since.elapsed().as_millis() as u64).saturating_sub(self.last_heard_ms.load(Ordering::Relaxed)) / 1000
     }
 
-    /// `RESET`: forgets its name and flags.
+    /// Clears the client's name and flags, for `RESET`.
     pub fn reset(&self) {
         self.facts.lock().name = Bytes::new();
         self.no_evict.store(false, Ordering::Relaxed);
@@ -335,7 +335,7 @@ impl Client {
     }
 }
 
-/// A client that is shown as blocked.
+/// A guard that marks a client as blocked.
 pub struct Blocked<'a>(&'a AtomicBool);
 
 impl Drop for Blocked<'_> {

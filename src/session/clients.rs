@@ -22,20 +22,20 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 pub struct Clients {
     last_id: AtomicU64,
     open: Mutex<BTreeMap<u64, Arc<Client>>>,
-    /// Who is subscribed to what.
+    /// The subscriptions of all clients.
     pub subscriptions: RwLock<Register<Arc<Client>>>,
-    /// Who watches all commands, by id.
+    /// The clients in `MONITOR` mode, by id.
     monitors: RwLock<BTreeMap<u64, Arc<Client>>>,
-    watched: AtomicBool,
+    has_monitors: AtomicBool,
 }
 
 impl Clients {
-    /// Nobody is here yet.
+    /// Creates an empty table.
     pub fn new() -> Arc<Clients> {
         Arc::new(Clients::default())
     }
 
-    /// Lets a connection in; `None` when `limit` are here.
+    /// Adds a connection. Returns `None` if `limit` clients are already connected.
     pub fn enter(
         self: &Arc<Self>,
         limit: usize,
@@ -53,7 +53,7 @@ impl Clients {
         Some(Entry { client, clients: self.clone(), is_alias: false })
     }
 
-    /// Everyone here, by id. Who was disconnected is gone, as in Redis, though its task may have to be told yet.
+    /// Returns all clients in id order. As in Redis, a killed client is omitted even if its task is still running.
     pub fn all(&self) -> Vec<Arc<Client>> {
         self.open.lock().values().filter(|client| !client.is_killed()).cloned().collect()
     }
@@ -63,23 +63,23 @@ impl Clients {
         self.open.lock().get(&id).filter(|client| !client.is_killed()).cloned()
     }
 
-    /// Whether anybody watches all commands: one look at a byte.
+    /// Whether any client is in `MONITOR` mode. This costs one atomic load.
     pub fn is_watched(&self) -> bool {
-        self.watched.load(Ordering::Relaxed)
+        self.has_monitors.load(Ordering::Relaxed)
     }
 
-    /// Calls `each` for everyone who watches all commands.
+    /// Calls `each` for every client in `MONITOR` mode.
     pub fn monitors(&self, each: impl FnMut(&Arc<Client>)) {
         self.monitors.read().values().for_each(each);
     }
 
-    /// How many are here.
+    /// The number of open connections.
     pub fn count(&self) -> usize {
         self.open.lock().len()
     }
 }
 
-/// A client's place in the register.
+/// A client's entry in the table. Dropping it removes the client.
 #[derive(Debug)]
 pub struct Entry {
     client: Arc<Client>,
@@ -88,35 +88,36 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Another entry for the same client. Dropping it leaves the client in the register.
+    /// Another entry for the same client. Dropping it leaves the client in the table.
     pub fn alias(&self) -> Entry {
         Entry { client: self.client.clone(), clients: self.clients.clone(), is_alias: true }
     }
 
-    /// The client, to keep beyond the borrow.
+    /// Returns an owned handle to the client.
     pub fn share(&self) -> Arc<Client> {
         self.client.clone()
     }
 
-    /// Watches all commands from now on; gives how much had been left for it before.
+    /// Enters `MONITOR` mode. Returns the number of messages pushed to the client so far.
     pub fn watch(&self) -> u64 {
         let mut monitors = self.clients.monitors.write();
         monitors.insert(self.client.id, self.client.clone());
-        self.clients.watched.store(true, Ordering::Relaxed);
+        self.clients.has_monitors.store(true, Ordering::Relaxed);
         self.client.is_monitor.store(true, Ordering::Relaxed);
         self.client.push_queue.pushed()
     }
 
-    /// Watches no longer; gives how much had been left for it before.
+    /// Leaves `MONITOR` mode. Returns the number of messages pushed to the client so far.
     pub fn unwatch(&self) -> u64 {
         let mut monitors = self.clients.monitors.write();
         monitors.remove(&self.client.id);
-        self.clients.watched.store(!monitors.is_empty(), Ordering::Relaxed);
+        self.clients.has_monitors.store(!monitors.is_empty(), Ordering::Relaxed);
         self.client.is_monitor.store(false, Ordering::Relaxed);
         self.client.push_queue.pushed()
     }
 
-    /// Changes its subscriptions: what `change` gives, how many it then has, and how much had been left for it before.
+    /// Changes the client's subscriptions. Returns the result of `change`, the new subscription counts, and the number
+    /// of messages pushed to the client so far.
     pub fn resubscribe<T>(
         &self,
         change: impl FnOnce(&mut Register<Arc<Client>>, &Arc<Client>) -> T,
@@ -167,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn the_register_holds_the_limit_and_ids_are_not_reused() {
+    fn table_enforces_the_limit_and_never_reuses_ids() {
         let clients = Clients::new();
         let first = enter(&clients, 2).unwrap();
         let second = enter(&clients, 2).unwrap();
@@ -179,19 +180,19 @@ mod tests {
     }
 
     #[test]
-    fn who_leaves_is_subscribed_to_nothing() {
+    fn disconnecting_removes_subscriptions() {
         let clients = Clients::new();
         let entry = enter(&clients, 1).unwrap();
-        let (_, counts, come) = entry.resubscribe(|register, client| {
+        let (_, counts, pushed_count) = entry.resubscribe(|register, client| {
             register.subscribe(client.id, client, Kind::Channel, b"a");
         });
-        assert_eq!((counts, come, entry.is_subscribed()), ([1, 0, 0], 0, true));
+        assert_eq!((counts, pushed_count, entry.is_subscribed()), ([1, 0, 0], 0, true));
         drop(entry);
         assert_eq!(clients.subscriptions.read().clients(), 0);
     }
 
     #[test]
-    fn nobody_watches_once_the_last_monitor_has_left() {
+    fn monitoring_ends_when_the_last_monitor_leaves() {
         let clients = Clients::new();
         let (one, other) = (enter(&clients, 2).unwrap(), enter(&clients, 2).unwrap());
         one.watch();
@@ -206,7 +207,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_left_calls_the_task_and_too_much_kills() {
+    async fn push_wakes_the_task_and_overflow_kills_the_client() {
         let limit = OutputLimit { hard_bytes: 200, soft_bytes: 0, soft_s: 0 };
         let clients = Clients::new();
         let entry = enter(&clients, 1).unwrap();
@@ -222,11 +223,11 @@ mod tests {
         assert!(entry.has_pushed());
         assert!(!entry.send(Bytes::from(vec![0; 100]), &limit));
         assert!(entry.is_killed());
-        assert!(entry.send(Bytes::from_static(b"x"), &limit), "who is being shown out is shown out once");
+        assert!(entry.send(Bytes::from_static(b"x"), &limit), "an overflow is reported only once");
     }
 
     #[tokio::test]
-    async fn only_who_waits_can_be_unblocked_and_once() {
+    async fn only_a_blocked_client_can_be_unblocked_and_only_once() {
         let clients = Clients::new();
         let client = enter(&clients, 1).unwrap();
         assert!(!client.unblock(Unblock::TimedOut));
@@ -234,7 +235,7 @@ mod tests {
         let waiting = tokio::spawn(async move { shared.unblocked().await });
         tokio::task::yield_now().await;
         assert!(client.unblock(Unblock::WithError));
-        assert!(!client.unblock(Unblock::TimedOut), "it goes on already");
+        assert!(!client.unblock(Unblock::TimedOut), "the client is already unblocked");
         assert_eq!(waiting.await.unwrap(), Unblock::WithError);
         assert!(!client.unblock(Unblock::TimedOut));
         let shared = client.share();
@@ -246,21 +247,21 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_kill_is_seen_whenever_it_came() {
+    async fn kill_is_noticed_before_or_during_a_wait() {
         let clients = Clients::new();
         let client = enter(&clients, 1).unwrap();
         let shared = client.share();
         let waiting = tokio::spawn(async move { shared.killed().await });
         tokio::task::yield_now().await;
         client.kill();
-        assert!(clients.all().is_empty(), "nobody counts it, or kills it once more");
+        assert!(clients.all().is_empty(), "a killed client is not listed");
         waiting.await.unwrap();
         client.killed().await;
         assert!(client.is_killed());
     }
 
     #[tokio::test]
-    async fn who_is_spared_is_killed_afterwards() {
+    async fn kill_is_deferred_until_the_spare_guard_is_dropped() {
         let clients = Clients::new();
         let client = enter(&clients, 1).unwrap();
         let spared = client.share().spare();
@@ -270,6 +271,6 @@ mod tests {
         client.killed().await;
         let other = enter(&clients, 2).unwrap();
         drop(other.share().spare());
-        assert!(!other.is_killed(), "nobody wanted to");
+        assert!(!other.is_killed(), "no kill was requested");
     }
 }

@@ -11,10 +11,10 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-/// The longest pause; a longer one is cut to it.
-const LONGEST: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+/// Longer pauses are clamped to this duration.
+const PAUSE_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// What is held up.
+/// The commands that a pause delays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Held {
     /// Commands that may change something.
@@ -26,16 +26,16 @@ pub enum Held {
 /// The node's pause, if there is one.
 #[derive(Debug, Default)]
 pub struct Pause {
-    /// 0: none; else what is held. Only a hint: whoever sees one looks at `state`.
+    /// The current [`Held`] value, or 0 without a pause. It may be stale, so confirm a nonzero value in `state`.
     hint: AtomicU8,
     state: Mutex<Option<(Held, Instant)>>,
     lifted: Notify,
 }
 
 impl Pause {
-    /// Holds commands up for `time`.
+    /// Pauses commands for `time`.
     pub fn begin(&self, held: Held, now: Instant, time: Duration) {
-        let until = now + time.min(LONGEST);
+        let until = now + time.min(PAUSE_MAX);
         let mut state = self.state.lock();
         let longer = match *state {
             Some((before, end)) if end > now => (before.max(held), end.max(until)),
@@ -45,24 +45,24 @@ impl Pause {
         self.hint.store(longer.0 as u8, Ordering::Relaxed);
     }
 
-    /// Lets everything go on.
+    /// Ends the pause and wakes the waiting clients.
     pub fn end(&self) {
         *self.state.lock() = None;
         self.hint.store(0, Ordering::Relaxed);
         self.lifted.notify_waiters();
     }
 
-    /// Whether anything is held up, as far as a glance shows.
+    /// A cheap check for a pause. It may return true for a pause that has already expired.
     pub fn is_on(&self) -> bool {
         self.hint.load(Ordering::Relaxed) != 0
     }
 
-    /// Whether a command is held up just now.
+    /// Whether a command would have to wait now.
     pub fn holds(&self, writes: bool) -> bool {
         self.until(writes, Instant::now()).is_some()
     }
 
-    /// Until when a command is held up; `None` if it may go on.
+    /// Returns the time until which a command must wait, or `None` if it may run.
     fn until(&self, writes: bool, now: Instant) -> Option<Instant> {
         if !self.is_on() {
             return None;
@@ -78,14 +78,14 @@ impl Pause {
         }
     }
 
-    /// Waits until a command may go on.
+    /// Waits until a command may run.
     pub async fn over(&self, writes: bool) {
         loop {
             let lifted = self.lifted.notified();
             tokio::pin!(lifted);
             lifted.as_mut().enable();
             let Some(until) = self.until(writes, Instant::now()) else { return };
-            // A longer pause may have begun when this one is over: look again.
+            // The pause may be extended in the meantime, so the loop checks again.
             let _ = timeout_at(until, lifted).await;
         }
     }
@@ -111,23 +111,23 @@ mod tests {
         pause.begin(Held::Writes, now, ms(200));
         assert_eq!(pause.until(false, now + ms(199)), Some(now + ms(200)));
         assert_eq!(pause.until(true, now + ms(200)), None);
-        assert!(!pause.is_on(), "the first to come after its end takes the sign away");
+        assert!(!pause.is_on(), "the first check after expiry clears the hint");
         pause.begin(Held::All, now, ms(10));
         pause.begin(Held::Writes, now + ms(10), ms(10));
-        assert_eq!(pause.until(false, now + ms(11)), None, "one that is over has no say");
+        assert_eq!(pause.until(false, now + ms(11)), None, "an expired pause has no effect");
         pause.begin(Held::All, now, Duration::MAX);
         pause.end();
         assert_eq!(pause.until(true, now), None);
     }
 
     #[tokio::test]
-    async fn who_waits_goes_on_at_the_end_and_when_it_is_lifted() {
+    async fn waiter_resumes_when_the_pause_expires_or_is_lifted() {
         let pause = Arc::new(Pause::default());
         let begun = Instant::now();
         pause.begin(Held::Writes, begun, ms(20));
         pause.over(false).await;
         pause.over(true).await;
-        assert!(begun.elapsed() >= ms(20), "it went on {:?} after the beginning", begun.elapsed());
+        assert!(begun.elapsed() >= ms(20), "the waiter resumed after only {:?}", begun.elapsed());
         pause.begin(Held::All, Instant::now(), ms(100_000));
         let waiting = tokio::spawn({
             let pause = pause.clone();

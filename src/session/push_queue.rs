@@ -17,17 +17,17 @@ use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// What keeping an item costs beyond its bytes, so that many empty items count too.
+/// The overhead charged for each item, so that many empty items also reach the limit.
 const ITEM_WEIGHT_BYTES: usize = 64;
 
-/// What became of an item.
+/// The result of queueing an item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pushed {
-    /// It lies alone: the connection's task is to be woken.
+    /// The queue was empty, so the connection's task must be woken.
     First,
-    /// It lies behind others.
+    /// The queue already held other items.
     Behind,
-    /// The limit is passed: all was thrown away, and the client is to be disconnected.
+    /// The limit was exceeded. All items were discarded, and the client must be disconnected.
     TooMuch,
     /// The client is being disconnected already.
     Closed,
@@ -40,29 +40,29 @@ pub struct PushQueue(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     items: VecDeque<Bytes>,
-    come: u64,
-    /// Of the items here and of those being written.
+    pushed: u64,
+    /// The size of the queued items and of those being written, including their overhead.
     weight_bytes: usize,
-    pressure: Pressure,
+    timer: SoftLimitTimer,
     closed: bool,
 }
 
 impl PushQueue {
-    /// Leaves an item: one or more whole replies, encoded.
+    /// Queues an item, which consists of one or more complete, encoded replies.
     pub fn push(&self, item: Bytes, limit: &OutputLimit) -> Pushed {
         let mut state = self.0.lock();
         if state.closed {
             return Pushed::Closed;
         }
-        if !state.pressure.is_of_interest(state.weight_bytes, limit) {
-            // It was handed over meanwhile.
-            state.pressure = Pressure::default();
+        if !state.timer.reaches_soft_limit(state.weight_bytes, limit) {
+            // The queue has drained below the soft limit, so its timer starts over.
+            state.timer = SoftLimitTimer::default();
         }
         state.weight_bytes += item.len() + ITEM_WEIGHT_BYTES;
-        state.come += 1;
+        state.pushed += 1;
         let first = state.items.is_empty();
         state.items.push_back(item);
-        if state.is_too_much(limit) {
+        if state.exceeds_limit(limit) {
             state.closed = true;
             state.items = VecDeque::new();
             return Pushed::TooMuch;
@@ -70,17 +70,17 @@ impl PushQueue {
         if first { Pushed::First } else { Pushed::Behind }
     }
 
-    /// How many items ever came.
+    /// The total number of items ever queued.
     pub fn pushed(&self) -> u64 {
-        self.0.lock().come
+        self.0.lock().pushed
     }
 
-    /// Appends to `out` the items that came before so many had come, until they are `bytes_max` or more; gives their
-    /// weight, for [`PushQueue::written`].
-    pub fn take(&self, come: u64, bytes_max: usize, out: &mut Body) -> usize {
+    /// Moves the items with a sequence number below `pushed` to `out`, and stops once it has moved at least `bytes_max`
+    /// bytes. Returns their weight, which the caller passes to [`PushQueue::written`].
+    pub fn take(&self, pushed: u64, bytes_max: usize, out: &mut Body) -> usize {
         let mut state = self.0.lock();
         let (mut weight, room) = (0, out.len() + bytes_max);
-        while out.len() < room && state.come - (state.items.len() as u64) < come {
+        while out.len() < room && state.pushed - (state.items.len() as u64) < pushed {
             let Some(item) = state.items.pop_front() else { break };
             weight += item.len() + ITEM_WEIGHT_BYTES;
             out.put(&item);
@@ -91,17 +91,17 @@ impl PushQueue {
         weight
     }
 
-    /// Items of such a weight were written.
+    /// Records that items of this total weight were written to the socket.
     pub fn written(&self, weight_bytes: usize) {
         self.0.lock().weight_bytes -= weight_bytes;
     }
 
-    /// Whether the client has let too much lie for too long, although nothing more comes.
+    /// Checks the limit without pushing an item, because the soft limit can expire while the queue is idle.
     pub fn is_overdue(&self, limit: &OutputLimit) -> bool {
-        self.0.lock().is_too_much(limit)
+        self.0.lock().exceeds_limit(limit)
     }
 
-    /// How many items lie here, and what they and those being written weigh.
+    /// Returns the number of queued items, and their weight together with that of the items being written.
     pub fn load(&self) -> (usize, usize) {
         let state = self.0.lock();
         (state.items.len(), state.weight_bytes)
@@ -109,26 +109,26 @@ impl PushQueue {
 }
 
 impl State {
-    fn is_too_much(&mut self, limit: &OutputLimit) -> bool {
+    fn exceeds_limit(&mut self, limit: &OutputLimit) -> bool {
         // The clock is read only when it matters.
-        let now = self.pressure.is_of_interest(self.weight_bytes, limit).then(Instant::now);
-        self.pressure.is_too_much(self.weight_bytes, limit, now)
+        let now = self.timer.reaches_soft_limit(self.weight_bytes, limit).then(Instant::now);
+        self.timer.exceeds_limit(self.weight_bytes, limit, now)
     }
 }
 
-/// Since when more than the soft limit lies here: Redis's rule, without a clock.
+/// Tracks how long the queue has been at or above the soft limit, as Redis does. The caller supplies the time.
 #[derive(Debug, Default)]
-struct Pressure {
+struct SoftLimitTimer {
     since: Option<Instant>,
 }
 
-impl Pressure {
-    fn is_of_interest(&self, bytes: usize, limit: &OutputLimit) -> bool {
+impl SoftLimitTimer {
+    fn reaches_soft_limit(&self, bytes: usize, limit: &OutputLimit) -> bool {
         limit.soft_bytes > 0 && bytes as u64 >= limit.soft_bytes
     }
 
-    /// `now` is there when the load [is of interest](Pressure::is_of_interest).
-    fn is_too_much(&mut self, bytes: usize, limit: &OutputLimit, now: Option<Instant>) -> bool {
+    /// `now` must be `Some` exactly when `bytes` reaches the soft limit.
+    fn exceeds_limit(&mut self, bytes: usize, limit: &OutputLimit, now: Option<Instant>) -> bool {
         if limit.hard_bytes > 0 && bytes as u64 >= limit.hard_bytes {
             return true;
         }
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn items_leave_in_order_and_up_to_a_place() {
+    fn take_returns_items_in_order_up_to_a_sequence_number() {
         let push_queue = PushQueue::default();
         assert_eq!(push_queue.push(item(b'a', 1), &HARD), Pushed::First);
         let after_the_first = push_queue.pushed();
@@ -165,14 +165,14 @@ mod tests {
         push_queue.written(weight);
         assert_eq!(push_queue.load(), (1, 1 + ITEM_WEIGHT_BYTES));
         push_queue.push(item(b'c', 1), &HARD);
-        assert_eq!(push_queue.take(u64::MAX, 1, &mut out), 1 + ITEM_WEIGHT_BYTES, "at least one, and then no more");
+        assert_eq!(push_queue.take(u64::MAX, 1, &mut out), 1 + ITEM_WEIGHT_BYTES, "exactly one item is taken");
         push_queue.take(u64::MAX, 100, &mut out);
         assert_eq!(out.short(), Some(&b"abc"[..]));
         assert_eq!(push_queue.push(item(b'd', 1), &HARD), Pushed::First);
     }
 
     #[test]
-    fn at_the_hard_limit_all_is_thrown_away() {
+    fn hard_limit_discards_all_items() {
         let push_queue = PushQueue::default();
         push_queue.push(item(b'a', 900), &HARD);
         let mut out = Body::default();
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn who_took_everything_meanwhile_has_the_time_of_the_soft_limit_anew() {
+    fn draining_the_queue_resets_the_soft_limit_timer() {
         let limit = OutputLimit { hard_bytes: 0, soft_bytes: 100, soft_s: 0 };
         let push_queue = PushQueue::default();
         for _ in 0..2 {
@@ -197,20 +197,20 @@ mod tests {
         push_queue.push(item(b'a', 100), &limit);
         let start = Instant::now();
         while start.elapsed().is_zero() {}
-        assert!(push_queue.is_overdue(&limit), "who takes nothing has not");
+        assert!(push_queue.is_overdue(&limit), "the timer expires if the queue is not drained");
     }
 
     #[test]
-    fn the_soft_limit_may_be_passed_for_a_while() {
+    fn soft_limit_may_be_exceeded_briefly() {
         let limit = OutputLimit { hard_bytes: 1000, soft_bytes: 100, soft_s: 2 };
-        let (mut pressure, start) = (Pressure::default(), Instant::now());
+        let (mut timer, start) = (SoftLimitTimer::default(), Instant::now());
         let mut at = |bytes: usize, seconds: u64| {
-            let now = pressure.is_of_interest(bytes, &limit).then_some(start + Duration::from_secs(seconds));
-            pressure.is_too_much(bytes, &limit, now)
+            let now = timer.reaches_soft_limit(bytes, &limit).then_some(start + Duration::from_secs(seconds));
+            timer.exceeds_limit(bytes, &limit, now)
         };
         assert!(!at(99, 0) && !at(100, 1) && !at(500, 3));
-        assert!(!at(99, 4), "below it the time starts anew");
+        assert!(!at(99, 4), "the timer is reset below the soft limit");
         assert!(!at(100, 5) && !at(100, 7) && at(100, 8));
-        assert!(at(1000, 0), "the hard limit knows no time");
+        assert!(at(1000, 0), "the hard limit applies immediately");
     }
 }

@@ -15,7 +15,7 @@ use crate::util::glob;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What can be subscribed to.
+/// The kind of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A channel by its name.
@@ -26,20 +26,19 @@ pub enum Kind {
     Shard,
 }
 
-/// Every kind, in the order of the lists.
+/// All kinds, in the order in which they index arrays such as [`Counts`].
 pub const KINDS: [Kind; 3] = [Kind::Channel, Kind::Pattern, Kind::Shard];
 
 /// How many subscriptions of each [`Kind`] a client has.
 pub type Counts = [u32; KINDS.len()];
 
-/// A subscriber.
 #[derive(Debug)]
 struct Subscriber<H> {
     handle: H,
     names: [BTreeSet<Bytes>; KINDS.len()],
 }
 
-/// The register. Clients are told apart by a number.
+/// The subscription table. Clients are identified by their ids.
 #[derive(Debug)]
 pub struct Register<H> {
     lists: [BTreeMap<Bytes, BTreeMap<u64, H>>; KINDS.len()],
@@ -53,7 +52,7 @@ impl<H> Default for Register<H> {
 }
 
 impl<H: Clone> Register<H> {
-    /// Enters a subscription; false: the client had it already. The name is copied.
+    /// Adds a subscription, copying its name. Returns false if the client already has it.
     pub fn subscribe(&mut self, client: u64, handle: &H, kind: Kind, name: &[u8]) -> bool {
         let subscriber = self.subscribers_by_client.entry(client);
         let subscriber = subscriber.or_insert_with(|| Subscriber { handle: handle.clone(), names: Default::default() });
@@ -67,7 +66,7 @@ impl<H: Clone> Register<H> {
         true
     }
 
-    /// Strikes a subscription; false: the client has none such.
+    /// Removes a subscription. Returns false if the client does not have it.
     pub fn unsubscribe(&mut self, client: u64, kind: Kind, name: &[u8]) -> bool {
         let Some(subscriber) = self.subscribers_by_client.get_mut(&client) else { return false };
         if !subscriber.names[kind as usize].remove(name) {
@@ -80,7 +79,7 @@ impl<H: Clone> Register<H> {
         true
     }
 
-    /// Strikes all of a client's subscriptions.
+    /// Removes all of a client's subscriptions.
     pub fn leave(&mut self, client: u64) {
         let Some(subscriber) = self.subscribers_by_client.remove(&client) else { return };
         for (kind, names) in KINDS.into_iter().zip(&subscriber.names) {
@@ -98,7 +97,7 @@ impl<H: Clone> Register<H> {
         }
     }
 
-    /// What a client is subscribed to, sorted.
+    /// Returns a client's subscriptions of one kind, sorted by name.
     pub fn names(&self, client: u64, kind: Kind) -> Vec<Bytes> {
         self.subscribers_by_client
             .get(&client)
@@ -106,7 +105,7 @@ impl<H: Clone> Register<H> {
             .unwrap_or_default()
     }
 
-    /// How much a client is subscribed to.
+    /// Counts a client's subscriptions of each kind.
     pub fn counts(&self, client: u64) -> Counts {
         self.subscribers_by_client
             .get(&client)
@@ -114,7 +113,8 @@ impl<H: Clone> Register<H> {
             .unwrap_or_default()
     }
 
-    /// Calls `each` for every subscriber of a message on a channel, with the pattern if it is one by a pattern.
+    /// Calls `each` for every subscription that matches a channel. For a pattern subscription, it also passes the
+    /// pattern.
     pub fn receivers<'a>(&'a self, shard: bool, channel: &[u8], mut each: impl FnMut(&'a H, Option<&'a Bytes>)) {
         let kind = if shard { Kind::Shard } else { Kind::Channel };
         if let Some(list) = self.lists[kind as usize].get(channel) {
@@ -135,13 +135,13 @@ impl<H: Clone> Register<H> {
         self.lists[kind as usize].get(name).map_or(0, BTreeMap::len)
     }
 
-    /// The names that somebody subscribes to, sorted: all, or those that match a glob pattern.
+    /// Returns the names that have subscribers, sorted and optionally filtered by a glob pattern.
     pub fn subscribed(&self, kind: Kind, pattern: Option<&[u8]>) -> impl Iterator<Item = &Bytes> {
         let wanted = move |name: &&Bytes| pattern.is_none_or(|pattern| glob::matches(pattern, name, false));
         self.lists[kind as usize].keys().filter(wanted)
     }
 
-    /// How many names somebody subscribes to.
+    /// The number of names that have subscribers.
     pub fn count(&self, kind: Kind) -> usize {
         self.lists[kind as usize].len()
     }
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_receives_by_name_and_by_each_pattern() {
+    fn client_receives_one_message_per_matching_subscription() {
         let mut register = Register::default();
         assert!(register.subscribe(1, &1, Kind::Channel, b"news"));
         assert!(!register.subscribe(1, &1, Kind::Channel, b"news"));
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_left_of_who_left() {
+    fn removing_all_subscriptions_empties_the_table() {
         let mut register = Register::default();
         register.subscribe(1, &1, Kind::Channel, b"a");
         register.subscribe(1, &1, Kind::Shard, b"a");
@@ -196,7 +196,7 @@ mod tests {
         assert!(KINDS.iter().all(|kind| register.count(*kind) == 0));
     }
 
-    /// One step of a history: who, what kind, which name, and whether it enters, strikes or leaves altogether.
+    /// Generates a client, a kind, a name and an action (subscribe, unsubscribe or disconnect).
     fn step() -> impl Strategy<Value = (u64, usize, String, u8)> {
         (0u64..4, 0usize..3, "[ab*?]{1,2}", 0u8..5)
     }

@@ -57,7 +57,7 @@ pub struct Tracker {
 }
 
 impl Tracker {
-    /// Creates it, and makes it the coordinator's listener.
+    /// Creates the tracker and registers it as the coordinator's change listener.
     pub fn new(coordinator: Arc<Coordinator>, clients: Arc<Clients>, config: &Config) -> Arc<Tracker> {
         let state = Mutex::new((Table::default(), Messenger::new(clients, config.output_limits.pubsub)));
         let tracker = Arc::new(Tracker { coordinator, state });
@@ -134,7 +134,8 @@ impl Tracking {
         &self.options
     }
 
-    /// Replaces its options. Returns the [writer](crate::coordinator::request::acks::AckLog::writer) for its connection.
+    /// Replaces its options. Returns the [writer](crate::coordinator::request::acks::AckLog::writer) for its
+    /// connection.
     pub fn set_options(&mut self, options: Options) -> u64 {
         let (Some(client), coordinator) = (&self.client, &self.tracker.coordinator) else { return 0 };
         client.redirect.store(options.redirect as i64, Relaxed);
@@ -158,12 +159,13 @@ impl Tracking {
         if !self.options.is_broadcast() && !coordinator.is_single_node() {
             let topics: Vec<Topic> = keys.map(|key| Topic::of(Token::of(key))).collect();
             self.unregistered = self.unregistered.max(coordinator.hold_topics(topics.iter().copied()));
-            // They stay registered for some seconds.
+            // Released topics stay registered for a few seconds.
             coordinator.release_topics(topics);
         }
     }
 
-    /// Starts a command. As in Redis, `CLIENT CACHING` applies to the next one other than `CLIENT`, or to a whole `MULTI`.
+    /// Starts a command. As in Redis, `CLIENT CACHING` applies to the next one other than `CLIENT`, or to a whole
+    /// `MULTI`.
     pub fn begin_command(&mut self, is_client_command: bool, is_queueing: bool) {
         self.is_excepted &= self.was_client_command || is_queueing;
         self.was_client_command = is_client_command;

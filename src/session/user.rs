@@ -18,7 +18,7 @@ use subtle::ConstantTimeEq;
 /// The name of the user that connections begin with.
 pub const DEFAULT_USER: &str = "default";
 
-/// More commands than there ever will be.
+/// An upper bound on the size of the command table.
 const COMMANDS_MAX: usize = 1024;
 
 /// The SHA-256 of a password.
@@ -28,33 +28,33 @@ pub type PasswordHash = [u8; 32];
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Commands {
     bits: [u64; COMMANDS_MAX / 64],
-    /// Whether it began with all commands, so that those of later releases are among them.
+    /// Whether the set started from `+@all`, and so includes the commands of later releases.
     pub future: bool,
 }
 
 impl Commands {
-    /// None.
+    /// The empty set.
     pub const NONE: Commands = Commands { bits: [0; COMMANDS_MAX / 64], future: false };
 
-    /// All, those of later releases included.
+    /// All commands, including those of later releases.
     pub const ALL: Commands = Commands { bits: [u64::MAX; COMMANDS_MAX / 64], future: true };
 
-    /// Whether one is among them.
+    /// Whether the set contains a command.
     pub fn has(&self, number: u16) -> bool {
         self.bits[usize::from(number) / 64] >> (number % 64) & 1 == 1
     }
 
-    /// Puts one in, or takes it out.
+    /// Adds or removes a command.
     pub fn set(&mut self, number: u16, is_in: bool) {
         let (word, bit) = (&mut self.bits[usize::from(number) / 64], 1 << (number % 64));
         if is_in { *word |= bit } else { *word &= !bit }
     }
 }
 
-/// Keys by a pattern, and what may be done with them.
+/// The permissions for the keys that match a pattern.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyPattern {
-    /// As KEYS takes it.
+    /// A glob pattern, as in `KEYS`.
     pub pattern: String,
     /// Whether their values may be read.
     pub reads: bool,
@@ -65,41 +65,41 @@ pub struct KeyPattern {
 /// What a command does with a key's value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyAccess {
-    /// It tells something of it.
+    /// The command reveals information about the value.
     pub reads: bool,
-    /// It changes it.
+    /// The command changes the value.
     pub writes: bool,
 }
 
-/// One set of permissions; a command must be allowed by one of a user's as a whole.
+/// One set of permissions. A single selector must allow a command together with all its keys and channels.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Selector {
-    /// What may be run.
+    /// The allowed commands.
     pub commands: Commands,
-    /// Of other commands: with which first arguments they may be run nevertheless (`+select|0`).
+    /// The commands that are allowed only with certain first arguments, as in `+select|0`.
     pub first_arguments: BTreeMap<u16, BTreeSet<String>>,
     /// The rules after `+@all` or `-@all` that produced `commands` and `first_arguments`, in order. They are stored
     /// instead of their result, because a category covers more commands in a later release.
     pub command_rules: Vec<String>,
-    /// Which keys may be named; `None`: all.
+    /// The allowed keys. `None` allows all.
     pub keys: Option<Vec<KeyPattern>>,
-    /// By which patterns channels may be named; `None`: all.
+    /// The patterns of the allowed channels. `None` allows all.
     pub channels: Option<Vec<String>>,
 }
 
 impl Selector {
-    /// Nothing is allowed.
+    /// A selector that allows nothing.
     pub fn nothing() -> Selector {
         let (first_arguments, keys, channels) = (BTreeMap::new(), Some(Vec::new()), Some(Vec::new()));
         Selector { commands: Commands::NONE, first_arguments, command_rules: Vec::new(), keys, channels }
     }
 
-    /// Everything is.
+    /// A selector that allows everything.
     pub fn everything() -> Selector {
         Selector { commands: Commands::ALL, keys: None, channels: None, ..Selector::nothing() }
     }
 
-    /// Whether a command may be run, whatever it is about.
+    /// Whether a command is allowed, regardless of its keys and channels.
     pub fn allows(&self, command: u16, first_argument: Option<&[u8]>) -> bool {
         let is_listed = |allowed: &BTreeSet<String>| {
             first_argument.is_some_and(|given| allowed.iter().any(|one| given.eq_ignore_ascii_case(one.as_bytes())))
@@ -107,7 +107,7 @@ impl Selector {
         self.commands.has(command) || self.first_arguments.get(&command).is_some_and(is_listed)
     }
 
-    /// Whether this may be done with a key.
+    /// Whether `access` to a key is allowed.
     pub fn allows_key(&self, key: &[u8], access: KeyAccess) -> bool {
         let Some(patterns) = &self.keys else { return true };
         let allows = |pattern: &KeyPattern| {
@@ -118,7 +118,7 @@ impl Selector {
         patterns.iter().any(allows)
     }
 
-    /// Whether this may be done with any key.
+    /// Whether `access` is allowed for every key.
     pub fn allows_all_keys(&self, access: KeyAccess) -> bool {
         let allows = |pattern: &KeyPattern| {
             (pattern.reads || !access.reads) && (pattern.writes || !access.writes) && pattern.pattern == "*"
@@ -126,7 +126,7 @@ impl Selector {
         self.keys.as_ref().is_none_or(|patterns| patterns.iter().any(allows))
     }
 
-    /// Whether a channel may be used. A pattern to subscribe to must be one of those allowed, to the letter.
+    /// Whether a channel may be used. A subscription pattern must equal one of the allowed patterns exactly.
     pub fn allows_channel(&self, channel: &[u8], is_pattern: bool) -> bool {
         let Some(allowed) = &self.channels else { return true };
         allowed.iter().map(String::as_bytes).any(|pattern| match is_pattern {
@@ -140,23 +140,23 @@ impl Selector {
     }
 }
 
-/// All that is set of a user.
+/// A user's passwords, flags and permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rules {
-    /// Whether anybody may log in.
+    /// Whether clients may log in as this user.
     pub enabled: bool,
-    /// Whether any password will do.
+    /// Whether any password is accepted (`nopass`).
     pub any_password: bool,
-    /// `sanitize-payload` or `skip-sanitize-payload`, as somebody has said it; every payload is checked here.
+    /// The `sanitize-payload` or `skip-sanitize-payload` flag, if set. Dynamis checks every payload regardless.
     pub sanitizes: Option<bool>,
-    /// The passwords that will do.
+    /// The hashes of the valid passwords.
     pub passwords: Vec<PasswordHash>,
-    /// The permissions; the first is the user's own, the others stand in brackets.
+    /// The permissions. The first is the root selector, and the others are written in parentheses.
     pub selectors: Vec<Selector>,
 }
 
 impl Rules {
-    /// A user that was just made.
+    /// The rules of a new user, which is disabled and has no permissions.
     pub fn new() -> Rules {
         Rules {
             enabled: false,
@@ -167,21 +167,21 @@ impl Rules {
         }
     }
 
-    /// The default user, as long as nobody has said anything else.
+    /// The initial rules of the default user.
     pub fn everything() -> Rules {
         Rules { enabled: true, any_password: true, selectors: vec![Selector::everything()], ..Rules::new() }
     }
 
-    /// Whether a connection is logged in without a word, where these are the default user's.
+    /// Whether the user is enabled and has `nopass`. For the default user, this means that clients need no `AUTH`.
     pub fn needs_no_password(&self) -> bool {
         self.enabled && self.any_password
     }
 
-    /// Whether somebody who gives this password is let in. A wrong one takes as long as a right one.
+    /// Whether a client may log in with this password. The comparison takes constant time.
     pub fn lets_in(&self, password: &[u8]) -> bool {
         let given = hash(password);
-        let knows = self.passwords.iter().fold(false, |knows, hash| knows | bool::from(hash.ct_eq(&given)));
-        self.enabled && (self.any_password || knows)
+        let is_match = self.passwords.iter().fold(false, |is_match, hash| is_match | bool::from(hash.ct_eq(&given)));
+        self.enabled && (self.any_password || is_match)
     }
 }
 
@@ -191,12 +191,12 @@ impl Default for Rules {
     }
 }
 
-/// What is kept of a password.
+/// Hashes a password for storage.
 pub fn hash(password: &[u8]) -> PasswordHash {
     Sha256::digest(password).into()
 }
 
-/// A user, as connections hold it.
+/// An ACL user, shared by the connections that are logged in as it.
 #[derive(Debug)]
 pub struct User {
     /// Its name.
@@ -205,9 +205,10 @@ pub struct User {
     unlimited: AtomicBool,
 }
 
-static ANYBODY: LazyLock<Arc<User>> = LazyLock::new(|| Arc::new(User::new(DEFAULT_USER, Rules::everything())));
+static OPEN_DEFAULT_USER: LazyLock<Arc<User>> =
+    LazyLock::new(|| Arc::new(User::new(DEFAULT_USER, Rules::everything())));
 
-static STRANGER: LazyLock<Arc<User>> =
+static LOCKED_DEFAULT_USER: LazyLock<Arc<User>> =
     LazyLock::new(|| Arc::new(User::new(DEFAULT_USER, Rules { any_password: false, ..Rules::everything() })));
 
 impl User {
@@ -215,27 +216,27 @@ impl User {
     pub fn new(name: &str, rules: Rules) -> User {
         let user =
             User { name: name.to_owned(), rules: ArcSwap::from_pointee(rules), unlimited: AtomicBool::new(false) };
-        user.note_limits();
+        user.update_unlimited();
         user
     }
 
-    /// A default user who may do everything, once logged in; `is_open`: who is asked for no password.
+    /// A default user with all permissions. If `is_open` is true, it needs no password.
     pub fn anybody(is_open: bool) -> Arc<User> {
-        if is_open { ANYBODY.clone() } else { STRANGER.clone() }
+        if is_open { OPEN_DEFAULT_USER.clone() } else { LOCKED_DEFAULT_USER.clone() }
     }
 
-    /// The rules as they are now.
+    /// The current rules.
     pub fn rules(&self) -> Guard<Arc<Rules>> {
         self.rules.load()
     }
 
-    /// Other rules hold from now on.
+    /// Replaces the rules.
     pub fn set_rules(&self, rules: Rules) {
         self.rules.store(Arc::new(rules));
-        self.note_limits();
+        self.update_unlimited();
     }
 
-    fn note_limits(&self) {
+    fn update_unlimited(&self) {
         let unlimited = self.rules.load().selectors.iter().any(Selector::is_unlimited);
         self.unlimited.store(unlimited, Ordering::Release);
     }
@@ -252,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pattern_allows_what_it_says_and_no_more() {
+    fn key_pattern_grants_only_its_own_access() {
         let pattern = |pattern: &str, reads, writes| KeyPattern { pattern: pattern.into(), reads, writes };
         let keys = Some(vec![pattern("r*", true, false), pattern("w*", false, true), pattern("*", false, true)]);
         let selector = Selector { keys, ..Selector::nothing() };
@@ -264,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn who_may_do_everything_is_known_at_a_glance() {
+    fn is_unlimited_follows_rule_changes() {
         let user = User::new("a", Rules::everything());
         assert!(user.is_unlimited());
         let mut rules = Rules::everything();
@@ -278,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disabled_user_lets_nobody_in() {
+    fn disabled_user_cannot_log_in() {
         let mut rules = Rules { passwords: vec![hash(b"a"), hash(b"b")], ..Rules::new() };
         assert!(!rules.lets_in(b"a"));
         rules.enabled = true;

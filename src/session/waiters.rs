@@ -96,7 +96,7 @@ pub struct Waiter {
     failing: Option<(Instant, Instant)>,
     /// Set from the first attempt that found nothing.
     blocked: Option<Unblockable>,
-    /// Set once it is to reply without another attempt.
+    /// Set when the command must reply without another attempt.
     pub ended: Option<Unblock>,
     /// The elements that its current attempt has removed.
     pub popped: Arc<Mutex<Option<Popped>>>,
@@ -240,8 +240,8 @@ impl Waiter {
         self.signal.is_set.store(false, SeqCst);
     }
 
-    /// Records an attempt that found nothing or, with `has_failed`, could not run. Returns false if the client is to
-    /// get that failure now.
+    /// Records an attempt that found nothing or, if `has_failed`, could not run. Returns false if the failure must be
+    /// returned to the client now.
     pub fn block(&mut self, client: Arc<Client>, has_failed: bool) -> bool {
         let now = Instant::now();
         let since = self.failing.map_or(now, |(since, _)| since);

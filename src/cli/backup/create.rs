@@ -15,10 +15,10 @@ use parking_lot::Mutex;
 use serde_json::json;
 use std::time::{Duration, Instant};
 
-/// The parts that are read at once.
+/// The number of parts that are read concurrently.
 const THREADS: usize = 4;
 
-/// A restore holds one segment of each increment in memory.
+/// The maximum number of increments per full backup, because a restore holds one segment of each in memory.
 const INCREMENTS_MAX: u32 = 24;
 
 /// How often the databases may be flushed or swapped during one backup.
@@ -156,7 +156,7 @@ fn complete(repository: &Repository, cluster: &mut Cluster, manifest: &mut Manif
     Err(format!("databases were flushed or swapped {ROUNDS_MAX} times during the backup"))
 }
 
-/// What the threads change.
+/// The mutable state that the threads share.
 struct State<'a> {
     manifest: &'a mut Manifest,
     unread: Vec<Part>,
@@ -184,7 +184,7 @@ fn read_parts(
         let started = Instant::now();
         if started >= state.save_due {
             repository.save(UNFINISHED, state.manifest)?;
-            // The file of a large backup is large too.
+            // A large backup has a large progress file, so limit the share of time spent on saving it.
             state.save_due = Instant::now() + SAVE_INTERVAL.max(20 * started.elapsed());
         }
         state.result.clone()

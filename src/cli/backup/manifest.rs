@@ -1,4 +1,5 @@
-//! The manifest of a backup, which names every file that it needs. The progress file of an unfinished one has the same form.
+//! The manifest of a backup, which names every file that it needs. The progress file of an unfinished one has the same
+//! form.
 //!
 //! It is TOML. The first line is a comment with the SHA-256 hash of the rest.
 
@@ -32,7 +33,7 @@ pub struct Manifest {
     pub parts: Vec<Part>,
 }
 
-/// What a backup holds beside keys.
+/// The cluster settings in a backup.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Settings {
     /// For each database, the arguments of `DYN.DATABASE`.
@@ -48,7 +49,7 @@ pub struct Settings {
 pub struct Part {
     pub database: u8,
     pub range: u8,
-    /// The live keys, so far as it has been read.
+    /// The number of live keys read so far.
     pub keys: u64,
     /// The database's generation when it was read.
     pub generation: Option<String>,
@@ -88,7 +89,7 @@ pub fn format_time(unix_ms: u64, format: &str) -> String {
     DateTime::from_timestamp_millis(unix_ms.cast_signed()).unwrap_or_default().format(format).to_string()
 }
 
-/// Whether a name cannot lead out of the repository.
+/// Whether a name is safe to use in a path, so that it cannot escape the repository.
 pub fn is_plain(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }
@@ -121,7 +122,7 @@ impl Part {
         Slots { first: u16::from(self.range) * width, last: u16::from(self.range) * width + (width - 1) }
     }
 
-    /// Forgets what a backup has read of it.
+    /// Discards the progress that `backup` has made on this part.
     pub fn restart(&mut self, backup: &str) {
         self.segments.retain(|segment| segment.backup != backup);
         (self.keys, self.generation, self.unread) = (0, None, Some("0".to_owned()));
@@ -155,7 +156,7 @@ impl Manifest {
         Ok(format!("# {}\n{text}", hash(text.as_bytes())).into_bytes())
     }
 
-    /// The error is a clause about the file.
+    /// Parses and validates a manifest. An error is worded to follow the file's name.
     pub fn decode(bytes: &[u8]) -> Result<Manifest, String> {
         #[derive(Deserialize)]
         struct Header {

@@ -19,7 +19,7 @@ pub struct Merge<'a> {
 }
 
 impl<'a> Merge<'a> {
-    /// Unless it `reads_data`, the entries have no records.
+    /// Starts a merge. The entries have records only if `reads_data` is set.
     pub fn new(repository: &'a Repository, segments: &'a [Segment], reads_data: bool) -> Merge<'a> {
         let runs = segments.chunk_by(|a, b| a.backup == b.backup).rev().map(|segments| Run {
             segments,
@@ -34,7 +34,7 @@ impl<'a> Merge<'a> {
         loop {
             self.fill_heads()?;
             let heads = self.runs.iter_mut().map(|run| &mut run.head).filter(|head| head.is_some());
-            // Of equal keys, this takes the first.
+            // Among equal keys, `min_by` picks the first, which comes from the newest run.
             let least =
                 heads.min_by(|a, b| a.as_ref().map(|entry| &entry.key).cmp(&b.as_ref().map(|entry| &entry.key)));
             let Some(entry) = least.and_then(Option::take) else { return Ok(None) };

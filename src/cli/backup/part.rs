@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! - A failed read is retried or fails the backup. It never counts as an absent key.
-//! - The index holds the digest that came with a record. That of the scan may describe another version.
+//! - The index holds the digest that came with a record. The scan's digest may describe another version.
 //! - A segment ends between two tokens, so the part can continue from the next token.
 
 use super::index::{Digest, Key};
@@ -18,21 +18,21 @@ use crate::dynamo::scan::Position;
 use crate::resp::reply::Reply;
 use std::collections::VecDeque;
 
-/// The most steps that wait, and the most bytes of their requests. Those must fit into the socket's buffer.
+/// The maximum number of queued steps, and the maximum size of their requests, which must fit into the socket's buffer.
 const STEPS_MAX: usize = 1024;
 const REQUEST_BYTES_MAX: usize = 32 << 10;
 
-/// What a listed key costs beside its name, for the rate limit.
+/// The overhead that the rate limit charges for each listed key.
 const KEY_BYTES: usize = 32;
 
-/// The longest run of keys after which an increment that finds few changes still saves its progress.
+/// Progress is saved after this many keys, even if an increment has found too few changes to fill a segment.
 const UNSAVED_KEYS_MAX: u64 = 1_000_000;
 
-/// What is to be done for a key.
+/// The action to take for a key.
 enum Step {
     Keep,
     Delete,
-    /// With its digest in the earlier runs.
+    /// Reads the key. The digest is the one from the earlier runs, if any.
     Fetch(Option<Digest>),
 }
 
@@ -53,7 +53,7 @@ struct Run<'a> {
     /// The steps in storage order, and the size of their requests.
     steps: (VecDeque<(Key, Step)>, usize),
     last_token: Option<u64>,
-    /// The part's keys when it was last saved.
+    /// The part's key count when it was last saved.
     saved_keys: u64,
 }
 
@@ -127,7 +127,7 @@ impl Run<'_> {
         if self.steps.0.len() >= STEPS_MAX || self.steps.1 >= REQUEST_BYTES_MAX { self.drain() } else { Ok(()) }
     }
 
-    /// Takes all waiting steps.
+    /// Runs all queued steps.
     fn drain(&mut self) -> Result<(), String> {
         let (mut steps, _) = std::mem::take(&mut self.steps);
         let mut patience = Patience::new(self.cluster.timeout);
@@ -143,7 +143,7 @@ impl Run<'_> {
         }
     }
 
-    /// Takes steps until a read fails. The inner error is one after which a retry may succeed.
+    /// Runs steps until a read fails. The inner error is one after which a retry may succeed.
     fn take_steps(&mut self, steps: &mut VecDeque<(Key, Step)>) -> Result<Result<(), String>, String> {
         let (database, mut requests) = (self.part.database, Vec::new());
         let fetched = steps.iter().filter(|(_, step)| matches!(step, Step::Fetch(_)));

@@ -14,7 +14,7 @@ pub const BACKUPS: &str = "backups";
 pub const UNFINISHED: &str = "unfinished";
 pub const DATA: &str = "data";
 
-/// An unfinished backup is continued for this long, and no younger file is pruned.
+/// An unfinished backup can be resumed for this long, and files younger than this are never pruned.
 pub const DAY_MS: u64 = 24 * 3600 * 1000;
 
 /// The largest manifest, which is enough for tens of terabytes.
@@ -27,7 +27,7 @@ pub struct Repository {
 }
 
 impl Repository {
-    /// Opens the one that the command line names.
+    /// Opens the repository that the command line names.
     pub fn open(options: &ArgMatches) -> Result<Repository, String> {
         let place = text(options, "repository").unwrap_or_default();
         let store: Box<dyn Store> = match place.split_once("://") {
@@ -73,7 +73,7 @@ impl Repository {
         Err(self.failed("read", name, &problem))
     }
 
-    /// Fails unless a listing of the data has every file of a manifest, at its size.
+    /// Checks that `data` lists every file of the manifest with the expected size.
     pub fn check_files(&self, manifest: &Manifest, data: &BTreeMap<String, Stored>) -> Result<(), String> {
         manifest.files().try_for_each(|Needed { name, bytes, .. }| match data.get(&name) {
             Some(stored) if stored.bytes == bytes => Ok(()),

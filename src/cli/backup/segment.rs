@@ -40,7 +40,7 @@ impl SegmentWriter {
     /// Adds a key with its encoded record.
     pub fn add(&mut self, key: &Key, digest: &Digest, record: &[u8]) {
         index::encode(&mut self.index, key, Some(digest));
-        // The end of the file must fit too, or a large record would be copied again.
+        // Also reserve space for the file's trailer, so that appending it does not copy a large record again.
         self.data.out.reserve(record.len() + 16);
         self.data.out.extend_from_slice(record);
         self.keys += 1;
@@ -55,7 +55,7 @@ impl SegmentWriter {
         self.data.out.len() >= DATA_BYTES_MAX || self.index.len() >= INDEX_BYTES_MAX
     }
 
-    /// Stores it, unless it is empty.
+    /// Stores the segment, unless it is empty.
     pub fn store(self, repository: &Repository, backup: &str) -> Result<Option<Segment>, String> {
         if self.index.is_empty() {
             return Ok(None);
@@ -91,7 +91,7 @@ pub struct SegmentReader<'a> {
     segment: &'a Segment,
     index: Decoder,
     data: Option<FileReader<Decoder>>,
-    /// The live and the deleted keys so far.
+    /// The numbers of live and deleted keys read so far.
     counts: (u64, u64),
 }
 

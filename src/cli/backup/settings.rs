@@ -1,4 +1,4 @@
-//! Saves and restores what a cluster has beside its keys: database policies, users and function libraries.
+//! Saves and restores a cluster's database policies, users and function libraries.
 
 use super::manifest::Settings;
 use crate::cli::cluster::Cluster;
@@ -39,7 +39,8 @@ pub fn read(cluster: &mut Cluster) -> Result<Settings, String> {
     })
 }
 
-/// Restores the policies of the selected databases. This comes before the keys, or `CONFLICT newest` could discard siblings.
+/// Restores the policies of the selected databases. This comes before the keys, or `CONFLICT newest` could discard
+/// siblings.
 pub fn restore_policies(loader: &mut Loader, settings: &Settings, selection: &Selection) -> Result<(), String> {
     for (database, wanted) in (0..).zip(&settings.policies) {
         let Some(target) = selection.target(database) else { continue };
@@ -48,7 +49,7 @@ pub fn restore_policies(loader: &mut Loader, settings: &Settings, selection: &Se
             loader
                 .cluster
                 .call(0, &["DYN.DATABASE", &index].into_iter().chain(wanted.split(' ')).collect::<Vec<_>>())?;
-            // Another N changes the ring, and the size of a majority.
+            // Changing N changes both the ring and the size of a majority.
             loader.cluster.require_stable()?;
             loader.cluster = loader.cluster.duplicate(0);
         }
@@ -62,7 +63,8 @@ pub fn restore_functions(loader: &mut Loader, settings: &Settings) -> Result<(),
     settings.functions.iter().try_for_each(|text| loader.add_library(&source(text)?.into()))
 }
 
-/// Restores the users. Unless it `overwrites`, it changes only missing ones, and a `default` user without a password.
+/// Restores the users. Unless `overwrites` is set, it only adds missing users and replaces a `default` user that has no
+/// password.
 pub fn restore_users(cluster: &mut Cluster, settings: &Settings, overwrites: bool) -> Result<(), String> {
     let existing = users(cluster)?;
     let is_open_default = |user: &String| name(user) == "default" && user.split(' ').any(|rule| rule == "nopass");
@@ -70,7 +72,7 @@ pub fn restore_users(cluster: &mut Cluster, settings: &Settings, overwrites: boo
     let is_wanted =
         |user: &&String| !existing.iter().any(|other| other == *user || (name(other) == name(user) && is_kept(other)));
     let mut wanted: Vec<&String> = settings.users.iter().filter(is_wanted).collect();
-    // Its own user comes last, because the change may lock it out.
+    // Restore this connection's own user last, because the change may lock it out.
     wanted.sort_by_key(|user| name(user) == cluster.user());
     for user in wanted {
         cluster.call(

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::io;
 
-/// The facts about a stored file.
+/// The metadata of a stored file.
 #[derive(Clone, Copy, Debug)]
 pub struct Stored {
     pub bytes: u64,
@@ -14,10 +14,10 @@ pub struct Stored {
 
 /// A directory or a bucket. Names are relative paths.
 pub trait Store: Sync {
-    /// Reads a file. One that is longer than `bytes_max` may be cut just beyond that.
+    /// Reads a file. If it exceeds `bytes_max`, the result may be truncated just past that limit.
     fn get(&self, name: &str, bytes_max: u64) -> io::Result<Bytes>;
 
-    /// Stores a file durably, and completely or not at all.
+    /// Stores a file atomically and durably.
     fn put(&self, name: &str, bytes: Bytes) -> io::Result<()>;
 
     /// The files at any depth below a folder, which need not exist.

@@ -39,7 +39,7 @@ pub fn list(options: &ArgMatches) -> Result<Summary, String> {
     Ok(Summary { text, fields: json!({"backups": backups}), status })
 }
 
-/// `backup verify`. It goes on after a problem, so that the operator learns which backups are still sound.
+/// `backup verify`. It continues after a problem, so that the operator learns which backups are still intact.
 pub fn verify(options: &ArgMatches) -> Result<Summary, String> {
     let (started, repository) = (Instant::now(), Repository::open(options)?);
     let (ids, data) = (repository.chosen(text(options, "id"))?, repository.list(DATA)?);
@@ -101,8 +101,8 @@ fn verify_one(
     Ok(())
 }
 
-/// `backup prune`. It takes no lock, because not all storage can. A running backup needs only files that its progress
-/// file or the newest manifest names, or that are new.
+/// `backup prune`. It takes no lock, because not every store supports one. This is safe, because a running backup needs
+/// only new files and those that its progress file or the newest manifest names.
 pub fn prune(options: &ArgMatches) -> Result<Summary, String> {
     let (repository, now_ms) = (Repository::open(options)?, wall_ms());
     // In this order, a backup that ends meanwhile appears in one of the two listings.

@@ -79,11 +79,11 @@ pub fn manifest(text: &[u8]) -> Result<Vec<String>, String> {
     if names.is_empty() { Err("the manifest names no file".to_owned()) } else { Ok(names) }
 }
 
-/// What an append-only file consists of.
+/// An entry of an append-only file.
 pub enum Entry {
     /// An item of its RDB preamble.
     Item(Item),
-    /// A command. Those of a transaction come only once its `EXEC` has been read.
+    /// A command. The commands of a transaction are yielded only after its `EXEC` has been read.
     Command(Vec<Bytes>),
 }
 

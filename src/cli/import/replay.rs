@@ -1,7 +1,7 @@
 //! Replays an append-only file on a temporary node, whose keys can then be read like those of a dump.
 //!
-//! The node's clock is set back, so that no key expires during the replay. Otherwise `SET k v PXAT past` followed by `PERSIST k`
-//! would lose the key, and followed by `INCR k` would create a key that never expires.
+//! The node's clock is set back, so that no key expires during the replay. Otherwise `SET k v PXAT past` followed by
+//! `PERSIST k` would lose the key, and followed by `INCR k` would create a key that never expires.
 
 use super::aof::{self, Entry};
 use super::translate::translate;
@@ -42,7 +42,7 @@ struct Scratch(PathBuf);
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // The next import of the same file deletes whatever stays.
+        // The next import of the same file deletes any leftovers.
         let _ = fs::remove_dir_all(&self.0);
     }
 }
@@ -50,9 +50,9 @@ impl Drop for Scratch {
 /// The result of a replay.
 pub struct Replayed {
     node: LocalNode,
-    /// What the node lacks of some keys.
+    /// The keys that the node could not store completely, each with the reason.
     unsupported: BTreeMap<(u64, Bytes), Unsupported>,
-    /// It is declared after the node, which has to end first.
+    /// Declared after `node`, so that the node stops before its directory is deleted.
     _scratch: Scratch,
 }
 

@@ -1,4 +1,5 @@
-//! Rewrites a logged command into commands that the temporary node has, and that do not depend on its clock. It does no I/O.
+//! Rewrites a logged command into commands that the temporary node has, and that do not depend on its clock. It does no
+//! I/O.
 //!
 //! Redis logs a conditional command only if it has taken effect, so the conditions of newer commands can be dropped.
 
@@ -17,7 +18,7 @@ fn word(text: &'static str) -> Bytes {
     Bytes::from_static(text.as_bytes())
 }
 
-/// The time at which a duration ends. One that is no number stays, so that the node refuses it.
+/// Converts a duration to an absolute time. An invalid number is left unchanged, so that the node rejects it.
 fn deadline(duration: &Bytes, unit: &[u8], now_ms: u64) -> Bytes {
     let unit_ms = if unit[0].eq_ignore_ascii_case(&b'P') { 1 } else { 1000 };
     let at = parse_integer(duration).and_then(|duration| duration.checked_mul(unit_ms)?.checked_add_unsigned(now_ms));

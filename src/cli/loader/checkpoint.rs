@@ -17,7 +17,7 @@ use std::path::PathBuf;
 pub struct Checkpoint {
     pub path: PathBuf,
     file: File,
-    /// Whether an earlier run has left it.
+    /// Whether the file was left by an earlier run.
     pub is_resumed: bool,
     pub position: u64,
     pub failed: u64,
@@ -26,7 +26,7 @@ pub struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// Opens or creates it. Fails if another process is using it.
+    /// Opens or creates the checkpoint file. Fails if another process is using it.
     pub fn open(path: PathBuf) -> Result<Checkpoint, String> {
         let failed = |error: io::Error| {
             format!("cannot use the checkpoint file {}: {error}; choose another --state-dir", path.display())
@@ -74,7 +74,7 @@ impl Checkpoint {
         written.map_err(|error| format!("cannot write the checkpoint file {}: {error}", self.path.display()))
     }
 
-    /// Deletes it, so that the same command starts from the beginning.
+    /// Deletes the file, so that the same command starts from the beginning.
     pub fn remove(&self) -> Result<(), String> {
         fs::remove_file(&self.path)
             .map_err(|error| format!("the load is complete, but {} cannot be deleted: {error}", self.path.display()))

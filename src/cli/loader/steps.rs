@@ -14,7 +14,7 @@ use crate::resp::reply::Reply;
 use bytes::Bytes;
 use std::collections::HashMap;
 
-/// The most members in one piece, and the bytes after which a piece ends.
+/// The maximum number of members in one piece, and the size at which a piece ends.
 const PIECE_MEMBERS_MAX: usize = 8192;
 const PIECE_BYTES_MAX: usize = 1 << 20;
 
@@ -49,7 +49,7 @@ impl Outcome {
     }
 }
 
-/// Removes what has expired. Returns `None` if nothing is left.
+/// Removes a record's expired siblings. Returns `None` if nothing is left.
 pub fn unexpired(mut record: Record, now_ms: u64) -> Option<Record> {
     let is_live = |expiry: Option<u64>| expiry.is_none_or(|at| at > now_ms);
     record.older.retain(|older| is_live(older.expiry));
@@ -86,15 +86,16 @@ fn piece_length(members: &[Member]) -> usize {
         .count()
 }
 
-/// Whether it is written completely or not at all. A large stream takes one request, but the nodes store it in chunks.
+/// Whether a record can be written atomically. A large stream cannot: it takes one request, but is stored in chunks.
 pub fn is_atomic(record: &Record) -> bool {
     record.older.is_empty()
         && !matches!(&record.held, Held::Collection(all) if piece_length(&all.members) < all.members.len())
 }
 
-/// Passes each request to `send`, until that returns false. Unless it `replaces`, the first one fails if the key exists.
+/// Passes each request to `send` until it returns false. Unless `replaces` is set, the first request fails if the key
+/// exists.
 pub fn requests(record: &Record, replaces: bool, send: &mut dyn FnMut(&[&[u8]]) -> bool) {
-    // A stop only means that the caller has seen enough.
+    // Stopping early is the caller's choice, not an error.
     let _ = match &record.held {
         Held::Nothing => send(&[b"DEL", &record.key]),
         Held::String(value) => string_requests(record, value, replaces, send),
@@ -169,7 +170,7 @@ fn collection_requests(
         && (record.expiry.is_none() || send(&[b"PEXPIREAT", key, expiry.as_bytes()]))
 }
 
-/// Passes the requests to `send` that change and remove members of a hash, a set or a sorted set, and set its expiry time.
+/// Calls `send` with the requests that change and remove members of a hash, set or sorted set, and set its expiry time.
 pub fn edit(
     record: &Record,
     kind: Kind,

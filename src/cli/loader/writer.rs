@@ -1,16 +1,16 @@
 //! Sends records to the cluster, and repeats the requests that are known to have changed nothing.
 //!
-//! It never repeats a write that is in doubt. A list that one node had stored alone would be merged with its second copy,
-//! and then hold every element twice. The caller may repeat such a write once `DYN.STABLE` has succeeded.
+//! It never repeats a write that is in doubt. A list that one node had stored alone would be merged with its second
+//! copy, and then hold every element twice. The caller may repeat such a write once `DYN.STABLE` has succeeded.
 
 use super::steps::{self, Outcome};
 use crate::cli::cluster::{Cluster, Patience};
 use crate::command::rdb::record::Record;
 
-/// How often a request is repeated for which a node had no memory. After that, it is probably too large.
+/// The number of retries after an `OOM` error. A request that still fails is probably too large.
 const OUT_OF_MEMORY_RETRIES: u32 = 10;
 
-/// Ends the retries of a request that is too large. `Fatal` becomes the error.
+/// Turns repeated `OOM` errors into a refusal, and a `Fatal` outcome into an error.
 fn settled(outcome: Outcome, retries: u32) -> Result<Outcome, String> {
     match outcome {
         Outcome::Fatal(line) => Err(format!("the cluster refuses writes: {line}")),

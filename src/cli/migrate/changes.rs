@@ -7,7 +7,7 @@ use std::time::Instant;
 /// Beyond this size, the dirty set is dropped in favor of a pass.
 const DIRTY_BYTES_MAX: usize = 256 << 20;
 
-/// What a dirty key costs beside its name.
+/// The memory overhead of each dirty key.
 const KEY_BYTES: usize = 96;
 
 /// Keys by their database in the source.

@@ -1,7 +1,7 @@
 //! The one operation of a migration: makes a key in the target equal to its current value in the source.
 //!
-//! A key whose write is in doubt is set aside, and is not written again before `DYN.STABLE` has succeeded. Otherwise the
-//! first write could surface later, and be merged with the second.
+//! A key whose write is in doubt is set aside, and is not written again before `DYN.STABLE` has succeeded. Otherwise
+//! the first write could surface later, and be merged with the second.
 
 use super::changes::{Keys, contains};
 use crate::cli::cluster::Cluster;
@@ -45,8 +45,8 @@ pub struct Copier<'a> {
 }
 
 impl Copier<'_> {
-    /// Copies a [batch](Source::batches) of different keys. If it `compares`, it writes only those that differ, and returns
-    /// those of them that are not about to expire.
+    /// Copies a [batch](Source::batches) of distinct keys. If `compares` is set, it writes only the keys that differ,
+    /// and returns them unless they are about to expire.
     pub fn copy(&mut self, database: u64, keys: &[Bytes], compares: bool) -> Result<Vec<Bytes>, String> {
         let keys: Vec<Bytes> = keys.iter().filter(|key| !contains(&self.aside, database, key)).cloned().collect();
         let (target, read) =
@@ -80,7 +80,7 @@ impl Copier<'_> {
         Ok(differing)
     }
 
-    /// What the target should hold for a value of the source.
+    /// Converts a source value to the value that the target should hold.
     fn storable(&mut self, database: u64, mut value: Value) -> Result<Value, String> {
         let (key, unsupported) = (value.record.key.clone(), value.unsupported.take());
         if let Some(kind) = self.skipped_kinds.obstacle(&value.record, unsupported.as_ref()) {

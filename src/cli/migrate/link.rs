@@ -19,16 +19,17 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 const LINE_BYTES_MAX: u64 = 64 << 10;
 
-/// How far the stream of one primary has come.
+/// The progress of one primary's replication stream.
 #[derive(Default)]
 pub struct Offsets {
-    /// The changes up to here have been noted.
+    /// The offset up to which changes have been recorded.
     pub received: AtomicU64,
-    /// The changes up to here are in the target. Only this is acknowledged, so that `WAIT` is not misled.
+    /// The offset up to which changes are in the target. Only this offset is acknowledged, so that `WAIT` stays
+    /// accurate.
     pub copied: AtomicU64,
     /// Whether the stream is being followed.
     pub is_connected: AtomicBool,
-    /// Whether it should no longer be.
+    /// Whether the listener should stop.
     pub is_cancelled: AtomicBool,
 }
 
@@ -63,10 +64,10 @@ impl Read for Acknowledging<'_> {
     }
 }
 
-/// An established link. The limit of its input counts the bytes that have been read.
+/// An established link. The `Take` wrapper serves only to count the bytes that have been read.
 pub struct Link<'a>(Take<BufReader<Acknowledging<'a>>>);
 
-/// How a link has begun.
+/// The result of the `PSYNC` handshake.
 pub struct Start {
     pub replication_id: Option<String>,
     /// The offset of a new stream; `None` if the earlier one continues.
@@ -76,7 +77,7 @@ pub struct Start {
 impl<'a> Link<'a> {
     /// Asks to continue the stream with this ID after the received offset, and otherwise starts a new one.
     pub fn open(mut connection: Connection, id: Option<&str>, offsets: &'a Offsets) -> io::Result<(Link<'a>, Start)> {
-        // If these are refused, the snapshot is only larger.
+        // A refusal of these options is harmless, and only makes the snapshot larger.
         connection.call(&["REPLCONF", "capa", "eof", "capa", "psync2"])?;
         connection.call(&["REPLCONF", "rdb-filter-only", ""])?;
         let (next, mut request) = ((offsets.received.load(SeqCst) + 1).to_string(), Vec::new());

@@ -1,10 +1,10 @@
-//! Tells a server that continues the source's data from one that has come back without it. It does no I/O.
+//! Detects whether a source server still has its data after a restart or failover. It does no I/O.
 //!
 //! A promoted replica, and a server that has restarted from its snapshot, still know an earlier replication ID.
 
 use std::collections::{BTreeMap, HashSet};
 
-/// What is known of the servers that have been the source.
+/// The identities of the servers that have been the source.
 #[derive(Default)]
 pub struct History {
     /// Run IDs and replication IDs.

@@ -10,7 +10,7 @@ pub struct Topology {
     ranges: Vec<(RangeInclusive<u16>, String)>,
 }
 
-/// Completes an address that the server at `asked` has sent. It leaves the host out if that is its own.
+/// Completes an address from the server at `asked`, which omits the host if it is the server's own.
 pub fn complete(address: &str, asked: &str) -> String {
     match address.rsplit_once(':').unwrap_or((address, "")) {
         ("", port) => format!("{}:{port}", asked.rsplit_once(':').map_or(asked, |(host, _)| host)),

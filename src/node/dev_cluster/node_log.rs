@@ -1,6 +1,7 @@
 //! The log file of one node of a development cluster, and the warnings in it that belong on the terminal.
 //!
-//! The node writes the file itself and the parent process reads it, so a stalled or closed terminal never blocks a node.
+//! The node writes the file itself and the parent process reads it, so a stalled or closed terminal never blocks a
+//! node.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Seek, SeekFrom};

@@ -11,7 +11,7 @@ use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 pub(super) fn write(event: &Event<'_>, mut out: Writer<'_>) -> std::fmt::Result {
     let mut time = String::new();
     SystemTime.format_time(&mut Writer::new(&mut time))?;
-    let mut found = Found::default();
+    let mut found = JsonFields::default();
     event.record(&mut found);
     writeln!(
         out,
@@ -22,14 +22,14 @@ pub(super) fn write(event: &Event<'_>, mut out: Writer<'_>) -> std::fmt::Result 
     )
 }
 
-/// What an event holds, as JSON.
+/// An event's message and fields, encoded as JSON.
 #[derive(Default)]
-struct Found {
+struct JsonFields {
     message: String,
     fields: String,
 }
 
-impl Found {
+impl JsonFields {
     /// Adds a field whose value is JSON already.
     fn add(&mut self, field: &Field, value: impl Display) {
         if !self.fields.is_empty() {
@@ -41,7 +41,7 @@ impl Found {
     }
 }
 
-impl Visit for Found {
+impl Visit for JsonFields {
     fn record_str(&mut self, field: &Field, value: &str) {
         let mut quoted = String::with_capacity(value.len() + 2);
         quote(value, &mut quoted);
@@ -99,10 +99,10 @@ mod tests {
     use tracing_subscriber::Layer;
     use tracing_subscriber::layer::{Context, SubscriberExt};
 
-    /// Keeps the lines.
-    struct Kept(Arc<Mutex<String>>);
+    /// A layer that captures log lines.
+    struct Capture(Arc<Mutex<String>>);
 
-    impl<S: tracing::Subscriber> Layer<S> for Kept {
+    impl<S: tracing::Subscriber> Layer<S> for Capture {
         fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
             write(event, Writer::new(&mut *self.0.lock())).unwrap();
         }
@@ -111,7 +111,7 @@ mod tests {
     #[test]
     fn each_event_is_one_object_on_one_line() {
         let kept = Arc::new(Mutex::new(String::new()));
-        tracing::subscriber::with_default(tracing_subscriber::registry().with(Kept(kept.clone())), || {
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(Capture(kept.clone())), || {
             let (error, share) = (std::io::Error::other("a \"b\"\n\\\u{1b}[0mc"), f64::NAN);
             tracing::warn!(%error, keys = 3, left = -1, is_done = true, share, half = 0.5, "it {} on", "goes");
             tracing::error!("");

@@ -4,7 +4,7 @@ use crate::peer::chunks::{AHEAD_BYTES, AHEAD_SHARE, Reassembly};
 use crate::peer::frame::{Frame, FrameError, HEAD_BYTES, Kind, OUTER_BYTES, PARITY_BIT, ROOM_BYTES, ROOM_BYTES_MIN};
 use bytes::{Buf, BytesMut};
 
-/// Cuts frames from the front of a connection's read buffer.
+/// Parses frames from the front of a connection's read buffer.
 #[derive(Debug)]
 pub struct FrameReader {
     bytes_max: usize,
@@ -17,22 +17,22 @@ impl FrameReader {
         FrameReader { bytes_max, reassembly: Reassembly::default() }
     }
 
-    /// Takes the next frame off `buffer`, or none if it has not all come yet. A chunk is only to be acknowledged: its bytes come
-    /// again with its frame. After an error the buffer is of no more use.
+    /// Removes the next frame from `buffer`, or returns `None` if it is incomplete. The caller only has to acknowledge
+    /// a chunk, because its bytes are returned again in the reassembled frame. After an error, the buffer is unusable.
     pub fn next(&mut self, buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
-        Ok(match self.cut(buffer)? {
+        Ok(match self.split_frame(buffer)? {
             Some(frame) if frame.kind == Kind::Chunk => Some(self.reassembly.take_in(frame, self.bytes_max)?),
             Some(frame) => Some(self.reassembly.complete(frame)),
             None => None,
         })
     }
 
-    /// How many bytes the payload of the frame will have whose chunk came last.
+    /// The announced payload size of the frame whose chunk arrived last.
     pub fn whole_bytes(&self) -> usize {
         self.reassembly.whole_bytes()
     }
 
-    fn cut(&self, buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
+    fn split_frame(&self, buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
         let Some(length) = self.length(buffer)? else { return Ok(None) };
         if buffer.len() < OUTER_BYTES + length {
             return Ok(None);
@@ -49,8 +49,8 @@ impl FrameReader {
         Ok(Some(Frame { kind, id: frame.get_u64_le(), payload: frame }))
     }
 
-    /// Makes room in `buffer` for the next read: enough for the frame under way, but no more ahead of what
-    /// came than [`chunks`](crate::peer::chunks) allows.
+    /// Reserves space in `buffer` for the rest of the current frame, within the bounds that [`AHEAD_BYTES`] and
+    /// [`AHEAD_SHARE`] set.
     pub fn make_room(&self, buffer: &mut BytesMut) {
         let spare = buffer.capacity() - buffer.len();
         let missing = match self.length(buffer) {
@@ -62,7 +62,7 @@ impl FrameReader {
         }
     }
 
-    /// The checked length of the frame at the front, once its length word has come.
+    /// Validates and returns the length of the first frame, once its length word has arrived.
     fn length(&self, buffer: &[u8]) -> Result<Option<usize>, FrameError> {
         let Some(word) = buffer.first_chunk::<4>() else { return Ok(None) };
         let word = u32::from_le_bytes(*word);
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_promised_length_reserves_at_most_a_step() {
+    fn announced_length_causes_only_a_bounded_allocation() {
         let mut reader = FrameReader::new(1 << 30);
         let length: u32 = 1 << 29 | 1;
         let mut buffer = BytesMut::from(&length.to_le_bytes()[..]);
@@ -113,7 +113,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_come_back_however_the_stream_is_split(
+        fn frames_round_trip_however_the_stream_is_split(
             frames in proptest::collection::vec((kind(), any::<u64>(), proptest::collection::vec(any::<u8>(), 0..300)), 1..8),
             steps in proptest::collection::vec(1usize..200, 1..40),
         ) {

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Counts over all links of a node, in and out; they only rise.
+/// Monotonic counters for all inbound and outbound links of a node.
 #[derive(Debug, Default)]
 pub struct PeerStats {
     /// Frames received after the handshake.
@@ -17,13 +17,14 @@ pub struct PeerStats {
     pub frames_corrupt: AtomicU64,
     /// Times an outgoing link came up again after having been up before.
     pub reconnects: AtomicU64,
-    /// Calls that ended without an answer in time.
+    /// Calls that timed out.
     pub calls_late: AtomicU64,
-    /// Answers that came when nobody waited for them any more.
+    /// Responses that arrived after their call had ended.
     pub answers_late: AtomicU64,
-    /// Answers not queued because the asking node does not read.
+    /// Responses that were dropped because the caller was not reading, or because they exceeded the frame limit.
     pub answers_dropped: AtomicU64,
-    /// Calls and tells not queued because the peer does not read, or because they are over the frame limit.
+    /// Calls and one-way messages that were refused because the peer was not reading, or because they exceeded the
+    /// frame limit.
     pub sends_refused: AtomicU64,
     /// Handshakes, in or out, that one side ended with a refusal.
     pub handshakes_refused: AtomicU64,

@@ -15,20 +15,20 @@ pub use real::*;
 #[cfg(all(not(test), feature = "simulation"))]
 pub use simulated::*;
 
-/// How quiet a connection may be before its end is doubted.
+/// TCP keepalive settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Keepalive {
-    /// Silence after which the kernel begins to probe.
+    /// The idle time after which the kernel starts probing.
     pub idle: Duration,
     /// The time between its probes.
     pub interval: Duration,
-    /// So many unanswered probes end the connection; `None`: the system's number.
+    /// The number of unanswered probes that close the connection. `None` uses the system's default.
     pub probes: Option<u32>,
-    /// How long sent bytes may stay unacknowledged before the connection breaks; `None`: the system's quarter of an hour.
+    /// How long sent bytes may stay unacknowledged. `None` uses the system's default of about 15 minutes.
     pub user_timeout: Option<Duration>,
 }
 
-/// Whether an address is that of the machine to itself (127.0.0.1 and its like, ::1).
+/// Whether `ip` is a loopback address, including an IPv4-mapped one.
 pub fn is_loopback(ip: IpAddr) -> bool {
     ip.to_canonical().is_loopback()
 }
@@ -38,22 +38,22 @@ pub fn is_unix_client(address: &str) -> bool {
     address.ends_with(":0")
 }
 
-/// Whether both ends of a connection are on this machine. One whose ends are not known is not.
+/// Whether both ends of a connection are on this machine. Returns false if either address is unavailable.
 pub fn is_from_here(stream: &TcpStream) -> bool {
     let (Ok(own), Ok(other)) = (stream.local_addr(), stream.peer_addr()) else { return false };
-    // Nobody else can have this machine's address and be answered.
+    // A remote host that spoofs this machine's address cannot receive the responses.
     is_loopback(other.ip()) || own.ip() == other.ip()
 }
 
 /// The keepalive times that Linux accepts.
-const PROBED_AFTER: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(32_767);
+const KEEPALIVE_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(32_767);
 
 /// Turns on TCP keepalive, with its times clamped to the range that the system accepts.
 pub fn watch(stream: &TcpStream, settings: Keepalive) -> io::Result<()> {
     let Some(stream) = kernel_socket(stream) else { return Ok(()) };
-    let taken = |time: Duration| time.clamp(*PROBED_AFTER.start(), *PROBED_AFTER.end());
+    let clamped = |time: Duration| time.clamp(*KEEPALIVE_RANGE.start(), *KEEPALIVE_RANGE.end());
     let mut keepalive =
-        socket2::TcpKeepalive::new().with_time(taken(settings.idle)).with_interval(taken(settings.interval));
+        socket2::TcpKeepalive::new().with_time(clamped(settings.idle)).with_interval(clamped(settings.interval));
     if let Some(probes) = settings.probes {
         keepalive = keepalive.with_retries(probes);
     }
@@ -73,6 +73,6 @@ pub fn descriptor(stream: &TcpStream) -> i32 {
 /// Checks whether the other end has closed the connection, without reading or waiting.
 pub async fn is_gone(stream: &TcpStream) -> bool {
     let Some(stream) = kernel_socket(stream) else { return false };
-    let look = tokio::time::timeout(Duration::ZERO, stream.ready(tokio::io::Interest::READABLE)).await;
-    matches!(look, Ok(Ok(ready)) if ready.is_read_closed()) || matches!(look, Ok(Err(_)))
+    let readiness = tokio::time::timeout(Duration::ZERO, stream.ready(tokio::io::Interest::READABLE)).await;
+    matches!(readiness, Ok(Ok(ready)) if ready.is_read_closed()) || matches!(readiness, Ok(Err(_)))
 }

@@ -2,18 +2,18 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// The limit as it is: what `ulimit -n` says.
+/// The current soft limit, as shown by `ulimit -n`.
 pub fn limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Raises the limit to `wanted`, or as near to it as the system lets this process; gives what it is then. Never lowers it.
+/// Raises the limit as close to `wanted` as the system allows, and returns the new limit. It is never lowered.
 pub fn raise_to(wanted: u64) -> u64 {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current.is_none_or(|current| current >= wanted) {
         return limit();
     }
-    // Whoever may raise the upper limit, too, does.
+    // Try to raise the hard limit too, which requires privileges.
     let maximum_then = maximum.map(|maximum| maximum.max(wanted));
     let tried = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum: maximum_then });
     if tried.is_err() {

@@ -18,20 +18,20 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 use tokio::runtime::{Handle, Id};
 
-/// The longest that something which would block takes, in simulated milliseconds.
+/// The maximum duration of blocking work, in simulated milliseconds.
 const BLOCKED_MS_MAX: u64 = 3;
 
-/// The longest time after which a frame is sent once more, in simulated milliseconds.
-const AGAIN_MS_MAX: u64 = 3_000;
+/// The maximum delay of a duplicated frame, in simulated milliseconds.
+const DUPLICATE_DELAY_MS_MAX: u64 = 3_000;
 
-/// One simulated machine: what stays the same when its software is started anew.
+/// The state of a simulated machine that survives a restart of its node.
 pub struct Host {
     skew_ms: AtomicI64,
     random: Mutex<StdRng>,
 }
 
 impl Host {
-    /// A machine whose clock is right, with dice of this seed.
+    /// Creates a machine without clock skew, and seeds its random number generator.
     pub fn new(seed: u64) -> Arc<Host> {
         Arc::new(Host { skew_ms: AtomicI64::new(0), random: Mutex::new(StdRng::seed_from_u64(seed)) })
     }
@@ -47,7 +47,7 @@ thread_local! {
     static HOSTS: RefCell<Vec<(Id, Arc<Host>)>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The current runtime is this host's.
+/// Associates the current runtime with `host`.
 pub fn enter(host: &Arc<Host>) {
     let id = Handle::current().id();
     HOSTS.with_borrow_mut(|hosts| {
@@ -56,53 +56,53 @@ pub fn enter(host: &Arc<Host>) {
     });
 }
 
-/// Forgets all hosts of this thread, what they minted, and the mutation.
+/// Resets this thread's hosts, recorded writes and injected faults.
 pub fn leave() {
     HOSTS.with_borrow_mut(Vec::clear);
     MINTED.with_borrow_mut(Vec::clear);
     mutate(None);
-    DOUBLED.set(0);
+    DUPLICATE_ONE_IN.set(0);
 }
 
-/// A write event as the replica that named it saw it: the truth against which a checker holds what is left of it.
+/// A write as seen by the replica that assigned its dot. Checkers compare the final state with these records.
 #[derive(Clone, Debug)]
 pub struct Minted {
     /// The storage key.
     pub key: Vec<u8>,
-    /// Its name.
+    /// The dot that identifies the write.
     pub dot: Dot,
-    /// What was written; `None`: a delete.
+    /// The written value, or `None` for a delete.
     pub value: Option<Vec<u8>>,
     /// Whether it can expire.
     pub expires: bool,
-    /// The siblings it replaced where it was minted.
+    /// The siblings that the write replaced on that replica.
     pub replaced: Vec<Dot>,
-    /// The context that a client gave with it.
+    /// The context that the client supplied.
     pub given: Option<Context>,
 }
 
 thread_local! {
     static MINTED: RefCell<Vec<Minted>> = const { RefCell::new(Vec::new()) };
-    static DOUBLED: Cell<u64> = const { Cell::new(0) };
+    static DUPLICATE_ONE_IN: Cell<u64> = const { Cell::new(0) };
 }
 
-/// From now on one frame in so many is sent twice; zero: none.
+/// Duplicates each frame with a probability of one in `frames`. Zero disables duplication.
 pub fn double_one_in(frames: u64) {
-    DOUBLED.set(frames);
+    DUPLICATE_ONE_IN.set(frames);
 }
 
-/// After what time a frame is sent once more; `None`: never.
+/// Decides whether to duplicate a frame, and if so returns the delay of the duplicate.
 pub fn sent_again_after() -> Option<Duration> {
-    let frames = DOUBLED.get();
-    (frames > 0 && u64::from_le_bytes(random_bytes()).is_multiple_of(frames)).then(|| some_time(AGAIN_MS_MAX))
+    let frames = DUPLICATE_ONE_IN.get();
+    (frames > 0 && u64::from_le_bytes(random_bytes()).is_multiple_of(frames)).then(|| some_time(DUPLICATE_DELAY_MS_MAX))
 }
 
-/// A replica has named a write event.
+/// Records that a replica has assigned a dot to a write.
 pub fn minted(event: Minted) {
     MINTED.with_borrow_mut(|all| all.push(event));
 }
 
-/// All write events of this thread's simulation, in the order in which they were named.
+/// All writes of this thread's simulation, in the order in which their dots were assigned.
 pub fn all_minted() -> Vec<Minted> {
     MINTED.with_borrow(Clone::clone)
 }
@@ -112,7 +112,7 @@ fn current() -> Option<Arc<Host>> {
     HOSTS.with_borrow(|hosts| hosts.iter().find(|(known, _)| *known == id).map(|(_, host)| host.clone()))
 }
 
-/// The host's wall clock, in Unix milliseconds; the simulation's where no host is running.
+/// The host's wall clock in Unix milliseconds. Outside a host, this is the simulation's clock.
 pub fn wall_ms() -> u64 {
     #[cfg(feature = "turmoil")]
     let now = turmoil::since_epoch().unwrap_or_default().as_millis() as u64;
@@ -122,7 +122,7 @@ pub fn wall_ms() -> u64 {
     now.saturating_add_signed(skew_ms)
 }
 
-/// Bytes of the host's dice.
+/// Draws bytes from the host's random number generator.
 pub fn random_bytes<const COUNT: usize>() -> [u8; COUNT] {
     let mut bytes = [0; COUNT];
     match current() {
@@ -132,7 +132,7 @@ pub fn random_bytes<const COUNT: usize>() -> [u8; COUNT] {
     bytes
 }
 
-/// Some time, up to so many milliseconds.
+/// Draws a random duration of at most `ms_max` milliseconds.
 pub fn some_time(ms_max: u64) -> Duration {
     let drawn = |host: Arc<Host>| host.random.lock().random_range(0..=ms_max);
     Duration::from_millis(current().map_or(0, drawn))

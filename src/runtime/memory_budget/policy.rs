@@ -23,24 +23,25 @@ mod tests;
 
 use std::collections::{HashMap, VecDeque};
 
-/// What a holder works on. Who works on one lane may wait for work on the later ones, here or on another node, and for no other.
+/// The kind of work that a holder does. Work in one lane may wait only for work in later lanes, on any node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lane {
     /// Requests of this node's clients.
     Client,
     /// Requests that other nodes forwarded.
     Forwarded,
-    /// Copies that other nodes bring.
+    /// Replica data that other nodes send.
     Replica,
 }
 
-/// Of so many parts of the memory one is for replicas alone: clients must not wait for other nodes that wait for them.
+/// The budget divided by this number is reserved for the replica lane. Otherwise, client requests on two nodes could
+/// each hold the memory that the other's replication needs.
 const REPLICA_SHARE: u64 = 4;
 
-/// The name of a holder.
+/// Identifies a holder.
 pub type HolderId = u64;
 
-/// Somebody who waits.
+/// A waiting request for memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Demand {
     holder: HolderId,
@@ -53,7 +54,7 @@ struct Queue {
     waiting: VecDeque<Demand>,
 }
 
-/// The books. See the module.
+/// The memory accounts of all holders, and the queue of each lane.
 #[derive(Debug)]
 pub struct Admission {
     limit: u64,
@@ -63,12 +64,12 @@ pub struct Admission {
 }
 
 impl Admission {
-    /// Nobody holds anything.
+    /// Creates empty accounts for a budget of `limit` bytes.
     pub fn new(limit: u64) -> Admission {
         Admission { limit, used: 0, held: HashMap::new(), lanes: Default::default() }
     }
 
-    /// Bytes that may be held before everybody has to wait.
+    /// The size of the budget in bytes.
     pub fn limit(&self) -> u64 {
         self.limit
     }
@@ -78,12 +79,12 @@ impl Admission {
         self.used
     }
 
-    /// Bytes that one holds.
+    /// The bytes granted to one holder.
     pub fn held(&self, holder: HolderId) -> u64 {
         self.held.get(&holder).copied().unwrap_or_default()
     }
 
-    /// How many wait.
+    /// The number of waiting holders.
     pub fn waiting(&self) -> usize {
         self.lanes.iter().map(|lane| lane.waiting.len()).sum()
     }
@@ -94,8 +95,8 @@ impl Admission {
         queue.overdraft == Some(holder) && !queue.waiting.is_empty()
     }
 
-    /// Asks for more. False: it waits, until [`Admission::release`] or [`Admission::give_up`] names it. Who waits asks for
-    /// nothing else.
+    /// Requests more memory. If this returns false, the holder is queued until [`Admission::release`] or
+    /// [`Admission::give_up`] returns its id, and must make no other request in the meantime.
     pub fn ask(&mut self, lane: Lane, holder: HolderId, bytes: u64) -> bool {
         let queue = &mut self.lanes[lane as usize];
         let overdraws = queue.overdraft == Some(holder);
@@ -107,7 +108,7 @@ impl Admission {
         granted
     }
 
-    /// Asks for more, if that can be had at once; never by an overdraft that the holder does not have already.
+    /// Requests more memory without waiting. It uses the overdraft only if the holder already has it.
     pub fn try_ask(&mut self, lane: Lane, holder: HolderId, bytes: u64) -> bool {
         let granted = self.lanes[lane as usize].overdraft == Some(holder) || self.fits(lane, bytes);
         if granted {
@@ -116,7 +117,7 @@ impl Admission {
         granted
     }
 
-    /// Asks for more, if that can be had at once; also by the overdraft, if that is free.
+    /// Requests more memory without waiting, and claims the overdraft if that is needed and free.
     pub fn try_overdraw(&mut self, lane: Lane, holder: HolderId, bytes: u64) -> bool {
         let granted = self.admit(lane, holder, bytes);
         if granted {
@@ -125,13 +126,13 @@ impl Admission {
         granted
     }
 
-    /// Counts what is held already.
+    /// Accounts for memory that is already allocated, regardless of the limit.
     pub fn charge(&mut self, holder: HolderId, bytes: u64) {
         self.used += bytes;
         *self.held.entry(holder).or_default() += bytes;
     }
 
-    /// A holder holds so much less. Gives those who need not wait any longer, in order.
+    /// Releases some of a holder's memory. Returns the holders whose requests are now granted, in order.
     pub fn release(&mut self, holder: HolderId, bytes: u64) -> Vec<HolderId> {
         let Some(held) = self.held.get_mut(&holder) else { return Vec::new() };
         let bytes = bytes.min(*held);
@@ -145,11 +146,10 @@ impl Admission {
         self.grant()
     }
 
-    /// A holder waits no longer; what it holds stays held. Gives those who need not wait any longer, in order.
+    /// Cancels a holder's wait without releasing its memory. Returns the holders whose requests are now granted, in
+    /// order.
     pub fn give_up(&mut self, holder: HolderId) -> Vec<HolderId> {
-        self.lanes
-            .iter_mut()
-            .for_each(|lane| lane.waiting.retain(|requested_change| requested_change.holder != holder));
+        self.lanes.iter_mut().for_each(|lane| lane.waiting.retain(|demand| demand.holder != holder));
         self.grant()
     }
 
@@ -158,7 +158,7 @@ impl Admission {
         self.used.saturating_add(bytes) <= self.limit - kept_free
     }
 
-    /// Whether a holder may have more, perhaps by the overdraft.
+    /// Whether a request can be granted. It claims the overdraft if that is needed and free.
     fn admit(&mut self, lane: Lane, holder: HolderId, bytes: u64) -> bool {
         let fits = self.fits(lane, bytes);
         let overdraft = &mut self.lanes[lane as usize].overdraft;
@@ -170,7 +170,7 @@ impl Admission {
 
     fn grant(&mut self) -> Vec<HolderId> {
         let mut granted = Vec::new();
-        // Those come first for whom others wait.
+        // Serve the later lanes first, because the earlier lanes wait for them.
         for lane in [Lane::Replica, Lane::Forwarded, Lane::Client] {
             while let Some(Demand { holder, bytes }) = self.lanes[lane as usize].waiting.front().copied()
                 && self.admit(lane, holder, bytes)

@@ -27,28 +27,28 @@ use std::collections::VecDeque;
 /// Seconds over which latencies are remembered.
 pub const WINDOW_SECONDS: usize = 10;
 
-/// The least that is ever allowed, as a part of the most: repair never starves.
+/// The minimum rate is the maximum divided by this number, so repair never starves.
 pub const FLOOR_PART: u64 = 32;
 
-/// By which part of the most the allowance rises each second.
+/// Each second, the rate may rise by the maximum divided by this number.
 pub const STEP_PART: u64 = 16;
 
 /// Four [buckets](crate::util::histogram) for each doubling.
 const BITS: u32 = 2;
 
-/// So many buckets of latencies there are: up to a minute.
+/// The number of latency buckets, which is enough for latencies of a minute.
 pub const BUCKETS: usize = 108;
 
-/// What the rate limit goes by.
+/// The settings of the rate limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// The 99th percentile of the foreground that background work must not push above, in microseconds.
+    /// The target for the 99th percentile of request latency, in microseconds.
     pub target_us: u64,
-    /// The most bytes a second. At least [`FLOOR_PART`].
+    /// The maximum rate. It must be at least [`FLOOR_PART`].
     pub bytes_per_s_max: u64,
 }
 
-/// How many requests took how long.
+/// A histogram of request latencies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Latencies([u32; BUCKETS]);
 
@@ -64,48 +64,48 @@ impl Latencies {
         histogram::bucket(latency_us, BITS).min(BUCKETS - 1)
     }
 
-    /// So many more latencies of one bucket.
+    /// Adds `count` samples to a bucket.
     pub fn add(&mut self, bucket: usize, count: u32) {
         let counted = &mut self.0[bucket.min(BUCKETS - 1)];
         *counted = counted.saturating_add(count);
     }
 
-    /// The latency in microseconds, rounded up by a quarter at most, that 99 of 100 do not exceed; zero if there are none.
+    /// The 99th percentile in microseconds, rounded up by at most 25%. It is zero if there are no samples.
     fn p99_us<'a>(all: impl Iterator<Item = &'a Latencies> + Clone) -> u64 {
         let of = |bucket: usize| all.clone().map(|latencies| u64::from(latencies.0[bucket])).sum::<u64>();
         histogram::percentile((0..BUCKETS).map(of), 99.0).map_or(0, |bucket| histogram::greatest(bucket, BITS))
     }
 }
 
-/// The rate limit. See the module.
+/// A token bucket whose rate adapts to request latency.
 #[derive(Clone, Debug)]
 pub struct RateLimit {
     settings: Settings,
     window: VecDeque<Latencies>,
     bytes_per_s: u64,
     p99_us: u64,
-    /// Bytes that may be taken now; negative: a debt.
+    /// The bytes available now. A negative value is a debt.
     credit_bytes: i64,
     paid_ms: u64,
 }
 
 impl RateLimit {
-    /// Nothing is known of the foreground yet: all is allowed.
+    /// Creates a limiter that starts at the maximum rate.
     pub fn new(settings: Settings, now_ms: u64) -> RateLimit {
         let bytes_per_s = settings.bytes_per_s_max;
         RateLimit { settings, window: VecDeque::new(), bytes_per_s, p99_us: 0, credit_bytes: 1, paid_ms: now_ms }
     }
 
-    /// Goes by other settings from now on.
+    /// Applies new settings.
     pub fn set(&mut self, settings: Settings, now_ms: u64) {
-        self.pay(now_ms);
+        self.refill(now_ms);
         self.settings = settings;
         self.bytes_per_s = self.bytes_per_s.clamp(self.floor(), settings.bytes_per_s_max);
     }
 
-    /// A second is over, in which requests took so long.
+    /// Records the request latencies of the past second, and adjusts the rate.
     pub fn second(&mut self, latencies: Latencies, now_ms: u64) {
-        self.pay(now_ms);
+        self.refill(now_ms);
         let last_us = Latencies::p99_us(std::iter::once(&latencies));
         self.window.push_back(latencies);
         if self.window.len() > WINDOW_SECONDS {
@@ -115,31 +115,31 @@ impl RateLimit {
         let most = self.settings.bytes_per_s_max;
         self.bytes_per_s = match (self.p99_us > self.settings.target_us, last_us > self.settings.target_us) {
             (true, true) => self.bytes_per_s / 2,
-            // It was slow a while ago: wait and see.
+            // Only earlier seconds missed the target, so keep the current rate.
             (true, false) => self.bytes_per_s,
             (false, _) => self.bytes_per_s.saturating_add(most / STEP_PART).min(most),
         };
         self.bytes_per_s = self.bytes_per_s.max(self.floor());
     }
 
-    /// Takes bytes: zero, or how many milliseconds to wait before asking again.
+    /// Tries to take `bytes`. Returns zero on success, or else the milliseconds to wait before retrying.
     pub fn take(&mut self, bytes: u64, now_ms: u64) -> u64 {
-        self.pay(now_ms);
+        self.refill(now_ms);
         if self.credit_bytes <= 0 {
             return (self.credit_bytes.unsigned_abs() + 1).saturating_mul(1000).div_ceil(self.bytes_per_s);
         }
-        // A debt larger than a second's most is forgiven: one huge object must not stop everything for minutes.
+        // Cap the debt at one second of the maximum rate, so that one huge object cannot stall repair for minutes.
         let most = i64::try_from(self.settings.bytes_per_s_max).unwrap_or(i64::MAX);
         self.credit_bytes = self.credit_bytes.saturating_sub_unsigned(bytes).max(-most);
         0
     }
 
-    /// Bytes a second that are allowed now.
+    /// The current rate.
     pub fn bytes_per_s(&self) -> u64 {
         self.bytes_per_s
     }
 
-    /// The most that may ever be allowed.
+    /// The maximum rate.
     pub fn bytes_per_s_max(&self) -> u64 {
         self.settings.bytes_per_s_max
     }
@@ -153,8 +153,8 @@ impl RateLimit {
         (self.settings.bytes_per_s_max / FLOOR_PART).max(1)
     }
 
-    /// Time pays. What is less than a byte stays owed.
-    fn pay(&mut self, now_ms: u64) {
+    /// Adds credit for the elapsed time. If that is less than one byte, the time carries over to the next call.
+    fn refill(&mut self, now_ms: u64) {
         let passed_ms = now_ms.saturating_sub(self.paid_ms);
         let earned = passed_ms.saturating_mul(self.bytes_per_s) / 1000;
         if earned == 0 {

@@ -12,21 +12,21 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// What one task has done, and how it is steered.
+/// A background task's progress, rate limit and pause.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TaskStats {
     /// Bytes moved so far.
     pub bytes: u64,
-    /// The most bytes a second by its own limit; 0: it has none.
+    /// The task's own rate limit, or 0 if it has none.
     pub bytes_per_s_max: u64,
-    /// How long it is still paused; `None` if it is not.
+    /// The remaining time of its pause, if it is paused.
     pub pause_left: Option<Duration>,
 }
 
 pub(super) struct Steering {
     bytes: AtomicU64,
     bytes_per_s_max: AtomicU64,
-    /// Held by who takes: first come, first served.
+    /// Callers hold this lock while they wait, so they are served in arrival order.
     limit: tokio::sync::Mutex<Option<RateLimit>>,
     paused_until: watch::Sender<Option<Instant>>,
 }
@@ -43,7 +43,7 @@ impl Default for Steering {
 }
 
 impl Steering {
-    /// Pauses it for so long from now on, or no longer.
+    /// Pauses the task for the given time. `None` resumes it.
     pub fn pause(&self, pause: Option<Duration>) {
         self.paused_until.send_replace(pause.map(|pause| Instant::now() + pause));
     }
@@ -56,24 +56,24 @@ impl Steering {
         self.paused_until().is_some()
     }
 
-    /// Waits until it is not paused.
+    /// Waits until the task is not paused.
     pub async fn allowed(&self) {
         while let Some(until) = self.paused_until() {
             let mut changes = self.paused_until.subscribe();
             tokio::select! {
                 () = sleep_until(until) => {}
-                // The sender lives as long as this.
+                // This cannot fail, because `self` owns the sender.
                 _ = changes.changed() => {}
             }
         }
     }
 
-    /// The most bytes a second from now on; 0: no limit.
+    /// Sets the task's rate limit. Zero removes it.
     pub fn set_limit(&self, bytes_per_s: u64) {
         self.bytes_per_s_max.store(bytes_per_s, Ordering::Relaxed);
     }
 
-    /// Counts bytes, and waits until they may be moved by this task's own limit. `now_ms` tells the time.
+    /// Counts `bytes`, and waits until the task's own limit allows them. `now_ms` returns the current time.
     pub async fn take(&self, bytes: u64, now_ms: impl Fn() -> u64) {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
         if self.bytes_per_s_max.load(Ordering::Relaxed) == 0 {
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_pause_ends_by_itself_or_when_it_is_taken_back() {
+    async fn pause_ends_on_expiry_or_resume() {
         let steering = Steering::default();
         steering.allowed().await;
         let begun = Instant::now();
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_limit_of_its_own_holds_as_long_as_it_is_set() {
+    async fn task_limit_applies_until_it_is_removed() {
         let (steering, begun) = (Steering::default(), Instant::now());
         let now_ms = || begun.elapsed().as_millis() as u64;
         steering.take(1 << 40, now_ms).await;

@@ -1,43 +1,43 @@
 //! The kinds of background work, and which of them may be paused.
 
-/// A kind of work that goes on beside requests.
+/// A kind of background work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Task {
-    /// Hinted copies go to homes that are back; copies without a hint are searched for.
+    /// Delivers hinted copies to recovered home nodes, and searches for copies that lack a hint.
     Handoff,
-    /// Homes compare their copies, and make them equal.
+    /// Runs anti-entropy, in which home nodes compare and repair their replicas.
     Exchange,
-    /// Partitions are copied to or from this node: the ring changes, or another home has lost copies.
+    /// Copies partitions to or from this node after a ring change, or after another home node has lost data.
     Transfer,
-    /// Copies that were lost here are taken from the other homes.
+    /// Fetches data that this node has lost from the other home nodes.
     Rebuild,
-    /// Tombstones, expired values and old contexts are forgotten.
+    /// Garbage-collects tombstones, expired values and old context entries.
     Reap,
-    /// What FLUSHALL and FLUSHDB have made invisible is removed from the disk.
+    /// Removes the data that `FLUSHALL` and `FLUSHDB` have hidden from the disk.
     Flush,
-    /// Keys are counted after an unclean stop.
+    /// Counts the keys after an unclean shutdown.
     Count,
-    /// Sorted tables are merged.
+    /// Merges SSTables.
     Compaction,
-    /// All stored data is read and compared with its checksums.
+    /// Reads all stored data and verifies its checksums.
     Scrub,
-    /// An RDB file is sent to a client.
+    /// Sends an RDB file to a client.
     Export,
 }
 
 /// Whether a task may be paused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pausing {
-    /// At any time; what follows from it.
+    /// It may be paused at any time. The text describes the consequences.
     Free(&'static str),
-    /// As long as the disk has room, since it makes room; what follows from it.
+    /// It reclaims disk space, so it may be paused only while space is available. The text describes the consequences.
     WhileRoom(&'static str),
-    /// Never; why not.
+    /// It cannot be paused. The text gives the reason.
     Never(&'static str),
 }
 
 impl Task {
-    /// All of them.
+    /// All tasks.
     pub const ALL: [Task; 10] = [
         Task::Handoff,
         Task::Exchange,
@@ -51,7 +51,7 @@ impl Task {
         Task::Export,
     ];
 
-    /// What operators call it.
+    /// The name that operators use for the task.
     pub fn name(self) -> &'static str {
         match self {
             Task::Handoff => "handoff",
@@ -67,7 +67,7 @@ impl Task {
         }
     }
 
-    /// The task of that name, in any case.
+    /// Finds a task by name, ignoring case.
     pub fn named(name: &[u8]) -> Option<Task> {
         Task::ALL.into_iter().find(|task| task.name().as_bytes().eq_ignore_ascii_case(name))
     }

@@ -1,5 +1,5 @@
-//! The tracking table: which *readers* (tracking clients) have cached which keys. As in Redis, it ignores databases, and
-//! a key is removed when it is invalidated.
+//! The tracking table: which *readers* (tracking clients) have cached which keys. As in Redis, it ignores databases,
+//! and a key is removed when it is invalidated.
 
 use crate::domain::key::{KEY_BYTES_MAX, StorageKey, Token};
 use crate::dynamo::message::interest::Topic;
@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The most bytes that the names of the tracked keys may have together.
 const NAME_BYTES_MAX: usize = 128 << 20;
 
-/// What a change of the table asks of its caller.
+/// The actions that the caller must perform after a change to the table.
 #[derive(Default)]
 pub struct Effects {
     /// The invalidation messages, with their readers; `None` stands for all keys.
@@ -45,7 +45,7 @@ pub struct Table {
     keys: IndexMap<Bytes, Reads, foldhash::fast::RandomState>,
     items: usize,
     name_bytes: usize,
-    /// 0 stands for no limit.
+    /// The maximum number of tracked keys, or 0 for no limit.
     keys_max: usize,
     prefixes: BTreeMap<Bytes, BTreeSet<u64>>,
     readers: HashMap<u64, Reader>,
@@ -130,7 +130,7 @@ impl Table {
 
     /// Records a read. `may_be_old` says that it may miss the changes since the start of its batch.
     pub fn track(&mut self, id: u64, key: &[u8], may_be_old: bool, effects: &mut Effects) {
-        // A longer key never holds anything.
+        // A key above the length limit cannot exist, so it never changes.
         let Some(reader) = self.readers.get_mut(&id).filter(|_| key.len() <= KEY_BYTES_MAX) else { return };
         let (key, topic) = (Bytes::copy_from_slice(key), topic(key));
         reader.has_read = true;
@@ -157,7 +157,7 @@ impl Table {
         self.items += reads.len();
     }
 
-    /// Sets the most keys to track.
+    /// Sets the maximum number of tracked keys.
     pub fn set_keys_max(&mut self, keys_max: usize, effects: &mut Effects) {
         self.keys_max = keys_max;
         if keys_max > 0 {
@@ -232,7 +232,7 @@ impl Table {
         self.name_bytes = self.keys.keys().map(Bytes::len).sum();
     }
 
-    /// Its size.
+    /// Returns the size of the table.
     pub fn counts(&self) -> Counts {
         Counts { clients: self.readers.len(), keys: self.keys.len(), items: self.items, prefixes: self.prefixes.len() }
     }

@@ -13,7 +13,7 @@ pub async fn resolve(host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
     Ok(lookup_host((host, port)).await?.collect())
 }
 
-/// Opens a listener. A restart need not wait until the system has forgotten the connections of the process before.
+/// Opens a listener with `SO_REUSEADDR`, so that a restart need not wait for old connections to leave `TIME_WAIT`.
 pub async fn listen_at(address: SocketAddr, backlog: u32) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     socket.set_reuseaddr(true)?;

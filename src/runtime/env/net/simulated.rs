@@ -1,5 +1,5 @@
-//! Sockets that are either Tokio's or Turmoil's, depending on whether the process [is simulated](is_simulated). They have
-//! only those methods of Tokio's types that a node calls.
+//! Sockets that are either Tokio's or Turmoil's, depending on whether the process [is simulated](is_simulated). They
+//! have only those methods of Tokio's types that a node calls.
 
 use crate::util::simulated::is_simulated;
 use std::io::{self, IoSlice};

@@ -6,13 +6,13 @@ use proptest::prelude::*;
 const LIMIT: u64 = 100;
 
 #[test]
-fn what_fits_is_granted_and_of_the_rest_one_at_a_time() {
+fn only_one_holder_per_lane_may_exceed_the_limit() {
     let mut admission = Admission::new(LIMIT);
     assert!(admission.ask(Lane::Client, 1, 60) && admission.try_ask(Lane::Replica, 6, 40));
     admission.release(6, 40);
-    assert!(admission.ask(Lane::Client, 2, 500), "the first for whom there is no room has the overdraft");
+    assert!(admission.ask(Lane::Client, 2, 500), "the first holder that does not fit gets the overdraft");
     assert!(!admission.ask(Lane::Client, 3, 10) && !admission.try_ask(Lane::Client, 4, 10));
-    assert!(admission.ask(Lane::Client, 2, 1_000), "who has it is not kept waiting");
+    assert!(admission.ask(Lane::Client, 2, 1_000), "the overdraft holder never waits");
     assert!(admission.ask(Lane::Replica, 5, 700), "the other lanes have their own");
     assert_eq!((admission.used(), admission.waiting()), (2_260, 1));
     assert!(admission.release(2, 1_499).is_empty(), "it still holds a byte");
@@ -22,7 +22,7 @@ fn what_fits_is_granted_and_of_the_rest_one_at_a_time() {
 }
 
 #[test]
-fn two_that_hold_half_of_it_and_need_the_other_half_both_finish() {
+fn two_holders_that_need_each_others_memory_do_not_deadlock() {
     let mut admission = Admission::new(LIMIT);
     assert!(admission.ask(Lane::Client, 1, 35) && admission.ask(Lane::Client, 2, 35));
     assert!(admission.ask(Lane::Client, 1, 35));
@@ -51,11 +51,11 @@ fn step() -> impl Strategy<Value = (HolderId, Step)> {
     (0u64..9, step)
 }
 
-/// Everybody with all that is known of them, in the order in which they began to wait.
+/// A naive model of admission control.
 #[derive(Default)]
 struct Model {
     held: std::collections::BTreeMap<HolderId, u64>,
-    /// Lane, holder, bytes.
+    /// The lane, holder and size of each waiting request, in arrival order.
     waiting: Vec<(Lane, HolderId, u64)>,
     overdrafts: Vec<(Lane, HolderId)>,
 }
@@ -77,7 +77,7 @@ impl Model {
         free
     }
 
-    /// Lets in whom it can, lane by lane.
+    /// Grants as many waiting requests as possible, lane by lane.
     fn let_in(&mut self) -> Vec<HolderId> {
         let (held, mut granted) = (&self.held, Vec::new());
         self.overdrafts.retain(|(_, holder)| held.get(holder).is_some_and(|bytes| *bytes > 0));
@@ -98,14 +98,14 @@ impl Model {
 
 proptest! {
     #[test]
-    fn it_does_what_the_model_does_and_nobody_waits_for_ever(steps in proptest::collection::vec(step(), 1..120)) {
+    fn admission_matches_the_model_and_no_holder_starves(steps in proptest::collection::vec(step(), 1..120)) {
         let (mut admission, mut model) = (Admission::new(LIMIT), Model::default());
         for (holder, step) in steps {
-            // Each keeps to its lane.
+            // Each holder always uses the same lane.
             let lane = [Lane::Client, Lane::Forwarded, Lane::Replica][holder as usize % 3];
             let waits = model.waiting.iter().any(|(_, waiting, _)| *waiting == holder);
             match step {
-                // Who waits does nothing else.
+                // A waiting holder makes no other requests.
                 Step::Ask(_) | Step::TryAsk(_) | Step::Charge(_) if waits => {}
                 Step::Ask(bytes) => {
                     let first = model.waiting.iter().all(|(of, ..)| *of != lane);
@@ -140,7 +140,7 @@ proptest! {
             }
             prop_assert_eq!((admission.used(), admission.waiting()), (model.used(), model.waiting.len()));
         }
-        // Whoever does not wait finishes some time: then all others do, too.
+        // If every running holder eventually finishes, all waiting holders must finish too.
         for _ in 0..20 {
             let finished = (0..9).filter(|holder| model.waiting.iter().all(|(_, waiting, _)| waiting != holder));
             for holder in finished.collect::<Vec<_>>() {

@@ -11,7 +11,7 @@ fn of(latencies_us: &[u64]) -> Latencies {
     latencies
 }
 
-/// The budget after so many more seconds like this one.
+/// Advances the limiter by `seconds`, reporting the same latencies for each second.
 fn after(mut limit: RateLimit, latencies_us: &[u64], seconds: u64) -> RateLimit {
     let from = limit.paid_ms / 1000;
     (1..=seconds).for_each(|second| limit.second(of(latencies_us), (from + second) * 1000));
@@ -19,13 +19,13 @@ fn after(mut limit: RateLimit, latencies_us: &[u64], seconds: u64) -> RateLimit 
 }
 
 #[test]
-fn it_sinks_fast_while_the_foreground_is_slow_never_below_the_floor_and_rises_slowly_after() {
+fn rate_falls_quickly_to_the_floor_and_recovers_slowly() {
     let slow = after(RateLimit::new(SETTINGS, 0), &[60_000], 3);
     assert_eq!(slow.bytes_per_s(), 4_000);
     let floor = after(slow, &[60_000], 7);
     assert_eq!(floor.bytes_per_s(), 1_000);
     let seen = after(floor, &[1_000], WINDOW_SECONDS as u64 - 1);
-    assert_eq!(seen.bytes_per_s(), 1_000, "the slow second is still in sight");
+    assert_eq!(seen.bytes_per_s(), 1_000, "the slow second is still in the window");
     let better = after(seen, &[1_000], 3);
     assert_eq!(better.bytes_per_s(), 7_000);
     assert_eq!(after(better, &[], 60).bytes_per_s(), 32_000);
@@ -40,13 +40,13 @@ fn one_slow_request_of_a_thousand_changes_nothing() {
 }
 
 #[test]
-fn an_old_peak_does_not_halve_twice() {
+fn one_slow_second_halves_the_rate_only_once() {
     let one = after(RateLimit::new(SETTINGS, 0), &[60_000], 1);
     assert_eq!(after(one, &[1_000], 8).bytes_per_s(), 16_000);
 }
 
 #[test]
-fn who_overdraws_makes_the_next_one_wait_and_a_huge_debt_is_forgiven() {
+fn overdraft_delays_the_next_caller_and_debt_is_capped() {
     let mut limit = RateLimit::new(SETTINGS, 0);
     assert_eq!(limit.take(16_000, 0), 0);
     assert_eq!(limit.take(1, 0), 500);
@@ -56,12 +56,12 @@ fn who_overdraws_makes_the_next_one_wait_and_a_huge_debt_is_forgiven() {
 }
 
 #[test]
-fn other_settings_hold_at_once() {
+fn new_settings_apply_immediately() {
     let mut limit = RateLimit::new(SETTINGS, 0);
     limit.set(Settings { bytes_per_s_max: 640, ..SETTINGS }, 0);
     assert_eq!(limit.bytes_per_s(), 640);
     limit.set(SETTINGS, 0);
-    assert_eq!(limit.bytes_per_s(), 1_000, "what it was, but not below the new floor");
+    assert_eq!(limit.bytes_per_s(), 1_000, "the rate rises only to the new floor");
 }
 
 proptest! {
@@ -79,13 +79,13 @@ proptest! {
         seconds.iter().zip(1..).for_each(|(second, at)| limit.second(of(second), at * 1000));
         let mut all: Vec<u64> = seconds.iter().rev().take(WINDOW_SECONDS).flatten().copied().collect();
         all.sort_unstable();
-        // The largest that more than one in a hundred reach.
+        // The largest latency that more than 1% of the samples reach.
         let naive = all.len().checked_sub(1 + all.len() / 100).map_or(0, |at| all[at]);
         prop_assert!(limit.p99_us() >= naive && limit.p99_us() <= naive + naive / 4, "{} {naive}", limit.p99_us());
     }
 
     #[test]
-    fn no_more_is_taken_than_time_has_paid_and_nobody_starves(
+    fn grants_stay_within_the_rate_and_no_caller_starves(
         events in proptest::collection::vec((0u64..3_000, prop_oneof![Just(None), (0u64..20_000).prop_map(Some)], any::<bool>()), 1..80),
     ) {
         let mut limit = RateLimit::new(SETTINGS, 0);
@@ -100,7 +100,7 @@ proptest! {
                     wait => {
                         prop_assert!(wait <= 1 + u64::from(FLOOR_PART as u32) * 1000, "{wait} ms");
                         let mut later = limit.clone();
-                        prop_assert_eq!(later.take(bytes, now + wait), 0, "who waits as told is served");
+                        prop_assert_eq!(later.take(bytes, now + wait), 0, "a retry after the returned delay succeeds");
                     }
                 },
             }
